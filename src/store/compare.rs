@@ -101,7 +101,7 @@ impl Core {
                 Err(error)
                     if Fault::of(&*self.shared.config.disk, &error) == Fault::Fatal && !self.shared.is_closed() =>
                 {
-                    tracing::error!(%shard, %error, "a shard that cannot be read is compared with nobody; move its file away");
+                    self.spoil(&self.state(&shard), &error);
                 }
                 Err(error) => return Err(error),
             }

@@ -31,7 +31,7 @@ pub(super) struct Core {
     pub(super) shared: Arc<Shared>,
     cache: Arc<RowCache>,
     states: RwLock<KeyMap<ShardId, Arc<ShardState>>>,
-    open: RwLock<KeyMap<ShardId, Arc<Shard>>>,
+    pub(super) open: RwLock<KeyMap<ShardId, Arc<Shard>>>,
     /// Those, and places taken for some that are being opened.
     open_count: AtomicUsize,
     open_gauge: Gauge,
@@ -262,7 +262,7 @@ impl Core {
         reserved.is_ok()
     }
 
-    fn release(&self) {
+    pub(super) fn release(&self) {
         self.open_count.fetch_sub(1, Ordering::AcqRel);
         self.show_open();
     }

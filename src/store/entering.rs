@@ -11,7 +11,8 @@ use super::rows::{StoredRow, supersedes};
 use super::{queries, schema};
 use crate::types::{Ballot, Expiry, Key, Value};
 
-const UPDATE: &str = "UPDATE kv SET value = ?2, upd = ?3 WHERE rowid = ?1";
+/// A `VACUUM` of another program may number the rows anew at any time (<https://www.sqlite.org/lang_vacuum.html>).
+const UPDATE: &str = "UPDATE kv SET value = ?2, upd = ?3 WHERE rowid = ?1 AND key = ?4";
 pub(super) const UPSERT: &str = "INSERT INTO kv(key, value, upd) VALUES(?1, ?2, ?3) \
     ON CONFLICT(key) DO UPDATE SET value = excluded.value, upd = excluded.upd";
 pub(super) const BURY: &str = "INSERT OR REPLACE INTO tombstone(key, upd) VALUES(?1, ?2)";
@@ -76,10 +77,14 @@ pub(super) fn apply_one(
     match &pending.op {
         _ if same => {}
         Op::Put(value) => {
-            match place {
-                Some(place) => conn.prepare_cached(UPDATE)?.execute((place, value.as_bytes(), pending.upd.0))?,
-                None => conn.prepare_cached(UPSERT)?.execute((key.as_str(), value.as_bytes(), pending.upd.0))?,
+            let (value, upd) = (value.as_bytes(), pending.upd.0);
+            let is_there = match place {
+                Some(place) => conn.prepare_cached(UPDATE)?.execute((place, value, upd, key.as_str()))? > 0,
+                None => false,
             };
+            if !is_there {
+                conn.prepare_cached(UPSERT)?.execute((key.as_str(), value, upd))?;
+            }
             if stored.as_ref().is_some_and(|row| row.op == Op::Del) {
                 run("DELETE FROM tombstone WHERE key = ?1")?;
             }

@@ -1,10 +1,16 @@
 //! What can go wrong in the store.
 
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use rusqlite::ffi;
+
 use super::replicator::Rejection;
 use crate::types::InvalidInput;
+
+/// What failed of a disk that can be relied on no more.
+pub(super) const SYNCING: &str = "syncing";
 
 /// An error of the store. Cheap to clone: a poisoned shard repeats its first one to every later caller.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -71,6 +77,27 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether a file was not there.
+    pub(super) fn is_not_found(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == ErrorKind::NotFound)
+    }
+
+    /// Whether it speaks for the whole disk, not for one file: after a sync that failed, memory holds as written what the disk does
+    /// not, of whichever file.
+    #[must_use]
+    pub fn is_of_disk(&self) -> bool {
+        match self {
+            Self::Io { doing, source, .. } => {
+                let is_name = matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
+                *doing == SYNCING && !is_name
+            }
+            Self::Sqlite { source, .. } => source.sqlite_error().is_some_and(|error| {
+                matches!(error.extended_code, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)
+            }),
+            _ => false,
+        }
+    }
+
     /// What happened, without the file that it happened to: for those who are told how a node is, but not whose data it has.
     #[must_use]
     pub fn without_path(&self) -> String {

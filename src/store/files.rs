@@ -5,11 +5,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::error::Error;
+use super::error::{Error, SYNCING};
 use crate::disk::{Disk, Kind};
 use crate::types::{Namespace, Org, ShardId};
 
 const EXTENSION: &str = ".db";
+/// What the name of a shard file that cannot be used gets added.
+const ASIDE: &str = ".lost";
 
 /// `<root>/<org>/<namespace>.db`.
 pub(super) fn shard_path(root: &Path, shard: &ShardId) -> PathBuf {
@@ -46,6 +48,20 @@ pub(super) fn remove(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     sync_directory(disk, directory)?;
     disk.remove(db).map_err(|source| Error::io("removing", db, source))?;
     sync_directory(disk, directory)
+}
+
+/// Gives a shard file and its log another name, under which `sqlite3` still opens them. One that was set aside before goes.
+pub(super) fn set_aside(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
+    let aside = beside(db, ASIDE);
+    // Never beside a file that it is not of, wherever this ends.
+    remove_companions(disk, &aside)?;
+    for (from, to) in [(db.to_owned(), aside.clone()), (wal_path(db), wal_path(&aside))] {
+        if !matches!(disk.kind(&from), Ok(None)) {
+            disk.rename(&from, &to).map_err(|source| Error::io("renaming", &from, source))?;
+        }
+    }
+    remove_companions(disk, db)?;
+    sync_directory(disk, db.parent().unwrap_or(db))
 }
 
 /// Removes what is beside a shard file; true where something was.
@@ -107,7 +123,7 @@ fn names_in(disk: &dyn Disk, directory: &Path) -> Result<Vec<String>, Error> {
 
 /// Makes a directory's entries durable.
 pub(super) fn sync_directory(disk: &dyn Disk, directory: &Path) -> Result<(), Error> {
-    disk.sync_directory(directory).map_err(|source| Error::io("syncing directory", directory, source))
+    disk.sync_directory(directory).map_err(|source| Error::io(SYNCING, directory, source))
 }
 
 /// Makes the write-ahead log of `db` durable. SQLite keeps one for as long as the database is open.
@@ -116,7 +132,8 @@ pub(super) fn sync_directory(disk: &dyn Disk, directory: &Path) -> Result<(), Er
 /// holds on it for this process (`fcntl` locks belong to the process, not to the descriptor).
 pub(super) fn sync_wal(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     let path = wal_path(db);
-    disk.open(&path).and_then(|wal| wal.sync()).map_err(|source| Error::io("syncing", &path, source))
+    let wal = disk.open(&path).map_err(|source| Error::io("opening", &path, source))?;
+    wal.sync().map_err(|source| Error::io(SYNCING, &path, source))
 }
 
 /// Sizes of a shard file and its log together, in bytes.

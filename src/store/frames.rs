@@ -35,6 +35,9 @@ impl Shared {
     /// Takes frames that were committed together, all of one shard, into memory and leaves them to the applier. Never waits for a
     /// file: `known` tells what was committed of a key before, where none has to be opened for it.
     pub(super) fn commit(&self, state: &Arc<ShardState>, frames: &[Frame], known: impl Fn(&Key) -> Option<Stored>) {
+        if state.is_given_up.load(Ordering::Acquire) {
+            return;
+        }
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
             self.expiries.note(&state.id, expires);
         }
@@ -57,15 +60,10 @@ impl Shared {
     /// Has `write` bring the next batch of the shard's frames into its file.
     pub(super) fn apply(&self, state: &Arc<ShardState>, write: impl FnOnce(&Batch) -> Result<(), Error>) -> Next {
         if state.poisoned().is_err() {
-            return Next::Nothing;
+            return self.leave(state);
         }
         let Some(batch) = state.overlay.take(APPLY_BATCH_FRAMES_MAX, APPLY_BATCH_BYTES_SOFT_MAX) else {
-            state.is_queued.store(false, Ordering::Release);
-            // A frame that came between the look and the flag found the flag still up.
-            if !state.overlay.is_empty() {
-                self.queue.push(state, self.gathered_at());
-            }
-            return Next::Nothing;
+            return self.leave(state);
         };
         let Err(error) = write(&batch) else {
             state.set_stuck(None);
@@ -76,7 +74,7 @@ impl Shared {
         let fault = Fault::of(&*self.config.disk, &error);
         if fault == Fault::Fatal {
             state.poison(&error);
-            return Next::Nothing;
+            return self.leave(state);
         }
         let is_full = fault == Fault::Full;
         let why = error.without_path();
@@ -87,6 +85,16 @@ impl Shared {
         state.set_stuck(Some(Stuck { is_full, why }));
         // Where it stops nobody will try again; what is in the journal is applied after the next start.
         if self.queue.stopping.is_cancelled() { Next::Nothing } else { Next::Later }
+    }
+
+    /// There is nothing to write for this shard now.
+    fn leave(&self, state: &Arc<ShardState>) -> Next {
+        state.is_queued.store(false, Ordering::Release);
+        // A frame that came between the look and the flag found the flag still up, and so did a new file.
+        if !state.overlay.is_empty() && state.poisoned().is_ok() {
+            self.queue.push(state, self.gathered_at());
+        }
+        Next::Nothing
     }
 }
 

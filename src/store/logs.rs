@@ -5,12 +5,15 @@
 //!                                     └── synced with all other files, before the journal forgets what is in it
 //! ```
 //!
+//! Any other program may open such a file at any moment. The last one that closes it brings in the log and removes it.
+//!
 //! To bring a log into its file takes several syncs and removes two files, which is most of what a shard costs that is used once. So
 //! that is put off until nobody waits for it. A short log costs next to nothing when the file is opened again.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::core::Core;
 use super::error::Error;
@@ -29,8 +32,8 @@ impl Core {
             for state in left {
                 let _changing = state.changing.lock();
                 let mut log = state.log.lock();
-                if *log == Log::Synced {
-                    *log = Log::Unsynced;
+                if let Log::Synced(batch) = *log {
+                    *log = Log::Unsynced(batch);
                 }
             }
         })
@@ -40,17 +43,35 @@ impl Core {
     fn sync_file(&self, state: &Arc<ShardState>, left: &mut Vec<Arc<ShardState>>) -> Result<(), Error> {
         // A shard on its way out is synced by whoever closes it, or leaves its log: wait for that.
         let changing = state.changing.lock();
+        if state.is_given_up.load(Ordering::Acquire) {
+            return Ok(());
+        }
         let shard = self.opened(&state.id);
-        if shard.is_none() && *state.log.lock() == Log::Unsynced {
+        let log = *state.log.lock();
+        if let (None, Log::Unsynced(batch)) = (&shard, log) {
             let synced = files::sync_wal(&*self.shared.config.disk, &self.shared.shard_path(&state.id));
-            synced.inspect_err(|error| self.spoil(state, error))?;
-            *state.log.lock() = Log::Synced;
-            left.push(Arc::clone(state));
+            match synced {
+                Err(error) if error.is_not_found() => self.sync_without_log(state)?,
+                synced => {
+                    synced.inspect_err(|error| self.spoil(state, error))?;
+                    *state.log.lock() = Log::Synced(batch);
+                    left.push(Arc::clone(state));
+                }
+            }
         }
         drop(changing);
         // Nobody closes it while it is held here.
         shard.map_or(Ok(()), |shard| shard.sync())?;
         state.poisoned()
+    }
+
+    /// Makes a closed file durable whose log somebody else has brought in. The caller holds the state's `changing` lock.
+    fn sync_without_log(&self, state: &ShardState) -> Result<(), Error> {
+        let synced = self.at_closed(state, |writer| {
+            writer.distrust();
+            Ok(())
+        });
+        synced.inspect_err(|error| self.spoil(state, error))
     }
 
     /// Makes the entries of these shards' files durable.
@@ -68,7 +89,9 @@ impl Core {
         state: &ShardState,
         work: impl FnOnce(&mut Writer) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let mut writer = self.writer(self.shared.shard_path(&state.id))?;
+        let path = self.shared.shard_path(&state.id);
+        let mut writer = self.writer(path.clone())?;
+        state.check_log(writer.batch(), &path)?;
         let done = work(&mut writer)?;
         if *state.log.lock() != Log::None {
             writer.sync()?;

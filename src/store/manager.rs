@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -303,7 +304,7 @@ impl Manager {
     /// Keys with committed frames that wait for their shard files.
     #[must_use]
     pub fn apply_backlog(&self) -> u64 {
-        self.shared.backlog.frames.load(std::sync::atomic::Ordering::Relaxed)
+        self.shared.backlog.frames.load(Ordering::Relaxed)
     }
 
     /// Whether so much waits that nothing more should be agreed on for now.
@@ -318,6 +319,12 @@ impl Manager {
     pub fn trouble(&self) -> Option<String> {
         let poisoned = self.failure().map(|error| error.without_path());
         poisoned.or_else(|| self.core.first(|state| state.stuck().map(|stuck| stuck.why)))
+    }
+
+    /// Why committed frames find no room in their files, if so.
+    #[must_use]
+    pub fn full(&self) -> Option<String> {
+        self.core.first(|state| state.stuck().filter(|stuck| stuck.is_full).map(|stuck| stuck.why))
     }
 
     /// The first error of a shard that was given up: a write or sync failed, or its file cannot be read. Nothing but
@@ -429,8 +436,9 @@ impl Subscriber for Subscription {
 
 fn sync_all(core: &Arc<Core>) -> Result<(), Error> {
     applier::run_inline(core);
-    let number = core.shared.backlog.arrived.load(std::sync::atomic::Ordering::SeqCst);
-    for state in core.states() {
+    let number = core.shared.backlog.arrived.load(Ordering::SeqCst);
+    // What a file that failed should have held is fetched from others.
+    for state in core.states().iter().filter(|state| !state.is_given_up.load(Ordering::Acquire)) {
         state.overlay.wait_past(number, || {
             state.poisoned()?;
             match state.stuck() {

@@ -48,6 +48,7 @@ mod queries;
 mod queue;
 mod readers;
 mod reads;
+mod renewing;
 pub mod replicator;
 mod rows;
 mod schema;

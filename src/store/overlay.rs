@@ -386,6 +386,11 @@ impl Overlay {
         self.slots.lock().by_key.is_empty()
     }
 
+    /// Whether a batch is on its way into the file.
+    pub(super) fn is_being_written(&self) -> bool {
+        self.slots.lock().in_flight.is_some()
+    }
+
     /// At most `limit` frames from `start` on and before `end`, in key order; does `also` at the moment that they are of.
     pub(super) fn excerpt(
         &self,

@@ -32,7 +32,8 @@ const POINT: &str = "\
     LIMIT 1";
 const POINT_AT: &str = "\
     SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
-        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd) FROM kv WHERE rowid = ?2";
+        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd) \
+        FROM kv WHERE rowid = ?2 AND key = ?1";
 const ROWS: &str = "\
     SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), value \
     FROM kv WHERE key >= ?1 AND key < ?2 ORDER BY key";
@@ -205,7 +206,7 @@ pub(super) fn place(conn: &Connection, key: &Key) -> rusqlite::Result<Option<i64
     conn.prepare_cached("SELECT rowid FROM kv WHERE key = ?1")?.query_row([key.as_str()], |row| row.get(0)).optional()
 }
 
-/// The same as [`point`], where the number of its live row is known.
+/// The same as [`point`], where the number of its live row is known; none where another program has renumbered the rows since.
 pub(super) fn point_at(conn: &Connection, key: &Key, place: i64) -> rusqlite::Result<Option<StoredRow>> {
     conn.prepare_cached(POINT_AT)?.query_row((key.as_str(), place), stored_row).optional()
 }

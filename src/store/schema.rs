@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use rusqlite::config::DbConfig;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 use serde::{Deserialize, Serialize};
@@ -135,10 +136,12 @@ fn empty_file() -> rusqlite::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Opens a connection that only reads. It never checkpoints, so it never waits for the writer nor makes it wait.
+/// Opens a connection that only reads. It never checkpoints, so it never waits for the writer nor makes it wait: not even as the
+/// last one that closes the file, which brings in the log and removes it unless told otherwise, `query_only` or not.
 pub(super) fn open_reader(disk: &dyn Disk, path: &Path) -> Result<Connection, Error> {
     let conn = connect(disk, path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     conn.pragma_update(None, "query_only", true).map_err(Error::sqlite("opening", path))?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(Error::sqlite("opening", path))?;
     add_functions(&conn).map_err(Error::sqlite("opening", path))?;
     Ok(conn)
 }

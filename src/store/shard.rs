@@ -64,7 +64,8 @@ impl Shard {
     pub(super) fn open(shared: &Arc<Shared>, state: &Arc<ShardState>) -> Result<Self, Error> {
         let (disk, path) = (&shared.config.disk, shared.shard_path(&state.id));
         let (conn, mut meta) = schema::open_writer(&**disk, &shared.config.root_dir, &path)?;
-        meta.is_synced |= meta.is_digest_saved && *state.log.lock() == Log::Synced;
+        state.check_log(meta.batch, &path)?;
+        meta.is_synced |= meta.is_digest_saved && matches!(*state.log.lock(), Log::Synced(_));
         state.overlay.resume_batches(meta.batch);
         if let Some(first) = queries::first_expiry(&conn).map_err(Error::sqlite("reading", &path))? {
             shared.expiries.note(&state.id, first);
@@ -306,6 +307,14 @@ impl Shard {
         self.inner.noticed(closed).map(|log| *self.inner.state.log.lock() = log)
     }
 
+    /// Closes the connections of a file that failed, and leaves all of it as it is.
+    pub(super) fn abandon(&self) {
+        self.inner.is_closed.store(true, Ordering::Release);
+        self.inner.readers.close();
+        let writer = self.inner.writer.lock().take();
+        writer.into_iter().for_each(Writer::abandon);
+    }
+
     /// Makes every applied frame durable; a failure spoils the shard.
     pub(super) fn sync(&self) -> Result<(), Error> {
         let synced = self.inner.writer.lock().as_mut().map_or(Ok(()), Writer::sync);
@@ -456,7 +465,7 @@ impl Inner {
     }
 
     /// Sends all rows of `query` in portions, until `send` fails.
-    fn stream(
+    pub(super) fn stream(
         &self,
         query: &ListQuery,
         mark: &mut dyn FnMut(),

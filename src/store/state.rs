@@ -1,8 +1,9 @@
 //! What is remembered of a shard whether or not its file is open.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -24,12 +25,15 @@ pub(super) struct ShardState {
     /// What is absent and not above this was deleted, and the deletion has been forgotten. It rises before anything that it makes
     /// up for is gone from the file. Zero where that was never looked into.
     gc_floor: AtomicI64,
-    unsettled: Mutex<BTreeSet<Key>>,
+    unsettled: Mutex<Unsettled>,
+    /// How many reasons there are to ask it.
     unsettled_count: AtomicUsize,
     /// One more for each handle of the file that is alive: of the open shard, and of closed ones that somebody still reads.
     pub(super) handles: Arc<()>,
     /// How often the file was given up.
     pub(super) discards: AtomicU64,
+    /// Its frames are kept no more: the file failed, and what it held is fetched from others once there is a new one.
+    pub(super) is_given_up: AtomicBool,
     /// What it left beside the file when it was closed. Changes under the next lock alone.
     pub(super) log: Mutex<Log>,
     /// Held while the file is being opened, closed or given up, so that none overtakes the other.
@@ -37,9 +41,18 @@ pub(super) struct ShardState {
     /// In the applier's queue or hands.
     pub(super) is_queued: AtomicBool,
     last_used: AtomicU64,
-    poison: OnceLock<Error>,
+    is_poisoned: AtomicBool,
+    poison: Mutex<Option<Error>>,
     /// Why frames wait for longer than they should, such as a full disk.
     stuck: Mutex<Option<Stuck>>,
+}
+
+/// What local reads have to wait for.
+#[derive(Debug, Default)]
+struct Unsettled {
+    keys: BTreeSet<Key>,
+    /// All keys: see `renewing.rs`.
+    is_lacking: bool,
 }
 
 /// Why a shard's frames wait.
@@ -69,7 +82,9 @@ impl ShardState {
             changing: Mutex::default(),
             is_queued: AtomicBool::new(false),
             last_used: AtomicU64::new(0),
-            poison: OnceLock::new(),
+            is_poisoned: AtomicBool::new(false),
+            poison: Mutex::default(),
+            is_given_up: AtomicBool::new(false),
             stuck: Mutex::default(),
         }
     }
@@ -109,6 +124,18 @@ impl ShardState {
         self.overlay.file_gone();
     }
 
+    /// Looks at the number of the last batch in a file that is opened again: an error where the log that was left beside it has gone,
+    /// and what was in it is not in the file.
+    pub(super) fn check_log(&self, batch: u64, path: &Path) -> Result<(), Error> {
+        match *self.log.lock() {
+            Log::Synced(left) | Log::Unsynced(left) if batch < left => {
+                let why = format!("batch {left} was in its log and is gone; the file ends with {batch}");
+                Err(Error::io("opening", path, io::Error::new(io::ErrorKind::InvalidData, why)))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// All that this node knows of the key, where memory can tell it: the file may be closed.
     pub(super) fn recall(&self, key: &Key) -> Option<Stored> {
         let (pending, moment) = self.overlay.look(Eyes::Protocol, key);
@@ -140,15 +167,30 @@ impl ShardState {
 
     /// Keeps the first error for good, and wakes those who wait for the shard.
     pub(super) fn poison(&self, error: &Error) {
-        if self.poison.set(error.clone()).is_ok() {
+        let mut poison = self.poison.lock();
+        if poison.is_none() {
             tracing::error!(shard = %self.id, %error, "the shard failed and is given up");
+            *poison = Some(error.clone());
+            self.is_poisoned.store(true, Ordering::Release);
         }
+        drop(poison);
         self.overlay.wake();
+    }
+
+    /// A new file takes the place of the one that failed. The caller holds `changing`.
+    pub(super) fn begin_anew(&self) {
+        *self.poison.lock() = None;
+        self.is_poisoned.store(false, Ordering::Release);
+        self.set_stuck(None);
+        self.is_given_up.store(false, Ordering::Release);
     }
 
     /// The first error that spoilt this shard.
     pub(super) fn poisoned(&self) -> Result<(), Error> {
-        self.poison.get().map_or(Ok(()), |error| Err(error.clone()))
+        if !self.is_poisoned.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        self.poison.lock().clone().map_or(Ok(()), Err)
     }
 
     pub(super) fn set_stuck(&self, stuck: Option<Stuck>) {
@@ -164,22 +206,35 @@ impl ShardState {
     }
 
     pub(super) fn unsettle(&self, keys: impl IntoIterator<Item = Key>) {
+        self.change_unsettled(|unsettled| unsettled.keys.extend(keys));
+    }
+
+    /// Whether what the file held is not all here, as it failed.
+    pub(super) fn set_lacking(&self, is_lacking: bool) {
+        self.change_unsettled(|unsettled| unsettled.is_lacking = is_lacking);
+    }
+
+    fn change_unsettled(&self, change: impl FnOnce(&mut Unsettled)) {
         let mut unsettled = self.unsettled.lock();
-        unsettled.extend(keys);
-        self.unsettled_count.store(unsettled.len(), Ordering::Release);
+        change(&mut unsettled);
+        let count = unsettled.keys.len() + usize::from(unsettled.is_lacking);
+        self.unsettled_count.store(count, Ordering::Release);
     }
 
     pub(super) fn settle(&self, key: &Key) {
         if self.unsettled_count.load(Ordering::Acquire) == 0 {
             return;
         }
-        let mut unsettled = self.unsettled.lock();
-        unsettled.remove(key);
-        self.unsettled_count.store(unsettled.len(), Ordering::Release);
+        self.change_unsettled(|unsettled| {
+            unsettled.keys.remove(key);
+        });
     }
 
     pub(super) fn is_settled(&self, key: &Key) -> bool {
-        self.unsettled_count.load(Ordering::Acquire) == 0 || !self.unsettled.lock().contains(key)
+        self.unsettled_count.load(Ordering::Acquire) == 0 || {
+            let unsettled = self.unsettled.lock();
+            !unsettled.is_lacking && !unsettled.keys.contains(key)
+        }
     }
 
     /// Whether no key of `range`, up to `last` where it is given, is unsettled.
@@ -188,7 +243,11 @@ impl ShardState {
             return true;
         }
         let unsettled = self.unsettled.lock();
+        if unsettled.is_lacking {
+            return false;
+        }
         let first = unsettled
+            .keys
             .range::<str, _>((std::ops::Bound::Included(range.start.as_str()), std::ops::Bound::Unbounded))
             .next();
         first.is_none_or(|first| {
@@ -221,7 +280,7 @@ impl ShardState {
     /// True where forgetting this state of a closed shard would lose nothing.
     pub(super) fn is_idle(&self) -> bool {
         !self.has_pending()
-            && self.poison.get().is_none()
+            && !self.is_poisoned.load(Ordering::Acquire)
             && *self.log.lock() == Log::None
             && !self.is_queued.load(Ordering::Acquire)
     }

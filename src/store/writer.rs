@@ -53,7 +53,8 @@ impl Fault {
                 _ if files::is_out_of_room(disk, path, 0) => Self::Full,
                 _ => Self::Fatal,
             },
-            Error::Rejected(_) => Self::Passing,
+            // One that is not ours to use, such as a newer version's: until somebody sees to it.
+            Error::Rejected(_) | Error::UnusableFile { .. } => Self::Passing,
             _ => Self::Fatal,
         }
     }
@@ -76,6 +77,8 @@ impl Fault {
 
 /// In the meta table of a file that was scrubbed: when that was.
 const SCRUBBED: &str = "scrubbed";
+/// In the same table, where another program brought in the log: written so that there is something to sync.
+const BROUGHT_IN: &str = "brought_in";
 
 /// What is beside the file of a closed shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -83,10 +86,11 @@ pub(super) enum Log {
     /// Nothing, as far as is known.
     #[default]
     None,
-    /// A log with what the file lacks, durable.
-    Synced,
+    /// A log with what the file lacks, up to this batch, durable. Another program that opens the file and closes it last brings it
+    /// in and removes it (<https://www.sqlite.org/wal.html>).
+    Synced(u64),
     /// The same, perhaps not durable yet.
-    Unsynced,
+    Unsynced(u64),
 }
 
 #[derive(Debug)]
@@ -102,6 +106,8 @@ pub(super) struct Writer {
     /// Log written since the last checkpoint, in bytes, roughly.
     logged: u64,
     gc_floor: Ballot,
+    /// The number of the last batch in the file.
+    batch: u64,
     digest: Tracked,
     /// The file holds it.
     is_digest_saved: bool,
@@ -124,6 +130,7 @@ impl Writer {
             is_entered: false,
             logged: meta.log_bytes,
             gc_floor: meta.gc_floor,
+            batch: meta.batch,
             is_digest_saved: meta.is_digest_saved,
             may_hold_digest: true,
             digest: meta.digest.map_or(Tracked::Unknown, Tracked::Known),
@@ -153,6 +160,7 @@ impl Writer {
             let (changes, is_digest_saved) = applied?;
             self.digest.change(&changes);
             (self.is_digest_saved, self.may_hold_digest) = (is_digest_saved, is_digest_saved);
+            self.batch = batch.number;
             if durable {
                 self.enter()?;
             }
@@ -194,10 +202,11 @@ impl Writer {
         for &frame in frames {
             let Placed { key, place, .. } = frame;
             let stored = match (filed(key), place) {
-                (Some(known), _) => known,
-                (None, Some(place)) => queries::point_at(&tx, key, place)?,
-                (None, None) => queries::point(&tx, key)?,
+                (Some(known), _) => Some(known),
+                (None, Some(place)) => queries::point_at(&tx, key, place)?.map(Some),
+                (None, None) => None,
             };
+            let stored = stored.map_or_else(|| queries::point(&tx, key), Ok)?;
             let change = apply_one(&tx, frame, stored, self.gc_floor)?;
             frame.pending.set_above_file(change.is_some());
             changes.push((bucket_of(key.as_str()), change.unwrap_or_default()));
@@ -228,6 +237,16 @@ impl Writer {
 
     pub(super) fn gc_floor(&self) -> Ballot {
         self.gc_floor
+    }
+
+    /// The number of the last batch in the file.
+    pub(super) fn batch(&self) -> u64 {
+        self.batch
+    }
+
+    /// Learns that another program brought the log into the file: nobody knows whether it synced anything.
+    pub(super) fn distrust(&mut self) {
+        (self.is_unsynced, self.logged) = (true, self.logged.max(1));
     }
 
     /// From now on absence means `floor`. In the same transaction the live rows of `forgotten` go that are not newer than
@@ -459,12 +478,17 @@ impl Writer {
     /// Makes every batch applied so far survive the loss of power.
     ///
     /// SQLite's checkpoint syncs the log before it copies from it, and the file before the log is used anew; so what
-    /// the file lacks is in the log, and a synced log is enough.
+    /// the file lacks is in the log, and a synced log is enough. Another program's checkpoint may have synced nothing (`PRAGMA
+    /// synchronous = OFF`). Where it left nothing to copy, one more row is written, with which ours syncs the whole file.
     pub(super) fn sync(&mut self) -> Result<(), Error> {
         if !self.is_unsynced {
             return Ok(());
         }
         self.save_digest()?;
+        let to_copy = self.log_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
+        if self.logged > 0 && to_copy == 0 {
+            schema::set_meta(&self.conn, BROUGHT_IN, 1).map_err(Error::sqlite("writing", &self.path))?;
+        }
         self.checkpoint_passive()?;
         files::sync_wal(&*self.disk, &self.path)?;
         self.enter()?;
@@ -481,7 +505,13 @@ impl Writer {
         self.save_digest()?;
         let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
         self.conn.set_db_config(no_checkpoint, true).map_err(Error::sqlite("closing", &self.path))?;
-        Ok(if self.is_unsynced { Log::Unsynced } else { Log::Synced })
+        Ok(if self.is_unsynced { Log::Unsynced(self.batch) } else { Log::Synced(self.batch) })
+    }
+
+    /// Closes a file that failed: nothing more is written to it.
+    pub(super) fn abandon(self) {
+        // Where SQLite does not take that either, it tries to bring in the log: it is no file of ours any more.
+        let _ = self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
     }
 
     /// Makes the entries of file and log durable, once: a process that died may have made them and not come to this.

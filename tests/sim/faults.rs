@@ -1,12 +1,16 @@
 //! What befalls a world: each fault in a line of the table, with what it does to one machine, or to all.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use outrigger::disk::{Disk, Kind};
 use outrigger::transport::memory::Ending;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rusqlite::{Connection, OpenFlags};
 
 use crate::disk::Class;
+use crate::program::DATA_DIR;
 use crate::sometimes::sometimes;
 use crate::story::tell;
 use crate::world::World;
@@ -25,10 +29,12 @@ const CHANGES_MAX: u64 = 40;
 const SLOW_MS_MAX: u64 = 30;
 
 /// What does not keep a node from voting for good: the world may have any number of them.
-const PASSING: [fn(&mut World, usize); 11] =
-    [kill, lose_power, cut_power_soon, lose_power_everywhere, pause, part, mend, jump, mislead, fill, slow_down];
+const PASSING: [fn(&mut World, usize); 12] =
+    [kill, lose_power, cut_power_soon, lose_power_everywhere, pause, part, mend, jump, mislead, fill, slow_down, visit];
 /// What costs a disk its vote: a minority of a world's disks, at most.
 const HARMING: [fn(&mut World, usize); 6] = [fail_sync, fail_write, rot, roll_back, empty, lie];
+/// What another program does to a file that it opens.
+const DEEDS: [&str; 4] = ["SELECT count(*) FROM kv", "PRAGMA wal_checkpoint(TRUNCATE)", "VACUUM", "REINDEX"];
 /// One event in so many is a harming one.
 const HARM_ONE_IN: u32 = 15;
 
@@ -161,6 +167,33 @@ fn slow_down(world: &mut World, machine: usize) {
     sometimes!("a disk was slow");
     world.machines[machine].disk.slow(by);
     world.relieve_later(machine);
+}
+
+/// Another program opens a shard's file, as an operator does with `sqlite3`.
+fn visit(world: &mut World, machine: usize) {
+    let disk = world.machines[machine].disk.mount();
+    let files = databases(&*disk, Path::new(DATA_DIR));
+    let deed = DEEDS[world.random.random_range(0..DEEDS.len())];
+    let Some(file) = files.get(world.random.random_range(0..files.len().max(1))) else { return };
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let visited = Connection::open_with_flags_and_vfs(file, flags, disk.sqlite_vfs().unwrap())
+        .and_then(|theirs| theirs.execute_batch(deed));
+    tell!("somebody does {deed:?} to {} of {}: {visited:?}", file.display(), world.machines[machine].host.name);
+    sometimes!(visited.is_ok(), "another program was in a shard's file");
+}
+
+/// The shard files below a directory, in order.
+fn databases(disk: &dyn Disk, directory: &Path) -> Vec<PathBuf> {
+    let mut names = disk.names(directory).unwrap_or_default();
+    names.sort();
+    let paths = names.iter().map(|name| directory.join(name));
+    paths
+        .flat_map(|path| match disk.kind(&path) {
+            Ok(Some(Kind::Directory)) => databases(disk, &path),
+            Ok(Some(Kind::File(_))) if path.extension().is_some_and(|extension| extension == "db") => vec![path],
+            _ => Vec::new(),
+        })
+        .collect()
 }
 
 fn fail_sync(world: &mut World, machine: usize) {

@@ -24,7 +24,7 @@ use crate::story::tell;
 const SEGMENT_BYTES: u64 = 24 * 1024;
 /// So short that copies are given up within a world's life.
 const UNUSED_DROP_AFTER: &str = "4s";
-const DATA_DIR: &str = "/data";
+pub(crate) const DATA_DIR: &str = "/data";
 /// As the program's own.
 const START_OVER_PAUSE: Duration = Duration::from_secs(2);
 

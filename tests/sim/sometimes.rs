@@ -21,6 +21,7 @@ pub(crate) const DECLARED: &[&str] = &[
     "the power failed in the middle of the node's work",
     "a disk was full",
     "a disk was slow",
+    "another program was in a shard's file",
     "a sync failed",
     "a write failed",
     "a bit rotted",

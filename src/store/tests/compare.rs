@@ -217,7 +217,7 @@ fn a_file_that_cannot_be_read_does_not_stand_in_the_others_way() {
     let summaries = manager.summaries().unwrap();
     assert_eq!(summaries.keys().collect::<Vec<_>>(), [&id("acme", "a")]);
     assert!(manager.open(&id("acme", "junk")).is_err(), "who asks for it is told");
-    close(&manager);
+    assert_eq!(manager.failures().iter().map(|(shard, _)| shard.clone()).collect::<Vec<_>>(), [id("acme", "junk")]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ mod discarding;
 mod expiry;
 mod lifecycle;
 mod model;
+mod outsiders;
 mod own;
 mod scrubbing;
 mod tombstones;

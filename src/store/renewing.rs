@@ -1,0 +1,103 @@
+//! Files that cannot be used any more, and the new ones that take their place.
+//!
+//! ```text
+//!   a file fails ─► nothing is read from it or written to it ─► set aside as <namespace>.db.lost ─► a new one begins, empty
+//! ```
+//!
+//! Whoever agrees on this shard with others has to get back from them what the file held (rule 13). Until then the shard is
+//! *lacking*: local reads of it are [`Error::Unsettled`].
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use super::core::Core;
+use super::error::Error;
+use super::files;
+use super::manager::Manager;
+use super::replicator::Rejection;
+use super::state::ShardState;
+use super::writer::Fault;
+use crate::types::ShardId;
+
+impl Manager {
+    /// The shards whose files cannot be used any more, with the first error of each.
+    #[must_use]
+    pub fn failures(&self) -> Vec<(ShardId, Error)> {
+        let failed = |state: &ShardState| Some((state.id.clone(), state.poisoned().err()?));
+        self.core.states().iter().filter_map(|state| failed(state)).collect()
+    }
+
+    /// Nothing is read from the file of a shard any more, nor written to it: it is damaged.
+    pub fn give_up(&self, shard: &ShardId, damage: String) {
+        let source = io::Error::new(io::ErrorKind::InvalidData, damage);
+        self.core.state(shard).poison(&Error::io("checking", &self.shard_path(shard), source));
+    }
+
+    /// From now on local reads of this shard are [`Error::Unsettled`], until [`Manager::has_all_again`].
+    pub fn lacks(&self, shard: &ShardId) {
+        self.core.state(shard).set_lacking(true);
+    }
+
+    /// All that the file held is here again.
+    pub fn has_all_again(&self, shard: &ShardId) {
+        if let Some(state) = self.core.known(shard) {
+            state.set_lacking(false);
+        }
+    }
+
+    /// Sets the file of a shard aside if it cannot be used, so that a new one begins: true where that was so. What it should have
+    /// held counts as lost from now on: [`Manager::sync_all`] waits for none of it, be there room for a new file or not. Blocking.
+    ///
+    /// Busy where somebody still reads the old one.
+    pub fn renew(&self, shard: &ShardId) -> Result<bool, Error> {
+        self.core.renew(shard)
+    }
+}
+
+impl Core {
+    fn renew(&self, id: &ShardId) -> Result<bool, Error> {
+        self.shared.check_open()?;
+        let state = self.state(id);
+        let _changing = state.changing.lock();
+        if state.poisoned().is_ok() && self.is_usable(&state)? {
+            return Ok(false);
+        }
+        state.is_given_up.store(true, Ordering::Release);
+        let open = self.open.write().remove(id);
+        if let Some(shard) = open {
+            shard.abandon();
+            self.release();
+        }
+        if state.has_open_file() || state.overlay.is_being_written() {
+            let why = "the file of a shard that failed is still in use; it is set aside soon";
+            return Err(Rejection::Busy(why.to_owned()).into());
+        }
+        files::set_aside(&*self.shared.config.disk, &self.shared.shard_path(id))?;
+        state.discards.fetch_add(1, Ordering::SeqCst);
+        state.file_gone();
+        self.shared.summaries.forget(id);
+        self.shared.expiries.forget(id);
+        // Whoever watches it begins again, once all of it is here.
+        self.shared.feed.lose_shard(id);
+        state.begin_anew();
+        if !state.overlay.is_empty() {
+            self.shared.queue.push(&state, self.shared.gathered_at());
+        }
+        Ok(true)
+    }
+
+    /// Whether the file is open, can be opened, or is not there. One that cannot is spoilt from then on. The caller holds the state's
+    /// `changing` lock.
+    fn is_usable(&self, state: &ShardState) -> Result<bool, Error> {
+        if self.is_open(&state.id) || !self.has_file(&state.id) {
+            return Ok(true);
+        }
+        match self.at_closed(state, |_| Ok(())) {
+            Err(error) if Fault::of(&*self.shared.config.disk, &error) == Fault::Fatal => {
+                state.poison(&error);
+                Ok(false)
+            }
+            opened => opened.map(|()| true),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Other programs in the shard files: they open, read, bring in logs, write the file anew, and close, at any moment.
+
+use std::path::{Path, PathBuf};
+
+use rusqlite::Connection;
+
+use super::*;
+use crate::store::{Error, ListQuery, OPEN_SHARDS_MAX, files};
+
+/// What an operator does with `sqlite3`, and what tools do that show databases.
+const DEEDS: [&str; 6] = [
+    "SELECT key, upd, hex(value) FROM kv",
+    "PRAGMA wal_checkpoint(TRUNCATE)",
+    "VACUUM",
+    "PRAGMA synchronous = OFF; PRAGMA wal_checkpoint(FULL)",
+    "REINDEX; ANALYZE",
+    // Works where nobody else has it open.
+    "PRAGMA journal_mode = DELETE",
+];
+
+fn visit(file: &Path, deed: &str) {
+    let theirs = Connection::open(file).unwrap();
+    theirs.busy_timeout(std::time::Duration::from_secs(10)).unwrap();
+    for statement in deed.split("; ") {
+        let mut statement = theirs.prepare(statement).unwrap();
+        let mut rows = statement.query([]).unwrap();
+        while rows.next().unwrap().is_some() {}
+    }
+}
+
+/// A store whose files a journal makes durable, and a shard in it.
+struct Store {
+    _dir: tempfile::TempDir,
+    manager: Arc<Manager>,
+    file: PathBuf,
+    count: i64,
+}
+
+impl Store {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let manager = Manager::new(dir.path()).unwrap();
+        manager.with_replicator(Arc::new(Durable));
+        let file = manager.shard_path(&id("", "a"));
+        Self { _dir: dir, manager, file, count: 0 }
+    }
+
+    /// Commits some rows, and waits until they are in the file.
+    fn write(&mut self) {
+        for _ in 0..20 {
+            self.count += 1;
+            commit(&self.manager, &put(&id("", "a"), &format!("k{}", self.count % 50), "v", self.count));
+        }
+        self.manager.open(&id("", "a")).unwrap().inner.flush().unwrap();
+    }
+
+    /// Closes the file to make room for others, its log beside it.
+    fn close(&self) {
+        for n in 0..OPEN_SHARDS_MAX {
+            self.manager.open(&id("other", &format!("n{n}"))).unwrap();
+        }
+        assert!(self.manager.cached(&id("", "a")).is_none());
+    }
+
+    fn check(&self) {
+        self.manager.sync_all().unwrap();
+        assert_eq!(self.manager.failures().len(), 0);
+        let shard = self.manager.open(&id("", "a")).unwrap();
+        for n in (1..=self.count).rev().take(50) {
+            assert!(shard.stored(&key(&format!("k{}", n % 50))).unwrap().unwrap().upd >= Ballot(n), "{n}");
+        }
+        assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
+    }
+}
+
+/// Whoever closed a file last brought in its log and removed it, and the node took its disk for broken: three SELECTs ended a
+/// cluster.
+#[test]
+fn closed_files_may_be_opened_by_anybody() {
+    let mut store = Store::new();
+    for deed in DEEDS {
+        store.write();
+        store.close();
+        assert!(files::bytes(&crate::disk::OsDisk, &files::wal_path(&store.file)) > 0, "{deed}");
+        visit(&store.file, deed);
+        store.check();
+        // Nor does it matter where the log is known to be synced.
+        store.write();
+        store.close();
+        store.manager.sync_all().unwrap();
+        visit(&store.file, deed);
+        store.check();
+    }
+}
+
+#[test]
+fn so_may_open_ones() {
+    let mut store = Store::new();
+    let _held = store.manager.open(&id("", "a")).unwrap();
+    for deed in &DEEDS[..5] {
+        store.write();
+        visit(&store.file, deed);
+        store.write();
+        store.check();
+    }
+}
+
+/// A client broke off a list, the shard was closed for another one, and the thread that still read removed the log as it ended.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_that_ends_last_leaves_the_log() {
+    let mut store = Store::new();
+    let large = Op::Put(Value::from(vec![b'x'; 400_000]));
+    (0..20).for_each(|n| commit(&store.manager, &frame(&id("", "a"), &format!("large {n}"), large.clone(), 1, 1)));
+    store.manager.sync_all().unwrap();
+    let shard = store.manager.get(&id("", "a")).await.unwrap();
+    let (reads, ends) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
+    let reader = Arc::clone(&shard.inner);
+    let list = std::thread::spawn(move || {
+        let mut is_first = true;
+        let send = &mut |_: Vec<_>| {
+            if std::mem::take(&mut is_first) {
+                reads.0.send(()).unwrap();
+                ends.1.recv().unwrap();
+            }
+            Ok(())
+        };
+        let _ = reader.stream(&ListQuery::prefix(""), &mut || (), send);
+    });
+    reads.1.recv().unwrap();
+    store.write();
+    drop(shard);
+    store.close();
+    let log = files::wal_path(&store.file);
+    assert!(files::bytes(&crate::disk::OsDisk, &log) > 0);
+    ends.0.send(()).unwrap();
+    list.join().unwrap();
+    assert!(files::bytes(&crate::disk::OsDisk, &log) > 0);
+    store.check();
+}
+
+/// A log that is not brought in but removed takes rows along. That is this shard's loss, and no other's.
+#[test]
+fn a_log_that_was_removed_is_missed() {
+    let mut store = Store::new();
+    store.write();
+    store.close();
+    std::fs::remove_file(files::wal_path(&store.file)).unwrap();
+    let error = store.manager.sync_all().unwrap_err();
+    assert!(error.to_string().contains("is gone") && !error.is_of_disk(), "{error}");
+    let failed = store.manager.failures();
+    assert_eq!(failed.iter().map(|(shard, _)| shard.clone()).collect::<Vec<_>>(), [id("", "a")]);
+}
+
+/// What failed is set aside with its log, and the shard goes on with a new file, to which comes what waited in memory.
+#[test]
+fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
+    let mut store = Store::new();
+    store.write();
+    store.close();
+    let sound = std::fs::read(&store.file).unwrap();
+    std::fs::write(&store.file, [0x5a; 9_000]).unwrap();
+    assert!(matches!(store.manager.open(&id("", "a")), Err(Error::Sqlite { .. })));
+    store.manager.lacks(&id("", "a"));
+    assert!(store.manager.renew(&id("", "a")).unwrap());
+    assert!(!store.manager.renew(&id("", "a")).unwrap(), "that one is sound");
+    let aside = store.file.with_file_name("a.db.lost");
+    assert!(std::fs::read(&aside).unwrap().starts_with(&[0x5a; 16]));
+    assert!(files::bytes(&crate::disk::OsDisk, &files::wal_path(&aside)) > 0);
+    let shard = store.manager.open(&id("", "a")).unwrap();
+    assert!(matches!(shard.read(&key("k1")), Err(Error::Unsettled)));
+    commit(&store.manager, &put(&id("", "a"), "new", "v", 1_000));
+    store.manager.sync_all().unwrap();
+    store.manager.has_all_again(&id("", "a"));
+    assert_eq!((value_of(&shard, "k1"), value_of(&shard, "new").unwrap()), (None, b"v".to_vec()));
+    // Somebody may still get at what it held.
+    std::fs::write(&aside, sound).unwrap();
+    let theirs = Connection::open(&aside).unwrap();
+    assert_eq!(theirs.query_row("SELECT count(*) FROM kv", [], |row| row.get::<_, i64>(0)).unwrap(), 20);
+}
