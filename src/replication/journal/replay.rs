@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::replication::register::{Address, Bundle, Entry, LocalWrite, Record, Restored};
+use crate::replication::register::{Address, Bundle, EVERY, Entry, LocalWrite, Record, Restored};
 use crate::types::{Ballot, ShardId};
 
 /// What opening a journal found.
@@ -79,7 +79,8 @@ impl Replay {
                 }
                 Entry::Refused(shard, upto) => {
                     let refused = self.refused.entry(shard.clone()).or_default();
-                    *refused = (*refused).max(*upto);
+                    // What was lost has been regained since (rule 13).
+                    *refused = if *refused == EVERY { *upto } else { (*refused).max(*upto) };
                 }
             }
         }

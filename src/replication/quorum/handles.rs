@@ -43,6 +43,8 @@ pub(super) struct Handles {
     pub(super) fetching: Arc<tokio::sync::Mutex<()>>,
     /// How many fetch some at this moment: peers that ask what is here wait for them.
     pub(super) fetches: watch::Sender<usize>,
+    /// The shards whose file failed here.
+    pub(super) lost: watch::Sender<BTreeSet<ShardId>>,
     /// The shards whose digests may be wrong.
     pub(super) suspects: Arc<Mutex<Suspects>>,
 }
@@ -139,6 +141,8 @@ pub(super) enum Error {
     TooManyRows,
     #[error("too few of the shard's replicas could be asked")]
     TooFewAsked,
+    #[error("no other node replicates the shard; `outrigger cluster recover` has this one go on with what it has")]
+    NobodyElse,
     #[error("records accepted before are still not settled after {SETTLE_WITHIN:?}: is there a quorum?")]
     Unsettled,
 }

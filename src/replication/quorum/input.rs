@@ -82,6 +82,7 @@ pub(super) enum Input {
         reply: oneshot::Sender<BTreeSet<usize>>,
     },
     Floors(Floors),
+    Lost(Lost),
     Voters {
         reply: oneshot::Sender<Voters>,
     },
@@ -108,6 +109,17 @@ pub(super) enum Floors {
     Refusals { reply: oneshot::Sender<Vec<ShardId>> },
     /// The shard's file has that floor.
     Raised { shard: ShardId, floor: Ballot },
+}
+
+/// What the core is told of shards whose file failed.
+#[derive(Debug)]
+pub(super) enum Lost {
+    /// To say so once it is written down which they are.
+    Noted { done: oneshot::Sender<()> },
+    /// These replicas have told all that they have of the shard, in this epoch, and it is on the disk.
+    Regained { shard: ShardId, epoch: u64, told: BTreeSet<usize>, done: oneshot::Sender<()> },
+    /// What is here of them is all there is: who runs the cluster says so.
+    TakenAsIs { done: oneshot::Sender<()> },
 }
 
 /// The replicas of a shard but for this one.

@@ -45,7 +45,7 @@ use async_trait::async_trait;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::catching_up::{copying, level, roots};
+use self::catching_up::{copying, level, lost, roots};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
 use self::core::Core;
@@ -190,6 +190,7 @@ impl QuorumReplicator {
             progress,
             fetching,
             fetches,
+            lost: watch::Sender::default(),
             suspects: Arc::default(),
         };
         let helpers = handles.clone();
@@ -209,6 +210,7 @@ impl QuorumReplicator {
         helping.spawn(roots::ask(helpers.clone()));
         helping.spawn(scrub::run(helpers.clone(), scrubbing, scrub_orders, scrub_shown));
         helping.spawn(expire::delete_expired(helpers.clone()));
+        helping.spawn(lost::regain_lost(helpers.clone()));
         helping.spawn(collect::collect(helpers, grace));
         core.bar_at_start(damage);
         shown.send_replace(core.status());

@@ -17,9 +17,11 @@
 //! there is a row at all. Making the row what the majority has gives this acceptor back what it accepted; no ballot, version or
 //! floor sinks, and no vote is taken back. Were as many files changed alike as make a majority, nobody could tell.
 //!
-//! **What it does not do.** A damaged file is reported and left: to drop it and fetch its rows anew would forget votes, which only
-//! a disk that gives up its name may (rule 12). A row that was added with a version above the floor, or whose version was raised,
-//! looks like a write that others missed, and spreads as one.
+//! A damaged file is given up where all other replicas are there, and its rows are fetched anew (rule 13). Otherwise it is reported
+//! and left: what can be read of it is better than nothing.
+//!
+//! **What it does not do.** A row that was added with a version above the floor, or whose version was raised, looks like a write that
+//! others missed, and spreads as one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -277,6 +279,10 @@ impl Scrubber {
         let bytes = open.bytes_on_disk();
         let own = open.clone();
         if let Some(damage) = blocking(move || own.damage()).await? {
+            if self.jury(shard).await.is_ok_and(|jury| jury.can_do_without_this_node()) {
+                self.handles.manager.give_up(shard, damage);
+                return Ok(None);
+            }
             findings.wrong.is_damaged = true;
             counter!(telemetry::SCRUB_FOUND, "kind" => "damage").increment(1);
             tracing::error!(%shard, damage, "the file of this shard is damaged; see docs/operations.md on OutriggerShardDamaged");
@@ -465,6 +471,13 @@ struct Jury {
     replicas: usize,
     /// This node is one of them.
     votes: bool,
+}
+
+impl Jury {
+    /// Whether all others are there, and are enough to have what this node would forget.
+    fn can_do_without_this_node(&self) -> bool {
+        self.votes && self.peers.len() + 1 == self.replicas && self.peers.len() >= majority(self.replicas)
+    }
 }
 
 /// A row to be set right.

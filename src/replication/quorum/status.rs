@@ -59,6 +59,8 @@ pub struct QuorumStatus {
     pub not_compared: Option<String>,
     /// Why this node must not vote.
     pub barred: Option<String>,
+    /// Shards on which it does not vote, as their files failed.
+    pub lost_shards: usize,
     /// Why this node can store nothing just now.
     pub full: Option<String>,
     /// Accepted records not known to be chosen.
@@ -130,7 +132,11 @@ impl QuorumStatus {
                 whole(corrected)
             )
         });
-        ahead.into_iter().chain(overshoot).chain(corrected).collect()
+        let lost = (self.lost_shards > 0).then(|| {
+            let count = self.lost_shards;
+            format!("the files of {count} shards failed here: their rows are fetched from the other replicas; the log names them")
+        });
+        ahead.into_iter().chain(overshoot).chain(corrected).chain(lost).collect()
     }
 
     /// `Ok` once this node has what the others have; otherwise what it waits for.

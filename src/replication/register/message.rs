@@ -123,6 +123,12 @@ pub enum Body {
 }
 
 impl Body {
+    /// True for what asks an acceptor for a promise, a vote, or what it holds.
+    #[must_use]
+    pub fn asks_acceptor(&self) -> bool {
+        matches!(self, Self::Prepare { .. } | Self::Accept { .. } | Self::Read { .. })
+    }
+
     /// True for what asks for a vote, or is one: good only among those who count the same votes. What is chosen is so in
     /// every epoch, and what a client asks too.
     #[must_use]

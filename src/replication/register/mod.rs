@@ -24,6 +24,7 @@ mod acceptor;
 mod action;
 mod bundles;
 mod direct;
+mod lost;
 mod message;
 #[cfg(all(test, feature = "model"))]
 mod model;
@@ -40,6 +41,7 @@ mod versions;
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
+pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};
 pub use proposer::{Proposer, ProposerConfig, ProposerCounts};
 pub use record::{LINEAGE_MAX, Lineage, LocalWrite, Record, Vote};

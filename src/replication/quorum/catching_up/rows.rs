@@ -195,7 +195,7 @@ impl<'a> With<'a> {
         }
     }
 
-    async fn fetch_raised(&mut self, shard: &ShardId) -> Result<(), Error> {
+    pub(super) async fn fetch_raised(&mut self, shard: &ShardId) -> Result<(), Error> {
         let mut answers = self.ask(&Request::Raised(shard.clone())).await?;
         while let Some(answer) = answers.next().await? {
             let Answer::Pairs(pairs) = answer else { return Err(Error::Incomplete) };

@@ -33,6 +33,7 @@ impl Core {
             no_quorum: self.no_quorum(),
             not_compared: self.not_compared(),
             barred: self.barred.clone(),
+            lost_shards: self.lost.len(),
             full: self.full(),
             pending: self.acceptor.pending(),
             unsettled: self.unsettled.len(),
@@ -70,7 +71,7 @@ impl Core {
     }
 
     pub(super) fn full(&self) -> Option<String> {
-        self.disk.full().map(str::to_owned).or_else(|| self.store_trouble.clone())
+        self.disk.full().map(str::to_owned).or_else(|| self.store_full.clone())
     }
 
     /// Whether a record chosen by others can be taken in, and will be on this disk before long.

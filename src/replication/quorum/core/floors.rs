@@ -14,6 +14,9 @@ impl Core {
     /// Whoever asks for what can't be had is told by the end of his waiting.
     pub(super) fn on_floors(&mut self, now: Now, asked: Floors) {
         match asked {
+            // What was chosen up to the floor is not all here.
+            Floors::Refuse { shard, epoch: Some(_), .. } | Floors::Vouch { shard, .. }
+                if self.acceptor.has_lost(&shard) => {}
             Floors::Replicas { shard, reply } => {
                 // Whoever asked and has gone needs no answer.
                 let _ = reply.send(self.all_replicas(&shard));

@@ -12,6 +12,7 @@ mod configuration;
 pub(super) mod disk;
 mod floors;
 mod homes;
+mod lost;
 mod meeting;
 mod metrics;
 mod outbox;
@@ -139,8 +140,10 @@ pub(super) struct Core {
     next_op: u64,
     seq: u64,
     barred: Option<String>,
-    /// What is wrong with the shard files, as of the last slow tick.
-    store_trouble: Option<String>,
+    /// Shards whose file failed here, and up to where this node may have voted on them.
+    lost: BTreeMap<ShardId, Ballot>,
+    /// That there is no room for the shard files, as of the last slow tick.
+    store_full: Option<String>,
     /// Takes no more updates, and tells these once none is under way.
     is_retiring: bool,
     retired: Vec<oneshot::Sender<()>>,
@@ -197,7 +200,8 @@ impl Core {
             // Boots in the high bits: the count rises across restarts without being written down.
             seq: handles.greeter.boot() << 40,
             barred: None,
-            store_trouble: None,
+            lost: BTreeMap::new(),
+            store_full: None,
             is_retiring: false,
             retired: Vec::new(),
             closing: None,
@@ -224,6 +228,7 @@ impl Core {
             self.unsettled.insert(address, ballot);
         }
         self.let_votes_go(self.handles.clock.now());
+        self.remember_lost();
         self.look_at_horizon(self.handles.clock.now());
         self.see_whether_level();
         self.update_reachable();
@@ -273,8 +278,12 @@ impl Core {
                 let _ = reply.send(self.peers.iter().map(|(slot, peer)| (*slot, peer.epoch)).collect());
             }
             Input::Meet { peer, met } => self.meet(now, &peer, met),
+            // Who asks wants all that was chosen with this node's vote.
+            Input::Settle { shard, .. } if self.acceptor.has_lost(&shard) => {}
+            Input::Inherited { .. } if !self.lost.is_empty() => {}
             Input::Settle { shard, done } => self.settle_upto(now, &shard, Ballot(i64::MAX), done),
             Input::Inherited { epoch, slot, done } => self.settle_inherited(now, epoch, slot, done),
+            Input::Lost(asked) => self.on_lost(now, asked),
             Input::Floors(asked) => self.on_floors(now, asked),
             Input::PromiseAbove { ballot, done } => self.promise_above(now, ballot, done),
             Input::Voters { reply } => {
@@ -378,6 +387,9 @@ impl Core {
             // What a restart left open is asked about at once: local reads of those keys wait for it.
             let (before, deadline) = (now.monotonic.saturating_sub(STALE_AFTER), now.monotonic + SETTLE_TIMEOUT);
             for (address, ballot) in self.acceptor.stale(before, SETTLE_AT_ONCE) {
+                if self.acceptor.has_lost(&address.shard) {
+                    continue;
+                }
                 self.next_op += 1;
                 let id = OpId(self.next_op);
                 match self.better_home(now, &address, true) {
@@ -387,6 +399,9 @@ impl Core {
                 }
             }
             for (shard, keys) in self.acceptor.stale_bundles(before, BUNDLES_AT_ONCE) {
+                if self.acceptor.has_lost(&shard) {
+                    continue;
+                }
                 self.proposer.settle_bundles(now, &shard, keys, true, deadline);
             }
         }
@@ -403,9 +418,9 @@ impl Core {
         }
         self.note_votes();
         self.look_at_horizon(now);
-        self.store_trouble = self.handles.manager.trouble();
-        if let Some(failure) = self.handles.manager.failure() {
-            self.bar(failure.without_path());
+        self.store_full = self.handles.manager.full();
+        for (shard, failure) in self.handles.manager.failures() {
+            self.given_up(&shard, &failure);
         }
         self.metrics.inbox.set(waiting as f64);
         self.metrics.update(self.proposer.counts(), self.acceptor.pending(), self.live());
@@ -465,7 +480,7 @@ impl Core {
 
     fn propose(&mut self, now: Now, proposal: Proposal, reply: oneshot::Sender<Decision>) {
         let Proposal { shard, key, update, timeout } = proposal;
-        if let Some(rejection) = self.unfit(update.is_read()) {
+        if let Some(rejection) = self.unfit(update.is_read()).or_else(|| self.missed_here(&shard)) {
             return self.tell(reply, Decision::Reject(rejection));
         }
         let within = timeout.unwrap_or(self.config.propose_timeout);

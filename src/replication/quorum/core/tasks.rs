@@ -35,7 +35,7 @@ pub(super) enum Task {
 }
 
 impl Task {
-    fn address(&self) -> &Address {
+    pub(super) fn address(&self) -> &Address {
         match self {
             Self::Message { message, .. } => &message.address,
             Self::Start(address)
@@ -89,7 +89,10 @@ impl Core {
             Ok(Some(stored)) => self.run_with(now, task, &stored),
             Ok(None) => self.park(now, task),
             Err(error) if self.handles.manager.is_passing(&error) => self.put_off(now, task, &error),
-            Err(error) => self.given_up(&task.address().shard, &error),
+            Err(error) => {
+                self.given_up(&task.address().shard, &error);
+                self.end_without_file(now, task);
+            }
         }
     }
 
@@ -143,14 +146,11 @@ impl Core {
             Err(error) if self.handles.manager.is_passing(&error) => {
                 tasks.into_iter().for_each(|task| self.put_off(now, task, &error));
             }
-            Err(error) => self.given_up(shard, &error),
+            Err(error) => {
+                self.given_up(shard, &error);
+                tasks.into_iter().for_each(|task| self.end_without_file(now, task));
+            }
         }
-    }
-
-    /// A shard file that cannot be used any more. Whose it is stands in the log alone: every client is told why it is refused.
-    fn given_up(&mut self, shard: &ShardId, error: &store::Error) {
-        tracing::error!(%shard, %error, "a shard file cannot be used");
-        self.bar(error.without_path());
     }
 
     /// A shard file that cannot be used just now: what was chosen waits for it, and what was asked is refused.
@@ -169,7 +169,7 @@ impl Core {
 
     /// A question is as good as lost: whoever asked asks again or runs into a deadline. What was chosen comes with the
     /// next comparison of rows.
-    fn let_go(&mut self, now: Now, task: Task, why: &Rejection) {
+    pub(super) fn let_go(&mut self, now: Now, task: Task, why: &Rejection) {
         self.missed |= task.is_chosen();
         match task {
             Task::Start(address) => self.proposer.not_begun(&address, why),

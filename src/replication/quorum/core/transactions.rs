@@ -27,7 +27,8 @@ impl Core {
     ) {
         let is_read = transaction.is_read();
         let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
-        if let Some(rejection) = self.unfit(is_read).or_else(|| shard.is_system().then(refused)) {
+        let unfit = self.unfit(is_read).or_else(|| self.missed_here(&shard));
+        if let Some(rejection) = unfit.or_else(|| shard.is_system().then(refused)) {
             return self.tell(reply, Decision::Reject(rejection));
         }
         let within = timeout.unwrap_or(self.config.propose_timeout);
@@ -145,7 +146,10 @@ impl Core {
         let BundleMessage { shard, body } = message;
         let refusal = match &body {
             // It takes no room.
-            BundleBody::Read { .. } => (self.barred.is_some() || self.me.is_none()).then_some(Refusal::Barred),
+            BundleBody::Read { .. } => {
+                let is_barred = self.barred.is_some() || self.me.is_none() || self.acceptor.has_lost(&shard);
+                is_barred.then_some(Refusal::Barred)
+            }
             _ => self.refusal(&shard),
         };
         if let Some(why) = refusal {

@@ -11,10 +11,15 @@ impl Core {
     /// What a message to the acceptor or learner of this node comes to.
     pub(super) fn on_message(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
         let Message { address, body } = message;
-        if let Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } = &body
-            && let Some(why) = self.refusal(&address.shard)
-        {
-            let body = Body::Refused { ballot: *ballot, above: Ballot::ZERO, why };
+        let refused = match &body {
+            Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => {
+                self.refusal(&address.shard).map(|why| (*ballot, why))
+            }
+            Body::Read { round, .. } if self.acceptor.has_lost(&address.shard) => Some((*round, Refusal::Barred)),
+            _ => None,
+        };
+        if let Some((ballot, why)) = refused {
+            let body = Body::Refused { ballot, above: Ballot::ZERO, why };
             return self.send(now, from, Message { address, body });
         }
         let answer = match body {
@@ -76,7 +81,7 @@ impl Core {
 
     /// Why this node does not vote on the keys of the shard just now.
     pub(super) fn refusal(&self, shard: &ShardId) -> Option<Refusal> {
-        if self.barred.is_some() || !self.decides_on(shard) {
+        if self.barred.is_some() || !self.decides_on(shard) || self.acceptor.has_lost(shard) {
             return Some(Refusal::Barred);
         }
         (self.disk.full().is_some() || self.is_overloaded()).then_some(Refusal::Full)

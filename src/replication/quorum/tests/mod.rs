@@ -5,6 +5,7 @@ mod expiring;
 mod gaining;
 mod leaving;
 mod level;
+mod lost;
 mod outbox;
 mod placing;
 mod played;

@@ -112,43 +112,6 @@ async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     }
 }
 
-/// What was chosen was not written down any more, and the node went on calling itself ready; and so did its next process.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_shard_file_fails_is_not_ready_and_says_why_after_a_restart_too() {
-    let dir = tempfile::tempdir().unwrap();
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
-    only.manager.get(&shard()).await.unwrap();
-    let file = rusqlite::Connection::open(only.manager.shard_path(&shard())).unwrap();
-    file.execute_batch("CREATE TRIGGER no BEFORE INSERT ON kv BEGIN SELECT RAISE(ABORT, 'broken'); END").unwrap();
-    only.accepted("k", put("v")).await;
-    gives_up(&only, "broken").await;
-    only.replicator.close().await;
-    drop(only);
-    let (_, recovered) = Journal::open(JournalConfig::at(dir.path()), 9).unwrap();
-    assert!(recovered.damage.unwrap().contains("broken"));
-}
-
-/// Clients of all shards were told the name of the one whose file was broken, and where it lay.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_broken_shard_file_is_not_named_to_the_clients_of_others() {
-    let dir = tempfile::tempdir().unwrap();
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
-    only.accepted("k", put("v")).await;
-    only.manager.get(&shard()).await.unwrap();
-    let secret = ShardId::parse("acme", "secret").unwrap();
-    std::fs::write(only.manager.shard_path(&secret), [0x5a; 9000]).unwrap();
-    let proposal = Proposal { shard: secret, key: key("k"), update: put("v"), timeout: Some(PATIENCE) };
-    let replicator = only.replicator.clone();
-    let asked = tokio::spawn(async move { replicator.propose(proposal).await });
-    gives_up(&only, "a shard's file").await;
-    let refused = asked.await.unwrap();
-    assert!(matches!(refused, Decision::Reject(Rejection::NoQuorum(_))), "{refused:?}");
-    let told = only.replicator.status().ready().unwrap_err();
-    assert!(!told.contains("secret"), "{told}");
-}
-
 /// A file system of its own, gone with the test.
 struct SmallDisk(TempDir);
 

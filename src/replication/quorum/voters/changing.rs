@@ -25,8 +25,8 @@ use crate::cluster::status::ChangeStatus;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::catching_up;
 use crate::replication::quorum::catching_up::rows::With;
-use crate::replication::quorum::handles::{Error, Handles, Scanned, connected};
-use crate::replication::quorum::input::Voters;
+use crate::replication::quorum::handles::{Error, Handles, Scanned, blocking, connected};
+use crate::replication::quorum::input::{Lost, Voters};
 use crate::replication::register::{Address, Lineage, Record};
 use crate::store::replicator::{Decision, Op, Proposal};
 use crate::store::update::{self, Condition, Update, Verdict};
@@ -400,6 +400,11 @@ async fn recover(handles: &Handles) -> Result<(), ChangeError> {
     let Voters { me: voting, peers, .. } = voters.ok_or_else(|| unavailable(Error::Stopping))?;
     // Those who are new do not vote, though they are there.
     let is_new = handles.greeter.founding().is_some();
+    let has_lost = !handles.lost.borrow().is_empty();
+    if has_lost && membership.voters().all(|voter| voting == Some(voter.replica())) {
+        // It decides alone already, and nobody else has what was in the files that failed here.
+        return take_as_is(handles).await;
+    }
     if !is_new
         && membership.quorums().is_met(|slot| voting == Some(slot) || peers.iter().any(|(peer, _)| *peer == slot))
     {
@@ -419,7 +424,19 @@ async fn recover(handles: &Handles) -> Result<(), ChangeError> {
         .ok_or(ChangeError::NotLost("this node has not heard of any configuration"))?;
     tracing::warn!(epoch = alone.epoch(), was = ?membership.voter_names(), "this node decides alone from now on, as it was told to");
     // As good as chosen: by the decision of whoever runs the cluster.
-    decree(handles, &alone, handles.clock.now().wall).await
+    decree(handles, &alone, handles.clock.now().wall).await?;
+    if has_lost { take_as_is(handles).await } else { Ok(()) }
+}
+
+/// Has this node vote again on shards whose files failed here, with whatever is in the new ones.
+async fn take_as_is(handles: &Handles) -> Result<(), ChangeError> {
+    let lost = handles.lost.borrow().clone();
+    for shard in lost {
+        let manager = handles.manager.clone();
+        blocking(move || manager.renew(&shard)).await.map_err(unavailable)?;
+    }
+    let taken = handles.ask(|done| Input::Lost(Lost::TakenAsIs { done })).await.map_err(unavailable)?;
+    taken.ok_or_else(|| unavailable(Error::Stopping))
 }
 
 /// Goes by this configuration, and tells it, with no vote: in a round of that time, or above what this node knows.

@@ -26,9 +26,10 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// Compares in every joint epoch in which this node is among the new voters. Ends with the driver.
 pub(in crate::replication::quorum) async fn follow(handles: Handles) {
-    let mut changes = handles.membership.subscribe();
+    let (mut changes, mut lost) = (handles.membership.subscribe(), handles.lost.subscribe());
     loop {
         let membership = changes.borrow_and_update().clone();
+        lost.mark_unchanged();
         let me = handles.me();
         let scanning = async {
             scan(&membership, me, &handles).await;
@@ -38,6 +39,8 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
         let is_another = |now: &Membership| now.epoch() != membership.epoch() || handles.me() != me;
         tokio::select! {
             () = scanning => {}
+            // What was in a file that failed was compared in vain.
+            _ = lost.changed() => {}
             changed = changes.wait_for(is_another) => if changed.is_err() {
                 return;
             },

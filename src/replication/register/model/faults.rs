@@ -57,6 +57,14 @@ pub(super) enum Fault {
     DrainedWithoutCondition,
     /// Rule 9: a write after a local one goes on from a round before that.
     DirectBelowLocalWrite,
+    /// Rule 13: a disk goes on voting without its shard's file.
+    VotesWithoutFile,
+    /// Rule 13: it counts itself to those who tell it what was in it.
+    RegainedFromOne,
+    /// Rule 13: it is told before what was accepted there is settled.
+    RegainedUnsettled,
+    /// Rule 13: it votes again before what it was told is on the disk.
+    RegainedUnsynced,
     /// Rule 15: an expired value is answered as absent, and its deletion is not written.
     ExpiredUnsettled,
     /// Rule 15: what had expired is deleted, whatever is there by now.
@@ -88,7 +96,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 32] = [
+    pub(super) const ALL: [Self; 36] = [
         Self::OldValueWhileUnflushed,
         Self::CeilingAfterTheReply,
         Self::NoFloorAfterRestart,
@@ -119,6 +127,10 @@ impl Fault {
         Self::NothingRefused,
         Self::LookBeforeSettling,
         Self::DropByVersion,
+        Self::VotesWithoutFile,
+        Self::RegainedFromOne,
+        Self::RegainedUnsettled,
+        Self::RegainedUnsynced,
         Self::ExpiredUnsettled,
         Self::CollectedUnseen,
     ];
@@ -134,6 +146,7 @@ impl Fault {
                 | Self::DropWithoutFloor
                 | Self::AbsentLowest
                 | Self::DropByVersion
+                | Self::VotesWithoutFile
         )
     }
 
@@ -175,6 +188,10 @@ impl Fault {
             Self::NothingRefused => ("10", "collecting without refusals"),
             Self::LookBeforeSettling => ("10", "comparing while old votes are open"),
             Self::DropByVersion => ("10", "dropping a tombstone that was chosen again above the floor"),
+            Self::VotesWithoutFile => ("13", "voting without the shard's file"),
+            Self::RegainedFromOne => ("13", "getting back what one other replica has"),
+            Self::RegainedUnsettled => ("13", "getting back rows while old votes are open"),
+            Self::RegainedUnsynced => ("13", "voting again before what was got back is on the disk"),
             Self::ExpiredUnsettled => ("15", "answering that a value has expired without writing its deletion"),
             Self::CollectedUnseen => ("15", "deleting an expired value whatever is there by now"),
         }

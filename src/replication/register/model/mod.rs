@@ -9,7 +9,7 @@
 //!   faults    the rules taken out, one by one: each must be caught
 //!   change    a change of voters               dead     messages that change nothing any more
 //!   local     writes of one node alone            restart   what a crash leaves
-//!   collection  deletions forgotten
+//!   collection  deletions forgotten                        lost      a file that a disk loses
 //! ```
 //!
 //! What is absent: several keys (registers of different keys share the floor and the ceiling alone),
@@ -24,6 +24,7 @@ mod dead;
 mod faults;
 pub(super) mod fingerprint;
 mod local;
+mod lost;
 mod node;
 mod oracle;
 mod restart;

@@ -32,6 +32,7 @@ impl World {
         node.waiting.clear();
         node.pulls.clear();
         self.restore_outbox(n, recovered.outbox);
+        self.find_lost(n);
         for (client, state) in scenario.clients.iter().zip(&mut self.clients) {
             state.1 &= client.node != n;
         }

@@ -33,6 +33,8 @@ pub(super) struct Budget {
     pub(super) collections: u8,
     /// A row that one node has and another missed is sent to it.
     pub(super) repairs: u8,
+    /// A disk loses its shard's file.
+    pub(super) losses: u8,
 }
 
 /// One client, which asks for one thing after the other.

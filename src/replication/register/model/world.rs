@@ -10,6 +10,7 @@ use super::change::{self, JOINT, NEW, OLD};
 use super::collection::Driver;
 use super::faults::{self, Fault};
 use super::fingerprint::{self, Fingerprint};
+use super::lost::Lost;
 use super::node::{Effect, Node, address, chosen, seed};
 use super::oracle::Oracle;
 use super::scenario::{Budget, Scenario};
@@ -78,6 +79,12 @@ pub(super) enum Step {
     Adopt(usize, usize),
     /// A fault: a node forgets a deletion that it knows to be chosen.
     Drop(usize),
+    /// A node's disk loses the shard's file.
+    Lose(usize),
+    /// A replica tells one that has lost it what it has.
+    Regain(usize, usize),
+    /// That one votes again.
+    Resume(usize),
 }
 
 #[derive(Debug, Clone)]
@@ -95,6 +102,8 @@ pub(super) struct World {
     pub(super) compared: Vec<u8>,
     /// Whoever has deletions forgotten.
     pub(super) driver: Driver,
+    /// The nodes that have lost their shard's file.
+    pub(super) lost: Vec<Option<Lost>>,
 }
 
 impl World {
@@ -113,6 +122,7 @@ impl World {
             published: OLD,
             compared: vec![0; scenario.nodes()],
             driver: Driver::Idle,
+            lost: vec![None; scenario.nodes()],
             scenario: scenario.clone(),
         }
     }
@@ -123,7 +133,7 @@ impl World {
             node.print.hash(&mut into);
         }
         let network = self.network.iter().fold(0_u128, |sum, packet| sum.wrapping_add(packet.print));
-        (network, &self.clients, self.left, self.published, &self.compared, &self.driver).hash(&mut into);
+        (network, &self.clients, self.left, self.published, &self.compared, &self.driver, &self.lost).hash(&mut into);
         self.oracle.hash(&mut into);
         into.done()
     }
@@ -157,6 +167,7 @@ impl World {
             steps.extend(copies.map(|(from, to)| Step::CopyVote(from, to)));
         }
         self.collecting_steps(&mut steps);
+        self.losing_steps(&mut steps);
         let mut seen: Vec<u128> = Vec::new();
         if self.scenario.next.is_some() {
             steps.extend(change::next_epoch(self).map(|_| Step::Publish));
@@ -278,6 +289,12 @@ impl World {
                 return to;
             }
             Step::Drop(n) => self.drop_once_chosen(n),
+            Step::Lose(n) => self.lose_file(n),
+            Step::Resume(n) => self.vote_again(n),
+            Step::Regain(from, to) => {
+                self.regain(from, to);
+                return to;
+            }
         }
         match step {
             Step::Sync(n)
@@ -287,6 +304,8 @@ impl World {
             | Step::Settle(n)
             | Step::Forget(n)
             | Step::Drop(n)
+            | Step::Lose(n)
+            | Step::Resume(n)
             | Step::Install(n) => n,
             _ => 0,
         }
@@ -518,19 +537,21 @@ impl World {
     /// An acceptor refuses questions of an older epoch, which its asker makes nothing of: it asks anew once it is told.
     fn deliver(&mut self, packet: &Packet) -> usize {
         let Packet { from, to, message, epoch, .. } = packet;
-        let is_question = matches!(message.body, Body::Prepare { .. } | Body::Accept { .. } | Body::Read { .. });
-        if !is_question || *epoch == self.nodes[*to].installed.epoch {
+        if !message.body.asks_acceptor() || *epoch == self.nodes[*to].installed.epoch {
             self.receive(*from, *to, message.clone());
         }
         *to
     }
 
-    fn receive(&mut self, from: usize, to: usize, message: Message) {
+    pub(super) fn receive(&mut self, from: usize, to: usize, message: Message) {
         let scenario = self.scenario.clone();
         let fault = scenario.fault;
         let node = self.node(to);
         let (now, known) = (node.now(), node.known());
         let Message { address, body } = message;
+        if body.asks_acceptor() && node.acceptor.has_lost(&address.shard) {
+            return;
+        }
         let reply = match body {
             Body::Prepare { ballot, holds } => faults::prepare(fault, node, &address, ballot, holds),
             Body::Accept { record, .. } => {

@@ -107,6 +107,8 @@ pub(super) fn small() -> Vec<Scenario> {
             .mortal(0b010)
             .lost(in_a_row)
             .budget(|left| (left.crashes, left.repairs) = (1, 1)),
+        file_lost("a shard's file is lost, increments, a read"),
+        file_lost_before_a_crash("a shard's file is lost, and the node crashes").client(0, [increment()]),
     ]
 }
 
@@ -203,6 +205,8 @@ pub(super) fn large() -> Vec<Scenario> {
             .client(0, [del(), take("a")])
             .client(2, [read()])
             .adopting(),
+        file_lost("a shard's file is lost, increments, a read, a crash").budget(|left| left.crashes = 1),
+        file_lost_beside_a_crash("a shard's file is lost where another node crashes").budget(|left| left.settles = 1),
         Scenario::new("a voter added, an increment, a read")
             .client(0, [increment()])
             .client(3, [read()])
@@ -295,6 +299,11 @@ pub(super) fn of(fault: Fault) -> Scenario {
             collected(name, 0).client(0, [take("a")]).client(2, [read()]).lost(in_a_row).without_commits()
         }
         Fault::DropByVersion => deletion_chosen_again(name),
+        Fault::VotesWithoutFile | Fault::RegainedFromOne => {
+            nobody().seeded(0b101).client(1, [read()]).lost(apart).budget(|left| left.losses = 1)
+        }
+        Fault::RegainedUnsettled => file_lost_beside_a_crash(name),
+        Fault::RegainedUnsynced => file_lost_before_a_crash(name),
         Fault::ExpiredUnsettled => expired(name),
         Fault::CollectedUnseen => collected_beside_a_put(name),
     };
@@ -310,6 +319,33 @@ fn expired(name: &'static str) -> Scenario {
 fn collected_beside_a_put(name: &'static str) -> Scenario {
     let both = Scenario::new(name).expiring(0b111).client(0, [put("7")]).client(1, [collect(), read()]);
     both.without_commits()
+}
+
+/// A disk loses its shard's file beside an increment and a read of nodes that do not hear of each other.
+fn file_lost(name: &'static str) -> Scenario {
+    let asked = Scenario::new(name).client(0, [increment()]).client(1, [increment(), read()]);
+    asked.ahead(1).lost(apart).budget(|left| left.losses = 1)
+}
+
+/// Nodes 1 and 2 vote for a value, and node 0 forgets it as it crashes.
+fn file_lost_beside_a_crash(name: &'static str) -> Scenario {
+    let asked = Scenario::new(name).client(0, [increment(), read()]).slow_disks(0b001).mortal(0b001);
+    asked.lost(read_with_two).budget(|left| (left.crashes, left.losses) = (1, 1))
+}
+
+/// Node 0, which holds a value with node 1, loses its file, and what it has got back since, as it crashes.
+fn file_lost_before_a_crash(name: &'static str) -> Scenario {
+    let asked = Scenario::new(name).seeded(0b011).client(2, [read()]).slow_disks(0b001).mortal(0b001);
+    asked.lost(through_node_0).without_commits().budget(|left| (left.crashes, left.losses) = (1, 1))
+}
+
+/// Node 1 votes for what node 0 writes, and hears of nothing else; nor does it hear of node 2.
+fn read_with_two(from: usize, to: usize, body: &Body) -> bool {
+    match (from, to) {
+        (0, 1) => matches!(body, Body::Read { .. } | Body::Commit { .. }),
+        (1, 0) => matches!(body, Body::Held { .. }),
+        _ => from + to == 3,
+    }
 }
 
 /// A value that these hold, and deletions that are forgotten.

@@ -1,0 +1,83 @@
+//! Getting back what the files of shards held that failed here (rule 13).
+//!
+//! ```text
+//!   it is written down that this disk does not vote on the shard ─► a new file ─► all that a quorum without this node has ─► votes again
+//! ```
+//!
+//! What the file held was chosen: a majority had accepted it. So every quorum that does without this node has somebody who did.
+//! He settles what he had accepted, and then tells his rows.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::rows::With;
+use crate::replication::quorum::Input;
+use crate::replication::quorum::handles::{Error, Handles, blocking};
+use crate::replication::quorum::input::{Lost, Voters};
+use crate::types::ShardId;
+
+/// How long after a failed try the next is made.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Sees to all of them, one after the other. Ends with the driver.
+pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
+    let mut lost = handles.lost.subscribe();
+    let mut told_of = BTreeSet::new();
+    loop {
+        let shards = lost.borrow_and_update().clone();
+        told_of.retain(|shard| shards.contains(shard));
+        for shard in &shards {
+            match regain(shard, &handles).await {
+                Ok(()) => tracing::info!(%shard, "what the lost file of this shard held is here again"),
+                Err(Error::Stopping) => return,
+                Err(error) if told_of.insert(shard.clone()) => {
+                    tracing::warn!(%shard, %error, "what the lost file of this shard held cannot be had now; it is asked for again");
+                }
+                Err(error) => tracing::debug!(%shard, %error, "nor now"),
+            }
+        }
+        let is_done = lost.borrow().is_empty();
+        tokio::select! {
+            changed = lost.changed() => if changed.is_err() {
+                return;
+            },
+            () = tokio::time::sleep(RETRY), if !is_done => {}
+        }
+    }
+}
+
+async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), Error> {
+    // Before the journal may forget what was in the file.
+    handles.ask(|done| Input::Lost(Lost::Noted { done })).await?.ok_or(Error::Stopping)?;
+    let voters = handles.ask(|reply| Input::Voters { reply }).await?;
+    let Voters { me, peers, membership } = voters.ok_or(Error::Stopping)?;
+    let (quorums, epoch) = (membership.quorums_on(shard), membership.epoch());
+    let replicas = quorums.replicas();
+    if replicas.iter().all(|slot| me == Some(*slot)) {
+        // The file stays as it is: there is no other.
+        return Err(Error::NobodyElse);
+    }
+    let (manager, of) = (handles.manager.clone(), shard.clone());
+    blocking(move || manager.renew(&of)).await?;
+    let (mut told, mut why) = (BTreeSet::new(), None);
+    // All who are there, as their files may lack something, too.
+    for (slot, peer) in peers.into_iter().filter(|(slot, _)| replicas.contains(slot)) {
+        match fetch(&peer, shard, handles).await {
+            Ok(()) => drop(told.insert(slot)),
+            Err(error) => why = Some(error),
+        }
+    }
+    if !quorums.is_met(|slot| told.contains(&slot)) {
+        return Err(why.unwrap_or(Error::TooFewAsked));
+    }
+    let regained = |done| Input::Lost(Lost::Regained { shard: shard.clone(), epoch, told, done });
+    handles.ask(regained).await?.ok_or(Error::TooFewAsked)
+}
+
+/// Fetches what this peer has, with what it had only accepted before.
+async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), Error> {
+    let mut with = With::new(peer, handles);
+    with.level(shard).await?;
+    // One that was chosen again has the version that it had, and outranks what came in between.
+    with.fetch_raised(shard).await
+}

@@ -1,0 +1,121 @@
+//! Rule 13: a disk that lost one shard's file.
+
+use super::*;
+
+fn other() -> ShardId {
+    ShardId::parse("acme", "other").unwrap()
+}
+
+async fn update_of(node: &Node, shard: ShardId, update: Update) -> Decision {
+    let timeout = Some(PATIENCE);
+    node.replicator.propose(Proposal { shard, key: key("k"), update, timeout }).await
+}
+
+fn break_file(node: &Node) {
+    let file = node.manager.shard_path(&shard());
+    std::fs::write(&file, vec![0x5a; std::fs::metadata(&file).unwrap().len().try_into().unwrap()]).unwrap();
+}
+
+/// One file that could not be read took the node's vote on all shards, and the same fault on two nodes the cluster's.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
+    let mut cluster = Cluster::start().await;
+    for n in 0..50 {
+        cluster.nodes[0].accepted(&format!("k{n}"), put("v")).await;
+    }
+    for node in &cluster.nodes {
+        node.has("k49", "v").await;
+        node.manager.sync_all().unwrap();
+    }
+    for n in [1, 2] {
+        cluster
+            .restart_after(n, |dir| {
+                let file = dir.join("acme/orders.db");
+                std::fs::write(&file, vec![0x5a; 40_000]).unwrap();
+            })
+            .await;
+        let node = &cluster.nodes[n];
+        node.status_is("whole", |status| status.reachable == NAMES.len()).await;
+        // Whoever asks for a key of it finds out.
+        let read = node.accepted("k7", Update::read()).await.after.unwrap();
+        assert_eq!(read.value, Value::from("v"));
+        assert!(matches!(update_of(node, other(), put("w")).await, Decision::Accept(_)));
+        assert_eq!(node.replicator.status().barred, None);
+        let is_set_aside = || node.manager.shard_path(&shard()).with_file_name("orders.db.lost").exists();
+        until("a new file", async || is_set_aside()).await;
+        for key in ["k0", "k49"] {
+            until(key, async || {
+                let open = node.manager.get(&shard()).await;
+                open.is_ok_and(|open| open.read(&self::key(key)).is_ok_and(|row| row.is_some()))
+            })
+            .await;
+        }
+        node.ready().await;
+    }
+    // They vote again: without the one that always had it.
+    cluster.isolate(0);
+    cluster.nodes[1].status_is("two", |status| status.reachable == 2).await;
+    assert_eq!(cluster.nodes[1].accepted("k7", Update::read()).await.after.unwrap().value, Value::from("v"));
+    cluster.nodes[2].accepted("k7", put("w")).await;
+}
+
+/// A vote that the lost file had taken with it was given again, to another: what had been acknowledged was gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
+    let mut cluster = Cluster::start().await;
+    cluster.isolate(2);
+    cluster.nodes[0].status_is("two", |status| status.reachable == 2).await;
+    cluster.nodes[0].accepted("k", put("only here and on the next")).await;
+    cluster.nodes[1].has("k", "only here and on the next").await;
+    cluster.nodes[1].manager.sync_all().unwrap();
+    cluster.nodes[1].manager.get(&shard()).await.unwrap().checkpoint().await.unwrap();
+    cluster.stop(0).await;
+    cluster.rejoin(2);
+    break_file(&cluster.nodes[1]);
+    cluster.nodes[1].manager.forget_cached(&shard());
+    for n in [2, 1] {
+        let asked = cluster.nodes[n].update("k", Update::read()).await;
+        assert!(!matches!(&asked, Decision::Accept(outcome) if outcome.after.is_none()), "{asked:?}");
+    }
+    cluster.start_off(0, 0).await;
+    let value = Value::from("only here and on the next");
+    until("all vote again", async || {
+        matches!(cluster.nodes[2].update("k", Update::read()).await,
+            Decision::Accept(outcome) if outcome.after.as_ref().is_some_and(|row| row.value == value))
+    })
+    .await;
+}
+
+/// Where there is nobody else, the other shards go on, also after a restart, and whoever runs the node decides.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_alone_goes_on_with_its_other_shards() {
+    let dir = tempfile::tempdir().unwrap();
+    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
+    only.ready().await;
+    only.accepted("k", put("v")).await;
+    only.manager.sync_all().unwrap();
+    let secret = only.manager.shard_path(&shard());
+    only.stop().await;
+    std::fs::write(&secret, [0x5a; 9_000]).unwrap();
+    for _ in 0..2 {
+        let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
+        only.ready().await;
+        until("refused for want of others", async || {
+            let refused = only.update("k", put("w")).await;
+            assert!(!matches!(refused, Decision::Accept(_)));
+            matches!(refused, Decision::Reject(Rejection::NoQuorum(why)) if why.contains("file") && !why.contains("orders"))
+        })
+        .await;
+        assert!(matches!(update_of(&only, other(), put("w")).await, Decision::Accept(_)));
+        only.replicator.close().await;
+        only.transport.close().await;
+        let _ = only.manager.close().await;
+    }
+    assert_eq!(std::fs::read(&secret).unwrap(), [0x5a; 9_000], "nobody else has it");
+    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
+    only.ready().await;
+    only.replicator.recover().await.unwrap();
+    only.accepted("k", put("w")).await;
+    assert!(secret.with_file_name("orders.db.lost").exists());
+    only.stop().await;
+}

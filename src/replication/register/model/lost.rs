@@ -1,0 +1,91 @@
+//! A disk that loses its shard's file in these worlds, and gets back from others what was in it (rule 13).
+//!
+//! ```text
+//!   the file goes ─► no votes ─► one replica after the other has settled what it had accepted, and tells its row ─► votes again
+//! ```
+
+use super::change;
+use super::faults::Fault;
+use super::node::{address, chosen};
+use super::world::{Step, World};
+use crate::types::Ballot;
+
+/// A node that has yet to get back what its file held.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Lost {
+    /// Up to where it may have voted.
+    upto: Ballot,
+    /// The replicas that have told it, as bits.
+    told: u8,
+}
+
+impl World {
+    /// All of that which can happen next.
+    pub(super) fn losing_steps(&self, steps: &mut Vec<Step>) {
+        let nodes = || 0..self.nodes.len();
+        if self.left.losses > 0 {
+            steps.extend(nodes().filter(|n| self.nodes[*n].row().is_some()).map(Step::Lose));
+        }
+        for (n, lost) in self.lost.iter().enumerate() {
+            let Some(lost) = lost else { continue };
+            let can_tell = |from: &usize| *from != n && lost.told & 1 << from == 0 && self.can_tell_all(*from);
+            steps.extend(nodes().filter(can_tell).map(|from| Step::Regain(from, n)));
+            if self.may_vote_again(n, lost) {
+                steps.push(Step::Resume(n));
+            }
+        }
+    }
+
+    /// Whether all that was chosen with this replica's vote is a row there.
+    fn can_tell_all(&self, n: usize) -> bool {
+        let is_settled = self.nodes[n].acceptor.pending_of(&address().shard).next().is_none();
+        self.lost[n].is_none() && (is_settled || self.scenario.fault == Some(Fault::RegainedUnsettled))
+    }
+
+    pub(super) fn lose_file(&mut self, n: usize) {
+        self.left.losses -= 1;
+        let goes_on = self.scenario.fault == Some(Fault::VotesWithoutFile);
+        let node = self.node(n);
+        let upto = node.acceptor.effective(&address(), &node.known());
+        node.stored.clear();
+        node.gc_floor = Ballot::ZERO;
+        // The journal has forgotten what was in the file.
+        node.disk.chosen.clear();
+        if !goes_on {
+            node.acceptor.lose(&address().shard);
+            self.lost[n] = Some(Lost { upto, told: 0 });
+        }
+    }
+
+    /// A restart finds what is wrong with the file again, be it in the journal yet or not, and asks anew.
+    pub(super) fn find_lost(&mut self, n: usize) {
+        if let Some(lost) = &mut self.lost[n] {
+            lost.told = 0;
+            self.node(n).acceptor.lose(&address().shard);
+        }
+    }
+
+    pub(super) fn regain(&mut self, from: usize, to: usize) {
+        if let Some(row) = self.nodes[from].row() {
+            self.receive(from, to, chosen(&row));
+        }
+        if let Some(lost) = &mut self.lost[to] {
+            lost.told |= 1 << from;
+        }
+    }
+
+    /// Whether a quorum without it has told all, and that is on the disk.
+    fn may_vote_again(&self, n: usize, lost: &Lost) -> bool {
+        let fault = self.scenario.fault;
+        let itself = if fault == Some(Fault::RegainedFromOne) { 1 << n } else { 0 };
+        let quorums = change::quorums(&self.scenario, self.nodes[n].installed.epoch);
+        let is_durable = self.nodes[n].unsynced.is_empty() || fault == Some(Fault::RegainedUnsynced);
+        is_durable && quorums.is_met(|slot| (lost.told | itself) & 1 << slot != 0)
+    }
+
+    pub(super) fn vote_again(&mut self, n: usize) {
+        if let Some(lost) = self.lost[n].take() {
+            self.node(n).acceptor.regain(&address().shard, lost.upto);
+        }
+    }
+}
