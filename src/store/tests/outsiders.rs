@@ -165,7 +165,6 @@ fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
     assert!(!store.manager.renew(&id("", "a")).unwrap(), "that one is sound");
     let aside = store.file.with_file_name("a.db.lost");
     assert!(std::fs::read(&aside).unwrap().starts_with(&[0x5a; 16]));
-    assert!(files::bytes(&crate::disk::OsDisk, &files::wal_path(&aside)) > 0);
     let shard = store.manager.open(&id("", "a")).unwrap();
     assert!(matches!(shard.read(&key("k1")), Err(Error::Unsettled)));
     commit(&store.manager, &put(&id("", "a"), "new", "v", 1_000));

@@ -114,13 +114,14 @@ impl Core {
                 }
             }
             Task::Message { .. } | Task::Install(..) | Task::Bundle { .. } => {}
-            // A round builds on what a majority holds, and needs to know nothing of what is here.
-            Task::Start(_) if self.acceptor.has_lost(&task.address().shard) => {
-                self.run_with(now, task, &store::Stored::default());
-            }
             task @ (Task::Start(_) | Task::Accept { .. }) => {
                 let why = "this node's file of the shard failed, and is being replaced; try again soon";
-                self.let_go(now, task, &Rejection::Busy(why.to_owned()));
+                match self.missed_here(&task.address().shard) {
+                    Some(why) => self.let_go(now, task, &why),
+                    // A round builds on what a majority holds, and needs to know nothing of what is here.
+                    None if matches!(task, Task::Start(_)) => self.run_with(now, task, &store::Stored::default()),
+                    None => self.let_go(now, task, &Rejection::Busy(why.to_owned())),
+                }
             }
         }
     }
