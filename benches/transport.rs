@@ -134,6 +134,42 @@ fn one_way(bencher: Bencher, bytes: usize) {
     });
 }
 
+const CALLS: usize = 16;
+const ANSWERS: usize = 16;
+const ANSWER_BYTES: usize = 1024 * 1024;
+
+/// Calls at the same time, answered with a mebibyte again and again: what a node that catches up gets out of a fast link.
+#[divan::bench(sample_count = 5)]
+fn bulk(bencher: Bencher) {
+    let (runtime, a, b) = pair();
+    let mut calls = b.inbox.calls;
+    runtime.spawn(async move {
+        let answer = Bytes::from(vec![7; ANSWER_BYTES]);
+        while let Some(call) = calls.recv().await {
+            let answer = answer.clone();
+            tokio::spawn(async move {
+                for _ in 0..ANSWERS {
+                    call.answers.send(answer.clone()).await.expect("a caller that listens");
+                }
+            });
+        }
+    });
+    bencher.counter(BytesCount::new(CALLS * ANSWERS * ANSWER_BYTES)).bench_local(|| {
+        let asking = (0..CALLS).map(|_| {
+            let (transport, to_b) = (Arc::clone(&a.transport), b.node.clone());
+            runtime.spawn(async move {
+                let mut answers = transport.call(&to_b, Bytes::from_static(b"bulk")).await.expect("a connection");
+                while let Some(answer) = answers.recv().await {
+                    assert_eq!(answer.expect("a connection").len(), ANSWER_BYTES);
+                }
+            })
+        });
+        for asked in asking.collect::<Vec<_>>() {
+            runtime.block_on(asked).expect("no panic");
+        }
+    });
+}
+
 /// The same round trip over one stream of bare quinn, with nothing above it: what the transport is measured against.
 #[divan::bench(args = [64, 4096], min_time = Duration::from_secs(2))]
 fn round_trip_of_bare_quinn(bencher: Bencher, bytes: usize) {

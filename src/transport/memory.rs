@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::dialer::{Connector, Dialer, Outcome};
-use super::refusal::{Refusals, Stage};
+use super::refusal::{Refusals, Stage, no_room};
 use super::registry::{Admission, Registry};
 use super::{
     CALL_ANSWERS_MAX, CallError, Greeter, HELLO_BYTES_MAX, Inbox, InboxSender, Lane, Link, REQUEST_BYTES_MAX, Refusal,
@@ -254,6 +254,8 @@ impl Shared {
             Err(format!("two nodes are called {}", self.node))
         } else if hello.len() > HELLO_BYTES_MAX {
             Err(format!("a hello of {} bytes", hello.len()))
+        } else if !self.registry.has_room(&peer.node) {
+            Err(no_room())
         } else {
             self.greeter.check(&peer.node, hello)
         };

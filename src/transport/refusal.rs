@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use metrics::Counter;
 use parking_lot::Mutex;
 
-use super::Refusal;
+use super::{PEERS_MAX, Refusal};
 use crate::telemetry::PEERS_REFUSED;
 use crate::types::NodeId;
 
@@ -76,6 +76,11 @@ impl Refusals {
     pub(super) fn all(&self) -> Vec<Refusal> {
         self.known.lock().iter().cloned().collect()
     }
+}
+
+/// Why a peer too many is refused.
+pub(super) fn no_room() -> String {
+    format!("no room for another peer: a node has at most {PEERS_MAX}; run fewer nodes in one cluster")
 }
 
 impl Refusal {

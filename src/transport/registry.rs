@@ -76,6 +76,21 @@ struct Peer<L> {
     learnt: u64,
 }
 
+impl<L> Inner<L> {
+    /// Peers that are away are forgotten where others need their place.
+    fn has_room(&self, node: &NodeId) -> bool {
+        self.peers.len() < PEERS_MAX
+            || self.peers.contains_key(node)
+            || self.peers.values().any(|peer| !peer.is_connected())
+    }
+}
+
+impl<L> Peer<L> {
+    fn is_connected(&self) -> bool {
+        self.link.is_some() || self.ending.is_some()
+    }
+}
+
 impl<L: Standing> Registry<L> {
     pub(super) fn new() -> Self {
         let inner = Inner { peers: HashMap::new(), dialled: HashMap::new() };
@@ -123,6 +138,11 @@ impl<L: Standing> Registry<L> {
         Knowledge { learnt: peer.learnt, stands }
     }
 
+    /// Whether another connection to `node` may be kept: a peer too many is told so before it counts on one.
+    pub(super) fn has_room(&self, node: &NodeId) -> bool {
+        self.inner.read().has_room(node)
+    }
+
     /// Decides, being the smaller node, whether to keep `link`, whose other end knows `theirs`.
     pub(super) fn admit(&self, link: &Arc<L>, theirs: Knowledge) -> Admission<L> {
         self.put(link, |old| {
@@ -138,11 +158,11 @@ impl<L: Standing> Registry<L> {
 
     fn put(&self, link: &Arc<L>, gives_way: impl FnOnce(&L) -> bool) -> Admission<L> {
         let mut inner = self.inner.write();
+        if !inner.has_room(link.node()) {
+            return Admission::TooMany;
+        }
         if inner.peers.len() >= PEERS_MAX && !inner.peers.contains_key(link.node()) {
-            inner.peers.retain(|_, peer| peer.link.is_some() || peer.ending.is_some());
-            if inner.peers.len() >= PEERS_MAX {
-                return Admission::TooMany;
-            }
+            inner.peers.retain(|_, peer| peer.is_connected());
         }
         let peer = inner.peers.entry(link.node().clone()).or_insert(Peer { link: None, ending: None, learnt: 0 });
         if let Some(old) = &peer.link
@@ -262,6 +282,27 @@ mod tests {
         registry.remove(&second);
         registry.over(&second);
         assert!(matches!(registry.obey(&third), Admission::Kept(None)));
+    }
+
+    #[test]
+    fn a_peer_too_many_finds_no_room_until_one_is_away() {
+        let registry = Registry::new();
+        let peer = |n: usize| {
+            let node = NodeId::parse(&format!("n{n}")).unwrap();
+            Arc::new(Fake { node, run: 1, token: 10, closed: AtomicBool::new(false) })
+        };
+        let peers: Vec<_> = (0..=PEERS_MAX).map(peer).collect();
+        let (one_more, others) = peers.split_last().unwrap();
+        for peer in others {
+            assert!(registry.has_room(peer.node()) && matches!(registry.admit(peer, UNKNOWING), Admission::Kept(None)));
+        }
+        assert!(!registry.has_room(one_more.node()));
+        assert!(matches!(registry.admit(one_more, UNKNOWING), Admission::TooMany));
+        assert!(registry.has_room(others[7].node()), "it has its place");
+        registry.remove(&others[7]);
+        registry.over(&others[7]);
+        assert!(registry.has_room(one_more.node()));
+        assert!(matches!(registry.admit(one_more, UNKNOWING), Admission::Kept(None)));
     }
 
     #[test]

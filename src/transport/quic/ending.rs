@@ -2,6 +2,8 @@
 
 use quinn::{ConnectionError, VarInt};
 
+use crate::transport::refusal::no_room;
+
 /// The hellos do not fit.
 pub(super) const REFUSED: u32 = 1;
 /// Another connection of the pair stands.
@@ -55,6 +57,7 @@ impl Ending {
                 let reason = String::from_utf8_lossy(&close.reason).into_owned();
                 match u32::try_from(close.error_code.into_inner()).unwrap_or(0) {
                     REFUSED => Self::Refused(reason),
+                    TOO_MANY => Self::Refused(no_room()),
                     DUPLICATE => Self::Duplicate,
                     MYSELF => Self::Myself,
                     _ => Self::Broken(reason),

@@ -19,9 +19,10 @@ use crate::transport::identity::Sources;
 use crate::transport::tls::Identity;
 use crate::types::NodeId;
 
-/// A peer that was silent for so long is gone.
+/// A peer that leaves what it was sent without an answer for so long is gone.
 const IDLE_TIMEOUT_MS: u32 = 3_000;
-/// Four chances to break the silence before it is taken for an absence.
+/// After so long without a packet either way the peer is asked for one, and asked again until it answers. The time above
+/// begins with the first question: a peer that falls silent is noticed after up to 3.7 s.
 const KEEP_ALIVE: Duration = Duration::from_millis(700);
 /// First guess of the round trip: nodes are near each other, and a lost first packet should not cost a second.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
@@ -31,10 +32,13 @@ const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const BIDI_STREAMS_MAX: u32 = CALLS_PER_PEER_MAX as u32 + 4;
 /// Unidirectional streams: the lanes.
 const UNI_STREAMS_MAX: u32 = 2;
-/// What one peer may send unread. Room for every stream to be full: answers that nobody reads must not stop votes.
-const WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (BIDI_STREAMS_MAX + UNI_STREAMS_MAX);
-/// What one peer may leave unacknowledged, in bytes.
-const SEND_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
+/// What one peer may send unread. Room for every stream to be full, requests one way and answers the other: what nobody
+/// reads must not stop votes.
+const WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (2 * BIDI_STREAMS_MAX + UNI_STREAMS_MAX);
+/// What one peer may leave unacknowledged, in bytes. Never the bound that is met: a vote would wait until a part of the
+/// bulk has arrived, and no priority helps what is not let in. Each stream's own window bounds what it has under way, and
+/// quinn counts up to as much again that is acknowledged, while it holds a piece of it.
+const SEND_WINDOW_BYTES: u64 = 2 * WINDOW_BYTES as u64;
 /// Asked of the kernel, which may give less: room for what arrives while this process waits for a core.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// First packets of strangers that wait to be looked at.

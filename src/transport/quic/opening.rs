@@ -28,7 +28,7 @@ use super::lanes;
 use super::link::{QuicLink, say};
 use super::shared::{Shared, canonical};
 use crate::transport::dialer::{Connector, Outcome};
-use crate::transport::refusal::Stage;
+use crate::transport::refusal::{Stage, no_room};
 use crate::transport::registry::{Admission, Knowledge, Registry};
 use crate::transport::{HELLO_BYTES_MAX, certificate, wire};
 use crate::types::NodeId;
@@ -109,6 +109,8 @@ enum Stop {
     Malformed(String),
     /// Its hello does not fit.
     Refuse(String),
+    /// Other peers take up all the room.
+    TooMany,
     /// Close with this code, quietly.
     Quiet(u32, Outcome),
 }
@@ -152,6 +154,11 @@ impl Shared {
             Stop::Refuse(reason) => {
                 close(&connection, REFUSED, &reason);
                 self.refusals.note(Stage::Hello, addr, Some(&node), &reason);
+                Outcome::Refused
+            }
+            Stop::TooMany => {
+                close(&connection, TOO_MANY, &no_room());
+                self.refusals.note(Stage::Hello, addr, Some(&node), &no_room());
                 Outcome::Refused
             }
             Stop::Malformed(reason) => {
@@ -208,6 +215,9 @@ impl Shared {
             ))),
             (order, _) => {
                 self.greeter.check(node, &hello).map_err(Stop::Refuse)?;
+                if !self.registry.has_room(node) {
+                    return Err(Stop::TooMany);
+                }
                 if order == Ordering::Greater {
                     self.decide(talk, run, hello).await
                 } else {
@@ -256,7 +266,7 @@ fn admitted(admission: Admission<QuicLink>) -> Result<Option<Arc<QuicLink>>, Sto
     match admission {
         Admission::Kept(before) => Ok(before),
         Admission::Duplicate => Err(Stop::Quiet(DUPLICATE, Outcome::Connected)),
-        Admission::TooMany => Err(Stop::Quiet(TOO_MANY, Outcome::Refused)),
+        Admission::TooMany => Err(Stop::TooMany),
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod doors;
 mod rolling;
+mod slow;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -14,9 +15,10 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 
 use super::doorway::HANDSHAKES_PER_HOST_MAX;
+use super::link::QuicLink;
 use super::{Config, Error, QuicTransport};
 use crate::transport::tests::{Harness, OverQuic, Peer, node, polite, soon, until};
-use crate::transport::{Event, INBOX_EVENTS_MAX, tls};
+use crate::transport::{Event, INBOX_EVENTS_MAX, PEERS_MAX, tls};
 
 fn with_key(harness: &OverQuic, name: &str, key: &str) -> Config {
     let identity = tls::Identity::KeyFile(harness.file(&format!("key of {name}"), key));
@@ -346,6 +348,28 @@ async fn a_port_that_is_taken_is_named() {
     let config = Config { listen: a.addr, ..harness.config("b") };
     let error = QuicTransport::start(config, polite()).map(drop).unwrap_err().to_string();
     assert!(error.contains(&a.addr.to_string()), "{error}");
+}
+
+/// Its connection was closed without a word, and nobody could tell why it had no peers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_too_many_is_told_the_bound() {
+    let harness = OverQuic::default();
+    let (mut a, raw) = harness.start_with(harness.config("a"), polite()).await;
+    let mut b = harness.start("b", polite()).await;
+    b.transport.dial(a.addr);
+    b.up("a").await;
+    a.up("b").await;
+    let connection = raw.shared.registry.get(&b.node).unwrap().connection().clone();
+    for n in 1..PEERS_MAX {
+        let other = node(&format!("n{n}"));
+        let link = QuicLink::new(connection.clone(), other, b.addr, 1, 1, &metrics::Counter::noop());
+        raw.shared.registry.obey(&Arc::new(link));
+    }
+    let c = harness.start("c", polite()).await;
+    c.transport.dial(a.addr);
+    let bound = format!("a node has at most {PEERS_MAX}");
+    assert_eq!(a.refusal(&bound).await.node, Some(c.node.clone()));
+    assert_eq!(c.refusal(&bound).await.node, Some(a.node.clone()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,133 @@
+//! A link that takes longer for what is sent than the nodes for sending it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::transport::tests::{Harness, OverQuic, Peer, polite, soon, until};
+
+/// 10 Mbit/s: so many bytes in so long.
+const BYTES_PER_TICK: usize = 2_500;
+const TICK: Duration = Duration::from_millis(2);
+/// How many packets a router keeps before it drops: a tenth of a second.
+const ROUTER_PACKETS_MAX: usize = 86;
+const DATAGRAM_BYTES_MAX: usize = 65_536;
+
+/// Carries packets to one node and back.
+struct SlowLink {
+    /// Where to dial it.
+    addr: SocketAddr,
+    /// How many bytes came back from the node.
+    returned: Arc<AtomicUsize>,
+}
+
+impl SlowLink {
+    async fn to(node: SocketAddr) -> Self {
+        let near = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        let far = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        far.connect(node).await.unwrap();
+        let addr = near.local_addr().unwrap();
+        let (to_node, from_caller) = mpsc::channel(ROUTER_PACKETS_MAX);
+        let (to_caller, from_node) = mpsc::channel(ROUTER_PACKETS_MAX);
+        let (there, returned) = (Arc::default(), Arc::default());
+        let (near_in, far_in) = (Arc::clone(&near), Arc::clone(&far));
+        tokio::spawn(async move {
+            let mut packet = vec![0; DATAGRAM_BYTES_MAX];
+            // The first packet tells where the answers go.
+            let (bytes, caller) = near_in.recv_from(&mut packet).await.unwrap();
+            near_in.connect(caller).await.unwrap();
+            let _ = to_node.try_send(packet[..bytes].to_vec());
+            tokio::spawn(take_in(far_in, to_caller));
+            take_in(near_in, to_node).await;
+        });
+        tokio::spawn(pass_on(from_caller, far, there));
+        tokio::spawn(pass_on(from_node, near, Arc::clone(&returned)));
+        Self { addr, returned }
+    }
+
+    fn returned(&self) -> usize {
+        self.returned.load(Ordering::Relaxed)
+    }
+}
+
+async fn take_in(socket: Arc<UdpSocket>, router: mpsc::Sender<Vec<u8>>) {
+    let mut packet = vec![0; DATAGRAM_BYTES_MAX];
+    while !router.is_closed() {
+        if let Ok(bytes) = socket.recv(&mut packet).await {
+            // What finds no room is lost, as everywhere.
+            let _ = router.try_send(packet[..bytes].to_vec());
+        }
+    }
+}
+
+async fn pass_on(mut router: mpsc::Receiver<Vec<u8>>, socket: Arc<UdpSocket>, passed: Arc<AtomicUsize>) {
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut credit = 0;
+    while let Some(packet) = router.recv().await {
+        while credit < packet.len() {
+            ticks.tick().await;
+            credit += BYTES_PER_TICK;
+        }
+        credit -= packet.len();
+        let _ = socket.send(&packet).await;
+        passed.fetch_add(packet.len(), Ordering::Relaxed);
+    }
+}
+
+async fn slowly_connected(harness: &OverQuic) -> (Peer, Peer, SlowLink) {
+    let (mut a, mut b) = (harness.start("a", polite()).await, harness.start("b", polite()).await);
+    let link = SlowLink::to(b.addr).await;
+    a.transport.dial(link.addr);
+    a.up("b").await;
+    b.up("a").await;
+    (a, b, link)
+}
+
+const CALLS: usize = 16;
+const ANSWER_BYTES: usize = 1024 * 1024;
+
+/// Has `b` answer `a` without end.
+async fn ask_for_bulk(a: &Peer, b: &mut Peer) {
+    for _ in 0..CALLS {
+        let mut answers = a.transport.call(&b.node, Bytes::from_static(b"bulk")).await.unwrap();
+        let call = soon("a call", b.inbox.calls.recv()).await.unwrap();
+        let answer = Bytes::from(vec![7; ANSWER_BYTES]);
+        tokio::spawn(async move { while call.answers.send(answer.clone()).await.is_ok() {} });
+        tokio::spawn(async move { while matches!(answers.recv().await, Some(Ok(_))) {} });
+    }
+}
+
+/// What passes the link in 1.7 s. A write waits 2 s for its votes.
+const PASSED_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// Sixteen answers of a mebibyte filled what quinn keeps for the whole connection. A vote, or a small call, then waited until
+/// a part of them had arrived: for up to 17 seconds, where a write waits for two.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn votes_and_small_calls_do_not_wait_for_bulk_on_a_slow_link() {
+    let harness = OverQuic::default();
+    let (mut a, mut b, link) = slowly_connected(&harness).await;
+    ask_for_bulk(&a, &mut b).await;
+    until("bulk", || (link.returned() > ANSWER_BYTES).then_some(())).await;
+    for round in 0..10 {
+        let before = link.returned();
+        b.send(&a, "a vote");
+        assert_eq!(a.message("b").await, "a vote");
+        let passed = link.returned() - before;
+        assert!(passed < PASSED_BYTES_MAX, "{round}: {passed} bytes of bulk before a vote");
+
+        let before = link.returned();
+        let mut answers = b.transport.call(&a.node, Bytes::from_static(b"small")).await.unwrap();
+        let call = soon("a call", a.inbox.calls.recv()).await.unwrap();
+        call.answers.send(call.request.clone()).await.unwrap();
+        assert_eq!(soon("an answer", answers.recv()).await.unwrap().unwrap(), "small");
+        let passed = link.returned() - before;
+        assert!(passed < PASSED_BYTES_MAX, "{round}: {passed} bytes of bulk before a small call");
+    }
+}
