@@ -14,6 +14,7 @@
 
 mod card;
 mod dial;
+mod digest;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -33,12 +34,12 @@ use tokio_util::sync::CancellationToken;
 pub use self::card::Card;
 use self::dial::Dialer;
 pub use self::dial::{ADDRESSES_PER_SEED_MAX, Dns, LOOKUP_INTERVAL, Resolve};
-pub use self::socket::GOSSIP_BYTES_MAX;
+pub use self::digest::GOSSIP_BYTES_MAX;
 use self::socket::{Line, Opener};
-use crate::transport::Transport;
+use crate::transport::{Link, Transport};
 use crate::types::NodeId;
 
-/// How many peers are shown; more are ignored.
+/// How many other nodes the gossip tells of. One more is left out, and the log says so.
 pub const PEERS_MAX: usize = 1024;
 /// How many seeds may be configured.
 pub const SEEDS_MAX: usize = 256;
@@ -47,6 +48,9 @@ pub const SEEDS_MAX: usize = 256;
 const DEAD_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 /// How often to gossip, unless configured otherwise.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
+/// How many connected nodes are told of a change at once; more hear of it from these, or when it is their turn. Each is
+/// told with a digest, which grows with the cluster, too.
+const TOLD_AT_ONCE_MAX: usize = 32;
 /// How many of the low bits of a generation count restarts of the gossip alone; the others are the time of its start.
 const RESTART_BITS: u32 = 16;
 
@@ -304,9 +308,12 @@ impl Shared {
         };
         let said = self.said.lock().clone();
         let pairs = said.card.pairs(said.left).into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-        chitchat::spawn_chitchat(chitchat, pairs, &Opener(self.line.clone()))
+        let opener = Opener::new(self.line.clone());
+        let handle = chitchat::spawn_chitchat(chitchat, pairs, &opener)
             .await
-            .map_err(|e| Error::Start { node: config.node.clone(), reason: format!("{e:#}") })
+            .map_err(|e| Error::Start { node: config.node.clone(), reason: format!("{e:#}") })?;
+        opener.serve(handle.chitchat());
+        Ok(handle)
     }
 }
 
@@ -321,11 +328,13 @@ struct Session {
     handle: ChitchatHandle,
     /// The malformed states counted already.
     malformed: HashSet<(ChitchatId, Version)>,
+    /// Whose turn it is to be told of a change, among those that are heard.
+    turn: usize,
 }
 
 impl Session {
     fn new(shared: Arc<Shared>, handle: ChitchatHandle) -> Self {
-        Self { shared, handle, malformed: HashSet::new() }
+        Self { shared, handle, malformed: HashSet::new(), turn: 0 }
     }
 
     async fn run(mut self, stop: CancellationToken) -> Ended {
@@ -381,13 +390,19 @@ impl Session {
     }
 
     /// chitchat picks among the nodes it knows to be live; those that are connected but not yet (or no longer) heard
-    /// from are greeted from here, and everyone is when there is something to say `at_once`.
-    fn gossip_to_the_unheard(&self, peers: &[Peer], at_once: bool) {
-        for link in self.shared.transport.links() {
-            if at_once || !peers.iter().any(|peer| peer.live && peer.node == link.node) {
-                // It fails only when the server has ended, which `run` notices.
-                let _ = self.handle.gossip(link.addr);
-            }
+    /// from are greeted from here, and so are others when there is something to say `at_once`.
+    fn gossip_to_the_unheard(&mut self, peers: &[Peer], at_once: bool) {
+        let is_heard = |link: &Link| {
+            let found = peers.binary_search_by(|peer| peer.node.cmp(&link.node));
+            found.is_ok_and(|at| peers.get(at).is_some_and(|peer| peer.live))
+        };
+        let (heard, mut greeted): (Vec<_>, Vec<_>) = self.shared.transport.links().into_iter().partition(is_heard);
+        if at_once {
+            greeted.extend(in_turn(heard, &mut self.turn));
+        }
+        for link in greeted {
+            // It fails only when the server has ended, which `run` notices.
+            let _ = self.handle.gossip(link.addr);
         }
     }
 
@@ -397,8 +412,11 @@ impl Session {
         let mut malformed = HashSet::new();
         let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
         let mut names = HashMap::new();
-        for (id, state) in chitchat.node_states() {
-            let heard = live.contains(id);
+        // Those that are heard first: they are not left out for others that are gone.
+        let mut states: Vec<_> =
+            chitchat.node_states().iter().map(|(id, state)| (live.contains(id), id, state)).collect();
+        states.sort_by_key(|(heard, ..)| !heard);
+        for (heard, id, state) in states {
             let (node, card, left) = match read(id, state) {
                 Ok(Some(known)) => known,
                 Ok(None) => continue,
@@ -411,9 +429,12 @@ impl Session {
                 continue;
             }
             if latest.len() >= PEERS_MAX && !latest.contains_key(&node) {
+                if heard {
+                    self.shared.line.tell_too_many(node.as_str());
+                }
                 continue;
             }
-            names.insert(id.gossip_advertise_addr, node.clone());
+            names.entry(id.gossip_advertise_addr).or_insert_with(|| node.clone());
             // One that is heard before one that is not: the clock may have been set back between.
             let rank = (heard, id.generation_id);
             if latest.get(&node).is_none_or(|(heard, generation, _)| rank >= (*heard, *generation)) {
@@ -443,6 +464,14 @@ impl Session {
         }
         malformed.insert(key);
     }
+}
+
+/// The next [`TOLD_AT_ONCE_MAX`] of `all`, or all, from the one whose `turn` it is.
+fn in_turn<T: Clone>(all: Vec<T>, turn: &mut usize) -> Vec<T> {
+    let told = all.len().min(TOLD_AT_ONCE_MAX);
+    let first = *turn % all.len().max(1);
+    *turn = first + told;
+    all.into_iter().cycle().skip(first).take(told).collect()
 }
 
 /// What gossip amounts to at one moment.

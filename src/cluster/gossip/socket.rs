@@ -1,26 +1,26 @@
 //! chitchat's idea of a socket, over this program's own transport.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::{ChitchatMessage, Deserializable, Serializable};
+use chitchat::{Chitchat, ChitchatMessage, Deserializable, Serializable};
 use metrics::Counter;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{SetOnce, mpsc};
 
 use super::super::hello::CLUSTER_ID_BYTES_MAX;
+use super::PEERS_MAX;
+use super::digest::{self, GOSSIP_BYTES_MAX, Greeting, Unfit};
 use crate::telemetry;
 use crate::transport::Transport;
 use crate::types::NodeId;
 
-/// The largest gossip message that is looked at, in bytes; chitchat's own outgrow no UDP datagram.
-pub const GOSSIP_BYTES_MAX: usize = 64 * 1024;
-/// How many other clusters are named in the log.
-const STRANGERS_MAX: usize = 16;
+/// How many other clusters, nodes too many and the like are named in the log.
+const TOLD_MAX: usize = 16;
 
 /// What all sockets of one node share: chitchat's server may end and be started again, the line stays.
 pub(super) struct Line {
@@ -29,8 +29,8 @@ pub(super) struct Line {
     inbox: tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
     /// Whose an advertised address is. A connection may come from another address than the one its node advertises.
     names: Mutex<HashMap<SocketAddr, NodeId>>,
-    /// The other clusters heard of, to log each once.
-    strangers: Mutex<BTreeSet<String>>,
+    /// Whose gossip is ignored, to log each once.
+    told: Mutex<BTreeSet<String>>,
     malformed: AtomicU64,
     malformed_counter: Counter,
 }
@@ -46,7 +46,7 @@ impl Line {
             transport,
             inbox: tokio::sync::Mutex::new(inbox),
             names: Mutex::default(),
-            strangers: Mutex::default(),
+            told: Mutex::default(),
             malformed: AtomicU64::new(0),
             malformed_counter: metrics::counter!(telemetry::MESSAGES_MALFORMED),
         }
@@ -75,67 +75,137 @@ impl Line {
         self.transport.links().into_iter().find(|link| link.node == name).map_or(to, |link| link.addr)
     }
 
-    fn read(&self, from: SocketAddr, bytes: &Bytes) -> Option<ChitchatMessage> {
+    fn send(&self, to: SocketAddr, message: Vec<u8>) {
+        // Gossip is sent again and again, to everyone: what is lost here is of no consequence.
+        if let Err(error) = self.transport.gossip(self.route(to), Bytes::from(message)) {
+            tracing::trace!(%to, %error, "gossip not sent");
+        }
+    }
+
+    /// What arrived, as `chitchat` is to see it; `None` where that is nothing.
+    fn read(&self, from: SocketAddr, bytes: &Bytes, chitchat: &Chitchat) -> Option<ChitchatMessage> {
         if bytes.len() > GOSSIP_BYTES_MAX {
-            tracing::debug!(%from, bytes = bytes.len(), "gossip larger than {GOSSIP_BYTES_MAX} bytes, ignored");
+            if self.is_news(&from.to_string()) {
+                tracing::warn!(%from, bytes = bytes.len(), "gossip larger than {GOSSIP_BYTES_MAX} bytes, ignored");
+            }
             self.count_malformed();
             return None;
         }
-        match ChitchatMessage::deserialize(&mut &bytes[..]) {
-            Ok(ChitchatMessage::Syn { cluster_id, .. }) if cluster_id != self.cluster_id => {
-                self.tell_stranger(from, &cluster_id);
-                None
+        let read = if digest::is_greeting(bytes) {
+            Greeting::read(bytes).and_then(|greeting| self.greeted(from, greeting, chitchat).transpose())
+        } else {
+            ChitchatMessage::deserialize(&mut &bytes[..]).map(Some)
+        };
+        read.unwrap_or_else(|error| {
+            tracing::debug!(%from, %error, "unreadable gossip, ignored");
+            self.count_malformed();
+            None
+        })
+    }
+
+    /// Answers who opens an exchange with what is known here; `chitchat` adds what the other lacks.
+    fn greeted(
+        &self,
+        from: SocketAddr,
+        mut greeting: Greeting<'_>,
+        chitchat: &Chitchat,
+    ) -> Option<anyhow::Result<ChitchatMessage>> {
+        if let Some(cluster) = &greeting.cluster {
+            if *cluster != self.cluster_id {
+                self.tell_stranger(from, cluster);
+                return None;
             }
-            Ok(message) => Some(message),
-            Err(error) => {
-                tracing::debug!(%from, %error, "unreadable gossip, ignored");
-                self.count_malformed();
-                None
-            }
+            let forgotten: HashSet<_> = chitchat.scheduled_for_deletion_nodes().collect();
+            let known = chitchat.node_states().iter().filter(|(id, _)| !forgotten.contains(id));
+            self.send(from, digest::answer(known));
         }
+        greeting.fit(chitchat.node_states(), |node, unfit| match unfit {
+            Unfit::Name => self.count_malformed(),
+            Unfit::TooMany => self.tell_too_many(node),
+        });
+        Some(greeting.into_message())
+    }
+
+    /// True the first time, and never for more than the log can bear.
+    fn is_news(&self, of: &str) -> bool {
+        let mut told = self.told.lock();
+        told.len() < TOLD_MAX && told.insert(of.to_owned())
     }
 
     fn tell_stranger(&self, from: SocketAddr, cluster: &str) {
         let theirs: String = cluster.chars().take(CLUSTER_ID_BYTES_MAX).collect();
-        let mut strangers = self.strangers.lock();
-        if strangers.len() < STRANGERS_MAX && !strangers.contains(&theirs) {
+        if self.is_news(&theirs) {
             tracing::warn!(%from, theirs, ours = self.cluster_id, "gossip of another cluster, ignored; check [cluster] id");
-            strangers.insert(theirs);
+        }
+    }
+
+    /// Says whom the gossip leaves out.
+    pub(super) fn tell_too_many(&self, node: &str) {
+        if self.is_news(node) {
+            tracing::warn!(
+                node,
+                "a node too many, which this one does not gossip of: a cluster has at most {PEERS_MAX} nodes beside it, and \
+                 each that is gone counts for two more minutes"
+            );
         }
     }
 }
 
-/// Opens [`Line`]s' sockets for chitchat.
-pub(super) struct Opener(pub(super) Arc<Line>);
+/// Opens a [`Line`]'s socket for one life of chitchat.
+pub(super) struct Opener {
+    line: Arc<Line>,
+    chitchat: Arc<SetOnce<Shared>>,
+}
+
+type Shared = Arc<tokio::sync::Mutex<Chitchat>>;
+
+impl Opener {
+    pub(super) fn new(line: Arc<Line>) -> Self {
+        Self { line, chitchat: Arc::default() }
+    }
+
+    /// Lets the socket receive, once it can be told whose it is.
+    pub(super) fn serve(&self, chitchat: Shared) {
+        // It fails where it was done before.
+        let _ = self.chitchat.set(chitchat);
+    }
+}
 
 #[async_trait]
 impl chitchat::transport::Transport for Opener {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
-        Ok(Box::new(Socket(self.0.clone())))
+        Ok(Box::new(Socket { line: self.line.clone(), chitchat: self.chitchat.clone(), received: None }))
     }
 }
 
-struct Socket(Arc<Line>);
+struct Socket {
+    line: Arc<Line>,
+    chitchat: Arc<SetOnce<Shared>>,
+    /// Not read yet: chitchat may stop to wait at any moment.
+    received: Option<(SocketAddr, Bytes)>,
+}
 
 #[async_trait]
 impl chitchat::transport::Socket for Socket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        let bytes = Bytes::from(message.serialize_to_vec());
-        // Gossip is sent again and again, to everyone: what is lost here is of no consequence.
-        if let Err(error) = self.0.transport.gossip(self.0.route(to), bytes) {
-            tracing::trace!(%to, %error, "gossip not sent");
-        }
+        self.line.send(to, message.serialize_to_vec());
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        let chitchat = self.chitchat.wait().await;
         loop {
-            let received = self.0.inbox.lock().await.recv().await;
-            let Some((from, bytes)) = received else {
+            if self.received.is_none() {
+                self.received = self.line.inbox.lock().await.recv().await;
+            }
+            if self.received.is_none() {
                 // The transport is closed, as it is while the node drains: nothing will come, and that is no error.
                 return std::future::pending().await;
-            };
-            if let Some(message) = self.0.read(from, &bytes) {
+            }
+            let chitchat = chitchat.lock().await;
+            if let Some((from, bytes)) = self.received.take()
+                && let Some(message) = self.line.read(from, &bytes, &chitchat)
+            {
                 return Ok((from, message));
             }
         }

@@ -1,11 +1,14 @@
 //! Whole gossips over a network in memory, in real time but fast.
 
+mod large;
+mod older;
+
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
-use chitchat::Serializable;
+use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -280,6 +283,21 @@ async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has(
     b.dial(at(1));
     assert_eq!(line.route(at(22)), at(2));
     assert_eq!(line.route(at(33)), at(33), "nobody is known to advertise it");
+}
+
+#[test]
+fn of_many_nodes_a_few_are_told_at_once_and_each_in_its_turn() {
+    let mut turn = 0;
+    assert!(in_turn(Vec::<usize>::new(), &mut turn).is_empty());
+    for _ in 0..3 {
+        let mut told = in_turn(vec![1, 2, 3], &mut turn);
+        told.sort_unstable();
+        assert_eq!(told, [1, 2, 3]);
+    }
+    let all: Vec<usize> = (0..10 * TOLD_AT_ONCE_MAX).collect();
+    let mut told: Vec<_> = (0..10).flat_map(|_| in_turn(all.clone(), &mut turn)).collect();
+    told.sort_unstable();
+    assert_eq!(told, all);
 }
 
 #[tokio::test]

@@ -1,0 +1,233 @@
+//! chitchat's digests, as they travel: which nodes somebody knows, and how much of each. Pure.
+//!
+//! A digest names every node, while chitchat takes each message for a UDP datagram. Its server ends where a digest leaves
+//! no room in one for what it answers to a SYN. Over this program's transport a message may be larger. So chitchat is
+//! never shown a SYN: it gets the same digest as a SYN-ACK, and answers that with a whole datagram of news.
+//!
+//! ```text
+//!   a                                   b
+//!   ├─ SYN: digest of a ──────────────► │ its chitchat is shown a SYN-ACK without news
+//!   │ ◄─────── SYN-ACK: digest of b ────┤ written here
+//!   │ ◄─────── ACK: what a lacks ───────┤ chitchat's answer
+//!   ├─ ACK: what b lacks ─────────────► │
+//! ```
+//!
+//! Every message is one that chitchat itself might send: nodes that leave all to it understand.
+
+use std::collections::BTreeMap;
+
+use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Heartbeat, NodeState, Serializable};
+
+use super::PEERS_MAX;
+use crate::types::{NAME_BYTES_MAX, NodeId};
+
+/// The most that one digest names, this node too. One that restarts counts twice for two minutes: all may do so at once.
+pub(super) const INCARNATIONS_MAX: usize = 2 * (PEERS_MAX + 1);
+/// One of them: name, generation, IPv6 address and port; heartbeat and two versions.
+const ENTRY_BYTES_MAX: usize = 2 + NAME_BYTES_MAX + 8 + 19 + 3 * 8;
+/// The most that chitchat says beside a digest: news, kept to a UDP datagram, or the name of the cluster.
+const REST_BYTES_MAX: usize = 64 * 1024;
+/// The largest gossip message, in bytes: a digest of all nodes that a cluster may have, and what goes with it.
+pub const GOSSIP_BYTES_MAX: usize = HEAD.len() + 1 + 2 + INCARNATIONS_MAX * ENTRY_BYTES_MAX + REST_BYTES_MAX;
+
+/// What every message begins with: chitchat's number, and the version of its protocol.
+const HEAD: [u8; 3] = [0x53, 0xb0, 0];
+const SYN: u8 = 0;
+const SYN_ACK: u8 = 1;
+/// News of nobody.
+const NO_NEWS: u8 = 0;
+
+/// A message with a digest.
+pub(super) struct Greeting<'a> {
+    /// The cluster that it is for, where it says so: a SYN does.
+    pub(super) cluster: Option<String>,
+    entries: Vec<(ChitchatId, &'a [u8])>,
+    news: &'a [u8],
+}
+
+/// Why a node is left out of a digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unfit {
+    /// No node is called so.
+    Name,
+    /// More than [`INCARNATIONS_MAX`].
+    TooMany,
+}
+
+/// True for messages that have a digest.
+pub(super) fn is_greeting(message: &[u8]) -> bool {
+    message.strip_prefix(&HEAD).is_some_and(|rest| matches!(rest, [SYN | SYN_ACK, ..]))
+}
+
+impl<'a> Greeting<'a> {
+    /// Reads a message that [`is_greeting`].
+    pub(super) fn read(message: &'a [u8]) -> anyhow::Result<Self> {
+        let mut rest = message.get(HEAD.len()..).unwrap_or_default();
+        let kind = u8::deserialize(&mut rest)?;
+        let count = u16::deserialize(&mut rest)?;
+        let mut entries = Vec::new();
+        for _ in 0..count {
+            let start = rest;
+            let id = ChitchatId::deserialize(&mut rest)?;
+            Heartbeat::deserialize(&mut rest)?;
+            <[u8; 16]>::deserialize(&mut rest)?;
+            entries.push((id, start.get(..start.len() - rest.len()).unwrap_or_default()));
+        }
+        if kind == SYN {
+            return Ok(Self { cluster: Some(String::deserialize(&mut rest)?), entries, news: &[NO_NEWS] });
+        }
+        Ok(Self { cluster: None, entries, news: rest })
+    }
+
+    /// Leaves out the nodes for which there is no room beside those that are `known`, and tells of each.
+    pub(super) fn fit(&mut self, known: &BTreeMap<ChitchatId, NodeState>, mut left_out: impl FnMut(&str, Unfit)) {
+        let mut incarnations = known.len();
+        self.entries.retain(|(id, _)| {
+            let unfit = match id {
+                id if known.contains_key(id) => return true,
+                id if NodeId::parse(&id.node_id).is_err() => Unfit::Name,
+                _ if incarnations >= INCARNATIONS_MAX => Unfit::TooMany,
+                _ => {
+                    incarnations += 1;
+                    return true;
+                }
+            };
+            left_out(&id.node_id, unfit);
+            false
+        });
+    }
+
+    /// The same for chitchat: always a SYN-ACK.
+    pub(super) fn into_message(self) -> anyhow::Result<ChitchatMessage> {
+        let entries = self.entries.iter().map(|(_, entry)| *entry);
+        ChitchatMessage::deserialize(&mut &syn_ack(entries, self.news)[..])
+    }
+}
+
+/// Tells somebody who greeted what is `known` here.
+pub(super) fn answer<'a>(known: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>) -> Vec<u8> {
+    let entries: Vec<_> = known.map(|(id, state)| entry(id, state)).collect();
+    syn_ack(entries.iter().map(Vec::as_slice), &[NO_NEWS])
+}
+
+fn entry(id: &ChitchatId, state: &NodeState) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(ENTRY_BYTES_MAX);
+    id.serialize(&mut bytes);
+    state.heartbeat().serialize(&mut bytes);
+    state.last_gc_version().serialize(&mut bytes);
+    state.max_version().serialize(&mut bytes);
+    bytes
+}
+
+fn syn_ack<'a>(entries: impl Iterator<Item = &'a [u8]>, news: &[u8]) -> Vec<u8> {
+    let (mut body, mut count) = (Vec::new(), 0_u16);
+    for entry in entries.take(INCARNATIONS_MAX) {
+        body.extend_from_slice(entry);
+        count += 1;
+    }
+    [&HEAD[..], &[SYN_ACK], &count.to_le_bytes(), &body, news].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv6Addr, SocketAddr};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    type Known = BTreeMap<ChitchatId, NodeState>;
+
+    /// As long as an entry can be.
+    fn id(node: usize, generation: u64) -> ChitchatId {
+        let address = SocketAddr::from((Ipv6Addr::LOCALHOST, 7117));
+        ChitchatId::new(format!("{node:0>NAME_BYTES_MAX$}"), generation, address)
+    }
+
+    fn known(nodes: usize, generations: u64) -> Known {
+        let ids = (0..nodes).flat_map(|node| (0..generations).map(move |generation| id(node, generation)));
+        ids.map(|id| (id, NodeState::for_test())).collect()
+    }
+
+    /// The SYN of somebody who knows these.
+    fn syn(known: &Known, cluster: &str) -> Vec<u8> {
+        let mut message = answer(known.iter());
+        message[HEAD.len()] = SYN;
+        message.pop();
+        cluster.to_owned().serialize(&mut message);
+        message
+    }
+
+    fn fitted(greeting: &mut Greeting<'_>, known: &Known) -> Vec<(String, Unfit)> {
+        let mut left_out = Vec::new();
+        greeting.fit(known, |node, unfit| left_out.push((node.trim_start_matches('0').to_owned(), unfit)));
+        left_out
+    }
+
+    #[test]
+    fn all_that_a_cluster_may_have_fits_one_message() {
+        for (nodes, generations) in [(0, 1), (1, 1), (100, 1), (PEERS_MAX + 1, 1), (PEERS_MAX + 1, 2)] {
+            let known = known(nodes, generations);
+            let answer = answer(known.iter());
+            assert!(answer.len() + REST_BYTES_MAX <= GOSSIP_BYTES_MAX + 1, "{nodes} nodes: {} bytes", answer.len());
+            assert!(is_greeting(&answer));
+            let mut greeting = Greeting::read(&answer).unwrap();
+            assert_eq!((greeting.entries.len(), &greeting.cluster), (known.len(), &None));
+            assert_eq!(fitted(&mut greeting, &Known::new()), []);
+            let message = greeting.into_message().unwrap();
+            assert!(matches!(message, ChitchatMessage::SynAck { .. }));
+            assert!(message.serialize_to_vec() == answer, "it says what it said");
+        }
+    }
+
+    #[test]
+    fn a_syn_is_shown_as_a_syn_ack() {
+        let known = known(3, 1);
+        let syn = syn(&known, "blue");
+        assert!(matches!(ChitchatMessage::deserialize(&mut &syn[..]), Ok(ChitchatMessage::Syn { .. })));
+        let greeting = Greeting::read(&syn).unwrap();
+        assert_eq!(greeting.cluster.as_deref(), Some("blue"));
+        assert_eq!(greeting.into_message().unwrap().serialize_to_vec(), answer(known.iter()));
+    }
+
+    #[test]
+    fn a_node_too_many_is_left_out_and_named() {
+        let full = known(PEERS_MAX + 1, 2);
+        let mut more = full.clone();
+        more.insert(id(5000, 0), NodeState::for_test());
+        let bytes = syn(&more, "blue");
+        // What is written keeps to the bound, too.
+        assert!(Greeting::read(&bytes).unwrap().entries.len() == INCARNATIONS_MAX);
+
+        let bytes = syn(&Known::from([id(7, 1), id(5000, 0)].map(|id| (id, NodeState::for_test()))), "blue");
+        let mut greeting = Greeting::read(&bytes).unwrap();
+        assert_eq!(fitted(&mut greeting, &full), [("5000".to_owned(), Unfit::TooMany)]);
+        assert_eq!(greeting.entries.len(), 1, "the other is known");
+    }
+
+    #[test]
+    fn what_is_no_name_is_left_out() {
+        let address = SocketAddr::from((Ipv6Addr::LOCALHOST, 7117));
+        let long = "x".repeat(NAME_BYTES_MAX + 1);
+        let bad = [long.as_str(), "a b", ""].map(|name| (ChitchatId::new(name, 1, address), NodeState::for_test()));
+        let bytes = syn(&Known::from(bad), "blue");
+        let mut greeting = Greeting::read(&bytes).unwrap();
+        assert!(fitted(&mut greeting, &Known::new()).iter().all(|(_, unfit)| *unfit == Unfit::Name));
+        assert!(greeting.entries.is_empty());
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read_without_a_panic(
+            bytes in prop::collection::vec(any::<u8>(), 0..200),
+            (at, to) in (any::<prop::sample::Index>(), any::<u8>()),
+        ) {
+            let mut damaged = syn(&known(1, 1), "blue");
+            *at.get_mut(&mut damaged) = to;
+            for message in [bytes, damaged] {
+                let _ = is_greeting(&message);
+                let _ = Greeting::read(&message).map(Greeting::into_message);
+            }
+        }
+    }
+}

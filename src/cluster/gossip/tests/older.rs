@@ -1,0 +1,75 @@
+//! A node of an earlier version, which leaves the whole exchange to chitchat.
+
+use super::*;
+
+struct Untouched(Mutex<Option<PlainSocket>>);
+
+struct PlainSocket {
+    port: Arc<Port>,
+    inbox: mpsc::Receiver<(SocketAddr, Bytes)>,
+}
+
+#[async_trait]
+impl chitchat::transport::Transport for Untouched {
+    async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
+        Ok(Box::new(self.0.lock().take().unwrap()))
+    }
+}
+
+#[async_trait]
+impl chitchat::transport::Socket for PlainSocket {
+    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        let _ = self.port.gossip(to, Bytes::from(message.serialize_to_vec()));
+        Ok(())
+    }
+
+    async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        let Some((from, bytes)) = self.inbox.recv().await else { return std::future::pending().await };
+        Ok((from, ChitchatMessage::deserialize(&mut &bytes[..])?))
+    }
+}
+
+#[tokio::test]
+async fn nodes_of_both_versions_tell_each_other_of_all() {
+    let net = Arc::new(Net::default());
+    let seed = at(1).to_string();
+    let a = start(&net, config("a", at(1), 1, &[])).await;
+    let c = start(&net, config("c", at(3), 1, &[&seed])).await;
+
+    let (port, inbox) = net.join(&node("b"), at(2));
+    port.dial(at(1));
+    let interval = Duration::from_millis(20);
+    let detector = FailureDetectorConfig { initial_interval: interval * 2, ..FailureDetectorConfig::default() };
+    let config = ChitchatConfig {
+        chitchat_id: ChitchatId::new("b", 1 << RESTART_BITS, at(2)),
+        cluster_id: "blue".into(),
+        gossip_interval: interval,
+        listen_addr: at(2),
+        seed_nodes: vec![seed],
+        failure_detector_config: detector,
+        marked_for_deletion_grace_period: DEAD_REMEMBERED_FOR,
+        catchup_callback: None,
+        extra_liveness_predicate: None,
+    };
+    let pairs = card(at(2), 1).pairs(false).into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+    let untouched = Untouched(Mutex::new(Some(PlainSocket { port, inbox })));
+    let b = chitchat::spawn_chitchat(config, pairs, &untouched).await.unwrap();
+
+    until(&a, |peers| live(peers) == ["b", "c"]).await;
+    until(&c, |peers| live(peers) == ["a", "b"]).await;
+    let said = Card { open_shards: 7, ..card(at(3), 1) };
+    c.say(said.clone());
+    let hears = async |chitchat: Arc<tokio::sync::Mutex<Chitchat>>| {
+        let chitchat = chitchat.lock().await;
+        let of_c = chitchat.node_states().iter().find(|(id, _)| &*id.node_id == "c");
+        let card = of_c.map(|(_, state)| Card::read(state.key_values()));
+        card == Some(card::Read::Card(Box::new(said.clone()), false)) && chitchat.live_nodes().count() == 3
+    };
+    let waiting = async {
+        while !hears(b.chitchat()).await {
+            tokio::time::sleep(interval).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, waiting).await.unwrap();
+    b.shutdown().await.unwrap();
+}
