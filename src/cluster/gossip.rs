@@ -48,9 +48,9 @@ pub const SEEDS_MAX: usize = 256;
 const DEAD_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 /// How often to gossip, unless configured otherwise.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
-/// How many connected nodes are told of a change at once; more hear of it from these, or when it is their turn. Each is
-/// told with a digest, which grows with the cluster, too.
-const TOLD_AT_ONCE_MAX: usize = 32;
+/// Who is told of a change at once gets a digest of all nodes with it. So many entries are sent for one change, which is
+/// everybody in a cluster of 32; the larger it is, the more hear of it later, from others or when it is their turn.
+const ENTRIES_AT_ONCE_MAX: usize = 1024;
 /// How many of the low bits of a generation count restarts of the gossip alone; the others are the time of its start.
 const RESTART_BITS: u32 = 16;
 
@@ -398,7 +398,7 @@ impl Session {
         };
         let (heard, mut greeted): (Vec<_>, Vec<_>) = self.shared.transport.links().into_iter().partition(is_heard);
         if at_once {
-            greeted.extend(in_turn(heard, &mut self.turn));
+            greeted.extend(in_turn(heard, ENTRIES_AT_ONCE_MAX / (peers.len() + 1), &mut self.turn));
         }
         for link in greeted {
             // It fails only when the server has ended, which `run` notices.
@@ -466,9 +466,9 @@ impl Session {
     }
 }
 
-/// The next [`TOLD_AT_ONCE_MAX`] of `all`, or all, from the one whose `turn` it is.
-fn in_turn<T: Clone>(all: Vec<T>, turn: &mut usize) -> Vec<T> {
-    let told = all.len().min(TOLD_AT_ONCE_MAX);
+/// The next `most` of `all`, at least one, from the one whose `turn` it is.
+fn in_turn<T: Clone>(all: Vec<T>, most: usize, turn: &mut usize) -> Vec<T> {
+    let told = all.len().min(most.max(1));
     let first = *turn % all.len().max(1);
     *turn = first + told;
     all.into_iter().cycle().skip(first).take(told).collect()

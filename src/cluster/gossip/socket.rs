@@ -19,8 +19,16 @@ use crate::telemetry;
 use crate::transport::Transport;
 use crate::types::NodeId;
 
-/// How many other clusters, nodes too many and the like are named in the log.
+/// How many other clusters, and how many nodes too many, are named in the log.
 const TOLD_MAX: usize = 16;
+
+/// Why something is ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Ignored {
+    OtherCluster,
+    TooLarge,
+    TooMany,
+}
 
 /// What all sockets of one node share: chitchat's server may end and be started again, the line stays.
 pub(super) struct Line {
@@ -29,8 +37,8 @@ pub(super) struct Line {
     inbox: tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
     /// Whose an advertised address is. A connection may come from another address than the one its node advertises.
     names: Mutex<HashMap<SocketAddr, NodeId>>,
-    /// Whose gossip is ignored, to log each once.
-    told: Mutex<BTreeSet<String>>,
+    /// What is ignored, by the reason, to log each once.
+    told: Mutex<BTreeSet<(Ignored, String)>>,
     malformed: AtomicU64,
     malformed_counter: Counter,
 }
@@ -85,7 +93,7 @@ impl Line {
     /// What arrived, as `chitchat` is to see it; `None` where that is nothing.
     fn read(&self, from: SocketAddr, bytes: &Bytes, chitchat: &Chitchat) -> Option<ChitchatMessage> {
         if bytes.len() > GOSSIP_BYTES_MAX {
-            if self.is_news(&from.to_string()) {
+            if self.is_news(Ignored::TooLarge, &from.to_string()) {
                 tracing::warn!(%from, bytes = bytes.len(), "gossip larger than {GOSSIP_BYTES_MAX} bytes, ignored");
             }
             self.count_malformed();
@@ -127,21 +135,21 @@ impl Line {
     }
 
     /// True the first time, and never for more than the log can bear.
-    fn is_news(&self, of: &str) -> bool {
+    fn is_news(&self, why: Ignored, what: &str) -> bool {
         let mut told = self.told.lock();
-        told.len() < TOLD_MAX && told.insert(of.to_owned())
+        told.iter().filter(|(reason, _)| *reason == why).count() < TOLD_MAX && told.insert((why, what.to_owned()))
     }
 
     fn tell_stranger(&self, from: SocketAddr, cluster: &str) {
         let theirs: String = cluster.chars().take(CLUSTER_ID_BYTES_MAX).collect();
-        if self.is_news(&theirs) {
+        if self.is_news(Ignored::OtherCluster, &theirs) {
             tracing::warn!(%from, theirs, ours = self.cluster_id, "gossip of another cluster, ignored; check [cluster] id");
         }
     }
 
     /// Says whom the gossip leaves out.
     pub(super) fn tell_too_many(&self, node: &str) {
-        if self.is_news(node) {
+        if self.is_news(Ignored::TooMany, node) {
             tracing::warn!(
                 node,
                 "a node too many, which this one does not gossip of: a cluster has at most {PEERS_MAX} nodes beside it, and \

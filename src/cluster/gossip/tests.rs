@@ -288,16 +288,12 @@ async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has(
 #[test]
 fn of_many_nodes_a_few_are_told_at_once_and_each_in_its_turn() {
     let mut turn = 0;
-    assert!(in_turn(Vec::<usize>::new(), &mut turn).is_empty());
-    for _ in 0..3 {
-        let mut told = in_turn(vec![1, 2, 3], &mut turn);
+    assert!(in_turn(Vec::<usize>::new(), 10, &mut turn).is_empty());
+    for (most, turns) in [(100, 1), (10, 7), (1, 70), (0, 70)] {
+        let mut told: Vec<_> = (0..turns).flat_map(|_| in_turn((0..70).collect(), most, &mut turn)).collect();
         told.sort_unstable();
-        assert_eq!(told, [1, 2, 3]);
+        assert!(told.into_iter().eq(0..70), "{most} at once");
     }
-    let all: Vec<usize> = (0..10 * TOLD_AT_ONCE_MAX).collect();
-    let mut told: Vec<_> = (0..10).flat_map(|_| in_turn(all.clone(), &mut turn)).collect();
-    told.sort_unstable();
-    assert_eq!(told, all);
 }
 
 #[tokio::test]
