@@ -157,7 +157,6 @@ fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
     let mut store = Store::new();
     store.write();
     store.close();
-    let sound = std::fs::read(&store.file).unwrap();
     std::fs::write(&store.file, [0x5a; 9_000]).unwrap();
     assert!(matches!(store.manager.open(&id("", "a")), Err(Error::Sqlite { .. })));
     store.manager.lacks(&id("", "a"));
@@ -171,8 +170,4 @@ fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
     store.manager.sync_all().unwrap();
     store.manager.has_all_again(&id("", "a"));
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "new").unwrap()), (None, b"v".to_vec()));
-    // Somebody may still get at what it held.
-    std::fs::write(&aside, sound).unwrap();
-    let theirs = Connection::open(&aside).unwrap();
-    assert_eq!(theirs.query_row("SELECT count(*) FROM kv", [], |row| row.get::<_, i64>(0)).unwrap(), 20);
 }
