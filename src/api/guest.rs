@@ -17,6 +17,7 @@ use super::gate::Gate;
 use super::limits::growth;
 use super::list::{Listing, Whole};
 use super::metrics::Metrics;
+use super::presence::Presence;
 use super::room::Share;
 use super::service::{Service, ServiceConfig};
 use super::turns::Queues;
@@ -35,12 +36,18 @@ pub(super) struct Guest {
     service: Arc<Service>,
     gate: Arc<Gate>,
     who: Who,
+    presence: Presence,
 }
 
 /// What says nothing of any tenant.
 impl Guest {
-    pub(super) fn new(service: Arc<Service>, gate: Arc<Gate>, peer: Option<Peer>) -> Self {
-        Self { service, gate, who: Who { peer, token: None } }
+    pub(super) fn new(service: Arc<Service>, gate: Arc<Gate>, peer: Option<Peer>, presence: Presence) -> Self {
+        Self { service, gate, who: Who { peer, token: None }, presence }
+    }
+
+    /// Whether the caller is still there.
+    pub(super) fn presence(&self) -> &Presence {
+        &self.presence
     }
 
     /// The same process, with this as its token, or with none.

@@ -211,7 +211,8 @@ impl Door {
 
     fn admit(&self, stream: UnixStream) {
         let peer = stream.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() });
-        let guest = Guest::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer);
+        let stream = Ending::new(stream, self.stop.clone());
+        let guest = Guest::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());
         if let Some(place) = self.place(&guest) {
             let door = self.clone();
             self.connections.spawn(async move {
@@ -233,10 +234,9 @@ impl Door {
         places.map(|places| Arc::clone(places).try_acquire_owned().ok()).collect()
     }
 
-    async fn serve(self, stream: UnixStream, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
+    async fn serve(self, mut stream: Ending, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
         let _counted = Counted::new(&self);
         let mut first = BytesMut::with_capacity(4 * 1024);
-        let mut stream = Ending::new(stream, self.stop.clone());
         let within = if guest.is_stranger() { STRANGER_TIMEOUT } else { Duration::MAX };
         let Ok(Ok(dialect)) = tokio::time::timeout(within, listen(&mut stream, &mut first)).await else { return };
         let is_resp = dialect == Dialect::Resp;
@@ -329,7 +329,7 @@ impl Drop for Counted {
 }
 
 /// Tells a client that it is one too many, in its own dialect.
-async fn refuse(mut stream: UnixStream) -> io::Result<()> {
+async fn refuse(mut stream: Ending) -> io::Result<()> {
     let answer = match listen(&mut stream, &mut BytesMut::new()).await? {
         Dialect::Resp => resp::TOO_MANY_CONNECTIONS,
         Dialect::Http => http::raw_answer(&ApiError::Busy("too many connections on this socket".to_owned()), None),

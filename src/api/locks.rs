@@ -25,7 +25,7 @@ use crate::types::{Ballot, Expiry, Key, Value};
 pub(super) const PREFIX: &str = "lock/";
 /// The largest text that names a holder, in bytes.
 pub(super) const HOLDER_BYTES_MAX: usize = 1024;
-/// The longest time that one request waits for a lock. A client that is gone is not noticed while it waits.
+/// The longest time that one request waits for a lock.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The pause before a lock that should have expired is tried again.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -54,7 +54,7 @@ impl Guest {
         let left = || (began + wait).saturating_sub(self.monotonic());
         let place = self.lock_queues().join(at);
         // Who may not wait has no turn either: it learns who has the lock.
-        let _turn = tokio::time::timeout(left(), place.queue.lock()).await;
+        let _turn = self.presence().unless_left(tokio::time::timeout(left(), place.queue.lock())).await?;
         loop {
             let bell = Arc::new(Notify::new());
             // Before it is tried: a release right after that must be heard of.
@@ -71,7 +71,8 @@ impl Guest {
                 Err(held) => held,
             };
             let Some(watch) = watch else { return Err(lock_held(at, held.as_ref())) };
-            match tokio::time::timeout(left(), self.freed(&watch, &at.key, &mut held)).await {
+            let freed = tokio::time::timeout(left(), self.freed(&watch, &at.key, &mut held));
+            match self.presence().unless_left(freed).await? {
                 Ok(freed) => freed?,
                 Err(_) => return Err(lock_held(at, held.as_ref())),
             }

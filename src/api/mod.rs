@@ -27,6 +27,7 @@ mod listener;
 mod locks;
 mod metrics;
 mod place;
+mod presence;
 mod resp;
 mod room;
 mod scratch;

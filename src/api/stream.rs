@@ -8,17 +8,19 @@ use std::mem::MaybeUninit;
 use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::backlog::{ALLOWANCE_BYTES, Backlog};
+use super::presence::Presence;
 
 /// Replies that wait are put together up to this many bytes, so that memory is given back piece by piece.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
@@ -33,14 +35,34 @@ const DISCARD_PIECE_BYTES: usize = 8 * 1024;
 /// stop, the receiving side is shut down first: from then on the client's writes fail, so that it knows of each request
 /// whether it was sent; what had been sent is still read, up to an end like that of a client which sends no more.
 pub(super) struct Ending {
-    inner: UnixStream,
+    reader: OwnedReadHalf,
+    writer: Arc<OwnedWriteHalf>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     is_deaf: bool,
 }
 
 impl Ending {
     pub(super) fn new(inner: UnixStream, stop: CancellationToken) -> Self {
-        Self { inner, stop: Box::pin(stop.cancelled_owned()), is_deaf: false }
+        let (reader, writer) = inner.into_split();
+        Self { reader, writer: Arc::new(writer), stop: Box::pin(stop.cancelled_owned()), is_deaf: false }
+    }
+
+    pub(super) fn presence(&self) -> Presence {
+        Presence::of(&self.writer)
+    }
+
+    fn socket(&self) -> &UnixStream {
+        self.reader.as_ref()
+    }
+
+    fn poll_send(&self, context: &mut Context<'_>, send: impl Fn() -> io::Result<usize>) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.socket().poll_write_ready(context))?;
+            match send() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                sent => return Poll::Ready(sent),
+            }
+        }
     }
 }
 
@@ -49,35 +71,35 @@ impl AsyncRead for Ending {
         if !self.is_deaf && self.stop.as_mut().poll(context).is_ready() {
             self.is_deaf = true;
             // Fails only where the client has gone.
-            let _ = SockRef::from(&self.inner).shutdown(Shutdown::Read);
+            let _ = SockRef::from(self.socket()).shutdown(Shutdown::Read);
         }
-        Pin::new(&mut self.inner).poll_read(context, buf)
+        Pin::new(&mut self.reader).poll_read(context, buf)
     }
 }
 
 impl AsyncWrite for Ending {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(context, buf)
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_send(context, || self.writer.try_write(buf))
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write_vectored(context, bufs)
+        self.poll_send(context, || self.writer.try_write_vectored(bufs))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.inner.is_write_vectored()
+        true
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(context)
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(context)
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(SockRef::from(self.socket()).shutdown(Shutdown::Write))
     }
 }
 
@@ -91,15 +113,15 @@ impl Incoming for Ending {
     fn poll_is_sending(&mut self, context: &mut Context<'_>) -> bool {
         // What the runtime knows may be older than what is there: where nothing is, it is told, and asked once more.
         for _ in 0..2 {
-            if self.inner.poll_read_ready(context).is_pending() {
+            if self.socket().poll_read_ready(context).is_pending() {
                 return false;
             }
-            let look = || match rustix::io::ioctl_fionread(&self.inner) {
+            let look = || match rustix::io::ioctl_fionread(self.socket()) {
                 Ok(1..) => Ok(()),
                 Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
                 Err(error) => Err(io::Error::from(error)),
             };
-            if self.inner.try_io(Interest::READABLE, look).is_ok() {
+            if self.socket().try_io(Interest::READABLE, look).is_ok() {
                 return true;
             }
         }

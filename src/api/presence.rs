@@ -1,0 +1,93 @@
+//! Whether a connection's client is still there to read an answer.
+//!
+//! The end of its input does not tell: a client may shut down its sending side and read on. A write of no bytes does. It sends
+//! nothing, and fails with `EPIPE` once the other side receives no more, however much of its input is still unread.
+
+use std::io::ErrorKind;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::net::unix::OwnedWriteHalf;
+
+use super::error::ApiError;
+
+/// How often a client that sends no more is looked at. The runtime has no event for its leaving.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The client of one connection. Costs nothing until it is asked, and does not keep the connection open.
+#[derive(Debug, Clone)]
+pub(super) struct Presence(Weak<OwnedWriteHalf>);
+
+impl Presence {
+    pub(super) fn of(writer: &Arc<OwnedWriteHalf>) -> Self {
+        Self(Arc::downgrade(writer))
+    }
+
+    /// True once no answer can reach the client. One system call, from any thread.
+    pub(super) fn has_left(&self) -> bool {
+        self.0.upgrade().is_none_or(|writer| {
+            SockRef::from((*writer).as_ref()).send(&[]).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe)
+        })
+    }
+
+    /// Waits until the client has left. For the connection's own task: the socket stays open while this waits.
+    pub(super) async fn left(&self) {
+        #[cfg(target_os = "linux")]
+        if let Some(writer) = self.0.upgrade() {
+            // The socket is not registered for urgent data, so only the end of the client's sending ends this. Input does not.
+            let _ = writer.ready(tokio::io::Interest::PRIORITY).await;
+        }
+        while !self.has_left() {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+    }
+
+    /// Waits for `work`, and drops it when the client leaves. Not for writes: one that was sent whole is carried out.
+    pub(super) async fn unless_left<T>(&self, work: impl Future<Output = T>) -> Result<T, ApiError> {
+        tokio::select! {
+            biased;
+            done = work => Ok(done),
+            () = self.left() => Err(client_left()),
+        }
+    }
+}
+
+/// How a request ends whose client has left. Only the metrics see it.
+pub(super) fn client_left() -> ApiError {
+    ApiError::SlowClient("the client left before its answer".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures_util::FutureExt;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::UnixStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_has_left_when_it_closes_and_not_when_it_only_sends_no_more() {
+        for is_half_closed_first in [false, true] {
+            let (ours, mut theirs) = UnixStream::pair().unwrap();
+            let writer = Arc::new(ours.into_split().1);
+            let presence = Presence::of(&writer);
+            // Neither unread input nor a full socket is taken for it, or hides it.
+            theirs.write_all(b"unread").await.unwrap();
+            writer.writable().await.unwrap();
+            while writer.try_write(&[0; 4096]).is_ok() {}
+            if is_half_closed_first {
+                theirs.shutdown().await.unwrap();
+            }
+            tokio::task::yield_now().await;
+            let mut waiting = Box::pin(presence.unless_left(pending::<()>()));
+            assert!(!presence.has_left() && waiting.as_mut().now_or_never().is_none());
+            drop(theirs);
+            assert_eq!(tokio::time::timeout(Duration::from_secs(60), waiting).await, Ok(Err(client_left())));
+            drop(writer);
+            assert!(presence.has_left());
+        }
+    }
+}
