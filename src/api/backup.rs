@@ -62,15 +62,11 @@ impl Service {
         };
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
-        // Ends with this call, should its client go.
-        let wanted = Arc::new(());
-        let still = Arc::downgrade(&wanted);
-        let copied = self.blocking(move || found.copy(&|| still.strong_count() > 0)).await;
+        let copied = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await;
         let copy = copied.map_err(|error| match error {
             ApiError::Internal { detail, .. } => ApiError::Internal { detail, written: Written::No },
             error => error,
         })?;
-        drop(wanted);
         Ok(Some(Copied { copy, _turn: turn }))
     }
 }

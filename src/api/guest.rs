@@ -80,9 +80,10 @@ impl Guest {
     /// Does work that takes long, where it holds nobody up.
     pub(super) async fn work<T: Send + 'static>(
         &self,
+        org: &Org,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        self.service.blocking(move || Ok(work())).await
+        self.service.blocking(Some(org), move |_| Ok(work())).await
     }
 
     pub(super) fn is_draining(&self) -> bool {

@@ -16,6 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::command::{List, Scope};
 use super::error::{ApiError, Written};
 use super::service::Service;
+use super::work::Wanted;
 use crate::clock::Clock;
 use crate::store::error::Error as StoreError;
 use crate::store::{CROSS_NAMESPACE_KINDS, Item, LIST_WAIT_MAX, ListQuery, Page, PageQuery, Rows, Shard, Walked};
@@ -115,7 +116,9 @@ impl Service {
         for id in shards {
             let Some(shard) = self.find(&id).await? else { continue };
             let query = query.clone();
-            merge = self.blocking(move || merge.take_in(&shard, &query).map(|()| merge)).await?;
+            merge = self
+                .blocking(Some(&id.org), move |wanted| merge.take_in(&shard, &query, wanted).map(|()| merge))
+                .await?;
             if merge.is_out_of_room() {
                 return Err(ApiError::TooLarge(format!(
                     "the list has more than {ORG_LIST_BYTES_MAX} bytes of keys and values: ask for pages, with limit and after"
@@ -133,20 +136,20 @@ impl Service {
         bytes_max: usize,
         is_wanted: impl Fn(&Key) -> bool + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
-        let Some(shard) = self.find(shard).await? else { return Ok(Vec::new()) };
+        let Some(found) = self.find(shard).await? else { return Ok(Vec::new()) };
         let query = ListQuery { prefix, after: None, keys_only: true };
-        let walk = move || {
+        let walk = move |wanted: &Wanted| {
             let (mut keys, mut bytes) = (Vec::new(), 0);
-            shard.walk(&query, |item| {
+            found.walk(&query, |item| {
                 if is_wanted(&item.key) {
                     bytes += item.key.as_str().len();
                     keys.push(item.key);
                 }
-                if bytes > bytes_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if bytes > bytes_max || !wanted.still() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             Ok((keys, bytes))
         };
-        let (keys, bytes) = self.blocking(walk).await?;
+        let (keys, bytes) = self.blocking(Some(&shard.org), walk).await?;
         if bytes > bytes_max {
             return Err(ApiError::TooLarge(format!("the reply would exceed {bytes_max} bytes: ask for fewer keys")));
         }
@@ -156,14 +159,14 @@ impl Service {
     /// Some keys of a shard from a cursor on, for who walks through all of them: see [`Shard::walk_keys`](crate::store::Shard::walk_keys).
     /// A shard that is not stored here has none.
     pub(super) async fn walk_keys(&self, shard: &ShardId, cursor: u64, limit: usize) -> Result<Walked, ApiError> {
-        let Some(shard) = self.find(shard).await? else { return Ok(Walked::default()) };
-        self.blocking(move || shard.walk_keys(cursor, limit)).await
+        let Some(found) = self.find(shard).await? else { return Ok(Walked::default()) };
+        self.blocking(Some(&shard.org), move |_| found.walk_keys(cursor, limit)).await
     }
 
     /// Some key of a shard, any of them with about the same chance.
     pub(super) async fn any_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
-        let Some(shard) = self.find(shard).await? else { return Ok(None) };
-        self.blocking(move || shard.any_key(rand::random())).await
+        let Some(found) = self.find(shard).await? else { return Ok(None) };
+        self.blocking(Some(&shard.org), move |_| found.any_key(rand::random())).await
     }
 
     /// One page. Of one shard it is a consistent snapshot of this node's copy; a shard that is not stored here has no
@@ -201,8 +204,8 @@ impl Service {
 
     /// One page of one shard.
     pub(super) async fn page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
-        let Some(shard) = self.find(shard).await? else { return Ok(Page { items: Vec::new(), next: None }) };
-        self.blocking(move || shard.page(&query)).await
+        let Some(found) = self.find(shard).await? else { return Ok(Page { items: Vec::new(), next: None }) };
+        self.blocking(Some(&shard.org), move |_| found.page(&query)).await
     }
 
     async fn merge_pages(&self, shards: Vec<ShardId>, query: PageQuery) -> Result<Listing, ApiError> {
@@ -260,10 +263,10 @@ impl Merge {
     }
 
     /// Adds one shard's rows, which come in key order.
-    fn take_in(&mut self, shard: &Shard, query: &ListQuery) -> Result<(), StoreError> {
+    fn take_in(&mut self, shard: &Shard, query: &ListQuery, wanted: &Wanted) -> Result<(), StoreError> {
         let mut rows = Vec::new();
         shard.walk(query, |item| {
-            if self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {
+            if !wanted.still() || self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {
                 return ControlFlow::Break(());
             }
             rows.push(item);

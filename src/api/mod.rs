@@ -18,6 +18,7 @@ pub mod command;
 mod dialect;
 mod edit;
 pub mod error;
+mod fair;
 mod gate;
 mod guest;
 mod http;
@@ -36,6 +37,7 @@ mod stream;
 mod transact;
 mod turns;
 pub mod watch;
+mod work;
 
 pub use backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX};
 pub use backup::Copied;

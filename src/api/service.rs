@@ -13,7 +13,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::command::{Address, Batch, BatchOp, Consistency, Get, Scope, Write};
 use super::error::{ApiError, Written};
-
+use super::fair::Places;
 use super::metrics::Metrics;
 use super::room::Room;
 use super::turns::{Queues, Turns};
@@ -26,7 +26,7 @@ use crate::store::update::{Outcome, Row, Update};
 use crate::store::{Manager, Shard};
 use crate::types::{Key, Org, SYSTEM_ORG, ShardId};
 
-/// The most blocking jobs (pages, figures of a shard) of all connections at once.
+/// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
 const BLOCKING_JOBS_MAX: usize = 16;
 /// How many copies of shards are on this node's disk at once; further ones wait.
 pub(super) const COPIES_MAX: usize = 2;
@@ -67,7 +67,7 @@ pub struct Service {
     observe: Arc<dyn Observe>,
     govern: Option<Arc<dyn Govern>>,
     pub(super) clock: Arc<dyn Clock>,
-    blocking: Arc<Semaphore>,
+    pub(super) store_jobs: Places,
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
     pub(super) lock_queues: Queues,
@@ -94,7 +94,7 @@ impl Service {
             observe,
             govern,
             clock: OsClock::shared(),
-            blocking: Arc::new(Semaphore::new(BLOCKING_JOBS_MAX)),
+            store_jobs: Places::new(BLOCKING_JOBS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
@@ -372,25 +372,6 @@ impl Service {
         }
     }
 
-    /// Runs a blocking job of the store's where it may block, with a bound on how many do at once.
-    pub(super) async fn blocking<T: Send + 'static>(
-        &self,
-        job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let _token = self.begin();
-        let internal = |detail: String| ApiError::Internal { detail, written: Written::No };
-        let permit = Arc::clone(&self.blocking).acquire_owned().await.map_err(|why| internal(why.to_string()))?;
-        let run = move || {
-            // Held by the job itself, which outlives a client that hangs up.
-            let _permit = permit;
-            job()
-        };
-        match crate::blocking::spawn(run).await {
-            Ok(ended) => ended.map_err(|error| ApiError::from_store(error, Written::No)),
-            Err(panicked) => Err(internal(format!("a job of the store ended early: {panicked}"))),
-        }
-    }
-
     /// Waits for the turn to have a whole list of an org in memory.
     pub(super) async fn org_list_turn(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         match tokio::time::timeout(self.config.timeout_default, Arc::clone(&self.org_lists).acquire_owned()).await {
@@ -411,13 +392,13 @@ impl Service {
             }
             Ok(orgs)
         };
-        self.blocking(filled).await
+        self.blocking(None, move |_| filled()).await
     }
 
     /// The shards of `org` that have a key with a value here, sorted.
     pub async fn shards_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
         let manager = Arc::clone(&self.manager);
-        self.blocking(move || manager.filled_shards_of(&org)).await
+        self.blocking(Some(&org.clone()), move |_| manager.filled_shards_of(&org)).await
     }
 
     /// The shards of `org` stored anywhere, sorted. Where this node does not hold every shard it takes a majority to tell.
@@ -436,7 +417,8 @@ impl Service {
     pub(super) async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
         let (manager, org) = (Arc::clone(&self.manager), shard.org.clone());
         let _held_open = self.find_here(shard).await?;
-        self.blocking(move || manager.stored_bytes(&org)).await
+        // As the node's own work: writes wait for it, and should not wait for their org's lists.
+        self.blocking(None, move |_| manager.stored_bytes(&org)).await
     }
 
     /// Figures of every shard of `org`, or of all orgs, that `shows` lets through.
@@ -454,7 +436,8 @@ impl Service {
         for org in orgs {
             for id in self.shards_of(org).await?.into_iter().filter(shows) {
                 let Some(shard) = self.find_here(&id).await? else { continue };
-                let (stats, scrubbed) = self.blocking(move || Ok((shard.stats()?, shard.scrubbed()?))).await?;
+                let (stats, scrubbed) =
+                    self.blocking(Some(&id.org), move |_| Ok((shard.stats()?, shard.scrubbed()?))).await?;
                 statuses.push(ShardStatus {
                     org: id.org.to_string(),
                     namespace: id.namespace.to_string(),
@@ -473,8 +456,8 @@ impl Service {
 
     /// The number of live keys of a shard; 0 where it is not stored here.
     pub async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
-        let Some(shard) = self.find(shard).await? else { return Ok(0) };
-        Ok(self.blocking(move || shard.stats()).await?.keys)
+        let Some(found) = self.find(shard).await? else { return Ok(0) };
+        Ok(self.blocking(Some(&shard.org), move |_| found.stats()).await?.keys)
     }
 
     /// Has a shard of this node scrubbed.

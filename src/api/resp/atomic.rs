@@ -130,7 +130,7 @@ impl Context {
                     running.run(&mut scratch, version, &engine).map(|out| (scratch, out))
                 };
                 let out;
-                (scratch, out) = self.guest.work(work).await??;
+                (scratch, out) = self.guest.work(&self.keyspace.shard.org, work).await??;
                 out
             } else {
                 running.run(&mut scratch, version, &engine)?
@@ -170,7 +170,7 @@ impl Context {
     pub(super) async fn load_script(self, text: Bytes) -> Answered {
         let script = text.clone();
         let checked = match self.guest.check(Want::Anything) {
-            Ok(()) => self.guest.work(move || script::check(&script)).await,
+            Ok(()) => self.guest.work(&self.keyspace.shard.org, move || script::check(&script)).await,
             Err(why) => Err(why),
         };
         match checked {

@@ -115,7 +115,7 @@ impl Context {
             let value = |row: Option<Row>| row.map(|row| row.value).unwrap_or_default();
             let (one, other) = (value(one), value(other));
             lcs::check(one.as_bytes(), other.as_bytes())?;
-            self.guest.work(move || Common::of(one.as_bytes(), other.as_bytes(), form)).await
+            self.guest.work(&self.keyspace.shard.org, move || Common::of(one.as_bytes(), other.as_bytes(), form)).await
         };
         let ended = ended.await;
         self.reply(ended, |reply, common| common.answer(form, reply))

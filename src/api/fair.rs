@@ -1,0 +1,130 @@
+//! Places for work, shared among orgs so that none can take them all.
+//!
+//! An org gets a place while it holds fewer than are free. So one org alone takes half of them at most, a second one half of the
+//! rest, and an org that holds none waits only where none is free. A place that is given back goes to the org that holds the
+//! fewest, and among such to each in turn. The jobs of one org begin in the order in which they came.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::types::Org;
+
+/// See the [module](self).
+pub(super) struct Places(Arc<Mutex<State>>);
+
+struct State {
+    free: usize,
+    /// Counts up, to tell what came first.
+    ticks: u64,
+    /// Of the orgs that hold a place or wait for one. The node's own work counts as that of one more org.
+    lines: BTreeMap<Option<Org>, Line>,
+}
+
+#[derive(Default)]
+struct Line {
+    held: usize,
+    /// The tick at which the org came, or last got a place.
+    served: u64,
+    /// By ticket. No more than there are requests under way.
+    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+}
+
+/// A place, or the claim to one. Dropping it gives it up.
+pub(super) struct Place {
+    state: Arc<Mutex<State>>,
+    org: Option<Org>,
+    ticket: u64,
+}
+
+impl Places {
+    pub(super) fn new(count: usize) -> Self {
+        Self(Arc::new(Mutex::new(State { free: count, ticks: 0, lines: BTreeMap::new() })))
+    }
+
+    /// Waits for a place for work of `org`, or of the node itself.
+    pub(super) async fn take(&self, org: Option<&Org>) -> Place {
+        let (grant, granted) = oneshot::channel();
+        let ticket = self.0.lock().join(org.cloned(), grant);
+        let place = Place { state: Arc::clone(&self.0), org: org.cloned(), ticket };
+        // The sender stays in its line until it has sent, or `place` is dropped.
+        let _ = granted.await;
+        place
+    }
+}
+
+impl State {
+    fn join(&mut self, org: Option<Org>, grant: oneshot::Sender<()>) -> u64 {
+        self.ticks += 1;
+        let ticket = self.ticks;
+        let line = self.lines.entry(org).or_insert_with(|| Line { served: ticket, ..Line::default() });
+        line.waiting.insert(ticket, grant);
+        self.hand_out();
+        ticket
+    }
+
+    fn hand_out(&mut self) {
+        while self.free > 0 {
+            let due = self.lines.values_mut().filter(|line| line.held < self.free && !line.waiting.is_empty());
+            let Some(line) = due.min_by_key(|line| (line.held, line.served)) else { return };
+            let Some((_, grant)) = line.waiting.pop_first() else { return };
+            self.ticks += 1;
+            self.free -= 1;
+            (line.held, line.served) = (line.held + 1, self.ticks);
+            let _ = grant.send(());
+        }
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let state = &mut *self.state.lock();
+        let Some(line) = state.lines.get_mut(&self.org) else { return };
+        if line.waiting.remove(&self.ticket).is_none() {
+            line.held -= 1;
+            state.free += 1;
+        }
+        if line.held == 0 && line.waiting.is_empty() {
+            state.lines.remove(&self.org);
+        }
+        state.hand_out();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Sixteen `KEYS` of one org stopped the lists of all others.
+    #[test]
+    fn an_org_takes_half_of_what_the_others_leave() {
+        let places = Places::new(16);
+        let all_for = |name| {
+            let org = Org::parse(name).unwrap();
+            std::iter::from_fn(|| places.take(Some(&org)).now_or_never()).collect::<Vec<_>>()
+        };
+        let taken = ["a", "b", "c", "d", "e", "f"].map(all_for);
+        assert_eq!(taken.each_ref().map(Vec::len), [8, 4, 2, 1, 1, 0]);
+        drop(taken);
+        let state = places.0.lock();
+        assert_eq!((state.free, state.lines.len()), (16, 0));
+    }
+
+    #[test]
+    fn orgs_take_turns_and_a_place_that_nobody_fetches_goes_on() {
+        let (places, a, b) = (Places::new(1), Org::parse("a").unwrap(), Org::parse("b").unwrap());
+        let held = places.take(None).now_or_never().unwrap();
+        let mut waiting = [&a, &a, &b].map(|org| places.take(Some(org)).boxed());
+        assert!(waiting.iter_mut().all(|waits| waits.now_or_never().is_none()));
+        let [first, mut second, of_b] = waiting;
+        drop(held);
+        drop(first);
+        assert!((&mut second).now_or_never().is_none());
+        assert!(of_b.now_or_never().is_some());
+        assert!(second.now_or_never().is_some());
+    }
+}

@@ -1,0 +1,66 @@
+//! Work that takes long, done beside the threads that serve. Orgs share the places for it: see [`fair`](super::fair).
+//!
+//! Dropping the future of a job ends the job: one that waits for a place is never begun, and one that runs learns of it from
+//! [`Wanted`].
+
+use std::sync::{Arc, Weak};
+
+use super::error::{ApiError, Written};
+use super::fair::Place;
+use super::service::Service;
+use crate::store::error::Error as StoreError;
+use crate::types::Org;
+
+/// Tells a job whether its result is still waited for.
+#[derive(Debug, Clone)]
+pub(super) struct Wanted(Weak<()>);
+
+impl Wanted {
+    pub(super) fn still(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+}
+
+impl Service {
+    /// Runs a job that reads the store, for `org` or for the node itself, where it may block.
+    pub(super) async fn blocking<T: Send + 'static>(
+        &self,
+        org: Option<&Org>,
+        job: impl FnOnce(&Wanted) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let _token = self.begin();
+        let place = self.store_jobs.take(org).await;
+        run(place, job).await?.map_err(|error| ApiError::from_store(error, Written::No))
+    }
+}
+
+async fn run<T: Send + 'static>(place: Place, job: impl FnOnce(&Wanted) -> T + Send + 'static) -> Result<T, ApiError> {
+    let waiting = Arc::new(());
+    let wanted = Wanted(Arc::downgrade(&waiting));
+    let ended = crate::blocking::spawn(move || {
+        // Held by the job itself, which takes a moment to notice that it is not wanted.
+        let _place = place;
+        job(&wanted)
+    });
+    ended.await.map_err(|why| ApiError::Internal { detail: format!("a job ended early: {why}"), written: Written::No })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::api::fair::Places;
+
+    #[tokio::test]
+    async fn a_job_whose_future_was_dropped_ends_and_gives_its_place_back() {
+        let places = Places::new(1);
+        let endless = |wanted: &Wanted| {
+            while wanted.still() {
+                std::thread::yield_now();
+            }
+        };
+        assert!(run(places.take(None).await, endless).now_or_never().is_none());
+        places.take(None).await;
+    }
+}
