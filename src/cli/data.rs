@@ -11,6 +11,7 @@ use outrigger::clock::OsClock;
 use outrigger::types::{Ballot, VALUE_BYTES_LIMIT};
 use serde_json::json;
 
+use super::escape::{json_line, one_line};
 use super::failure::Failure;
 use super::output;
 
@@ -130,7 +131,7 @@ impl Put {
             Some(ttl) => client.put_for(&self.key, value, ttl).await?,
             None => client.put(&self.key, value).await?,
         };
-        let line = if json { json!({ "key": self.key, "upd": upd }).to_string() } else { upd.to_string() };
+        let line = if json { json_line(&json!({ "key": self.key, "upd": upd })) } else { upd.to_string() };
         Ok(output::print(&format!("{line}\n"))?)
     }
 }
@@ -142,7 +143,7 @@ impl Ttl {
         // Whole seconds are what people ask for; the last one is told in full.
         let left = left.map(|left| if left.as_secs() > 0 { Duration::from_secs(left.as_secs()) } else { left });
         let shown = left.map_or_else(|| "never".to_owned(), |left| humantime::format_duration(left).to_string());
-        let line = if json { json!({ "key": self.key, "expires": found.expires }).to_string() } else { shown };
+        let line = if json { json_line(&json!({ "key": self.key, "expires": found.expires })) } else { shown };
         Ok(output::print(&format!("{line}\n"))?)
     }
 }
@@ -169,7 +170,7 @@ impl Del {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
         client.del(&self.key).await?;
         if json {
-            output::print(&format!("{}\n", json!({ "key": self.key })))?;
+            output::print(&format!("{}\n", json_line(&json!({ "key": self.key }))))?;
         }
         Ok(())
     }
@@ -187,7 +188,7 @@ impl Cas {
                 client::Cas::Written(upd) => (true, Some(upd)),
                 client::Cas::Mismatch(current) => (false, current),
             };
-            output::print(&format!("{}\n", json!({ "key": self.key, "written": written, "upd": upd })))?;
+            output::print(&format!("{}\n", json_line(&json!({ "key": self.key, "written": written, "upd": upd }))))?;
         }
         match outcome {
             client::Cas::Written(_) if json => Ok(()),
@@ -209,7 +210,7 @@ impl List {
         let mut listing = client.list(&self.prefix, self.keys_only).await?;
         // Written through a buffer as items come, so that a long list takes no more memory than a short one.
         let mut out = io::BufWriter::new(io::stdout().lock());
-        let mut first = true;
+        let (mut first, is_terminal) = (true, io::stdout().is_terminal());
         loop {
             let item = match listing.next().await {
                 Ok(item) => item,
@@ -222,7 +223,8 @@ impl List {
             if json {
                 writeln!(out, "{}", json_item(&item))?;
             } else if self.keys_only {
-                writeln!(out, "{}", item.key)?;
+                // A program that reads them needs the keys as they are.
+                writeln!(out, "{}", if is_terminal { one_line(&item.key) } else { item.key })?;
             } else {
                 if std::mem::take(&mut first) {
                     writeln!(out, "{:<19}  {:>10}  KEY  VALUE", "UPD", "SIZE")?;
@@ -248,7 +250,7 @@ fn parse_expect(text: &str) -> Result<Expect, String> {
     upd.map_err(|_| "want a version (the number that put, cas and get --json print) or `absent`".to_owned())
 }
 
-fn json_item(item: &Item) -> serde_json::Value {
+fn json_item(item: &Item) -> String {
     let mut object = json!({ "key": item.key, "upd": item.upd });
     if let (Some(value), Some(fields)) = (&item.value, object.as_object_mut()) {
         fields.insert("value".to_owned(), STANDARD.encode(value).into());
@@ -256,7 +258,7 @@ fn json_item(item: &Item) -> serde_json::Value {
     if let (Some(expires), Some(fields)) = (item.expires, object.as_object_mut()) {
         fields.insert("expires".to_owned(), json!(expires));
     }
-    object
+    json_line(&object)
 }
 
 /// The value as given, or what standard input holds, up to the largest that any node takes.
@@ -273,14 +275,6 @@ fn value(given: Option<String>) -> Result<Vec<u8>, Failure> {
         return Err(Failure::Usage(format!("the value on standard input has more than {limit}, which no node takes")));
     }
     Ok(bytes)
-}
-
-pub(super) fn one_line(text: &str) -> String {
-    text.chars()
-        .flat_map(|c| {
-            if c.is_control() { c.escape_default().to_string() } else { c.to_string() }.chars().collect::<Vec<_>>()
-        })
-        .collect()
 }
 
 /// The start of a value, safe to show on a terminal.

@@ -148,5 +148,7 @@ impl From<std::io::Error> for Failure {
 
 /// A line on standard error; where even that is closed there is nobody to tell.
 pub(super) fn complain(message: &str) {
-    let _ = writeln!(io::stderr(), "outrigger: {message}");
+    // What a node says may repeat what was in a request.
+    let lines: Vec<_> = message.split('\n').map(super::escape::one_line).collect();
+    let _ = writeln!(io::stderr(), "outrigger: {}", lines.join("\n"));
 }

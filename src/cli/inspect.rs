@@ -1,6 +1,7 @@
 //! `status`, `shards`, `check-config`.
 
 use std::fmt::Write as _;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -8,6 +9,7 @@ use outrigger::client::Client;
 use outrigger::cluster::membership::majority;
 use outrigger::cluster::status::{ClusterStatus, NodeStatus, Role, ScrubStatus, ShardStatus};
 use outrigger::config::{Config, Environment, Overrides};
+use outrigger::token;
 use outrigger::types::{NodeId, Org};
 
 use super::change::spread;
@@ -53,7 +55,9 @@ EXAMPLES
                                         the environment counts, as in `serve`
 
 Of the file with the key, where there is one, only the mode is looked at: one
-that everybody may read, or that its group may change, is refused.")]
+that everybody may read, or that its group may change, is refused. Files of
+tokens are read as `serve` reads them; one that is not there, or closed to this
+user, is only named on standard error.")]
 pub(super) struct CheckConfig {
     /// The configuration file, TOML
     file: PathBuf,
@@ -254,6 +258,18 @@ impl CheckConfig {
         // Alone, a node does not look at them either.
         if let Some(identity) = config.cluster.identity.as_ref().filter(|_| !config.is_alone()) {
             identity.check_permissions().map_err(|error| Failure::identity(&error.to_string()))?;
+        }
+        for file in config.access.iter().filter_map(|rule| rule.token_file.as_ref()) {
+            let Err(error) = token::read_file(file) else { continue };
+            match &error {
+                // A configuration is often checked where its secrets are not.
+                token::Error::Unreadable { source, .. }
+                    if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) =>
+                {
+                    output::complain(&format!("not checked: {error}"));
+                }
+                _ => return Err(Failure::Configuration(format!("access.rules: {error}"))),
+            }
         }
         Ok(output::print(&config.to_toml())?)
     }

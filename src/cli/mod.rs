@@ -22,6 +22,7 @@ mod completions;
 mod data;
 mod dev;
 mod drop;
+mod escape;
 mod failure;
 mod global;
 mod health;

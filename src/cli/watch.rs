@@ -14,7 +14,8 @@ use serde_json::json;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-use super::data::{one_line, preview};
+use super::data::preview;
+use super::escape::{json_line, one_line};
 use super::failure::Failure;
 use super::output;
 
@@ -137,7 +138,7 @@ fn write(out: &mut impl io::Write, change: &Change, id: Option<&str>, json: bool
                 json!({ "event": "del", "key": key, "upd": upd, "reason": "expired", "id": id })
             }
         };
-        return writeln!(out, "{object}");
+        return writeln!(out, "{}", json_line(&object));
     }
     match change {
         Change::Snapshot => writeln!(out, "snapshot"),

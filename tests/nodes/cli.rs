@@ -513,6 +513,16 @@ fn check_config_prints_what_counts_or_the_first_error() {
         exits(&checked, code);
         assert!(code == 0 || err(&checked).contains(&format!("k has mode {mode:04o}")), "{}", err(&checked));
     }
+    // Likewise a token that is too short. Tokens that are not on this machine are no error.
+    let tokens = dir.path().join("tokens");
+    let rule = format!("{{ token_file = {tokens:?}, orgs = [\"*\"], allow = \"read\" }}");
+    std::fs::write(file, format!("[access]\nrules = [{rule}]\n")).unwrap();
+    exits(&command(&["check-config", file]).output().unwrap(), 0);
+    for (length, code) in [(15, 64), (16, 0)] {
+        std::fs::write(&tokens, "t".repeat(length)).unwrap();
+        std::fs::set_permissions(&tokens, std::fs::Permissions::from_mode(0o600)).unwrap();
+        exits(&command(&["check-config", file]).output().unwrap(), code);
+    }
     let flag = command(&["serve", "--admin", "here"]).output().unwrap();
     fails_with(&flag, 64, &["flag --admin", "admin.listen", "\"here\""]);
     fails_with(&command(&["serve", "--org", "acme"]).output().unwrap(), 2, &["--org"]);

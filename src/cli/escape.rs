@@ -1,0 +1,45 @@
+//! Keys and values are written by others. Here they become text that a terminal shows and does not obey.
+
+use std::fmt::{Display, Write as _};
+
+/// Control characters, line separators, and those that turn the direction of text (Unicode's `Bidi_Control`).
+fn is_obeyed(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// With escapes such as `\n` and `\u{202e}`.
+pub(super) fn one_line(text: &str) -> String {
+    escaped(text, |out, c| out.extend(c.escape_default()))
+}
+
+/// The same JSON, which has to be compact, with escapes such as `\u202e`.
+pub(super) fn json_line(json: &impl Display) -> String {
+    escaped(&json.to_string(), |out, c| {
+        let _ = write!(out, "\\u{:04x}", u32::from(c));
+    })
+}
+
+fn escaped(text: &str, escape: impl Fn(&mut String, char)) -> String {
+    if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+        return text.to_owned();
+    }
+    let mut out = String::with_capacity(text.len());
+    text.chars().for_each(|c| if is_obeyed(c) { escape(&mut out, c) } else { out.push(c) });
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A key with U+202E turned its row around, and JSON left DEL and U+009B as they were.
+    #[test]
+    fn nothing_is_left_that_a_terminal_obeys() {
+        let key = "é\n\u{1b}\u{7f}\u{9b}\u{202e}\u{2067}";
+        assert_eq!(one_line(key), r"é\n\u{1b}\u{7f}\u{9b}\u{202e}\u{2067}");
+        let line = json_line(&serde_json::json!(key));
+        assert_eq!(line, r#""é\n\u001b\u007f\u009b\u202e\u2067""#);
+        assert_eq!(serde_json::from_str::<String>(&line).unwrap(), key);
+    }
+}
