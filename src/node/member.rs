@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::Error;
 use super::directory::{is_marked, mark, reset_key};
 use super::files::{self, Offer};
-use super::view::View;
+use super::view::{Replay, View};
 use crate::api::{self, Service, ServiceConfig};
 use crate::blocking;
 use crate::clock::{Clock, OsClock};
@@ -161,6 +161,7 @@ impl Member {
             replicator,
             transport,
             gossip: parking_lot::RwLock::new(None),
+            replay: Replay::default(),
             draining: AtomicBool::new(false),
             obstacle: parking_lot::RwLock::new(None),
         });

@@ -28,9 +28,26 @@ pub(super) struct View {
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
+    pub(super) replay: Replay,
     pub(super) draining: AtomicBool,
     /// Why nobody gets in by the socket, where there is one.
     pub(super) obstacle: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,
+}
+
+/// A start may find more changes in the journal than may wait for their files. Writes are refused until enough are filed.
+#[derive(Default)]
+pub(super) struct Replay {
+    is_over: AtomicBool,
+}
+
+impl Replay {
+    /// Later overload is no matter of health: a burst of writes would take all nodes out of service at once.
+    fn check(&self, is_overloaded: bool) -> Result<(), String> {
+        if !self.is_over.fetch_or(!is_overloaded, Ordering::Relaxed) && is_overloaded {
+            return Err("changes from before the restart are being written to their shard files".to_owned());
+        }
+        Ok(())
+    }
 }
 
 impl View {
@@ -174,7 +191,7 @@ impl Observe for View {
     }
 
     fn health(&self) -> Result<(), String> {
-        self.replicator.status().health()
+        self.replicator.status().health().and(self.replay.check(self.manager.is_overloaded()))
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -184,7 +201,7 @@ impl Observe for View {
         if let Some(why) = self.obstacle.read().as_ref().and_then(|obstacle| obstacle.borrow().clone()) {
             return Err(why);
         }
-        self.replicator.status().ready()
+        self.replicator.status().ready().and(self.replay.check(self.manager.is_overloaded()))
     }
 
     fn notes(&self) -> Vec<String> {
@@ -194,5 +211,18 @@ impl Observe for View {
     fn in_step(&self) -> Vec<NodeId> {
         let peers = self.replicator.status().peers;
         peers.into_iter().filter(|peer| peer.in_step).map(|peer| peer.node).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that restarted with a long journal said that it was healthy, and refused writes.
+    #[test]
+    fn only_the_overload_of_the_start_is_unhealthy() {
+        let replay = Replay::default();
+        let is_healthy = [true, true, false, true].map(|is_overloaded| replay.check(is_overloaded).is_ok());
+        assert_eq!(is_healthy, [false, false, true, true]);
     }
 }
