@@ -16,6 +16,8 @@ pub(super) const READERS_MAX: usize = 4;
 /// The most files that are open for one shard: SQLite holds a file and a log for each connection, of those that read and the one
 /// that writes, and an index of the log for all of them.
 pub const FILES_PER_SHARD_MAX: usize = 2 * (READERS_MAX + 1) + 1;
+/// How many of the readers scans may hold, lists among them. Reads of one key run on the threads that serve, and must not wait for a scan.
+pub(super) const SCAN_READERS_MAX: usize = READERS_MAX - 1;
 /// How many of the readers lists may hold: the rest stays free for what a list's callback reads.
 pub(super) const LIST_READERS_MAX: usize = 2;
 
@@ -25,6 +27,7 @@ pub(super) struct Readers {
     path: PathBuf,
     pool: Mutex<Pool>,
     returned: Condvar,
+    scan_ended: Condvar,
     pub(super) lists: Arc<Semaphore>,
 }
 
@@ -33,6 +36,7 @@ struct Pool {
     idle: Vec<Connection>,
     /// Idle and lent ones.
     open: usize,
+    scans: usize,
     closed: bool,
 }
 
@@ -40,12 +44,23 @@ struct Pool {
 pub(super) struct Reader<'a> {
     readers: &'a Readers,
     conn: Option<Connection>,
+    scan: Option<Scan<'a>>,
+}
+
+/// One of the places for scans.
+struct Scan<'a>(&'a Readers);
+
+impl Drop for Scan<'_> {
+    fn drop(&mut self) {
+        self.0.pool.lock().scans -= 1;
+        self.0.scan_ended.notify_one();
+    }
 }
 
 impl Readers {
     pub(super) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
         let lists = Arc::new(Semaphore::new(LIST_READERS_MAX));
-        Self { disk, path, pool: Mutex::default(), returned: Condvar::new(), lists }
+        Self { disk, path, pool: Mutex::default(), returned: Condvar::new(), scan_ended: Condvar::new(), lists }
     }
 
     /// Lends a connection; blocks only while [`READERS_MAX`] are lent.
@@ -56,7 +71,7 @@ impl Readers {
                 return Err(Error::Closed);
             }
             if let Some(conn) = pool.idle.pop() {
-                return Ok(Reader { readers: self, conn: Some(conn) });
+                return Ok(Reader { readers: self, conn: Some(conn), scan: None });
             }
             if pool.open < READERS_MAX {
                 pool.open += 1;
@@ -65,8 +80,20 @@ impl Readers {
             self.returned.wait(&mut pool);
         }
         drop(pool);
-        let mut reader = Reader { readers: self, conn: None };
+        let mut reader = Reader { readers: self, conn: None, scan: None };
         reader.conn = Some(schema::open_reader(&*self.disk, &self.path)?);
+        Ok(reader)
+    }
+
+    /// The same for a read of many rows; also blocks while [`SCAN_READERS_MAX`] such are under way.
+    pub(super) fn lend_for_scan(&self) -> Result<Reader<'_>, Error> {
+        let mut pool = self.pool.lock();
+        self.scan_ended.wait_while(&mut pool, |pool| pool.scans >= SCAN_READERS_MAX && !pool.closed);
+        pool.scans += 1;
+        drop(pool);
+        let scan = Scan(self);
+        let mut reader = self.lend()?;
+        reader.scan = Some(scan);
         Ok(reader)
     }
 
@@ -78,6 +105,7 @@ impl Readers {
         drop(pool);
         drop(idle);
         self.returned.notify_all();
+        self.scan_ended.notify_all();
     }
 }
 

@@ -437,7 +437,7 @@ impl Inner {
         let shared = self.check()?;
         // The protocol sees what has expired: it is there until its deletion is agreed on.
         let time = if eyes == Eyes::Client { shared.time() } else { i64::MIN };
-        let reader = self.readers.lend()?;
+        let reader = self.readers.lend_for_scan()?;
         let excerpt = || range.of(eyes, &self.state.overlay, frames_max, &mut *mark);
         self.noticed(reader.run(|conn| read(&Snapshot::open(conn, &self.path, time, excerpt)?)))
     }
