@@ -1,13 +1,14 @@
 //! Owns the socket file and its connections: who gets in, which dialect each speaks, and how they end.
 
 use std::io;
+use std::net::Shutdown;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use futures_util::FutureExt;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -113,6 +114,7 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         gate: config.gate,
         shared: Arc::new(shared),
         replies: Replies::new(config.replies_bytes_max, config.replies_total_bytes_max),
+        places_max: config.connections_max,
         places: Arc::new(Semaphore::new(config.connections_max)),
         strangers: Arc::new(Semaphore::new(config.connections_max.div_ceil(STRANGERS_ONE_IN))),
         refusals: Arc::new(Semaphore::new(config.refusals_max)),
@@ -161,6 +163,7 @@ struct Door {
     gate: Arc<Gate>,
     shared: Arc<Shared>,
     replies: Arc<Replies>,
+    places_max: usize,
     places: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
     refusals: Arc<Semaphore>,
@@ -175,11 +178,10 @@ impl Door {
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
+                biased;
                 _ = looks.tick() => {
                     if let Some(anew) = look_after(&mut place, &blocked).await {
-                        self.admit_waiting(&listener);
-                        listener = anew;
+                        self.retire(std::mem::replace(&mut listener, anew));
                     }
                     continue;
                 }
@@ -187,9 +189,10 @@ impl Door {
                     // The socket's file goes first, so that nobody new gets in; who was let in by the system may have
                     // sent something already, and is served.
                     place.leave();
-                    self.admit_waiting(&listener);
+                    self.retire(listener);
                     return;
                 }
+                accepted = listener.accept() => accepted,
             };
             match accepted {
                 Ok((stream, _)) => self.admit(stream),
@@ -202,10 +205,30 @@ impl Door {
         }
     }
 
-    /// Admits those whom the system has let in already.
-    fn admit_waiting(&self, listener: &UnixListener) {
-        while let Some(Ok((stream, _))) = listener.accept().now_or_never() {
-            self.admit(stream);
+    /// Closes a listener, once those are admitted whom the system has let in already.
+    fn retire(&self, listener: UnixListener) {
+        let door = self.clone();
+        self.connections.spawn(async move {
+            if let Some(Err(error)) = door.abort.run_until_cancelled(door.admit_waiting(listener)).await {
+                tracing::warn!(%error, "cannot accept the last connections of a socket");
+            }
+        });
+    }
+
+    async fn admit_waiting(&self, listener: UnixListener) -> io::Result<()> {
+        // The system is asked itself: the runtime also says "none" where it has not looked yet, or this task has done much.
+        let listener = listener.into_std()?;
+        // Linux refuses further connections from here on, and keeps those that wait.
+        let _ = SockRef::from(&listener).shutdown(Shutdown::Read);
+        loop {
+            // So that one too many is told so, and not closed without a word.
+            drop(tokio::time::timeout(REFUSAL_TIMEOUT, self.refusals.acquire()).await);
+            let stream = match listener.accept() {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                accepted => accepted?.0,
+            };
+            stream.set_nonblocking(true)?;
+            self.admit(UnixStream::from_std(stream)?);
         }
     }
 
@@ -220,11 +243,27 @@ impl Door {
                 let _ = abort.run_until_cancelled(door.serve(stream, guest, place)).await;
             });
         } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
-            tokio::spawn(async move {
+            let why = self.too_many(&guest);
+            self.connections.spawn(async move {
                 let _refusal = refusal;
-                let _ = tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream)).await;
+                let _ = tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream, why)).await;
             });
         }
+    }
+
+    /// Why there is no place for a connection.
+    fn too_many(&self, guest: &Guest) -> ApiError {
+        let (max, whose) = if guest.is_stranger() && self.strangers.available_permits() == 0 {
+            (self.places_max.div_ceil(STRANGERS_ONE_IN), " of clients that need a token")
+        } else {
+            (self.places_max, "")
+        };
+        let or = if self.places_max < CONNECTIONS_MAX {
+            ", or raise the node's limit of open files (ulimit -Hn)"
+        } else {
+            ""
+        };
+        ApiError::Busy(format!("too many connections on this socket: it takes {max}{whose} at once; close some{or}"))
     }
 
     /// A place for a connection, of those that whoever it is may have.
@@ -329,10 +368,10 @@ impl Drop for Counted {
 }
 
 /// Tells a client that it is one too many, in its own dialect.
-async fn refuse(mut stream: Ending) -> io::Result<()> {
+async fn refuse(mut stream: Ending, why: ApiError) -> io::Result<()> {
     let answer = match listen(&mut stream, &mut BytesMut::new()).await? {
-        Dialect::Resp => resp::TOO_MANY_CONNECTIONS,
-        Dialect::Http => http::raw_answer(&ApiError::Busy("too many connections on this socket".to_owned()), None),
+        Dialect::Resp => Bytes::from(format!("-{}\r\n", why.resp_line())),
+        Dialect::Http => http::raw_answer(&why, None),
     };
     stream.write_all(&answer).await?;
     part(&mut stream).await

@@ -59,8 +59,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use self::clients::Clients;
 use self::script::Scripts;
 pub(super) use connection::Ended;
@@ -90,9 +88,6 @@ impl Shared {
         Self { connections, connections_max, path, started, commands, clients, scripts }
     }
 }
-
-/// The reply to a connection that is one too many.
-pub(super) const TOO_MANY_CONNECTIONS: Bytes = Bytes::from_static(b"-BUSY too many connections on this socket\r\n");
 
 /// Cuts whole commands out of `input`, as a connection does: how many there are, and how many bytes of arguments. Stops
 /// where the input does, or where it is no RESP. For benchmarks.
