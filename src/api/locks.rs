@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Whoever waits is told by the feed when the key is deleted, and tries again. On one node one of those who wait for a lock tries at a
-//! time, in the order in which they came; between nodes chance decides.
+//! time, in the order in which they came; between nodes chance decides. A waiter whose client has left does not get the lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use super::command::{Address, Consistency, Get, Write};
 use super::error::{ApiError, Holder, Written};
 use super::guest::Guest;
+use super::presence::client_left;
 use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
 use crate::store::feed::{Cut, Watch};
 use crate::store::replicator::Op;
@@ -55,7 +56,12 @@ impl Guest {
         let place = self.lock_queues().join(at);
         // Who may not wait has no turn either: it learns who has the lock.
         let _turn = self.presence().unless_left(tokio::time::timeout(left(), place.queue.lock())).await?;
+        // Without `wait` it is a write like any other, which is carried out once it was sent.
+        let has_given_up = || !wait.is_zero() && self.presence().has_left();
         loop {
+            if has_given_up() {
+                return Err(client_left());
+            }
             let bell = Arc::new(Notify::new());
             // Before it is tried: a release right after that must be heard of.
             let watch = if left().is_zero() {
@@ -67,6 +73,7 @@ impl Guest {
             let expires = self.expiry_in(ttl);
             let change = Change::Put(holder.clone().expiring(Some(expires)));
             let mut held = match self.write_lock(at, Condition::Absent, change).await? {
+                Ok(token) if has_given_up() => return self.release_lock(at, token).await.and(Err(client_left())),
                 Ok(token) => return Ok(self.taken(token, expires, waited + ttl, ttl)),
                 Err(held) => held,
             };
