@@ -9,6 +9,8 @@ use serde::de::{Deserialize, Deserializer, Error as _, SeqAccess, Visitor};
 
 /// How deep what is read may be nested. What this program writes takes less than half of it.
 const DEPTH_MAX: usize = 32;
+/// How the error of [`at_most`] begins. serde has no other way to tell one error from another.
+pub(crate) const TOO_LONG: &str = "a list of more than";
 
 /// Reads one value; bytes after it are left alone.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
@@ -40,7 +42,7 @@ pub(crate) fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX:
             let mut read = Vec::new();
             while let Some(entry) = list.next_element()? {
                 if read.len() == MAX {
-                    return Err(A::Error::custom(format_args!("a list of more than {MAX}")));
+                    return Err(A::Error::custom(format_args!("{TOO_LONG} {MAX}")));
                 }
                 read.push(entry);
             }

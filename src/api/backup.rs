@@ -32,13 +32,7 @@ impl Service {
             shards = replicator.shards().await?;
             shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
         }
-        let orgs = match org {
-            Some(org) => vec![org],
-            None => self.orgs().await?,
-        };
-        for org in orgs {
-            shards.extend(self.shards_of(org).await?);
-        }
+        shards.extend(self.filled_shards(org).await?);
         shards.sort();
         shards.dedup();
         Ok(shards)

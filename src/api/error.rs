@@ -4,6 +4,7 @@
 //! word, the exit code of the command-line client, and the label of the error's metric. Both dialects and the metrics
 //! read this table and nothing else.
 
+use std::fmt::{self, Write as _};
 use std::io::ErrorKind;
 use std::time::{Duration, SystemTime};
 
@@ -19,6 +20,9 @@ use crate::types::{Ballot, Expiry, InvalidInput};
 pub const PROBLEM_TYPE_PREFIX: &str = "urn:outrigger:problem:";
 /// How many seconds a client is told to wait before it tries again.
 pub const RETRY_AFTER_SECONDS: u32 = 1;
+
+/// The longest detail of a problem, in bytes: many repeat something that the client sent.
+const DETAIL_BYTES_MAX: usize = 8 * 1024;
 
 /// Every row's label: the values that the `error` label of the errors' metric can have.
 pub(super) const LABELS: &[&str] = &[
@@ -185,6 +189,22 @@ pub(super) fn date(Expiry(nanos): Expiry) -> Option<String> {
     Some(humantime::format_rfc3339_nanos(time).to_string())
 }
 
+/// The first `bytes_max` bytes of `text`, and `...` where it has more. The rest is never written out.
+pub(super) fn shortened(text: &dyn fmt::Display, bytes_max: usize) -> String {
+    struct Start(String, usize);
+
+    impl fmt::Write for Start {
+        fn write_str(&mut self, more: &str) -> fmt::Result {
+            let (fits, rest) = more.split_at(more.floor_char_boundary(self.1 - self.0.len()));
+            self.0.push_str(fits);
+            if rest.is_empty() { Ok(()) } else { Err(fmt::Error) }
+        }
+    }
+
+    let mut start = Start(String::new(), bytes_max);
+    if write!(start, "{text}").is_ok() { start.0 } else { start.0 + "..." }
+}
+
 fn timeout_detail(written: Written) -> &'static str {
     match written {
         Written::No => "no answer in time",
@@ -307,7 +327,7 @@ impl ApiError {
             kind: format!("{PROBLEM_TYPE_PREFIX}{}", row.label),
             title: row.title,
             status: row.status.as_u16(),
-            detail: self.to_string(),
+            detail: shortened(self, DETAIL_BYTES_MAX),
             written: row.written,
             holder: holder.and_then(|holder| holder.name.clone()),
             expires: holder.and_then(|holder| holder.expires),

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{self, Denial, Rule, Tokens, Want, Who};
 use super::error::ApiError;
-use super::limits::{Buckets, OrgLimit, Usage, limit_of};
+use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, Usage, limit_of};
 use crate::blocking;
 use crate::token::{self, TokenDigest};
 use crate::types::Org;
@@ -126,13 +126,20 @@ impl Gate {
         })
     }
 
-    /// Takes note of one operation on `org`, and refuses it where there were too many of late. Asks for the time only where there
+    /// Takes note of operations on `org`, and refuses all where there were too many of late. Asks for the time only where there
     /// is a limit.
-    pub(super) fn spend(&self, org: &Org, now: impl FnOnce() -> Duration) -> Result<(), ApiError> {
+    pub(super) fn spend(&self, org: &Org, operations: usize, now: impl FnOnce() -> Duration) -> Result<(), ApiError> {
         let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
         let Some(max) = max else { return Ok(()) };
+        let at_once = max.saturating_mul(DEBT_SECONDS_MAX).max(1);
+        let Some(operations) = u32::try_from(operations).ok().filter(|operations| *operations <= at_once) else {
+            return Err(ApiError::TooLarge(format!(
+                "org {org} may ask for {max} operations per second on this node (requests_per_second_max), and {at_once} in one \
+                 request; this one has {operations}: name fewer keys at once"
+            )));
+        };
         let now = now();
-        if self.buckets.lock().take(org, max, now) {
+        if self.buckets.lock().take_many(org, operations, max, now) {
             return Ok(());
         }
         self.log(

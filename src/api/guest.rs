@@ -10,9 +10,11 @@ use tokio::sync::Notify;
 
 use super::access::{Peer, Want, Who};
 use super::backup::Copied;
+use super::batch::Replaced;
 use super::command::{Address, Batch, BatchOp, Consistency, Get, List, Scope, Write};
 use super::edit::Edited;
 use super::error::{ApiError, Written};
+use super::fair::Place;
 use super::gate::Gate;
 use super::limits::growth;
 use super::list::{Listing, Whole};
@@ -37,12 +39,14 @@ pub(super) struct Guest {
     gate: Arc<Gate>,
     who: Who,
     presence: Presence,
+    /// The operations of its command are counted against the org's rate already.
+    is_prepaid: bool,
 }
 
 /// What says nothing of any tenant.
 impl Guest {
     pub(super) fn new(service: Arc<Service>, gate: Arc<Gate>, peer: Option<Peer>, presence: Presence) -> Self {
-        Self { service, gate, who: Who { peer, token: None }, presence }
+        Self { service, gate, who: Who { peer, token: None }, presence, is_prepaid: false }
     }
 
     /// Whether the caller is still there.
@@ -112,6 +116,16 @@ impl Guest {
         self.service.room.share()
     }
 
+    /// A share of nothing of the room for answers.
+    pub(super) fn answer_share(&self) -> Share {
+        self.service.answers.share()
+    }
+
+    /// Waits for the org's turn to parse a large body.
+    pub(super) async fn parser_place(&self, org: &Org) -> Place {
+        self.service.parsers.take(Some(org)).await
+    }
+
     /// Nodes and figures, as the admin port shows them to whoever reaches it; and what names shards, to whom it may be shown.
     pub(super) fn cluster(&self) -> ClusterStatus {
         let cluster = self.service.observe().cluster();
@@ -133,7 +147,21 @@ impl Guest {
 
     /// Takes note of one operation on `org`.
     pub(super) fn spend(&self, org: &Org) -> Result<(), ApiError> {
-        self.gate.spend(org, || self.monotonic())
+        self.spend_many(org, 1)
+    }
+
+    fn spend_many(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
+        if self.is_prepaid { Ok(()) } else { self.gate.spend(org, operations, || self.monotonic()) }
+    }
+
+    /// Takes note of all operations of one command, or refuses all. This guest is that command's own, and is not counted any more.
+    pub(super) fn prepay(&mut self, shard: &ShardId, operations: usize) -> Result<(), ApiError> {
+        // A caller without any right there spends nothing of the org's.
+        if self.sees(shard) {
+            self.spend_many(&shard.org, operations)?;
+            self.is_prepaid = true;
+        }
+        Ok(())
     }
 
     fn begin(&self, want: Want<'_>, org: &Org) -> Result<(), ApiError> {
@@ -222,9 +250,7 @@ impl Guest {
         more: Option<u64>,
     ) -> Result<&Service, ApiError> {
         self.check(want)?;
-        for _ in 0..operations {
-            self.spend(&shard.org)?;
-        }
+        self.spend_many(&shard.org, operations)?;
         if let Some(more) = more {
             self.let_in(shard, more).await?;
         }
@@ -247,9 +273,10 @@ impl Guest {
     }
 
     /// Each operation is asked for by itself: those refused have that as their result, the others are carried out.
-    pub(super) async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
+    /// The outcomes of writes have versions and no values. `share` grows by the values that are read.
+    pub(super) async fn batch(&self, batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
         if self.gate.is_open() {
-            return self.service.batch(batch).await;
+            return self.service.batch_within(batch, share, Replaced::Versions).await;
         }
         let Batch { shard, ops, reads, writes, timeout } = batch;
         let (mut allowed, mut refusals) = (Vec::with_capacity(ops.len()), Vec::with_capacity(ops.len()));
@@ -263,7 +290,8 @@ impl Guest {
             }
             refusals.push(asked.err());
         }
-        let mut done = self.service.batch(Batch { shard, ops: allowed, reads, writes, timeout }).await.into_iter();
+        let allowed = Batch { shard, ops: allowed, reads, writes, timeout };
+        let mut done = self.service.batch_within(allowed, share, Replaced::Versions).await.into_iter();
         let mut next = || {
             let lost = || ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown };
             done.next().unwrap_or_else(|| Err(lost()))
@@ -358,16 +386,8 @@ impl Guest {
 
     pub(super) async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
         self.check(Want::Anything)?;
-        let mut orgs = self.service.orgs().await?;
-        if !self.gate.is_open() {
-            let all = std::mem::take(&mut orgs);
-            for org in all {
-                if self.service.shards_of(org.clone()).await?.iter().any(|shard| self.sees(shard)) {
-                    orgs.push(org);
-                }
-            }
-        }
-        Ok(orgs)
+        let guest = self.clone();
+        self.service.orgs_where(move |shard| guest.sees(shard)).await
     }
 
     pub(super) async fn shard_statuses(&self, org: Option<Org>) -> Result<Vec<ShardStatus>, ApiError> {

@@ -10,6 +10,8 @@ use crate::types::{Key, Org};
 
 /// The most limits.
 pub const LIMITS_MAX: usize = 1024;
+/// How many seconds' worth of operations one request may have. Its org waits for about so long afterwards.
+pub(super) const DEBT_SECONDS_MAX: u32 = 10;
 /// How many orgs are kept account of at once.
 const ORGS_MAX: usize = 4096;
 /// How old the figure of what an org has stored may be. What was let in since is added to it.
@@ -51,7 +53,7 @@ pub struct Buckets(HashMap<Org, Bucket>);
 
 #[derive(Debug)]
 struct Bucket {
-    /// Requests that may be let in, at `at`.
+    /// Requests that may be let in, at `at`; below zero after one of more than a second's worth.
     level: f64,
     at: Duration,
     per_second: u32,
@@ -68,6 +70,11 @@ impl Bucket {
 impl Buckets {
     /// Takes one request's worth out of the org's bucket; false where there is none.
     pub fn take(&mut self, org: &Org, per_second: u32, now: Duration) -> bool {
+        self.take_many(org, 1, per_second, now)
+    }
+
+    /// Takes so many, all or none. More than the bucket holds are taken out of a full one, and owed.
+    pub(super) fn take_many(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) -> bool {
         if !self.0.contains_key(org) && self.0.len() >= ORGS_MAX {
             // A full bucket says what no bucket says.
             self.0.retain(|_, bucket| bucket.level_at(now) < f64::from(bucket.per_second));
@@ -78,8 +85,9 @@ impl Buckets {
         let full = || Bucket { level: f64::from(per_second), at: now, per_second };
         let bucket = self.0.entry(org.clone()).or_insert_with(full);
         let level = bucket.level_at(now);
-        let is_let_in = level >= 1.0;
-        *bucket = Bucket { level: if is_let_in { level - 1.0 } else { level }, at: now.max(bucket.at), per_second };
+        let is_let_in = level >= f64::from(count.min(per_second).max(1));
+        let level = if is_let_in { level - f64::from(count) } else { level };
+        *bucket = Bucket { level, at: now.max(bucket.at), per_second };
         is_let_in
     }
 }
@@ -144,6 +152,16 @@ mod tests {
         assert_eq!(let_in(&mut buckets, &a, at(350)), 3);
         assert_eq!(let_in(&mut buckets, &a, at(60_000)), 10, "never more than a second's worth");
         assert_eq!(let_in(&mut buckets, &a, at(59_000)), 0, "a clock that went back gives nothing");
+    }
+
+    /// A transaction of more keys than a second's worth was told to try again for ever, and emptied the bucket each time.
+    #[test]
+    fn many_at_once_are_taken_whole_and_count_against_the_next_seconds() {
+        let (mut buckets, a, at) = (Buckets::default(), org("a"), Duration::from_millis);
+        assert!(buckets.take_many(&a, 30, 10, at(0)));
+        assert_eq!(let_in(&mut buckets, &a, at(2_000)), 0);
+        assert!(!buckets.take_many(&a, 30, 10, at(2_500)));
+        assert_eq!(let_in(&mut buckets, &a, at(2_500)), 5, "what was refused cost nothing");
     }
 
     #[test]

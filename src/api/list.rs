@@ -15,6 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::command::{List, Scope};
 use super::error::{ApiError, Written};
+use super::fair::Place;
 use super::service::Service;
 use super::work::Wanted;
 use crate::clock::Clock;
@@ -30,8 +31,12 @@ pub const PAGE_KEYS_DEFAULT: usize = 1_000;
 pub const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most bytes of keys and values that a whole list of an org may have.
 pub const ORG_LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// How long a snapshot waits for its place.
+const SNAPSHOT_TURN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many rows of an org's shard are merged at once.
 const MERGE_ROWS: usize = 1_024;
+/// No further row joins them at so many bytes of keys and values.
+const MERGE_BYTES_SOFT_MAX: usize = 256 * 1024;
 
 /// A page, possibly of many shards.
 #[derive(Debug, Default)]
@@ -40,6 +45,25 @@ pub struct Listing {
     pub items: Vec<(Namespace, Item)>,
     /// The key to go on after; none at the end.
     pub next: Option<Key>,
+}
+
+impl Listing {
+    /// Of its keys and values.
+    pub(super) fn bytes(&self) -> usize {
+        self.items.iter().map(|(_, item)| weight(item)).sum()
+    }
+}
+
+/// A shard that is kept open for a snapshot, which is read at its client's pace.
+pub(super) struct Held {
+    pub(super) shard: Arc<Shard>,
+    _place: Place,
+}
+
+impl std::fmt::Debug for Held {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.shard.fmt(f)
+    }
 }
 
 /// A whole list, taken portion by portion.
@@ -51,7 +75,7 @@ pub(super) enum Whole {
     Shard {
         /// Taken as they are read.
         rows: Rows,
-        _shard: Arc<Shard>,
+        _shard: Held,
     },
     /// Of an org.
     Org {
@@ -74,14 +98,33 @@ impl Whole {
                 Err(ApiError::from_store(StoreError::Stalled(LIST_WAIT_MAX), Written::No))
             }
             Self::Org { items, .. } => {
-                let rows: Vec<_> = items.by_ref().take(MERGE_ROWS).collect();
-                Ok(Some(rows).filter(|rows| !rows.is_empty()))
+                let mut portion = Portion::default();
+                while !portion.is_full()
+                    && let Some(item) = items.next()
+                {
+                    portion.push(item);
+                }
+                Ok(Some(portion.items).filter(|rows| !rows.is_empty()))
             }
         }
     }
 }
 
 impl Service {
+    /// The shard if anything is stored in it. Orgs share the places for that, or the slow readers of one would leave no shard that
+    /// can be closed, and so none that others can open.
+    pub(super) async fn hold(&self, shard: &ShardId) -> Result<Option<Held>, ApiError> {
+        self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        let place = tokio::time::timeout(SNAPSHOT_TURN_TIMEOUT, self.snapshots.take(Some(&shard.org))).await;
+        let _place = place.map_err(|_| {
+            let max = self.manager().open_shards_max().div_ceil(2);
+            ApiError::Busy(format!(
+                "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
+            ))
+        })?;
+        Ok(self.find(shard).await?.map(|shard| Held { shard, _place }))
+    }
+
     /// Begins a whole list: of an org, of the shards that `shows` lets through. `rows_max` is how many rows its client wants:
     /// it may take fewer, not more.
     pub(super) async fn whole(
@@ -93,9 +136,9 @@ impl Service {
     ) -> Result<Whole, ApiError> {
         match scope {
             Scope::Shard(shard) => {
-                let Some(shard) = self.find(&shard).await? else { return Ok(Whole::Nothing) };
-                let rows = shard.rows(query).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-                Ok(Whole::Shard { rows, _shard: shard })
+                let Some(held) = self.hold(&shard).await? else { return Ok(Whole::Nothing) };
+                let rows = held.shard.rows(query).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+                Ok(Whole::Shard { rows, _shard: held })
             }
             Scope::Org(org) => {
                 check_spans_namespaces(&query.prefix)?;
@@ -228,6 +271,24 @@ fn check_spans_namespaces(prefix: &str) -> Result<(), ApiError> {
     Err(ApiError::Invalid(why))
 }
 
+/// Rows of an org's list that are merged, or handed on, at once.
+#[derive(Default)]
+struct Portion {
+    items: Vec<Item>,
+    bytes: usize,
+}
+
+impl Portion {
+    fn push(&mut self, item: Item) {
+        self.bytes += weight(&item);
+        self.items.push(item);
+    }
+
+    fn is_full(&self) -> bool {
+        self.items.len() >= MERGE_ROWS || self.bytes >= MERGE_BYTES_SOFT_MAX
+    }
+}
+
 /// The first keys of many pages. Holds no more than one page's worth and the page being added.
 struct Merge {
     limit: usize,
@@ -264,18 +325,18 @@ impl Merge {
 
     /// Adds one shard's rows, which come in key order.
     fn take_in(&mut self, shard: &Shard, query: &ListQuery, wanted: &Wanted) -> Result<(), StoreError> {
-        let mut rows = Vec::new();
+        let mut portion = Portion::default();
         shard.walk(query, |item| {
             if !wanted.still() || self.horizon.as_ref().is_some_and(|horizon| item.key > *horizon) {
                 return ControlFlow::Break(());
             }
-            rows.push(item);
-            if rows.len() == MERGE_ROWS {
-                self.add(shard.namespace(), Page { items: std::mem::take(&mut rows), next: None });
+            portion.push(item);
+            if portion.is_full() {
+                self.add(shard.namespace(), Page { items: std::mem::take(&mut portion).items, next: None });
             }
             ControlFlow::Continue(())
         })?;
-        self.add(shard.namespace(), Page { items: rows, next: None });
+        self.add(shard.namespace(), Page { items: portion.items, next: None });
         Ok(())
     }
 

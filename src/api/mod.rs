@@ -13,6 +13,7 @@ pub mod access;
 mod attempts;
 mod backlog;
 mod backup;
+mod batch;
 mod clear;
 pub mod command;
 mod dialect;

@@ -1,8 +1,9 @@
-//! The memory that requests may take up on their way in: one bound for all connections of a node.
+//! The memory that requests may take up on their way in, and values on their way out: one bound each for all connections of a node.
 //!
 //! Every connection has bounds of its own, but a thousand of them multiply. So whatever is buffered beyond a small
 //! allowance per connection, while it arrives and for as long as its command waits, is taken from here, and a request
-//! for which there is no room left is read to its end, thrown away, and answered as busy.
+//! for which there is no room left is read to its end, thrown away, and answered as busy. Likewise the values that
+//! a page, a batch or a transaction of HTTP has read count until they are encoded for their client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,6 +14,10 @@ use super::error::ApiError;
 pub const INPUT_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What each connection may buffer without asking, in bytes.
 pub(super) const ALLOWANCE_BYTES: usize = 32 * 1024;
+/// How many bytes of values all answers may hold together, beyond their allowances.
+const ANSWERS_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// What each answer may hold without asking, in bytes.
+const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
 /// Room is taken in steps of this, so that it is seldom asked for.
 const STEP_BYTES: usize = 16 * 1024;
 
@@ -21,11 +26,25 @@ const STEP_BYTES: usize = 16 * 1024;
 pub(super) struct Room {
     taken: AtomicUsize,
     max: usize,
+    allowance: usize,
+    /// What takes it up, for refusals.
+    what: &'static str,
 }
 
 impl Room {
+    /// For input.
     pub(super) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { taken: AtomicUsize::new(0), max })
+        Arc::new(Self {
+            taken: AtomicUsize::new(0),
+            max,
+            allowance: ALLOWANCE_BYTES,
+            what: "the requests on their way in",
+        })
+    }
+
+    pub(super) fn for_answers() -> Arc<Self> {
+        let what = "the large answers that wait for their clients";
+        Arc::new(Self { taken: AtomicUsize::new(0), max: ANSWERS_BYTES_MAX, allowance: ANSWER_ALLOWANCE_BYTES, what })
     }
 
     /// A share of nothing, to be resized.
@@ -42,18 +61,17 @@ pub(super) struct Share {
 }
 
 impl Share {
-    /// Makes this the share of `bytes` of input. An error leaves it as it was.
+    /// Makes this the share of `bytes`. An error leaves it as it was.
     pub(super) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
-        let wanted = bytes.saturating_sub(ALLOWANCE_BYTES).next_multiple_of(STEP_BYTES);
+        let wanted = bytes.saturating_sub(self.room.allowance).next_multiple_of(STEP_BYTES);
         if wanted <= self.taken {
             self.room.taken.fetch_sub(self.taken - wanted, Ordering::Relaxed);
         } else {
             let more = wanted - self.taken;
-            let max = self.room.max;
+            let Room { max, what, .. } = *self.room;
             let take = |taken: usize| taken.checked_add(more).filter(|taken| *taken <= max);
             if self.room.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
-                let why =
-                    format!("the requests on their way in take up all of the {max} bytes that they may; try again");
+                let why = format!("{what} take up all of the {max} bytes that they may; try again");
                 return Err(ApiError::Busy(why));
             }
         }

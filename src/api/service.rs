@@ -1,39 +1,35 @@
 //! Carries commands out against the store: the one place where both dialects meet it.
 
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::command::{Address, Batch, BatchOp, Consistency, Get, Scope, Write};
+use super::command::{Address, Consistency, Get, Scope, Write};
 use super::error::{ApiError, Written};
 use super::fair::Places;
 use super::metrics::Metrics;
 use super::room::Room;
 use super::turns::{Queues, Turns};
+use super::work::Wanted;
 use crate::clock::{Clock, OsClock};
 use crate::cluster::status::{Govern, Observe, ShardStatus};
 use crate::store::error::Error as StoreError;
 use crate::store::feed::Feed;
 use crate::store::replicator::Rejection;
 use crate::store::update::{Outcome, Row, Update};
-use crate::store::{Manager, Shard};
-use crate::types::{Key, Org, SYSTEM_ORG, ShardId};
+use crate::store::{Figures, Manager, Shard};
+use crate::types::{Org, SYSTEM_ORG, ShardId};
 
 /// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
 const BLOCKING_JOBS_MAX: usize = 16;
 /// How many copies of shards are on this node's disk at once; further ones wait.
 pub(super) const COPIES_MAX: usize = 2;
-/// The most operations of one batch under way at once.
-const BATCH_CONCURRENCY_MAX: usize = 64;
-/// The most bytes that the reads of one batch may answer together.
-pub(super) const BATCH_REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// How many large bodies are parsed at once. One org gets half of them.
+const PARSERS_MAX: usize = 4;
 /// How often a shard is opened again that was closed as idle between its opening and its use.
 pub(super) const REOPEN_ATTEMPTS_MAX: usize = 3;
 /// How many whole lists of orgs are in memory at once; further ones wait, and are refused as busy then.
@@ -63,6 +59,9 @@ pub struct ServiceConfig {
 pub struct Service {
     config: ServiceConfig,
     pub(super) room: Arc<Room>,
+    pub(super) answers: Arc<Room>,
+    pub(super) parsers: Places,
+    pub(super) snapshots: Places,
     manager: Arc<Manager>,
     observe: Arc<dyn Observe>,
     govern: Option<Arc<dyn Govern>>,
@@ -90,6 +89,9 @@ impl Service {
         Arc::new(Self {
             config,
             room,
+            answers: Room::for_answers(),
+            parsers: Places::new(PARSERS_MAX),
+            snapshots: Places::new(manager.open_shards_max()),
             manager,
             observe,
             govern,
@@ -282,59 +284,6 @@ impl Service {
         }
     }
 
-    /// Carries out a batch; one result per operation, in its order. A write's result is its outcome; a read's has the
-    /// row as `after`.
-    pub async fn batch(&self, mut batch: Batch) -> Vec<Result<Outcome, ApiError>> {
-        let count = batch.ops.len();
-        let mut by_key: HashMap<Key, Vec<(usize, BatchOp)>> = HashMap::new();
-        for (place, op) in std::mem::take(&mut batch.ops).into_iter().enumerate() {
-            by_key.entry(op.key().clone()).or_default().push((place, op));
-        }
-        let reply_bytes = AtomicUsize::new(0);
-        let chain = |ops: Vec<(usize, BatchOp)>| {
-            let (batch, reply_bytes) = (&batch, &reply_bytes);
-            async move {
-                let mut ended = Vec::with_capacity(ops.len());
-                for (place, op) in ops {
-                    let result = self.batch_op(batch, op, reply_bytes).await;
-                    ended.push((place, result));
-                }
-                ended
-            }
-        };
-        let mut results: Vec<Option<Result<Outcome, ApiError>>> = (0..count).map(|_| None).collect();
-        let (mut waiting, mut running) = (by_key.into_values(), FuturesUnordered::new());
-        running.extend(waiting.by_ref().take(BATCH_CONCURRENCY_MAX).map(chain));
-        while let Some(ended) = running.next().await {
-            running.extend(waiting.next().map(chain));
-            for (place, result) in ended {
-                if let Some(slot) = results.get_mut(place) {
-                    *slot = Some(result);
-                }
-            }
-        }
-        let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });
-        results.into_iter().map(|result| result.unwrap_or_else(lost)).collect()
-    }
-
-    async fn batch_op(&self, batch: &Batch, op: BatchOp, reply_bytes: &AtomicUsize) -> Result<Outcome, ApiError> {
-        let (at, timeout) = (|key| Address { shard: batch.shard.clone(), key }, batch.timeout);
-        match op {
-            BatchOp::Write(key, update) => {
-                self.write(Write { at: at(key), update, consistency: batch.writes, timeout }).await
-            }
-            BatchOp::Get(key) => {
-                let row = self.get(Get { at: at(key), consistency: batch.reads, timeout }).await?;
-                let bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
-                if reply_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > BATCH_REPLY_BYTES_MAX {
-                    let why = format!("the values read exceed {BATCH_REPLY_BYTES_MAX} bytes; read fewer keys at once");
-                    return Err(ApiError::TooLarge(why));
-                }
-                Ok(Outcome { verdict: crate::store::update::Verdict::Unchanged, before: row.clone(), after: row })
-            }
-        }
-    }
-
     /// The shard if anything is stored in it. Never creates it; where this node has no copy of it yet, that is waited for.
     pub(super) async fn find(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
@@ -365,7 +314,7 @@ impl Service {
         }
     }
 
-    async fn fetch_copy(&self, shard: &ShardId) -> Result<(), StoreError> {
+    pub(super) async fn fetch_copy(&self, shard: &ShardId) -> Result<(), StoreError> {
         match self.manager.replicator().filter(|replicator| !replicator.has_copy(shard)) {
             Some(replicator) => Ok(replicator.fetch_copy(shard).await?),
             None => Ok(()),
@@ -382,23 +331,41 @@ impl Service {
 
     /// The orgs that have a key with a value here, sorted, without what the cluster keeps of itself.
     pub async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
+        self.orgs_where(|_| true).await
+    }
+
+    /// Those with such a key in a shard that `shows` lets through.
+    pub(super) async fn orgs_where(
+        &self,
+        shows: impl Fn(&ShardId) -> bool + Send + 'static,
+    ) -> Result<Vec<Org>, ApiError> {
         let manager = Arc::clone(&self.manager);
-        let filled = move || {
+        let filled = move |wanted: &Wanted| {
             let mut orgs = Vec::new();
-            for org in manager.orgs()? {
-                if org.as_str() != SYSTEM_ORG && manager.has_filled_shards(&org)? {
-                    orgs.push(org);
+            for shard in shards_of_clients(&manager)? {
+                if wanted.still() && orgs.last() != Some(&shard.org) && shows(&shard) && manager.is_filled(&shard) {
+                    orgs.push(shard.org);
                 }
             }
             Ok(orgs)
         };
-        self.blocking(None, move |_| filled()).await
+        self.blocking(None, filled).await
     }
 
     /// The shards of `org` that have a key with a value here, sorted.
     pub async fn shards_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
-        let manager = Arc::clone(&self.manager);
-        self.blocking(Some(&org.clone()), move |_| manager.filled_shards_of(&org)).await
+        self.filled_shards(Some(org)).await
+    }
+
+    /// The same, or those of all orgs.
+    pub(super) async fn filled_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
+        let (manager, only) = (Arc::clone(&self.manager), org.clone());
+        let filled = move |wanted: &Wanted| {
+            let mut shards = only.map_or_else(|| shards_of_clients(&manager), |org| manager.shards_of(&org))?;
+            shards.retain(|shard| wanted.still() && manager.is_filled(shard));
+            Ok(shards)
+        };
+        self.blocking(org.as_ref(), filled).await
     }
 
     /// The shards of `org` stored anywhere, sorted. Where this node does not hold every shard it takes a majority to tell.
@@ -427,29 +394,23 @@ impl Service {
         org: Option<Org>,
         shows: &(impl Fn(&ShardId) -> bool + Sync),
     ) -> Result<Vec<ShardStatus>, ApiError> {
-        let orgs = match org {
-            Some(org) => vec![org],
-            None => self.orgs().await?,
-        };
         let (membership, in_step) = (self.observe.membership(), self.observe.in_step());
         let mut statuses = Vec::new();
-        for org in orgs {
-            for id in self.shards_of(org).await?.into_iter().filter(shows) {
-                let Some(shard) = self.find_here(&id).await? else { continue };
-                let (stats, scrubbed) =
-                    self.blocking(Some(&id.org), move |_| Ok((shard.stats()?, shard.scrubbed()?))).await?;
-                statuses.push(ShardStatus {
-                    org: id.org.to_string(),
-                    namespace: id.namespace.to_string(),
-                    keys: stats.keys,
-                    bytes: stats.bytes,
-                    last_upd: stats.last_upd,
-                    tombstones: stats.tombstones,
-                    scrubbed: Some(scrubbed).filter(|at| *at > 0),
-                    replicas: membership.replica_names(&id),
-                    in_step: in_step.clone(),
-                });
-            }
+        for id in self.filled_shards(org).await?.into_iter().filter(shows) {
+            let (manager, shard) = (Arc::clone(&self.manager), id.clone());
+            let figures = self.blocking(Some(&id.org), move |_| manager.figures(&shard)).await?;
+            let Some(Figures { stats, scrubbed }) = figures else { continue };
+            statuses.push(ShardStatus {
+                org: id.org.to_string(),
+                namespace: id.namespace.to_string(),
+                keys: stats.keys,
+                bytes: stats.bytes,
+                last_upd: stats.last_upd,
+                tombstones: stats.tombstones,
+                scrubbed: Some(scrubbed).filter(|at| *at > 0),
+                replicas: membership.replica_names(&id),
+                in_step: in_step.clone(),
+            });
         }
         Ok(statuses)
     }
@@ -476,6 +437,11 @@ impl Service {
         };
         found.checkpoint().await.map_err(|error| ApiError::from_store(error, Written::No))
     }
+}
+
+/// All shards but what the cluster keeps of itself, sorted. Blocking.
+fn shards_of_clients(manager: &Manager) -> Result<Vec<ShardId>, StoreError> {
+    Ok(manager.all_shards()?.into_iter().filter(|shard| shard.org.as_str() != SYSTEM_ORG).collect())
 }
 
 /// What a local write is told that is more than a write.

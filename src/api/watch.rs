@@ -15,18 +15,19 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::error::{ApiError, Written};
+use super::list::Held;
 use super::service::{REOPEN_ATTEMPTS_MAX, Service};
 use crate::store::error::Error as StoreError;
 use crate::store::feed::{Cut, Event, EventId, Watch};
 use crate::store::replicator::Op;
-use crate::store::{Item, ListQuery, Rows, Shard};
+use crate::store::{Item, ListQuery, Rows};
 use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The most changes of one portion.
 pub const PORTION_EVENTS_MAX: usize = 64;
 /// No further change joins a portion of so many bytes of keys and values.
 pub const PORTION_BYTES_SOFT_MAX: usize = 64 * 1024;
-/// How long nothing is told at most: then it is told that nothing happened, so that a client that is gone is noticed, and
+/// How long nothing is told at most: then it is told that nothing happened, so that a client knows that its node is there, and
 /// one that comes back later can go on from there.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
@@ -86,7 +87,7 @@ enum Stage {
 #[derive(Debug)]
 struct Rest {
     rows: Rows,
-    _shard: Arc<Shard>,
+    _shard: Held,
 }
 
 impl Service {
@@ -119,13 +120,13 @@ impl Service {
         prefix: &str,
         watch: &Arc<Watch>,
         began: &Arc<Mutex<EventId>>,
-    ) -> Result<Option<(Arc<Shard>, Rows)>, ApiError> {
+    ) -> Result<Option<(Held, Rows)>, ApiError> {
         let mut attempts = 0;
         loop {
-            let Some(open) = self.find(shard).await? else { return Ok(None) };
+            let Some(open) = self.hold(shard).await? else { return Ok(None) };
             let (watch, began) = (Arc::clone(watch), Arc::clone(began));
             let mark = move || *began.lock() = watch.begin_now();
-            match open.rows_as_of(ListQuery::prefix(prefix), mark).await {
+            match open.shard.rows_as_of(ListQuery::prefix(prefix), mark).await {
                 Ok(rows) => return Ok(Some((open, rows))),
                 Err(StoreError::Closed) if attempts < REOPEN_ATTEMPTS_MAX => attempts += 1,
                 Err(error) => return Err(ApiError::from_store(error, Written::No)),

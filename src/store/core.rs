@@ -272,7 +272,7 @@ impl Core {
     }
 
     /// Closes a shard that nobody holds and nothing waits for. The caller holds its `changing` lock.
-    fn close_if_idle(&self, state: &ShardState, may_leave_log: bool) {
+    pub(super) fn close_if_idle(&self, state: &ShardState, may_leave_log: bool) {
         let is_idle = |shard: &Arc<Shard>| Arc::strong_count(shard) == 1 && state.overlay.is_empty();
         if let Err(error) = self.close_locked(state, may_leave_log, is_idle) {
             tracing::error!(shard = %state.id, %error, "closing an idle shard failed");

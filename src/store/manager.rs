@@ -167,17 +167,34 @@ impl Manager {
         Ok(shards)
     }
 
+    /// The shards of all orgs, sorted. Memory is looked through once, not for each org.
+    pub(crate) fn all_shards(&self) -> Result<Vec<ShardId>, Error> {
+        self.shared.check_open()?;
+        let (disk, mut shards) = (&*self.shared.config.disk, self.core.in_memory());
+        for org in files::orgs(disk, self.root_dir())? {
+            shards.extend(files::shards_of(disk, self.root_dir(), &org)?);
+        }
+        shards.sort();
+        shards.dedup();
+        Ok(shards)
+    }
+
+    /// Whether a shard has a key with a value. Blocking.
+    pub(crate) fn is_filled(&self, shard: &ShardId) -> bool {
+        self.core.has_rows(shard, || self.open(shard))
+    }
+
     /// The shards of an org that have a key with a value, sorted. Of others their files stay, as these remember as of when nothing
     /// is there. What cannot be read counts as there. Blocking: it opens those of which nothing is known since the start.
     pub fn filled_shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
         let mut shards = self.shards_of(org)?;
-        shards.retain(|shard| self.core.has_rows(shard, || self.open(shard)));
+        shards.retain(|shard| self.is_filled(shard));
         Ok(shards)
     }
 
     /// Whether there are any.
     pub fn has_filled_shards(&self, org: &Org) -> Result<bool, Error> {
-        Ok(self.shards_of(org)?.iter().any(|shard| self.core.has_rows(shard, || self.open(shard))))
+        Ok(self.shards_of(org)?.iter().any(|shard| self.is_filled(shard)))
     }
 
     /// What the shards of an org take up on disk, in bytes, about. Blocking, and cheap: of an open shard the pages in use are
@@ -229,6 +246,11 @@ impl Manager {
             shards.push(self.get(&id).await?);
         }
         Ok(shards)
+    }
+
+    /// How many shards may be open.
+    pub(crate) fn open_shards_max(&self) -> usize {
+        self.shared.config.open_shards_max
     }
 
     /// How many shards are open.

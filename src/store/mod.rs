@@ -35,6 +35,7 @@ mod entering;
 pub mod error;
 pub mod expiry;
 pub mod feed;
+mod figures;
 mod files;
 mod frames;
 mod keys;
@@ -78,6 +79,7 @@ pub use listing::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
 pub use manager::Manager;
 pub use overlay::GATHERED_FRAMES_MAX;
 pub use reads::{Reads, Shown};
+pub(crate) use rows::Figures;
 pub use rows::{
     Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, is_forgotten,
     is_missed,

@@ -133,6 +133,14 @@ pub struct ShardStats {
     pub tombstones: u64,
 }
 
+/// What a list of shards shows of one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Figures {
+    pub(crate) stats: ShardStats,
+    /// When it was last scrubbed; 0 for never.
+    pub(crate) scrubbed: i64,
+}
+
 /// The deletions that a shard's file remembers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tombstones {

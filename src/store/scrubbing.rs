@@ -156,7 +156,9 @@ impl Shard {
 
     /// Notes that in the file. Blocking.
     pub fn set_scrubbed(&self, at: i64) -> Result<(), Error> {
-        self.with_writer(|writer| writer.set_scrubbed(at)).ok_or(Error::Closed)?
+        self.with_writer(|writer| writer.set_scrubbed(at)).ok_or(Error::Closed)??;
+        self.inner.shared.summaries.forget_figures(self.id());
+        Ok(())
     }
 
     /// What its file and log take up on the disk, in bytes.

@@ -1,11 +1,13 @@
-//! What is known of the digests of shards without a look at their rows.
+//! What is known of the digests and figures of shards without a look at their rows.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
 use super::digest::{Digest, Root, Sum, Summary};
+use super::rows::Figures;
 use crate::types::{Ballot, ShardId};
 
 /// What the writer of a file knows of its digest.
@@ -63,6 +65,8 @@ impl Tracked {
 #[derive(Debug, Default)]
 pub(super) struct Summaries {
     all: Mutex<All>,
+    /// Of the files that were counted, until they are opened or changed.
+    figures: Mutex<HashMap<ShardId, Arc<Mutex<Option<Figures>>>>>,
     /// Every shard with a file is in it: looked for once, as later ones come through [`Summaries::set`].
     pub(super) is_complete: AtomicBool,
 }
@@ -79,6 +83,7 @@ pub(super) struct All {
 
 impl Summaries {
     pub(super) fn set(&self, shard: &ShardId, summary: Option<Summary>) {
+        self.forget_figures(shard);
         let mut all = self.all.lock();
         let All { by_shard, unknown, root } = &mut *all;
         let before = match by_shard.get_mut(shard) {
@@ -94,6 +99,7 @@ impl Summaries {
 
     /// There is no such shard here any more.
     pub(super) fn forget(&self, shard: &ShardId) {
+        self.forget_figures(shard);
         let mut all = self.all.lock();
         if let Some(before) = all.by_shard.remove(shard) {
             all.unknown -= usize::from(before.is_none());
@@ -103,6 +109,19 @@ impl Summaries {
 
     pub(super) fn get(&self, shard: &ShardId) -> Option<Summary> {
         self.all.lock().by_shard.get(shard).copied().flatten()
+    }
+
+    pub(super) fn figures(&self, shard: &ShardId) -> Option<Figures> {
+        *self.figures.lock().get(shard)?.lock()
+    }
+
+    /// Where to put figures, taken before they are counted: a change meanwhile forgets the slot, and so what is put there.
+    pub(super) fn slot_for_figures(&self, shard: &ShardId) -> Arc<Mutex<Option<Figures>>> {
+        Arc::clone(self.figures.lock().entry(shard.clone()).or_default())
+    }
+
+    pub(super) fn forget_figures(&self, shard: &ShardId) {
+        self.figures.lock().remove(shard);
     }
 
     /// Those of the shards that remember deletions, where that is known.

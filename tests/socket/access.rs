@@ -386,6 +386,12 @@ async fn a_transaction_counts_each_of_its_keys_and_all_of_its_bytes() {
         let ops: Vec<_> = (0..count).map(|n| json!({"get": {"key": n.to_string()}})).collect();
         json!({ "then": ops }).to_string()
     };
+    let never = node.http("POST /v1/txn/acme/a", reads(51).as_bytes()).await;
+    assert!(never.status == 413 && never.text().contains("50 in one request"), "{}", never.text());
+    assert_eq!(node.http("POST /v1/txn/acme/a", reads(50).as_bytes()).await.status, 200, "ten seconds' worth");
+    let mget = [&["MGET"][..], &["k"; 50]].concat();
+    let replies = node.resp(&[&mget, &mget]).await;
+    assert!(replies.starts_with("*50\r\n") && replies.contains("-BUSY "), "{replies}");
     let many = node.http("POST /v1/txn/acme/a", reads(6).as_bytes()).await;
     assert_eq!(many.problem(), (429, "rate-limited".to_owned(), "no".to_owned()));
     let ops = ["a", "b", "c", "d"].map(|key| json!({"put": {"key": key, "value": "eHh4".repeat(20_000)}}));

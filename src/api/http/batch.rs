@@ -37,6 +37,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 
+use super::entries::{self, Entry, Gap};
 use super::format::{Blob, Format};
 use super::kv::check;
 use super::node::shard_in;
@@ -46,6 +47,7 @@ use crate::api::command::{Batch, BatchOp, Consistency};
 use crate::api::error::{ApiError, Problem, Written};
 use crate::api::guest::Guest;
 use crate::api::service::not_blind;
+use crate::messagepack::{TOO_LONG, at_most};
 use crate::store::update::{Change, Condition, Outcome, Update};
 use crate::types::{Ballot, Expiry, Key, Value};
 
@@ -57,6 +59,7 @@ const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BatchBody {
+    #[serde(deserialize_with = "at_most::<_, _, OPS_MAX>")]
     ops: Vec<OpBody>,
 }
 
@@ -96,7 +99,7 @@ struct DelBody {
 
 #[derive(Debug, Serialize)]
 struct ResultsBody {
-    results: Vec<ResultBody>,
+    results: Gap,
 }
 
 /// What became of one operation.
@@ -119,6 +122,12 @@ pub(super) struct ResultBody {
     written: Option<Written>,
 }
 
+impl Entry for ResultBody {
+    fn value(&mut self) -> Option<&mut Blob> {
+        self.value.as_mut()
+    }
+}
+
 /// Carries out one batch.
 pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: Options = request::query(request.uri())?;
@@ -130,26 +139,29 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     // Who may not even read there has no operation to be judged by itself.
     guest.check(Want::Read(&shard))?;
     let body = request::body(&guest, request.into_body(), BODY_BYTES_MAX, "the batch").await?;
-    let ops = parse(format, &body.bytes, &guest)?;
+    let (ops, _input) = body.parse(&guest, &shard.org, move |body, guest| parse(format, body, guest)).await?;
     let is_get: Vec<_> = ops.iter().map(|op| matches!(op, BatchOp::Get(_))).collect();
     let is_refused = |op: &BatchOp| matches!(op, BatchOp::Write(_, update) if update.blind().is_none());
     if writes == Consistency::Local && ops.iter().any(is_refused) {
         return Err(not_blind());
     }
-    let results = guest.batch(Batch { shard, ops, reads, writes, timeout }).await;
+    let mut share = guest.answer_share();
+    let run = guest.batch(Batch { shard, ops, reads, writes, timeout }, &mut share);
+    let results = if is_get.contains(&false) { run.await } else { guest.presence().unless_left(run).await? };
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         guest.metrics().http.count_error(error.row().label);
     }
-    let results = results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, is_get)).collect();
-    Ok(answer_format.answer(&ResultsBody { results }))
+    let results: Vec<_> = results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, is_get)).collect();
+    Ok(entries::answer(answer_format, &ResultsBody { results: Gap::default() }, results, share))
 }
 
 fn parse(format: Format, body: &[u8], guest: &Guest) -> Result<Vec<BatchOp>, ApiError> {
-    let batch: BatchBody = format.read(body, "the batch")?;
-    if batch.ops.len() > OPS_MAX {
-        let count = batch.ops.len();
-        return Err(ApiError::TooLarge(format!("the batch has {count} operations, more than {OPS_MAX}")));
-    }
+    let batch: BatchBody = format.read(body, "the batch").map_err(|why| match why {
+        ApiError::Invalid(why) if why.contains(TOO_LONG) => {
+            ApiError::TooLarge(format!("the batch has more than {OPS_MAX} operations; send them as several batches"))
+        }
+        why => why,
+    })?;
     batch.ops.into_iter().map(|op| checked(op, guest)).collect()
 }
 

@@ -1,18 +1,17 @@
 //! Bodies in JSON or, where the client says so, in MessagePack.
 
-use std::fmt;
+use std::{fmt, io};
 
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::accept;
-use super::kv::json;
-use crate::api::error::{ApiError, Written};
+use super::request::ECHO_BYTES_MAX;
+use crate::api::error::{ApiError, shortened};
 use crate::messagepack;
 
 /// Bytes as the format at hand writes them: base64 where it is text.
@@ -77,27 +76,38 @@ impl Format {
         match self {
             Self::Json => {
                 let mut reader = serde_json::Deserializer::from_slice(body);
-                let read = serde_path_to_error::deserialize(&mut reader).map_err(|why| bad(&why))?;
+                let read = serde_path_to_error::deserialize(&mut reader).map_err(|why| bad(&placed(&why)))?;
                 reader.end().map_err(|why| bad(&why))?;
                 Ok(read)
             }
-            Self::MsgPack => serde_path_to_error::deserialize(&mut messagepack::reader(body)).map_err(|why| bad(&why)),
+            Self::MsgPack => {
+                serde_path_to_error::deserialize(&mut messagepack::reader(body)).map_err(|why| bad(&placed(&why)))
+            }
         }
     }
 
-    /// An answer whose format the client had a say in.
-    pub(super) fn answer(self, body: &impl Serialize) -> Response {
-        accept::varying(match self {
-            Self::Json => json(body),
-            Self::MsgPack => match rmp_serde::to_vec_named(body) {
-                Ok(bytes) => ([(CONTENT_TYPE, "application/msgpack")], bytes).into_response(),
-                Err(why) => {
-                    let detail = format!("the answer cannot be written as MessagePack: {why}");
-                    ApiError::Internal { detail, written: Written::Unknown }.into_response()
-                }
-            },
-        })
+    pub(super) fn write(self, out: &mut impl io::Write, value: &impl Serialize) -> io::Result<()> {
+        match self {
+            Self::Json => Ok(serde_json::to_writer(out, value)?),
+            Self::MsgPack => rmp_serde::encode::write_named(out, value).map_err(io::Error::other),
+        }
     }
+
+    pub(super) fn media_type(self) -> &'static str {
+        match self {
+            Self::Json => "application/json",
+            Self::MsgPack => "application/msgpack",
+        }
+    }
+}
+
+/// An error and its place. Either may repeat megabytes of the body.
+fn placed(error: &serde_path_to_error::Error<impl fmt::Display>) -> String {
+    let why = shortened(error.inner(), ECHO_BYTES_MAX);
+    if error.path().iter().all(|part| matches!(part, serde_path_to_error::Segment::Unknown)) {
+        return why;
+    }
+    format!("{}: {why}", shortened(error.path(), ECHO_BYTES_MAX))
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 //!
 //! hyper has no hook for it. But what it writes while no request is under way can only be its own words, so it is
 //! enough to know which requests are: [`Traffic`] counts them, and [`Tap`] looks at what is written.
+//!
+//! Nor does hyper tell what it buffers. So [`Tap`] also keeps that small, and counts a long head as input.
 
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -17,10 +19,14 @@ use axum::http::{Request, Response, StatusCode};
 use bytes::{Buf, Bytes};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::service::Service;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::raw_answer;
 use crate::api::error::ApiError;
+use crate::api::room::{ALLOWANCE_BYTES, Share};
+
+/// The most that hyper gets by one read. It doubles its buffer after each read that fills it, and keeps that for the connection.
+const READ_BYTES_MAX: u64 = ALLOWANCE_BYTES as u64 - 1;
 
 /// The requests of one connection.
 #[derive(Debug, Default)]
@@ -125,11 +131,26 @@ pub(super) struct Tap<'a, S> {
     has_line: bool,
     /// Of the refusal, what is not written yet.
     unwritten: Bytes,
+    /// What was read of the head that is on its way.
+    head_bytes: usize,
+    /// The longest head so far, and the room for it: its buffer stays.
+    longest_head_bytes: usize,
+    share: Share,
 }
 
 impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
-    pub(super) fn new(inner: &'a mut S, traffic: Arc<Traffic>) -> Self {
-        Self { inner, traffic, quiet_at: Some(0), refusal: None, has_line: false, unwritten: Bytes::new() }
+    pub(super) fn new(inner: &'a mut S, traffic: Arc<Traffic>, share: Share) -> Self {
+        Self {
+            inner,
+            traffic,
+            quiet_at: Some(0),
+            refusal: None,
+            has_line: false,
+            unwritten: Bytes::new(),
+            head_bytes: 0,
+            longest_head_bytes: 0,
+            share,
+        }
     }
 
     /// Why the connection's last head was refused.
@@ -150,8 +171,10 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
         let refusal = match own.split(' ').nth(1) {
             Some("400") => ApiError::Invalid("the head of the request cannot be read as HTTP/1.1".to_owned()),
             Some("431") if self.has_line => {
-                let max = super::HEAD_BYTES_MAX;
-                ApiError::TooLarge(format!("the head of the request has more than {max} bytes, or too many headers"))
+                let (max, headers) = (super::HEAD_BYTES_MAX, super::HEADERS_MAX);
+                ApiError::TooLarge(format!(
+                    "the head of the request has more than {max} bytes, or more than {headers} headers"
+                ))
             }
             _ => {
                 let max = super::TARGET_BYTES_MAX;
@@ -161,6 +184,19 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
         self.unwritten = raw_answer(&refusal, own.lines().find(|line| line.starts_with("date: ")));
         self.refusal = Some(refusal);
         true
+    }
+
+    /// Takes room for what has come of a head, before more of it is read. An error ends the connection, with a refusal.
+    fn count_head(&mut self) -> io::Result<()> {
+        if self.quiet_at != Some(self.traffic.begun()) || self.head_bytes <= self.longest_head_bytes {
+            return Ok(());
+        }
+        self.longest_head_bytes = self.head_bytes;
+        self.share.resize(self.head_bytes).map_err(|refusal| {
+            self.unwritten = raw_answer(&refusal, None);
+            self.refusal = Some(refusal);
+            io::ErrorKind::OutOfMemory.into()
+        })
     }
 
     fn poll_unwritten(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -174,10 +210,12 @@ impl<'a, S: AsyncWrite + Unpin> Tap<'a, S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Tap<'_, S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Tap<'_, S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        ready!(Pin::new(&mut *self.inner).poll_read(context, buf))?;
+        self.count_head()?;
+        ready!(Pin::new(&mut (&mut *self.inner).take(READ_BYTES_MAX)).poll_read(context, buf))?;
+        self.head_bytes = self.head_bytes.saturating_add(buf.filled().len() - before);
         if !self.has_line {
             // Empty lines before a request are none of it.
             let read = buf.filled().get(before..).unwrap_or_default().trim_ascii_start();
@@ -215,7 +253,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tap<'_, S> {
         ready!(self.poll_unwritten(context))?;
         let quiet_at = self.traffic.all_ended();
         if quiet_at != self.quiet_at {
-            (self.quiet_at, self.has_line) = (quiet_at, false);
+            (self.quiet_at, self.has_line, self.head_bytes) = (quiet_at, false, 0);
         }
         Pin::new(&mut *self.inner).poll_flush(context)
     }

@@ -11,19 +11,19 @@ use axum::http::header::{ALLOW, CONTENT_TYPE, ETAG};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::accept;
 use super::conditions::{Conditions, Read};
+use super::entries::{self, Entry, Gap};
+use super::format::{Blob, Format};
 use super::request::{self, Options, PutOptions};
 use crate::api::access::Want;
 use crate::api::command::{Address, Consistency, Get, List, Scope, Write};
 use crate::api::error::{ApiError, date};
 use crate::api::guest::Guest;
-use crate::api::list::{Listing, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
+use crate::api::list::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
 use crate::api::service::not_blind;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::store::{Item, ListQuery};
@@ -104,7 +104,11 @@ async fn put(guest: &Guest, at: Address, head: &Parts, body: Body) -> Result<Res
     let expires = lifetime.expires(guest)?;
     // Before the body takes up room.
     guest.check(Want::Write(&at.shard))?;
-    let value = request::body(guest, body, guest.config().value_bytes_max, "the value").await?;
+    let value = request::body(guest, body, guest.config().value_bytes_max, "the value").await;
+    let value = value.map_err(|why| match why {
+        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{why} by value_size_max")),
+        why => why,
+    })?;
     let update = Update { condition, change: lifetime.put(Value::from(value.bytes.clone()), expires) };
     let outcome = guest.write(Write { at, update, consistency, timeout }).await?;
     written(&outcome)
@@ -194,7 +198,10 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
     let scope = list.scope.clone();
     let page = tokio::time::timeout(timeout, guest.list(list));
     let listing = page.await.map_err(|_| guest.late(&scope, timeout))??;
-    Ok(accept::varying(json(&PageBody::from(listing))))
+    let mut share = guest.answer_share();
+    share.resize(listing.bytes())?;
+    let items: Vec<_> = listing.items.into_iter().map(|(_, item)| ItemBody::from(item)).collect();
+    Ok(entries::answer(Format::Json, &PageBody { items: Gap::default(), next: listing.next }, items, share))
 }
 
 /// One row of a list, or one change of it.
@@ -202,7 +209,7 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
 pub(super) struct ItemBody {
     key: Key,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
+    value: Option<Blob>,
     upd: Ballot,
     /// In Unix nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -215,21 +222,20 @@ pub(super) struct ItemBody {
 /// One page of a list.
 #[derive(Debug, Serialize)]
 struct PageBody {
-    items: Vec<ItemBody>,
+    items: Gap,
     next: Option<Key>,
 }
 
-impl From<Listing> for PageBody {
-    fn from(listing: Listing) -> Self {
-        let items = listing.items.into_iter().map(|(_, item)| item.into()).collect();
-        Self { items, next: listing.next }
+impl Entry for ItemBody {
+    fn value(&mut self) -> Option<&mut Blob> {
+        self.value.as_mut()
     }
 }
 
 impl From<Item> for ItemBody {
     fn from(item: Item) -> Self {
         let expires = item.value.as_ref().and_then(Value::expires);
-        let value = item.value.map(|value| STANDARD.encode(value.as_bytes()));
+        let value = item.value.map(|value| Blob(value.into_bytes()));
         Self { key: item.key, value, upd: item.upd, expires, reason: None }
     }
 }

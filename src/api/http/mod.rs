@@ -4,6 +4,7 @@ mod accept;
 mod backup;
 mod batch;
 mod conditions;
+mod entries;
 mod format;
 mod heads;
 mod kv;
@@ -16,26 +17,28 @@ mod unread;
 mod watch;
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, Request};
 use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode};
-use axum::middleware::{self, Next};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, delete, get, post, put};
 use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use self::heads::{Counting, Tap, Traffic};
 use super::backlog::Backlog;
-use super::error::{ApiError, RETRY_AFTER_SECONDS};
+use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
 use super::guest::Guest;
 use super::metrics::Class;
 use crate::token::TokenDigest;
@@ -44,12 +47,17 @@ use crate::token::TokenDigest;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest head of a request: request line and headers, in bytes.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
+/// The most headers of a request, which hyper sets.
+const HEADERS_MAX: usize = 100;
 /// The longest target of a request, in bytes, which hyper sets. A percent-encoded key has to fit.
 const TARGET_BYTES_MAX: usize = 65_534;
 /// All requests and answers, for programs that write clients.
 const OPENAPI: &str = include_str!("openapi.json");
 /// How a request shows its token.
 const BEARER: &[u8] = b"Bearer ";
+
+/// One for all connections: it takes tens of kilobytes.
+static ROUTER: LazyLock<TowerToHyperService<Router>> = LazyLock::new(|| TowerToHyperService::new(router()));
 
 /// Why a connection ended.
 #[derive(Debug, PartialEq, Eq)]
@@ -67,8 +75,9 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let traffic = Arc::new(Traffic::default());
-    let mut tap = Tap::new(stream, Arc::clone(&traffic));
-    let counting = Counting { inner: TowerToHyperService::new(router(guest.clone(), Arc::clone(&backlog))), traffic };
+    let mut tap = Tap::new(stream, Arc::clone(&traffic), guest.share());
+    let counting =
+        Counting { inner: service_fn(|request| measure(guest.clone(), Arc::clone(&backlog), request)), traffic };
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
@@ -83,10 +92,12 @@ where
     };
     guest.metrics().http.requests.increment(1);
     guest.metrics().http.count_error(refusal.row().label);
+    // hyper has not, where the refusal is none of its own.
+    let _ = tap.flush().await;
     Ended::Unread
 }
 
-fn router(guest: Guest, backlog: Arc<Backlog>) -> Router {
+fn router() -> Router {
     Router::new()
         .route("/v1/kv", any(kv::handle))
         .route("/v1/kv/{*rest}", any(kv::handle))
@@ -114,17 +125,17 @@ fn router(guest: Guest, backlog: Arc<Backlog>) -> Router {
         .method_not_allowed_fallback(no_method)
         .layer(middleware::from_fn(rules::keep))
         .layer(middleware::from_fn(unread::discard))
-        .layer(middleware::from_fn_with_state(backlog, wait_for_room))
-        .layer(middleware::from_fn_with_state(guest.clone(), measure))
-        .with_state(guest)
+        // Makes routes of the handlers now, and not for each request.
+        .with_state(())
 }
 
 /// Who asks, with the token that the request shows.
-impl FromRequestParts<Self> for Guest {
-    type Rejection = Infallible;
+impl FromRequestParts<()> for Guest {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(head: &mut Parts, connected: &Self) -> Result<Self, Infallible> {
-        Ok(connected.showing(head.headers.get(AUTHORIZATION).and_then(bearer)))
+    async fn from_request_parts(head: &mut Parts, (): &()) -> Result<Self, ApiError> {
+        let unknown = || ApiError::Internal { detail: "the request has no caller".to_owned(), written: Written::No };
+        head.extensions.remove().ok_or_else(unknown)
     }
 }
 
@@ -152,25 +163,27 @@ async fn no_method(request: Request) -> Response {
 }
 
 /// Begins no request while too many replies wait for its client. One that is stuck is told, and sent away.
-async fn wait_for_room(State(backlog): State<Arc<Backlog>>, request: Request, next: Next) -> Response {
-    match backlog.room().await {
-        Ok(()) => next.run(request).await,
-        Err(why) => {
-            let mut response = why.into_response();
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            response
-        }
+/// A read ends when its client leaves.
+async fn route(guest: &Guest, backlog: Arc<Backlog>, mut request: Request<Incoming>) -> Result<Response, Infallible> {
+    if let Err(why) = backlog.room().await {
+        return Ok(([(CONNECTION, "close")], why).into_response());
     }
+    let caller = guest.showing(request.headers().get(AUTHORIZATION).and_then(bearer));
+    request.extensions_mut().insert(caller);
+    if !request.method().is_safe() {
+        return ROUTER.call(request).await;
+    }
+    guest.presence().unless_left(ROUTER.call(request)).await.unwrap_or_else(|left| Ok(left.into_response()))
 }
 
 /// Counts and times every request, and says goodbye where the node drains: a client that is told goes elsewhere before
 /// the connection is closed under it.
-async fn measure(State(guest): State<Guest>, request: Request, next: Next) -> Response {
+async fn measure(guest: Guest, backlog: Arc<Backlog>, request: Request<Incoming>) -> Result<Response, Infallible> {
     let metrics = &guest.metrics().http;
     let class = class_of(request.method(), request.uri().path());
     let started = guest.monotonic();
     metrics.requests.increment(1);
-    let mut response = next.run(request).await;
+    let mut response = route(&guest, backlog, request).await?;
     if guest.is_draining() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
@@ -178,7 +191,7 @@ async fn measure(State(guest): State<Guest>, request: Request, next: Next) -> Re
     if let Some(Label(label)) = response.extensions().get() {
         metrics.count_error(label);
     }
-    response
+    Ok(response)
 }
 
 fn class_of(method: &Method, path: &str) -> Class {

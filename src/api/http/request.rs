@@ -12,16 +12,20 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::command::Consistency;
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Written, shortened};
 use crate::api::guest::Guest;
 use crate::api::room::Share;
 use crate::store::update::Change;
-use crate::types::{Expiry, Value};
+use crate::types::{Expiry, Org, Value};
 
 /// How long a client may take to send each further piece of a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may take for all of it: it has room in memory from the beginning, which others then lack.
 const BODY_WITHIN: Duration = Duration::from_secs(60);
+/// A body of more bytes is parsed beside the threads that serve. Up to here it takes less than a millisecond.
+const PARSE_HERE_BYTES_MAX: usize = 256 * 1024;
+/// How much of a text in a body an error repeats, in bytes.
+pub(super) const ECHO_BYTES_MAX: usize = 256;
 
 /// Reads the query of a request into `T`, whose unknown fields are errors.
 pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
@@ -83,10 +87,13 @@ impl Lifetime {
         if self.keep_ttl {
             return Err(ApiError::Invalid("ttl and keep_ttl: want one of them".to_owned()));
         }
-        let ttl = humantime::parse_duration(text)
-            .map_err(|why| ApiError::Invalid(format!("ttl={text:?}: {why}; want a time such as 30s or 7d")))?;
+        let shown = || shortened(text, ECHO_BYTES_MAX);
+        let ttl = humantime::parse_duration(text).map_err(|why| {
+            let why = shortened(&why, ECHO_BYTES_MAX);
+            ApiError::Invalid(format!("ttl={:?}: {why}; want a time such as 30s or 7d", shown()))
+        })?;
         if ttl.is_zero() {
-            return Err(ApiError::Invalid(format!("ttl={text}: want more than 0")));
+            return Err(ApiError::Invalid(format!("ttl={}: want more than 0", shown())));
         }
         let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);
         Ok(Some(Expiry(guest.time().saturating_add(nanos))))
@@ -138,7 +145,29 @@ pub(super) fn timeout(text: Option<&str>, guest: &Guest) -> Result<Option<Durati
 /// A whole body, and the room that it takes up for as long as its request lasts.
 pub(super) struct Received {
     pub(super) bytes: Bytes,
-    pub(super) _share: Share,
+    share: Share,
+}
+
+impl Received {
+    /// What `parse` makes of the body, which takes its place in memory and in the room for input.
+    pub(super) async fn parse<T: Send + 'static>(
+        self,
+        guest: &Guest,
+        org: &Org,
+        parse: impl FnOnce(&[u8], &Guest) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<(T, Share), ApiError> {
+        let Self { bytes, share } = self;
+        if bytes.len() <= PARSE_HERE_BYTES_MAX {
+            return Ok((parse(&bytes, guest)?, share));
+        }
+        let (place, guest) = (guest.parser_place(org).await, guest.clone());
+        let parsed = crate::blocking::spawn(move || {
+            let _place = place;
+            Ok((parse(&bytes, &guest)?, share))
+        });
+        let failed = |why| ApiError::Internal { detail: format!("parsing ended early: {why}"), written: Written::No };
+        parsed.await.map_err(failed)?
+    }
 }
 
 /// Reads a whole body of at most `max` bytes; `what` names it in errors.
@@ -147,7 +176,7 @@ pub(super) async fn body(guest: &Guest, mut body: Body, max: usize, what: &str) 
     let late = || ApiError::SlowClient(format!("{what} did not arrive within {BODY_WITHIN:?}"));
     let received = tokio::time::timeout(BODY_WITHIN, pieces(&mut share, &mut body, max, what)).await;
     let bytes = received.unwrap_or_else(|_| Err(late()))?;
-    Ok(Received { bytes, _share: share })
+    Ok(Received { bytes, share })
 }
 
 async fn pieces(share: &mut Share, body: &mut Body, max: usize, what: &str) -> Result<Bytes, ApiError> {
@@ -160,7 +189,11 @@ async fn pieces(share: &mut Share, body: &mut Body, max: usize, what: &str) -> R
     let (mut first, mut all) = (Bytes::new(), BytesMut::new());
     loop {
         let frame = match tokio::time::timeout(BODY_TIMEOUT, body.frame()).await {
-            Err(_) => return Err(ApiError::SlowClient(format!("{what} did not arrive in time"))),
+            Err(_) => {
+                return Err(ApiError::SlowClient(format!(
+                    "{what} did not arrive in time: nothing came for {BODY_TIMEOUT:?}"
+                )));
+            }
             Ok(None) => break,
             Ok(Some(Err(why))) => return Err(ApiError::Invalid(format!("{what} ended early: {why}"))),
             Ok(Some(Ok(frame))) => frame,

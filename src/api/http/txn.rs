@@ -26,14 +26,15 @@ use axum::response::Response;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::batch::{ResultBody, result_body};
+use super::entries::{self, Entry as _, Gap};
 use super::format::{Blob, Format};
 use super::node::shard_in;
 use super::request::{self, Lifetime, Options};
 use crate::api::access::Want;
+use crate::api::batch::check_read;
 use crate::api::command::Consistency;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
-use crate::api::service::BATCH_REPLY_BYTES_MAX;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
     TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transacted, Transaction,
@@ -135,7 +136,7 @@ struct TransactedBody {
     succeeded: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     upd: Option<Ballot>,
-    results: Vec<ResultBody>,
+    results: Gap,
 }
 
 /// Carries out one transaction.
@@ -152,28 +153,33 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     // Whether it writes is known once it is read.
     guest.check(Want::Read(&shard))?;
     let body = request::body(&guest, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
-    let transaction = Parser { guest: &guest, keys: BTreeSet::new() }.transaction(format, &body.bytes)?;
+    let parse = move |body: &[u8], guest: &Guest| Parser { guest, keys: BTreeSet::new() }.transaction(format, body);
+    let (transaction, _input) = body.parse(&guest, &shard.org, parse).await?;
     let [then, otherwise] = [&transaction.then, &transaction.otherwise]
         .map(|branch| branch.iter().map(|(_, change)| *change == Change::Read).collect::<Vec<_>>());
     let transacted = guest.transact(&shard, transaction, timeout).await?;
     let is_get = if transacted.succeeded { then } else { otherwise };
-    Ok(answer_format.answer(&told(transacted, &is_get)))
+    let (frame, mut results) = told(transacted, &is_get);
+    let mut share = guest.answer_share();
+    let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
+    // One that wrote is answered also where there is no room: what it read may be gone by now.
+    if !is_get.contains(&false) {
+        counted?;
+    }
+    Ok(entries::answer(answer_format, &frame, results, share))
 }
 
-fn told(Transacted { succeeded, outcomes }: Transacted, is_get: &[bool]) -> TransactedBody {
+fn told(Transacted { succeeded, outcomes }: Transacted, is_get: &[bool]) -> (TransactedBody, Vec<ResultBody>) {
     let written = outcomes.iter().filter(|outcome| outcome.verdict == Verdict::Written);
     let upd = written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next();
     let mut reply_bytes = 0;
     let result = |(outcome, is_get): (Outcome, &bool)| {
         let row = outcome.after.as_ref().filter(|_| *is_get);
         reply_bytes += row.map_or(0, |row| row.value.as_bytes().len());
-        if row.is_some() && reply_bytes > BATCH_REPLY_BYTES_MAX {
-            let why = format!("the values read exceed {BATCH_REPLY_BYTES_MAX} bytes; read fewer keys at once");
-            return result_body(Err(ApiError::TooLarge(why)), *is_get);
-        }
-        result_body(Ok(outcome), *is_get)
+        let fits = if row.is_some() { check_read(reply_bytes) } else { Ok(()) };
+        result_body(fits.map(|()| outcome), *is_get)
     };
-    TransactedBody { succeeded, upd, results: outcomes.into_iter().zip(is_get).map(result).collect() }
+    (TransactedBody { succeeded, upd, results: Gap::default() }, outcomes.into_iter().zip(is_get).map(result).collect())
 }
 
 /// Turns what was read into what can be done.
@@ -254,6 +260,7 @@ fn at(place: &str, error: ApiError) -> ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::batch::BATCH_REPLY_BYTES_MAX;
     use crate::store::update::Row;
 
     /// What was written stays written, so the answer cannot be refused as a whole.
@@ -264,8 +271,8 @@ mod tests {
         let read = |row: &Option<Row>| Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row.clone() };
         let write = Outcome { verdict: Verdict::Written, before: None, after: row(1) };
         let outcomes = vec![read(&large), write, read(&large), read(&row(1)), read(&None)];
-        let told = told(Transacted { succeeded: true, outcomes }, &[true, false, true, true, true]);
-        let statuses: Vec<_> = told.results.iter().map(|result| result.status).collect();
+        let (told, results) = told(Transacted { succeeded: true, outcomes }, &[true, false, true, true, true]);
+        let statuses: Vec<_> = results.iter().map(|result| result.status).collect();
         assert_eq!((told.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));
     }
 }

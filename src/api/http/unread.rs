@@ -2,7 +2,7 @@
 //!
 //! A connection that is closed with bytes unread looks broken to a client that still sends them: it would see a broken
 //! pipe in place of the reason. So every body comes back here when its handler drops it, and what is left of it is
-//! read and thrown away before the answer goes out.
+//! read and thrown away before the answer goes out. Where its end is not reached the connection ends, and the answer says so.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::header::EXPECT;
+use axum::http::HeaderValue;
+use axum::http::header::{CONNECTION, EXPECT};
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
@@ -33,27 +34,35 @@ pub(super) async fn discard(request: Request, next: Next) -> Response {
     let (home, returned) = oneshot::channel();
     let is_waiting = request.headers().contains_key(EXPECT);
     let lend = |body| Body::new(Lent { body: Some(body), home: Some(home), is_waiting });
-    let response = next.run(request.map(lend)).await;
-    if let Ok(body) = returned.await {
-        let _ = tokio::time::timeout(DISCARD_WITHIN, read_on(body)).await;
+    let mut response = next.run(request.map(lend)).await;
+    let has_ended = match returned.await {
+        Ok(Some(body)) => tokio::time::timeout(DISCARD_WITHIN, read_on(body)).await.unwrap_or(false),
+        Ok(None) => false,
+        Err(_) => true,
+    };
+    if !has_ended {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
 }
 
-async fn read_on(mut body: Body) {
+/// True where the body's end was reached.
+async fn read_on(mut body: Body) -> bool {
     let mut discarded = 0;
-    while discarded < DISCARD_BYTES_MAX {
+    while discarded <= DISCARD_BYTES_MAX {
         match tokio::time::timeout(DISCARD_TIMEOUT, body.frame()).await {
             Ok(Some(Ok(frame))) => discarded += frame.data_ref().map_or(0, Bytes::len),
-            _ => return,
+            ended => return matches!(ended, Ok(None)),
         }
     }
+    false
 }
 
 /// A body that goes home when it is dropped, unless it has ended.
 struct Lent {
     body: Option<Body>,
-    home: Option<oneshot::Sender<Body>>,
+    /// Is sent none where the rest cannot be read.
+    home: Option<oneshot::Sender<Option<Body>>>,
     /// The client waits to be told to go on, which the first look at the body does. It sends nothing that nobody asks for.
     is_waiting: bool,
 }
@@ -69,8 +78,10 @@ impl HttpBody for Lent {
         self.is_waiting = false;
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let polled = Pin::new(body).poll_frame(context);
-        if let Poll::Ready(None | Some(Err(_))) = &polled {
-            self.body = None;
+        match &polled {
+            Poll::Ready(None) => (self.body, self.home) = (None, None),
+            Poll::Ready(Some(Err(_))) => self.body = None,
+            _ => {}
         }
         polled
     }
@@ -86,11 +97,9 @@ impl HttpBody for Lent {
 
 impl Drop for Lent {
     fn drop(&mut self) {
-        if let Some((body, home)) = self.body.take().zip(self.home.take())
-            && !self.is_waiting
-        {
+        if let Some(home) = self.home.take() {
             // Nobody waits for it where the request itself was given up.
-            let _ = home.send(body);
+            let _ = home.send(self.body.take().filter(|_| !self.is_waiting));
         }
     }
 }

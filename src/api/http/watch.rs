@@ -80,7 +80,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     };
     let pieces = futures_util::stream::unfold(Some((watching, guest, shard)), |state| async {
         let (mut watching, guest, shard) = state?;
-        let told = watching.next().await?;
+        let told = guest.presence().unless_left(watching.next()).await.ok()??;
         // A token may have been taken back meanwhile.
         Some(match told.and_then(|told| guest.check(Want::Read(&shard)).map(|()| told)) {
             Ok(told) => (Ok::<_, Infallible>(written(told)), Some((watching, guest, shard))),

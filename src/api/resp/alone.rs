@@ -18,7 +18,18 @@ use crate::api::metrics::Class;
 
 impl Connection {
     pub(super) fn begin_alone(&mut self, request: Request, bytes: usize) {
-        let context = self.context();
+        let mut context = self.context();
+        let paid = match &request {
+            Request::MGet(keys) | Request::ExistsMany(keys) | Request::DelMany(keys) => {
+                context.guest.prepay(&context.keyspace.shard, keys.len())
+            }
+            Request::MSet(pairs) => context.guest.prepay(&context.keyspace.shard, pairs.len()),
+            _ => Ok(()),
+        };
+        if let Err(refused) = paid {
+            self.fail(&refused);
+            return;
+        }
         match request {
             Request::MGet(keys) => self.start(None, Class::Read, bytes, context.mget(keys)),
             Request::ExistsMany(keys) => self.start(None, Class::Read, bytes, context.exists(keys)),

@@ -6,6 +6,7 @@ mod copying;
 mod crash;
 mod discarding;
 mod expiry;
+mod figures;
 mod lifecycle;
 mod model;
 mod outsiders;

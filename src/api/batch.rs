@@ -1,0 +1,135 @@
+//! Batches: many operations on one shard, each with its own result.
+//!
+//! A batch of a few kilobytes can name a gigabyte of values. So what it reads is counted as it is read, and other tasks get the
+//! thread after each large value.
+
+use std::collections::HashMap;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+
+use super::command::{Address, Batch, BatchOp, Get, Write};
+use super::error::{ApiError, Written};
+use super::room::Share;
+use super::service::Service;
+use crate::store::update::{Outcome, Row, Verdict};
+use crate::types::{Key, Value};
+
+/// The most operations of one batch under way at once.
+const CONCURRENCY_MAX: usize = 64;
+/// The most bytes that the reads of one batch may answer together.
+pub(super) const BATCH_REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A value of so many bytes takes longer to read than a turn of other tasks costs.
+const LARGE_VALUE_BYTES: usize = 16 * 1024;
+
+/// Whether the outcomes of writes have the values that they replaced, or only their versions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Replaced {
+    Values,
+    Versions,
+}
+
+impl Service {
+    /// Carries out a batch; one result per operation, in its order. A write's result is its outcome; a read's has the
+    /// row as `after`.
+    pub async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
+        self.batch_within(batch, &mut self.answers.share(), Replaced::Values).await
+    }
+
+    /// The same, with `share` grown by the values that are read.
+    pub(super) async fn batch_within(
+        &self,
+        mut batch: Batch,
+        share: &mut Share,
+        replaced: Replaced,
+    ) -> Vec<Result<Outcome, ApiError>> {
+        let mut results: Vec<Option<Result<Outcome, ApiError>>> = batch.ops.iter().map(|_| None).collect();
+        let mut by_key: HashMap<Key, Vec<(usize, BatchOp)>> = HashMap::new();
+        for (place, op) in std::mem::take(&mut batch.ops).into_iter().enumerate() {
+            by_key.entry(op.key().clone()).or_default().push((place, op));
+        }
+        let run = &Run { service: self, batch, replaced, reads: Mutex::new(Reads { bytes: 0, share, refusal: None }) };
+        let next_of = |mut ops: std::vec::IntoIter<(usize, BatchOp)>| {
+            ops.next().map(|(place, op)| async move { (place, run.carry_out(op).await, ops) })
+        };
+        let mut waiting = by_key.into_values();
+        let mut next_key = || next_of(waiting.next()?.into_iter());
+        let mut running: FuturesUnordered<_> = (0..CONCURRENCY_MAX).map_while(|_| next_key()).collect();
+        while let Some((place, result, rest)) = running.next().await {
+            running.extend(next_of(rest).or_else(&mut next_key));
+            if result.as_ref().is_ok_and(|outcome| value_bytes(outcome.before.as_ref()) >= LARGE_VALUE_BYTES) {
+                tokio::task::yield_now().await;
+            }
+            if let Some(slot) = results.get_mut(place) {
+                *slot = Some(result);
+            }
+        }
+        let lost = || Err(ApiError::Internal { detail: "a result was lost".to_owned(), written: Written::Unknown });
+        results.into_iter().map(|result| result.unwrap_or_else(lost)).collect()
+    }
+}
+
+/// What the operations of one batch share.
+struct Run<'a> {
+    service: &'a Service,
+    batch: Batch,
+    replaced: Replaced,
+    reads: Mutex<Reads<'a>>,
+}
+
+impl Run<'_> {
+    async fn carry_out(&self, op: BatchOp) -> Result<Outcome, ApiError> {
+        let Batch { ref shard, reads, writes, timeout, .. } = self.batch;
+        let at = |key| Address { shard: shard.clone(), key };
+        match op {
+            BatchOp::Write(key, update) => {
+                let write = Write { at: at(key), update, consistency: writes, timeout };
+                let mut outcome = self.service.write(write).await?;
+                if self.replaced == Replaced::Versions {
+                    // Where a condition failed, `after` is the old value too.
+                    outcome.before.iter_mut().chain(&mut outcome.after).for_each(|row| row.value = Value::default());
+                }
+                Ok(outcome)
+            }
+            BatchOp::Get(key) => {
+                self.reads.lock().check()?;
+                let row = self.service.get(Get { at: at(key), consistency: reads, timeout }).await?;
+                self.reads.lock().add(value_bytes(row.as_ref()))?;
+                Ok(Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row })
+            }
+        }
+    }
+}
+
+/// The values that a batch has read. Once one is refused, no further one is read.
+struct Reads<'a> {
+    bytes: usize,
+    share: &'a mut Share,
+    refusal: Option<ApiError>,
+}
+
+impl Reads<'_> {
+    fn check(&self) -> Result<(), ApiError> {
+        self.refusal.clone().map_or(Ok(()), Err)
+    }
+
+    fn add(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.check()?;
+        self.bytes += bytes;
+        self.refusal = check_read(self.bytes).and_then(|()| self.share.resize(self.bytes)).err();
+        self.check()
+    }
+}
+
+/// Refuses more bytes of values than one answer holds.
+pub(super) fn check_read(bytes: usize) -> Result<(), ApiError> {
+    if bytes <= BATCH_REPLY_BYTES_MAX {
+        return Ok(());
+    }
+    Err(ApiError::TooLarge(format!("the values read exceed {BATCH_REPLY_BYTES_MAX} bytes; read fewer keys at once")))
+}
+
+fn value_bytes(row: Option<&Row>) -> usize {
+    row.map_or(0, |row| row.value.as_bytes().len())
+}

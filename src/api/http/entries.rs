@@ -1,0 +1,179 @@
+//! Answers with a list of entries in them: pages, and the results of batches and transactions.
+//!
+//! A long one is encoded piece by piece, at the pace of its client. So no step keeps a thread for long, a client that has left costs
+//! nothing more, and memory holds the values alone, not their text too. It has a `Content-Length` all the same.
+
+use std::io;
+
+use axum::body::Body;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use futures_util::{StreamExt, stream};
+use serde::Serialize;
+
+use super::accept;
+use super::format::{Blob, Format};
+use crate::api::error::{ApiError, Written};
+use crate::api::room::Share;
+
+/// No further entry joins a piece of so many bytes.
+const PIECE_BYTES_SOFT_MAX: usize = 256 * 1024;
+/// How MessagePack begins a list of up to 15 entries, of up to 65,535, and of more.
+const FIXARRAY: u8 = 0x90;
+const ARRAY_16: u8 = 0xdc;
+const ARRAY_32: u8 = 0xdd;
+
+/// One of the list.
+pub(super) trait Entry: Serialize + Send + 'static {
+    /// Its value, whose encoded length is known without encoding it.
+    fn value(&mut self) -> Option<&mut Blob>;
+}
+
+/// Stands for the entries in the frame of an answer. In JSON no `[` comes before it; in MessagePack nothing comes after it.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Gap([(); 0]);
+
+/// Answers `frame` with `entries` in its [`Gap`]. `share` is given back once the last is encoded.
+pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl Entry>, share: Share) -> Response {
+    let begun = Pieces::new(format, frame, entries, share).and_then(Pieces::into_response);
+    accept::varying(begun.unwrap_or_else(|why| {
+        let detail = format!("the answer cannot be encoded: {why}");
+        ApiError::Internal { detail, written: Written::Unknown }.into_response()
+    }))
+}
+
+/// What is left of an answer.
+struct Pieces<T> {
+    format: Format,
+    head: Vec<u8>,
+    entries: std::vec::IntoIter<T>,
+    tail: Vec<u8>,
+    _share: Share,
+}
+
+impl<T: Entry> Pieces<T> {
+    fn new(format: Format, frame: &impl Serialize, entries: Vec<T>, share: Share) -> io::Result<Self> {
+        let mut head = Vec::new();
+        format.write(&mut head, frame)?;
+        let no_gap = || io::Error::other("its frame has no place for the entries");
+        let tail = match format {
+            Format::Json => head.split_off(memchr::memchr(b'[', &head).ok_or_else(no_gap)? + 1),
+            Format::MsgPack => {
+                head.pop_if(|last| *last == FIXARRAY).ok_or_else(no_gap)?;
+                match u32::try_from(entries.len()).map_err(io::Error::other)?.to_be_bytes() {
+                    [0, 0, 0, count @ 0..16] => head.push(FIXARRAY | count),
+                    [0, 0, high, low] => head.extend([ARRAY_16, high, low]),
+                    count => head.extend([ARRAY_32].into_iter().chain(count)),
+                }
+                Vec::new()
+            }
+        };
+        Ok(Self { format, head, entries: entries.into_iter(), tail, _share: share })
+    }
+
+    fn is_done(&self) -> bool {
+        self.entries.as_slice().is_empty()
+    }
+
+    fn next_piece(&mut self) -> io::Result<Vec<u8>> {
+        let mut piece = std::mem::take(&mut self.head);
+        while piece.len() < PIECE_BYTES_SOFT_MAX
+            && let Some(entry) = self.entries.next()
+        {
+            self.format.write(&mut piece, &entry)?;
+            if self.format == Format::Json && !self.is_done() {
+                piece.push(b',');
+            }
+        }
+        if self.is_done() {
+            piece.append(&mut self.tail);
+        }
+        Ok(piece)
+    }
+
+    /// How many bytes the pieces after the first have.
+    fn bytes_left(&mut self) -> io::Result<usize> {
+        let is_json = self.format == Format::Json;
+        let commas = if is_json { self.entries.len().saturating_sub(1) } else { 0 };
+        let mut count = Count(self.tail.len() + commas);
+        for entry in self.entries.as_mut_slice() {
+            let aside = entry.value().filter(|_| is_json).map(|value| std::mem::take(&mut value.0));
+            self.format.write(&mut count, entry)?;
+            if let Some((value, bytes)) = entry.value().zip(aside) {
+                // As base64 with padding.
+                count.0 += bytes.len().div_ceil(3) * 4;
+                value.0 = bytes;
+            }
+        }
+        Ok(count.0)
+    }
+
+    fn into_response(mut self) -> io::Result<Response> {
+        let kind = [(CONTENT_TYPE, self.format.media_type())];
+        let first = self.next_piece()?;
+        if self.is_done() {
+            return Ok((kind, first).into_response());
+        }
+        let length = [(CONTENT_LENGTH, first.len() + self.bytes_left()?)];
+        let rest = stream::unfold(Some(self), |pieces| async {
+            let mut pieces = pieces?;
+            tokio::task::yield_now().await;
+            Some((pieces.next_piece(), (!pieces.is_done()).then_some(pieces)))
+        });
+        Ok((kind, length, Body::from_stream(stream::iter([Ok(first)]).chain(rest))).into_response())
+    }
+}
+
+/// Counts the bytes that are written to it.
+struct Count(usize);
+
+impl io::Write for Count {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::room::Room;
+
+    #[derive(Serialize)]
+    struct Frame<T> {
+        is_good: bool,
+        entries: T,
+    }
+
+    impl Entry for Option<Blob> {
+        fn value(&mut self) -> Option<&mut Blob> {
+            self.as_mut()
+        }
+    }
+
+    #[test]
+    fn pieces_are_small_and_add_up_to_the_whole_answer_and_its_length() {
+        for format in [Format::Json, Format::MsgPack] {
+            for (count, bytes) in [(0, 0), (1, 1), (15, 70_000), (16, 70_000), (1_000, 254), (65_536, 0)] {
+                let entry = |n: usize| (n % 7 != 6).then(|| Blob(vec![b'['; bytes + n % 4].into()));
+                let entries: Vec<_> = (0..count).map(entry).collect();
+                let mut whole = Vec::new();
+                format.write(&mut whole, &Frame { is_good: true, entries: &entries }).unwrap();
+
+                let frame = Frame { is_good: true, entries: Gap::default() };
+                let mut pieces = Pieces::new(format, &frame, entries, Room::for_answers().share()).unwrap();
+                let mut all = vec![pieces.next_piece().unwrap()];
+                assert_eq!(all[0].len() + pieces.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");
+                while !pieces.is_done() {
+                    all.push(pieces.next_piece().unwrap());
+                }
+                assert!(all.iter().all(|piece| piece.len() < 2 * PIECE_BYTES_SOFT_MAX));
+                assert!(all.concat() == whole, "{format:?}, {count}");
+            }
+        }
+    }
+}

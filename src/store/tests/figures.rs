@@ -1,0 +1,57 @@
+//! Counting shards, and what that costs others.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use super::{commit, id, put};
+use crate::clock::{Clock as _, ManualClock};
+use crate::store::readers::{READERS_MAX, SCAN_READERS_MAX};
+use crate::store::{ListQuery, Manager, StoreConfig};
+
+/// Every list of shards opened each closed one, and closed those in use for that.
+#[tokio::test]
+async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(0));
+    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let shard = id("acme", "a");
+    assert!(manager.figures(&shard).unwrap().is_none());
+    let figures = || manager.figures(&shard).unwrap().unwrap();
+    for (keys, name) in [(1, "a"), (2, "b")] {
+        commit(&manager, &put(&shard, name, "v", 1));
+        assert_eq!(figures().stats.keys, keys);
+        manager.close_shard(&manager.open(&shard).unwrap()).await.unwrap();
+        assert_eq!((figures().stats.keys, manager.open_shard_count()), (keys, 0));
+        clock.advance(Duration::from_secs(1));
+        assert_eq!(figures().stats.keys, keys);
+        assert!(manager.core.state(&shard).last_used() < clock.now().monotonic, "it was opened again");
+    }
+    let open = manager.open(&shard).unwrap();
+    assert_eq!(figures().scrubbed, 0);
+    open.set_scrubbed(7).unwrap();
+    manager.close_shard(&open).await.unwrap();
+    assert_eq!(figures().scrubbed, 7);
+}
+
+/// Four long scans took all readers of a shard. A read of one key then blocked a thread that serves everybody.
+#[test]
+fn scans_leave_a_reader_for_single_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let manager = Manager::new(dir.path()).unwrap();
+    commit(&manager, &put(&id("acme", "a"), "k", "v", 1));
+    let shard = manager.open(&id("acme", "a")).unwrap();
+    let (gate, (begun, scanning)) = (parking_lot::RwLock::new(()), std::sync::mpsc::channel());
+    let stall = |_| {
+        begun.send(()).unwrap();
+        drop(gate.read());
+        ControlFlow::Continue(())
+    };
+    std::thread::scope(|threads| {
+        let _closed = gate.write();
+        for _ in 0..2 * READERS_MAX {
+            threads.spawn(|| shard.walk(&ListQuery::default(), stall).unwrap());
+        }
+        assert_eq!(scanning.iter().take(SCAN_READERS_MAX).count(), SCAN_READERS_MAX);
+        assert!(scanning.recv_timeout(Duration::from_millis(200)).is_err(), "a scan has the last reader");
+        assert!(shard.inner.readers.lend().is_ok());
+    });
+}
