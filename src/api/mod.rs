@@ -14,6 +14,7 @@ mod attempts;
 mod backlog;
 mod backup;
 mod batch;
+mod catalog;
 mod clear;
 pub mod command;
 mod dialect;

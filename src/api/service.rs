@@ -14,15 +14,14 @@ use super::fair::Places;
 use super::metrics::Metrics;
 use super::room::Room;
 use super::turns::{Queues, Turns};
-use super::work::Wanted;
 use crate::clock::{Clock, OsClock};
-use crate::cluster::status::{Govern, Observe, ShardStatus};
+use crate::cluster::status::{Govern, Observe};
 use crate::store::error::Error as StoreError;
 use crate::store::feed::Feed;
 use crate::store::replicator::Rejection;
 use crate::store::update::{Outcome, Row, Update};
-use crate::store::{Figures, Manager, Shard};
-use crate::types::{Org, SYSTEM_ORG, ShardId};
+use crate::store::{Manager, Shard};
+use crate::types::ShardId;
 
 /// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
 const BLOCKING_JOBS_MAX: usize = 16;
@@ -131,7 +130,7 @@ impl Service {
         &self.config
     }
 
-    pub(super) fn manager(&self) -> &Manager {
+    pub(super) fn manager(&self) -> &Arc<Manager> {
         &self.manager
     }
 
@@ -329,56 +328,6 @@ impl Service {
         }
     }
 
-    /// The orgs that have a key with a value here, sorted, without what the cluster keeps of itself.
-    pub async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
-        self.orgs_where(|_| true).await
-    }
-
-    /// Those with such a key in a shard that `shows` lets through.
-    pub(super) async fn orgs_where(
-        &self,
-        shows: impl Fn(&ShardId) -> bool + Send + 'static,
-    ) -> Result<Vec<Org>, ApiError> {
-        let manager = Arc::clone(&self.manager);
-        let filled = move |wanted: &Wanted| {
-            let mut orgs = Vec::new();
-            for shard in shards_of_clients(&manager)? {
-                if wanted.still() && orgs.last() != Some(&shard.org) && shows(&shard) && manager.is_filled(&shard) {
-                    orgs.push(shard.org);
-                }
-            }
-            Ok(orgs)
-        };
-        self.blocking(None, filled).await
-    }
-
-    /// The shards of `org` that have a key with a value here, sorted.
-    pub async fn shards_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
-        self.filled_shards(Some(org)).await
-    }
-
-    /// The same, or those of all orgs.
-    pub(super) async fn filled_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
-        let (manager, only) = (Arc::clone(&self.manager), org.clone());
-        let filled = move |wanted: &Wanted| {
-            let mut shards = only.map_or_else(|| shards_of_clients(&manager), |org| manager.shards_of(&org))?;
-            shards.retain(|shard| wanted.still() && manager.is_filled(shard));
-            Ok(shards)
-        };
-        self.blocking(org.as_ref(), filled).await
-    }
-
-    /// The shards of `org` stored anywhere, sorted. Where this node does not hold every shard it takes a majority to tell.
-    pub(super) async fn every_shard_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
-        let mut shards = self.shards_of(org.clone()).await?;
-        if let Some(replicator) = self.manager.replicator().filter(|replicator| !replicator.holds_every_shard()) {
-            shards.extend(replicator.shards().await?.into_iter().filter(|shard| shard.org == org));
-            shards.sort();
-            shards.dedup();
-        }
-        Ok(shards)
-    }
-
     /// How many bytes the shards of `shard`'s org take up on this node's disk, about. It opens `shard`, if that is there: of
     /// a shard that is open, room that deletions left does not count.
     pub(super) async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
@@ -386,33 +335,6 @@ impl Service {
         let _held_open = self.find_here(shard).await?;
         // As the node's own work: writes wait for it, and should not wait for their org's lists.
         self.blocking(None, move |_| manager.stored_bytes(&org)).await
-    }
-
-    /// Figures of every shard of `org`, or of all orgs, that `shows` lets through.
-    pub async fn shard_statuses(
-        &self,
-        org: Option<Org>,
-        shows: &(impl Fn(&ShardId) -> bool + Sync),
-    ) -> Result<Vec<ShardStatus>, ApiError> {
-        let (membership, in_step) = (self.observe.membership(), self.observe.in_step());
-        let mut statuses = Vec::new();
-        for id in self.filled_shards(org).await?.into_iter().filter(shows) {
-            let (manager, shard) = (Arc::clone(&self.manager), id.clone());
-            let figures = self.blocking(Some(&id.org), move |_| manager.figures(&shard)).await?;
-            let Some(Figures { stats, scrubbed }) = figures else { continue };
-            statuses.push(ShardStatus {
-                org: id.org.to_string(),
-                namespace: id.namespace.to_string(),
-                keys: stats.keys,
-                bytes: stats.bytes,
-                last_upd: stats.last_upd,
-                tombstones: stats.tombstones,
-                scrubbed: Some(scrubbed).filter(|at| *at > 0),
-                replicas: membership.replica_names(&id),
-                in_step: in_step.clone(),
-            });
-        }
-        Ok(statuses)
     }
 
     /// The number of live keys of a shard; 0 where it is not stored here.
@@ -437,11 +359,6 @@ impl Service {
         };
         found.checkpoint().await.map_err(|error| ApiError::from_store(error, Written::No))
     }
-}
-
-/// All shards but what the cluster keeps of itself, sorted. Blocking.
-fn shards_of_clients(manager: &Manager) -> Result<Vec<ShardId>, StoreError> {
-    Ok(manager.all_shards()?.into_iter().filter(|shard| shard.org.as_str() != SYSTEM_ORG).collect())
 }
 
 /// What a local write is told that is more than a write.
