@@ -12,6 +12,7 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::fs::{self, TryLockError};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +22,9 @@ use rustix::io::Errno;
 
 /// Of directories that are made: what is in them is their owner's alone.
 const PRIVATE_DIRECTORY: u32 = 0o700;
+
+/// Zeros that are written at once, where room is reserved by writing.
+const ZEROS_BYTES: usize = 256 * 1024;
 
 /// What holds a lock for as long as it is kept.
 pub type Lock = Box<dyn Any + Send + Sync>;
@@ -72,6 +76,11 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// The bytes that a file may still take where `path`, which is there, lies.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 
+    /// The size of the file system there; `u64::MAX` where it is not known.
+    fn total_bytes(&self, _path: &Path) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
+
     /// The name under which SQLite knows this disk; none for its own way to the operating system.
     fn sqlite_vfs(&self) -> Option<&str>;
 }
@@ -87,7 +96,8 @@ pub trait File: Debug + Send + Sync {
     /// Writes all of `bytes` from `at` on.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
-    /// Makes the file at least this long, zeros at its end, with its blocks reserved where that can be done.
+    /// Makes the file at least this long, zeros at its end, with its blocks reserved where that can be done. A file system that
+    /// copies on write promises nothing by it: every write may still find the disk full.
     fn reserve(&self, bytes: u64) -> io::Result<()>;
 
     /// Makes its bytes and its size durable.
@@ -181,7 +191,13 @@ impl Disk for OsDisk {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let found = rustix::fs::statvfs(path)?;
-        Ok(found.f_bavail * found.f_frsize)
+        // One without a size, such as ramfs, tells zero for both.
+        Ok(if found.f_blocks == 0 { u64::MAX } else { found.f_bavail.saturating_mul(found.f_frsize) })
+    }
+
+    fn total_bytes(&self, path: &Path) -> io::Result<u64> {
+        let found = rustix::fs::statvfs(path)?;
+        Ok(if found.f_blocks == 0 { u64::MAX } else { found.f_blocks.saturating_mul(found.f_frsize) })
     }
 
     fn sqlite_vfs(&self) -> Option<&str> {
@@ -217,8 +233,12 @@ impl File for OsFile {
     }
 
     fn reserve(&self, bytes: u64) -> io::Result<()> {
-        match rustix::fs::fallocate(&self.0, FallocateFlags::empty(), 0, bytes).map_err(io::Error::from) {
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => self.0.set_len(bytes.max(self.bytes()?)),
+        let reserved = rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.0, FallocateFlags::empty(), 0, bytes));
+        match reserved.map_err(io::Error::from) {
+            // ext2, ext3, NFS before 4.2. A hole would take no room, and NFS tells of a full disk only at the sync.
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                repeat(self, &vec![0; ZEROS_BYTES], self.bytes()?..bytes)
+            }
             done => done,
         }
     }
@@ -231,6 +251,19 @@ impl File for OsFile {
         // Advice: where it is not taken, what was synced before is read from memory.
         let _ = rustix::fs::fadvise(&self.0, 0, None, Advice::DontNeed);
     }
+}
+
+/// Whether it says that the disk is full, or this user's share of it.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Fills a range of a file with copies of `block`.
+pub(crate) fn repeat(file: &dyn File, block: &[u8], range: Range<u64>) -> io::Result<()> {
+    range.clone().step_by(block.len().max(1)).try_for_each(|at| {
+        let left = usize::try_from(range.end - at).unwrap_or(usize::MAX);
+        file.write_at(block.get(..left).unwrap_or(block), at)
+    })
 }
 
 /// All bytes of a file.

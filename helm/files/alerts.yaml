@@ -192,5 +192,5 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} left'
-          description: A node with a full disk refuses writes and does not vote.
+          description: A node with a full disk refuses all writes but deletions.
           runbook: docs/operations.md#outriggervolumefilling

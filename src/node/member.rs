@@ -26,7 +26,7 @@ use crate::replication::journal::{self, Journal, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
 use crate::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, QuorumStatus, ScrubConfig};
 use crate::store::replicator::Replicator;
-use crate::store::{Manager, StoreConfig};
+use crate::store::{Manager, StoreConfig, make_room_to_start};
 use crate::telemetry;
 use crate::transport::{Inbox, Transport, memory, quic};
 
@@ -98,6 +98,7 @@ impl Member {
                 first.with_replication_factor(config.cluster.replication_factor)?
             }
         };
+        make_room_to_start(&*disk, data_dir);
         let (journal, recovered) = open_journal(config, &disk, segment_bytes).await?;
         let is_marked = is_marked(&*disk, data_dir, node)?;
         let manager = Manager::with_config(store_config(config, &disk, open_shards_max), clock.clone())?;

@@ -51,23 +51,35 @@ impl Applier {
         Self { core: Arc::clone(core), seconds: metrics::histogram!(telemetry::APPLY_SECONDS) }
     }
 
+    /// Shards whose batch failed wait here for their next try, so that all others go on meanwhile.
     async fn run(self) {
-        let mut retry_after = RETRY_AFTER_MIN;
-        while let Some(state) = self.core.shared.queue.pop(&*self.core.shared.clock, &self.core.shared.backlog).await {
-            let next = blocking::timed(|| self.serve(&state)).await;
-            self.core.shared.show_backlog();
-            let next_try = if next == Next::Later { (retry_after * 2).min(RETRY_AFTER_MAX) } else { RETRY_AFTER_MIN };
-            let due = match next {
-                Next::Nothing => continue,
-                Next::More => self.core.shared.gathered_at(),
-                Next::MoreAtOnce => self.core.shared.clock.now().monotonic,
-                Next::Later => {
-                    self.core.shared.queue.back_off(retry_after).await;
-                    self.core.shared.clock.now().monotonic
-                }
+        let shared = &self.core.shared;
+        let (mut failed, mut retry_after, mut retry_at) = (Vec::new(), RETRY_AFTER_MIN, Duration::ZERO);
+        loop {
+            let pause = retry_at.saturating_sub(shared.clock.now().monotonic);
+            let next = tokio::select! {
+                biased;
+                () = shared.queue.back_off(pause), if !failed.is_empty() => None,
+                next = shared.queue.pop(&*shared.clock, &shared.backlog) => next,
             };
-            retry_after = next_try;
-            self.core.shared.queue.push_again(state, due);
+            let is_first = failed.is_empty();
+            let is_retry = next.is_none();
+            if is_first && is_retry {
+                return;
+            }
+            for state in next.map_or_else(|| std::mem::take(&mut failed), |state| vec![state]) {
+                match blocking::timed(|| self.serve(&state)).await {
+                    Next::Nothing => {}
+                    Next::More => shared.queue.push_again(state, shared.gathered_at()),
+                    Next::MoreAtOnce => shared.queue.push_again(state, shared.clock.now().monotonic),
+                    Next::Later => failed.push(state),
+                }
+                shared.show_backlog();
+            }
+            if is_first || is_retry {
+                retry_after = if is_first { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
+                retry_at = shared.clock.now().monotonic + retry_after;
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 use rusqlite::{Connection, OptionalExtension as _};
 
 use super::digest::{Digest, Sum, bucket_of};
-use super::queries;
+use super::{queries, schema};
 use crate::types::Ballot;
 
 /// Deletions forgotten in one transaction.
@@ -51,8 +51,7 @@ pub(super) fn shrink_if_empty(conn: &Connection) -> rusqlite::Result<bool> {
     let pages = conn.query_row(PAGES_OF_EMPTY, [], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)));
     let is_worth_it = pages.optional()?.is_some_and(|(used, free)| used <= USED_PAGES_MAX && free >= FREE_PAGES_MIN);
     if is_worth_it {
-        // There may be no other place for it that can be written to.
-        conn.execute_batch("PRAGMA temp_store = MEMORY; VACUUM; PRAGMA temp_store = DEFAULT;")?;
+        schema::rewrite(conn)?;
     }
     Ok(is_worth_it)
 }

@@ -29,8 +29,8 @@ use crate::disk::{self, Disk, File, Kind};
 pub const COPY_ROOM_KEPT_BYTES: u64 = 64 * 1024 * 1024;
 /// How many pages are copied before the copier looks whether anybody still wants it.
 const PAGES_AT_ONCE: i32 = 256;
-/// The directory for copies under way, inside the store's, which names no org.
-const DIRECTORY: &str = ".outrigger";
+/// Where copies under way lie.
+const DIRECTORY: &str = files::OWN_DIRECTORY;
 const PREFIX: &str = "copy-";
 
 /// Numbers the copies of this process.

@@ -10,6 +10,7 @@ use super::cache::RowCache;
 use super::config::StoreConfig;
 use super::error::Error;
 use super::replicator::{Frame, Op, Rejection};
+use super::room::Room;
 use super::rows::Stored;
 use super::shard::Shard;
 use super::shared::Shared;
@@ -203,7 +204,10 @@ impl Core {
         let shard = Shard::open(&self.shared, &state).map(Arc::new).map_err(|error| {
             self.release();
             match Fault::of(&*self.shared.config.disk, &error) {
-                Fault::Full if opener == Opener::Client => Rejection::DiskFull(error.to_string()).into(),
+                Fault::Full if opener == Opener::Client => {
+                    self.shared.budget.on_no_room(true);
+                    Rejection::DiskFull(error.to_string()).into()
+                }
                 _ => error,
             }
         })?;
@@ -332,7 +336,11 @@ impl Core {
             self.close_least_used(|| self.open_shard_count() <= self.shared.config.open_shards_max);
         }
         // What is known of a closed shard saves a look into its file.
-        let is_worth_it = |state: &ShardState| !state.is_idle() || !(are_many || is_unused(state));
+        let is_worth_it = |state: &ShardState| {
+            let has_room =
+                self.shared.budget.room() != Room::Plenty && state.reusable_bytes.load(Ordering::Relaxed) > 0;
+            !state.is_idle() || !(are_many || (is_unused(state) && !has_room))
+        };
         self.states.write().retain(|_, state| Arc::strong_count(state) > 1 || is_worth_it(state));
     }
 }

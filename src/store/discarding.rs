@@ -90,7 +90,11 @@ impl Core {
     }
 
     /// Does `work` with the writer of an open shard, or else with one opened for that; none where there is no file.
-    fn at_file<T>(&self, id: &ShardId, work: impl FnOnce(&mut Writer) -> Result<T, Error>) -> Result<Option<T>, Error> {
+    pub(super) fn at_file<T>(
+        &self,
+        id: &ShardId,
+        work: impl FnOnce(&mut Writer) -> Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
         self.shared.check_open()?;
         let state = self.state(id);
         let _changing = state.changing.lock();

@@ -12,6 +12,7 @@ use super::error::Error;
 use super::manager::Manager;
 use super::queries;
 pub use super::queries::Expired;
+use super::replicator::Rejection;
 use super::shard::Shard;
 use crate::types::{Ballot, Expiry, ShardId};
 
@@ -53,7 +54,11 @@ impl Shard {
         // What is committed from here on is noted anew; what was before is in the file once it is flushed.
         let earliest = shared.expiries.forget(self.id());
         let read = || {
-            self.inner.flush()?;
+            match self.inner.flush() {
+                // What has expired in the file makes room for what waits.
+                Err(Error::Rejected(Rejection::DiskFull(_))) => shared.expiries.note(self.id(), Expiry(time)),
+                flushed => flushed?,
+            }
             self.inner.query("looking for expired values in", |conn| {
                 Ok((queries::expired(conn, time, limit)?, queries::first_expiry(conn)?))
             })

@@ -5,10 +5,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rusqlite::ffi;
+
 use super::error::{Error, SYNCING};
 use crate::disk::{Disk, Kind};
 use crate::types::{Namespace, Org, ShardId};
 
+/// The directory inside the store's that names no org.
+pub(super) const OWN_DIRECTORY: &str = ".outrigger";
 const EXTENSION: &str = ".db";
 /// What the name of a shard file that cannot be used gets added.
 const ASIDE: &str = ".lost";
@@ -179,6 +183,22 @@ impl Error {
 
     pub(super) fn sqlite(doing: &'static str, path: &Path) -> impl FnOnce(rusqlite::Error) -> Self {
         let path = path.to_owned();
-        move |source| Self::Sqlite { doing, path, source: Arc::new(source) }
+        move |source| Self::Sqlite { doing, path, source: Arc::new(with_cause(source, &io::Error::last_os_error())) }
+    }
+}
+
+/// SQLite says "full" only of a write that met `ENOSPC` (`unixWrite`). A quota is an I/O error to it, and so is a log's index that
+/// cannot grow. `errno` tells which it was: `sqlite3_system_errno` goes by the same.
+fn with_cause(error: rusqlite::Error, errno: &io::Error) -> rusqlite::Error {
+    match error.sqlite_error().map(|error| error.extended_code) {
+        Some(
+            ffi::SQLITE_IOERR_WRITE
+            | ffi::SQLITE_IOERR_TRUNCATE
+            | ffi::SQLITE_IOERR_SHMOPEN
+            | ffi::SQLITE_IOERR_SHMSIZE,
+        ) if crate::disk::is_full(errno) => {
+            rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_FULL), Some(errno.to_string()))
+        }
+        _ => error,
     }
 }

@@ -62,7 +62,13 @@ impl Shared {
         if state.poisoned().is_err() {
             return self.leave(state);
         }
-        let Some(batch) = state.overlay.take(APPLY_BATCH_FRAMES_MAX, APPLY_BATCH_BYTES_SOFT_MAX) else {
+        // Deletions that make room may wait behind any number of values.
+        let (frames_max, bytes_max) = if state.lacks_room() {
+            (usize::MAX, u64::MAX)
+        } else {
+            (APPLY_BATCH_FRAMES_MAX, APPLY_BATCH_BYTES_SOFT_MAX)
+        };
+        let Some(batch) = state.overlay.take(frames_max, bytes_max) else {
             return self.leave(state);
         };
         let Err(error) = write(&batch) else {
@@ -77,6 +83,9 @@ impl Shared {
             return self.leave(state);
         }
         let is_full = fault == Fault::Full;
+        if is_full {
+            self.budget.on_no_room(false);
+        }
         let why = error.without_path();
         let why = if is_full { format!("disk full: {why}") } else { why };
         if state.stuck().is_none() {

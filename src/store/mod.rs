@@ -51,11 +51,14 @@ mod readers;
 mod reads;
 mod renewing;
 pub mod replicator;
+mod room;
 mod rows;
 mod schema;
 mod scrubbing;
 mod shard;
 mod shared;
+mod shrinking;
+mod spare;
 mod state;
 mod summaries;
 mod tombstones;
@@ -79,6 +82,7 @@ pub use listing::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
 pub use manager::Manager;
 pub use overlay::GATHERED_FRAMES_MAX;
 pub use reads::{Reads, Shown};
+pub(crate) use room::{NO_ROOM, Room};
 pub(crate) use rows::Figures;
 pub use rows::{
     Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, is_forgotten,
@@ -87,5 +91,6 @@ pub use rows::{
 pub use scrubbing::{Agreed, Mend, Printed, Seen};
 pub use shard::Shard;
 pub use shared::{APPLY_BACKLOG_BYTES_MAX, APPLY_BACKLOG_FRAMES_MAX};
+pub(crate) use spare::make_room_to_start;
 
 pub use crate::types::SENTINEL_ORG;

@@ -3,16 +3,18 @@
 //! A write needs no file where memory knows its key, as of a new shard, or one that was written lately. Its file is opened
 //! behind the client's back, by the applier.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::error::Error;
 use super::files;
 use super::replicator::{Decision, Proposal, Rejection, Replicator};
+use super::room::{Admitted, NO_ROOM};
 use super::shard::Shard;
 use super::shared::Shared;
 use super::state::ShardState;
 use super::transaction::{Transacted, Transaction};
-use super::update::{Change, Outcome, Update, Verdict};
+use super::update::{Change, Outcome, Update, Verdict, Writes};
 use crate::types::{InvalidInput, Key};
 
 impl Shard {
@@ -28,7 +30,7 @@ impl Shard {
         let outcome = match &replicator {
             Some(replicator) => shared.propose(&**replicator, state, key, update, timeout).await?,
             None => {
-                let proposal = shared.proposal(state, key, update, timeout)?;
+                let (proposal, _room) = shared.proposal(state, key, update, timeout)?;
                 ended(self.decide_locally(&proposal, shared.clock.now().wall, |_| ()))?
             }
         };
@@ -46,9 +48,7 @@ impl Shard {
         for (key, change) in transaction.then.iter().chain(&transaction.otherwise) {
             shared.check_sizes(key, change)?;
         }
-        if !transaction.is_read() {
-            shared.check_room(&inner.state, transaction.weight())?;
-        }
+        let _room = shared.admit(&inner.state, transaction.may_write(), transaction.weight())?;
         let replicator = shared.replicator();
         let is_read = transaction.is_read();
         let decision = match &replicator {
@@ -71,7 +71,7 @@ impl Shard {
         let Some(replicator) = shared.replicator().filter(|replicator| replicator.has_outbox()) else {
             return self.update(key, update, timeout).await;
         };
-        let proposal = shared.proposal(&self.inner.state, key, update, timeout)?;
+        let (proposal, _room) = shared.proposal(&self.inner.state, key, update, timeout)?;
         ended(replicator.accept(proposal).await)
     }
 }
@@ -85,7 +85,7 @@ impl Shared {
         update: Update,
         timeout: Option<Duration>,
     ) -> Result<Outcome, Error> {
-        let proposal = self.proposal(state, key, update, timeout)?;
+        let (proposal, _room) = self.proposal(state, key, update, timeout)?;
         ended(replicator.propose(proposal).await)
     }
 
@@ -96,12 +96,10 @@ impl Shared {
         key: &Key,
         update: Update,
         timeout: Option<Duration>,
-    ) -> Result<Proposal, Error> {
+    ) -> Result<(Proposal, Option<Admitted<'_>>), Error> {
         self.check_sizes(key, &update.change)?;
-        if !update.is_read() {
-            self.check_room(state, update.change.weight())?;
-        }
-        Ok(Proposal { shard: state.id.clone(), key: key.clone(), update, timeout })
+        let room = self.admit(state, update.change.may_write(), update.change.weight())?;
+        Ok((Proposal { shard: state.id.clone(), key: key.clone(), update, timeout }, room))
     }
 
     fn check_sizes(&self, key: &Key, change: &Change) -> Result<(), InvalidInput> {
@@ -117,9 +115,16 @@ impl Shared {
     }
 
     /// Refuses a write of `bytes` that could only wait: behind a full disk, or behind too many others.
-    fn check_room(&self, state: &ShardState, bytes: usize) -> Result<(), Rejection> {
-        if let Some(stuck) = state.stuck().filter(|stuck| stuck.is_full) {
-            return Err(Rejection::DiskFull(stuck.why));
+    fn admit(&self, state: &ShardState, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
+        if writes == Writes::Nothing {
+            return Ok(None);
+        }
+        // The cluster's configuration is small, and may have to change so that a shard leaves this disk.
+        let needs_room = writes == Writes::Values && !state.id.is_system();
+        match state.stuck().filter(|stuck| stuck.is_full) {
+            Some(stuck) if self.files_carry_durability() => return Err(Rejection::DiskFull(stuck.why)),
+            Some(_) if needs_room => return Err(Rejection::DiskFull(NO_ROOM.to_owned())),
+            _ => {}
         }
         // Where this file is all there is, better refuse now than leave the write in memory, its outcome unknown.
         if self.files_carry_durability() {
@@ -131,7 +136,7 @@ impl Shared {
         if self.is_overloaded() {
             return Err(Rejection::Busy("too many committed frames wait for their shard files; try again".to_owned()));
         }
-        Ok(())
+        needs_room.then(|| self.budget.admit(bytes, state.reusable_bytes.load(Ordering::Relaxed))).transpose()
     }
 }
 

@@ -95,6 +95,9 @@ impl Queue {
 
     /// Waits before another try; cut short by [`Queue::stop`].
     pub(super) async fn back_off(&self, pause: Duration) {
+        if pause.is_zero() {
+            return;
+        }
         // Either will do.
         let _ = tokio::time::timeout(pause, self.stopping.cancelled()).await;
     }

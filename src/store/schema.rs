@@ -17,7 +17,7 @@ use crate::messagepack;
 use crate::types::{Ballot, StorageId};
 
 /// How long SQLite waits for a lock that another program holds.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The format that this version writes; it refuses a higher one.
 const FORMAT: i64 = 1;
 /// A log that is used anew is cut to this size, in bytes.
@@ -130,10 +130,20 @@ fn empty_file() -> rusqlite::Result<Vec<u8>> {
     const VERSIONS: std::ops::Range<usize> = 18..20;
     const WITH_LOG: u8 = 2;
     let mut conn = Connection::open_in_memory()?;
+    // So that it can give free pages back one by one, for which it needs next to no room.
+    conn.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
     create_tables(&mut conn)?;
     let mut bytes = conn.serialize("main")?.to_vec();
     bytes.get_mut(VERSIONS).into_iter().for_each(|versions| versions.fill(WITH_LOG));
     Ok(bytes)
+}
+
+/// Writes a file anew without its free pages, as one that can give them back one by one from now on.
+pub(super) fn rewrite(conn: &Connection) -> rusqlite::Result<()> {
+    // There may be no other place for the copy that can be written to.
+    conn.execute_batch(
+        "PRAGMA temp_store = MEMORY; PRAGMA auto_vacuum = INCREMENTAL; VACUUM; PRAGMA temp_store = DEFAULT;",
+    )
 }
 
 /// Opens a connection that only reads. It never checkpoints, so it never waits for the writer nor makes it wait: not even as the

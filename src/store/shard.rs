@@ -18,6 +18,7 @@ use super::overlay::{Batch, Eyes, Moment};
 use super::queries::{self, End, Range, Snapshot, Want};
 use super::readers::Readers;
 use super::replicator::Rejection;
+use super::room::Room;
 use super::rows::{Item, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow};
 use super::shared::Shared;
 use super::state::ShardState;
@@ -491,7 +492,12 @@ impl Inner {
         let durable = self.shared.files_carry_durability();
         let mut writer = self.writer.lock();
         let writer = writer.as_mut()?;
-        let written = writer.apply(batch, self.state.overlay.filed_before(batch), durable);
+        let (filed, budget) = (self.state.overlay.filed_before(batch), &self.shared.budget);
+        let written = match budget.room() {
+            Room::Plenty => writer.apply(batch, filed, durable),
+            _ => writer.apply_sparingly(batch, filed, budget, self.state.id.is_system()),
+        };
+        self.shared.may_shrink(&self.state.id);
         self.shared.summaries.set(&self.state.id, writer.summary());
         Some(written)
     }

@@ -1,6 +1,6 @@
 //! What all shards of a store share. It knows of none that is open.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -17,6 +17,7 @@ use super::overlay::Backlog;
 use super::pace::Pace;
 use super::queue::{GATHER_FOR, Queue};
 use super::replicator::Replicator;
+use super::room::{Budget, Room};
 use super::summaries::Summaries;
 use crate::clock::{Clock, HybridClock};
 use crate::telemetry;
@@ -33,6 +34,9 @@ pub(super) struct Shared {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) backlog: Arc<Backlog>,
     backlog_gauge: Gauge,
+    pub(super) budget: Budget,
+    /// Shards whose files may have room to give back.
+    pub(super) shrinkable: Mutex<BTreeSet<ShardId>>,
     pub(super) queue: Queue,
     pub(super) feed: Arc<Feed>,
     pub(super) summaries: Summaries,
@@ -64,12 +68,15 @@ impl Shared {
         let slot = Slot::default();
         // Frames are numbered from the clock on, so that a restart goes on above.
         let seq = u64::try_from(clock.now().wall).unwrap_or(0);
+        let backlog = Arc::default();
         Self {
+            budget: Budget::new(&config, Arc::clone(&backlog)),
+            shrinkable: Mutex::default(),
             config,
             feed: Feed::new(Arc::clone(&clock)),
             pace: Pace::new(Arc::clone(&clock)),
             clock,
-            backlog: Arc::default(),
+            backlog,
             backlog_gauge: metrics::gauge!(telemetry::APPLY_BACKLOG),
             queue: Queue::default(),
             summaries: Summaries::default(),
@@ -115,8 +122,17 @@ impl Shared {
     }
 
     pub(super) fn is_overloaded(&self) -> bool {
-        self.backlog.frames.load(Ordering::Relaxed) >= APPLY_BACKLOG_FRAMES_MAX
-            || self.backlog.bytes.load(Ordering::Relaxed) >= APPLY_BACKLOG_BYTES_MAX
+        // Values that wait for room must not keep out the deletions that make it. No further values come then.
+        let times = if self.budget.room() == Room::Exhausted { 2 } else { 1 };
+        self.backlog.frames.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_FRAMES_MAX
+            || self.backlog.bytes.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_BYTES_MAX
+    }
+
+    /// Notes that the file of a shard was written, where anybody looks after the disk's room.
+    pub(super) fn may_shrink(&self, shard: &ShardId) {
+        if self.budget.margin_bytes() > 0 {
+            self.shrinkable.lock().insert(shard.clone());
+        }
     }
 
     /// Has the metrics tell how many frames wait.

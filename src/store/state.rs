@@ -40,6 +40,8 @@ pub(super) struct ShardState {
     pub(super) changing: Mutex<()>,
     /// In the applier's queue or hands.
     pub(super) is_queued: AtomicBool,
+    /// Of free pages that its file cannot give back, as last seen.
+    pub(super) reusable_bytes: AtomicU64,
     last_used: AtomicU64,
     is_poisoned: AtomicBool,
     poison: Mutex<Option<Error>>,
@@ -81,6 +83,7 @@ impl ShardState {
             log: Mutex::default(),
             changing: Mutex::default(),
             is_queued: AtomicBool::new(false),
+            reusable_bytes: AtomicU64::new(0),
             last_used: AtomicU64::new(0),
             is_poisoned: AtomicBool::new(false),
             poison: Mutex::default(),
@@ -121,6 +124,7 @@ impl ShardState {
     pub(super) fn file_gone(&self) {
         self.gc_floor.store(0, Ordering::SeqCst);
         *self.log.lock() = Log::None;
+        self.reusable_bytes.store(0, Ordering::Relaxed);
         self.overlay.file_gone();
     }
 
@@ -203,6 +207,11 @@ impl ShardState {
 
     pub(super) fn stuck(&self) -> Option<Stuck> {
         self.stuck.lock().clone()
+    }
+
+    /// Whether its frames wait for room.
+    pub(super) fn lacks_room(&self) -> bool {
+        self.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_full) && !self.is_poisoned.load(Ordering::Acquire)
     }
 
     pub(super) fn unsettle(&self, keys: impl IntoIterator<Item = Key>) {

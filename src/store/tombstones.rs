@@ -70,6 +70,7 @@ impl Shard {
             dropped = self.inner.noticed(more)?;
             rows += dropped.rows;
         }
+        shared.may_shrink(self.id());
         let shrunk = self.with_writer(Writer::shrink_if_empty).ok_or(Error::Closed)?;
         self.inner.noticed(shrunk)?;
         Ok(rows)

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::replicator::Op;
-use super::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use super::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
 use crate::messagepack::at_most;
 use crate::types::{Ballot, Key};
 
@@ -97,6 +97,12 @@ impl Transaction {
     #[must_use]
     pub fn is_read(&self) -> bool {
         self.then.iter().chain(&self.otherwise).all(|(_, change)| *change == Change::Read)
+    }
+
+    /// What it may write, in whichever branch.
+    #[must_use]
+    pub fn may_write(&self) -> Writes {
+        self.then.iter().chain(&self.otherwise).map(|(_, change)| change.may_write()).max().unwrap_or(Writes::Nothing)
     }
 
     /// Whether it can be done at all.

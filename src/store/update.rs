@@ -121,7 +121,30 @@ pub enum Change {
     Add(i64),
 }
 
+/// What a request may write, at most: a full disk still takes deletions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Writes {
+    /// It reads.
+    Nothing,
+    /// It reads or deletes.
+    Deletions,
+    /// It may need room.
+    Values,
+}
+
 impl Change {
+    /// What it may write.
+    #[must_use]
+    pub fn may_write(&self) -> Writes {
+        match self {
+            Self::Read => Writes::Nothing,
+            Self::Del => Writes::Deletions,
+            Self::Put(_) | Self::PutKeepingExpiry(_) | Self::Expire(_) | Self::Append(_) | Self::Add(_) => {
+                Writes::Values
+            }
+        }
+    }
+
     /// The value that it brings along.
     #[must_use]
     pub fn value(&self) -> Option<&Value> {

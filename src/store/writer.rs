@@ -1,11 +1,14 @@
 //! The one connection that writes a shard file: frames in, all checkpoints.
 
+mod sparing;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior, ffi};
 
+pub(super) use self::sparing::Shrunk;
 use super::burying::Dropped;
 use super::digest::{Digest, Fingerprint, Sum, Summary, bucket_of};
 use super::entering::{self, BURY, DROP_EXPIRY, Placed, RAISE, UPSERT, apply_one, set_expiry};
@@ -46,6 +49,8 @@ pub(super) enum Fault {
 impl Fault {
     pub(super) fn of(disk: &dyn Disk, error: &Error) -> Self {
         match error {
+            // A failed sync leaves pages marked clean that are not on the disk, whatever its reason.
+            _ if error.is_of_disk() => Self::Fatal,
             Error::Sqlite { source, path, .. } => Self::of_sqlite(disk, source, path),
             Error::Io { source, path, .. } => match source.kind() {
                 std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => Self::Full,
@@ -62,10 +67,8 @@ impl Fault {
     fn of_sqlite(disk: &dyn Disk, error: &rusqlite::Error, path: &Path) -> Self {
         let Some(error) = error.sqlite_error() else { return Self::Fatal };
         match (error.code, error.extended_code) {
-            (ErrorCode::DiskFull, _) => Self::Full,
+            (ErrorCode::DiskFull, _) | (_, ffi::SQLITE_IOERR_SHMSIZE) => Self::Full,
             (ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::OutOfMemory, _) => Self::Passing,
-            // A failed sync leaves pages marked clean that are not on the disk, whatever its reason.
-            (_, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC) => Self::Fatal,
             (ErrorCode::SystemIoFailure | ErrorCode::CannotOpen, _) if files::is_out_of_room(disk, path, 0) => {
                 Self::Full
             }
@@ -149,24 +152,32 @@ impl Writer {
         let frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
         // Without a journal nobody completes what a crash leaves in part.
         let frames_max = if durable { frames.len().max(1) } else { TRANSACTION_FRAMES_MAX };
-        for frames in frames.chunks(frames_max) {
-            let applied = self.try_apply(batch.number, frames, &filed, durable);
-            let applied = applied.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
-                if Fault::of(&*self.disk, error) == Fault::Fatal {
-                    // Whether it is in the file is not known.
-                    self.digest = Tracked::Unknown;
-                }
-            });
-            let (changes, is_digest_saved) = applied?;
-            self.digest.change(&changes);
-            (self.is_digest_saved, self.may_hold_digest) = (is_digest_saved, is_digest_saved);
-            self.batch = batch.number;
-            if durable {
-                self.enter()?;
+        frames.chunks(frames_max).try_for_each(|frames| self.apply_together(batch.number, frames, &filed, durable))
+    }
+
+    /// Applies frames of this batch in one transaction.
+    fn apply_together(
+        &mut self,
+        batch: u64,
+        frames: &[Placed<'_>],
+        filed: impl Fn(&Key) -> Option<Option<StoredRow>>,
+        durable: bool,
+    ) -> Result<(), Error> {
+        let applied = self.try_apply(batch, frames, &filed, durable);
+        let applied = applied.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
+            if Fault::of(&*self.disk, error) == Fault::Fatal {
+                // Whether it is in the file is not known.
+                self.digest = Tracked::Unknown;
             }
-            self.note_logged(frames)?;
+        });
+        let (changes, is_digest_saved) = applied?;
+        self.digest.change(&changes);
+        (self.is_digest_saved, self.may_hold_digest) = (is_digest_saved, is_digest_saved);
+        self.batch = batch;
+        if durable {
+            self.enter()?;
         }
-        Ok(())
+        self.note_logged(frames)
     }
 
     /// Counts what these frames added to the log, and brings that into the file once it is long.
@@ -478,21 +489,27 @@ impl Writer {
     /// Makes every batch applied so far survive the loss of power.
     ///
     /// SQLite's checkpoint syncs the log before it copies from it, and the file before the log is used anew; so what
-    /// the file lacks is in the log, and a synced log is enough. Another program's checkpoint may have synced nothing (`PRAGMA
-    /// synchronous = OFF`). Where it left nothing to copy, one more row is written, with which ours syncs the whole file.
+    /// the file lacks is in the log, and a synced log is enough.
     pub(super) fn sync(&mut self) -> Result<(), Error> {
         if !self.is_unsynced {
             return Ok(());
         }
         self.save_digest()?;
-        let to_copy = self.log_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
-        if self.logged > 0 && to_copy == 0 {
-            schema::set_meta(&self.conn, BROUGHT_IN, 1).map_err(Error::sqlite("writing", &self.path))?;
-        }
+        self.mind_other_checkpoints()?;
         self.checkpoint_passive()?;
         files::sync_wal(&*self.disk, &self.path)?;
         self.enter()?;
         self.is_unsynced = false;
+        Ok(())
+    }
+
+    /// Another program's checkpoint may have synced nothing (`PRAGMA synchronous = OFF`). Where it left nothing to copy, one more row
+    /// is written, with which our next one syncs the whole file.
+    fn mind_other_checkpoints(&self) -> Result<(), Error> {
+        let to_copy = self.log_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
+        if self.logged > 0 && to_copy == 0 {
+            schema::set_meta(&self.conn, BROUGHT_IN, 1).map_err(Error::sqlite("writing", &self.path))?;
+        }
         Ok(())
     }
 

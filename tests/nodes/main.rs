@@ -22,6 +22,7 @@ mod common;
 mod crash_consistency;
 mod dev;
 mod fake;
+mod full_disks;
 mod identity;
 mod in_process;
 mod load;

@@ -1,7 +1,5 @@
 //! Each row of the outcome table, reached for real on real processes, in both dialects.
 
-use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,7 +8,7 @@ use tokio::net::UnixStream;
 use crate::common::{Cluster, Node, Signal, until};
 
 /// One HTTP request on a connection of its own: the status line's code, the head, the body.
-async fn http(node: &Node, method: &str, path: &str, headers: &str, body: &[u8]) -> (u16, String, String) {
+pub(crate) async fn http(node: &Node, method: &str, path: &str, headers: &str, body: &[u8]) -> (u16, String, String) {
     let mut stream = UnixStream::connect(node.socket()).await.unwrap();
     let length = body.len();
     let head = format!(
@@ -32,7 +30,7 @@ async fn put(node: &Node, key: &str, query: &str) -> (u16, String, String) {
 }
 
 /// One RESP command; the first line of its answer.
-async fn resp(node: &Node, words: &[&str]) -> String {
+pub(crate) async fn resp(node: &Node, words: &[&str]) -> String {
     let mut stream = UnixStream::connect(node.socket()).await.unwrap();
     let mut command = format!("*{}\r\n", words.len());
     for word in words {
@@ -46,7 +44,7 @@ async fn resp(node: &Node, words: &[&str]) -> String {
     String::from_utf8(line).unwrap().trim_end().to_owned()
 }
 
-fn problem(body: &str, key: &str) -> String {
+pub(crate) fn problem(body: &str, key: &str) -> String {
     let body: serde_json::Value = serde_json::from_str(body).unwrap_or_else(|_| panic!("no problem document: {body}"));
     body.get(key).and_then(|value| value.as_str()).unwrap_or_default().to_owned()
 }
@@ -124,74 +122,6 @@ async fn a_timeout_is_unknown() {
     }
     assert_eq!((answer.0, problem(&answer.2, "written").as_str()), (504, "unknown"), "{}", answer.2);
     until("writes go on", async || put(node, "probe", "").await.0 == 204).await;
-}
-
-/// A file system of its own, gone with the test.
-struct Mounted<'a>(&'a Path);
-
-impl<'a> Mounted<'a> {
-    /// None where this user may not mount.
-    fn new(path: &'a Path, size: &str) -> Option<Self> {
-        std::fs::create_dir_all(path).unwrap();
-        let options = format!("size={size}");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(path).output();
-        mounted.is_ok_and(|output| output.status.success()).then_some(Self(path))
-    }
-}
-
-impl Drop for Mounted<'_> {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(self.0).status();
-    }
-}
-
-/// The disk fills up under one node: it refuses writes, keeps what it acknowledged, goes on reading, and recovers.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_is_refused_and_survived() {
-    let mut cluster = Cluster::prepare(1);
-    let data = cluster.nodes[0].data();
-    let Some(_mounted) = Mounted::new(&data, "400m") else {
-        eprintln!("not allowed to mount a tmpfs here: a full disk was not tried");
-        return;
-    };
-    cluster.nodes[0].start();
-    cluster.nodes[0].ready().await;
-    let node = &cluster.nodes[0];
-    let ballast = data.join("ballast");
-    // What is left is a few journal segments' worth. What is freed again must hold everything that the journal has and
-    // the shard file has not, and SQLite's log of it.
-    std::fs::write(&ballast, vec![0; 300 << 20]).unwrap();
-    let value = vec![b'x'; 1 << 20];
-    let mut kept = Vec::new();
-    let refused = loop {
-        let key = format!("k{}", kept.len());
-        let path = format!("/v1/kv/_/default/{key}?timeout=2s");
-        let (status, _, body) = http(node, "PUT", &path, "", &value).await;
-        match status {
-            204 => kept.push(key),
-            // The write that met the full disk itself: nobody can tell whether it will be there.
-            504 => {}
-            status => break (status, body),
-        }
-        assert!(kept.len() < 200, "the disk never got full");
-    };
-    assert_eq!((refused.0, problem(&refused.1, "written").as_str()), (507, "no"), "{}", refused.1);
-    assert!(resp(node, &["SET", "k", "v"]).await.starts_with("-DISKFULL "));
-    for key in &kept {
-        let (status, _, body) = http(node, "GET", &format!("/v1/kv/_/default/{key}"), "", b"").await;
-        assert_eq!((status, body.len()), (200, value.len()), "{key}");
-    }
-    // Room again: it goes on by itself.
-    std::fs::remove_file(&ballast).unwrap();
-    for key in kept.iter().take(kept.len() / 2) {
-        let _ = http(node, "DELETE", &format!("/v1/kv/_/default/{key}"), "", b"").await;
-    }
-    until("writes go on", async || put(node, "small", "").await.0 == 204).await;
-    // And a restart finds everything.
-    cluster.nodes[0].kill();
-    cluster.nodes[0].start();
-    cluster.nodes[0].ready().await;
-    assert_eq!(resp(&cluster.nodes[0], &["GET", "small"]).await, "$1");
 }
 
 /// SIGTERM: not ready, what is in flight is finished, exit 0, and nothing to repair at the next start.

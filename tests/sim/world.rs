@@ -177,6 +177,7 @@ impl World {
             let drift_ppm = random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
             let host = Host::new(name, drift_ppm, Wall::off_by(random.random_range(0..1_000_000)));
             let disk = SimDisk::new(random.random(), Arc::new(story::now));
+            disk.reserve_nothing(random.random_bool(0.5));
             disk.lie(bug == Some(Bug::LyingDisks));
             if has_slow_syncs {
                 disk.set_sync_takes(Duration::from_millis(1), SLOW_SYNC);

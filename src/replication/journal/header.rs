@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::segment::settle;
-use super::{JournalError, io};
+use super::{JournalError, full_or_io, io};
 use crate::cluster::memory::PeerMemory;
 use crate::disk::{Disk, File};
 use crate::messagepack;
@@ -194,8 +194,8 @@ impl Header {
         if self.body.newest_segment == number {
             return Ok(());
         }
-        self.body.newest_segment = number;
-        self.write()
+        let before = std::mem::replace(&mut self.body.newest_segment, number);
+        self.write().inspect_err(|_| self.body.newest_segment = before)
     }
 
     /// Why this disk must not vote, if so.
@@ -269,16 +269,18 @@ impl Header {
     }
 
     fn write_older_slot(&mut self, body: &[u8]) -> Result<(), JournalError> {
-        self.generation += 1;
+        let generation = self.generation + 1;
         let mut slot = Vec::with_capacity(PREFIX_BYTES + body.len());
         slot.extend_from_slice(MAGIC);
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-        slot.extend_from_slice(&checksum(self.generation, body).to_le_bytes());
+        slot.extend_from_slice(&checksum(generation, body).to_le_bytes());
         slot.extend_from_slice(&length.to_le_bytes());
-        slot.extend_from_slice(&self.generation.to_le_bytes());
+        slot.extend_from_slice(&generation.to_le_bytes());
         slot.extend_from_slice(body);
-        let at = (self.generation % 2) * SLOT_BYTES as u64;
-        self.file.write_at(&slot, at).map_err(io("write", &self.path))?;
+        let at = (generation % 2) * SLOT_BYTES as u64;
+        self.file.write_at(&slot, at).map_err(full_or_io("write", &self.path))?;
+        // Not before: the next try after a torn write must leave the other slot alone.
+        self.generation = generation;
         self.file.sync().map_err(io("sync", &self.path))
     }
 }

@@ -18,8 +18,10 @@
 //! missed like one from the middle. Opening syncs what it reads before it relies on it: a process that died may have
 //! written it and never come to the sync.
 //!
-//! After a failed write or sync the journal is poisoned, and the header says so: what the page cache now claims to hold
-//! may not be on the disk, and no later process can tell.
+//! A write that finds no room leaves a torn batch at most, and is made again at the same place.
+//!
+//! After any other failed write, and after every failed sync, the journal is poisoned, and the header says so: what the
+//! page cache now claims to hold may not be on the disk, and no later process can tell.
 
 mod header;
 mod replay;
@@ -46,6 +48,9 @@ pub const DIRECTORY: &str = ".outrigger";
 
 /// Bytes of a segment on a disk too full for one of the configured size.
 pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
+
+/// A new segment takes at most this share of what is free: several are there at once, and the shard files need room, too.
+const SEGMENTS_PER_FREE_ROOM: u64 = 12;
 
 /// What an accepted frame waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,8 +107,8 @@ pub enum JournalError {
          volume there"
     )]
     Linked(PathBuf),
-    /// The disk is full. Nothing of this batch was written.
-    #[error("no room for another journal segment in {path}: {source}")]
+    /// The disk is full. Nothing of this batch counts as written, and the same may be tried again.
+    #[error("no room for the journal in {path}: {source}")]
     Full {
         /// Where.
         path: PathBuf,
@@ -142,6 +147,13 @@ pub enum JournalError {
 fn io(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> JournalError {
     let path = path.to_owned();
     move |source| JournalError::Io { doing, path, source: Arc::new(source) }
+}
+
+fn full_or_io(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> JournalError {
+    move |source| match disk::is_full(&source) {
+        true => JournalError::Full { path: path.to_owned(), source: Arc::new(source) },
+        false => io(doing, path)(source),
+    }
 }
 
 /// An open journal.
@@ -245,6 +257,11 @@ impl Journal {
         self.segments.iter().map(|closed| closed.bytes).sum::<u64>() + current
     }
 
+    /// Bytes of a segment where the disk has plenty of room.
+    pub(super) fn segment_bytes(&self) -> u64 {
+        self.config.segment_bytes
+    }
+
     /// How many segments are closed.
     #[must_use]
     pub fn closed_segments(&self) -> usize {
@@ -262,7 +279,11 @@ impl Journal {
             _ => self.begin_segment(batch.len())?,
         };
         let written = current.write(&batch, durability);
-        written.inspect_err(|error| self.poisoned = Some(error.clone()))?;
+        written.inspect_err(|error| {
+            if !matches!(error, JournalError::Full { .. }) {
+                self.poisoned = Some(error.clone());
+            }
+        })?;
         self.next_number += 1;
         Ok(Durable::synced(lsn))
     }
@@ -275,18 +296,20 @@ impl Journal {
 
     fn begin_segment(&mut self, room: usize) -> Result<&mut segment::Segment, JournalError> {
         let fresh = self.current.take_if(|current| current.is_empty() && current.has_room(room));
+        // One without a batch has the new one's name, and is the new one now. Any other ends here even if there is no room for
+        // the new one, whose name may be on the disk from now on.
+        let last = self.current.take().filter(|last| !last.is_empty());
+        self.segments.extend(last.map(segment::Segment::close));
         let next = match fresh {
             Some(fresh) => fresh,
             None => self.create_segment(room)?,
         };
-        // One without a batch had the new one's name, and is the new one now.
-        let last = self.current.take().filter(|last| !last.is_empty());
-        self.segments.extend(last.map(segment::Segment::close));
         Ok(self.current.insert(next))
     }
 
     fn create_segment(&mut self, room: usize) -> Result<segment::Segment, JournalError> {
-        let bytes = self.config.segment_bytes.max(room as u64);
+        let share = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX) / SEGMENTS_PER_FREE_ROOM;
+        let bytes = self.config.segment_bytes.min(share.max(SEGMENT_BYTES_MIN)).max(room as u64);
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {
             // What little room there is does for a while, and leaves some to the shard files.

@@ -8,11 +8,10 @@
 //! The checksum covers number and entries. Integers are little-endian.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use memchr::memmem::Finder;
 
-use super::{Durability, JournalError, io};
+use super::{Durability, JournalError, full_or_io, io};
 use crate::disk::{self, Disk, File};
 use crate::messagepack;
 use crate::replication::register::Entry;
@@ -47,13 +46,13 @@ impl Segment {
     pub(super) fn create(disk: &dyn Disk, directory: &Path, first: u64, capacity: u64) -> Result<Self, JournalError> {
         let path = directory.join(file_name(first));
         // One of this name can only be left from a start that wrote no batch.
-        let file = disk.create(&path).map_err(|error| full_or_io("create", &path, error))?;
-        if let Err(error) = file.reserve(capacity) {
-            // Best effort: what remains is an empty file, reused by the next try.
-            let _ = disk.remove(&path);
-            return Err(full_or_io("reserve room in", &path, error));
+        let file = disk.create(&path).map_err(full_or_io("create", &path))?;
+        // This sync is not tried again either: the next try empties the file, which holds no batch.
+        if let Err(error) = file.reserve(capacity).and_then(|()| file.sync()) {
+            // Gives back what it got, if it can. The file stays: the header may name it already.
+            let _ = disk.create(&path);
+            return Err(full_or_io("reserve room in", &path)(error));
         }
-        file.sync().map_err(io("sync", &path))?;
         disk.sync_directory(directory).map_err(io("sync", directory))?;
         Ok(Self { path, file, first, end: 0, capacity })
     }
@@ -80,7 +79,7 @@ impl Segment {
     }
 
     pub(super) fn write(&mut self, batch: &[u8], durability: Durability) -> Result<(), JournalError> {
-        self.file.write_at(batch, self.end).map_err(io("write", &self.path))?;
+        self.file.write_at(batch, self.end).map_err(full_or_io("write", &self.path))?;
         if durability == Durability::Fsync {
             self.file.sync().map_err(io("sync", &self.path))?;
         }
@@ -95,15 +94,6 @@ impl Segment {
 
 fn file_name(first: u64) -> String {
     format!("journal-{first:016x}.log")
-}
-
-fn full_or_io(doing: &'static str, path: &Path, error: std::io::Error) -> JournalError {
-    match error.kind() {
-        std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-            JournalError::Full { path: path.to_owned(), source: Arc::new(error) }
-        }
-        _ => io(doing, path)(error),
-    }
 }
 
 /// The bytes of one batch.

@@ -51,7 +51,7 @@ pub enum WriterEvent {
         /// How many segments are closed and not yet given up.
         closed_segments: usize,
     },
-    /// The disk is full and nothing of the batch was written; the thread tries again by itself.
+    /// The disk is full and what was asked is not done; the thread tries again by itself.
     Full(JournalError),
     /// There is room again.
     RoomAgain,
@@ -62,7 +62,7 @@ pub enum WriterEvent {
 }
 
 /// How long a full disk is left alone before the next try.
-const FULL_RETRY: Duration = Duration::from_millis(500);
+const FULL_RETRY: Duration = Duration::from_millis(200);
 
 /// A handle on the writer's thread; dropping it ends the thread after what was submitted, and waits for that.
 #[derive(Debug)]
@@ -112,23 +112,7 @@ impl Writer {
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Submission>) {
         self.bytes.set(self.journal.bytes() as f64);
         while let Some(submission) = inbox.recv().await {
-            let done = match submission {
-                Submission::Append { entries, lsn, rotate } => self.append(&entries, lsn, rotate).await,
-                Submission::DropBefore(number) => {
-                    blocking::timed(|| self.journal.drop_before(number)).await.map(|()| None)
-                }
-                Submission::Remember(peers) => {
-                    let noted = blocking::timed(|| self.journal.header_mut().set_peers(peers)).await;
-                    noted.map(|()| Some(WriterEvent::Remembered))
-                }
-                Submission::Displace(why) => {
-                    blocking::timed(|| self.journal.header_mut().displace(&why)).await.map(|()| None)
-                }
-                Submission::Level(epoch) => {
-                    blocking::timed(|| self.journal.header_mut().set_level(epoch)).await.map(|()| None)
-                }
-                Submission::Bar(why) => blocking::timed(|| self.journal.header_mut().bar(&why)).await.map(|()| None),
-            };
+            let Some(done) = self.until_there_is_room(&submission).await else { return };
             self.bytes.set(self.journal.bytes() as f64);
             match done {
                 Ok(None) => {}
@@ -147,46 +131,59 @@ impl Writer {
         }
     }
 
-    async fn append(&mut self, entries: &[Entry], lsn: Lsn, rotate: bool) -> Result<Option<WriterEvent>, JournalError> {
+    /// Does what was asked, again and again while the disk is full. None where nobody waits for it any more.
+    async fn until_there_is_room(
+        &mut self,
+        submission: &Submission,
+    ) -> Option<Result<Option<WriterEvent>, JournalError>> {
         let started = self.clock.now().monotonic;
         let mut was_full = false;
-        let (durable, rotated_at) = loop {
-            match blocking::timed(|| self.try_append(entries, lsn, rotate)).await {
-                Ok(done) => break done,
+        let done = loop {
+            match blocking::timed(|| self.carry_out(submission)).await {
                 Err(error @ JournalError::Full { .. }) => {
                     if !was_full {
                         self.tell(WriterEvent::Full(error));
                     }
                     was_full = true;
                     if self.events.is_closed() {
-                        return Ok(None);
+                        return None;
                     }
                     tokio::time::sleep(FULL_RETRY).await;
                 }
-                Err(error) => return Err(error),
+                done => break done,
             }
         };
         if was_full {
             self.tell(WriterEvent::RoomAgain);
         }
-        self.sync_seconds.record((self.clock.now().monotonic - started).as_secs_f64());
-        self.batch_entries.record(entries.len() as f64);
-        let position = self.journal.position();
-        let closed_segments = self.journal.closed_segments();
-        Ok(Some(WriterEvent::Durable { durable, position, rotated_at, closed_segments }))
+        if let (Submission::Append { entries, .. }, Ok(_)) = (submission, &done) {
+            self.sync_seconds.record((self.clock.now().monotonic - started).as_secs_f64());
+            self.batch_entries.record(entries.len() as f64);
+        }
+        Some(done)
     }
 
-    fn try_append(
-        &mut self,
-        entries: &[Entry],
-        lsn: Lsn,
-        rotate: bool,
-    ) -> Result<(Durable, Option<u64>), JournalError> {
+    fn carry_out(&mut self, submission: &Submission) -> Result<Option<WriterEvent>, JournalError> {
+        match submission {
+            Submission::Append { entries, lsn, rotate } => self.append(entries, *lsn, *rotate).map(Some),
+            Submission::DropBefore(number) => self.journal.drop_before(*number).map(|()| None),
+            Submission::Remember(peers) => {
+                self.journal.header_mut().set_peers(peers.clone()).map(|()| Some(WriterEvent::Remembered))
+            }
+            Submission::Displace(why) => self.journal.header_mut().displace(why).map(|()| None),
+            Submission::Level(epoch) => self.journal.header_mut().set_level(*epoch).map(|()| None),
+            Submission::Bar(why) => self.journal.header_mut().bar(why).map(|()| None),
+        }
+    }
+
+    fn append(&mut self, entries: &[Entry], lsn: Lsn, rotate: bool) -> Result<WriterEvent, JournalError> {
         let rotated_at = rotate.then(|| self.journal.next_number());
         if rotate {
             self.journal.rotate(0)?;
         }
-        Ok((self.journal.append(entries, lsn)?, rotated_at))
+        let durable = self.journal.append(entries, lsn)?;
+        let (position, closed_segments) = (self.journal.position(), self.journal.closed_segments());
+        Ok(WriterEvent::Durable { durable, position, rotated_at, closed_segments })
     }
 
     fn tell(&self, event: WriterEvent) {

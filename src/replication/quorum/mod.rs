@@ -15,6 +15,7 @@
 //!   serve          answers what peers ask of any of these
 //!   voters         who votes: installed at the start, changed, and compared for
 //!   forgetting     old deletions and expired values: asked of all replicas, and done here
+//!   room           looks how much room the disk has, and has files give some back
 //!   scrub          reads all rows through for what was changed in the files
 //!   catching_up    rows that a peer has and this node missed; copies of shards, and keeping them level
 //!   core           the driver's own: rounds, journal, what waits for which peer
@@ -31,6 +32,7 @@ mod forgetting;
 mod greeter;
 mod handles;
 mod input;
+mod room;
 mod scrub;
 mod serve;
 mod status;
@@ -131,6 +133,7 @@ impl QuorumReplicator {
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
 
+        room::keep_margin(manager.clone(), journal.segment_bytes()).await;
         let clock = CorrectedClock::new(clock);
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (writer_events, written) = mpsc::unbounded_channel();
@@ -211,6 +214,8 @@ impl QuorumReplicator {
         helping.spawn(scrub::run(helpers.clone(), scrubbing, scrub_orders, scrub_shown));
         helping.spawn(expire::delete_expired(helpers.clone()));
         helping.spawn(lost::regain_lost(helpers.clone()));
+        helping.spawn(room::look(helpers.manager.clone()));
+        helping.spawn(room::shrink(helpers.manager.clone()));
         helping.spawn(collect::collect(helpers, grace));
         core.bar_at_start(damage);
         shown.send_replace(core.status());

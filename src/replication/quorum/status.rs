@@ -61,7 +61,7 @@ pub struct QuorumStatus {
     pub barred: Option<String>,
     /// Shards on which it does not vote, as their files failed.
     pub lost_shards: usize,
-    /// Why this node can store nothing just now.
+    /// Why this node takes no values just now.
     pub full: Option<String>,
     /// Accepted records not known to be chosen.
     pub pending: usize,

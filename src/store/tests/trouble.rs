@@ -183,3 +183,25 @@ async fn a_failed_sync_spoils_the_shard() {
     assert_eq!(manager.open_shard_count(), 0);
     assert_eq!(manager.get(&id("acme", "a")).await.unwrap_err().to_string(), first);
 }
+
+/// NFS tells of a full disk at the sync, which was tried again then, and succeeded without the pages.
+#[test]
+fn a_sync_that_found_no_room_is_not_tried_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let manager = Manager::new(dir.path()).unwrap();
+    let full = |doing| Error::io(doing, dir.path(), std::io::ErrorKind::StorageFull.into());
+    assert!(manager.is_passing(&full("creating")) && !manager.is_passing(&full(crate::store::error::SYNCING)));
+}
+
+/// SQLite calls a quota an I/O error, which cost the shard its file. `/dev/full` leaves an `errno` of that kind.
+#[test]
+fn errno_tells_a_full_disk_from_a_broken_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let manager = Manager::new(dir.path()).unwrap();
+    for (written, is_full) in [(Path::new("/dev/full"), true), (dir.path(), false)] {
+        let failure =
+            rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_IOERR_WRITE), None);
+        std::fs::write(written, "x").unwrap_err();
+        assert_eq!(manager.is_passing(&Error::sqlite("writing", dir.path())(failure)), is_full);
+    }
+}

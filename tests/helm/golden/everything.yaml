@@ -366,7 +366,7 @@ spec:
         severity: warning
     - alert: OutriggerVolumeFilling
       annotations:
-        description: A node with a full disk refuses writes and does not vote.
+        description: A node with a full disk refuses all writes but deletions.
         runbook: docs/operations.md#outriggervolumefilling
         summary: '{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} left'
       expr: kubelet_volume_stats_available_bytes{namespace="prod", persistentvolumeclaim=~"outrigger-data-shop-[0-9]+"} / kubelet_volume_stats_capacity_bytes < 0.15

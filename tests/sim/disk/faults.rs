@@ -26,6 +26,7 @@ pub(super) struct Faults {
     writes: u32,
     pub(super) lies: bool,
     pub(super) deaf: bool,
+    pub(super) reserves_nothing: bool,
     quota_pages: u64,
     pub(super) sync_takes: (Duration, Duration),
     pub(super) op_takes: Duration,
@@ -40,6 +41,7 @@ impl Default for Faults {
             writes: 0,
             lies: false,
             deaf: false,
+            reserves_nothing: false,
             quota_pages: QUOTA_BYTES / PAGE_BYTES as u64,
             sync_takes: SYNC_TAKES,
             op_takes: Duration::ZERO,
@@ -108,6 +110,11 @@ impl SimDisk {
     /// Memory does not give up what it takes for written.
     pub(crate) fn deafen(&self, deaf: bool) {
         self.shared.state.lock().faults.deaf = deaf;
+    }
+
+    /// As a file system that copies on write: to reserve takes no room, and to write over a page needs a free one.
+    pub(crate) fn reserve_nothing(&self, reserves_nothing: bool) {
+        self.shared.state.lock().faults.reserves_nothing = reserves_nothing;
     }
 
     /// How many bytes there is room for in all; counted by pages.
@@ -331,6 +338,9 @@ impl State {
             return Ok((self.rng.random_range(0..length), Err(Errno::IO.into())));
         }
         let free = self.free_pages();
+        if self.faults.reserves_nothing && free == 0 {
+            return Ok((0, Err(Errno::NOSPC.into())));
+        }
         let file = self.file(ino)?;
         if file.wants(at, length) <= free {
             return Ok((length, Ok(())));

@@ -336,6 +336,9 @@ impl File for SimFile {
     fn reserve(&self, bytes: u64) -> io::Result<()> {
         self.mounted.with(Doing::Change, |state| {
             let round = state.issued;
+            if state.faults.reserves_nothing {
+                return state.change(self.ino, |file| file.resize(round, bytes.max(file.seen.size)));
+            }
             if state.file(self.ino)?.wants_reserved(bytes) > state.free_pages() {
                 return Err(Errno::NOSPC.into());
             }

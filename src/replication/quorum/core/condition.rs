@@ -6,6 +6,8 @@ use crate::replication::quorum::core::clients::CLIENTS_MAX;
 use crate::replication::quorum::core::peers::{Link, Peer};
 use crate::replication::quorum::status::{PeerStatus, QuorumStatus};
 use crate::store::replicator::Rejection;
+use crate::store::update::Writes;
+use crate::types::ShardId;
 
 impl Core {
     /// True where whether it can serve may have changed since the last call.
@@ -48,7 +50,7 @@ impl Core {
     }
 
     /// Why this node can take no update just now.
-    pub(super) fn unfit(&self, is_read: bool) -> Option<Rejection> {
+    pub(super) fn unfit(&self, shard: &ShardId, writes: Writes) -> Option<Rejection> {
         if self.closing.is_some() || self.is_retiring {
             return Some(Rejection::Busy("this node is shutting down".to_owned()));
         }
@@ -61,22 +63,24 @@ impl Core {
         if self.clients.is_full() {
             return Some(Rejection::Busy(format!("{CLIENTS_MAX} updates are under way already; try again soon")));
         }
-        if is_read {
-            return None;
-        }
-        if let Some(why) = self.full() {
-            return Some(Rejection::DiskFull(why));
-        }
-        self.is_overloaded().then(|| Rejection::Busy("committed frames wait for the disk; try again soon".to_owned()))
+        let full = match writes {
+            Writes::Nothing => return None,
+            Writes::Values if !shard.is_system() => self.full(),
+            Writes::Values | Writes::Deletions => self.disk.blocked().map(str::to_owned),
+        };
+        let busy = || Rejection::Busy("committed frames wait for the disk; try again soon".to_owned());
+        full.map(Rejection::DiskFull).or_else(|| self.is_overloaded().then(busy))
     }
 
-    pub(super) fn full(&self) -> Option<String> {
-        self.disk.full().map(str::to_owned).or_else(|| self.store_full.clone())
+    /// The same of one that needs a quorum.
+    pub(super) fn unfit_to_propose(&self, shard: &ShardId, writes: Writes) -> Option<Rejection> {
+        let elsewhere = || if writes == Writes::Values { self.full_elsewhere(shard) } else { None };
+        self.unfit(shard, writes).or_else(|| self.missed_here(shard)).or_else(elsewhere)
     }
 
-    /// Whether a record chosen by others can be taken in, and will be on this disk before long.
+    /// Whether a record chosen by others can be taken in, and will be on this disk before long, if it [fits](Core::fits).
     pub(super) fn has_room(&self) -> bool {
-        !self.disk.is_dead() && self.disk.full().is_none() && !self.is_overloaded()
+        !self.disk.is_dead() && self.disk.blocked().is_none() && !self.is_overloaded()
     }
 
     pub(super) fn is_overloaded(&self) -> bool {

@@ -12,6 +12,11 @@ use crate::store;
 /// How long after a failed compaction the next is tried.
 const COMPACT_RETRY: Duration = Duration::from_secs(10);
 
+/// How often old segments are given up where room is tight.
+const COMPACT_TIGHT_EVERY: Duration = Duration::from_secs(1);
+/// How long deletions wait behind a batch that found no room: the store gives back what it held for them.
+const BLOCKED_AFTER: Duration = Duration::from_millis(1_500);
+
 /// Where giving up old segments stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Compaction {
@@ -33,7 +38,13 @@ pub(in crate::replication::quorum) struct Disk {
     compact_after: Duration,
     memories_submitted: u64,
     memories_durable: u64,
-    full: Option<String>,
+    /// When the last one ended, well or not.
+    compacted_at: Duration,
+    /// Something was appended since the last one began.
+    has_grown: bool,
+    /// Why a batch waits for room, and since when.
+    full: Option<(String, Duration)>,
+    is_blocked: bool,
     /// Its thread has ended: nothing will be durable any more.
     dead: bool,
 }
@@ -47,14 +58,29 @@ impl Disk {
             compact_after: Duration::ZERO,
             memories_submitted: 0,
             memories_durable: 0,
+            compacted_at: Duration::ZERO,
+            has_grown: true,
             full: None,
+            is_blocked: false,
             dead: false,
         }
     }
 
     /// Why nothing can be stored now.
     pub(super) fn full(&self) -> Option<&str> {
-        self.full.as_deref()
+        self.full.as_ref().map(|(why, _)| why.as_str())
+    }
+
+    /// The same, where that has lasted: not even deletions are taken.
+    pub(super) fn blocked(&self) -> Option<&str> {
+        self.full().filter(|_| self.is_blocked)
+    }
+
+    /// Where `room_is_wanted`, old segments go however few they are. Returns what [`Disk::on_durable`] does.
+    pub(super) fn on_slow_tick(&mut self, now: Now, room_is_wanted: bool) -> Option<u64> {
+        self.is_blocked = self.full.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + BLOCKED_AFTER);
+        let is_time = room_is_wanted && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
+        if is_time { self.compact(self.has_grown) } else { None }
     }
 
     /// True once nothing will be durable any more.
@@ -74,6 +100,7 @@ impl Disk {
         }
         acceptor.extend_ceiling(now);
         let (mut entries, lsn) = acceptor.take_entries();
+        self.has_grown = !rotate;
         if rotate {
             self.compaction = Compaction::Running;
             entries.push(Entry::Ceiling(acceptor.ceiling()));
@@ -101,12 +128,17 @@ impl Disk {
         if now.monotonic < self.compact_after {
             return None;
         }
+        self.compact(closed_segments >= COMPACT_AT_SEGMENTS)
+    }
+
+    /// Goes on with a compaction that failed, or begins one that `is_worth_it`.
+    fn compact(&mut self, is_worth_it: bool) -> Option<u64> {
         match self.compaction {
             Compaction::Failed(before) => {
                 self.compaction = Compaction::Running;
                 return Some(before);
             }
-            Compaction::Idle if closed_segments >= COMPACT_AT_SEGMENTS => self.compaction = Compaction::Due,
+            Compaction::Idle if is_worth_it => self.compaction = Compaction::Due,
             Compaction::Idle | Compaction::Due | Compaction::Running => {}
         }
         None
@@ -114,6 +146,7 @@ impl Disk {
 
     /// The shard files hold everything of the segments before that batch, or could not be synced.
     pub(super) fn on_synced(&mut self, now: Now, before: u64, result: Result<(), store::Error>) {
+        self.compacted_at = now.monotonic;
         match result {
             Ok(()) => {
                 self.compaction = Compaction::Idle;
@@ -127,14 +160,17 @@ impl Disk {
         }
     }
 
-    pub(super) fn on_full(&mut self, error: &JournalError) {
-        tracing::error!(%error, "the disk is full: nothing is accepted until there is room");
-        self.full = Some(error.to_string());
+    pub(super) fn on_full(&mut self, now: Now, error: &JournalError) {
+        tracing::error!(%error, "the disk is full: the journal waits for room");
+        self.full = Some((
+            format!("disk full, even for deletions: remove other files, or enlarge the volume ({error})"),
+            now.monotonic,
+        ));
     }
 
     pub(super) fn on_room(&mut self) {
-        tracing::info!("the disk has room again");
-        self.full = None;
+        tracing::info!("the journal has room again");
+        (self.full, self.is_blocked) = (None, false);
     }
 
     /// Has what is remembered of the peers' disks written down. `Some(n)` where votes must wait until `n` memories are

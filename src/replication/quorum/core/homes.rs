@@ -163,7 +163,7 @@ impl Core {
         if !self.forwarded.is_new(from, number) {
             return;
         }
-        if let Some(rejection) = self.unfit(update.is_read()) {
+        if let Some(rejection) = self.unfit(&address.shard, update.change.may_write()) {
             return self.decide_for(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO);
         }
         let within = Duration::from_millis(u64::from(within_ms));

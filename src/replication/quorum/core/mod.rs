@@ -17,6 +17,7 @@ mod meeting;
 mod metrics;
 mod outbox;
 mod peers;
+mod room;
 mod settling;
 mod tasks;
 mod time;
@@ -142,8 +143,6 @@ pub(super) struct Core {
     barred: Option<String>,
     /// Shards whose file failed here, and up to where this node may have voted on them.
     lost: BTreeMap<ShardId, Ballot>,
-    /// That there is no room for the shard files, as of the last slow tick.
-    store_full: Option<String>,
     /// Takes no more updates, and tells these once none is under way.
     is_retiring: bool,
     retired: Vec<oneshot::Sender<()>>,
@@ -201,7 +200,6 @@ impl Core {
             seq: handles.greeter.boot() << 40,
             barred: None,
             lost: BTreeMap::new(),
-            store_full: None,
             is_retiring: false,
             retired: Vec::new(),
             closing: None,
@@ -257,12 +255,15 @@ impl Core {
             }
             Input::Accept { proposal, reply } => self.accept(now, proposal, reply),
             Input::ReadAhead { shard, result } => self.was_read(now, &shard, result),
-            Input::Install { rows, done } => {
+            Input::Install { mut rows, done } => {
+                let fetched = rows.len();
+                rows.retain(|(address, record)| self.fits(&address.shard, [&record.op]));
+                let is_all = rows.len() == fetched;
                 let waiting = self.parked_tasks;
                 for (address, record) in rows {
                     self.run_at_once(now, Task::Install(address, record));
                 }
-                if self.parked_tasks > waiting {
+                if self.parked_tasks > waiting || !is_all {
                     // Not taken in yet: who waits is not told so, and compares again.
                     return;
                 }
@@ -347,7 +348,7 @@ impl Core {
                 }
             }
             WriterEvent::Full(error) => {
-                self.disk.on_full(&error);
+                self.disk.on_full(now, &error);
                 self.has_news = true;
             }
             WriterEvent::RoomAgain => {
@@ -405,7 +406,7 @@ impl Core {
                 self.proposer.settle_bundles(now, &shard, keys, true, deadline);
             }
         }
-        if self.missed && self.has_room() {
+        if self.missed && self.has_room() && self.full().is_none() {
             self.missed = false;
             self.compare_anew();
         }
@@ -418,7 +419,7 @@ impl Core {
         }
         self.note_votes();
         self.look_at_horizon(now);
-        self.store_full = self.handles.manager.full();
+        self.see_to_room(now);
         for (shard, failure) in self.handles.manager.failures() {
             self.given_up(&shard, &failure);
         }
@@ -480,7 +481,7 @@ impl Core {
 
     fn propose(&mut self, now: Now, proposal: Proposal, reply: oneshot::Sender<Decision>) {
         let Proposal { shard, key, update, timeout } = proposal;
-        if let Some(rejection) = self.unfit(update.is_read()).or_else(|| self.missed_here(&shard)) {
+        if let Some(rejection) = self.unfit_to_propose(&shard, update.change.may_write()) {
             return self.tell(reply, Decision::Reject(rejection));
         }
         let within = timeout.unwrap_or(self.config.propose_timeout);
@@ -577,6 +578,7 @@ impl Core {
             self.proposer.observe(now, ballot);
         }
         match message.body {
+            Body::Refused { .. } if message.body == room::IS_FULL => self.on_peer_full(now, from),
             Body::Promised { .. } | Body::Held { .. } | Body::Accepted { .. } | Body::Refused { .. } => {
                 let peer = self.peers.get_mut(&from).filter(|peer| peer.votes());
                 if self.me == Some(from) || peer.is_some() {

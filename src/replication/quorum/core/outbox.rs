@@ -33,7 +33,7 @@ impl Core {
     pub(super) fn accept(&mut self, now: Now, proposal: Proposal, reply: oneshot::Sender<Decision>) {
         let Proposal { shard, key, update, timeout } = proposal;
         let address = Address { shard, key };
-        let fit = match (self.unfit(false), update.blind()) {
+        let fit = match (self.unfit(&address.shard, update.change.may_write()), update.blind()) {
             (Some(rejection), _) => Err(rejection),
             (None, None) => Err(Rejection::Refused("a condition on what is there needs a quorum".to_owned())),
             (None, Some(op)) => self.outbox.check_room(&address, op.weight()).map(|()| op),
@@ -116,6 +116,11 @@ impl Core {
                 self.drained(now, id, &Decision::Timeout);
                 continue;
             }
+            if write.op != Op::Del && (self.full().is_some() || self.full_elsewhere(&address.shard).is_some()) {
+                // It waits for room, and deletions pass it.
+                self.drained(now, id, &Decision::Timeout);
+                continue;
+            }
             let change = match write.op {
                 Op::Put(value) => Change::Put(value),
                 Op::Del => Change::Del,
@@ -129,7 +134,7 @@ impl Core {
         let has_quorum = |address: &Address| self.proposer.find_quorum(&address.shard).is_ok();
         // Where all shards have the same replicas, one look tells.
         let looks = if self.membership().is_everywhere() { 1 } else { usize::MAX };
-        self.barred.is_none() && self.full().is_none() && self.outbox.addresses().take(looks).any(has_quorum)
+        self.barred.is_none() && self.disk.full().is_none() && self.outbox.addresses().take(looks).any(has_quorum)
     }
 
     /// Learns how one of these proposals ended.
@@ -141,7 +146,7 @@ impl Core {
 
     /// Whether nothing is left that could be handed on now.
     pub(super) fn is_handed_on(&self) -> bool {
-        self.outbox.is_empty() || !self.can_drain()
+        self.outbox.is_empty() || !self.can_drain() || self.full().is_some()
     }
 
     /// Says what stays on the disk when this node ends.

@@ -59,6 +59,8 @@ pub(super) struct Peer {
     was_told_time: Duration,
     /// It leaves, or is silent in the gossip: nothing is forwarded to it, which it might not come to.
     pub(super) is_leaving: bool,
+    /// Until when its disk counts as full.
+    pub(super) full_until: Option<Duration>,
     outbox: Vec<Message>,
     bundles: Vec<BundleMessage>,
     /// Forwarded updates, by their numbers, that have not left this node and will not.
@@ -104,6 +106,7 @@ impl Peer {
             told_time: Duration::ZERO,
             was_told_time: Duration::ZERO,
             is_leaving: false,
+            full_until: None,
             outbox: Vec::new(),
             bundles: Vec::new(),
             unsent: Vec::new(),

@@ -10,7 +10,7 @@ use super::{Core, Effect};
 use crate::clock::Now;
 use crate::replication::quorum::core::clients::{Client, Reply};
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, Commit, OpId, Refusal};
-use crate::store::replicator::{Decision, Rejection};
+use crate::store::replicator::{Decision, Op, Rejection};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::{self, Stored};
 use crate::types::{Ballot, Key, ShardId};
@@ -27,7 +27,7 @@ impl Core {
     ) {
         let is_read = transaction.is_read();
         let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
-        let unfit = self.unfit(is_read).or_else(|| self.missed_here(&shard));
+        let unfit = self.unfit_to_propose(&shard, transaction.may_write());
         if let Some(rejection) = unfit.or_else(|| shard.is_system().then(refused)) {
             return self.tell(reply, Decision::Reject(rejection));
         }
@@ -150,6 +150,7 @@ impl Core {
                 let is_barred = self.barred.is_some() || self.me.is_none() || self.acceptor.has_lost(&shard);
                 is_barred.then_some(Refusal::Barred)
             }
+            BundleBody::Accept(bundle) if !self.may_vote_for(&shard, ops(bundle)) => Some(Refusal::Full),
             _ => self.refusal(&shard),
         };
         if let Some(why) = refusal {
@@ -180,11 +181,12 @@ impl Core {
     /// A bundle that is settled becomes the rows of its keys, and then its client is told.
     pub(super) fn on_settled(&mut self, now: Now, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
         let keys: Vec<Key> = bundle.keys().cloned().collect();
+        let fits = self.fits(&bundle.shard, ops(&bundle)) || self.acceptor.lying(&bundle.shard, bundle.id).is_some();
         match self.stored_all(now, &bundle.shard, &keys) {
             // Closed between two looks: it is opened again.
             Ok(None) => return self.settle_bundle(now, bundle, ended),
             // A client waits until it can see its own here.
-            Ok(Some(stored)) if ended.is_some() || self.has_room() => {
+            Ok(Some(stored)) if ended.is_some() || (fits && self.has_room()) => {
                 if let Some(commits) = self.acceptor.settle(now, bundle, &stored) {
                     self.take(now, commits.map(Effect::Together));
                 }
@@ -221,4 +223,8 @@ impl Core {
             self.committed(now, commit);
         }
     }
+}
+
+fn ops(bundle: &Bundle) -> impl Iterator<Item = &Op> {
+    bundle.records.iter().map(|(_, record)| &record.op)
 }

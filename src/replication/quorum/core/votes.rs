@@ -12,6 +12,9 @@ impl Core {
     pub(super) fn on_message(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
         let Message { address, body } = message;
         let refused = match &body {
+            Body::Accept { record, .. } if !self.may_vote_for(&address.shard, [&record.op]) => {
+                Some((record.ballot, Refusal::Full))
+            }
             Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => {
                 self.refusal(&address.shard).map(|why| (*ballot, why))
             }
@@ -39,11 +42,13 @@ impl Core {
                     Learned::Commit(commit) => self.take(now, commit.map(Effect::Commit)),
                     // What cannot be stored must not be heaped up in memory either.
                     Learned::Missing if !self.has_room() => self.missed = true,
+                    // It may be a deletion, but none that would free anything.
+                    Learned::Missing if stored.row.is_none() && self.is_exhausted(&address.shard) => self.missed = true,
                     Learned::Missing => self.send(now, from, Message { address, body: Body::Pull { ballot } }),
                 };
             }
             Body::Pull { ballot } => return self.on_pull(now, from, address, ballot, stored),
-            Body::Chosen { .. } if !self.has_room() => {
+            Body::Chosen { record } if !self.has_room() || !self.fits(&address.shard, [&record.op]) => {
                 self.missed = true;
                 return;
             }
@@ -84,7 +89,7 @@ impl Core {
         if self.barred.is_some() || !self.decides_on(shard) || self.acceptor.has_lost(shard) {
             return Some(Refusal::Barred);
         }
-        (self.disk.full().is_some() || self.is_overloaded()).then_some(Refusal::Full)
+        (self.disk.blocked().is_some() || self.is_overloaded()).then_some(Refusal::Full)
     }
 
     fn decides_on(&self, shard: &ShardId) -> bool {

@@ -4,7 +4,7 @@
 //!
 //! A transaction on some keys has those deleted that have expired, as any round does. For many keys that costs half of what
 //! a round for each would. After it this node rests for several times as long as it took. So deletions leave most of a node's
-//! time to its clients, and the more these need, the slower deletions go.
+//! time to its clients, and the more these need, the slower deletions go. It does not rest where room on the disk is tight.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use metrics::counter;
 use crate::clock::Clock as _;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
+use crate::store::Room;
 use crate::store::expiry::Expired;
 use crate::store::replicator::Decision;
 use crate::store::transaction::Transaction;
@@ -68,7 +69,9 @@ async fn see_to(handles: &Handles, shard: &ShardId) -> Result<(), Error> {
             counter!(telemetry::EXPIRED).increment(count as u64);
         }
         let took = handles.clock.now().monotonic.saturating_sub(began);
-        tokio::time::sleep(rest(took, count, age)).await;
+        if handles.manager.room() == Room::Plenty {
+            tokio::time::sleep(rest(took, count, age)).await;
+        }
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 mod crashes;
 mod faults;
 mod files;
+mod journal;
 mod sqlite;
 
 use std::collections::BTreeSet;

@@ -1,0 +1,46 @@
+//! Has the store look after the disk's room, beside the driver: see `store/room.rs`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::blocking;
+use crate::store::{Manager, Room};
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+const SHRINK_EVERY: Duration = Duration::from_millis(500);
+/// Beside the tiny segments of a simulation: what a few deletions take in a shard's log.
+const MARGIN_BYTES_MIN: u64 = 64 * 1024;
+
+/// Leaves a margin of the disk to deletions: 8 MiB beside segments of the usual size.
+pub(super) async fn keep_margin(manager: Arc<Manager>, segment_bytes: u64) {
+    // It fails only while the node stops.
+    let _ = blocking::spawn(move || manager.keep_margin(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
+}
+
+/// Looks how much there is, until the driver ends.
+pub(super) async fn look(manager: Arc<Manager>) {
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let manager = Arc::clone(&manager);
+        if blocking::spawn(move || manager.look_at_room()).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Has files give room back, until the driver ends: all of them once room gets tight, and then those that are written.
+pub(super) async fn shrink(manager: Arc<Manager>) {
+    let mut has_listed = false;
+    loop {
+        let manager = Arc::clone(&manager);
+        let shrunk = blocking::spawn(move || {
+            let has_listed = manager.room() != Room::Plenty && (has_listed || manager.shrink_all_next().is_ok());
+            (has_listed, manager.shrink())
+        });
+        let Ok((listed, has_more)) = shrunk.await else { return };
+        has_listed = listed;
+        if !has_more {
+            tokio::time::sleep(SHRINK_EVERY).await;
+        }
+    }
+}
