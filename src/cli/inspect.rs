@@ -57,7 +57,7 @@ EXAMPLES
 Of the file with the key, where there is one, only the mode is looked at: one
 that everybody may read, or that its group may change, is refused. Files of
 tokens are read as `serve` reads them; one that is not there, or closed to this
-user, is only named on standard error.")]
+user, is passed over.")]
 pub(super) struct CheckConfig {
     /// The configuration file, TOML
     file: PathBuf,
@@ -260,15 +260,12 @@ impl CheckConfig {
             identity.check_permissions().map_err(|error| Failure::identity(&error.to_string()))?;
         }
         for file in config.access.iter().filter_map(|rule| rule.token_file.as_ref()) {
-            let Err(error) = token::read_file(file) else { continue };
-            match &error {
+            match token::read_file(file) {
+                Ok(_) => {}
                 // A configuration is often checked where its secrets are not.
-                token::Error::Unreadable { source, .. }
-                    if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) =>
-                {
-                    output::complain(&format!("not checked: {error}"));
-                }
-                _ => return Err(Failure::Configuration(format!("access.rules: {error}"))),
+                Err(token::Error::Unreadable { source, .. })
+                    if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {}
+                Err(error) => return Err(Failure::Configuration(format!("access.rules: {error}"))),
             }
         }
         Ok(output::print(&config.to_toml())?)

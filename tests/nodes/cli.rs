@@ -629,12 +629,13 @@ fn a_node_with_rules_wants_tokens_which_clients_read_from_files() {
     write("node.toml", rules, 0o600);
     let run = |args: &[&str]| command(args).current_dir(dir.path()).output().unwrap();
 
-    let shown = out(&run(&["check-config", "node.toml"]));
-    assert!(shown.contains("token_file = \"app\"") && !shown.contains(app), "{shown}");
+    fails_with(&run(&["check-config", "node.toml"]), 64, &["access.rules", "operator", "0644", "chmod"]);
     let serve = ["serve", "--config", "node.toml", "--admin", "127.0.0.1:0"];
     fails_with(&run(&serve), 64, &["access.rules", "operator", "0644", "chmod"]);
 
     write("operator", operator, 0o600);
+    let shown = out(&run(&["check-config", "node.toml"]));
+    assert!(shown.contains("token_file = \"app\"") && !shown.contains(app), "{shown}");
     // It ends with this process, whose assertions may fail.
     let mut node = command(&serve);
     node.arg("--exit-with-parent").current_dir(dir.path()).stdin(Stdio::piped()).stderr(Stdio::piped());
