@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use crate::types::{Ballot, Slot};
+use crate::types::{Ballot, RoundKind, Slot};
 
 /// One reading of both clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,6 +207,16 @@ impl HybridClock {
     /// Issues a ballot above every one issued or merged before.
     pub fn issue(&mut self, wall: i64) -> Ballot {
         self.last = Ballot::at(wall.max(self.followed), self.slot).max(self.last.next_of(self.slot));
+        self.last
+    }
+
+    /// Issues the next ballot of this kind.
+    pub(crate) fn issue_for(&mut self, kind: RoundKind, wall: i64) -> Ballot {
+        if kind != RoundKind::Single {
+            // Direct rounds step over ballots of bundles. None has begun at the ballot right before this one (rule 5).
+            self.issue(wall);
+        }
+        while self.issue(wall).kind() != kind {}
         self.last
     }
 

@@ -317,7 +317,8 @@ impl Slot {
 ///
 /// ```text
 ///   12 bits  the proposer's slot and one: no two proposers ever issue the same
-///    5 bits  a count: what one proposer issues within a tick is a row without gaps, as no other's lies between
+///    5 bits  a count: what one proposer issues within a tick is a row without gaps, as no other's lies between.
+///            It also tells what the round is for: see `RoundKind`
 ///    1 bit   set in what no round has; see `overwritten`
 /// ```
 ///
@@ -327,6 +328,17 @@ impl Slot {
 /// is an integer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ballot(pub i64);
+
+/// What a round is for. Its ballot tells, so a row or a lineage does too. Agreement does not rest on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RoundKind {
+    /// One key: three counts of four.
+    Single,
+    /// Several keys at once: every fourth count.
+    Bundle,
+    /// Several keys, which other rounds are to leave alone meanwhile: the last count of a tick.
+    Claim,
+}
 
 impl Serialize for Ballot {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -403,6 +415,15 @@ impl Ballot {
     pub fn adjacent(self) -> Option<Self> {
         let next = Self((self.0 & !1) + Self::ROUND);
         (next.0 / Self::SLOT == self.0 / Self::SLOT).then_some(next)
+    }
+
+    pub(crate) fn kind(self) -> RoundKind {
+        const FOURTH: i64 = 4 * Ballot::ROUND;
+        match (self.0 & (Self::SLOT - 1)) + Self::ROUND {
+            Self::SLOT => RoundKind::Claim,
+            count if count % FOURTH == 0 => RoundKind::Bundle,
+            _ => RoundKind::Single,
+        }
     }
 
     /// The first one of `slot` above this.

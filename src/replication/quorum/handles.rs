@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::copies::{Copies, Holding};
 use super::greeter::Greeter;
 use super::input::Input;
+use super::parcels::{Arrivals, StrayPiece};
 use crate::clock::CorrectedClock;
 use crate::cluster::membership::Membership;
 use crate::cluster::status::ChangeStatus;
@@ -47,6 +48,8 @@ pub(super) struct Handles {
     pub(super) lost: watch::Sender<BTreeSet<ShardId>>,
     /// The shards whose digests may be wrong.
     pub(super) suspects: Arc<Mutex<Suspects>>,
+    /// Large messages that peers are sending.
+    pub(super) arrivals: Arc<Arrivals>,
 }
 
 impl Handles {
@@ -112,6 +115,8 @@ pub(super) enum Error {
     Malformed(#[from] Malformed),
     #[error(transparent)]
     Store(#[from] store::Error),
+    #[error(transparent)]
+    Parcel(#[from] StrayPiece),
     #[error("the peer says: {0}")]
     Peer(String),
     #[error("the answer broke off or was of another kind")]

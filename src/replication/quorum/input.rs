@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 
 use crate::cluster::membership::Membership;
 use crate::replication::register::{Address, Record};
+use crate::replication::wire::Batch;
 use crate::store;
 use crate::store::digest::Root;
 use crate::store::replicator::{Decision, Proposal};
@@ -38,6 +39,11 @@ pub(super) enum Input {
     Install {
         rows: Vec<(Address, Record)>,
         done: oneshot::Sender<()>,
+    },
+    /// A large message has come beside the lane.
+    Parcel {
+        from: NodeId,
+        batch: Batch,
     },
     CaughtUp {
         peer: usize,

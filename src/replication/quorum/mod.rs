@@ -19,7 +19,7 @@
 //!   scrub          reads all rows through for what was changed in the files
 //!   catching_up    rows that a peer has and this node missed; copies of shards, and keeping them level
 //!   core           the driver's own: rounds, journal, what waits for which peer
-//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `config` and `status`
+//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config` and `status`
 //! ```
 //!
 //! Absent on purpose: a leader, and any decision by gossip or by who happens to be alive.
@@ -32,6 +32,7 @@ mod forgetting;
 mod greeter;
 mod handles;
 mod input;
+mod parcels;
 mod room;
 mod scrub;
 mod serve;
@@ -195,6 +196,7 @@ impl QuorumReplicator {
             fetches,
             lost: watch::Sender::default(),
             suspects: Arc::default(),
+            arrivals: Arc::default(),
         };
         let helpers = handles.clone();
         copying::begin(&handles).await;

@@ -8,6 +8,7 @@ use super::catching_up::rows::TURN_MAX;
 use super::catching_up::{level, roots};
 use super::forgetting::floors;
 use super::handles::{Error, Handles, PRINTS_MAX, Scanned, blocking};
+use super::parcels::Piece;
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changing;
 use super::voters::scan::settle_inherited;
@@ -46,7 +47,11 @@ pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles) {
 
 async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
     let manager = &handles.manager;
-    match wire::decode(&call.request)? {
+    let request = match wire::decode(&call.request) {
+        Ok(request) => request,
+        Err(malformed) => return piece(call, handles, wire::decode(&call.request).or(Err(malformed))?).await,
+    };
+    match request {
         Request::Shards => {
             meet(call, handles).await?;
             let manager = manager.clone();
@@ -92,6 +97,19 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
         }
         Request::Forget(collection, storage_id) => floors::forget(handles, &collection, storage_id).await,
         Request::Prints { shard, after, upto, sum } => prints(call, manager, &shard, (after, upto), sum).await,
+    }
+}
+
+/// Takes in a piece of a large message, and hands that to the driver once it is whole.
+async fn piece(call: &Call, handles: &Handles, piece: Piece) -> Result<(), Error> {
+    let (arrivals, from) = (handles.arrivals.clone(), call.node.clone());
+    let add = move || -> Result<Option<Input>, Error> {
+        let Some(whole) = arrivals.add(&from, &piece)? else { return Ok(None) };
+        Ok(Some(Input::Parcel { from, batch: wire::decode(&whole)? }))
+    };
+    match crate::blocking::spawn(add).await.map_err(|_| Error::Stopping)?? {
+        Some(parcel) => handles.inputs.send(parcel).await.map_err(|_| Error::Stopping),
+        None => Ok(()),
     }
 }
 

@@ -15,7 +15,7 @@ use super::proposer::Proposer;
 use super::record::Record;
 use super::round::{Attempt, Base, Round, fold};
 use crate::clock::Now;
-use crate::types::{Ballot, Value};
+use crate::types::{Ballot, RoundKind, Value};
 
 impl Proposer {
     /// The ballot of a direct round for what waits for the key, of which this node holds `held`; none where the round has to ask
@@ -27,7 +27,8 @@ impl Proposer {
         if !is_free || !self.clock.is_own(held.ballot) || held.ballot <= self.direct_after {
             return None;
         }
-        let next = held.ballot.adjacent()?;
+        let mut following = std::iter::successors(held.ballot.adjacent(), |ballot| ballot.adjacent());
+        let next = following.find(|ballot| ballot.kind() == RoundKind::Single)?;
         // A round is above every version that it may write.
         let kept = updates.iter().filter_map(|pending| pending.update.kept_version()).max();
         let are_all_there = self.config.electorate.on(&address.shard).replicas.is_subset(&self.reachable);

@@ -40,6 +40,7 @@ mod versions;
 
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
+pub(super) use bundles::Claims;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
 pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};

@@ -17,7 +17,7 @@ use crate::cluster::placement::{Electorate, Electors};
 use crate::store::Stored;
 use crate::store::replicator::{Decision, Rejection};
 use crate::store::update::{Outcome, Update};
-use crate::types::{Ballot, KeyMap, ShardId, Slot};
+use crate::types::{Ballot, KeyMap, RoundKind, ShardId, Slot};
 
 /// How many tries of one round lose before its key counts as contended.
 const CONTENDED_AFTER_TRIES: u32 = 2;
@@ -342,7 +342,7 @@ impl Proposer {
             // A clock too far ahead to follow is refused by others, too.
             let _ = self.clock.merge(held.ballot, now.wall);
         }
-        round.ballot = self.clock.issue(now.wall);
+        round.ballot = self.clock.issue_for(RoundKind::Single, now.wall);
         round.phase = Phase::Preparing(Tally::default());
         self.ask_to_promise(now, address, round);
     }

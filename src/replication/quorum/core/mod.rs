@@ -19,6 +19,7 @@ mod outbox;
 mod peers;
 mod room;
 mod settling;
+mod stale;
 mod tasks;
 mod time;
 mod transactions;
@@ -43,12 +44,11 @@ use crate::cluster::horizon::Horizon;
 use crate::replication::journal::WriterEvent;
 use crate::replication::outbox::Outbox;
 use crate::replication::register::{
-    Acceptor, Action, Address, Body, BundleMessage, Commit, Message, OpId, Proposer, Record, SealedQueue,
+    Acceptor, Action, Address, Body, BundleMessage, Claims, Commit, Message, OpId, Proposer, Record, SealedQueue,
 };
 use crate::replication::wire::{self, Batch};
 use crate::store::replicator::{Decision, Proposal, Rejection};
 use crate::store::transaction::Transacted;
-use crate::store::update::Update;
 use crate::transport::Event;
 use crate::types::{Ballot, KeyMap, NodeId, ShardId, StorageId};
 
@@ -56,16 +56,8 @@ use crate::types::{Ballot, KeyMap, NodeId, ShardId, StorageId};
 const PARKED_TASKS_MAX: usize = 65_536;
 /// Peers that wait for a record which is not committed here yet.
 const PULLS_MAX: usize = 65_536;
-/// Records completed in the background at once.
-const SETTLE_AT_ONCE: usize = 256;
-/// The same of bundles, which are larger.
-const BUNDLES_AT_ONCE: usize = 64;
 /// Updates under way at once from which on it pays to wait a moment for more.
 const CROWD: usize = 8;
-/// How old a record gets before this node asks what became of it.
-const STALE_AFTER: Duration = Duration::from_secs(1);
-/// How long one background completion may take.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What waits for the journal.
 #[derive(Debug)]
@@ -126,6 +118,7 @@ pub(super) struct Core {
     waiting: KeyMap<Address, Vec<Waiting>>,
     /// Who waits for a record that is chosen but not on this disk yet, from which ballot on.
     pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
+    claims: Claims,
     contended: Contended,
     forwarded: Forwarded,
     parked: KeyMap<ShardId, Parked>,
@@ -186,6 +179,7 @@ impl Core {
             local_bundles: VecDeque::new(),
             waiting: KeyMap::default(),
             pulls: KeyMap::default(),
+            claims: Claims::default(),
             contended: Contended::default(),
             forwarded: Forwarded::default(),
             parked: KeyMap::default(),
@@ -270,6 +264,7 @@ impl Core {
                 let sealed = self.acceptor.after_all(Effect::Done(done));
                 self.take(now, sealed);
             }
+            Input::Parcel { from, batch } => self.on_parcel(now, &from, batch),
             Input::CaughtUp { peer, task, rows } => self.caught_up(peer, task, rows),
             Input::Compared { peer, task, same } => self.compared(peer, task, same),
             Input::Look { mine, theirs } => self.look(now, mine, &theirs),
@@ -313,6 +308,7 @@ impl Core {
                 let index = self.index(&node);
                 self.connected.remove(&node);
                 self.handles.greeter.lost(&node);
+                self.handles.arrivals.forget(&node);
                 tracing::debug!(peer = %node, reason, "peer lost");
                 let Some(index) = index else { return };
                 self.note_votes();
@@ -384,28 +380,7 @@ impl Core {
         for id in overdue {
             self.decide(now, id, Decision::Timeout, Ballot::ZERO);
         }
-        if self.barred.is_none() && self.me.is_some() {
-            // What a restart left open is asked about at once: local reads of those keys wait for it.
-            let (before, deadline) = (now.monotonic.saturating_sub(STALE_AFTER), now.monotonic + SETTLE_TIMEOUT);
-            for (address, ballot) in self.acceptor.stale(before, SETTLE_AT_ONCE) {
-                if self.acceptor.has_lost(&address.shard) {
-                    continue;
-                }
-                self.next_op += 1;
-                let id = OpId(self.next_op);
-                match self.better_home(now, &address, true) {
-                    // Nobody here takes part in rounds of this time. What others choose above the vote settles it.
-                    Some(home) => self.forward(now, home, address, id, Update::read_above(ballot), SETTLE_TIMEOUT),
-                    None => self.proposer.settle(address, id, deadline),
-                }
-            }
-            for (shard, keys) in self.acceptor.stale_bundles(before, BUNDLES_AT_ONCE) {
-                if self.acceptor.has_lost(&shard) {
-                    continue;
-                }
-                self.proposer.settle_bundles(now, &shard, keys, true, deadline);
-            }
-        }
+        self.settle_stale(now);
         if self.missed && self.has_room() && self.full().is_none() {
             self.missed = false;
             self.compare_anew();

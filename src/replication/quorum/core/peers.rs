@@ -1,11 +1,13 @@
 //! The other replicas, as the core sees them: who can be asked now, and what waits to be sent to whom.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
 use tokio::task::AbortHandle;
 
 use crate::clock::Now;
+use crate::replication::quorum::parcels::{Courier, PARCEL_BYTES_MIN};
 use crate::replication::register::{Body, BundleMessage, Message};
 use crate::replication::repair::Doubt;
 use crate::replication::wire::{self, Batch};
@@ -18,6 +20,9 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Commits that wait for a peer whose queue is full.
 const UNTOLD_COMMITS_MAX: usize = wire::BATCH_MESSAGES_MAX / 2;
+
+/// Bytes of chosen bundles that wait for such a peer. They leave in one batch, which has to fit into a message.
+const UNTOLD_BUNDLES_BYTES_MAX: usize = 2 * PARCEL_BYTES_MIN;
 
 /// How long what is chosen waits for something else to tell a peer. No client waits for that, and a batch costs more than what
 /// is in it.
@@ -63,6 +68,8 @@ pub(super) struct Peer {
     pub(super) full_until: Option<Duration>,
     outbox: Vec<Message>,
     bundles: Vec<BundleMessage>,
+    /// From the first large message on, until the connection ends.
+    courier: Option<Courier>,
     /// Forwarded updates, by their numbers, that have not left this node and will not.
     unsent: Vec<u64>,
     /// Since when what waits has been held back, if it is.
@@ -109,6 +116,7 @@ impl Peer {
             full_until: None,
             outbox: Vec::new(),
             bundles: Vec::new(),
+            courier: None,
             unsent: Vec::new(),
             held_since: None,
             is_blocked: false,
@@ -166,6 +174,7 @@ impl Peer {
         note_unsent(&self.outbox, &mut self.unsent);
         self.outbox.clear();
         self.bundles.clear();
+        self.courier = None;
         self.held_since = None;
         self.is_blocked = false;
         self.outbox_bytes = 0;
@@ -199,15 +208,26 @@ impl Peer {
     }
 
     /// The same for one about several keys.
-    pub(super) fn queue_bundle(&mut self, message: BundleMessage, stamp: Stamp, transport: &dyn Transport) {
-        let is_kept = !message.is_of_epoch() && self.bundles.len() < UNTOLD_COMMITS_MAX;
-        if self.link == Link::Down || (self.is_blocked && !is_kept) {
+    pub(super) fn queue_bundle(&mut self, message: BundleMessage, stamp: Stamp, transport: &Arc<dyn Transport>) {
+        if self.link == Link::Down {
             return;
         }
-        self.outbox_bytes += message.weight();
+        let bytes = message.weight();
+        if bytes >= PARCEL_BYTES_MIN {
+            let courier = self.courier.get_or_insert_with(|| Courier::start(self.node.clone(), Arc::clone(transport)));
+            return courier.send(Batch { bundles: vec![message], ..stamp.batch(Vec::new()) });
+        }
+        let has_room = self.bundles.len() < UNTOLD_COMMITS_MAX && self.outbox_bytes < UNTOLD_BUNDLES_BYTES_MAX;
+        if !has_room {
+            self.flush(stamp, &**transport);
+        }
+        if self.is_blocked && (message.is_of_epoch() || !has_room) {
+            return self.dropped.increment(1);
+        }
+        self.outbox_bytes += bytes;
         self.bundles.push(message);
-        if self.outbox_bytes >= BATCH_BYTES || self.bundles.len() >= wire::BATCH_MESSAGES_MAX {
-            self.flush(stamp, transport);
+        if self.outbox_bytes >= BATCH_BYTES {
+            self.flush(stamp, &**transport);
         }
     }
 
@@ -266,6 +286,7 @@ impl Peer {
                 tracing::debug!(peer = %self.node, dropped, reason, "messages dropped");
                 self.outbox = batch.messages;
                 batch.bundles.retain(|message| !message.is_of_epoch());
+                self.outbox_bytes = batch.bundles.iter().map(BundleMessage::weight).sum();
                 self.bundles = batch.bundles;
                 self.is_blocked = true;
             }
@@ -303,7 +324,8 @@ impl Stamp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::register::Address;
+    use crate::replication::register::{Address, Bundle, BundleBody, Lineage, Record};
+    use crate::store::replicator::Op;
     use crate::transport::Greeter;
     use crate::transport::memory::Network;
     use crate::types::{Ballot, Key, ShardId};
@@ -337,8 +359,8 @@ mod tests {
     }
 
     /// A peer that is connected, as far as we know, and takes nothing.
-    fn connected() -> (Peer, std::sync::Arc<dyn Transport>) {
-        let (transport, _inbox) = Network::new().join(NodeId::parse("a").unwrap(), std::sync::Arc::new(Silent));
+    fn connected() -> (Peer, Arc<dyn Transport>) {
+        let (transport, _inbox) = Network::new().join(NodeId::parse("a").unwrap(), Arc::new(Silent));
         let mut peer = Peer::new(NodeId::parse("b").unwrap());
         peer.link = Link::Up;
         (peer, transport)
@@ -358,6 +380,22 @@ mod tests {
         assert_eq!(kept, [Body::Commit { ballot: Ballot(1) }, Body::Commit { ballot: Ballot(2) }]);
         peer.down();
         assert!(peer.outbox.is_empty(), "a lost connection ends with a comparison of rows");
+    }
+
+    /// Chosen bundles piled up for a slow peer until no message had room for them. From then on no batch left for it, votes included.
+    #[tokio::test]
+    async fn what_is_kept_for_a_slow_peer_fits_into_a_message() {
+        let (mut peer, transport) = connected();
+        let Address { shard, key } = message(Body::Commit { ballot: Ballot(1) }).address;
+        let (ballot, op) = (Ballot(1), Op::Put(vec![0; 4 << 20].into()));
+        let records = vec![(key, Record { ballot, upd: ballot, op, lineage: Lineage::default() })];
+        let body = BundleBody::Chosen(Bundle { shard: shard.clone(), id: ballot, ballot, records });
+        for _ in 0..20 {
+            peer.queue_bundle(BundleMessage { shard: shard.clone(), body: body.clone() }, STAMP, &transport);
+            peer.unblock();
+        }
+        let kept: usize = peer.bundles.iter().map(BundleMessage::weight).sum();
+        assert!((1..crate::transport::MESSAGE_BYTES_MAX / 2).contains(&kept), "{kept}");
     }
 
     #[tokio::test]

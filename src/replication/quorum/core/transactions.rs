@@ -10,10 +10,14 @@ use super::{Core, Effect};
 use crate::clock::Now;
 use crate::replication::quorum::core::clients::{Client, Reply};
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, Commit, OpId, Refusal};
+use crate::replication::wire::Batch;
 use crate::store::replicator::{Decision, Op, Rejection};
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transacted, Transaction};
 use crate::store::{self, Stored};
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
+
+/// The most bytes that the keys of a transaction may hold when it begins. Every replica reads them, and sends them with its promise.
+const FOUND_BYTES_MAX: usize = 256 << 20;
 
 impl Core {
     /// Takes in a client's transaction.
@@ -28,12 +32,26 @@ impl Core {
         let is_read = transaction.is_read();
         let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
         let unfit = self.unfit_to_propose(&shard, transaction.may_write());
+        let unfit = unfit.or_else(|| self.finds_too_much(&shard, &transaction));
         if let Some(rejection) = unfit.or_else(|| shard.is_system().then(refused)) {
             return self.tell(reply, Decision::Reject(rejection));
         }
         let within = timeout.unwrap_or(self.config.propose_timeout);
         let (id, deadline) = self.admit(now, Reply::Several(reply), within, is_read);
         self.proposer.transact(now, shard, id, transaction, deadline);
+    }
+
+    /// Refuses a transaction on very large values, as far as this node's copy tells. With values of the default size there is none.
+    fn finds_too_much(&self, shard: &ShardId, transaction: &Transaction) -> Option<Rejection> {
+        if self.config.value_bytes_max <= FOUND_BYTES_MAX / TRANSACTION_KEYS_MAX {
+            return None;
+        }
+        let mut rows =
+            transaction.keys().into_iter().filter_map(|key| self.handles.manager.known(shard, key).ok()??.row);
+        let left = rows.try_fold(FOUND_BYTES_MAX, |left, row| left.checked_sub(row.op.weight()));
+        let why =
+            || format!("the keys of a transaction hold at most {FOUND_BYTES_MAX} bytes; name fewer of them at once");
+        left.is_none().then(|| Rejection::Refused(why()))
     }
 
     /// Tells who waits for a transaction how it ended.
@@ -89,10 +107,19 @@ impl Core {
     pub(super) fn send_bundle(&mut self, now: Now, to: usize, message: BundleMessage) {
         let stamp = self.stamp(now);
         match self.peers.get_mut(&to) {
-            Some(peer) => peer.queue_bundle(message, stamp, &*self.handles.transport),
+            Some(peer) => peer.queue_bundle(message, stamp, &self.handles.transport),
             None if self.me == Some(to) => self.local_bundles.push_back(message),
             // Struck off the list meanwhile.
             None => {}
+        }
+    }
+
+    /// Takes in a large message. It was under way for too long to tell the time.
+    pub(super) fn on_parcel(&mut self, now: Now, from: &NodeId, batch: Batch) {
+        let Some(from) = self.index(from) else { return };
+        let is_same_epoch = batch.epoch == self.membership().epoch();
+        for message in batch.bundles.into_iter().filter(|message| is_same_epoch || !message.is_of_epoch()) {
+            self.receive_bundle(now, from, message);
         }
     }
 
@@ -112,6 +139,9 @@ impl Core {
                 return self.told_of_bundle(now, from, bundle);
             }
             _ => {
+                if matches!(body, BundleBody::Refused { ballot, .. } if ballot.slot().replica() == from) {
+                    self.claims.release(message.ballot());
+                }
                 let peer = self.peers.get_mut(&from).filter(|peer| peer.votes());
                 if self.me == Some(from) || peer.is_some() {
                     if let (Some(peer), BundleBody::Promised { ballot, .. } | BundleBody::Accepted(ballot)) =
@@ -142,7 +172,7 @@ impl Core {
 
     /// What this node's acceptor says to it.
     pub(super) fn on_bundle(&mut self, now: Now, from: usize, message: BundleMessage) {
-        let (ballot, keys) = (message.ballot(), message.keys());
+        let (ballot, keys, asked_bytes) = (message.ballot(), message.keys(), message.weight());
         let BundleMessage { shard, body } = message;
         let refusal = match &body {
             // It takes no room.
@@ -151,6 +181,7 @@ impl Core {
                 is_barred.then_some(Refusal::Barred)
             }
             BundleBody::Accept(bundle) if !self.may_vote_for(&shard, ops(bundle)) => Some(Refusal::Full),
+            BundleBody::Prepare { .. } if self.claims.refuse(&shard, &keys, ballot) => Some(Refusal::Bundled),
             _ => self.refusal(&shard),
         };
         if let Some(why) = refusal {
@@ -170,6 +201,10 @@ impl Core {
             Ok(answer) => {
                 let answer = answer.map(|body| {
                     let message = BundleMessage { shard, body };
+                    if matches!(message.body, BundleBody::Promised { .. }) || self.claims.is_held_by(ballot) {
+                        let bytes = asked_bytes + message.weight();
+                        self.claims.on_step(now.monotonic, &message.shard, keys, ballot, bytes);
+                    }
                     Effect::SendBundle { epoch, to: from, message }
                 });
                 self.take(now, answer);
@@ -180,6 +215,7 @@ impl Core {
 
     /// A bundle that is settled becomes the rows of its keys, and then its client is told.
     pub(super) fn on_settled(&mut self, now: Now, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
+        self.claims.release(bundle.ballot);
         let keys: Vec<Key> = bundle.keys().cloned().collect();
         let fits = self.fits(&bundle.shard, ops(&bundle)) || self.acceptor.lying(&bundle.shard, bundle.id).is_some();
         match self.stored_all(now, &bundle.shard, &keys) {

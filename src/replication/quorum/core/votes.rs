@@ -11,10 +11,12 @@ impl Core {
     /// What a message to the acceptor or learner of this node comes to.
     pub(super) fn on_message(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
         let Message { address, body } = message;
+        let is_claimed = |ballot| self.claims.refuse(&address.shard, std::slice::from_ref(&address.key), ballot);
         let refused = match &body {
             Body::Accept { record, .. } if !self.may_vote_for(&address.shard, [&record.op]) => {
                 Some((record.ballot, Refusal::Full))
             }
+            Body::Prepare { ballot, .. } if is_claimed(*ballot) => Some((*ballot, Refusal::Bundled)),
             Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => {
                 self.refusal(&address.shard).map(|why| (*ballot, why))
             }

@@ -3,6 +3,7 @@
 mod changing;
 mod expiring;
 mod gaining;
+mod heavy;
 mod leaving;
 mod level;
 mod lost;

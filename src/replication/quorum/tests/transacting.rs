@@ -3,12 +3,17 @@
 use super::*;
 
 impl Node {
-    async fn transact(&self, transaction: Transaction, timeout: Duration) -> Decision<Transacted> {
+    pub(super) async fn transact(&self, transaction: Transaction, timeout: Duration) -> Decision<Transacted> {
         self.replicator.transact(&shard(), transaction, Some(timeout)).await
     }
 
     /// Puts the value under both keys.
-    async fn puts_both(&self, names: [&str; 2], value: &'static str, timeout: Duration) -> Decision<Transacted> {
+    pub(super) async fn puts_both(
+        &self,
+        names: [&str; 2],
+        value: &'static str,
+        timeout: Duration,
+    ) -> Decision<Transacted> {
         let then = names.map(|name| (key(name), Change::Put(value.into()))).to_vec();
         self.transact(Transaction { then, ..Transaction::default() }, timeout).await
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::heavy::journey;
 use super::lying::Lying;
 use super::{Bundle, BundleBody, address};
 use crate::clock::Now;
@@ -12,9 +13,6 @@ use crate::replication::register::rules::BrokenRule;
 use crate::replication::register::sealed::{Lsn, Sealed};
 use crate::store::Stored;
 use crate::types::{Ballot, Key, ShardId};
-
-/// The most that a promise tells of bundles, in bytes.
-const PROMISED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// What stands in the way of a bundle: of each, the highest of all its keys.
 #[derive(Debug, Default)]
@@ -113,10 +111,6 @@ impl Acceptor {
                     bundles.push((lying.bundle.clone(), lying.noted.is_some()));
                 }
             }
-        }
-        if bundles.iter().map(|(bundle, _)| bundle.weight()).sum::<usize>() > PROMISED_BYTES_MAX {
-            // No message has room for all that lies there. Each is settled by itself before long.
-            return Ok(refuse(ballot, Refusal::Bundled, Ballot::ZERO));
         }
         Ok(Sealed::new(after, BundleBody::Promised { ballot, votes, bundles }))
     }
@@ -241,9 +235,10 @@ impl Acceptor {
         .collect()
     }
 
-    /// Some bundles that have lain here since before `before`, by their keys, at most `limit`.
+    /// Some bundles that have lain here since before `before`, by their keys, at most `limit`. Heavy ones get more time.
     pub fn stale_bundles(&self, before: Duration, limit: usize) -> Vec<(ShardId, Vec<Key>)> {
-        let stale = self.bundles.by_id.values().filter(|lying| lying.since <= before).take(limit);
+        let is_stale = |lying: &&Lying| lying.since <= before.saturating_sub(journey(lying.bundle.weight()));
+        let stale = self.bundles.by_id.values().filter(is_stale).take(limit);
         stale.map(|lying| (lying.bundle.shard.clone(), lying.bundle.keys().cloned().collect())).collect()
     }
 

@@ -16,6 +16,8 @@
 //! own proposer alive or not: there are no locks and no coordinator.
 
 mod accepting;
+mod claims;
+mod heavy;
 mod lying;
 mod proposing;
 mod resolve;
@@ -24,6 +26,7 @@ mod round;
 mod tests;
 mod turns;
 
+pub(in crate::replication) use claims::Claims;
 pub(super) use lying::Bundles;
 pub(super) use round::Transactions;
 
@@ -140,7 +143,7 @@ pub enum BundleBody {
     Learn(Bundle),
     /// That is done, and nothing above this round was promised on any of its keys before.
     Noted(Ballot),
-    /// Refuses one of these.
+    /// Refuses one of these. From the round's own proposer: it claims its keys no longer.
     Refused {
         /// The round that was refused.
         ballot: Ballot,

@@ -4,25 +4,29 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::heavy::{BUNDLE_BYTES_MAX, longest_journey, too_heavy};
 use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
-use super::round::{Fate, Phase, Purpose, Round, Try, Voting, Wanted};
+use super::round::{Fate, Load, Phase, Purpose, Round, Try, Voting, Wanted};
 use super::turns::until_turn;
 use super::{BUNDLE_KEYS_MAX, Bundle, BundleBody, BundleMessage, address};
 use crate::clock::Now;
 use crate::replication::register::action::Action;
-use crate::replication::register::message::Address;
+use crate::replication::register::message::{Address, Refusal};
 use crate::replication::register::proposer::{Proposer, find_quorum};
 use crate::replication::register::record::Record;
 use crate::replication::register::round::{Base, KeyQueue, OpId, Phase as OneKey};
 use crate::store::replicator::{Decision, Op, Rejection};
 use crate::store::transaction::{Transacted, Transaction};
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, RoundKind, ShardId};
 
 /// Transactions that wait for others of this node which have some of their keys.
 const WAITING_MAX: usize = 4_096;
 
 /// How often a transaction that only reads asks before it prepares, which holds up who writes.
 const READS_MAX: u32 = 4;
+
+/// For how many steps on the slowest link a heavy round goes on after its deadline.
+const PROLONGED_STEPS: u32 = 8;
 
 impl Proposer {
     /// Takes in a client's transaction over keys of `shard`; its end comes as an action.
@@ -84,6 +88,7 @@ impl Proposer {
             refused: BTreeSet::new(),
             lost: None,
             step_deadline: Duration::ZERO,
+            load: Load::default(),
         };
         match round.wanted.purpose {
             Purpose::Client(_) if round.wanted.transaction.is_read() => self.read_all(now, round),
@@ -99,19 +104,40 @@ impl Proposer {
     }
 
     fn prepare_all(&mut self, now: Now, mut round: Round) {
-        let ballot = self.clock.issue(now.wall);
+        self.release_claim(&mut round);
+        let kind = if round.may_claim() { RoundKind::Claim } else { RoundKind::Bundle };
+        let is_rival = |other: &Round| other.load.claim.is_some() && other.shares_a_key_with(&round);
+        if kind == RoundKind::Claim && self.transactions.running.values().any(is_rival) {
+            // Acceptors cannot tell two claims of one node apart.
+            self.back_off(now, &mut round);
+            self.transactions.running.insert(self.clock.issue(now.wall), round);
+            return;
+        }
+        let ballot = self.clock.issue_for(kind, now.wall);
+        round.load.claim = (kind == RoundKind::Claim).then_some(ballot);
         round.phase = Phase::Preparing(BTreeMap::new());
         let body = BundleBody::Prepare { ballot, keys: round.keys.clone() };
         self.ask_all(now, ballot, round, body);
     }
 
     fn ask_all(&mut self, now: Now, ballot: Ballot, mut round: Round, body: BundleBody) {
-        round.step_deadline = now.monotonic + self.config.step_timeout * (1 << round.retries.min(4));
         round.asked = Arc::clone(&self.reachable);
         round.refused.clear();
         let message = BundleMessage { shard: round.wanted.shard.clone(), body };
+        round.load.bytes = round.load.bytes.max(message.weight());
+        self.time_step(now, &mut round);
         self.actions.push(Action::AskAll { ballot, message });
         self.transactions.running.insert(ballot, round);
+    }
+
+    fn time_step(&self, now: Now, round: &mut Round) {
+        let usual = self.config.step_timeout * (1 << round.retries.min(4));
+        round.step_deadline = now.monotonic + usual + round.load.patience();
+    }
+
+    fn release_claim(&mut self, round: &mut Round) {
+        self.actions.extend(end_of_claim(round));
+        round.load.claim = None;
     }
 
     /// Takes in an answer of the replica numbered `voter`.
@@ -122,6 +148,15 @@ impl Proposer {
             let _ = self.clock.merge(*above, now.wall);
         }
         let Some(mut round) = self.transactions.running.remove(&ballot) else { return };
+        if message.weight() > round.load.bytes && !matches!(round.phase, Phase::BackingOff) {
+            round.load.bytes = message.weight();
+            if round.load.is_heavy() {
+                // The other replicas have as much to say.
+                self.time_step(now, &mut round);
+            }
+        }
+        let must_hear = (round.wanted.purpose == Purpose::Settle { here: true }).then_some(self.config.me);
+        let must_hear = must_hear.filter(|me| round.electors.replicas.contains(me));
         match (message.body, &mut round.phase) {
             (BundleBody::Held { votes, .. }, Phase::Reading(held)) => {
                 held.insert(voter, votes);
@@ -130,8 +165,6 @@ impl Proposer {
             (BundleBody::Promised { votes, bundles, .. }, Phase::Preparing(promises)) => {
                 promises.insert(voter, Promise { votes, bundles });
                 let has = |voter| promises.contains_key(&voter);
-                let must_hear = (round.wanted.purpose == Purpose::Settle { here: true }).then_some(self.config.me);
-                let must_hear = must_hear.filter(|me| round.electors.replicas.contains(me));
                 if round.electors.quorums.is_met(has) && must_hear.is_none_or(has) {
                     return self.go_on(now, ballot, round);
                 }
@@ -150,13 +183,17 @@ impl Proposer {
                     return self.settled(now, round);
                 }
             }
-            (BundleBody::Refused { .. }, phase) if !matches!(phase, Phase::BackingOff) && !phase.has(voter) => {
+            (BundleBody::Refused { why, .. }, phase) if !matches!(phase, Phase::BackingOff) && !phase.has(voter) => {
                 round.refused.insert(voter);
                 if matches!(phase, Phase::Reading(_)) {
                     return self.look_at_held(now, ballot, round);
                 }
-                let may_agree = |voter| round.asked.contains(&voter) && !round.refused.contains(&voter);
-                if !round.electors.quorums.is_met(may_agree) {
+                let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
+                if !round.may_succeed() || holds_up_others {
+                    if !matches!(why, Refusal::Outbid | Refusal::Bundled) {
+                        // No claim helps against that, and another node may do better.
+                        round.load.bytes = 0;
+                    }
                     self.back_off(now, &mut round);
                 }
             }
@@ -213,6 +250,7 @@ impl Proposer {
 
     fn back_off(&mut self, now: Now, round: &mut Round) {
         round.phase = Phase::BackingOff;
+        self.release_claim(round);
         for address in round.wanted.addresses() {
             self.transactions.turns.lost(now.monotonic, address);
         }
@@ -321,6 +359,11 @@ impl Proposer {
         };
         let records = bases.into_iter().map(record).collect();
         let bundle = Bundle { shard: round.wanted.shard.clone(), id: ballot, ballot, records };
+        if bundle.weight() > BUNDLE_BYTES_MAX && matches!(round.wanted.purpose, Purpose::Client(_)) {
+            let is_unsent = round.tries.is_empty();
+            let decision = if is_unsent { Decision::Reject(too_heavy(bundle.weight())) } else { Decision::Timeout };
+            return self.end(now, &round, Some(decision));
+        }
         round.tries.push(Try { ballots: vec![ballot], transacted });
         let answers = round.tries.len() - 1;
         self.accept_all(now, ballot, round, bundle, Some(answers));
@@ -344,6 +387,7 @@ impl Proposer {
             self.end(now, &round, None);
         } else {
             round.keys = round.wanted.keys();
+            round.load.bytes = 0;
             self.prepare_all(now, round);
         }
     }
@@ -353,6 +397,7 @@ impl Proposer {
         if let (Some(decision), Purpose::Client(id)) = (decision, round.wanted.purpose) {
             self.actions.push(Action::Transacted(id, decision));
         }
+        self.actions.extend(end_of_claim(round));
         for address in round.wanted.addresses() {
             self.transactions.busy.remove(&address);
             self.release(now, address);
@@ -393,12 +438,31 @@ impl Proposer {
                 } else {
                     Decision::Timeout
                 };
-                self.end(now, &round, Some(decision));
+                self.end_late(now, ballot, round, decision);
             } else {
                 round.retries += 1;
+                round.load.timeouts += u32::from(!matches!(round.phase, Phase::BackingOff));
                 self.prepare_all(now, round);
             }
         }
+    }
+
+    /// The round's time is over, and its client is told. With a heavy bundle it goes on alone: the next round would have no more
+    /// time than this one had.
+    fn end_late(&mut self, now: Now, ballot: Ballot, mut round: Round, decision: Decision<Transacted>) {
+        let is_voting = matches!(round.phase, Phase::Accepting(_) | Phase::Learning(_));
+        let is_of_use = round.may_claim() || (round.load.is_heavy() && is_voting);
+        if !is_of_use || round.load.is_prolonged || self.find_quorum(&round.wanted.shard).is_err() {
+            return self.end(now, &round, Some(decision));
+        }
+        if let Purpose::Client(id) = round.wanted.purpose {
+            self.actions.push(Action::Transacted(id, decision));
+            round.wanted.purpose = Purpose::Settle { here: false };
+            round.wanted.transaction = Transaction::read(round.wanted.keys());
+        }
+        round.load.is_prolonged = true;
+        round.wanted.deadline = now.monotonic + longest_journey(round.load.bytes) * PROLONGED_STEPS;
+        self.transactions.running.insert(ballot, round);
     }
 
     /// Others decide from now on: all begin anew. See [`Proposer::set_electorate`].
@@ -417,6 +481,10 @@ impl Proposer {
         for round in self.transactions.running.values_mut() {
             if !round.asked.is_subset(reachable) {
                 Arc::make_mut(&mut round.asked).retain(|replica| reachable.contains(replica));
+                if round.load.is_heavy() && !round.may_succeed() {
+                    // It would wait for long.
+                    (round.phase, round.step_deadline) = (Phase::BackingOff, Duration::ZERO);
+                }
             }
             if round.tries.is_empty() && round.lost.is_none() {
                 round.lost = find_quorum(electorate, &round.wanted.shard, reachable).err();
@@ -436,4 +504,11 @@ impl Proposer {
             _ => {}
         }
     }
+}
+
+/// Tells the acceptors that the round claims its keys no longer, if it did.
+fn end_of_claim(round: &Round) -> Option<Action> {
+    let ballot = round.load.claim?;
+    let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
+    Some(Action::AskAll { ballot, message: BundleMessage { shard: round.wanted.shard.clone(), body } })
 }

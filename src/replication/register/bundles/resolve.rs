@@ -106,19 +106,23 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     let told = told(promises);
     // What lies beneath all that the keys themselves hold was settled, or passed over, long ago.
     let is_above = |bundle: &Bundle| bundle.keys().any(|key| bases.get(key).is_some_and(|b| b.ballot < bundle.ballot));
-    let covered = || told.iter().filter(|told| is_above(told.bundle)).flat_map(|told| told.bundle.keys());
+    let is_passed = |bundle: &Bundle| {
+        bundle.keys().any(|key| {
+            let other = told.iter().filter(|other| other.bundle.id != bundle.id && other.bundle.record(key).is_some());
+            let newest = other.map(|other| other.bundle.ballot).chain(bases.get(key).map(|base| base.ballot)).max();
+            newest > Some(bundle.ballot)
+        })
+    };
+    // Of one that is passed, no other key can tell anything else. So the latest bundle needs no keys but its own, however many overlap.
+    let may_be_open = |bundle: &&Bundle| is_above(bundle) && !is_passed(bundle);
+    let covered = || told.iter().map(|told| told.bundle).filter(may_be_open).flat_map(Bundle::keys);
     if !covered().all(|key| bases.contains_key(key)) {
         return Some(Resolved::Wider(keys.iter().chain(covered()).cloned().collect()));
     }
     let is_absent = |key: &Key| bases.get(key).is_some_and(|base| base.record.is_none());
     let (mut open, mut took, mut overwritten, mut has_dead) = (None, Vec::new(), Vec::new(), false);
     for Told { bundle, is_known } in &told {
-        let is_passed = bundle.keys().any(|key| {
-            let other = told.iter().filter(|other| other.bundle.id != bundle.id && other.bundle.record(key).is_some());
-            let newest = other.map(|other| other.bundle.ballot).chain(bases.get(key).map(|base| base.ballot)).max();
-            newest > Some(bundle.ballot)
-        });
-        match (is_above(bundle), is_passed, is_known) {
+        match (is_above(bundle), is_passed(bundle), is_known) {
             (true, false, _) => open = open.or(Some(*bundle)),
             // Something was built on it, or its records are rows somewhere. So a majority knows of it.
             (_, _, true) => took.push((*bundle).clone()),

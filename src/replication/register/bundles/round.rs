@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::heavy::{HEAVY_BYTES, journey};
 use super::resolve::Promise;
 use super::turns::Turns;
 use super::{Bundle, address};
@@ -115,6 +116,31 @@ pub(super) struct Round {
     /// There were too few in reach before anybody was asked for a vote.
     pub(super) lost: Option<Rejection>,
     pub(super) step_deadline: Duration,
+    pub(super) load: Load,
+}
+
+/// What a round has to carry.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Load {
+    /// Of its largest message so far.
+    pub(super) bytes: usize,
+    /// Steps that got no answer in time.
+    pub(super) timeouts: u32,
+    /// The ballot under which it has claimed its keys: see `claims.rs`.
+    pub(super) claim: Option<Ballot>,
+    /// It went on past its first deadline.
+    pub(super) is_prolonged: bool,
+}
+
+impl Load {
+    pub(super) fn is_heavy(&self) -> bool {
+        self.bytes >= HEAVY_BYTES
+    }
+
+    /// How much longer than usual a step may take.
+    pub(super) fn patience(&self) -> Duration {
+        journey(self.bytes) * (1 << self.timeouts.min(6))
+    }
 }
 
 #[derive(Debug)]
@@ -181,6 +207,21 @@ impl Try {
 }
 
 impl Round {
+    /// Whether its only job is to free keys of a heavy bundle.
+    pub(super) fn may_claim(&self) -> bool {
+        self.load.is_heavy() && matches!(self.wanted.purpose, Purpose::Settle { .. })
+    }
+
+    pub(super) fn shares_a_key_with(&self, other: &Self) -> bool {
+        self.wanted.shard == other.wanted.shard && self.keys.iter().any(|key| other.keys.binary_search(key).is_ok())
+    }
+
+    /// Whether those who were asked, and have not refused, are still enough for the present step.
+    pub(super) fn may_succeed(&self) -> bool {
+        let may_agree = |voter| self.asked.contains(&voter) && !self.refused.contains(&voter);
+        self.electors.quorums.is_met(may_agree)
+    }
+
     /// Looks at every key that a try had: all of them tell the same, unless too much has happened since.
     pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> Fate {
         let mut fate = Fate::Passed;

@@ -1,0 +1,104 @@
+//! Transactions on large values: their bundles hold what they only read, too.
+
+use futures_util::future::join_all;
+
+use super::*;
+use crate::replication::register::Bundle;
+use crate::transport::Lane;
+use crate::transport::memory::{Fate, Weather, Words};
+use crate::types::Slot;
+
+fn megabyte() -> Value {
+    vec![7; 1 << 20].into()
+}
+
+fn large_keys(count: usize) -> impl Iterator<Item = Key> {
+    (0..count).map(|n| key(&format!("large{n:03}")))
+}
+
+impl Cluster {
+    /// `a` is gone. It had these nodes accept a transaction that read so many megabytes, and set `written` to 1.
+    async fn left_with_a_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
+        let mut cluster = Self::start_on(network).await;
+        for n in 0..NAMES.len() {
+            cluster.stop(n).await;
+        }
+        let ballot = Ballot::at(OsClock::shared().now().wall, Slot::default());
+        let before = Ballot(ballot.0 - Ballot::TICK);
+        let row = Record { ballot: before, upd: before, op: Op::Put(megabyte()), lineage: Lineage::default() };
+        let read = large_keys(megabytes).map(|key| (key, Record { ballot, ..row.clone() }));
+        let written = (key("written"), Record { ballot, upd: ballot, op: Op::Put("1".into()), ..row.clone() });
+        let bundle = Bundle { shard: shard(), id: ballot, ballot, records: read.chain([written]).collect() };
+        for n in 1..NAMES.len() {
+            let rows = large_keys(megabytes).map(|key| Entry::Chosen(Address { shard: shard(), key }, row.clone()));
+            let vote = accepted_by.contains(&n).then(|| Entry::Bundled(bundle.clone()));
+            let entries: Vec<_> = rows.chain(vote).chain([Entry::Ceiling(ballot)]).collect();
+            journal_at(cluster.dirs[n].path()).append(&entries, Lsn(1)).unwrap();
+            cluster.start_off(n, 0).await;
+        }
+        cluster
+    }
+
+    /// Clients of both nodes that are left ask for its keys without a pause, until they get them.
+    async fn frees_its_keys(&self) {
+        let write = async |(node, key): (&Node, Key)| {
+            let timeout = Some(Duration::from_secs(2));
+            let proposal = Proposal { shard: shard(), key, update: Update::put("new".into()), timeout };
+            let is_written = async || matches!(node.replicator.propose(proposal.clone()).await, Decision::Accept(_));
+            until("a key of the transaction is written", is_written).await;
+        };
+        join_all(self.nodes[1..].iter().cycle().zip(large_keys(4)).map(write)).await;
+        let written = self.nodes[2].accepted("written", Update::read()).await.after;
+        assert_eq!(written.map(|row| row.value), Some("1".into()), "it was chosen");
+    }
+}
+
+/// No promise would tell of such a bundle, and no message had room for one that did: its keys were blocked for good.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bundle_is_completed_though_no_message_holds_its_promise() {
+    Cluster::left_with_a_bundle(Network::new(), 40, &[1, 2]).await.frees_its_keys().await;
+}
+
+/// Each step takes longer than a round usually has, and the clients that wait outbid it meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_heavy_bundle_is_completed_on_a_slow_link() {
+    struct Slow;
+
+    impl Weather for Slow {
+        fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> Fate {
+            Fate::Arrives(Duration::from_secs_f64(bytes as f64 / 4e6))
+        }
+    }
+    Cluster::left_with_a_bundle(Network::under(Arc::new(Slow)), 4, &[2]).await.frees_its_keys().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_knows_no_pieces_gets_large_messages_in_its_lane() {
+    struct Unknown;
+
+    impl Weather for Unknown {
+        fn said(&self, _: &NodeId, words: Words, bytes: Bytes) -> Bytes {
+            if words == Words::Request && bytes.len() > 1 << 19 { Bytes::from_static(b"\xa7Unknown") } else { bytes }
+        }
+    }
+    Cluster::left_with_a_bundle(Network::under(Arc::new(Unknown)), 9, &[1, 2]).await.frees_its_keys().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_transaction_reads_counts_for_its_bound() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
+    node.ready().await;
+    for key in large_keys(73) {
+        node.accepted(key.as_str(), Update::put(megabyte())).await;
+    }
+    let mut reads = Transaction::read(large_keys(73));
+    reads.then.push((key("written"), Change::Put("1".into())));
+    let refused = node.transact(reads, PATIENCE).await;
+    assert!(matches!(&refused, Decision::Reject(Rejection::Refused(why)) if why.contains("at most 75497472 bytes")));
+    assert_eq!(node.accepted("written", Update::read()).await.after, None);
+    // What it deletes is not in its bundle.
+    let deletes =
+        Transaction { then: large_keys(73).map(|key| (key, Change::Del)).collect(), ..Transaction::default() };
+    assert!(matches!(node.transact(deletes, PATIENCE).await, Decision::Accept(_)));
+}
