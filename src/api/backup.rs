@@ -14,6 +14,9 @@ use crate::types::{Org, ShardId};
 /// How long a copy waits for its turn before it is refused as busy.
 const COPY_TURN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long it waits while the shard may hold a part of a transaction here. Rows of a large shard take seconds to compare.
+const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// A copy, and its place among those that may be there at once.
 pub struct Copied {
     /// The copy.
@@ -56,6 +59,7 @@ impl Service {
         };
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
+        self.manager().mended(shard, MENDED_TIMEOUT).await?;
         let copied = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await;
         let copy = copied.map_err(|error| match error {
             ApiError::Internal { detail, .. } => ApiError::Internal { detail, written: Written::No },

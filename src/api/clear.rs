@@ -51,7 +51,13 @@ impl Guest {
                 keys_only: true,
                 bytes_max: PORTION_BYTES_MAX,
             };
-            let portion = self.page_to_clear(shard, portion).await?;
+            let patience = Patience::of(self);
+            let portion = loop {
+                match self.page_to_clear(shard, portion.clone()).await {
+                    Ok(portion) => break portion,
+                    Err(why) => patience.wait(why).await?,
+                }
+            };
             self.delete_all(shard, writes, portion.items.into_iter().map(|item| item.key).collect(), deleted).await?;
             if portion.next.is_none() {
                 return Ok(());

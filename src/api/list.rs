@@ -122,7 +122,7 @@ impl Service {
                 "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
             ))
         })?;
-        Ok(self.find(shard).await?.map(|shard| Held { shard, _place }))
+        Ok(self.find_untorn(shard).await?.map(|shard| Held { shard, _place }))
     }
 
     /// Begins a whole list: of an org, of the shards that `shows` lets through. `rows_max` is how many rows its client wants:
@@ -157,7 +157,7 @@ impl Service {
     async fn gather(&self, shards: Vec<ShardId>, query: ListQuery, rows_max: usize) -> Result<Listing, ApiError> {
         let mut merge = Merge::new(rows_max, ORG_LIST_BYTES_MAX);
         for id in shards {
-            let Some(shard) = self.find(&id).await? else { continue };
+            let Some(shard) = self.find_untorn(&id).await? else { continue };
             let query = query.clone();
             merge = self
                 .blocking(Some(&id.org), move |wanted| merge.take_in(&shard, &query, wanted).map(|()| merge))
@@ -179,7 +179,7 @@ impl Service {
         bytes_max: usize,
         is_wanted: impl Fn(&Key) -> bool + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
-        let Some(found) = self.find(shard).await? else { return Ok(Vec::new()) };
+        let Some(found) = self.find_untorn(shard).await? else { return Ok(Vec::new()) };
         let query = ListQuery { prefix, after: None, keys_only: true };
         let walk = move |wanted: &Wanted| {
             let (mut keys, mut bytes) = (Vec::new(), 0);
@@ -247,7 +247,7 @@ impl Service {
 
     /// One page of one shard.
     pub(super) async fn page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
-        let Some(found) = self.find(shard).await? else { return Ok(Page { items: Vec::new(), next: None }) };
+        let Some(found) = self.find_untorn(shard).await? else { return Ok(Page { items: Vec::new(), next: None }) };
         self.blocking(Some(&shard.org), move |_| found.page(&query)).await
     }
 

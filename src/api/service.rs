@@ -289,6 +289,13 @@ impl Service {
         self.find_here(shard).await
     }
 
+    /// The same for a look at many keys: waits, as long as a request may, while the copy holds a part of a transaction.
+    pub(super) async fn find_untorn(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        let found = self.find(shard).await?;
+        self.manager.mended(shard, self.timeout(None)).await?;
+        Ok(found)
+    }
+
     /// The shard if it is stored here.
     async fn find_here(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.manager.find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))
@@ -298,6 +305,7 @@ impl Service {
     pub(super) fn late(&self, scope: &Scope, within: Duration) -> ApiError {
         match scope {
             Scope::Shard(shard) if !self.has_copy(shard) => Rejection::no_copy_within(shard, within).into(),
+            Scope::Shard(shard) if self.manager.is_torn(shard) => Rejection::torn(shard).into(),
             _ => ApiError::Timeout(Written::No),
         }
     }

@@ -73,6 +73,7 @@ impl Core {
         let is_in_memory = self.known(shard).is_some_and(|state| state.has_pending());
         match self.shared.summaries.get(shard).filter(|_| !is_in_memory) {
             Some(summary) => summary.sum.live != 0,
+            None if self.known(shard).is_some_and(|state| state.torn.is_set()) => self.exists(shard),
             None => {
                 let first = PageQuery { limit: 1, keys_only: true, ..PageQuery::prefix("") };
                 let is_empty = |page: Page| page.items.is_empty();

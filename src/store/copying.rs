@@ -96,8 +96,13 @@ pub(super) fn copy(shard: &Inner, is_wanted: &dyn Fn() -> bool) -> Result<ShardC
     // A connection of its own: those that are lent belong to readers who take microseconds.
     let from = schema::open_reader(disk, &shard.path)?;
     let everything = Range::new("", None);
-    let excerpt = || everything.of(Eyes::Protocol, &shard.state.overlay, usize::MAX, || ());
-    let snapshot = Snapshot::open(&from, &shard.path, i64::MIN, excerpt)?;
+    let state = &shard.state;
+    let snapshot = state.untorn(|| {
+        let mut was_torn = false;
+        let excerpt = || everything.of(Eyes::Protocol, &state.overlay, usize::MAX, || was_torn = state.torn.is_set());
+        let snapshot = Snapshot::open(&from, &shard.path, i64::MIN, excerpt)?;
+        Ok((!was_torn).then_some(snapshot))
+    })?;
     fill(&snapshot, &made, is_wanted).map_err(|error| match error {
         Error::Sqlite { ref source, .. } if is_full(source) => Rejection::DiskFull(error.to_string()).into(),
         error => error,

@@ -45,11 +45,12 @@ impl Shared {
         let is_told = |(_, frame): &(usize, &Frame)| self.feed.has_to_be_told(frame);
         let told = frames.iter().enumerate().filter(is_told);
         let told: Vec<_> = told.map(|(place, frame)| (place, shown(state, &frame.key, known(&frame.key)))).collect();
-        let push = |place, frame: &Frame| {
+        let mut feed = self.feed.push();
+        let push = move |place, frame: &Frame| {
             // What was shown by a file that is gone by now is shown no more.
             let is_shown = state.discards.load(Ordering::SeqCst) == discards;
             let before = told.iter().find(|(of, _)| *of == place && is_shown).map(|(_, before)| *before);
-            self.feed.push(frame, before.unwrap_or(Before::Unknown));
+            feed(frame, before.unwrap_or(Before::Unknown));
         };
         if state.overlay.insert(frames, push) {
             self.queue.push(state, self.gathered_at());

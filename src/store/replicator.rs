@@ -73,6 +73,14 @@ pub enum Rejection {
 }
 
 impl Rejection {
+    /// Of a list, a snapshot or a backup of a copy that may hold a part of a transaction.
+    pub(crate) fn torn(shard: &ShardId) -> Self {
+        Self::Busy(format!(
+            "this node is catching up on {shard}, and its copy may hold a part of a transaction; try again, or ask another node. It \
+             needs a majority in reach: where that is lost for good, see `outrigger cluster recover --help`"
+        ))
+    }
+
     /// Of a use of a shard whose first copy is still fetched: it goes on, whoever waits for it or does not.
     #[must_use]
     pub fn no_copy_within(shard: &ShardId, within: Duration) -> Self {

@@ -1,5 +1,6 @@
 //! One open shard: the client's side (async) and the protocol's (synchronous).
 
+use std::cell::Cell;
 use std::fmt;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -450,7 +451,31 @@ impl Inner {
         frames_max: usize,
         emit: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<End, Error> {
-        self.snapshot(want.eyes(), range, frames_max, &mut || (), |snapshot| snapshot.scan(range, want, emit))
+        self.scan_as_of(range, want, frames_max, &mut || (), emit)
+    }
+
+    /// The same, and does `mark` at the moment that the rows are of. For clients that is one at which the copy is not torn.
+    fn scan_as_of(
+        &self,
+        range: &Range,
+        want: Want<'_>,
+        frames_max: usize,
+        mark: &mut dyn FnMut(),
+        mut emit: impl FnMut(Item) -> ControlFlow<()>,
+    ) -> Result<End, Error> {
+        if want.eyes() == Eyes::Protocol {
+            return self.snapshot(Eyes::Protocol, range, frames_max, mark, |snapshot| snapshot.scan(range, want, emit));
+        }
+        let was_torn = Cell::new(false);
+        let mut mark = || {
+            was_torn.set(self.state.torn.is_set());
+            mark();
+        };
+        self.state.untorn(|| {
+            let scan =
+                |snapshot: &Snapshot<'_>| (!was_torn.get()).then(|| snapshot.scan(range, want, &mut emit)).transpose();
+            self.snapshot(Eyes::Client, range, frames_max, &mut mark, scan)
+        })
     }
 
     fn walk(
@@ -462,7 +487,7 @@ impl Inner {
         let range = Range::new(&query.prefix, query.after.as_ref());
         self.check_settled(&range, None)?;
         let want = if query.keys_only { Want::Keys } else { Want::Rows };
-        self.snapshot(want.eyes(), &range, usize::MAX, mark, |snapshot| snapshot.scan(&range, want, each)).map(drop)
+        self.scan_as_of(&range, want, usize::MAX, mark, each).map(drop)
     }
 
     /// Sends all rows of `query` in portions, until `send` fails.

@@ -11,12 +11,17 @@ use parking_lot::Mutex;
 
 use super::cache::RowCache;
 use super::error::Error;
+use super::latch::Latch;
 use super::overlay::{Backlog, Eyes, Overlay, Pending};
 use super::queries::Range;
 use super::replicator::Rejection;
 use super::rows::{Stored, StoredRow, supersedes};
 use super::writer::Log;
 use crate::types::{Ballot, Key, ShardId};
+
+/// How often a reader looks for a moment at which the copy is not torn, and how long it waits for each.
+const UNTORN_TRIES_MAX: usize = 20;
+const UNTORN_WITHIN: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(super) struct ShardState {
@@ -28,6 +33,8 @@ pub(super) struct ShardState {
     unsettled: Mutex<Unsettled>,
     /// How many reasons there are to ask it.
     unsettled_count: AtomicUsize,
+    /// It may hold a part of a transaction: see `tear.rs`.
+    pub(super) torn: Latch,
     /// One more for each handle of the file that is alive: of the open shard, and of closed ones that somebody still reads.
     pub(super) handles: Arc<()>,
     /// How often the file was given up.
@@ -78,6 +85,7 @@ impl ShardState {
             overlay: Overlay::new(backlog, cache, !has_file),
             unsettled: Mutex::default(),
             unsettled_count: AtomicUsize::new(0),
+            torn: Latch::default(),
             handles: Arc::default(),
             discards: AtomicU64::new(0),
             log: Mutex::default(),
@@ -90,6 +98,21 @@ impl ShardState {
             is_given_up: AtomicBool::new(false),
             stuck: Mutex::default(),
         }
+    }
+
+    /// Has `read` tried until it finds a moment at which the copy is not torn; it returns none where it did not. Blocking.
+    pub(super) fn untorn<T>(&self, mut read: impl FnMut() -> Result<Option<T>, Error>) -> Result<T, Error> {
+        for _ in 0..UNTORN_TRIES_MAX {
+            if !crate::blocking::is_inline() {
+                self.torn.block(UNTORN_WITHIN);
+            }
+            if !self.torn.is_set()
+                && let Some(found) = read()?
+            {
+                return Ok(found);
+            }
+        }
+        Err(Rejection::torn(&self.id).into())
     }
 
     /// Whether anybody has the file open.

@@ -38,16 +38,6 @@ struct Work {
     is_over: AtomicBool,
     /// Transfers that were acknowledged.
     done: AtomicUsize,
-    /// How often each node went or came back: odd while it is away.
-    moves: Vec<AtomicUsize>,
-}
-
-impl Work {
-    /// How often the node has gone and come back; none while it is away.
-    fn stay(&self, node: usize) -> Option<usize> {
-        let moves = self.moves[node].load(Ordering::SeqCst);
-        moves.is_multiple_of(2).then_some(moves)
-    }
 }
 
 /// What one writer was told of its transfers, by their receipts.
@@ -122,23 +112,31 @@ async fn write(client: Client, writer: usize, work: Arc<Work>) -> Ledger {
     ledger
 }
 
-/// Adds all accounts up, in one transaction and in a list of the node's own copy; returns how often it could.
-async fn read(client: Client, node: usize, work: Arc<Work>) -> usize {
+/// Adds all accounts up, in one transaction; returns how often it could.
+async fn read(client: Client, work: Arc<Work>) -> usize {
     let mut sums = 0;
     while !work.is_over.load(Ordering::Relaxed) {
-        let stay = work.stay(node);
         let seen = client.snapshot((0..ACCOUNTS).map(account)).await;
-        let listed = rows(&client, "account/").await;
         if let Ok(seen) = seen {
             let sum: i64 = seen.iter().map(|found| number(&found.as_ref().unwrap().value)).sum();
             assert_eq!(sum, ACCOUNTS as i64 * AT_FIRST, "in one transaction: {seen:?}");
             sums += 1;
         }
-        // A node that catches up fetches row by row. Before they were opened there are none.
-        let was_there = stay.is_some() && work.stay(node) == stay;
-        if let Some(listed) = listed.ok().filter(|listed| was_there && !listed.is_empty()) {
+        tokio::time::sleep(PAUSE).await;
+    }
+    sums
+}
+
+/// The same in lists of the node's own copy, whatever the node is going through.
+async fn list(client: Client, work: Arc<Work>) -> usize {
+    let mut sums = 0;
+    while !work.is_over.load(Ordering::Relaxed) {
+        let listed = rows(&client, "account/").await;
+        // Before they were opened there are none.
+        if let Some(listed) = listed.ok().filter(|listed| !listed.is_empty()) {
             let sum: i64 = listed.values().map(|value| number(value.as_bytes())).sum();
             assert_eq!((listed.len(), sum), (ACCOUNTS, ACCOUNTS as i64 * AT_FIRST), "in a list: {listed:?}");
+            sums += 1;
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -171,27 +169,22 @@ fn accounts(rows: &Rows) -> BTreeMap<String, i64> {
 }
 
 impl Bank {
-    /// Opens all accounts through the first node, then has two clients of each write and one read.
+    /// Opens all accounts through the first node, then has two clients of each write and two read.
     pub(crate) async fn open(sockets: Vec<PathBuf>) -> Self {
         let first = client(&sockets[0]);
         let opened = (0..ACCOUNTS)
             .fold(first.transaction(), |all, n| all.then(Operation::put(account(n), AT_FIRST.to_string())));
         assert!(opened.send().await.unwrap().succeeded);
-        let moves = sockets.iter().map(|_| AtomicUsize::new(0)).collect();
-        let work = Arc::new(Work { moves, ..Work::default() });
+        let work = Arc::<Work>::default();
         let (mut writers, mut readers) = (Vec::new(), Vec::new());
-        for (node, socket) in sockets.iter().enumerate() {
-            readers.push(tokio::spawn(read(client(socket), node, Arc::clone(&work))));
+        for socket in &sockets {
+            readers.push(tokio::spawn(read(client(socket), Arc::clone(&work))));
+            readers.push(tokio::spawn(list(client(socket), Arc::clone(&work))));
             for _ in 0..2 {
                 writers.push(tokio::spawn(write(client(socket), writers.len(), Arc::clone(&work))));
             }
         }
         Self { sockets, work, writers, readers }
-    }
-
-    /// A node is about to be killed, or is ready again.
-    pub(crate) fn moves(&self, node: usize) {
-        self.work.moves[node].fetch_add(1, Ordering::SeqCst);
     }
 
     /// Waits for so many further transfers.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use outrigger::client::{Client, Operation};
+use rustix::process::Signal;
 
 use crate::bank::Bank;
 use crate::common::{Cluster, Node};
@@ -15,13 +16,14 @@ async fn no_transfer_is_lost_halved_or_doubled_whoever_is_killed() {
     let bank = Bank::open(cluster.nodes.iter().map(Node::socket).collect()).await;
     for victim in [2, 0, 1] {
         bank.goes_on(100).await;
-        bank.moves(victim);
         cluster.nodes[victim].kill();
         bank.goes_on(100).await;
         cluster.nodes[victim].start();
         cluster.nodes[victim].ready().await;
-        bank.moves(victim);
     }
+    cluster.nodes[2].signal(Signal::STOP);
+    bank.goes_on(100).await;
+    cluster.nodes[2].signal(Signal::CONT);
     bank.goes_on(100).await;
     bank.close().await;
 }
@@ -31,16 +33,14 @@ async fn transfers_survive_the_end_of_all_nodes_at_once() {
     let mut cluster = Cluster::start(3).await;
     let bank = Bank::open(cluster.nodes.iter().map(Node::socket).collect()).await;
     bank.goes_on(200).await;
-    for (n, node) in cluster.nodes.iter_mut().enumerate() {
-        bank.moves(n);
+    for node in &mut cluster.nodes {
         node.kill();
     }
     for node in &mut cluster.nodes {
         node.start();
     }
-    for (n, node) in cluster.nodes.iter_mut().enumerate() {
+    for node in &mut cluster.nodes {
         node.ready().await;
-        bank.moves(n);
     }
     bank.goes_on(100).await;
     bank.close().await;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger::api::Service;
-use outrigger::api::command::{Address, Consistency, Write};
+use outrigger::api::command::{Address, Consistency, List, Scope, Write};
 use outrigger::store::transaction::{Transacted, Transaction};
 use outrigger::store::update::{Change, Condition, Row, Update, Verdict};
 use outrigger::types::{Key, ShardId, Value};
@@ -26,6 +26,7 @@ use crate::story::{self, tell};
 pub(crate) const ONE_IN: u32 = 3;
 const THINK_MS_MAX: u64 = 250;
 const TIMEOUT_MS: std::ops::Range<u64> = 300..2_000;
+const LIST_EVERY: Duration = Duration::from_millis(40);
 const MOVED_MAX: i64 = 1_000;
 /// The last one counts the transfers.
 const KEYS: [&str; 4] = ["a", "b", "c", "transfers"];
@@ -81,12 +82,30 @@ pub(crate) async fn run(number: u32, service: Arc<Service>, log: Log, mut random
                 make(number, &service, &log, Transaction { when, then, ..Transaction::default() }, timeout).await;
             }
             _ => {
-                let beside = key(ACCOUNTS - from - to);
-                let then =
-                    vec![(key(from), Change::Add(-amount)), (key(to), Change::Add(amount)), (beside, Change::Read)];
+                let mut then = vec![(key(from), Change::Add(-amount)), (key(to), Change::Add(amount))];
+                // A bundle of all accounts would make up for every one that a node has missed.
+                then.extend((amount % 2 == 0).then(|| (key(ACCOUNTS - from - to), Change::Read)));
                 make(number, &service, &log, Transaction { then, ..Transaction::default() }, timeout).await;
             }
         }
+    }
+}
+
+/// Adds up the node's own copy again and again, also while it catches up.
+pub(crate) async fn list(service: Arc<Service>, log: Log) {
+    loop {
+        sleep(LIST_EVERY).await;
+        if log.with(|log| log.quiet) {
+            continue;
+        }
+        let all = List { scope: Scope::Shard(shard()), prefix: String::new(), after: None, limit: 9, keys_only: false };
+        let Ok(listed) = service.list(all).await else { continue };
+        let of = |place| {
+            let (_, item) = listed.items.iter().find(|(_, item)| item.key == key(place))?;
+            Some(Row { value: item.value.clone()?, upd: item.upd })
+        };
+        let numbers: Vec<i64> = (0..KEYS.len()).map(|place| number(of(place).as_ref())).collect();
+        hold("a list", &numbers, 0, log.with(|log| log.bank.asked));
     }
 }
 

@@ -175,6 +175,7 @@ pub(crate) fn start(
         });
         let random = StdRng::seed_from_u64(random.random());
         clients.push(tokio::spawn(after(late, bank::run(number, service.clone(), log.clone(), random))));
+        clients.push(tokio::spawn(bank::list(service.clone(), log.clone())));
     }
     let reads = StdRng::seed_from_u64(random.random());
     let (handle, at) = (handle.clone(), addresses.clone());

@@ -12,7 +12,7 @@ use crate::store;
 use crate::store::digest::Root;
 use crate::store::replicator::{Decision, Proposal};
 use crate::store::transaction::{Transacted, Transaction};
-use crate::types::{Ballot, NodeId, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// What the driver is told by this node itself.
 #[derive(Debug)]
@@ -87,6 +87,13 @@ pub(super) enum Input {
     Connected {
         reply: oneshot::Sender<BTreeSet<usize>>,
     },
+    /// These rows with their lineages, for a peer.
+    Records {
+        shard: ShardId,
+        rows: Vec<(Key, store::StoredRow)>,
+        reply: oneshot::Sender<Vec<(Key, Record)>>,
+    },
+    Mending(ShardId, Mending),
     Floors(Floors),
     Lost(Lost),
     Voters {
@@ -99,6 +106,14 @@ pub(super) enum Input {
     Avoid(Vec<NodeId>),
     Retire(oneshot::Sender<()>),
     Close(oneshot::Sender<()>),
+}
+
+/// How far the fetch for a torn copy is.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Mending {
+    Begins,
+    Done,
+    Failed,
 }
 
 /// What the core is asked for.

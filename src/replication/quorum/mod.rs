@@ -48,7 +48,7 @@ use async_trait::async_trait;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::catching_up::{copying, level, lost, roots};
+use self::catching_up::{copying, level, lost, mending, roots};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
 use self::core::Core;
@@ -151,7 +151,7 @@ impl QuorumReplicator {
             ..AcceptorConfig::default()
         };
         let Recovered { restored, chosen, outbox, damage } = recovered;
-        let acceptor = Acceptor::new(accepting, restored);
+        let acceptor = Acceptor::new(accepting, restored.clone());
         let open = acceptor.all_pending().collect();
 
         let subscribers = Subscribers::default();
@@ -203,6 +203,9 @@ impl QuorumReplicator {
         let (grace, unused_drop_after, scrubbing) = (config.tombstone_grace, config.unused_drop_after, config.scrub);
         let mut core = Core::new(config, installed, handles, acceptor, proposer, Disk::new(writer));
         core.recover(chosen, open);
+        for shard in mending::torn_at_start(&restored, &helpers.manager).await {
+            core.recover_torn(clock.now(), &shard);
+        }
         restore(&mut core, &helpers.manager, outbox).await;
         // Not before what the journal knew to be chosen is there to be compared.
         let mut helping = JoinSet::new();

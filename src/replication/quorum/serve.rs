@@ -4,7 +4,7 @@ use tokio::sync::mpsc;
 
 use super::Input;
 use super::catching_up::level::settle;
-use super::catching_up::rows::TURN_MAX;
+use super::catching_up::rows::fetches_ended;
 use super::catching_up::{level, roots};
 use super::forgetting::floors;
 use super::handles::{Error, Handles, PRINTS_MAX, Scanned, blocking};
@@ -13,14 +13,13 @@ use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changing;
 use super::voters::scan::settle_inherited;
 use crate::cluster::membership::Membership;
-use crate::replication::register::{Lineage, Record};
 use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
 };
+use crate::store::Manager;
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, Place};
 use crate::store::digest::{Buckets, Digest, Fingerprint};
-use crate::store::{Manager, StoredRow};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, ShardId};
 
@@ -63,7 +62,7 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
         }
         Request::Digest(shard) => digest(call, handles, &shard).await,
         Request::Pairs(shard, buckets) => pairs(call, manager, &shard, buckets).await,
-        Request::Rows(shard, keys) => rows(call, manager, &shard, keys).await,
+        Request::Rows(shard, keys) => rows(call, handles, &shard, keys).await,
         Request::Settle(shard) => settle(handles, shard).await,
         Request::Inherited { epoch, slot } => {
             settle_inherited(handles, epoch, slot).await?;
@@ -126,9 +125,7 @@ async fn meet(call: &Call, handles: &Handles) -> Result<(), Error> {
 /// Waits for rows that are being fetched: what they replace would be listed and compared in vain. The wait ends in any
 /// case, as nothing that a fetch asks for waits in turn.
 async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), Error> {
-    let mut fetches = handles.fetches.subscribe();
-    // Too long a wait: then as it is.
-    let _ = tokio::time::timeout(TURN_MAX, fetches.wait_for(|fetches| *fetches == 0)).await;
+    fetches_ended(handles).await;
     let digest = match handles.manager.find(shard).await? {
         Some(open) => blocking(move || open.digest()).await?,
         None => Digest::new(Ballot::ZERO),
@@ -167,11 +164,11 @@ async fn raised(call: &Call, manager: &Manager, shard: &ShardId) -> Result<(), E
     }
 }
 
-async fn rows(call: &Call, manager: &Manager, shard: &ShardId, keys: Vec<Key>) -> Result<(), Error> {
-    let Some(open) = manager.find(shard).await? else { return Ok(()) };
+async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<(), Error> {
+    let Some(open) = handles.manager.find(shard).await? else { return Ok(()) };
     let mut keys = keys.into_iter().take(KEYS_PER_REQUEST_MAX).peekable();
     while keys.peek().is_some() {
-        let shard = open.clone();
+        let open = open.clone();
         let (rest, rows) = blocking(move || {
             let (mut rows, mut bytes) = (Vec::new(), 0);
             while bytes < ROWS_BYTES_PER_ANSWER
@@ -179,15 +176,16 @@ async fn rows(call: &Call, manager: &Manager, shard: &ShardId, keys: Vec<Key>) -
                 && let Some(key) = keys.next()
             {
                 // Deleted for good meanwhile: the asker will see it in its next comparison.
-                let Some(StoredRow { op, upd, ballot }) = shard.stored(&key)? else { continue };
-                bytes += key.as_str().len() + op.value().map_or(0, |value| value.as_bytes().len());
-                rows.push((key, Record { ballot, upd, op, lineage: Lineage::default() }));
+                let Some(row) = open.stored(&key)? else { continue };
+                bytes += key.as_str().len() + row.op.value().map_or(0, |value| value.as_bytes().len());
+                rows.push((key, row));
             }
             Ok((keys, rows))
         })
         .await?;
         keys = rest;
-        say(call, &Answer::Rows(rows)).await?;
+        let rows = handles.ask(|reply| Input::Records { shard: shard.clone(), rows, reply }).await?;
+        say(call, &Answer::Rows(rows.ok_or(Error::Stopping)?)).await?;
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use super::record::{LocalWrite, Record, Vote};
 use super::rules::{self, BrokenRule};
 use super::sealed::{Durable, Lsn, Sealed};
 use crate::clock::Now;
-use crate::store::Stored;
+use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, KeyMap, ShardId};
 use lineages::Lineages;
 
@@ -309,14 +309,19 @@ impl Acceptor {
         let newer = pending.filter(|pending| stored.ballot() < pending.record.ballot);
         match (newer, &stored.row) {
             (Some(pending), _) => Some(pending.record.clone()),
-            (None, Some(row)) => Some(Record {
-                ballot: row.ballot,
-                upd: row.upd,
-                op: row.op.clone(),
-                lineage: self.lineages.of(address, row.ballot),
-            }),
+            (None, Some(row)) => Some(self.record_of(address, row.clone())),
             (None, None) => None,
         }
+    }
+
+    /// A committed row with its lineage, where that is remembered.
+    pub(in crate::replication) fn record_of(&self, address: &Address, row: StoredRow) -> Record {
+        Record { ballot: row.ballot, upd: row.upd, op: row.op, lineage: self.lineages.of(address, row.ballot) }
+    }
+
+    /// Whether a later record of the key was committed lately.
+    pub(in crate::replication) fn is_superseded(&self, address: &Address, ballot: Ballot) -> bool {
+        self.lineages.latest(address) > Some(ballot)
     }
 
     /// Rule 1.

@@ -24,6 +24,7 @@ mod acceptor;
 mod action;
 mod bundles;
 mod direct;
+mod gaps;
 mod lost;
 mod message;
 #[cfg(all(test, feature = "model"))]
@@ -42,6 +43,7 @@ pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
 pub(super) use bundles::Claims;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
+pub(super) use gaps::{Gap, Gaps};
 pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};
 pub use proposer::{Proposer, ProposerConfig, ProposerCounts};

@@ -42,6 +42,11 @@ impl<T> Sealed<T> {
         if self.after <= durable.0 { Ok(self.inner) } else { Err(self) }
     }
 
+    /// Keeps it sealed until the journal is durable up to this place as well.
+    pub(in crate::replication) fn not_before(self, lsn: Lsn) -> Self {
+        Self { after: self.after.max(lsn), ..self }
+    }
+
     /// Puts something else under the same seal.
     pub fn map<U>(self, f: impl FnOnce(T) -> U) -> Sealed<U> {
         Sealed { after: self.after, inner: f(self.inner) }

@@ -170,10 +170,22 @@ impl Feed {
         self.is_recording.load(Ordering::Acquire) && self.ring.lock().has_to_be_told(frame)
     }
 
-    /// Takes in a committed frame, under the lock of its shard's overlay.
-    pub(super) fn push(&self, frame: &Frame, before: Before) {
+    /// Takes in frames that were committed together, under the lock of their shard's overlay. No watcher gets the first before
+    /// what is returned is dropped.
+    pub(super) fn push(&self) -> impl FnMut(&Frame, Before) {
+        let mut ring = None;
+        move |frame, before| {
+            if self.is_recording.load(Ordering::Acquire) {
+                let bells = ring.get_or_insert_with(|| self.ring.lock()).push(frame, before);
+                bells.iter().for_each(|bell| bell.notify_one());
+            }
+        }
+    }
+
+    /// Keeps what happens in the shard from now on from its watchers, or lets them have it.
+    pub(super) fn hold(&self, shard: &ShardId, is_held: bool) {
         if self.is_recording.load(Ordering::Acquire) {
-            let bells = self.ring.lock().push(frame, before);
+            let bells = self.ring.lock().hold(shard, is_held);
             bells.iter().for_each(|bell| bell.notify_one());
         }
     }

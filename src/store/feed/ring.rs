@@ -128,10 +128,18 @@ struct Channel {
     latest: HashMap<Key, Latest>,
     /// Every change after this number is in `events`.
     floor: u64,
+    /// Events after this number are not given out yet: they may be a part of a transaction.
+    held_after: Option<u64>,
     index: Index,
     watchers: usize,
     /// Since when nobody watches.
     idle_since: Duration,
+}
+
+impl Channel {
+    fn is_given_out(&self, number: u64) -> bool {
+        self.held_after.is_none_or(|last| number <= last)
+    }
 }
 
 /// Who has to be told of a change: watchers by prefix, prefixes by their length.
@@ -293,6 +301,14 @@ impl<B: Clone> Ring<B> {
         bells
     }
 
+    /// Holds back the shard's events from now on, or gives them out; hands back the bells of those who may have waited for that.
+    pub(super) fn hold(&mut self, shard: &ShardId, is_held: bool) -> Vec<B> {
+        let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
+        channel.held_after = is_held.then_some(self.last);
+        let waits = |watcher: &&Watcher<B>| !is_held && watcher.next.is_some() && watcher.shard == *shard;
+        self.watchers.values().filter(waits).map(|watcher| watcher.bell.clone()).collect()
+    }
+
     fn drop_oldest(&mut self) {
         let Some(channel) = self.order.pop_front().and_then(|shard| self.channels.get_mut(&shard)) else { return };
         let Some(event) = channel.events.pop_front() else { return };
@@ -424,7 +440,10 @@ impl<B: Clone> Ring<B> {
 
     /// Whether [`Ring::take`] has something to say.
     pub(super) fn is_pending(&self, id: WatcherId) -> bool {
-        self.is_closed || self.watchers.get(&id).is_none_or(|watcher| watcher.next.is_some() || watcher.is_lost)
+        let has_next = |watcher: &Watcher<B>| {
+            watcher.next.is_some_and(|next| self.channels.get(&watcher.shard).is_none_or(|of| of.is_given_out(next)))
+        };
+        self.is_closed || self.watchers.get(&id).is_none_or(|watcher| has_next(watcher) || watcher.is_lost)
     }
 
     /// The next events that concern a watcher: at most `events_max`, and no further one once they have `bytes_max` bytes
@@ -446,8 +465,9 @@ impl<B: Clone> Ring<B> {
         }
         let start = channel.events.partition_point(|event| event.number < next);
         let (mut events, mut bytes, mut upto) = (Vec::new(), 0, next - 1);
-        let mut rest = channel.events.range(start..);
-        for event in rest.by_ref().take(SCAN_EVENTS_MAX) {
+        let mut rest = channel.events.range(start..).peekable();
+        let given_out = std::iter::from_fn(|| rest.next_if(|event| channel.is_given_out(event.number)));
+        for event in given_out.take(SCAN_EVENTS_MAX) {
             upto = event.number;
             if watcher.prefixes.iter().any(|prefix| event.key.as_str().starts_with(prefix.as_str())) {
                 bytes += event.bytes();
@@ -458,8 +478,8 @@ impl<B: Clone> Ring<B> {
             }
         }
         watcher.next = rest.next().map(|event| event.number);
-        let more = watcher.next.is_some();
-        Ok(Taken { events, upto: if more { upto } else { self.last }, more })
+        let more = watcher.next.is_some_and(|next| channel.is_given_out(next));
+        Ok(Taken { events, upto: if watcher.next.is_some() { upto } else { self.last }, more })
     }
 
     /// A watcher goes, at `now`.

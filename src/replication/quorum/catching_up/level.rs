@@ -65,12 +65,27 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Wan
 
 /// Fetches all rows of a shard that any node acknowledged before.
 pub(super) async fn rows(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
+    told_by(shard, handles).await.map(drop)
+}
+
+/// The same, and the ballots of rows that were voted for again. Without these, the next write of each such row would seem to leave a gap.
+pub(super) async fn rows_and_ballots(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
+    if let Some(peer) = told_by(shard, handles).await?.first()
+        && let Err(error) = With::new(peer, handles).fetch_raised(shard).await
+    {
+        tracing::debug!(%shard, %peer, %error, "ballots were not compared");
+    }
+    Ok(())
+}
+
+/// Fetches them, and returns from whom.
+async fn told_by(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeId>, Rejection> {
     settle(handles, shard.clone()).await.map_err(|error| Rejection::NoQuorum(error.to_string()))?;
     let fetch = |peer: NodeId| {
         let (handles, shard) = (handles.clone(), shard.clone());
-        async move { With::new(&peer, &handles).level(&shard).await }.boxed()
+        async move { With::new(&peer, &handles).level(&shard).await.map(|()| peer.clone()) }.boxed()
     };
-    of_majority(handles, Some(shard), fetch).await.map(drop)
+    of_majority(handles, Some(shard), fetch).await
 }
 
 /// Fetches all rows that a majority has of the shards that this node is to replicate by `next` and does not yet.

@@ -33,7 +33,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Between two looks of one comparison: what is on its way meanwhile arrives.
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 /// How long one peer's rows may hold up the comparison with another's, so that both are not asked for the same.
-pub(in crate::replication::quorum) const TURN_MAX: Duration = Duration::from_secs(30);
+const TURN_MAX: Duration = Duration::from_secs(30);
 /// How long a node that is level with a quorum lets one that has just come go first, whose rows are likely the older ones.
 const NEWCOMER_FIRST: Duration = Duration::from_millis(300);
 /// How often this node looks whether it may fetch more rows, where many committed ones wait for their files: clients' writes come
@@ -506,6 +506,12 @@ fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
         }
     }
     Ok(deleted)
+}
+
+/// Waits until no rows are being fetched, or for as long as a turn lasts.
+pub(in crate::replication::quorum) async fn fetches_ended(handles: &Handles) {
+    let mut fetches = handles.fetches.subscribe();
+    let _ = tokio::time::timeout(TURN_MAX, fetches.wait_for(|fetches| *fetches == 0)).await;
 }
 
 /// Lasts as long as rows are fetched.

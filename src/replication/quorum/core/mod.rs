@@ -11,6 +11,7 @@ mod condition;
 mod configuration;
 pub(super) mod disk;
 mod floors;
+mod gaps;
 mod homes;
 mod lost;
 mod meeting;
@@ -33,6 +34,7 @@ use tokio::sync::oneshot;
 use self::clients::{Clients, Reply};
 use self::configuration::Configuration;
 use self::disk::Disk;
+use self::gaps::{Group, TornCopies};
 use self::homes::{Contended, Forwarded};
 use self::peers::{Link, Peer};
 use self::settling::Settling;
@@ -75,8 +77,7 @@ enum Effect {
         message: BundleMessage,
     },
     Commit(Commit),
-    /// Records that were chosen as one.
-    Together(Vec<Commit>),
+    Together(Group),
     /// The end of a transaction.
     Answer(OpId, Transacted),
     Accepted(outbox::Accepted),
@@ -119,6 +120,7 @@ pub(super) struct Core {
     /// Who waits for a record that is chosen but not on this disk yet, from which ballot on.
     pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
     claims: Claims,
+    torn: TornCopies,
     contended: Contended,
     forwarded: Forwarded,
     parked: KeyMap<ShardId, Parked>,
@@ -180,6 +182,7 @@ impl Core {
             waiting: KeyMap::default(),
             pulls: KeyMap::default(),
             claims: Claims::default(),
+            torn: TornCopies::default(),
             contended: Contended::default(),
             forwarded: Forwarded::default(),
             parked: KeyMap::default(),
@@ -280,6 +283,8 @@ impl Core {
             Input::Settle { shard, done } => self.settle_upto(now, &shard, Ballot(i64::MAX), done),
             Input::Inherited { epoch, slot, done } => self.settle_inherited(now, epoch, slot, done),
             Input::Lost(asked) => self.on_lost(now, asked),
+            Input::Records { shard, rows, reply } => drop(reply.send(self.records(&shard, rows))),
+            Input::Mending(shard, step) => self.on_mending(now, &shard, step),
             Input::Floors(asked) => self.on_floors(now, asked),
             Input::PromiseAbove { ballot, done } => self.promise_above(now, ballot, done),
             Input::Voters { reply } => {
@@ -381,6 +386,8 @@ impl Core {
             self.decide(now, id, Decision::Timeout, Ballot::ZERO);
         }
         self.settle_stale(now);
+        self.note_mended();
+        self.begin_fetches(now);
         if self.missed && self.has_room() && self.full().is_none() {
             self.missed = false;
             self.compare_anew();
@@ -422,7 +429,7 @@ impl Core {
                 self.receive_bundle(now, me, message);
             }
         }
-        self.disk.append(&mut self.acceptor, || self.outbox.entries(), now);
+        self.disk.append(&mut self.acceptor, || self.torn.entries().chain(self.outbox.entries()).collect(), now);
         let stamp = self.stamp(now);
         // Who leaves may not come back to it.
         let is_leaving = self.is_retiring || self.closing.is_some();
@@ -608,6 +615,8 @@ impl Core {
     pub(super) fn finish(mut self) {
         self.peers.values_mut().for_each(Peer::stop_comparing);
         self.tell_what_stays();
+        self.note_mended();
+        self.torn = TornCopies::default();
         self.disk.append_last(&mut self.acceptor);
         let closing = self.closing.take();
         // The journal's thread ends here, after everything that was submitted.

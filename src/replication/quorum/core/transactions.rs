@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::gaps::Group;
 use super::tasks::Task;
 use super::{Core, Effect};
 use crate::clock::Now;
 use crate::replication::quorum::core::clients::{Client, Reply};
-use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, Commit, OpId, Refusal};
+use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, Gap, OpId, Refusal};
 use crate::replication::wire::Batch;
 use crate::store::replicator::{Decision, Op, Rejection};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transacted, Transaction};
@@ -188,6 +189,9 @@ impl Core {
             let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why };
             return self.send_bundle(now, from, BundleMessage { shard, body });
         }
+        if let BundleBody::Learn(bundle) = &body {
+            self.settle_beneath(now, bundle);
+        }
         // Closed between two looks: as good as lost, and asked again.
         let Ok(Some(stored)) = self.stored_all(now, &shard, &keys) else { return };
         let answer = match body {
@@ -216,17 +220,14 @@ impl Core {
     /// A bundle that is settled becomes the rows of its keys, and then its client is told.
     pub(super) fn on_settled(&mut self, now: Now, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
         self.claims.release(bundle.ballot);
+        self.settle_beneath(now, &bundle);
         let keys: Vec<Key> = bundle.keys().cloned().collect();
         let fits = self.fits(&bundle.shard, ops(&bundle)) || self.acceptor.lying(&bundle.shard, bundle.id).is_some();
         match self.stored_all(now, &bundle.shard, &keys) {
             // Closed between two looks: it is opened again.
             Ok(None) => return self.settle_bundle(now, bundle, ended),
             // A client waits until it can see its own here.
-            Ok(Some(stored)) if ended.is_some() || (fits && self.has_room()) => {
-                if let Some(commits) = self.acceptor.settle(now, bundle, &stored) {
-                    self.take(now, commits.map(Effect::Together));
-                }
-            }
+            Ok(Some(stored)) if ended.is_some() || (fits && self.has_room()) => self.take_bundle(now, bundle, &stored),
             // What is not taken in now comes when rows are compared.
             _ => self.missed = true,
         }
@@ -235,6 +236,31 @@ impl Core {
             let sealed = self.acceptor.after_all(Effect::Answer(id, transacted));
             self.take(now, sealed);
         }
+    }
+
+    /// Settles what a chosen bundle was built on, where word of that is still on its way. So it leaves no gap.
+    fn settle_beneath(&mut self, now: Now, chosen: &Bundle) {
+        for beneath in self.acceptor.known_beneath_all(chosen) {
+            self.on_settled(now, beneath, None);
+        }
+    }
+
+    /// Has the records of a settled bundle take the places of `stored`, once they are on the disk.
+    fn take_bundle(&mut self, now: Now, bundle: Bundle, stored: &[Stored]) {
+        let shard = bundle.shard.clone();
+        let again = self.acceptor.lying(&shard, bundle.id).filter(|lying| lying.ballot > bundle.ballot);
+        let whole: Vec<Ballot> = again.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
+        let mut parts = bundle.records.iter().zip(stored);
+        let may_leave_gap = parts.any(|((_, record), stored)| !Gap::left_by(record, stored, &whole).is_empty());
+        let commits = match self.acceptor.settle(now, bundle, stored) {
+            Some(commits) => commits,
+            // Its records have come one by one, each with a gap that names it.
+            None if self.torn.has(&shard) => self.acceptor.after_all(Vec::new()),
+            None => return,
+        };
+        let noted = may_leave_gap.then(|| self.expect_gap(&shard));
+        let group = commits.map(|commits| Effect::Together(Group { shard, commits, whole, may_leave_gap }));
+        self.take(now, group.not_before(noted.unwrap_or_default()));
     }
 
     /// What the shard file holds of each key. That is settled, even where the journal of the time before a restart left it open.
@@ -247,17 +273,6 @@ impl Core {
             all.push(stored);
         }
         Ok(Some(all))
-    }
-
-    /// Records that were chosen as one are on this disk: makes them visible at one moment.
-    pub(super) fn commit_together(&mut self, now: Now, commits: &[Commit]) {
-        let frames: Vec<_> = commits.iter().map(|commit| self.frame(commit)).collect();
-        for subscriber in self.handles.subscribers.read().iter() {
-            subscriber.on_commit_together(&frames);
-        }
-        for commit in commits {
-            self.committed(now, commit);
-        }
     }
 }
 

@@ -3,9 +3,10 @@
 use super::{Core, Effect, PULLS_MAX};
 use crate::clock::Now;
 use crate::replication::register::{Address, Body, Commit, Learned, Lineage, Message, OpId, Record, Refusal, Sealed};
+use crate::replication::wire::ROWS_BYTES_PER_ANSWER;
 use crate::store::replicator::{Decision, Frame};
 use crate::store::{Stored, StoredRow};
-use crate::types::{Ballot, NodeId, ShardId};
+use crate::types::{Ballot, Key, NodeId, ShardId};
 
 impl Core {
     /// What a message to the acceptor or learner of this node comes to.
@@ -41,7 +42,7 @@ impl Core {
                 self.pass_on(now, from, &address, ballot);
                 return match self.acceptor.on_commit(&address, ballot, stored) {
                     Learned::Known => {}
-                    Learned::Commit(commit) => self.take(now, commit.map(Effect::Commit)),
+                    Learned::Commit(commit) => self.take_commit(now, commit, stored),
                     // What cannot be stored must not be heaped up in memory either.
                     Learned::Missing if !self.has_room() => self.missed = true,
                     // It may be a deletion, but none that would free anything.
@@ -124,7 +125,10 @@ impl Core {
 
     fn on_pull(&mut self, now: Now, from: usize, address: Address, ballot: Ballot, stored: &Stored) {
         match stored.row.as_ref().filter(|row| row.ballot >= ballot) {
-            Some(row) => self.send(now, from, chosen(address, row)),
+            Some(row) => {
+                let body = Body::Chosen { record: self.acceptor.record_of(&address, row.clone()) };
+                self.send(now, from, Message { address, body });
+            }
             // Deleted since, and forgotten: that is for the next comparison to tell.
             None if stored.ballot() >= ballot => {}
             // Chosen, but not on this disk yet: answered when it is.
@@ -143,16 +147,33 @@ impl Core {
         if pulling.is_empty() {
             self.pulls.remove(address);
         }
-        let row = StoredRow { op: record.op.clone(), upd: record.upd, ballot: record.ballot };
         for to in answered {
-            self.send(now, to, chosen(address.clone(), &row));
+            self.send(now, to, Message { address: address.clone(), body: Body::Chosen { record: record.clone() } });
         }
+    }
+
+    /// Rows for a peer, with the lineages that tell it whether they leave a gap. Of a row that was written over since it was read,
+    /// only the newer one's is known.
+    pub(super) fn records(&self, shard: &ShardId, rows: Vec<(Key, StoredRow)>) -> Vec<(Key, Record)> {
+        let mut room = ROWS_BYTES_PER_ANSWER;
+        let record = |(key, mut row): (Key, StoredRow)| {
+            let address = Address { shard: shard.clone(), key };
+            if self.acceptor.is_superseded(&address, row.ballot)
+                && let Ok(Some(Stored { row: Some(newer), .. })) = self.stored(&address)
+                && let Some(left) = (room + row.op.weight()).checked_sub(newer.op.weight())
+            {
+                (row, room) = (newer, left);
+            }
+            let record = self.acceptor.record_of(&address, row);
+            (address.key, record)
+        };
+        rows.into_iter().map(record).collect()
     }
 
     /// Commits a record that is chosen, from this node's own vote or from what the round brought.
     pub(super) fn learn(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) {
         match self.acceptor.on_commit(address, record.ballot, stored) {
-            Learned::Commit(commit) => self.take(now, commit.map(Effect::Commit)),
+            Learned::Commit(commit) => self.take_commit(now, commit, stored),
             Learned::Known | Learned::Missing => {
                 self.install(now, address, record, stored);
             }
@@ -161,12 +182,14 @@ impl Core {
 
     /// Takes in a record that others know to be chosen; false where it is here already.
     pub(super) fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> bool {
-        if let Some(bundle) = self.acceptor.known_beneath(address, record.ballot).cloned() {
-            // So that nobody sees this and not the rest of that.
+        let settled = self.acceptor.known_beneath(address, record.ballot).cloned().and_then(|bundle| {
+            // So that this leaves no gap.
             self.on_settled(now, bundle, None);
-        }
+            self.stored(address).ok()?
+        });
+        let stored = settled.as_ref().unwrap_or(stored);
         let commit = self.acceptor.install(now, address, record, stored);
-        commit.map(|commit| self.take(now, commit.map(Effect::Commit))).is_some()
+        commit.map(|commit| self.take_commit(now, commit, stored)).is_some()
     }
 
     pub(super) fn take(&mut self, now: Now, sealed: Sealed<Effect>) {
@@ -189,7 +212,7 @@ impl Core {
                 Err(broken) => self.broken(&broken),
             },
             Effect::Commit(commit) => self.commit(now, &commit),
-            Effect::Together(commits) => self.commit_together(now, &commits),
+            Effect::Together(group) => self.commit_together(now, &group),
             Effect::Answer(id, transacted) => self.answer(now, id, Decision::Accept(transacted)),
             Effect::Accepted(accepted) => self.accepted(now, accepted),
             Effect::Done(done) => {

@@ -32,6 +32,11 @@ impl Lineages {
         known.find(|(of, _)| *of == ballot).map(|(_, lineage)| lineage.clone()).unwrap_or_default()
     }
 
+    /// The ballot of the key's latest record that is remembered.
+    pub(super) fn latest(&self, address: &Address) -> Option<Ballot> {
+        self.young.get(address).or_else(|| self.old.get(address)).map(|(ballot, _)| *ballot)
+    }
+
     pub(super) fn remember(&mut self, address: &Address, record: &Record) {
         if let Some(known) = self.young.get_mut(address) {
             if known.0 < record.ballot {

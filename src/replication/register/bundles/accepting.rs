@@ -1,5 +1,6 @@
 //! The voting half: what lies on keys of this node, and votes for all of a bundle's keys or for none.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::heavy::journey;
@@ -183,26 +184,36 @@ impl Acceptor {
         self.bundles.by_id.get(&(shard.clone(), id)).map(|lying| &lying.bundle)
     }
 
-    /// What is known to be chosen and lies on the key below this ballot. Whatever was chosen above it was built on it.
+    /// What is known to be chosen and lies on the key up to this ballot. A chosen record of that ballot is a part of it, or
+    /// was built on it: so it is settled.
     #[must_use]
     pub fn known_beneath(&self, address: &Address, ballot: Ballot) -> Option<&Bundle> {
         let lying = self.bundles.lying_on(address)?;
-        (lying.noted.is_some() && lying.bundle.ballot < ballot).then_some(&lying.bundle)
+        (lying.noted.is_some() && lying.bundle.ballot <= ballot).then_some(&lying.bundle)
+    }
+
+    /// The same for all keys of a chosen bundle: the others that it was built on.
+    pub(in crate::replication) fn known_beneath_all(&self, chosen: &Bundle) -> Vec<Bundle> {
+        let beneath = chosen.keys().filter_map(|key| self.known_beneath(&address(&chosen.shard, key), chosen.ballot));
+        let others: BTreeMap<_, _> =
+            beneath.filter(|other| other.id != chosen.id).map(|other| (other.ballot, other)).collect();
+        others.into_values().cloned().collect()
     }
 
     /// Learns that a majority has noted the bundle: its records become those of their keys, all to be shown at once. None where
-    /// the shard has them already.
+    /// the shard has them already, or they wait for the journal.
     pub fn settle(&mut self, now: Now, bundle: Bundle, stored: &[Stored]) -> Option<Sealed<Vec<Commit>>> {
         let id = bundle.id;
         let lying = self.bundles.remove(&bundle.shard, id).filter(|lying| lying.bundle.ballot >= bundle.ballot);
         // Voted on again since, it is of that later round here.
         let (bundle, lsn) = lying.map_or((bundle, None), |lying| (lying.bundle, Some(lying.lsn)));
-        let is_new = |(key, record): &(Key, Record), stored: &Stored| {
-            stored.ballot() < record.ballot && self.voted_alone(&address(&bundle.shard, key)) < record.ballot
-        };
-        let new = bundle.records.iter().zip(stored).filter(|(part, stored)| is_new(part, stored));
+        let new = bundle.records.iter().zip(stored).filter(|(_, stored)| stored.ballot() < bundle.ballot);
         let new: Vec<_> = new.map(|(part, _)| part.clone()).collect();
-        if new.is_empty() && lsn.is_none() {
+        let is_on_its_way = |(key, _): &(Key, Record)| {
+            let pending = self.keys.get(&address(&bundle.shard, key)).and_then(|state| state.pending.as_ref());
+            pending.is_some_and(|pending| pending.chosen && pending.record.ballot >= bundle.ballot)
+        };
+        if lsn.is_none() && new.iter().all(is_on_its_way) {
             return None;
         }
         let lsn = lsn.unwrap_or_else(|| self.append(Entry::Bundled(bundle.clone())));
@@ -210,8 +221,10 @@ impl Acceptor {
         let mut commits = Vec::with_capacity(new.len());
         for (key, record) in new {
             let address = Address { shard: bundle.shard.clone(), key };
-            let pending = Pending { record: record.clone(), lsn, chosen: true, since: now.monotonic };
-            self.set_pending(&address, pending);
+            // A later vote stays. It is not shown, so the part beneath it has to be.
+            if self.voted_alone(&address) < record.ballot {
+                self.set_pending(&address, Pending { record: record.clone(), lsn, chosen: true, since: now.monotonic });
+            }
             commits.push(Commit { address, record });
         }
         Some(Sealed::new(lsn, commits))

@@ -3,6 +3,7 @@
 //! Whole clusters hardly ever come to the moments that these tests are about, and forgive much: another node has it, or it is tried
 //! again. What must not happen *yet* is looked for after something later has been answered, not after a while.
 
+mod torn;
 mod voting;
 mod vouching;
 mod waiting;

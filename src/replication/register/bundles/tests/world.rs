@@ -281,7 +281,14 @@ impl World {
         }
     }
 
+    fn settle_beneath(&mut self, n: usize, chosen: &Bundle) {
+        for beneath in self.nodes[n].acceptor.known_beneath_all(chosen) {
+            self.settle_bundle(n, beneath);
+        }
+    }
+
     fn settle_bundle(&mut self, n: usize, bundle: Bundle) {
+        self.settle_beneath(n, &bundle);
         let stored: Vec<_> = bundle.keys().map(|key| self.stored(n, key)).collect();
         let now = self.now(n);
         if let Some(commits) = self.nodes[n].acceptor.settle(now, bundle, &stored) {
@@ -440,6 +447,9 @@ impl World {
             let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Barred };
             let said = Said::Several(BundleMessage { shard: shard(), body });
             return self.network.push(self.packet(to, from, said));
+        }
+        if let BundleBody::Learn(bundle) = &message.body {
+            self.settle_beneath(to, bundle);
         }
         let all = |keys: &mut dyn Iterator<Item = &Key>| keys.map(|key| self.stored(to, key)).collect::<Vec<_>>();
         let reply = match message.body {

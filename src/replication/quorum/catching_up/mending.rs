@@ -1,0 +1,51 @@
+//! Mending a copy that may hold a part of a transaction (rule 17), and finding those that a crash left so.
+
+use std::collections::BTreeSet;
+
+use super::level;
+use super::rows::fetches_ended;
+use crate::replication::quorum::Input;
+use crate::replication::quorum::handles::{Error, Handles, blocking};
+use crate::replication::quorum::input::Mending;
+use crate::replication::register::{Bundle, Restored};
+use crate::store::Manager;
+use crate::types::ShardId;
+
+/// Fetches all that a majority has of the shard, and tells the driver when that begins and how it ends.
+pub(in crate::replication::quorum) async fn mend(shard: ShardId, handles: Handles) {
+    // Nobody listens any more only while the node stops.
+    let tell = async |step| drop(handles.inputs.send(Input::Mending(shard.clone(), step)).await);
+    // Rows that are being fetched would leave gaps for yet another fetch.
+    fetches_ended(&handles).await;
+    // The fetch begins with a question to the driver, which has heard this by the time it answers.
+    tell(Mending::Begins).await;
+    let is_held = handles.holding().is_mine(&shard);
+    let is_done = match is_held {
+        true => {
+            let fetched = level::rows_and_ballots(&shard, &handles).await;
+            fetched.inspect_err(|why| tracing::debug!(%shard, %why, "a torn copy is mended later")).is_ok()
+        }
+        // Nobody tells this node of the shard. The copy is about to be given up, or to be replicated here.
+        false => !handles.manager.exists(&shard),
+    };
+    tell(if is_done { Mending::Done } else { Mending::Failed }).await;
+}
+
+/// The copies that the journal knows to be torn, and those whose file got a part of a bundle before the journal knew it to be settled.
+pub(in crate::replication::quorum) async fn torn_at_start(restored: &Restored, manager: &Manager) -> BTreeSet<ShardId> {
+    let mut torn = restored.torn();
+    for (bundle, _) in &restored.bundles {
+        if !torn.contains(&bundle.shard) && holds_a_part(bundle, manager).await.unwrap_or(true) {
+            torn.insert(bundle.shard.clone());
+        }
+    }
+    torn
+}
+
+async fn holds_a_part(bundle: &Bundle, manager: &Manager) -> Result<bool, Error> {
+    let Some(open) = manager.find(&bundle.shard).await? else { return Ok(false) };
+    let (keys, name): (Vec<_>, _) = (bundle.keys().cloned().collect(), bundle.id);
+    let held = move || keys.iter().map(|key| Ok(open.known(key)?.ballot() >= name)).collect();
+    let held: BTreeSet<bool> = blocking(held).await?;
+    Ok(held.len() > 1)
+}

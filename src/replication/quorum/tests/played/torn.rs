@@ -1,0 +1,99 @@
+//! A node that hears of transactions out of order, or of their rows one by one (rule 17).
+
+use super::*;
+use crate::replication::register::{Bundle, BundleBody, BundleMessage};
+use crate::store::{self, PageQuery};
+use crate::types::RoundKind;
+
+/// Two transactions of `b`: the first writes `k` and `l`, the second `l` and `m`.
+fn two_transactions() -> [Bundle; 2] {
+    let mut clock = HybridClock::new(Slot::new(1).unwrap(), Duration::MAX, Ballot::ZERO);
+    let [one, two] = [(); 2].map(|()| clock.issue_for(RoundKind::Bundle, now()));
+    let part = |name, ballot, lineage: &[Ballot]| {
+        let lineage = wire::decode(&wire::encode(&lineage).unwrap()).unwrap();
+        (key(name), Record { lineage, ..record(ballot, "v") })
+    };
+    let bundle = |ballot, records| Bundle { shard: shard(), id: ballot, ballot, records };
+    [
+        bundle(one, vec![part("k", one, &[Ballot::ZERO]), part("l", one, &[Ballot::ZERO])]),
+        bundle(two, vec![part("l", two, &[one, Ballot::ZERO]), part("m", two, &[Ballot::ZERO])]),
+    ]
+}
+
+impl Played {
+    async fn join_mute(real: &Real) -> Self {
+        Self::join_as(real, 1, Role { is_mute: true, ..Role::default() }).await
+    }
+
+    fn tells_of(&self, bundle: &Bundle) {
+        let bundles = vec![BundleMessage { shard: shard(), body: BundleBody::Chosen(bundle.clone()) }];
+        let batch = Batch { epoch: self.epoch, wall: now(), correction: 0, messages: Vec::new(), bundles };
+        self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
+    }
+}
+
+impl Real {
+    /// Its keys; none where it is torn.
+    async fn listed(&self) -> Option<String> {
+        match self.node.manager.get(&shard()).await.unwrap().page(&PageQuery::prefix("")) {
+            Ok(page) => Some(page.items.iter().map(|item| item.key.as_str()).collect()),
+            Err(store::Error::Rejected(why)) if why == Rejection::torn(&shard()) => None,
+            Err(other) => panic!("{other}"),
+        }
+    }
+
+    async fn restart(self) -> Self {
+        self.node.stop().await;
+        Self::start_on(self.dir, self.membership, How::default()).await
+    }
+}
+
+/// A node that had been paused took in the later transaction first, and its lists showed half of the earlier one.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on() {
+    let (real, [one, two]) = (Real::start(first(), Vec::new()).await, two_transactions());
+    let watch = real.node.manager.feed().watch(&shard(), vec![String::new()], None, Arc::default()).unwrap();
+    let b = Played::join_mute(&real).await;
+    b.tells_of(&two);
+    real.node.has("m", "v").await;
+    assert_eq!(real.listed().await, None);
+    assert!(real.node.manager.get(&shard()).await.unwrap().copy(&|| true).is_err());
+    assert_eq!(watch.take(9, 999).unwrap().events, []);
+    b.tells_of(&one);
+    tokio::time::timeout(PATIENCE, watch.changed()).await.unwrap();
+    assert_eq!(watch.take(9, 999).unwrap().events.len(), 3);
+    assert_eq!(real.listed().await.unwrap(), "klm");
+    assert_eq!(real.restart().await.listed().await.unwrap(), "klm", "that it is mended is written down");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_stays_torn_over_a_restart_until_a_majority_has_told_its_rows() {
+    let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
+    let b = Played::join_mute(&real).await;
+    b.says(at("k"), Body::Chosen { record: record(one.ballot, "v") });
+    real.node.has("k", "v").await;
+    let real = real.restart().await;
+    assert_eq!(real.listed().await, None);
+    let _c = Played::join_as(&real, 2, Role { rows: one.records, ..Role::default() }).await;
+    real.node.manager.mended(&shard(), PATIENCE).await.unwrap();
+    assert_eq!(real.listed().await.unwrap(), "kl");
+}
+
+/// The part whose key had a later vote here was left out.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_vote_hides_no_part_of_a_transaction() {
+    let ([one, _], real) = (two_transactions(), Real::start(first(), Vec::new()).await);
+    let mut b = Played::join_mute(&real).await;
+    b.has_accepted("l", "later").await;
+    b.tells_of(&one);
+    real.node.has("k", "v").await;
+    assert_eq!(real.listed().await.unwrap(), "kl");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
+    let [one, _] = two_transactions();
+    let part = Entry::Chosen(at("k"), one.records[0].1.clone());
+    let real = Real::start(first(), vec![Entry::Bundled(one), part]).await;
+    assert!(real.node.manager.get(&shard()).await.unwrap().copy(&|| true).is_err());
+}

@@ -1,0 +1,141 @@
+//! Every history of four writes on three keys, and every way in which a copy may come by its records.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use super::*;
+use crate::clock::HybridClock;
+use crate::replication::register::Lineage;
+use crate::store::StoredRow;
+use crate::store::replicator::Op;
+use crate::types::Slot;
+
+const KEYS: usize = 3;
+const WRITES: usize = 4;
+/// The keys that one write may have.
+const SHAPES: [&[usize]; 5] = [&[0], &[1], &[0, 1], &[1, 2], &[0, 1, 2]];
+
+/// The records of one round, with their keys.
+type Write = Vec<(usize, Record)>;
+
+/// A part of the rule that is left out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    LineageIgnored,
+    ShortLineageTrusted,
+    FetchClosesItsOwnGaps,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct Copy {
+    /// How many writes are chosen.
+    chosen: usize,
+    rows: [Ballot; KEYS],
+    gaps: Gaps,
+    /// A fetch is under way, which began when so many were.
+    fetching: Option<usize>,
+}
+
+fn histories() -> impl Iterator<Item = Vec<Write>> {
+    (0..SHAPES.len().pow(WRITES as u32)).map(|mut number| {
+        let mut clock = HybridClock::new(Slot::default(), Duration::MAX, Ballot::ZERO);
+        let mut last: [(Ballot, Lineage); KEYS] = Default::default();
+        let mut write = || {
+            let keys = SHAPES[number % SHAPES.len()];
+            number /= SHAPES.len();
+            let ballot = clock.issue_for(if keys.len() == 1 { RoundKind::Single } else { RoundKind::Bundle }, 1 << 40);
+            let record = |&key: &usize| {
+                last[key] = (ballot, Lineage::on(last[key].0, &last[key].1));
+                (key, Record { ballot, upd: ballot, op: Op::Del, lineage: last[key].1.clone() })
+            };
+            keys.iter().map(record).collect()
+        };
+        (0..WRITES).map(|_| write()).collect()
+    })
+}
+
+impl Copy {
+    fn has(&self, (key, record): &(usize, Record)) -> bool {
+        self.rows[*key] >= record.ballot
+    }
+
+    fn take(&self, records: &[(usize, Record)], whole: &[Ballot], fault: Option<Fault>) -> Self {
+        let mut copy = self.clone();
+        for (key, record) in records {
+            let ballot = copy.rows[*key];
+            let stored = Stored { row: Some(StoredRow { op: Op::Del, upd: ballot, ballot }), floor: Ballot::ZERO };
+            let mut record = record.clone();
+            match fault {
+                Some(Fault::LineageIgnored) => record.lineage.0 = vec![ballot],
+                Some(Fault::ShortLineageTrusted) => record.lineage.0.push(ballot),
+                _ => {}
+            }
+            copy.gaps.open(Gap::left_by(&record, &stored, whole));
+            copy.rows[*key] = ballot.max(record.ballot);
+        }
+        copy.gaps.close(whole);
+        copy
+    }
+
+    fn next(&self, history: &[Write], fault: Option<Fault>) -> Vec<Self> {
+        let mut next = vec![Self { chosen: history.len().min(self.chosen + 1), ..self.clone() }];
+        for write in &history[..self.chosen] {
+            next.push(self.take(write, &[write[0].1.ballot], fault));
+            for (key, record) in write {
+                for remembered in 0..=record.lineage.len() {
+                    let lineage = Lineage(record.lineage.0[..remembered].to_vec());
+                    next.push(self.take(&[(*key, Record { lineage, ..record.clone() })], &[], fault));
+                }
+            }
+        }
+        // Also in the place of one that failed.
+        let mut begun = Self { fetching: Some(self.chosen), ..self.clone() };
+        begun.gaps.begin_fetch();
+        if self.fetching.is_some_and(|chosen| history[..chosen].iter().flatten().all(|part| self.has(part))) {
+            let ending = if fault == Some(Fault::FetchClosesItsOwnGaps) { &begun } else { self };
+            let mut ended = Self { fetching: None, ..ending.clone() };
+            ended.gaps.end_fetch();
+            next.push(ended);
+        }
+        next.push(begun);
+        next
+    }
+}
+
+/// How many states were looked at: an error where the last one shows a part of a transaction.
+fn search(fault: Option<Fault>) -> Result<usize, usize> {
+    let mut states = 0;
+    for history in histories() {
+        let (mut seen, mut left) = (HashSet::new(), vec![Copy::default()]);
+        while let Some(copy) = left.pop() {
+            states += 1;
+            let is_part = |write: &Write| write.iter().any(|part| copy.has(part) != copy.has(&write[0]));
+            if !copy.gaps.is_torn() && history.iter().any(is_part) {
+                return Err(states);
+            }
+            left.extend(copy.next(&history, fault).into_iter().filter(|next| seen.insert(next.clone())));
+        }
+    }
+    Ok(states)
+}
+
+#[test]
+fn a_copy_without_gaps_holds_no_part_of_a_transaction() {
+    println!("{} states", search(None).unwrap());
+    for fault in [Fault::LineageIgnored, Fault::ShortLineageTrusted, Fault::FetchClosesItsOwnGaps] {
+        println!("{fault:?}: found after {} states", search(Some(fault)).unwrap_err());
+    }
+}
+
+#[test]
+fn writes_that_overtake_each_other_need_no_fetch() {
+    for history in histories() {
+        let has_bundles = history.iter().any(|write| write.len() > 1);
+        let mut copy = Copy::default();
+        for write in history.iter().rev() {
+            copy = copy.take(write, &[write[0].1.ballot], None);
+            assert!(has_bundles || !copy.gaps.is_torn(), "single writes tear nothing");
+        }
+        assert!(!copy.gaps.is_torn(), "{history:?}");
+    }
+}
