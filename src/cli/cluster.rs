@@ -96,7 +96,8 @@ EXAMPLES
     /// Let this node decide alone, where a majority is lost for good
     ///
     /// Use it on one node only, the one that has the newest data, while the lost ones are down. Acknowledged writes that only
-    /// they had are lost. Nodes that come back later join as observers: `cluster add` gives them their vote.
+    /// they had are lost. If this node was catching up (`outrigger_torn_shards`), so may be a part of a transaction.
+    /// Nodes that come back later join as observers: `cluster add` gives them their vote.
     Recover {
         /// Yes, acknowledged writes may be lost
         #[arg(long, required = true)]

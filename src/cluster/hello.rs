@@ -19,7 +19,9 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// What this program speaks.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: 1, max: 1 };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: 1, max: 2 };
+/// From this version on a ballot tells its kind, and a row comes with its lineage: gaps can be told (rule 17).
+pub(crate) const VERSION_WITH_GAPS: u16 = 2;
 
 /// The protocol versions that a program speaks, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -388,7 +390,7 @@ mod tests {
     #[test]
     fn every_difference_is_refused_with_both_values() {
         let cases: [(String, &[&str]); 7] = [
-            (refused(|h| h.versions = Versions { min: 2, max: 3 }), &["2 to 3", "1 to 1"]),
+            (refused(|h| h.versions = Versions { min: 3, max: 4 }), &["3 to 4", "1 to 2"]),
             (refused(|h| h.cluster = "green".into()), &["\"green\"", "\"blue\""]),
             (refused(|h| h.voters = nodes(&["a", "b", "x"])), &["[a, b, x]", "[a, b, c]"]),
             (refused(|h| h.voters = nodes(&["b"])), &["[b]", "[a, b, c]"]),

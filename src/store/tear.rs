@@ -25,7 +25,7 @@ impl Tear {
     }
 
     pub(crate) fn is_waited_for(&self) -> bool {
-        self.state.torn.is_waited_for()
+        self.state.torn.is_waited_for() || self.feed.is_watched(&self.state.id)
     }
 }
 

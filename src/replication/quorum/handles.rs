@@ -42,8 +42,8 @@ pub(super) struct Handles {
     pub(super) progress: watch::Sender<Option<ChangeStatus>>,
     /// Held by the comparison that fetches rows.
     pub(super) fetching: Arc<tokio::sync::Mutex<()>>,
-    /// How many fetch some at this moment: peers that ask what is here wait for them.
-    pub(super) fetches: watch::Sender<usize>,
+    /// The shard of each that fetches some at this moment: peers that ask what is here wait for them.
+    pub(super) fetches: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
     pub(super) lost: watch::Sender<BTreeSet<ShardId>>,
     /// The shards whose digests may be wrong.
@@ -70,6 +70,11 @@ impl Handles {
             Ok(asked) => asked?.ok_or(let_go),
             Err(_) => Err(Error::Unsettled),
         }
+    }
+
+    /// For a fetch that a reader waits for: it does not wait for comparisons of everything.
+    pub(super) fn with_own_turn(&self) -> Self {
+        Self { fetching: Arc::default(), ..self.clone() }
     }
 
     /// This node's own slot, if it has one.

@@ -4,8 +4,8 @@
 //!   Core ─► Courier (one per peer, in order) ─► a call for each Piece ─► Arrivals ─► Input::Parcel ─► the peer's Core
 //! ```
 //!
-//! A parcel is a [`Batch`], encoded and decoded beside the driver. It may be lost like any other. A node that knows no pieces refuses
-//! the first, and gets the parcel in its lane, if it fits.
+//! A parcel is a [`Batch`], encoded and decoded beside the driver. It may be lost like any other. A node of protocol version 1 refuses
+//! the first piece, and gets the parcel in its lane, if it fits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -125,7 +125,7 @@ async fn meet(call: &Call, handles: &Handles) -> Result<(), Error> {
 /// Waits for rows that are being fetched: what they replace would be listed and compared in vain. The wait ends in any
 /// case, as nothing that a fetch asks for waits in turn.
 async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), Error> {
-    fetches_ended(handles).await;
+    fetches_ended(handles, None).await;
     let digest = match handles.manager.find(shard).await? {
         Some(open) => blocking(move || open.digest()).await?,
         None => Digest::new(Ballot::ZERO),

@@ -184,10 +184,8 @@ impl Feed {
 
     /// Keeps what happens in the shard from now on from its watchers, or lets them have it.
     pub(super) fn hold(&self, shard: &ShardId, is_held: bool) {
-        if self.is_recording.load(Ordering::Acquire) {
-            let bells = self.ring.lock().hold(shard, is_held);
-            bells.iter().for_each(|bell| bell.notify_one());
-        }
+        let bells = self.ring.lock().hold(shard, is_held);
+        bells.iter().for_each(|bell| bell.notify_one());
     }
 
     /// Takes in what this node accepted on its own and shows from now on, under the lock of its shard's overlay.

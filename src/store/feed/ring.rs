@@ -128,18 +128,10 @@ struct Channel {
     latest: HashMap<Key, Latest>,
     /// Every change after this number is in `events`.
     floor: u64,
-    /// Events after this number are not given out yet: they may be a part of a transaction.
-    held_after: Option<u64>,
     index: Index,
     watchers: usize,
     /// Since when nobody watches.
     idle_since: Duration,
-}
-
-impl Channel {
-    fn is_given_out(&self, number: u64) -> bool {
-        self.held_after.is_none_or(|last| number <= last)
-    }
 }
 
 /// Who has to be told of a change: watchers by prefix, prefixes by their length.
@@ -188,6 +180,8 @@ pub(super) struct Ring<B> {
     last: u64,
     channels: HashMap<ShardId, Channel>,
     watchers: HashMap<WatcherId, Watcher<B>>,
+    /// Events of these shards after this number are not given out yet: they may be a part of a transaction.
+    held_after: HashMap<ShardId, u64>,
     /// Which channel's first event is the oldest of all.
     order: VecDeque<ShardId>,
     bytes: usize,
@@ -204,6 +198,7 @@ impl<B: Clone> Ring<B> {
             last,
             channels: HashMap::new(),
             watchers: HashMap::new(),
+            held_after: HashMap::new(),
             order: VecDeque::new(),
             bytes: 0,
             prefixes: 0,
@@ -303,9 +298,14 @@ impl<B: Clone> Ring<B> {
 
     /// Holds back the shard's events from now on, or gives them out; hands back the bells of those who may have waited for that.
     pub(super) fn hold(&mut self, shard: &ShardId, is_held: bool) -> Vec<B> {
-        let Some(channel) = self.channels.get_mut(shard) else { return Vec::new() };
-        channel.held_after = is_held.then_some(self.last);
-        let waits = |watcher: &&Watcher<B>| !is_held && watcher.next.is_some() && watcher.shard == *shard;
+        match is_held {
+            true => self.held_after.insert(shard.clone(), self.last),
+            false => self.held_after.remove(shard),
+        };
+        if is_held || !self.is_watched(shard) {
+            return Vec::new();
+        }
+        let waits = |watcher: &&Watcher<B>| watcher.next.is_some() && watcher.shard == *shard;
         self.watchers.values().filter(waits).map(|watcher| watcher.bell.clone()).collect()
     }
 
@@ -441,7 +441,7 @@ impl<B: Clone> Ring<B> {
     /// Whether [`Ring::take`] has something to say.
     pub(super) fn is_pending(&self, id: WatcherId) -> bool {
         let has_next = |watcher: &Watcher<B>| {
-            watcher.next.is_some_and(|next| self.channels.get(&watcher.shard).is_none_or(|of| of.is_given_out(next)))
+            watcher.next.is_some_and(|next| self.held_after.get(&watcher.shard).is_none_or(|last| next <= *last))
         };
         self.is_closed || self.watchers.get(&id).is_none_or(|watcher| has_next(watcher) || watcher.is_lost)
     }
@@ -466,7 +466,8 @@ impl<B: Clone> Ring<B> {
         let start = channel.events.partition_point(|event| event.number < next);
         let (mut events, mut bytes, mut upto) = (Vec::new(), 0, next - 1);
         let mut rest = channel.events.range(start..).peekable();
-        let given_out = std::iter::from_fn(|| rest.next_if(|event| channel.is_given_out(event.number)));
+        let last = self.held_after.get(&watcher.shard).copied().unwrap_or(self.last);
+        let given_out = std::iter::from_fn(|| rest.next_if(|event| event.number <= last));
         for event in given_out.take(SCAN_EVENTS_MAX) {
             upto = event.number;
             if watcher.prefixes.iter().any(|prefix| event.key.as_str().starts_with(prefix.as_str())) {
@@ -478,7 +479,7 @@ impl<B: Clone> Ring<B> {
             }
         }
         watcher.next = rest.next().map(|event| event.number);
-        let more = watcher.next.is_some_and(|next| channel.is_given_out(next));
+        let more = watcher.next.is_some_and(|next| next <= last);
         Ok(Taken { events, upto: if watcher.next.is_some() { upto } else { self.last }, more })
     }
 

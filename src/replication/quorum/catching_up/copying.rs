@@ -1,7 +1,6 @@
 //! Getting a copy of each shard that is used here, keeping it in step, and giving it up once it is of no more use.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -200,9 +199,7 @@ async fn make_whole(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     let _held = handles.manager.find(shard).await.map_err(|error| no_copy(error.to_string()))?;
     let is_level = is_alone || (replicates && handles.copies.is_level.load(Ordering::Relaxed));
     if !is_level {
-        // In a turn of its own: it does not wait for comparisons of everything.
-        let handles = Handles { fetching: Arc::default(), ..handles.clone() };
-        level::rows(shard, &handles).await.map_err(|why| match why {
+        level::rows(shard, &handles.with_own_turn()).await.map_err(|why| match why {
             Rejection::NoQuorum(why) => no_copy(why),
             other => other,
         })?;

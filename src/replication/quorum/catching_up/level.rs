@@ -54,7 +54,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Wan
         match wanted {
             Wanted::Rows(shard, mut reply) => {
                 tokio::select! {
-                    done = rows(&shard, &handles) => drop(reply.send(done)),
+                    done = rows(&shard, &handles) => drop(reply.send(done.map(drop))),
                     () = reply.closed() => {}
                 }
             }
@@ -63,23 +63,8 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Wan
     }
 }
 
-/// Fetches all rows of a shard that any node acknowledged before.
-pub(super) async fn rows(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
-    told_by(shard, handles).await.map(drop)
-}
-
-/// The same, and the ballots of rows that were voted for again. Without these, the next write of each such row would seem to leave a gap.
-pub(super) async fn rows_and_ballots(shard: &ShardId, handles: &Handles) -> Result<(), Rejection> {
-    if let Some(peer) = told_by(shard, handles).await?.first()
-        && let Err(error) = With::new(peer, handles).fetch_raised(shard).await
-    {
-        tracing::debug!(%shard, %peer, %error, "ballots were not compared");
-    }
-    Ok(())
-}
-
-/// Fetches them, and returns from whom.
-async fn told_by(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeId>, Rejection> {
+/// Fetches all rows of a shard that any node acknowledged before, and returns from which peers.
+pub(super) async fn rows(shard: &ShardId, handles: &Handles) -> Result<Vec<NodeId>, Rejection> {
     settle(handles, shard.clone()).await.map_err(|error| Rejection::NoQuorum(error.to_string()))?;
     let fetch = |peer: NodeId| {
         let (handles, shard) = (handles.clone(), shard.clone());

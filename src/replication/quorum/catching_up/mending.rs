@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::level;
-use super::rows::fetches_ended;
+use super::rows::{With, fetches_ended};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Error, Handles, blocking};
 use crate::replication::quorum::input::Mending;
@@ -16,19 +16,28 @@ pub(in crate::replication::quorum) async fn mend(shard: ShardId, handles: Handle
     // Nobody listens any more only while the node stops.
     let tell = async |step| drop(handles.inputs.send(Input::Mending(shard.clone(), step)).await);
     // Rows that are being fetched would leave gaps for yet another fetch.
-    fetches_ended(&handles).await;
+    fetches_ended(&handles, Some(&shard)).await;
     // The fetch begins with a question to the driver, which has heard this by the time it answers.
     tell(Mending::Begins).await;
-    let is_held = handles.holding().is_mine(&shard);
-    let is_done = match is_held {
-        true => {
-            let fetched = level::rows_and_ballots(&shard, &handles).await;
-            fetched.inspect_err(|why| tracing::debug!(%shard, %why, "a torn copy is mended later")).is_ok()
-        }
+    if !handles.holding().is_mine(&shard) {
         // Nobody tells this node of the shard. The copy is about to be given up, or to be replicated here.
-        false => !handles.manager.exists(&shard),
+        return tell(if handles.manager.exists(&shard) { Mending::Failed } else { Mending::Done }).await;
+    }
+    let peers = match level::rows(&shard, &handles.with_own_turn()).await {
+        Ok(peers) => peers,
+        Err(why) => {
+            tracing::debug!(%shard, %why, "a torn copy is mended later");
+            return tell(Mending::Failed).await;
+        }
     };
-    tell(if is_done { Mending::Done } else { Mending::Failed }).await;
+    tell(Mending::Done).await;
+    let Some(peer) = peers.first() else {
+        return tracing::warn!(%shard, "this copy counts as it is, as there is no other; after `cluster recover` it may hold a part of a transaction");
+    };
+    // Comparisons go by versions. Each row that a missed transaction only read would leave another gap with its next write.
+    if let Err(error) = With::new(peer, &handles).fetch_raised(&shard).await {
+        tracing::debug!(%shard, %peer, %error, "ballots were not compared");
+    }
 }
 
 /// The copies that the journal knows to be torn, and those whose file got a part of a bundle before the journal knew it to be settled.

@@ -339,7 +339,9 @@ impl<'a> With<'a> {
         if buckets.is_empty() && !is_behind {
             return Ok(());
         }
-        let _fetching = Fetching::begin(&self.handles.fetches);
+        // One with a turn of its own may be fetching the same rows.
+        fetches_ended(self.handles, Some(shard)).await;
+        let _fetching = Fetching::begin(&self.handles.fetches, shard);
         // Not before: a shard that nobody stores is not made by being asked for.
         let open = self.handles.manager.get(shard).await?;
         if !buckets.is_empty() {
@@ -508,25 +510,26 @@ fn deleted_since(open: &Shard, theirs: &Versions, floor: Ballot) -> Result<Vec<K
     Ok(deleted)
 }
 
-/// Waits until no rows are being fetched, or for as long as a turn lasts.
-pub(in crate::replication::quorum) async fn fetches_ended(handles: &Handles) {
+/// Waits until no rows are being fetched, of this shard or of any, or for as long as a turn lasts.
+pub(in crate::replication::quorum) async fn fetches_ended(handles: &Handles, of: Option<&ShardId>) {
     let mut fetches = handles.fetches.subscribe();
-    let _ = tokio::time::timeout(TURN_MAX, fetches.wait_for(|fetches| *fetches == 0)).await;
+    let have_ended = |shards: &Vec<ShardId>| of.map_or(shards.is_empty(), |of| !shards.contains(of));
+    let _ = tokio::time::timeout(TURN_MAX, fetches.wait_for(have_ended)).await;
 }
 
 /// Lasts as long as rows are fetched.
-struct Fetching(watch::Sender<usize>);
+struct Fetching(watch::Sender<Vec<ShardId>>, ShardId);
 
 impl Fetching {
-    fn begin(fetches: &watch::Sender<usize>) -> Self {
-        fetches.send_modify(|fetches| *fetches += 1);
-        Self(fetches.clone())
+    fn begin(fetches: &watch::Sender<Vec<ShardId>>, shard: &ShardId) -> Self {
+        fetches.send_modify(|shards| shards.push(shard.clone()));
+        Self(fetches.clone(), shard.clone())
     }
 }
 
 impl Drop for Fetching {
     fn drop(&mut self) {
-        self.0.send_modify(|fetches| *fetches -= 1);
+        self.0.send_modify(|shards| drop(shards.extract_if(.., |shard| *shard == self.1).next()));
     }
 }
 

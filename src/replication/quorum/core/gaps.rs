@@ -3,25 +3,30 @@
 //! A record is looked at twice. When it goes to the journal: if it may leave a gap, that is written down with it, for a restart. And
 //! when it becomes visible: mostly what it builds on has done so meanwhile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 
 use super::{Core, Effect};
 use crate::clock::Now;
+use crate::cluster::hello::{VERSION_WITH_GAPS, Versions};
 use crate::replication::quorum::catching_up::mending::mend;
 use crate::replication::quorum::input::Mending;
 use crate::replication::register::{Commit, Entry, Gap, Gaps, Lsn, Sealed};
 use crate::store::{Stored, Tear};
-use crate::types::{Ballot, ShardId};
+use crate::types::{Ballot, NodeId, ShardId};
 
 /// How long the bundles that a gap names may take to come by themselves.
 const COMES_WITHIN: Duration = Duration::from_millis(200);
-/// How long after a failed fetch the next one begins.
-const RETRY: Duration = Duration::from_millis(250);
+/// How long after a failed fetch the next one begins, at first and at most.
+const RETRY_MIN: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(3);
 /// Shards that are fetched at once, and as many again that a reader waits for.
 const FETCHES_MAX: usize = 2;
+
+/// The same with those that are mended, and whose ballots are still being compared.
+const TASKS_MAX: usize = 8;
 
 /// Chosen records of one shard that become visible at one moment.
 #[derive(Debug)]
@@ -40,6 +45,8 @@ pub(super) struct TornCopies {
     fetches: JoinSet<()>,
     /// How many of them have not told of their end.
     fetching: usize,
+    /// Connected nodes whose every fourth write would look like a part of a transaction.
+    older: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -52,9 +59,19 @@ struct TornCopy {
     tear: Tear,
     is_fetching: bool,
     fetch_after: Duration,
+    retry: Duration,
 }
 
 impl TornCopies {
+    pub(super) fn meet(&mut self, node: &NodeId, speaks: Versions) {
+        self.lose(node);
+        self.older.extend((speaks.max < VERSION_WITH_GAPS).then(|| node.clone()));
+    }
+
+    pub(super) fn lose(&mut self, node: &NodeId) {
+        self.older.remove(node);
+    }
+
     /// For a journal that gives up its old segments.
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry> {
         self.by_shard.keys().map(Entry::torn)
@@ -77,17 +94,26 @@ impl TornCopy {
         self.tell_store();
     }
 
+    fn is_due(&self, now: Now) -> bool {
+        self.gaps.is_torn() && !self.is_fetching && self.fetch_after <= now.monotonic
+    }
+
     fn tell_store(&self) {
         self.tear.set(self.gaps.is_torn());
     }
 }
 
 impl Core {
+    /// The cluster's own shard has no transactions. Beside an older node, copies would be torn all the time.
+    pub(super) fn minds_gaps(&self, shard: &ShardId) -> bool {
+        !shard.is_system() && self.torn.older.is_empty()
+    }
+
     /// Has a chosen record take the place of `stored`, once it is on the disk.
     pub(super) fn take_commit(&mut self, now: Now, commit: Sealed<Commit>, stored: &Stored) {
         let mut torn = None;
         let effect = commit.map(|commit| {
-            if Gap::left_by(&commit.record, stored, &[]).is_empty() || commit.address.shard.is_system() {
+            if Gap::left_by(&commit.record, stored, &[]).is_empty() || !self.minds_gaps(&commit.address.shard) {
                 return Effect::Commit(commit);
             }
             let shard = torn.insert(commit.address.shard.clone()).clone();
@@ -112,6 +138,7 @@ impl Core {
             tear: self.handles.manager.tear(shard),
             is_fetching: false,
             fetch_after: Duration::ZERO,
+            retry: Duration::ZERO,
         })
     }
 
@@ -125,7 +152,9 @@ impl Core {
         if group.may_leave_gap {
             for Commit { address, record } in &group.commits {
                 let mut stored = self.stored(address).ok().flatten().unwrap_or_default();
-                stored.floor = self.acceptor.floor_named_by(&group.shard, record).unwrap_or(stored.floor);
+                let named =
+                    self.acceptor.floor_named_by(&group.shard, record).filter(|_| self.decides_on(&group.shard));
+                stored.floor = named.unwrap_or(stored.floor);
                 self.torn_copy(&group.shard).open(now, Gap::left_by(record, &stored, &group.whole));
             }
         }
@@ -148,17 +177,17 @@ impl Core {
         match step {
             Mending::Begins => return copy.gaps.begin_fetch(),
             Mending::Done => copy.gaps.end_fetch(),
-            Mending::Failed => {}
+            Mending::Failed => copy.retry = (copy.retry * 2).clamp(RETRY_MIN, RETRY_MAX),
         }
         copy.tell_store();
         copy.is_fetching = false;
         copy.fetch_after = match step {
-            Mending::Failed => now.monotonic + RETRY,
+            Mending::Failed => now.monotonic + copy.retry,
             _ if copy.gaps.has_unknown() => now.monotonic,
             _ => now.monotonic + COMES_WITHIN,
         };
         self.torn.fetching -= 1;
-        self.begin_fetches(now);
+        self.begin_fetches(now, FETCHES_MAX, |_| true);
     }
 
     /// Has it written down which copies are mended.
@@ -172,16 +201,23 @@ impl Core {
     }
 
     /// Has what a majority holds fetched for copies whose gaps do not close by themselves.
-    pub(super) fn begin_fetches(&mut self, now: Now) {
-        let TornCopies { by_shard, fetches, fetching } = &mut self.torn;
+    pub(super) fn mend_torn(&mut self, now: Now) {
+        self.begin_fetches(now, 2 * FETCHES_MAX, Tear::is_waited_for);
+        self.begin_fetches(now, FETCHES_MAX, |_| true);
+    }
+
+    fn begin_fetches(&mut self, now: Now, fetches_max: usize, is_meant: impl Fn(&Tear) -> bool) {
+        let reachable = self.reachable();
+        let TornCopies { by_shard, fetches, fetching, .. } = &mut self.torn;
         while fetches.try_join_next().is_some() {}
-        for (shard, copy) in by_shard {
-            let has_turn = *fetching < if copy.tear.is_waited_for() { 2 * FETCHES_MAX } else { FETCHES_MAX };
-            let is_due = copy.gaps.is_torn() && !copy.is_fetching && copy.fetch_after <= now.monotonic;
-            if has_turn && is_due && self.proposer.find_quorum(shard).is_ok() {
-                (copy.is_fetching, *fetching) = (true, *fetching + 1);
-                fetches.spawn(mend(shard.clone(), self.handles.clone()));
-            }
+        let has_quorum = |shard| self.proposer.electors(shard).quorums.is_met(|slot| reachable.contains(&slot));
+        let due =
+            by_shard.iter_mut().filter(|(shard, copy)| copy.is_due(now) && is_meant(&copy.tear) && has_quorum(*shard));
+        for (shard, copy) in
+            due.take(fetches_max.saturating_sub(*fetching).min(TASKS_MAX.saturating_sub(fetches.len())))
+        {
+            (copy.is_fetching, *fetching) = (true, *fetching + 1);
+            fetches.spawn(mend(shard.clone(), self.handles.clone()));
         }
     }
 }

@@ -27,6 +27,7 @@ impl Core {
         let Ok(hello) = Hello::decode(hello) else { return };
         self.connected.insert(node.clone(), hello.storage_id);
         self.handles.greeter.met(node, hello.storage_id, hello.is_new);
+        self.torn.meet(node, hello.versions);
         self.configuration.reconnected(node);
         self.see_epoch(now, node, hello.epoch);
         if hello.slot.is_none() {

@@ -314,6 +314,7 @@ impl Core {
                 self.connected.remove(&node);
                 self.handles.greeter.lost(&node);
                 self.handles.arrivals.forget(&node);
+                self.torn.lose(&node);
                 tracing::debug!(peer = %node, reason, "peer lost");
                 let Some(index) = index else { return };
                 self.note_votes();
@@ -387,7 +388,7 @@ impl Core {
         }
         self.settle_stale(now);
         self.note_mended();
-        self.begin_fetches(now);
+        self.mend_torn(now);
         if self.missed && self.has_room() && self.full().is_none() {
             self.missed = false;
             self.compare_anew();

@@ -204,7 +204,7 @@ impl Core {
                 self.learn(now, &address, record, stored);
             }
             Task::Bundle { epoch, .. } if epoch != self.membership().epoch() => {}
-            Task::Bundle { from, message, .. } => self.on_bundle(now, from, message),
+            Task::Bundle { from, address, message, .. } => self.on_bundle(now, from, address, message),
             Task::Settle { bundle, ended, .. } => self.on_settled(now, bundle, ended),
             Task::Accept { address, op, id } => self.write_down(now, &address, op, id, stored),
             Task::Install(address, record) => {

@@ -100,9 +100,9 @@ impl Core {
     }
 
     fn settle_bundle(&mut self, now: Now, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
-        let Some(key) = bundle.keys().next().cloned() else { return };
-        let address = Address { shard: bundle.shard.clone(), key };
-        self.run(now, Task::Settle { address, bundle, ended });
+        if let Some(task) = settling(bundle, ended) {
+            self.run(now, task);
+        }
     }
 
     pub(super) fn send_bundle(&mut self, now: Now, to: usize, message: BundleMessage) {
@@ -172,7 +172,7 @@ impl Core {
     }
 
     /// What this node's acceptor says to it.
-    pub(super) fn on_bundle(&mut self, now: Now, from: usize, message: BundleMessage) {
+    pub(super) fn on_bundle(&mut self, now: Now, from: usize, address: Address, message: BundleMessage) {
         let (ballot, keys, asked_bytes) = (message.ballot(), message.keys(), message.weight());
         let BundleMessage { shard, body } = message;
         let refusal = match &body {
@@ -192,15 +192,22 @@ impl Core {
         if let BundleBody::Learn(bundle) = &body {
             self.settle_beneath(now, bundle);
         }
-        // Closed between two looks: as good as lost, and asked again.
-        let Ok(Some(stored)) = self.stored_all(now, &shard, &keys) else { return };
+        let epoch = self.membership().epoch();
+        let stored = match self.stored_all(now, &shard, &keys) {
+            Ok(Some(stored)) => stored,
+            // Memory knows its first key, and only the closed file another.
+            Ok(None) => {
+                return self.park(now, Task::Bundle { from, epoch, address, message: BundleMessage { shard, body } });
+            }
+            // As good as lost, and asked again.
+            Err(_) => return,
+        };
         let answer = match body {
             BundleBody::Accept(bundle) => self.acceptor.on_accept_all(now, bundle, &stored),
             BundleBody::Learn(bundle) => self.acceptor.on_learn(now, &bundle, &stored),
             BundleBody::Read { round, .. } => Ok(self.acceptor.on_read_all(&shard, round, &keys, &stored)),
             _ => self.acceptor.on_prepare_all(now, &shard, ballot, &keys, &stored),
         };
-        let epoch = self.membership().epoch();
         match answer {
             Ok(answer) => {
                 let answer = answer.map(|body| {
@@ -224,8 +231,8 @@ impl Core {
         let keys: Vec<Key> = bundle.keys().cloned().collect();
         let fits = self.fits(&bundle.shard, ops(&bundle)) || self.acceptor.lying(&bundle.shard, bundle.id).is_some();
         match self.stored_all(now, &bundle.shard, &keys) {
-            // Closed between two looks: it is opened again.
-            Ok(None) => return self.settle_bundle(now, bundle, ended),
+            // Memory knows its first key, and only the closed file another.
+            Ok(None) => return settling(bundle, ended).into_iter().for_each(|task| self.park(now, task)),
             // A client waits until it can see its own here.
             Ok(Some(stored)) if ended.is_some() || (fits && self.has_room()) => self.take_bundle(now, bundle, &stored),
             // What is not taken in now comes when rows are compared.
@@ -251,7 +258,8 @@ impl Core {
         let again = self.acceptor.lying(&shard, bundle.id).filter(|lying| lying.ballot > bundle.ballot);
         let whole: Vec<Ballot> = again.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
         let mut parts = bundle.records.iter().zip(stored);
-        let may_leave_gap = parts.any(|((_, record), stored)| !Gap::left_by(record, stored, &whole).is_empty());
+        let may_leave_gap = self.minds_gaps(&shard)
+            && parts.any(|((_, record), stored)| !Gap::left_by(record, stored, &whole).is_empty());
         let commits = match self.acceptor.settle(now, bundle, stored) {
             Some(commits) => commits,
             // Its records have come one by one, each with a gap that names it.
@@ -278,4 +286,9 @@ impl Core {
 
 fn ops(bundle: &Bundle) -> impl Iterator<Item = &Op> {
     bundle.records.iter().map(|(_, record)| &record.op)
+}
+
+fn settling(bundle: Bundle, ended: Option<(OpId, Transacted)>) -> Option<Task> {
+    let address = Address { shard: bundle.shard.clone(), key: bundle.keys().next()?.clone() };
+    Some(Task::Settle { address, bundle, ended })
 }

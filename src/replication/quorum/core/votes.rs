@@ -95,7 +95,7 @@ impl Core {
         (self.disk.blocked().is_some() || self.is_overloaded()).then_some(Refusal::Full)
     }
 
-    fn decides_on(&self, shard: &ShardId) -> bool {
+    pub(super) fn decides_on(&self, shard: &ShardId) -> bool {
         self.me.is_some_and(|me| self.proposer.electors(shard).replicas.contains(&me))
     }
 

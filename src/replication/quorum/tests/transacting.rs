@@ -98,3 +98,22 @@ async fn observers_hear_of_each_other_s_transactions() {
     });
     told.await.expect("told at once");
 }
+
+/// Where memory knew the first key and only a closed file the second, a replica gave no answer. Told that the bundle was chosen, it
+/// went round in circles until its stack was full.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
+    let mut cluster = Cluster::start().await;
+    cluster.join_apart().await;
+    cluster.nodes[0].accepted("known", Update::put("v".into())).await;
+    for node in &cluster.nodes[1..] {
+        node.has("known", "v").await;
+        node.manager.close_shard(&node.manager.get(&shard()).await.unwrap()).await.unwrap();
+    }
+    let put = cluster.nodes[0].puts_both(["known", "new"], "w", PATIENCE).await;
+    assert!(matches!(put, Decision::Accept(_)), "{put:?}");
+    for node in &cluster.nodes {
+        let is_there = async || node.manager.known(&shard(), &key("new")).unwrap().is_some_and(|new| new.row.is_some());
+        until("it is everywhere", is_there).await;
+    }
+}

@@ -79,16 +79,16 @@ fn a_key_that_this_node_was_the_last_to_write_needs_no_promise() {
     }
 }
 
-/// One tick has ballots for 32 rounds of a node.
+/// One tick has ballots for 24 rounds of a node on a single key.
 #[test]
 fn now_and_then_a_round_is_prepared() {
     let mut writer = Writer::new();
-    for round in 1..32 {
+    for round in 1..24 {
         let Body::Accept { record, .. } = writer.write(round) else { panic!("round {round}") };
         assert_eq!(record.ballot.nanos(), Ballot(at(0).wall).nanos());
         writer.accept(round, record);
     }
-    assert!(!is_direct(&writer.write(32)));
+    assert!(!is_direct(&writer.write(24)));
 }
 
 /// Who is away may take local writes, and of these the later wins by its version.

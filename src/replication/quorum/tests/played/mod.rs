@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::cluster::change::VoterChange;
-use crate::cluster::hello::Hello;
+use crate::cluster::hello::{Hello, Versions};
 use crate::cluster::memory::{PeerMemory, Remembered};
 use crate::replication::quorum::voters::installed::configuration_address;
 use crate::replication::register::{Body, Message};
@@ -88,6 +88,8 @@ impl Real {
 #[derive(Clone, Default)]
 struct Role {
     is_new: bool,
+    /// It speaks protocol version 1 alone.
+    is_older: bool,
     /// It can answer nothing at first.
     is_mute: bool,
     /// It answers nothing yet.
@@ -198,7 +200,7 @@ impl Played {
         let epoch = real.membership.epoch();
         let greeted = Arc::<Mutex<Option<Hello>>>::default();
         let hello = Hello {
-            versions: PROTOCOL_VERSIONS,
+            versions: if role.is_older { Versions { min: 1, max: 1 } } else { PROTOCOL_VERSIONS },
             cluster: "test".to_owned(),
             node: node(NAMES[n]),
             boot: 1,

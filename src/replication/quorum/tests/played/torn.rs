@@ -97,3 +97,13 @@ async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
     let real = Real::start(first(), vec![Entry::Bundled(one), part]).await;
     assert!(real.node.manager.get(&shard()).await.unwrap().copy(&|| true).is_err());
 }
+
+/// Its single writes have ballots of every kind, and its rows no lineages.
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_go_on_beside_a_node_of_protocol_version_1() {
+    let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
+    let b = Played::join_as(&real, 1, Role { is_mute: true, is_older: true, ..Role::default() }).await;
+    b.says(at("k"), Body::Chosen { record: record(one.ballot, "v") });
+    real.node.has("k", "v").await;
+    assert_eq!(real.listed().await.unwrap(), "k");
+}
