@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use quick_cache::sync::{Cache, DefaultLifecycle};
-use quick_cache::{Equivalent, Weighter};
+use quick_cache::{Equivalent, OptionsBuilder, Weighter};
 
 use super::replicator::Op;
 use super::rows::StoredRow;
@@ -30,6 +30,8 @@ pub(super) const CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 192;
 /// Sizes the tables; only an estimate.
 const ENTRY_BYTES_USUAL: usize = 512;
+/// So a row of a quarter of the cache is never kept: it would push out too many others.
+const PARTS_MIN: usize = 4;
 
 /// So little stays when the cache is cleared: an idle node looks at a few rows of its own all the time.
 const WEIGHT_KEPT: u64 = 64 * 1024;
@@ -73,15 +75,17 @@ pub(super) struct RowCache {
     /// Changed only to put an empty one in its place: it keeps its tables when it is cleared, and they are nearly half of it.
     rows: RwLock<Rows>,
     bytes_max: usize,
+    parts: usize,
     editions: AtomicU64,
 }
 
 type Rows = Cache<Place, Option<StoredRow>, Weigh, Seeded, DefaultLifecycle<Place, Option<StoredRow>>>;
 
 impl RowCache {
-    /// One that holds about so many bytes.
-    pub(super) fn new(bytes_max: usize) -> Self {
-        Self { rows: RwLock::new(empty(bytes_max)), bytes_max, editions: AtomicU64::new(0) }
+    /// One that holds about so many bytes, of rows whose key and value have up to `row_bytes_max`.
+    pub(super) fn new(bytes_max: usize, row_bytes_max: usize) -> Self {
+        let parts = parts(bytes_max, row_bytes_max, std::thread::available_parallelism().map_or(1, usize::from));
+        Self { rows: RwLock::new(empty(bytes_max, parts)), bytes_max, parts, editions: AtomicU64::new(0) }
     }
 
     /// One that no entry has yet.
@@ -107,17 +111,28 @@ impl RowCache {
         if self.rows.read().weight() < WEIGHT_KEPT {
             return;
         }
-        let new = empty(self.bytes_max);
+        let new = empty(self.bytes_max, self.parts);
         let old = std::mem::replace(&mut *self.rows.write(), new);
         // Takes its time: nobody waits for it.
         drop(old);
     }
 }
 
-fn empty(bytes_max: usize) -> Rows {
+/// Into how many parts the cache is cut, each with a lock of its own: a power of two. A part takes no row that would fill more than
+/// 97 % of it, so there are four for each core only where that leaves room for the largest.
+fn parts(bytes_max: usize, row_bytes_max: usize, cores: usize) -> usize {
+    let fitting = bytes_max / 100 * 96 / row_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES);
+    (4 * cores).next_power_of_two().min(1 << fitting.max(PARTS_MIN).ilog2())
+}
+
+fn empty(bytes_max: usize, parts: usize) -> Rows {
     let weight = u64::try_from(bytes_max).unwrap_or(u64::MAX);
     let items = (bytes_max / ENTRY_BYTES_USUAL).max(1);
-    Cache::with(items, weight, Weigh, Seeded::default(), DefaultLifecycle::default())
+    match OptionsBuilder::new().shards(parts).estimated_items_capacity(items).weight_capacity(weight).build() {
+        Ok(options) => Cache::with_options(options, Weigh, Seeded::default(), DefaultLifecycle::default()),
+        // Only options without a weight are refused.
+        Err(_) => Cache::with(items, weight, Weigh, Seeded::default(), DefaultLifecycle::default()),
+    }
 }
 
 /// A value that came over a socket may be a part of what was read there, and would keep all of it.
@@ -160,11 +175,12 @@ impl<const N: usize> AsRef<[u8]> for Inline<N> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::Ballot;
 
     /// An idle node kept the tables of a full cache, some 20 MiB.
     #[test]
     fn a_cache_that_was_cleared_is_as_small_as_a_new_one() {
-        let cache = RowCache::new(1 << 20);
+        let cache = RowCache::new(1 << 20, 1 << 10);
         let table_bytes = || cache.rows.read().memory_used().total();
         let (new, edition) = (table_bytes(), cache.new_edition());
         for n in 0..20_000 {
@@ -185,6 +201,20 @@ mod tests {
         for length in 0..600 {
             let value: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
             assert_eq!(copy(&value), value);
+        }
+    }
+
+    /// With 64 cores, values above 124 KiB were read from SQLite each time.
+    #[test]
+    fn the_largest_row_is_kept_however_many_cores_there_are() {
+        let place = Place(Edition(0), Key::parse("k").unwrap());
+        for (cores, bytes) in [(1, 1 << 20), (16, 1 << 20), (192, 1 << 20), (2, 6 << 20)] {
+            let rows = empty(CACHE_BYTES_MAX, parts(CACHE_BYTES_MAX, bytes + 1, cores));
+            rows.insert(
+                place.clone(),
+                Some(StoredRow { op: Op::Put(vec![0; bytes].into()), upd: Ballot(1), ballot: Ballot(1) }),
+            );
+            assert!(rows.get(&place).is_some(), "{cores} cores");
         }
     }
 }

@@ -50,7 +50,10 @@ pub(super) enum Opener {
 impl Core {
     pub(super) fn new(config: StoreConfig, clock: Arc<dyn Clock>) -> Self {
         Self {
-            cache: Arc::new(RowCache::new(config.cache_bytes_max)),
+            cache: Arc::new(RowCache::new(
+                config.cache_bytes_max,
+                config.key_bytes_max.saturating_add(config.value_bytes_max),
+            )),
             shared: Arc::new(Shared::new(config, clock)),
             states: RwLock::default(),
             open: RwLock::default(),

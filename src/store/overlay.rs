@@ -551,7 +551,7 @@ mod tests {
     use crate::types::{ShardId, Value};
 
     fn overlay() -> Overlay {
-        Overlay::new(Arc::default(), Arc::new(RowCache::new(1 << 20)), false)
+        Overlay::new(Arc::default(), Arc::new(RowCache::new(1 << 20, 1 << 10)), false)
     }
 
     fn frame(name: &str, ballot: i64) -> Frame {
