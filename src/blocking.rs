@@ -8,6 +8,7 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
 thread_local! {
@@ -44,6 +45,15 @@ pub fn owing<T>(work: impl FnOnce() -> T) -> (T, Duration) {
 /// Does some work where it may block, from now on, whether or not anybody waits for it.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     if is_inline() { tokio::spawn(timed(work)) } else { tokio::task::spawn_blocking(work) }
+}
+
+/// Does long work that borrows from its task. Another thread serves the other tasks meanwhile, where the runtime has threads.
+pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
+    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
 }
 
 /// Does some work of a [`Worker`], here; returns once the time that it takes has passed.

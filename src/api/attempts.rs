@@ -12,14 +12,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::sync::MutexGuard;
-
 use super::access::Want;
+use super::budget::{Deadline, Slice, Stop};
 use super::command::{Address, Consistency, Get, Write};
-use super::edit::{ATTEMPTS_MAX, contended};
+use super::edit::{ATTEMPTS_MAX, given_up};
 use super::error::ApiError;
 use super::guest::Guest;
 use super::scratch::{Scratch, Version, unchanged_since};
+use super::turns::Turn;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX, Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Key, ShardId};
@@ -48,9 +48,8 @@ pub(super) struct Attempts<'a> {
     /// The rows are those of one moment, by a quorum.
     is_proved: bool,
     made: usize,
-    started: Duration,
-    within: Duration,
-    _turns: Vec<MutexGuard<'a, ()>>,
+    pub(super) deadline: Deadline,
+    _turns: Vec<Turn<'a>>,
 }
 
 impl Guest {
@@ -65,15 +64,20 @@ impl Guest {
             return Err(InvalidTransaction::TooManyKeys(keys.len()).into());
         }
         self.check(Want::Read(&shard))?;
-        let (started, within) = (self.monotonic(), self.timeout(None));
+        let deadline = self.deadline(self.timeout(None));
         let addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
         // Changes of the same keys by this node would only come too late for each other.
-        let turns = tokio::time::timeout(within, self.service().turns.of_all(addresses));
-        let _turns = turns.await.map_err(|_| contended())?;
-        let open = self.service().open_shard(&shard);
-        let known = |key: &Key| Some((key.clone(), open.as_ref()?.read(key).ok()??));
-        let rows = keys.iter().filter_map(known).collect();
-        Ok(Attempts { guest: self, shard, keys, pinned, rows, is_proved: false, made: 0, started, within, _turns })
+        let turns = tokio::time::timeout(deadline.within, self.service().turns.of_all(addresses.collect()));
+        let _turns = turns.await.map_err(|_| given_up(0, &deadline))?;
+        let (mut rows, mut slice) = (Rows::new(), Slice::default());
+        if let Some(open) = self.service().open_shard(&shard) {
+            for key in &keys {
+                let Ok(Some(row)) = open.read_elsewhere(key).await else { continue };
+                slice.pause(row.value.as_bytes().len()).await;
+                rows.insert(key.clone(), row);
+            }
+        }
+        Ok(Attempts { guest: self, shard, keys, pinned, rows, is_proved: false, made: 0, deadline, _turns })
     }
 }
 
@@ -83,9 +87,12 @@ impl Attempts<'_> {
         Scratch::new(&self.rows, self.guest.time(), self.guest.config().value_bytes_max)
     }
 
-    /// How long there is.
-    pub(super) fn left(&self) -> Duration {
-        self.within.saturating_sub(self.guest.monotonic().saturating_sub(self.started))
+    /// What to tell the client where the work on the last scratch, which is `what`, was stopped.
+    pub(super) fn stopped(&self, what: &str, stop: Stop) -> ApiError {
+        match stop {
+            Stop::Waited => given_up(self.made, &self.deadline),
+            stop => stop.error(what, self.deadline.within),
+        }
     }
 
     /// Puts what was done on the last scratch into effect.
@@ -102,11 +109,11 @@ impl Attempts<'_> {
                 return Ok(Settled::Done);
             }
         }
-        self.made += 1;
-        let left = self.left();
-        if self.made > ATTEMPTS_MAX || left.is_zero() {
-            return Err(contended());
+        if self.made >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
+            return Err(given_up(self.made, &self.deadline));
         }
+        self.made += 1;
+        let left = self.deadline.for_replicas();
         let changed = if self.is_same() {
             self.propose(transaction, left).await?
         } else {

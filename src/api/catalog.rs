@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use super::budget::Wanted;
 use super::error::ApiError;
 use super::service::Service;
-use super::work::Wanted;
 use crate::cluster::status::ShardStatus;
 use crate::store::error::Error as StoreError;
 use crate::store::{Figures, Manager};

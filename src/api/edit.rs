@@ -6,6 +6,7 @@
 //!
 //! A write that is not answered in time is not tried again: it may have been made.
 
+use super::budget::{Deadline, Stop};
 use super::command::{Address, Consistency, Get, Write};
 use super::error::ApiError;
 use super::service::Service;
@@ -33,22 +34,23 @@ struct Seen {
 
 impl Service {
     /// Replaces the value at `at` by what `edit` makes of it: linearizable, like any write. `edit` may be asked many times.
-    pub(super) async fn edit<A>(
+    pub(super) async fn edit<A, F: Future<Output = Result<Edited<A>, ApiError>>>(
         &self,
         at: Address,
-        edit: impl Fn(Option<&Value>) -> Result<Edited<A>, ApiError>,
+        edit: impl Fn(Option<Value>, Deadline) -> F,
     ) -> Result<A, ApiError> {
-        let (started, within) = (self.monotonic(), self.timeout(None));
-        let Ok(_turn) = tokio::time::timeout(within, self.turns.of(&at)).await else { return Err(contended()) };
+        let deadline = self.deadline(self.timeout(None));
+        let _turn =
+            tokio::time::timeout(deadline.within, self.turns.of(&at)).await.map_err(|_| given_up(0, &deadline))?;
         // What is not at hand is taken for absent. If it is not, the refusal says so in the time that a read would take.
         let known = self.open_shard(&at.shard).and_then(|shard| shard.read(&at.key).ok());
         let mut seen = Seen { row: known.flatten(), is_proved: false };
-        for _ in 0..ATTEMPTS_MAX {
-            let left = within.saturating_sub(self.monotonic().saturating_sub(started));
-            if left.is_zero() {
-                break;
-            }
-            let (value, answer) = match edit(seen.row.as_ref().map(|row| &row.value)) {
+        let mut made = 0;
+        while made < ATTEMPTS_MAX && !deadline.left().is_zero() {
+            made += 1;
+            let edited = edit(seen.row.as_ref().map(|row| row.value.clone()), deadline.clone()).await;
+            let left = deadline.for_replicas();
+            let (value, answer) = match edited {
                 Ok(Edited::To(value, answer)) => (value, answer),
                 Ok(Edited::Kept(answer)) if seen.is_proved => return Ok(answer),
                 Err(why) if seen.is_proved => return Err(why),
@@ -67,10 +69,14 @@ impl Service {
                 Outcome { before, .. } => seen = Seen { row: before, is_proved: true },
             }
         }
-        Err(contended())
+        Err(given_up(made, &deadline))
     }
 }
 
-pub(super) fn contended() -> ApiError {
+/// Why a change is given up after so many attempts. That the first was refused says only that this node did not know the row.
+pub(super) fn given_up(attempts: usize, deadline: &Deadline) -> ApiError {
+    if attempts < 2 {
+        return Stop::Waited.error("the command", deadline.within);
+    }
     ApiError::Busy("others change this key all the time; nothing was written, try again".to_owned())
 }

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use super::access::{Peer, Want, Who};
 use super::backup::Copied;
 use super::batch::Replaced;
+use super::budget::{Budget, Deadline, Stop};
 use super::command::{Address, Batch, BatchOp, Consistency, Get, List, Scope, Write};
 use super::edit::Edited;
 use super::error::{ApiError, Written};
@@ -81,13 +82,18 @@ impl Guest {
         self.service.monotonic()
     }
 
+    pub(super) fn deadline(&self, within: Duration) -> Deadline {
+        self.service.deadline(within)
+    }
+
     /// Does work that takes long, where it holds nobody up.
-    pub(super) async fn work<T: Send + 'static>(
+    pub(super) async fn compute<T: Send + 'static>(
         &self,
         org: &Org,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, ApiError> {
-        self.service.blocking(Some(org), move |_| Ok(work())).await
+        deadline: &Deadline,
+        work: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
+    ) -> Result<T, Stop> {
+        self.service.compute(org, deadline, work).await
     }
 
     pub(super) fn is_draining(&self) -> bool {
@@ -214,11 +220,11 @@ impl Guest {
     }
 
     /// Replaces the value at `at` by what `edit` makes of it, which is longer by `more` bytes at most: see [`Service::edit`].
-    pub(super) async fn edit<A>(
+    pub(super) async fn edit<A, F: Future<Output = Result<Edited<A>, ApiError>>>(
         &self,
         at: Address,
         more: usize,
-        edit: impl Fn(Option<&Value>) -> Result<Edited<A>, ApiError>,
+        edit: impl Fn(Option<Value>, Deadline) -> F,
     ) -> Result<A, ApiError> {
         self.begin(Want::Write(&at.shard), &at.shard.org)?;
         let more = at.key.as_str().len().saturating_add(more);
@@ -337,7 +343,7 @@ impl Guest {
         shard: &ShardId,
         prefix: String,
         bytes_max: usize,
-        is_wanted: impl Fn(&Key) -> bool + Send + 'static,
+        is_wanted: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
         self.begin(Want::Read(shard), &shard.org)?;
         self.service.keys_where(shard, prefix, bytes_max, is_wanted).await

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::budget::{Budget, Stop, Wanted};
 use super::command::{List, Scope};
 use super::error::{ApiError, Written};
 use super::fair::Place;
 use super::service::Service;
-use super::work::Wanted;
 use crate::clock::Clock;
 use crate::store::error::Error as StoreError;
 use crate::store::{CROSS_NAMESPACE_KINDS, Item, LIST_WAIT_MAX, ListQuery, Page, PageQuery, Rows, Shard, Walked};
@@ -171,28 +171,34 @@ impl Service {
         Ok(merge.finish())
     }
 
-    /// Every key of one shard that `is_wanted`, at most `bytes_max` bytes of them, as one snapshot has them.
+    /// Every key of one shard that `is_wanted`, at most `bytes_max` bytes of them, as one snapshot has them. It may take
+    /// the longest time that a request may ask for.
     pub(super) async fn keys_where(
         &self,
         shard: &ShardId,
         prefix: String,
         bytes_max: usize,
-        is_wanted: impl Fn(&Key) -> bool + Send + 'static,
+        is_wanted: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
         let Some(found) = self.find_untorn(shard).await? else { return Ok(Vec::new()) };
         let query = ListQuery { prefix, after: None, keys_only: true };
+        let within = self.config().timeout_max;
+        let deadline = self.deadline(within);
         let walk = move |wanted: &Wanted| {
-            let (mut keys, mut bytes) = (Vec::new(), 0);
+            let budget = Budget::until(deadline, wanted);
+            let (mut keys, mut bytes, mut last) = (Vec::new(), 0, Ok(false));
             found.walk(&query, |item| {
-                if is_wanted(&item.key) {
+                last = is_wanted(&item.key, &budget);
+                if last == Ok(true) {
                     bytes += item.key.as_str().len();
                     keys.push(item.key);
                 }
-                if bytes > bytes_max || !wanted.still() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if bytes > bytes_max || last.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
-            Ok((keys, bytes))
+            Ok(last.map(|_| (keys, bytes)))
         };
-        let (keys, bytes) = self.blocking(Some(&shard.org), walk).await?;
+        let (keys, bytes) =
+            self.blocking(Some(&shard.org), walk).await?.map_err(|stop| stop.error("the search for keys", within))?;
         if bytes > bytes_max {
             return Err(ApiError::TooLarge(format!("the reply would exceed {bytes_max} bytes: ask for fewer keys")));
         }

@@ -14,6 +14,7 @@ mod attempts;
 mod backlog;
 mod backup;
 mod batch;
+mod budget;
 mod catalog;
 mod clear;
 pub mod command;

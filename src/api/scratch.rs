@@ -69,6 +69,11 @@ impl Scratch {
         self.cell(key, true).now.as_ref().map(|row| row.value.clone())
     }
 
+    /// The same, to reckon what a command will cost: that makes no difference to its result.
+    pub(super) fn peek(&self, key: &Key) -> &[u8] {
+        self.cells.get(key).and_then(|cell| cell.now.as_ref()).map_or(&[], |row| row.value.as_bytes())
+    }
+
     /// Puts a value, or deletes the key, whatever is there.
     pub(super) fn put(&mut self, key: &Key, value: Option<Value>) {
         let (time, upd) = (self.time, Ballot(self.time));

@@ -13,7 +13,7 @@ use super::error::{ApiError, Written};
 use super::fair::Places;
 use super::metrics::Metrics;
 use super::room::Room;
-use super::turns::{Queues, Turns};
+use super::turns::Queues;
 use crate::clock::{Clock, OsClock};
 use crate::cluster::status::{Govern, Observe};
 use crate::store::error::Error as StoreError;
@@ -25,6 +25,8 @@ use crate::types::ShardId;
 
 /// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
 const BLOCKING_JOBS_MAX: usize = 16;
+/// The most scripts and other long computations at once. One org gets half of them.
+const COMPUTATIONS_MAX: usize = 8;
 /// How many copies of shards are on this node's disk at once; further ones wait.
 pub(super) const COPIES_MAX: usize = 2;
 /// How many large bodies are parsed at once. One org gets half of them.
@@ -66,10 +68,12 @@ pub struct Service {
     govern: Option<Arc<dyn Govern>>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) store_jobs: Places,
+    pub(super) computations: Places,
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
     pub(super) lock_queues: Queues,
-    pub(super) turns: Turns,
+    /// Of changes that are worked out here: those of one key would only come too late for each other.
+    pub(super) turns: Queues,
     draining: AtomicBool,
     in_flight: TaskTracker,
     pub(super) metrics: Metrics,
@@ -96,10 +100,11 @@ impl Service {
             govern,
             clock: OsClock::shared(),
             store_jobs: Places::new(BLOCKING_JOBS_MAX),
+            computations: Places::new(COMPUTATIONS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
-            turns: Turns::default(),
+            turns: Queues::default(),
             draining: AtomicBool::new(false),
             in_flight: TaskTracker::new(),
             metrics: Metrics::new(),

@@ -1,73 +1,82 @@
-//! Who waits for whom on this node: for a lock, and to change a value that others change.
+//! Who waits for whom on this node: for a lock, and to change a value that others change. Each key has a queue of its own, for as
+//! long as it is in use.
 
-use std::collections::{BTreeSet, HashMap};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::command::Address;
 
-/// Who waits for which lock on this node.
+/// The queues, and how many places each has.
 #[derive(Debug, Default)]
-pub(super) struct Queues(parking_lot::Mutex<HashMap<Address, Queue>>);
+pub(super) struct Queues(parking_lot::Mutex<HashMap<Address, (Queue, usize)>>);
 
 type Queue = Arc<Mutex<()>>;
 
-/// A place in the queue for one lock. Dropping it leaves the queue.
+/// A place in the queue for one key. Dropping it leaves the queue.
 pub(super) struct Place<'a> {
     queues: &'a Queues,
-    at: &'a Address,
+    at: Address,
     pub(super) queue: Queue,
 }
 
+/// The first place in a queue.
+pub(super) struct Turn<'a> {
+    _first: OwnedMutexGuard<()>,
+    _place: Place<'a>,
+}
+
 impl Queues {
-    pub(super) fn join<'a>(&'a self, at: &'a Address) -> Place<'a> {
-        let queue = Arc::clone(self.0.lock().entry(at.clone()).or_default());
-        Place { queues: self, at, queue }
+    pub(super) fn join(&self, at: &Address) -> Place<'_> {
+        let mut queues = self.0.lock();
+        let (queue, places) = queues.entry(at.clone()).or_default();
+        *places += 1;
+        Place { queues: self, at: at.clone(), queue: Arc::clone(queue) }
+    }
+
+    pub(super) async fn of(&self, at: &Address) -> Turn<'_> {
+        let place = self.join(at);
+        Turn { _first: Arc::clone(&place.queue).lock_owned().await, _place: place }
+    }
+
+    /// The turns of several keys of a shard, each given once. They are taken in key order, so that nobody waits in a circle.
+    pub(super) async fn of_all(&self, mut all: Vec<Address>) -> Vec<Turn<'_>> {
+        all.sort_by(|one, other| one.key.cmp(&other.key));
+        let mut turns = Vec::with_capacity(all.len());
+        for at in &all {
+            turns.push(self.of(at).await);
+        }
+        turns
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         let mut queues = self.queues.0.lock();
-        // This place, and the map.
-        if Arc::strong_count(&self.queue) <= 2 {
-            queues.remove(self.at);
+        match queues.get_mut(&self.at) {
+            Some((_, places @ 2..)) => *places -= 1,
+            _ => drop(queues.remove(&self.at)),
         }
     }
 }
 
-/// How many keys may be changed at once.
-const TURNS: usize = 1_024;
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
 
-/// The turns of keys on this node, some keys sharing one. Changes of one key would only come too late for each other.
-#[derive(Debug)]
-pub(super) struct Turns([Mutex<()>; TURNS]);
+    use super::*;
+    use crate::types::{Key, ShardId};
 
-impl Default for Turns {
-    fn default() -> Self {
-        Self(std::array::from_fn(|_| Mutex::default()))
-    }
-}
-
-impl Turns {
-    pub(super) async fn of(&self, at: &Address) -> Option<MutexGuard<'_, ()>> {
-        Some(self.0.get(Self::place(at))?.lock().await)
-    }
-
-    /// The turns of several keys. Whoever wants several asks for them in the same order, so that nobody waits in a circle.
-    pub(super) async fn of_all(&self, all: impl Iterator<Item = Address>) -> Vec<MutexGuard<'_, ()>> {
-        let places: BTreeSet<_> = all.map(|at| Self::place(&at)).collect();
-        let mut turns = Vec::with_capacity(places.len());
-        for turn in places.into_iter().filter_map(|place| self.0.get(place)) {
-            turns.push(turn.lock().await);
-        }
-        turns
-    }
-
-    fn place(at: &Address) -> usize {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(at);
-        usize::try_from(hash % TURNS as u64).unwrap_or_default()
+    /// Keys of all orgs shared 1,024 turns: an endless script of 128 keys held up every eighth key of every org.
+    #[test]
+    fn a_key_waits_for_no_other() {
+        let at =
+            |n: usize| Address { shard: ShardId::parse("a", "b").unwrap(), key: Key::parse(&n.to_string()).unwrap() };
+        let queues = Queues::default();
+        let turns: Vec<_> = (0..2_000).map(|n| queues.of(&at(n)).now_or_never().unwrap()).collect();
+        assert!(queues.of(&at(7)).now_or_never().is_none());
+        drop(turns);
+        assert!(queues.0.lock().is_empty());
     }
 }

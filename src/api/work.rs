@@ -3,23 +3,15 @@
 //! Dropping the future of a job ends the job: one that waits for a place is never begun, and one that runs learns of it from
 //! [`Wanted`].
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
 
+use super::budget::{Budget, Deadline, Stop, Wanted};
 use super::error::{ApiError, Written};
 use super::fair::Place;
 use super::service::Service;
 use crate::store::error::Error as StoreError;
 use crate::types::Org;
-
-/// Tells a job whether its result is still waited for.
-#[derive(Debug, Clone)]
-pub(super) struct Wanted(Weak<()>);
-
-impl Wanted {
-    pub(super) fn still(&self) -> bool {
-        self.0.strong_count() > 0
-    }
-}
 
 impl Service {
     /// Runs a job that reads the store, for `org` or for the node itself, where it may block.
@@ -32,11 +24,33 @@ impl Service {
         let place = self.store_jobs.take(org).await;
         run(place, job).await?.map_err(|error| ApiError::from_store(error, Written::No))
     }
+
+    pub(super) fn deadline(&self, within: Duration) -> Deadline {
+        Deadline::after(&self.clock, within)
+    }
+
+    /// Runs a job that only computes. Returns by the deadline, even where the job is slow to notice it.
+    pub(super) async fn compute<T: Send + 'static>(
+        &self,
+        org: &Org,
+        deadline: &Deadline,
+        job: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
+    ) -> Result<T, Stop> {
+        let _token = self.begin();
+        let place = tokio::time::timeout(deadline.left(), self.computations.take(Some(org)));
+        let place = place.await.map_err(|_| Stop::Waited)?;
+        let (left, until) = (deadline.left(), deadline.clone());
+        let running = run(place, move |wanted| job(&Budget::until(until, wanted)));
+        match tokio::time::timeout(left, running).await.unwrap_or(Ok(Err(Stop::Spent)))? {
+            Err(Stop::Spent) if left < deadline.within / 2 => Err(Stop::Waited),
+            ended => ended,
+        }
+    }
 }
 
 async fn run<T: Send + 'static>(place: Place, job: impl FnOnce(&Wanted) -> T + Send + 'static) -> Result<T, ApiError> {
     let waiting = Arc::new(());
-    let wanted = Wanted(Arc::downgrade(&waiting));
+    let wanted = Wanted::as_long_as(&waiting);
     let ended = crate::blocking::spawn(move || {
         // Held by the job itself, which takes a moment to notice that it is not wanted.
         let _place = place;

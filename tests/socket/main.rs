@@ -19,6 +19,7 @@ mod http;
 mod http_transactions;
 mod listening;
 mod locks;
+mod long_work;
 mod neighbours;
 mod openapi;
 mod outcomes;

@@ -219,7 +219,7 @@ async fn a_script_that_does_not_end_is_stopped_and_writes_nothing() {
     // Where other tests take the processor, its time may be over first.
     let mut memory = String::new();
     for _ in 0..10 {
-        memory = run("local t = {} while true do t[#t + 1] = ('x'):rep(100000) .. #t end").await;
+        memory = run("local t, s = {}, ('x'):rep(100000) while true do t[#t + 1] = s .. #t end").await;
         if !memory.contains("much time") {
             break;
         }

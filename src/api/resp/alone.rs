@@ -7,14 +7,19 @@ use bytes::BytesMut;
 use super::args::{Limits, Refusal};
 use super::atomic::{Batch, Step};
 use super::commands::parse;
-use super::connection::Connection;
-use super::reply::Reply;
-use super::request::Queue;
-use super::request::Request;
+use super::connection::{COMMAND_BYTES_MAX, Connection};
+use super::exec::{Answered, Context};
+use super::inline::Words;
+use super::parse::ARGS_MANY;
+use super::reply::{Reply, check_reply_bytes};
+use super::request::{Meta, Queue, Request};
 use super::script::Call;
-use super::server;
+use super::{cost, server};
 use crate::api::access::Want;
+use crate::api::budget::Slice;
+use crate::api::error::ApiError;
 use crate::api::metrics::Class;
+use crate::blocking;
 
 impl Connection {
     pub(super) fn begin_alone(&mut self, request: Request, bytes: usize) {
@@ -30,9 +35,10 @@ impl Connection {
             self.fail(&refused);
             return;
         }
+        self.slice.spend(cost::LARGE_ITEM_STEPS);
         match request {
-            Request::MGet(keys) => self.start(None, Class::Read, bytes, context.mget(keys)),
-            Request::ExistsMany(keys) => self.start(None, Class::Read, bytes, context.exists(keys)),
+            Request::MGet(keys) => self.start_read(Class::Read, bytes, context.mget(keys)),
+            Request::ExistsMany(keys) => self.start_read(Class::Read, bytes, context.exists(keys)),
             Request::MSet(pairs) => self.start(None, Class::Write, bytes, context.mset(pairs)),
             Request::MSetNx(_) | Request::Rename(_) | Request::Copy(_) | Request::Combine(_) => {
                 self.start(None, Class::Write, bytes, context.at_once(request));
@@ -40,21 +46,24 @@ impl Connection {
             Request::DelMany(keys) => self.start(None, Class::Write, bytes, context.del(keys)),
             Request::InfoOfKeyspace(sections) => {
                 let others = server::info(&sections, &self.guest, &self.shared);
-                self.start(None, Class::Other, bytes, context.info(others));
+                self.start_read(Class::Other, bytes, context.info(others));
             }
-            Request::Lcs(one, other, form) => self.start(None, Class::Read, bytes, context.lcs(one, other, form)),
-            Request::GetFields(key, fields) => self.start(None, Class::Read, bytes, context.get_fields(key, fields)),
-            Request::RandomKey => self.start(None, Class::Other, bytes, context.random_key()),
-            Request::DbSize => self.start(None, Class::Other, bytes, context.dbsize()),
+            Request::Lcs(one, other, form) => self.start_read(Class::Read, bytes, context.lcs(one, other, form)),
+            Request::GetFields(key, fields) => self.start_read(Class::Read, bytes, context.get_fields(key, fields)),
+            Request::RandomKey => self.start_read(Class::Other, bytes, context.random_key()),
+            Request::DbSize => self.start_read(Class::Other, bytes, context.dbsize()),
             Request::Flush => self.start(None, Class::Other, bytes, context.flush()),
-            Request::Keys(pattern) => self.start(None, Class::Other, bytes, context.keys(pattern)),
-            Request::Scan(scan) => self.start(None, Class::Other, bytes, context.scan(scan)),
+            Request::Keys(pattern) => self.start_read(Class::Other, bytes, context.keys(pattern)),
+            Request::Scan(scan) => self.start_read(Class::Other, bytes, context.scan(scan)),
             Request::Watch(keys) => {
                 let watched = Arc::clone(&self.watched);
                 self.start(None, Class::Read, bytes, context.watch(keys, watched));
             }
-            Request::Exec(queue) => self.exec(&queue, bytes),
-            Request::Eval(call) => match self.find_script(call) {
+            Request::Exec(queue) => self.exec(queue, bytes),
+            Request::Eval(call) => match context.find_script(call) {
+                Ok(call) if !call.may_write() => {
+                    self.start_read(Class::Write, bytes, context.at_once(Request::Eval(call)));
+                }
                 Ok(call) => self.start(None, Class::Write, bytes, context.at_once(Request::Eval(call))),
                 Err(refusal) => self.refuse(&refusal),
             },
@@ -64,45 +73,84 @@ impl Connection {
         }
     }
 
-    /// The call with the text of its script. One that is sent along is kept, so strangers may not send any.
-    fn find_script(&self, call: Call) -> Result<Call, Refusal> {
-        self.guest.check(Want::Anything)?;
-        self.shared.scripts.resolve(&self.session.keyspace.shard.org, call)
+    /// Begins a job that ends when its client leaves. One that may write does not: a client need not wait for its answer.
+    fn start_read(&mut self, class: Class, bytes: usize, job: impl Future<Output = Answered> + Send + 'static) {
+        self.start(None, class, bytes, self.context().unless_left(Box::pin(job)));
     }
 
-    fn exec(&mut self, queue: &Queue, bytes: usize) {
+    fn exec(&mut self, queue: Queue, bytes: usize) {
         let watched = std::mem::take(&mut *self.watched.lock());
         if queue.is_spoilt {
             return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
         }
-        let batch = Batch { steps: self.steps(queue), watched, is_listed: true };
-        let job = self.context().atomically(batch);
+        let (context, mut session) = (self.context(), self.session.clone());
+        let (shared, client) = (Arc::clone(&self.shared), Arc::clone(&self.client));
+        let job = async move {
+            let answer =
+                |meta: &Meta, reply: &mut Reply<'_>| session.answer(meta, &context.guest, &shared, &client, reply);
+            match context.steps(queue.commands, answer).await {
+                Ok(steps) => context.atomically(Batch { steps, watched, is_listed: true }).await,
+                Err(why) => context.written(Err(why)),
+            }
+        };
         self.start(None, Class::Write, bytes + queue.bytes, job);
     }
+}
 
-    /// What the commands mean now.
-    fn steps(&self, queue: &Queue) -> Vec<Step> {
-        let time = self.guest.time();
-        let (key_bytes_max, value_bytes_max) = (self.key_bytes_max, self.value_bytes_max);
-        let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| time };
-        let step = |args| {
-            let mut out = BytesMut::new();
-            let mut reply = Reply::new(&mut out, self.session.version);
-            let refusal = match parse(args, limits) {
-                Ok((_, Request::Meta(meta))) => {
-                    self.session.clone().answer(&meta, &self.guest, &self.shared, &self.client, &mut reply);
-                    return Step::Answered(out);
-                }
-                Ok((_, Request::Eval(call))) => match self.find_script(call) {
-                    Ok(call) => return Step::Do(Request::Eval(call)),
-                    Err(refusal) => refusal,
-                },
-                Ok((_, request)) => return Step::Do(request),
-                Err(refusal) => refusal,
-            };
-            reply.error(&refusal.line);
-            Step::Answered(out)
-        };
-        queue.commands.iter().map(|words| step(words.args())).collect()
+impl Context {
+    /// The call with the text of its script. One that is sent along is kept, so strangers may not send any.
+    fn find_script(&self, call: Call) -> Result<Call, Refusal> {
+        self.guest.check(Want::Anything)?;
+        self.scripts.resolve(&self.keyspace.shard.org, call)
+    }
+
+    /// What the commands of a transaction mean now. `answer` answers those that concern no key.
+    async fn steps(
+        &self,
+        commands: Vec<Words>,
+        mut answer: impl FnMut(&Meta, &mut Reply<'_>),
+    ) -> Result<Vec<Step>, ApiError> {
+        let (time, mut slice) = (self.guest.time(), Slice::default());
+        let (mut steps, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
+        for words in commands {
+            let mut understand = || self.step(&words, time, &mut answer);
+            let (step, cost) =
+                if words.args().len() >= ARGS_MANY { blocking::in_place(understand) } else { understand() };
+            match &step {
+                Step::Answered(out) => reply_bytes += out.len(),
+                Step::Do(request) => value_bytes += request.value_bytes(),
+            }
+            check_reply_bytes(reply_bytes)?;
+            if value_bytes > COMMAND_BYTES_MAX {
+                let why = format!(
+                    "the values of a transaction unpack to at most {COMMAND_BYTES_MAX} bytes; nothing was written"
+                );
+                return Err(ApiError::TooLarge(why));
+            }
+            steps.push(step);
+            slice.pause(cost).await;
+        }
+        Ok(steps)
+    }
+
+    /// One of them, and what it took to understand it.
+    fn step(&self, words: &Words, time: i64, answer: &mut impl FnMut(&Meta, &mut Reply<'_>)) -> (Step, usize) {
+        let config = self.guest.config();
+        let limits =
+            Limits { key_bytes_max: config.key_bytes_max, value_bytes_max: config.value_bytes_max, clock: &|| time };
+        let parsed = parse(words.args(), limits);
+        let cost = cost::of_command(parsed.as_ref().ok().map(|(name, _)| *name), words.weight());
+        let request = parsed.and_then(|(_, request)| match request {
+            Request::Eval(call) => self.find_script(call).map(Request::Eval),
+            request => Ok(request),
+        });
+        let mut out = BytesMut::new();
+        let mut reply = Reply::new(&mut out, self.version);
+        match request {
+            Ok(Request::Meta(meta)) => answer(&meta, &mut reply),
+            Ok(request) => return (Step::Do(request), cost),
+            Err(refusal) => reply.error(&refusal.line),
+        }
+        (Step::Answered(out), cost)
     }
 }

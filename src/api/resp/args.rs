@@ -62,6 +62,17 @@ impl Limits<'_> {
         Ok(Key::parse_bytes(bytes, self.key_bytes_max).map_err(ApiError::from)?)
     }
 
+    /// A pattern or a channel. There is room for a class of two for each byte of the longest key, and for a channel's beginning.
+    pub(super) fn pattern(&self, bytes: &[u8]) -> Result<Bytes, Refusal> {
+        let (length, max) = (bytes.len(), 4 * self.key_bytes_max + 64);
+        if length > max {
+            let why =
+                format!("a pattern or channel has at most {max} bytes, 4 x key_size_max + 64; this one has {length}");
+            return Err(ApiError::TooLarge(why).into());
+        }
+        Ok(copy(bytes))
+    }
+
     /// Copies the value: kept as a slice it would hold on to all of the connection's input around it.
     pub(super) fn value(&self, bytes: &[u8]) -> Result<Value, Refusal> {
         if bytes.len() > self.value_bytes_max {
@@ -121,4 +132,18 @@ pub(super) fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Vec<Key>, Refus
 
 pub(super) fn lowered(args: Args<'_>, from: usize) -> Vec<Bytes> {
     args.from(from).map(|word| Bytes::from(word.to_ascii_lowercase())).collect()
+}
+
+/// The most commands, settings or sections that one question about the server names: many times as many as there are.
+const TOPICS_MAX: usize = 1_024;
+/// The most bytes of their names together.
+const TOPICS_BYTES_MAX: usize = 64 * 1024;
+
+/// What `COMMAND`, `CONFIG GET` or `INFO` is asked about, in lower case.
+pub(super) fn topics(args: Args<'_>, from: usize) -> Result<Vec<Bytes>, Refusal> {
+    if args.from(from).len() > TOPICS_MAX || args.from(from).map(<[u8]>::len).sum::<usize>() > TOPICS_BYTES_MAX {
+        let why = format!("ask about at most {TOPICS_MAX} names at once, of {TOPICS_BYTES_MAX} bytes together");
+        return Err(ApiError::TooLarge(why).into());
+    }
+    Ok(lowered(args, from))
 }

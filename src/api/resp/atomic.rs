@@ -6,19 +6,24 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::exec::{Answered, Context, REPLY_BYTES_MAX};
+use super::exec::{Answered, Context};
 use super::interpret::carry_out;
-use super::reply::{Reply, Version};
+use super::reply::{Reply, Version, check_reply_bytes};
 use super::request::Request;
-use super::script::{self, Engine};
+use super::script;
 use crate::api::access::Want;
-use crate::api::attempts::Settled;
+use crate::api::attempts::{Attempts, Settled};
+use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, Stop, copy_steps};
 use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
+use crate::api::guest::Guest;
 use crate::api::scratch::{self, Scratch};
 use crate::api::service::not_blind;
-use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
+use crate::store::transaction::{InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ShardId, Value};
+
+/// The most work of a transaction that is done on its connection's own task.
+const ON_TASK_STEPS_MAX: usize = 2 * SLICE_STEPS;
 
 /// The keys that `WATCH` named, and which versions they had then.
 #[derive(Debug, Default)]
@@ -61,27 +66,36 @@ impl Batch {
     }
 
     /// Carries all of it out, and returns the reply.
-    fn run(&self, scratch: &mut Scratch, version: Version, engine: &Engine) -> Result<BytesMut, ApiError> {
+    fn run(&self, scratch: &mut Scratch, version: Version, guest: &Guest, budget: &Budget) -> Result<BytesMut, Stop> {
         let mut out = BytesMut::new();
         if self.is_listed {
             Reply::new(&mut out, version).array(self.steps.len());
         }
         for step in &self.steps {
             match step {
-                Step::Answered(answer) => out.extend_from_slice(answer),
+                Step::Answered(answer) => {
+                    budget.pay(copy_steps(answer.len()))?;
+                    out.extend_from_slice(answer);
+                }
                 Step::Do(Request::Eval(call)) => {
-                    script::run(call, scratch, engine, &mut Reply::new(&mut out, version))?;
+                    script::run(call, scratch, guest, budget, &mut Reply::new(&mut out, version))?;
                 }
                 Step::Do(request) => {
-                    carry_out(request, scratch, &mut Reply::new(&mut out, version));
+                    carry_out(request, scratch, budget, &mut Reply::new(&mut out, version))?;
                 }
             }
-            if out.len() > REPLY_BYTES_MAX {
-                let why = format!("the reply would exceed {REPLY_BYTES_MAX} bytes; nothing was written");
-                return Err(ApiError::TooLarge(why));
-            }
+            check_reply_bytes(out.len())?;
         }
         Ok(out)
+    }
+
+    /// What errors call it.
+    fn name(&self) -> &'static str {
+        match self.steps.first() {
+            _ if self.is_listed => "the transaction",
+            Some(Step::Do(Request::Eval(_))) => "the script",
+            _ => "the command",
+        }
     }
 }
 
@@ -109,32 +123,18 @@ impl Context {
         if let Some(why) = watched.failed {
             return Err(why);
         }
-        let (shard, keys) =
-            self.gather(batch.requests().flat_map(Request::keys).chain(watched.keys.keys().map(|at| &at.key)))?;
+        let named = batch.requests().flat_map(Request::keys).chain(watched.keys.keys().map(|at| &at.key)).collect();
+        let (shard, keys) = self.gather(named).await?;
         // The login may have changed since.
         if watched.keys.keys().any(|at| at.shard != shard) {
             return Err(several_shards());
         }
         let pinned = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();
         let mut attempts = self.guest.attempts(shard, keys, pinned).await?;
-        let is_long = batch.requests().any(Request::is_long);
         let batch = Arc::new(batch);
         loop {
-            let (mut scratch, engine) = (attempts.scratch(), Engine::new(&self.guest, attempts.left()));
-            let (version, running) = (self.version, Arc::clone(&batch));
-            let out = if is_long {
-                let turn = self.scripts.turn(attempts.left()).await?;
-                let work = move || {
-                    // Held by the work itself, which outlives a client that hangs up.
-                    let _turn = turn;
-                    running.run(&mut scratch, version, &engine).map(|out| (scratch, out))
-                };
-                let out;
-                (scratch, out) = self.guest.work(&self.keyspace.shard.org, work).await??;
-                out
-            } else {
-                running.run(&mut scratch, version, &engine)?
-            };
+            let (scratch, out) =
+                self.attempt(&batch, &attempts).await.map_err(|stop| attempts.stopped(batch.name(), stop))?;
             match attempts.settle(&scratch).await? {
                 Settled::Done => return Ok(Some(out)),
                 Settled::Overtaken => return Ok(None),
@@ -143,9 +143,28 @@ impl Context {
         }
     }
 
+    /// Runs the commands once. They are tried here, and begun anew beside the threads that serve where they turn out to be much work.
+    async fn attempt(&self, batch: &Arc<Batch>, attempts: &Attempts<'_>) -> Result<(Scratch, BytesMut), Stop> {
+        let mut scratch = attempts.scratch();
+        match batch.run(&mut scratch, self.version, &self.guest, &Budget::of_steps(ON_TASK_STEPS_MAX)) {
+            Err(Stop::Spent) => scratch = attempts.scratch(),
+            ended => return ended.map(|out| (scratch, out)),
+        }
+        let (batch, version, guest) = (Arc::clone(batch), self.version, self.guest.clone());
+        let work = move |budget: &Budget| batch.run(&mut scratch, version, &guest, budget).map(|out| (scratch, out));
+        self.guest.compute(&self.keyspace.shard.org, &attempts.deadline, work).await
+    }
+
     /// The one shard in which all of these keys are, and each of them once.
-    fn gather<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> Result<(ShardId, Vec<Key>), ApiError> {
-        let keys: BTreeSet<&Key> = keys.collect();
+    async fn gather(&self, named: Vec<&Key>) -> Result<(ShardId, Vec<Key>), ApiError> {
+        let (mut keys, mut slice) = (BTreeSet::new(), Slice::default());
+        for key in named {
+            keys.insert(key);
+            slice.pause(ITEM_STEPS).await;
+        }
+        if keys.len() > TRANSACTION_KEYS_MAX {
+            return Err(InvalidTransaction::TooManyKeys(keys.len()).into());
+        }
         let mut shard = None;
         for key in &keys {
             let of_key = self.keyspace.shard_of(key.as_str())?;
@@ -161,41 +180,43 @@ impl Context {
     pub(super) async fn mset(self, pairs: Vec<(Key, Value)>) -> Answered {
         let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
         let fits = pairs.len() <= TRANSACTION_KEYS_MAX && bytes <= TRANSACTION_BYTES_MAX;
-        let is_one =
-            self.writes == Consistency::Quorum && fits && self.gather(pairs.iter().map(|(key, _)| key)).is_ok();
+        let is_one = self.writes == Consistency::Quorum
+            && fits
+            && self.gather(pairs.iter().map(|(key, _)| key).collect()).await.is_ok();
         if is_one { self.at_once(Request::MSet(pairs)).await } else { self.mset_each(pairs).await }
     }
 
     /// `SCRIPT LOAD`
     pub(super) async fn load_script(self, text: Bytes) -> Answered {
-        let script = text.clone();
-        let checked = match self.guest.check(Want::Anything) {
-            Ok(()) => self.guest.work(&self.keyspace.shard.org, move || script::check(&script)).await,
-            Err(why) => Err(why),
+        let (scripts, org) = (Arc::clone(&self.scripts), self.keyspace.shard.org.clone());
+        let load = move |budget: &Budget| Ok(script::check(&text, budget)?.and_then(|()| scripts.keep(&org, text)));
+        let ended = async {
+            self.guest.check(Want::Anything)?;
+            self.work(usize::MAX, self.guest.deadline(self.guest.timeout(None)), load).await
         };
-        match checked {
-            Ok(Err(refusal)) => self.reply(Ok(refusal.line), |reply, line| reply.error(&line)),
-            ended => {
-                let ended = ended.map(|_| self.scripts.keep(&self.keyspace.shard.org, text));
-                self.reply(ended, |reply, digest| reply.bulk(digest.as_bytes()))
-            }
-        }
+        self.reply(ended.await, |reply, loaded| match loaded {
+            Ok(digest) => reply.bulk(digest.as_bytes()),
+            Err(refusal) => reply.error(&refusal.line),
+        })
     }
 
     /// `WATCH`
     pub(super) async fn watch(self, keys: Vec<Key>, watched: SharedWatched) -> Answered {
         let ended = async {
+            let mut slice = Slice::default();
             for key in keys {
+                slice.pause(ITEM_STEPS).await;
                 let at = self.at(key.clone())?;
                 if watched.lock().keys.contains_key(&at) {
                     continue;
                 }
-                let version = self.get(key).await?.map(|row| row.upd);
-                watched.lock().keys.insert(at, version);
-                if watched.lock().keys.len() > TRANSACTION_KEYS_MAX {
+                if watched.lock().keys.len() >= TRANSACTION_KEYS_MAX {
                     let why = format!("at most {TRANSACTION_KEYS_MAX} keys can be watched at once");
                     return Err(ApiError::TooLarge(why));
                 }
+                let row = self.get(key).await?;
+                watched.lock().keys.insert(at, row.as_ref().map(|row| row.upd));
+                slice.spend(row.map_or(0, |row| row.value.as_bytes().len()));
             }
             Ok(())
         };

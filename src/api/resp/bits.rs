@@ -1,11 +1,13 @@
 //! Values as rows of bits, the highest of each byte first.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 
 use super::args::{Args, Refusal, integer, syntax};
 use super::span::Span;
+use crate::api::budget::{Budget, Stop, copy_steps};
 use crate::types::{Key, Value};
 
 /// What is asked of a value's bits.
@@ -44,6 +46,16 @@ impl Part {
 }
 
 impl Asked {
+    /// How many bytes of a value of this length it looks at.
+    pub(super) fn bytes(self, length: usize) -> usize {
+        match self {
+            Self::At(_) => 0,
+            Self::Count(part) | Self::First { part, .. } => {
+                part.of(length, Span::cut).map_or(0, |places| places.end().saturating_sub(*places.start()) / 8)
+            }
+        }
+    }
+
     /// Of a value, or none.
     pub(super) fn answer(self, value: Option<&[u8]>) -> i64 {
         let bytes = value.unwrap_or_default();
@@ -142,25 +154,30 @@ pub(super) struct Combination {
 }
 
 impl Combination {
-    /// As long as the longest of the values: the others end in zeros.
-    pub(super) fn of(&self, values: &[Value]) -> Value {
-        let mut values = values.iter().map(Value::as_bytes);
-        let length = values.clone().map(<[u8]>::len).max().unwrap_or_default();
-        let mut combined = BytesMut::from(values.next().unwrap_or_default());
-        combined.resize(length, 0);
-        if self.operator == Operator::Not {
-            combined.iter_mut().for_each(|byte| *byte = !*byte);
+    /// As long as the longest of the values: the others end in zeros. Each value is gone through once, however often it is named.
+    pub(super) fn of(&self, mut get: impl FnMut(&Key) -> Value, budget: &Budget) -> Result<Value, Stop> {
+        let mut named = BTreeMap::new();
+        for key in &self.from {
+            named.entry(key).or_insert_with(|| (get(key), 0_usize)).1 += 1;
         }
-        for value in values {
-            for (byte, other) in combined.iter_mut().zip(value.iter().copied().chain(std::iter::repeat(0))) {
-                *byte = match self.operator {
-                    Operator::And => *byte & other,
-                    Operator::Or => *byte | other,
-                    Operator::Xor => *byte ^ other,
-                    Operator::Not => *byte,
-                };
+        let length = named.values().map(|(value, _)| value.as_bytes().len()).max().unwrap_or_default();
+        budget.pay(copy_steps(length))?;
+        let neutral = if matches!(self.operator, Operator::And | Operator::Not) { 0xff } else { 0 };
+        let mut combined = vec![neutral; length];
+        for (value, times) in named.values() {
+            budget.pay(copy_steps(length))?;
+            let (shared, beyond) = combined.split_at_mut(value.as_bytes().len());
+            let pairs = shared.iter_mut().zip(value.as_bytes());
+            match self.operator {
+                Operator::And => {
+                    pairs.for_each(|(byte, other)| *byte &= other);
+                    beyond.fill(0);
+                }
+                Operator::Or => pairs.for_each(|(byte, other)| *byte |= other),
+                Operator::Xor if times.is_multiple_of(2) => {}
+                Operator::Xor | Operator::Not => pairs.for_each(|(byte, other)| *byte ^= other),
             }
         }
-        Value::from(combined.freeze())
+        Ok(Value::from(combined))
     }
 }

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-use super::args::{Args, Limits, Refusal, SHOWN_BYTES_MAX, copy, integer, keys, lowered, shown, syntax, wrong_arity};
+use super::args::{
+    Args, Limits, Refusal, SHOWN_BYTES_MAX, copy, integer, keys, lowered, shown, syntax, topics, wrong_arity,
+};
 use super::meta::{auth, client_name, flush_scripts, hello, kill, list, meta, on_or_off, ping, set_info, writes};
 use super::pubsub::{By, Pubsub};
 use super::request::{Answer, Meta, Queue, ReadAs, Request, Scan, Since, Unit};
@@ -122,15 +124,15 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("quit", -1, "fast", NO_KEY, |_, _| meta(Meta::Quit)),
     spec("readonly", 1, "fast", NO_KEY, |_, _| meta(Meta::ReadOnly)),
     spec("readwrite", 1, "fast", NO_KEY, |_, _| meta(Meta::ReadWrite)),
-    spec("subscribe", -2, "pubsub", NO_KEY, |a, _| Ok(Request::Pubsub(Pubsub::Subscribe(By::Channel, names(a))))),
-    spec("psubscribe", -2, "pubsub", NO_KEY, |a, _| Ok(Request::Pubsub(Pubsub::Subscribe(By::Pattern, names(a))))),
+    spec("subscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::Channel)),
+    spec("psubscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::Pattern)),
     spec("unsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(Request::Pubsub(Pubsub::Unsubscribe(By::Channel, names(a))))),
     spec("punsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(Request::Pubsub(Pubsub::Unsubscribe(By::Pattern, names(a))))),
     spec("dbsize", 1, "readonly", NO_KEY, |_, _| Ok(Request::DbSize)),
     spec("flushdb", -1, "write", NO_KEY, flush),
     spec("flushall", -1, "write", NO_KEY, flush),
     spec("randomkey", 1, "readonly", NO_KEY, |_, _| Ok(Request::RandomKey)),
-    spec("keys", 2, "readonly", NO_KEY, |a, _| Ok(Request::Keys(copy(a.at(1))))),
+    spec("keys", 2, "readonly", NO_KEY, |a, l| Ok(Request::Keys(l.pattern(a.at(1))?))),
     spec("scan", -2, "readonly", NO_KEY, scan),
 ];
 
@@ -162,6 +164,11 @@ fn unknown(args: Args<'_>) -> Refusal {
         beginning.extend(["'", &*argument, "' "]);
     }
     Refusal::new(format!("ERR unknown command '{}', with args beginning with: {beginning}", shown(args.at(0))))
+}
+
+fn subscribe(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
+    let names = args.from(1).map(|name| limits.pattern(name)).collect::<Result<_, _>>()?;
+    Ok(Request::Pubsub(Pubsub::Subscribe(by, names)))
 }
 
 fn names(args: Args<'_>) -> Vec<Bytes> {
@@ -264,7 +271,7 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
-    let sections = lowered(args, 1);
+    let sections = topics(args, 1)?;
     let counts = |section: &Bytes| [&b"keyspace"[..], b"all", b"everything"].contains(&&**section);
     if sections.iter().any(counts) { Ok(Request::InfoOfKeyspace(sections)) } else { meta(Meta::Info(sections)) }
 }
@@ -282,7 +289,7 @@ fn cursor(text: &[u8]) -> Option<u64> {
     Some(if is_negative { cursor.wrapping_neg() } else { cursor })
 }
 
-fn scan(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let cursor = cursor(args.at(1)).ok_or_else(|| Refusal::new("ERR invalid cursor"))?;
     let mut scan = Scan { cursor, pattern: None, count: 10, strings: true };
     let mut place = 2;
@@ -292,7 +299,7 @@ fn scan(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         }
         let argument = args.at(place + 1);
         if args.is(place, "MATCH") {
-            scan.pattern = Some(copy(argument));
+            scan.pattern = Some(limits.pattern(argument)?);
         } else if args.is(place, "COUNT") {
             scan.count = usize::try_from(integer(argument)?).ok().filter(|count| *count > 0).ok_or_else(syntax)?;
         } else if args.is(place, "TYPE") {
@@ -323,11 +330,11 @@ pub(super) static SUBCOMMANDS: &[Spec] = &[
     spec("client|setname", 3, "", NO_KEY, |a, _| meta(Meta::ClientSetName(client_name(a.at(2))?))),
     spec("client|writes", 3, "", NO_KEY, writes),
     spec("command|count", 2, "", NO_KEY, |_, _| meta(Meta::CommandCount)),
-    spec("command|docs", -2, "", NO_KEY, |a, _| meta(Meta::CommandDocs(a.from(2).map(copy).collect()))),
+    spec("command|docs", -2, "", NO_KEY, |a, _| meta(Meta::CommandDocs(topics(a, 2)?))),
     spec("command|help", 2, "", NO_KEY, |_, _| meta(Meta::Help("command"))),
-    spec("command|info", -2, "", NO_KEY, |a, _| meta(Meta::CommandInfo(a.from(2).map(copy).collect()))),
+    spec("command|info", -2, "", NO_KEY, |a, _| meta(Meta::CommandInfo(topics(a, 2)?))),
     spec("command|list", 2, "", NO_KEY, |_, _| meta(Meta::CommandNames)),
-    spec("config|get", -3, "admin", NO_KEY, |a, _| meta(Meta::ConfigGet(lowered(a, 2)))),
+    spec("config|get", -3, "admin", NO_KEY, |a, _| meta(Meta::ConfigGet(topics(a, 2)?))),
     spec("config|help", 2, "", NO_KEY, |_, _| meta(Meta::Help("config"))),
     spec("object|encoding", 3, "readonly", SECOND, |a, l| ask_of_object(a, l, object::Asked::Encoding)),
     spec("object|freq", 3, "readonly", SECOND, |a, l| ask_of_object(a, l, object::Asked::Frequency)),

@@ -9,26 +9,28 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::Shared;
 use super::admission::Admission;
 use super::args::{Args, Limits, Refusal};
 use super::atomic::{SharedWatched, Watched};
 use super::clients::{Activity, Client};
 use super::exec::{Answered, Context};
 use super::inline::Words;
+use super::input::{Input, READ_BYTES};
 use super::keyspace::Keyspace;
-use super::parse::{Parser, Step};
+use super::parse::{ARGS_MANY, Parser, Step};
 use super::pubsub::{Pubsub, Subscriptions};
 use super::replies::Replies;
 use super::reply::{Reply, Version};
 use super::request::{Meta, Request};
 use super::session::Session;
+use super::{Shared, cost};
 use crate::api::backlog::Backlog;
+use crate::api::budget::{ITEM_STEPS, Slice, copy_steps};
 use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
@@ -43,10 +45,12 @@ const IN_FLIGHT_MAX: usize = 256;
 const IN_FLIGHT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// No further command is begun while this many bytes of replies wait for one before them, or to be handed to the stream.
 const OUTPUT_BYTES_MAX: usize = 1024 * 1024;
-/// An idle connection's buffers shrink back to this.
+/// An idle connection keeps no larger buffer for replies.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// The most bytes of one command's arguments together, where values are small enough for it.
 pub(super) const COMMAND_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A command of so many bytes takes milliseconds to understand: another thread serves the other connections meanwhile.
+const LARGE_COMMAND_BYTES: usize = 4 * 1024 * 1024;
 
 /// What an argument takes up besides its bytes, at least.
 const ARG_BYTES: usize = size_of::<Key>() + size_of::<Range<usize>>();
@@ -83,7 +87,9 @@ pub(super) struct Connection {
     pub(super) key_bytes_max: usize,
     pub(super) value_bytes_max: usize,
     parser: Parser,
-    pub(super) input: BytesMut,
+    pub(super) input: Input,
+    /// What was done since other tasks last had their turn.
+    pub(super) slice: Slice,
     pub(super) replies: Replies,
     backlog: Arc<Backlog>,
     pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
@@ -132,7 +138,8 @@ impl Connection {
             key_bytes_max,
             value_bytes_max,
             parser,
-            input,
+            input: Input::new(input.into()),
+            slice: Slice::default(),
             replies: Replies::default(),
             backlog,
             running: FuturesUnordered::new(),
@@ -197,6 +204,7 @@ impl Connection {
         self.running.len() >= IN_FLIGHT_MAX
             || self.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
             || self.replies.bytes() >= OUTPUT_BYTES_MAX
+            || self.slice.is_overdrawn()
             || self.backlog.met().is_some()
     }
 
@@ -219,10 +227,15 @@ impl Connection {
 
     /// Begins every command that is there and may begin, and takes up room for what is left.
     pub(super) fn dispatch(&mut self) {
-        self.begin_all();
-        let arguments_bytes = size_of_val(self.parser.args());
-        let kept_bytes = arguments_bytes + self.in_flight_bytes + self.admission.queued_bytes();
-        let resized = self.share.resize(self.input.len() + kept_bytes);
+        let is_large = self.parser.args().len() >= ARGS_MANY
+            || self.input.len() >= LARGE_COMMAND_BYTES
+            || self.held_back.as_ref().is_some_and(|(_, bytes)| *bytes >= LARGE_COMMAND_BYTES);
+        if is_large {
+            crate::blocking::in_place(|| self.begin_all());
+        } else {
+            self.begin_all();
+        }
+        let resized = self.take_room();
         if resized.is_err() {
             self.admission.spoil();
         }
@@ -234,7 +247,27 @@ impl Connection {
             self.parser.skip();
             self.turned_away = Some(busy);
             self.begin_all();
+            // Gives back what it had taken.
+            let _ = self.take_room();
         }
+        self.input.resize(self.input_wanted());
+    }
+
+    /// True where more is to be read of the client.
+    pub(super) fn may_read(&self) -> bool {
+        self.starved && !self.input_ended
+    }
+
+    fn input_wanted(&self) -> usize {
+        self.input.wanted(self.may_read().then(|| self.parser.needed()))
+    }
+
+    /// Takes room for the memory that input is about to take, filled or not, but for one read's worth.
+    fn take_room(&mut self) -> Result<(), ApiError> {
+        let input_bytes = self.input_wanted().saturating_sub(READ_BYTES).max(self.input.len());
+        let held_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
+        let kept_bytes = held_bytes + self.in_flight_bytes + self.admission.queued_bytes();
+        self.share.resize(input_bytes + self.parser.args_capacity_bytes() + kept_bytes)
     }
 
     fn begin_all(&mut self) {
@@ -268,10 +301,10 @@ impl Connection {
                     continue;
                 }
                 Ok(Step::TooLarge(bytes)) => {
+                    let why = self.turned_away.take().unwrap_or_else(|| self.too_large());
                     self.consume(bytes);
                     self.admission.spoil();
                     self.session.commands += 1;
-                    let why = self.turned_away.take().unwrap_or_else(|| self.too_large());
                     self.refuse(&why.into());
                     continue;
                 }
@@ -290,6 +323,7 @@ impl Connection {
                 }
             };
             if args.len() == 0 {
+                self.slice.spend(ITEM_STEPS);
                 self.consume(bytes);
                 continue;
             }
@@ -301,11 +335,13 @@ impl Connection {
             let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| self.guest.time() };
             let parsed = self.admission.understand(args, is_subscribed, limits);
             let weight = bytes + args.len() * ARG_BYTES;
+            self.slice.spend(cost::of_command(parsed.as_ref().ok().map(|(name, _)| *name), bytes));
             self.consume(bytes);
             self.session.commands += 1;
             match parsed {
                 Ok((name, request)) => {
                     self.session.command = name;
+                    let weight = weight.max(request.value_bytes());
                     return Some((request, weight));
                 }
                 Err(refusal) => self.refuse(&refusal),
@@ -315,15 +351,17 @@ impl Connection {
     }
 
     fn too_large(&self) -> ApiError {
-        let max = self.value_bytes_max;
-        ApiError::TooLarge(format!("an argument exceeds value_size_max = {max} bytes, or all of them their bound"))
+        ApiError::TooLarge(match self.parser.bound_of_all_met() {
+            Some(max) => format!("the arguments of a command have at most {max} bytes together: send several commands"),
+            None => format!("an argument exceeds value_size_max = {} bytes", self.value_bytes_max),
+        })
     }
 
     /// Nobody knows where the next command would begin, or nobody should look.
     fn end_as_garbage(&mut self, why: &str) {
         self.refuse(&Refusal::new(why));
         self.garbage = true;
-        self.input.clear();
+        self.input.advance(self.input.len());
     }
 
     fn consume(&mut self, bytes: usize) {
@@ -422,9 +460,11 @@ impl Connection {
     fn pubsub(&mut self, pubsub: Pubsub) {
         let (guest, keyspace) = (self.guest.clone(), self.session.keyspace.clone());
         let mut subscriptions = std::mem::take(&mut self.subscriptions);
-        let mut refused = Ok(());
+        let (mut refused, room) = (Ok(()), Arc::clone(&self.shared.subscriptions));
         self.answer(|reply| match pubsub {
-            Pubsub::Subscribe(by, names) => refused = subscriptions.subscribe(by, names, &keyspace, &guest, reply),
+            Pubsub::Subscribe(by, names) => {
+                refused = subscriptions.subscribe(by, names, &keyspace, &guest, &room, reply);
+            }
             Pubsub::Unsubscribe(by, names) => subscriptions.unsubscribe(by, names, &guest, reply),
         });
         self.subscriptions = subscriptions;
@@ -437,9 +477,10 @@ impl Connection {
     pub(super) fn deliver(&mut self) {
         while self.subscriptions.is_rung && !self.is_full() && !self.session.ended {
             let mut subscriptions = std::mem::take(&mut self.subscriptions);
-            let mut cut = Ok(());
+            let (mut cut, mut slice) = (Ok(()), std::mem::take(&mut self.slice));
             let guest = self.guest.clone();
-            self.answer(|reply| cut = subscriptions.deliver(&guest, reply));
+            self.answer(|reply| cut = subscriptions.deliver(&guest, &mut slice, reply));
+            self.slice = slice;
             self.subscriptions = subscriptions;
             if let Err(cut) = cut {
                 // What Redis does to a subscriber that it has no room for, with a word more.
@@ -496,6 +537,7 @@ impl Connection {
             None => self.alone = false,
         }
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(finished.input_bytes);
+        self.slice.spend(copy_steps(finished.answered.out.len()));
         self.replies.fill(finished.slot, finished.answered.out);
     }
 
@@ -522,14 +564,12 @@ impl Connection {
         self.answer(|reply| reply.error(&refusal.line));
     }
 
-    /// Gives back the room that one large command or reply took.
+    /// Gives back the room that one large reply took.
     pub(super) fn shrink(&mut self) {
         let output = &mut self.replies.output;
-        if output.is_empty() && output.capacity() > IDLE_BUFFER_BYTES_MAX {
+        // Its capacity does not tell: that leaves out what has been sent.
+        if output.is_empty() && output.try_reclaim(IDLE_BUFFER_BYTES_MAX + 1) {
             *output = BytesMut::new();
-        }
-        if self.input.is_empty() && self.input.capacity() > IDLE_BUFFER_BYTES_MAX {
-            self.input = BytesMut::new();
         }
     }
 }

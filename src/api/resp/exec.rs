@@ -1,18 +1,21 @@
 //! Commands that wait for something: each runs as a job of its own and hands back its whole reply.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
 use super::bitfield::{Field, write_fields};
 use super::edit::Edit;
+use super::glob::{self, Glob};
 use super::keyspace::Keyspace;
 use super::lcs::{self, Common};
-use super::reply::{Reply, Version};
+use super::reply::{REPLY_BYTES_MAX, Reply, Version, check_reply_bytes};
 use super::request::{Answer, Form, ReadAs, Scan};
 use super::script::Scripts;
-use super::{dump, glob, server};
+use super::{dump, server};
+use crate::api::budget::{Budget, Deadline, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Slice, Stop};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
@@ -23,8 +26,8 @@ use crate::types::{Key, ShardId, Value};
 
 /// The most keys of one command under way at once.
 const FAN_OUT_MAX: usize = 64;
-/// The largest reply of a command of many keys, in bytes.
-pub(super) const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// What it takes to read or write one key of many.
+const KEY_STEPS: usize = 8 * ITEM_STEPS;
 
 /// What a job needs of its connection, as it was when the command was read.
 #[derive(Clone)]
@@ -65,6 +68,47 @@ impl Context {
         }
     }
 
+    /// The same where the job has written the reply itself.
+    pub(super) fn written(&self, ended: Result<BytesMut, ApiError>) -> Answered {
+        ended.map_or_else(|why| failed(self.version, &why), |out| Answered { out, error: None })
+    }
+
+    /// Does work of so many steps: here if they are few, and beside the threads that serve otherwise.
+    pub(super) async fn work<T: Send + 'static>(
+        &self,
+        steps: usize,
+        deadline: Deadline,
+        work: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let ended = if steps <= SMALL_STEPS_MAX {
+            work(&Budget::of_steps(usize::MAX))
+        } else {
+            // Boxed, so that the futures of small commands stay small.
+            Box::pin(self.guest.compute(&self.keyspace.shard.org, &deadline, work)).await
+        };
+        ended.map_err(|stop| stop.error("the command", deadline.within))
+    }
+
+    /// The same for the reply to a read. That holds up no key, so it has the longest time that a request may ask for.
+    async fn work_out(
+        &self,
+        steps: usize,
+        write: impl FnOnce(&Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static,
+    ) -> Result<BytesMut, ApiError> {
+        let version = self.version;
+        let work = move |budget: &Budget| {
+            let mut out = BytesMut::new();
+            write(budget, &mut Reply::new(&mut out, version))?;
+            Ok(out)
+        };
+        self.work(steps, self.guest.deadline(self.guest.config().timeout_max), work).await
+    }
+
+    /// Gives up a job that writes nothing when its client leaves.
+    pub(super) async fn unless_left(self, job: impl Future<Output = Answered>) -> Answered {
+        self.guest.presence().unless_left(job).await.unwrap_or_else(|why| failed(self.version, &why))
+    }
+
     pub(super) fn at(&self, key: Key) -> Result<Address, ApiError> {
         Ok(Address { shard: self.keyspace.shard_of(key.as_str())?.into_owned(), key })
     }
@@ -80,8 +124,21 @@ impl Context {
     /// `GET` and the like, of one key.
     pub(super) async fn read(self, at: Address, read_as: ReadAs) -> Answered {
         let get = Get { at, consistency: self.consistency, timeout: None };
-        let ended = self.guest.get(get).await;
-        self.reply(ended, |reply, row| write_value(reply, value_of(row.as_ref()), read_as))
+        match self.guest.get(get).await {
+            Ok(Some(row)) if read_as.steps(row.value.as_bytes().len()) > SMALL_STEPS_MAX => {
+                Box::pin(self.read_large(row.value, read_as)).await
+            }
+            ended => self.reply(ended, |reply, row| write_value(reply, value_of(row.as_ref()), read_as)),
+        }
+    }
+
+    /// `BITCOUNT` and the like, of a large value that has been read.
+    pub(super) async fn read_large(self, value: Value, read_as: ReadAs) -> Answered {
+        let ended = self.work_out(read_as.steps(value.as_bytes().len()), move |_, reply| {
+            write_value(reply, Some(&value), read_as);
+            Ok(())
+        });
+        self.written(ended.await)
     }
 
     /// Every write of one key.
@@ -102,9 +159,14 @@ impl Context {
     /// `SETRANGE` and the like.
     pub(super) async fn edit(self, at: Address, edit: Edit) -> Answered {
         let max = self.guest.config().value_bytes_max;
+        let edit = Arc::new(edit);
+        let apply = |value: Option<Value>, deadline| {
+            let (steps, edit) = (edit.steps(value.as_ref().map_or(&[], Value::as_bytes)), Arc::clone(&edit));
+            self.work(steps, deadline, move |_| Ok(edit.apply(value.as_ref(), max)?))
+        };
         let ended = match self.writes {
             Consistency::Local => Err(not_blind()),
-            Consistency::Quorum => self.guest.edit(at, edit.growth(), |value| edit.apply(value, max)).await,
+            Consistency::Quorum => self.guest.edit(at, edit.growth(), apply).await,
         };
         self.reply(ended, |reply, answer| answer.write(reply))
     }
@@ -115,16 +177,26 @@ impl Context {
             let value = |row: Option<Row>| row.map(|row| row.value).unwrap_or_default();
             let (one, other) = (value(one), value(other));
             lcs::check(one.as_bytes(), other.as_bytes())?;
-            self.guest.work(&self.keyspace.shard.org, move || Common::of(one.as_bytes(), other.as_bytes(), form)).await
+            let steps = lcs::steps(one.as_bytes(), other.as_bytes());
+            let compare = move |budget: &Budget, reply: &mut Reply<'_>| {
+                Common::of(one.as_bytes(), other.as_bytes(), form, budget).map(|common| common.answer(form, reply))
+            };
+            self.work_out(steps, compare).await
         };
-        let ended = ended.await;
-        self.reply(ended, |reply, common| common.answer(form, reply))
+        self.written(ended.await)
     }
 
     /// `BITFIELD` that only reads.
     pub(super) async fn get_fields(self, key: Key, fields: Vec<Field>) -> Answered {
-        let ended = self.get(key).await;
-        self.reply(ended, |reply, row| write_fields(&fields, value_of(row.as_ref()).map(Value::as_bytes), reply))
+        let ended = async {
+            let row = self.get(key).await?;
+            let written = self.work_out(fields.len() * ITEM_STEPS, move |_, reply| {
+                write_fields(&fields, value_of(row.as_ref()).map(Value::as_bytes), reply);
+                Ok(())
+            });
+            written.await
+        };
+        self.written(ended.await)
     }
 
     pub(super) async fn random_key(self) -> Answered {
@@ -132,46 +204,53 @@ impl Context {
         self.reply(ended, |reply, key| reply.bulk_or_nil(key.as_ref().map(|key| key.as_str().as_bytes())))
     }
 
+    /// Reads keys, and shows their values to `each` in their order.
+    async fn read_all(
+        &self,
+        keys: Vec<Key>,
+        mut each: impl FnMut(Option<&[u8]>) -> Result<(), ApiError>,
+    ) -> Result<(), ApiError> {
+        let mut reads = stream::iter(keys).map(|key| self.get(key)).buffered(FAN_OUT_MAX);
+        let mut slice = Slice::default();
+        while let Some(row) = reads.try_next().await? {
+            let value = value_of(row.as_ref()).map(Value::as_bytes);
+            each(value)?;
+            slice.pause(KEY_STEPS + value.map_or(0, <[u8]>::len)).await;
+        }
+        Ok(())
+    }
+
     pub(super) async fn mget(self, keys: Vec<Key>) -> Answered {
-        let ended = async {
-            let mut rows = Vec::with_capacity(keys.len());
-            let mut bytes = 0;
-            let mut reads = stream::iter(keys).map(|key| self.get(key)).buffered(FAN_OUT_MAX);
-            while let Some(row) = reads.try_next().await? {
-                bytes += row.as_ref().map_or(0, |row| row.value.as_bytes().len());
-                check_reply_bytes(bytes)?;
-                rows.push(row);
-            }
-            Ok(rows)
+        let (mut out, mut bytes) = (BytesMut::new(), 0);
+        let mut reply = Reply::new(&mut out, self.version);
+        reply.array(keys.len());
+        let write = |value: Option<&[u8]>| {
+            bytes += value.map_or(0, <[u8]>::len);
+            check_reply_bytes(bytes).map(|()| reply.bulk_or_nil(value))
         };
-        let ended = ended.await;
-        self.reply(ended, |reply, rows| {
-            reply.array(rows.len());
-            for row in rows {
-                write_value(reply, value_of(row.as_ref()), ReadAs::Value);
-            }
-        })
+        let ended = self.read_all(keys, write).await;
+        self.written(ended.map(|()| out))
     }
 
     pub(super) async fn exists(self, keys: Vec<Key>) -> Answered {
-        let mut reads = stream::iter(keys).map(|key| self.get(key)).buffered(FAN_OUT_MAX);
         let mut count = 0;
-        let ended = loop {
-            match reads.try_next().await {
-                Ok(Some(row)) => count += usize::from(row.is_some()),
-                Ok(None) => break Ok(count),
-                Err(error) => break Err(error),
-            }
+        let note = |value: Option<&[u8]>| {
+            count += usize::from(value.is_some());
+            Ok(())
         };
-        drop(reads);
-        self.reply(ended, |reply, count| reply.count(count))
+        let ended = self.read_all(keys, note).await;
+        self.reply(ended, |reply, ()| reply.count(count))
     }
 
     /// Each key is an update of its own; where some fail, the first failure is the answer and the others stand.
     pub(super) async fn mset_each(self, pairs: Vec<(Key, Value)>) -> Answered {
         // Of a key given twice the last value stays, as if they were set one after the other.
-        let pairs: std::collections::HashMap<_, _> = pairs.into_iter().collect();
-        let writes = pairs.into_iter().map(|(key, value)| (key, Change::Put(value)));
+        let (mut last, mut slice) = (BTreeMap::new(), Slice::default());
+        for (key, value) in pairs {
+            last.insert(key, value);
+            slice.pause(ITEM_STEPS).await;
+        }
+        let writes = last.into_iter().map(|(key, value)| (key, Change::Put(value)));
         let ended = self.change_all(writes).await;
         self.reply(ended, |reply, _| reply.ok())
     }
@@ -181,16 +260,23 @@ impl Context {
         self.reply(ended, |reply, written| reply.count(written))
     }
 
-    /// How many of the keys had a value before.
+    /// How many of the keys had a value before. Once one has failed and a request's time is over, no more are begun: without a
+    /// quorum each would wait for its own time.
     async fn change_all(&self, changes: impl Iterator<Item = (Key, Change)>) -> Result<usize, ApiError> {
         let write = |(key, change)| self.write_to(key, Update::always(change));
-        let mut writes = stream::iter(changes).map(write).buffer_unordered(FAN_OUT_MAX);
-        let (mut had, mut first_error) = (0, None);
+        let mut waiting = changes.map(write);
+        let mut writes: FuturesUnordered<_> = waiting.by_ref().take(FAN_OUT_MAX).collect();
+        let deadline = self.guest.deadline(self.guest.timeout(None));
+        let (mut had, mut first_error, mut slice) = (0, None, Slice::default());
         while let Some(ended) = writes.next().await {
             match ended {
                 Ok(outcome) => had += usize::from(outcome.before.is_some()),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
+            if first_error.is_none() || !deadline.left().is_zero() {
+                writes.extend(waiting.next());
+            }
+            slice.pause(KEY_STEPS).await;
         }
         first_error.map_or(Ok(had), Err)
     }
@@ -215,49 +301,54 @@ impl Context {
     }
 
     pub(super) async fn keys(self, pattern: bytes::Bytes) -> Answered {
-        let ended = self.matching(pattern).await;
-        self.reply(ended, |reply, keys| write_keys(reply, &keys))
-    }
-
-    async fn matching(&self, pattern: bytes::Bytes) -> Result<Vec<Key>, ApiError> {
-        let (shard, prefix) = self.place_of(&pattern)?;
-        let is_wanted = move |key: &Key| glob::matches(&pattern, key.as_str().as_bytes());
-        self.guest.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await
+        let ended = async {
+            let ((shard, prefix), glob) = (self.place_of(&pattern)?, Glob::new(&pattern));
+            let is_wanted = move |key: &Key, budget: &Budget| glob.matches(key.as_str().as_bytes(), budget);
+            let keys = self.guest.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
+            Ok(self.write_keys(BytesMut::new(), keys).await)
+        };
+        self.written(ended.await)
     }
 
     pub(super) async fn scan(self, scan: Scan) -> Answered {
-        let ended = self.scan_page(scan).await;
-        self.reply(ended, |reply, (cursor, keys)| {
+        let ended = async {
+            let pattern = scan.pattern.as_deref().unwrap_or(b"*");
+            let (shard, _) = self.place_of(pattern)?;
+            let walked = self.guest.walk_keys(&shard, scan.cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
+            let keys = if scan.strings { self.matching(Glob::new(pattern), walked.keys).await? } else { Vec::new() };
+            let mut out = BytesMut::new();
+            let mut reply = Reply::new(&mut out, self.version);
             reply.array(2);
-            reply.bulk(cursor.to_string().as_bytes());
-            write_keys(reply, &keys);
-        })
+            reply.bulk(walked.cursor.to_string().as_bytes());
+            Ok(self.write_keys(out, keys).await)
+        };
+        self.written(ended.await)
     }
 
-    async fn scan_page(&self, scan: Scan) -> Result<(u64, Vec<Key>), ApiError> {
-        let pattern = scan.pattern.as_deref().unwrap_or(b"*");
-        let (shard, _) = self.place_of(pattern)?;
-        let walked = self.guest.walk_keys(&shard, scan.cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
-        let wanted = |key: &Key| scan.strings && glob::matches(pattern, key.as_str().as_bytes());
-        Ok((walked.cursor, walked.keys.into_iter().filter(wanted).collect()))
+    /// What a pattern costs shows only as it is matched: that is tried here, and begun anew elsewhere where it is much.
+    async fn matching(&self, glob: Glob, keys: Vec<Key>) -> Result<Vec<Key>, ApiError> {
+        let filter = move |budget: &Budget| {
+            let kept = |key: &Key| glob.matches(key.as_str().as_bytes(), budget).map(|is| is.then(|| key.clone()));
+            keys.iter().filter_map(|key| kept(key).transpose()).collect::<Result<Vec<_>, _>>()
+        };
+        if let Ok(keys) = filter(&Budget::of_steps(SLICE_STEPS)) {
+            return Ok(keys);
+        }
+        self.work(SLICE_STEPS, self.guest.deadline(self.guest.config().timeout_max), filter).await
+    }
+
+    async fn write_keys(&self, mut out: BytesMut, keys: Vec<Key>) -> BytesMut {
+        let (mut reply, mut slice) = (Reply::new(&mut out, self.version), Slice::default());
+        reply.array(keys.len());
+        for key in keys {
+            reply.bulk(key.as_str().as_bytes());
+            slice.pause(ITEM_STEPS).await;
+        }
+        out
     }
 
     fn place_of(&self, pattern: &[u8]) -> Result<(ShardId, String), ApiError> {
         self.keyspace.of_pattern(&glob::literal_prefix(pattern))
-    }
-}
-
-fn check_reply_bytes(bytes: usize) -> Result<(), ApiError> {
-    if bytes > REPLY_BYTES_MAX {
-        return Err(ApiError::TooLarge(format!("the reply would exceed {REPLY_BYTES_MAX} bytes: ask for fewer keys")));
-    }
-    Ok(())
-}
-
-fn write_keys(reply: &mut Reply<'_>, keys: &[Key]) {
-    reply.array(keys.len());
-    for key in keys {
-        reply.bulk(key.as_str().as_bytes());
     }
 }
 

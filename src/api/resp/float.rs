@@ -35,6 +35,16 @@ impl Float {
         Some(Self(if is_negative { -number } else { number }))
     }
 
+    /// Whether it has few digits before its point, so that it is quickly written.
+    pub(super) fn is_modest(self) -> bool {
+        self.0.ilogb() < 128
+    }
+
+    /// The same of a text that has not been read yet.
+    pub(super) fn looks_modest(text: &[u8]) -> bool {
+        text.len() <= 40 && !text.iter().any(u8::is_ascii_alphabetic)
+    }
+
     /// The sum, unless it is infinite or no number.
     pub(super) fn plus(self, more: Self) -> Option<Self> {
         let sum = (self.0 + more.0).value;

@@ -1,73 +1,115 @@
 //! Redis' glob patterns: `*`, `?`, `[abc]`, `[^a-z]`, and `\` before a character that stands for itself.
 
-/// True where `pattern` matches all of `text`. Takes time proportional to the product of both lengths at worst: only
-/// the last `*` is ever gone back to.
-pub(super) fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut p, mut t) = (0, 0);
-    // Where to go on after a mismatch: behind the last star, one byte of text further.
-    let mut back: Option<(usize, usize)> = None;
-    while t < text.len() || p < pattern.len() {
-        if pattern.get(p) == Some(&b'*') {
-            back = Some((p + 1, t));
-            p += 1;
-            continue;
-        }
-        let step = text.get(t).and_then(|byte| one(pattern, p, *byte));
-        if let Some(next) = step {
-            p = next;
-            t += 1;
-            continue;
-        }
-        match back {
-            Some((star, from)) if from < text.len() => {
-                back = Some((star, from + 1));
-                p = star;
-                t = from + 1;
+use crate::api::budget::{Budget, ITEM_STEPS, Stop};
+
+/// A pattern that was read once: a class costs the same however long it was written.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Glob {
+    elements: Vec<Element>,
+    classes: Vec<Class>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Element {
+    Star,
+    Any,
+    Byte(u8),
+    /// Its place among the classes.
+    Class(u32),
+}
+
+/// A bit for each byte: of those below 128, and of the others.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Class(u128, u128);
+
+impl Glob {
+    pub(super) fn new(mut pattern: &[u8]) -> Self {
+        let mut glob = Self::default();
+        loop {
+            let element;
+            (element, pattern) = match pattern {
+                [] => return glob,
+                [b'*', rest @ ..] => (Element::Star, rest),
+                [b'?', rest @ ..] => (Element::Any, rest),
+                [b'[', rest @ ..] => {
+                    let (class, rest) = Class::read(rest);
+                    let place = u32::try_from(glob.classes.len()).unwrap_or(u32::MAX);
+                    glob.classes.push(class);
+                    (Element::Class(place), rest)
+                }
+                [b'\\', byte, rest @ ..] | [byte, rest @ ..] => (Element::Byte(*byte), rest),
+            };
+            if element != Element::Star || glob.elements.last() != Some(&Element::Star) {
+                glob.elements.push(element);
             }
-            _ => return false,
         }
     }
-    true
-}
 
-/// Matches one byte against the element of the pattern at `p`; where the next element begins.
-fn one(pattern: &[u8], p: usize, byte: u8) -> Option<usize> {
-    match *pattern.get(p)? {
-        b'?' => Some(p + 1),
-        b'[' => {
-            let (matched, next) = class(pattern, p + 1, byte);
-            matched.then_some(next)
-        }
-        b'\\' if p + 1 < pattern.len() => (pattern.get(p + 1) == Some(&byte)).then_some(p + 2),
-        literal => (literal == byte).then_some(p + 1),
+    /// How much memory it takes.
+    pub(super) fn bytes(&self) -> usize {
+        self.elements.capacity() * size_of::<Element>() + self.classes.capacity() * size_of::<Class>()
     }
-}
 
-/// A class whose first element is at `p`; whether it holds `byte`, and where the next element begins. One that is
-/// never closed ends with the pattern, as in Redis.
-fn class(pattern: &[u8], mut p: usize, byte: u8) -> (bool, usize) {
-    let negated = pattern.get(p) == Some(&b'^');
-    p += usize::from(negated);
-    let mut found = false;
-    while let Some(&element) = pattern.get(p) {
+    /// True where it matches all of `text`. Only the last `*` is ever gone back to, so that takes the square of the text's length at
+    /// worst.
+    pub(super) fn matches(&self, text: &[u8], budget: &Budget) -> Result<bool, Stop> {
+        budget.pay(ITEM_STEPS + text.len())?;
+        let (mut p, mut t) = (0, 0);
+        // Where to go on after a mismatch: behind the last star, one byte of text further.
+        let mut back = None;
+        loop {
+            match (self.elements.get(p), text.get(t), back) {
+                (None, None, _) => return Ok(true),
+                (Some(Element::Star), ..) if p + 1 == self.elements.len() => return Ok(true),
+                (Some(Element::Star), ..) => (p, back) = (p + 1, Some((p + 1, t + 1))),
+                (Some(element), Some(byte), _) if self.is(*element, *byte) => (p, t) = (p + 1, t + 1),
+                (_, Some(_), Some((star, from))) => {
+                    budget.pay(2 * (p - star))?;
+                    (p, t, back) = (star, from, Some((star, from + 1)));
+                }
+                _ => return Ok(false),
+            }
+        }
+    }
+
+    fn is(&self, element: Element, byte: u8) -> bool {
         match element {
-            b']' => return (found != negated, p + 1),
-            b'\\' if p + 1 < pattern.len() => {
-                found |= pattern.get(p + 1) == Some(&byte);
-                p += 2;
-            }
-            low if pattern.get(p + 1) == Some(&b'-') && p + 2 < pattern.len() => {
-                let high = pattern.get(p + 2).copied().unwrap_or(low);
-                found |= (low.min(high)..=low.max(high)).contains(&byte);
-                p += 3;
-            }
-            literal => {
-                found |= literal == byte;
-                p += 1;
-            }
+            Element::Star | Element::Any => true,
+            Element::Byte(literal) => literal == byte,
+            Element::Class(place) => self.classes.get(place as usize).is_some_and(|class| class.has(byte)),
         }
     }
-    (found != negated, p)
+}
+
+impl Class {
+    /// Reads what follows a `[`, and returns what is behind it. One that is never closed ends with the pattern, as in Redis.
+    fn read(pattern: &[u8]) -> (Self, &[u8]) {
+        let negated = pattern.strip_prefix(b"^");
+        let (mut class, mut pattern) = (Self::default(), negated.unwrap_or(pattern));
+        loop {
+            let (low, high);
+            (low, high, pattern) = match pattern {
+                rest @ [] | [b']', rest @ ..] => {
+                    return (if negated.is_some() { Self(!class.0, !class.1) } else { class }, rest);
+                }
+                [b'\\', byte, rest @ ..] => (byte, byte, rest),
+                [one, b'-', other, rest @ ..] => (one.min(other), one.max(other), rest),
+                [byte, rest @ ..] => (byte, byte, rest),
+            };
+            let (from, beyond) = (Self::upward(u32::from(*low)), Self::upward(u32::from(*high) + 1));
+            class = Self(class.0 | from.0 & !beyond.0, class.1 | from.1 & !beyond.1);
+        }
+    }
+
+    /// All bytes from `first` on.
+    fn upward(first: u32) -> Self {
+        let half = |first| u128::MAX.checked_shl(first).unwrap_or(0);
+        Self(half(first), half(first.saturating_sub(128)))
+    }
+
+    fn has(self, byte: u8) -> bool {
+        (if byte < 128 { self.0 } else { self.1 }) >> (byte % 128) & 1 == 1
+    }
 }
 
 /// What every match begins with.
@@ -87,6 +129,22 @@ pub(super) fn literal_prefix(pattern: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn matches(pattern: &[u8], text: &[u8]) -> bool {
+        Glob::new(pattern).matches(text, &Budget::of_steps(usize::MAX)).unwrap()
+    }
+
+    /// A class was read anew for each byte of each key.
+    #[test]
+    fn a_long_class_costs_no_more_than_a_short_one_and_going_back_is_paid_for() {
+        assert_eq!(Glob::new(format!("***[{}]", "z".repeat(4_000)).as_bytes()), Glob::new(b"*[z]"));
+        let costly = Glob::new(format!("*{}b", "a".repeat(500)).as_bytes());
+        assert_eq!(costly.matches(&[b'a'; 1_000], &Budget::of_steps(100_000)), Err(Stop::Spent));
+        for (low, high) in [(0, 255), (0, 127), (127, 128), (128, 200), (255, 255)] {
+            let pattern = [b'[', low, b'-', high, b']'];
+            assert!((0..=255).all(|byte| matches(&pattern, &[byte]) == (low..=high).contains(&byte)));
+        }
+    }
 
     #[test]
     fn patterns_mean_what_they_mean_in_redis() {

@@ -5,8 +5,9 @@ use super::bitfield;
 use super::bits::Combination;
 use super::exec::{write_outcome, write_value};
 use super::lcs::{self, Common};
-use super::reply::Reply;
+use super::reply::{Reply, check_reply_bytes};
 use super::request::{Answer, Meta, Move, ReadAs, Request};
+use crate::api::budget::{Budget, Stop, copy_steps};
 use crate::api::scratch::Scratch;
 use crate::store::update::Verdict;
 use crate::types::{Key, Value};
@@ -45,15 +46,16 @@ impl Request {
              about the connection or the server"
         )))
     }
-
-    /// True where it may take long, so that it should hold nobody up.
-    pub(super) fn is_long(&self) -> bool {
-        matches!(self, Self::Eval(_) | Self::Lcs(..))
-    }
 }
 
 /// Carries out a command and answers it; false where it is none that a [`Scratch`] has an answer to.
-pub(super) fn carry_out(request: &Request, scratch: &mut Scratch, reply: &mut Reply<'_>) -> bool {
+pub(super) fn carry_out(
+    request: &Request,
+    scratch: &mut Scratch,
+    budget: &Budget,
+    reply: &mut Reply<'_>,
+) -> Result<bool, Stop> {
+    budget.pay(request.steps(scratch))?;
     match request {
         Request::Meta(Meta::Ping(None)) => reply.simple("PONG"),
         Request::Meta(Meta::Ping(Some(text)) | Meta::Echo(text)) => reply.bulk(text),
@@ -74,6 +76,9 @@ pub(super) fn carry_out(request: &Request, scratch: &mut Scratch, reply: &mut Re
             }
         }
         Request::MGet(keys) => {
+            let bytes = keys.iter().map(|key| scratch.peek(key).len()).sum();
+            check_reply_bytes(bytes)?;
+            budget.pay(copy_steps(bytes))?;
             reply.array(keys.len());
             keys.iter().for_each(|key| write_value(reply, scratch.get(key).as_ref(), ReadAs::Value));
         }
@@ -108,8 +113,7 @@ pub(super) fn carry_out(request: &Request, scratch: &mut Scratch, reply: &mut Re
             }
         }
         Request::Combine(combination) => {
-            let values: Vec<_> = combination.from.iter().map(|key| scratch.get(key).unwrap_or_default()).collect();
-            let combined = combination.of(&values);
+            let combined = combination.of(|key| scratch.get(key).unwrap_or_default(), budget)?;
             let length = combined.as_bytes().len();
             scratch.put(&combination.to, Some(combined).filter(|_| length > 0));
             reply.count(length);
@@ -120,13 +124,13 @@ pub(super) fn carry_out(request: &Request, scratch: &mut Scratch, reply: &mut Re
         Request::Lcs(one, other, form) => {
             let (one, other) = (scratch.get(one).unwrap_or_default(), scratch.get(other).unwrap_or_default());
             match lcs::check(one.as_bytes(), other.as_bytes()) {
-                Ok(()) => Common::of(one.as_bytes(), other.as_bytes(), *form).answer(*form, reply),
+                Ok(()) => Common::of(one.as_bytes(), other.as_bytes(), *form, budget)?.answer(*form, reply),
                 Err(why) => reply.failure(&why),
             }
         }
-        _ => return false,
+        _ => return Ok(false),
     }
-    true
+    Ok(true)
 }
 
 fn rename(Move { from, to, replaces }: &Move, scratch: &mut Scratch, reply: &mut Reply<'_>) {

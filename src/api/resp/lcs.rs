@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use super::args::{Args, Limits, Refusal, integer, syntax};
 use super::reply::Reply;
 use super::request::{Form, Request};
+use crate::api::budget::{Budget, Stop};
 use crate::api::error::ApiError;
 
 /// The most pairs of bytes that are compared: half a second's work. Redis stops there, too, as it takes 512 MiB for them.
@@ -63,15 +64,22 @@ pub(super) fn check(one: &[u8], other: &[u8]) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// What it takes to compare two values.
+pub(super) fn steps(one: &[u8], other: &[u8]) -> usize {
+    (one.len() + 1).saturating_mul(other.len() + 1).saturating_mul(4)
+}
+
 impl Common {
     /// Takes as long as `one` and `other` have pairs of bytes, and one bit of memory for each.
-    pub(super) fn of(one: &[u8], other: &[u8], form: Form) -> Self {
+    pub(super) fn of(one: &[u8], other: &[u8], form: Form, budget: &Budget) -> Result<Self, Stop> {
+        budget.pay(steps(one, other))?;
         // Of each pair of beginnings: whether dropping the last byte of the first leaves more in common than dropping that of
         // the second.
         let mut drops_first = Bits::new(if form == Form::Length { 0 } else { one.len() * other.len() });
         // How much the beginnings of `other` have in common with that of `one`.
         let mut lengths = vec![0_u32; other.len() + 1];
         for (row, byte) in one.iter().enumerate() {
+            budget.pay(steps(&[], other))?;
             let (mut diagonal, mut left) = (0, 0);
             for (column, (length, candidate)) in lengths.iter_mut().skip(1).zip(other).enumerate() {
                 let above = *length;
@@ -88,7 +96,7 @@ impl Common {
         if form != Form::Length {
             common.trace(one, other, &drops_first);
         }
-        common
+        Ok(common)
     }
 
     /// Goes back from both ends.
@@ -169,12 +177,16 @@ mod tests {
 
     const ALL: Form = Form::Places { run_min: 0, with_lengths: false };
 
+    fn of(one: &[u8], other: &[u8], form: Form) -> Common {
+        Common::of(one, other, form, &Budget::of_steps(usize::MAX)).unwrap()
+    }
+
     /// The example of Redis' documentation.
     #[test]
     fn the_longest_common_subsequence_is_found_with_its_places() {
-        let common = Common::of(b"ohmytext", b"mynewtext", ALL);
+        let common = of(b"ohmytext", b"mynewtext", ALL);
         assert_eq!(common, Common { length: 6, text: b"mytext".to_vec(), runs: vec![(4..=7, 5..=8), (2..=3, 0..=1)] });
-        assert_eq!(Common::of(b"", b"a", ALL), Common::default());
+        assert_eq!(of(b"", b"a", ALL), Common::default());
     }
 
     #[test]
@@ -197,9 +209,9 @@ mod tests {
         #[test]
         fn it_is_in_both_values_and_none_is_longer(one in "[abc]{0,9}", other in "[abc]{0,9}") {
             let (one, other) = (one.as_bytes(), other.as_bytes());
-            let common = Common::of(one, other, ALL);
+            let common = of(one, other, ALL);
             prop_assert_eq!(common.length, length(one, other));
-            prop_assert_eq!(Common::of(one, other, Form::Length).length, common.length);
+            prop_assert_eq!(of(one, other, Form::Length).length, common.length);
             for (value, which) in [(one, 0), (other, 1)] {
                 let runs = common.runs.iter().rev().map(|run| if which == 0 { &run.0 } else { &run.1 });
                 let told: Vec<u8> = runs.flat_map(|run| value[run.clone()].iter().copied()).collect();

@@ -62,13 +62,20 @@ pub(super) fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 /// The longest name that a connection may give itself, or its library, in bytes.
 const CLIENT_NAME_BYTES_MAX: usize = 256;
 
-fn is_name(name: &[u8]) -> bool {
-    name.len() <= CLIENT_NAME_BYTES_MAX && name.iter().all(u8::is_ascii_graphic)
+/// Refuses one that is too long.
+fn is_name(name: &[u8]) -> Result<bool, Refusal> {
+    if name.len() > CLIENT_NAME_BYTES_MAX {
+        return Err(Refusal::new(format!(
+            "ERR a name has at most {CLIENT_NAME_BYTES_MAX} bytes; this one has {}",
+            name.len()
+        )));
+    }
+    Ok(name.iter().all(u8::is_ascii_graphic))
 }
 
 pub(super) fn client_name(name: &[u8]) -> Result<Bytes, Refusal> {
     let refusal = || Refusal::new("ERR Client names cannot contain spaces, newlines or special characters.");
-    is_name(name).then(|| copy(name)).ok_or_else(refusal)
+    is_name(name)?.then(|| copy(name)).ok_or_else(refusal)
 }
 
 pub(super) fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -76,7 +83,7 @@ pub(super) fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal
     if !is_version && !args.is(2, "lib-name") {
         return Err(Refusal::new(format!("ERR Unrecognized option '{}'", shown(args.at(2)))));
     }
-    if !is_name(args.at(3)) {
+    if !is_name(args.at(3))? {
         let what = if is_version { "lib-ver" } else { "lib-name" };
         return Err(Refusal::new(format!("ERR {what} cannot contain spaces, newlines or special characters.")));
     }
@@ -137,7 +144,7 @@ pub(super) fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
             return Err(syntax());
         } else if args.is(place, "ID") {
             let id = integer(value).ok().filter(|id| *id > 0);
-            which.ids = Some(vec![id.ok_or_else(|| Refusal::new("ERR client-id should be greater than 0"))?]);
+            which.ids = Some([id.ok_or_else(|| Refusal::new("ERR client-id should be greater than 0"))?].into());
         } else if args.is(place, "TYPE") {
             which.kind = Some(kind(value)?);
         } else if args.is(place, "ADDR") || args.is(place, "LADDR") {

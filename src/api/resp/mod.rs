@@ -16,6 +16,9 @@
 //!
 //! At one moment: what comes between `MULTI` and `EXEC` waits in `admission`. It runs on a copy of the rows (`atomic`, `interpret`),
 //! and so do scripts and commands that write several keys. `DEL` of several keys is an update of each.
+//!
+//! Long work: `cost` says what a command takes. A connection lets other tasks run after each slice of that. What is too much for one
+//! slice, and cannot pause, runs beside the threads that serve, on a [`budget`](super::budget).
 
 mod admission;
 mod alone;
@@ -27,6 +30,7 @@ mod bits;
 mod clients;
 mod commands;
 mod connection;
+mod cost;
 mod describe;
 mod dump;
 mod edit;
@@ -35,6 +39,7 @@ mod expiry;
 mod float;
 mod glob;
 mod inline;
+mod input;
 mod interpret;
 mod keyspace;
 mod lcs;
@@ -61,6 +66,7 @@ use std::time::Duration;
 
 use self::clients::Clients;
 use self::script::Scripts;
+use super::room::Room;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
 
@@ -76,6 +82,8 @@ pub(super) struct Shared {
     commands: AtomicU64,
     clients: Clients,
     scripts: Arc<Scripts>,
+    /// The memory for the channels and patterns of all connections.
+    subscriptions: Arc<Room>,
 }
 
 impl Shared {
@@ -85,7 +93,8 @@ impl Shared {
         let clients = Clients::at(&path);
         let (connections, commands) = (AtomicUsize::new(0), AtomicU64::new(0));
         let scripts = Arc::default();
-        Self { connections, connections_max, path, started, commands, clients, scripts }
+        let subscriptions = Room::new(pubsub::ROOM_BYTES_MAX);
+        Self { connections, connections_max, path, started, commands, clients, scripts, subscriptions }
     }
 }
 

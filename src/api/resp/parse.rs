@@ -12,6 +12,8 @@ use std::ops::Range;
 
 /// The most arguments in one command, its name included. Redis' own limit.
 const ARGS_MAX: usize = 1024 * 1024;
+/// A command of so many arguments takes milliseconds to understand.
+pub(super) const ARGS_MANY: usize = 32 * 1024;
 /// Room for the places of so many arguments is kept from one command to the next.
 const IDLE_ARGS_MAX: usize = 1024;
 /// The longest inline command, in bytes. Redis' own limit.
@@ -54,6 +56,7 @@ pub(super) struct Parser {
     bulk: Option<usize>,
     args: Vec<Range<usize>>,
     args_bytes: usize,
+    longest: usize,
     skipping: bool,
 }
 
@@ -68,6 +71,7 @@ impl Parser {
             bulk: None,
             args: Vec::new(),
             args_bytes: 0,
+            longest: 0,
             skipping: false,
         }
     }
@@ -75,6 +79,21 @@ impl Parser {
     /// Where in the buffer the arguments of the command just read are.
     pub(super) fn args(&self) -> &[Range<usize>] {
         &self.args
+    }
+
+    /// The memory that the places of the arguments take, beyond what is always kept.
+    pub(super) fn args_capacity_bytes(&self) -> usize {
+        self.args.capacity().saturating_sub(IDLE_ARGS_MAX) * size_of::<Range<usize>>()
+    }
+
+    /// How long the buffer must become, as far as is known.
+    pub(super) fn needed(&self) -> usize {
+        self.bulk.filter(|_| !self.skipping).map_or(0, |bytes| self.at + bytes + 2)
+    }
+
+    /// The bound of all arguments together, unless a single one of a command that is too large is over its own.
+    pub(super) fn bound_of_all_met(&self) -> Option<usize> {
+        (self.longest <= self.bulk_bytes_max).then_some(self.command_bytes_max)
     }
 
     /// True where a command has begun and not ended, though none of it may be left in the buffer.
@@ -95,6 +114,7 @@ impl Parser {
         self.args.clear();
         self.args.shrink_to(IDLE_ARGS_MAX);
         self.args_bytes = 0;
+        self.longest = 0;
         self.skipping = false;
     }
 
@@ -122,6 +142,7 @@ impl Parser {
     /// While skipping, hands back what was looked at instead of keeping it.
     fn pause(&mut self) -> Step {
         if self.skipping && self.at > 0 {
+            self.args = Vec::new();
             return Step::Skip(std::mem::take(&mut self.at));
         }
         Step::Incomplete
@@ -177,6 +198,7 @@ impl Parser {
                     .ok_or_else(|| ProtocolError("invalid bulk length".to_owned()))?;
                 self.at = end;
                 self.args_bytes = self.args_bytes.saturating_add(bytes);
+                self.longest = self.longest.max(bytes);
                 self.skipping |= bytes > self.bulk_bytes_max || self.args_bytes > self.command_bytes_max;
                 self.bulk = Some(bytes);
                 bytes

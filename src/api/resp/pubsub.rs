@@ -9,19 +9,22 @@
 //! a key of the canonical layout, with the namespace that the key names. As in Redis, what happens while nobody is subscribed
 //! is not told later, and a subscriber that reads too slowly is cut off.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::args::Refusal;
-use super::glob;
+use super::glob::{self, Glob};
 use super::keyspace::Keyspace;
 use super::reply::Reply;
 use crate::api::access::Want;
+use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
 use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;
+use crate::api::room::{Room, Share};
 use crate::api::watch::PORTION_BYTES_SOFT_MAX;
 use crate::store::feed::{Event, Taken, Watch};
 use crate::store::replicator::Op;
@@ -31,6 +34,12 @@ use crate::types::{Key, ShardId};
 const SUBSCRIPTIONS_MAX: usize = 256;
 /// The most messages that a portion of changes becomes before they leave: a change may be told once for each subscription.
 const PORTION_MESSAGES_SOFT_MAX: usize = 512;
+/// The most memory for the subscriptions of all connections, beyond a small allowance for each.
+pub(super) const ROOM_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The store picks changes by so much of a key's beginning at most, as all of a connection's prefixes are told anew when one changes.
+const PREFIX_BYTES_MAX: usize = 256;
+/// The most that one pattern may take over one key. None can take as much where keys have at most 4 KiB.
+const MATCH_STEPS_MAX: usize = 16 * SLICE_STEPS;
 
 const KEYSPACE: &str = "__keyspace@0__:";
 const KEYEVENT: &str = "__keyevent@0__:";
@@ -56,6 +65,18 @@ pub(super) enum Pubsub {
 struct Source {
     shard: ShardId,
     prefix: String,
+    /// Empty for a channel.
+    glob: Glob,
+}
+
+/// A message, for every subscription that it matches.
+#[derive(Debug)]
+struct Notice {
+    shard: ShardId,
+    channel: String,
+    message: String,
+    /// The last pattern that was tried, where a slice ended before all were.
+    after: Option<Bytes>,
 }
 
 /// What one connection is subscribed to.
@@ -64,6 +85,9 @@ pub(super) struct Subscriptions {
     channels: BTreeMap<Bytes, Source>,
     patterns: BTreeMap<Bytes, Source>,
     watches: BTreeMap<ShardId, Watch>,
+    /// Of one portion of changes of each watch.
+    notices: VecDeque<Notice>,
+    share: Option<Share>,
     /// Rings when there is something to deliver.
     pub(super) bell: Arc<Notify>,
     /// There may be something to deliver.
@@ -89,6 +113,8 @@ impl Subscriptions {
         self.channels.clear();
         self.patterns.clear();
         self.watches.clear();
+        self.notices.clear();
+        self.share = None;
     }
 
     fn of(&mut self, by: By) -> &mut BTreeMap<Bytes, Source> {
@@ -105,33 +131,39 @@ impl Subscriptions {
         names: Vec<Bytes>,
         keyspace: &Keyspace,
         guest: &Guest,
+        room: &Arc<Room>,
         reply: &mut Reply<'_>,
     ) -> Result<(), Refusal> {
-        let sources: Vec<Source> = names.iter().map(|name| source(by, name, keyspace)).collect::<Result<_, _>>()?;
-        let others = self.len() - self.of(by).len();
-        let before = self.of(by).clone();
-        self.of(by).extend(names.iter().cloned().zip(sources));
-        let checked = if self.len() > SUBSCRIPTIONS_MAX {
-            Err(ApiError::Busy(format!("a connection may have {SUBSCRIPTIONS_MAX} subscriptions; use a pattern")))
-        } else {
-            self.watch(guest)
-        };
-        if let Err(why) = checked {
-            *self.of(by) = before;
+        let (mut count, mut sources) = (self.len(), BTreeMap::new());
+        let mut new = BTreeSet::new();
+        for name in &names {
+            if !self.of(by).contains_key(name) && new.insert(name.clone()) && count + new.len() > SUBSCRIPTIONS_MAX {
+                let why = format!("a connection may have {SUBSCRIPTIONS_MAX} subscriptions; use a pattern");
+                return Err(ApiError::Busy(why).into());
+            }
+            if !sources.contains_key(name) {
+                sources.insert(name.clone(), source(by, name, keyspace)?);
+            }
+        }
+        let replace = |(name, source): (Bytes, Source)| Some((name.clone(), self.of(by).insert(name, source)?));
+        let replaced: Vec<_> = sources.into_iter().filter_map(replace).collect();
+        self.share.get_or_insert_with(|| room.share());
+        if let Err(why) = self.watch(guest) {
+            self.of(by).retain(|name, _| !new.contains(name));
+            self.of(by).extend(replaced);
             // What there was before fits.
             let _ = self.watch(guest);
             return Err(why.into());
         }
-        let mut told: BTreeSet<Bytes> = before.into_keys().collect();
         for name in names {
-            told.insert(name.clone());
+            count += usize::from(new.remove(&name));
             reply.push(3);
             reply.bulk(match by {
                 By::Channel => b"subscribe",
                 By::Pattern => b"psubscribe",
             });
             reply.bulk(&name);
-            reply.count(others + told.len());
+            reply.count(count);
         }
         Ok(())
     }
@@ -162,6 +194,13 @@ impl Subscriptions {
 
     /// Watches what is subscribed to, and nothing else.
     fn watch(&mut self, guest: &Guest) -> Result<(), ApiError> {
+        let all = self.channels.iter().chain(&self.patterns);
+        let bytes = all.map(|(name, source)| name.len() + source.prefix.len() + source.glob.bytes()).sum();
+        if self.share.as_mut().is_some_and(|share| share.resize(bytes).is_err()) {
+            return Err(ApiError::Busy(format!(
+                "the subscriptions of all connections take up the {ROOM_BYTES_MAX} bytes that they may; use fewer or shorter patterns"
+            )));
+        }
         let mut wanted: BTreeMap<ShardId, Vec<String>> = BTreeMap::new();
         for source in self.channels.values().chain(self.patterns.values()) {
             wanted.entry(source.shard.clone()).or_default().push(source.prefix.clone());
@@ -182,43 +221,84 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Writes the messages of some changes. An error is the end of all subscriptions.
-    pub(super) fn deliver(&mut self, guest: &Guest, reply: &mut Reply<'_>) -> Result<(), ApiError> {
+    /// Writes the messages of some changes, for as long as the slice lasts. An error is the end of all subscriptions.
+    pub(super) fn deliver(&mut self, guest: &Guest, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<(), ApiError> {
+        if self.notices.is_empty() {
+            self.take(guest, slice)?;
+        }
+        while !slice.is_overdrawn()
+            && let Some(mut notice) = self.notices.pop_front()
+        {
+            notice.after = self.tell(&notice, slice, reply)?;
+            if notice.after.is_some() {
+                self.notices.push_front(notice);
+            }
+        }
+        self.is_rung |= !self.notices.is_empty();
+        Ok(())
+    }
+
+    /// Takes a portion of changes from each watch.
+    fn take(&mut self, guest: &Guest, slice: &mut Slice) -> Result<(), ApiError> {
         self.is_rung = false;
         // By key and by event, each to its channel and to every pattern.
-        let events_max = (PORTION_MESSAGES_SOFT_MAX / (2 * (1 + self.patterns.len()))).max(1);
+        let events_max = (PORTION_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
+        slice.spend(self.len() * ITEM_STEPS);
         for (shard, watch) in &self.watches {
             // A token may have been taken back meanwhile.
             guest.check(Want::Read(shard))?;
             let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             self.is_rung |= more;
-            for event in events {
-                self.tell(shard, &event, reply);
-            }
+            self.notices.extend(events.iter().flat_map(|event| notices(shard, event)));
         }
         Ok(())
     }
 
-    fn tell(&self, shard: &ShardId, event: &Event, reply: &mut Reply<'_>) {
-        let key = event.key.as_str();
-        let what = match event.op {
-            Op::Put(_) => "set",
-            Op::Del if event.has_expired => "expired",
-            Op::Del => "del",
-        };
-        for (channel, message) in [(format!("{KEYSPACE}{key}"), what), (format!("{KEYEVENT}{what}"), key)] {
-            let name = channel.as_bytes();
-            if self.channels.get(name).is_some_and(|source| source.shard == *shard) {
-                reply.push(3);
-                [b"message", name, message.as_bytes()].iter().for_each(|part| reply.bulk(part));
-            }
-            let patterns = self.patterns.iter().filter(|(_, source)| source.shard == *shard);
-            for (pattern, _) in patterns.filter(|(pattern, _)| glob::matches(pattern, name)) {
+    /// Tells the subscriptions that match. Where the slice ends first, returns the last pattern that was tried.
+    fn tell(&self, notice: &Notice, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<Option<Bytes>, ApiError> {
+        let (name, message) = (notice.channel.as_bytes(), notice.message.as_bytes());
+        slice.spend(ITEM_STEPS + name.len());
+        if notice.after.is_none() && self.channels.get(name).is_some_and(|source| source.shard == notice.shard) {
+            reply.push(3);
+            [b"message", name, message].iter().for_each(|part| reply.bulk(part));
+        }
+        let from = notice.after.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        for (pattern, source) in
+            self.patterns.range((from, Bound::Unbounded)).filter(|(_, source)| source.shard == notice.shard)
+        {
+            let budget = Budget::of_steps(MATCH_STEPS_MAX);
+            let too_costly = |_| {
+                ApiError::TooLarge(format!(
+                    "a pattern took more than {MATCH_STEPS_MAX} steps over one key: use a simpler one"
+                ))
+            };
+            if source.glob.matches(name, &budget).map_err(too_costly)? {
                 reply.push(4);
-                [b"pmessage", &**pattern, name, message.as_bytes()].iter().for_each(|part| reply.bulk(part));
+                [b"pmessage", &**pattern, name, message].iter().for_each(|part| reply.bulk(part));
+            }
+            slice.spend(MATCH_STEPS_MAX - budget.steps_left());
+            if slice.is_overdrawn() {
+                return Ok(Some(pattern.clone()));
             }
         }
+        Ok(None)
     }
+}
+
+/// A change by its key, and by what happened.
+fn notices(shard: &ShardId, event: &Event) -> [Notice; 2] {
+    let key = event.key.as_str();
+    let what = match event.op {
+        Op::Put(_) => "set",
+        Op::Del if event.has_expired => "expired",
+        Op::Del => "del",
+    };
+    [(format!("{KEYSPACE}{key}"), what), (format!("{KEYEVENT}{what}"), key)].map(|(channel, message)| Notice {
+        shard: shard.clone(),
+        channel,
+        message: message.to_owned(),
+        after: None,
+    })
 }
 
 /// Where to look for what `name` tells of, on a connection with this keyspace.
@@ -227,15 +307,19 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Source, Refusal> {
         By::Channel => name.to_vec(),
         By::Pattern => glob::literal_prefix(name),
     };
-    let any_key = || Source { shard: keyspace.shard.clone(), prefix: String::new() };
+    let source = |shard, prefix: &str| Source {
+        shard,
+        prefix: prefix.split_at(prefix.floor_char_boundary(PREFIX_BYTES_MAX)).0.to_owned(),
+        glob: if by == By::Pattern { Glob::new(name) } else { Glob::default() },
+    };
     if let Some(key) = literal.strip_prefix(KEYSPACE.as_bytes()) {
         if by == By::Channel {
             let key = Key::parse_bytes(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
             let shard = keyspace.shard_of(key.as_str())?.into_owned();
-            return Ok(Source { shard, prefix: key.as_str().to_owned() });
+            return Ok(source(shard, key.as_str()));
         }
         let (shard, prefix) = keyspace.of_pattern(key)?;
-        return Ok(Source { shard, prefix });
+        return Ok(source(shard, &prefix));
     }
     let could_be = |channel: &str| match by {
         By::Channel => literal == channel.as_bytes(),
@@ -244,7 +328,7 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Source, Refusal> {
     let is_event = EVENTS.iter().any(|event| could_be(&format!("{KEYEVENT}{event}")));
     let may_be_keyspace = by == By::Pattern && KEYSPACE.as_bytes().starts_with(&literal);
     if is_event || may_be_keyspace {
-        return Ok(any_key());
+        return Ok(source(keyspace.shard.clone(), ""));
     }
     let got = name.get(..name.len().min(128)).unwrap_or_default().escape_ascii();
     Err(Refusal::new(format!(

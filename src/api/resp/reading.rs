@@ -3,12 +3,13 @@
 use super::connection::{Begun, Connection};
 use super::exec::write_value;
 use super::request::{ReadAs, Request};
+use crate::api::budget::{SMALL_STEPS_MAX, copy_steps};
 use crate::api::command::{Address, Consistency};
 use crate::api::error::{ApiError, Written};
 use crate::api::metrics::Class;
 use crate::store::Reads;
 use crate::store::error::Error as StoreError;
-use crate::types::{Key, ShardId};
+use crate::types::{Key, ShardId, Value};
 
 /// How a run of reads ended.
 enum Run {
@@ -68,9 +69,7 @@ impl Connection {
             if let Err(refused) = self.guest.spend(&shard.org) {
                 self.fail(&refused);
             } else {
-                let got = reads.get(&key, |row| {
-                    self.answer(|reply| write_value(reply, row.map(|(value, _)| value), read_as));
-                });
+                let got = reads.get(&key, |row| self.answer_read(shard, &key, row.map(|(value, _)| value), read_as));
                 match got {
                     Ok(()) => {}
                     Err(StoreError::Unsettled | StoreError::Closed) => break Run::MustWait(key, read_as, bytes),
@@ -91,6 +90,20 @@ impl Connection {
         let took = self.guest.monotonic().saturating_sub(started);
         self.metrics().seconds(Class::Read).record(took);
         run
+    }
+
+    /// Answers with a value that was read, or begins the job that does where that is much work.
+    fn answer_read(&mut self, shard: &ShardId, key: &Key, value: Option<&Value>, read_as: ReadAs) {
+        let length = value.map_or(0, |value| value.as_bytes().len());
+        let steps = read_as.steps(length);
+        self.slice.spend(copy_steps(length) + steps.min(SMALL_STEPS_MAX));
+        match value {
+            Some(value) if steps > SMALL_STEPS_MAX => {
+                let job = self.context().read_large(value.clone(), read_as);
+                self.start(Some(Address { shard: shard.clone(), key: key.clone() }), Class::Read, length, job);
+            }
+            _ => self.answer(|reply| write_value(reply, value, read_as)),
+        }
     }
 
     /// True where `key` lives in `shard`, and no command on it is under way.

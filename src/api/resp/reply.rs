@@ -7,6 +7,17 @@ use bytes::{BufMut, BytesMut};
 
 use crate::api::error::ApiError;
 
+/// The largest reply of a command of many keys, of a transaction and of a script, in bytes.
+pub(super) const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+pub(super) fn check_reply_bytes(bytes: usize) -> Result<(), ApiError> {
+    if bytes > REPLY_BYTES_MAX {
+        let why = format!("the reply would exceed {REPLY_BYTES_MAX} bytes: ask for fewer keys; nothing was written");
+        return Err(ApiError::TooLarge(why));
+    }
+    Ok(())
+}
+
 /// Which version of the protocol a connection speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Version {

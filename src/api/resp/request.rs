@@ -1,5 +1,7 @@
 //! What a RESP command asks for, parsed and checked: all that there is to ask.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::bits::Combination;
@@ -222,7 +224,7 @@ pub(super) enum Kind {
 /// Which connections are meant: those of whom all holds that is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Which {
-    pub(super) ids: Option<Vec<i64>>,
+    pub(super) ids: Option<BTreeSet<i64>>,
     pub(super) kind: Option<Kind>,
     pub(super) address: Option<Bytes>,
     pub(super) user: Option<Bytes>,

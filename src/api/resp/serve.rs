@@ -15,15 +15,13 @@ use tokio::time::Sleep;
 
 use super::Shared;
 use super::args::Refusal;
-use super::connection::{COMMAND_BYTES_MAX, Connection, Ended};
+use super::connection::{Connection, Ended};
 use super::pubsub::Subscriptions;
 use crate::api::backlog::Backlog;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::listener::STRANGER_TIMEOUT;
 
-/// How much is read at once.
-const READ_BYTES: usize = 16 * 1024;
 /// How long a client may take to send the rest of a command.
 const HALF_SENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -52,8 +50,13 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     let mut room: Option<BoxFuture<'static, Result<(), ApiError>>> = None;
     loop {
         let commands_before = connection.session.commands;
-        connection.dispatch();
-        connection.deliver();
+        let mut has_more = false;
+        // Each has a slice of its own, so that neither keeps the other waiting.
+        for work in [Connection::dispatch, Connection::deliver] {
+            work(&mut connection);
+            has_more |= connection.slice.is_overdrawn();
+            connection.slice.pause(0).await;
+        }
         let begun = connection.session.commands - commands_before;
         if begun > 0 {
             connection.count_commands(begun);
@@ -79,11 +82,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         } else if half_sent.is_none() || connection.session.commands != commands_before {
             half_sent.set(Some(tokio::time::sleep(HALF_SENT_TIMEOUT)));
         }
-        let may_read = connection.starved && !connection.input_ended;
-        if may_read && connection.input.capacity() - connection.input.len() < READ_BYTES / 4 {
-            let more = READ_BYTES.max(connection.input.len().min(COMMAND_BYTES_MAX / 64));
-            connection.input.reserve(more);
-        }
+        let may_read = connection.may_read();
         tokio::select! {
             biased;
             Some(finished) = connection.running.next(), if !connection.running.is_empty() => {
@@ -97,7 +96,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 }
                 connection.shrink();
             }
-            read = reader.read_buf(&mut connection.input), if may_read => match read {
+            read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
                 Ok(0) => connection.input_ended = true,
                 Ok(_) => connection.starved = false,
                 Err(_) => return Ended::Done,
@@ -120,6 +119,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 connection.input_ended = true;
                 half_sent.set(None);
             }
+            () = std::future::ready(()), if has_more => {}
         }
     }
     let _ = writer.flush().await;

@@ -4,8 +4,10 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use super::Shared;
+use super::glob::Glob;
 use super::reply::Reply;
-use super::{Shared, glob};
+use crate::api::budget::Budget;
 use crate::api::guest::Guest;
 
 /// Each of these words asks `INFO` for all sections.
@@ -120,7 +122,10 @@ pub(super) fn config_get(patterns: &[Bytes], guest: &Guest, shared: &Shared, rep
         ("timeout", "0"),
         ("unixsocket", shared.path.as_str()),
     ];
-    let asked = |name: &str| patterns.iter().any(|pattern| glob::matches(pattern, name.as_bytes()));
+    let globs: Vec<_> = patterns.iter().map(|pattern| Glob::new(pattern)).collect();
+    // The names are short, which bounds what a pattern can cost.
+    let budget = Budget::of_steps(usize::MAX);
+    let asked = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes(), &budget) == Ok(true));
     let found: Vec<_> = settings.iter().filter(|(name, _)| asked(name)).collect();
     reply.map(found.len());
     for (name, value) in found {

@@ -1,13 +1,11 @@
-//! Scripts that were sent before, for `EVALSHA`; and how many run at once.
+//! Scripts that were sent before, for `EVALSHA`.
 
 use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quick_cache::Weighter;
-use quick_cache::sync::Cache;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use quick_cache::unsync::Cache;
 
 use super::call::{Call, Source};
 use crate::api::error::ApiError;
@@ -18,10 +16,8 @@ use crate::types::Org;
 const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// What a script costs beside its text, roughly.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// Sizes the table; only an estimate.
-const ENTRY_BYTES_USUAL: u64 = 1024;
-/// The most scripts that run at once; further ones wait.
-const RUNNING_MAX: usize = 4;
+/// The longest script that is kept. The cache takes nothing that would nearly fill it.
+const SCRIPT_BYTES_MAX: usize = 15 * 1024 * 1024;
 
 /// The SHA-1 of a text, as hexadecimal digits: what a script is called.
 pub(super) fn sha1hex(text: &[u8]) -> String {
@@ -43,49 +39,50 @@ impl Weighter<Name, Bytes> for Weigh {
 
 /// The scripts of a node.
 pub(in super::super) struct Scripts {
-    known: Cache<Name, Bytes, Weigh>,
-    turns: Arc<Semaphore>,
+    /// In one part. The cache for many threads has four for each core, and takes no script that is larger than one of them.
+    known: Mutex<Cache<Name, Bytes, Weigh>>,
 }
 
 impl fmt::Debug for Scripts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Scripts").field("known", &self.known.len()).finish_non_exhaustive()
+        f.debug_struct("Scripts").field("known", &self.known.lock().len()).finish_non_exhaustive()
     }
 }
 
 impl Default for Scripts {
     fn default() -> Self {
-        let entries = usize::try_from(CACHE_BYTES_MAX / ENTRY_BYTES_USUAL).unwrap_or(usize::MAX);
-        Self {
-            known: Cache::with_weighter(entries, CACHE_BYTES_MAX, Weigh),
-            turns: Arc::new(Semaphore::new(RUNNING_MAX)),
-        }
+        Self { known: Mutex::new(Cache::with_weighter(CACHE_BYTES_MAX, Weigh)) }
     }
 }
 
 impl Scripts {
     /// Keeps a script, and says what it is called.
-    pub(in super::super) fn keep(&self, org: &Org, text: Bytes) -> String {
+    pub(in super::super) fn keep(&self, org: &Org, text: Bytes) -> Result<String, Refusal> {
+        if text.len() > SCRIPT_BYTES_MAX {
+            let why = format!("a script that is kept has at most {SCRIPT_BYTES_MAX} bytes: send this one with EVAL");
+            return Err(ApiError::TooLarge(why).into());
+        }
         let digest = sha1hex(&text);
-        self.known.insert((org.clone(), digest.clone()), text);
-        digest
+        self.known.lock().insert((org.clone(), digest.clone()), text);
+        Ok(digest)
     }
 
     pub(in super::super) fn find(&self, org: &Org, digest: &[u8]) -> Option<Bytes> {
         let digest = std::str::from_utf8(digest).ok()?.to_ascii_lowercase();
-        self.known.get(&(org.clone(), digest))
+        self.known.lock().get(&(org.clone(), digest)).cloned()
     }
 
     /// Forgets all scripts of an org.
     pub(in super::super) fn forget(&self, org: &Org) {
-        self.known.retain(|(of, _), _| of != org);
+        self.known.lock().retain(|(of, _), _| of != org);
     }
 
     /// Finds the script of a call, and keeps one that is sent along.
     pub(in super::super) fn resolve(&self, org: &Org, call: Call) -> Result<Call, Refusal> {
         let text = match &call.source {
             Source::Text(text) => {
-                self.keep(org, text.clone());
+                // One that is too long for that runs all the same.
+                let _ = self.keep(org, text.clone());
                 text.clone()
             }
             Source::Digest(digest) => {
@@ -93,14 +90,6 @@ impl Scripts {
             }
         };
         Ok(Call { source: Source::Text(text), ..call })
-    }
-
-    /// Waits for the turn to run a script.
-    pub(in super::super) async fn turn(&self, within: Duration) -> Result<OwnedSemaphorePermit, ApiError> {
-        match tokio::time::timeout(within, Arc::clone(&self.turns).acquire_owned()).await {
-            Ok(Ok(turn)) => Ok(turn),
-            _ => Err(ApiError::Busy("too many scripts are running; try again".to_owned())),
-        }
     }
 }
 
@@ -111,16 +100,20 @@ mod tests {
     #[test]
     fn each_org_has_scripts_of_its_own_and_the_oldest_go() {
         let (scripts, a, b) = (Scripts::default(), Org::parse("a").unwrap(), Org::parse("b").unwrap());
-        let digest = scripts.keep(&a, Bytes::from_static(b"return 1"));
+        let digest = scripts.keep(&a, Bytes::from_static(b"return 1")).unwrap();
         assert_eq!(digest, "e0e1f9fabfc9d4800c877a703b823ac0578ff8db", "as Redis calls it");
         assert!(scripts.find(&a, digest.to_uppercase().as_bytes()).is_some());
         assert!(scripts.find(&b, digest.as_bytes()).is_none());
-        scripts.keep(&b, Bytes::from_static(b"return 1"));
+        scripts.keep(&b, Bytes::from_static(b"return 1")).unwrap();
         scripts.forget(&a);
         assert!(scripts.find(&a, digest.as_bytes()).is_none() && scripts.find(&b, digest.as_bytes()).is_some());
         for n in 0..40_u8 {
-            scripts.keep(&a, Bytes::from(vec![n; 1024 * 1024]));
+            scripts.keep(&a, Bytes::from(vec![n; 1024 * 1024])).unwrap();
         }
-        assert!(scripts.known.weight() <= CACHE_BYTES_MAX);
+        assert!(scripts.known.lock().weight() <= CACHE_BYTES_MAX);
+        // With 64 cores, a script of 70 KiB was given its digest and not kept.
+        let digest = scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX])).unwrap();
+        assert!(scripts.find(&a, digest.as_bytes()).is_some());
+        assert!(scripts.keep(&a, Bytes::from(vec![0; SCRIPT_BYTES_MAX + 1])).is_err());
     }
 }

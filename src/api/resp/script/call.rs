@@ -24,6 +24,10 @@ pub(in super::super) struct Call {
 }
 
 impl Call {
+    pub(in super::super) fn may_write(&self) -> bool {
+        !self.is_read_only && !self.keys.is_empty()
+    }
+
     /// For `EVAL`.
     pub(in super::super) fn text(text: &[u8]) -> Source {
         Source::Text(copy(text))

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::BytesMut;
-use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
 
 use super::super::inline::Words;
@@ -14,9 +13,11 @@ use super::super::reply::{Reply, Version};
 use super::super::request::Request;
 use super::cache::sha1hex;
 use super::call::{Call, Source};
-use super::meter::{Engine, INSTRUCTIONS_CHECKED, Meter, NAME};
-use super::{tools, values};
+use super::meter::{INSTRUCTIONS_CHECKED_MIN, Meter, NAME, exceeded};
+use super::{compile, tools, values};
+use crate::api::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
+use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, Limits, Refusal};
 use crate::api::resp::commands::{parse, spec_of};
 use crate::api::scratch::Scratch;
@@ -37,18 +38,24 @@ struct Desk<'a> {
 
 impl Desk<'_> {
     /// `redis.call`: the reply in the words of RESP2.
-    fn serve(&mut self, arguments: &[Value]) -> BytesMut {
+    fn serve(&mut self, arguments: &[Value], budget: &Budget) -> Result<BytesMut, Stop> {
+        // One text may be given many times, and each is copied.
+        let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
+        if bytes > MEMORY_BYTES_MAX {
+            return Err(out_of_memory());
+        }
+        budget.pay(bytes)?;
         let mut out = BytesMut::new();
         let mut reply = Reply::new(&mut out, Version::Resp2);
         match self.understand(arguments) {
             Ok(request) => {
-                if !carry_out(&request, self.scratch, &mut reply) {
+                if !carry_out(&request, self.scratch, budget, &mut reply)? {
                     reply.error("ERR This Redis command is not allowed from script");
                 }
             }
             Err(refusal) => reply.error(&refusal.line),
         }
-        out
+        Ok(out)
     }
 
     fn understand(&self, arguments: &[Value]) -> Result<Request, Refusal> {
@@ -92,9 +99,13 @@ impl Desk<'_> {
 pub(in super::super) fn run(
     call: &Call,
     scratch: &mut Scratch,
-    engine: &Engine,
+    guest: &Guest,
+    budget: &Budget,
     reply: &mut Reply<'_>,
-) -> Result<(), ApiError> {
+) -> Result<(), Stop> {
+    if !budget.has_time() {
+        return Err(Stop::Spent);
+    }
     // `EVALSHA` has found its script before it comes here.
     let (Source::Text(text) | Source::Digest(text)) = &call.source;
     let (text, is_read_only) = match without_shebang(text) {
@@ -104,22 +115,34 @@ pub(in super::super) fn run(
             return Ok(());
         }
     };
-    let key_bytes_max = engine.guest.config().key_bytes_max;
+    let key_bytes_max = guest.config().key_bytes_max;
     let desk = Desk { keys: call.keys.iter().collect(), is_read_only, scratch, key_bytes_max };
-    let meter = Meter::new(engine);
+    let meter = Meter::new(guest, budget);
     let ended = perform(call, &text, desk, &meter, reply);
-    if let Some(bound) = meter.met.get() {
-        return Err(ApiError::TooLarge(
-            format!("the script took too many {bound}: it was stopped, and nothing was written")
-                .replace("too many time", "too much time"),
-        ));
+    if !budget.has_time() {
+        meter.stop(Stop::Spent);
     }
-    ended.map_err(|why| match why {
-        mlua::Error::MemoryError(_) => ApiError::TooLarge(format!(
-            "the script took more than {MEMORY_BYTES_MAX} bytes of memory: it was stopped, and nothing was written"
-        )),
-        why => ApiError::Internal { detail: format!("the script could not be run: {why}"), written: Written::No },
-    })
+    match meter.met.get() {
+        Some(stop) => Err(stop.clone()),
+        None => ended.map_err(|why| failed(&why)),
+    }
+}
+
+fn out_of_memory() -> Stop {
+    exceeded(&format!("{MEMORY_BYTES_MAX} bytes of memory"))
+}
+
+fn failed(why: &mlua::Error) -> Stop {
+    match why {
+        mlua::Error::MemoryError(_) => out_of_memory(),
+        why => {
+            ApiError::Internal { detail: format!("the script could not be run: {why}"), written: Written::No }.into()
+        }
+    }
+}
+
+fn not_compiled(why: &str) -> Refusal {
+    Refusal::new(format!("ERR Error compiling script (new function): {why}"))
 }
 
 fn perform(call: &Call, text: &[u8], desk: Desk<'_>, meter: &Rc<Meter>, reply: &mut Reply<'_>) -> mlua::Result<()> {
@@ -129,8 +152,10 @@ fn perform(call: &Call, text: &[u8], desk: Desk<'_>, meter: &Rc<Meter>, reply: &
     let desk = RefCell::new(desk);
     lua.scope(|scope| {
         let node = tools::all(&lua, call, meter)?;
-        let serve = |arguments: Variadic<Value>| desk.borrow_mut().serve(&arguments);
-        let call = scope.create_function(move |lua, arguments| match values::of_reply(lua, &serve(arguments))? {
+        let serve = |arguments: Variadic<Value>| {
+            desk.borrow_mut().serve(&arguments, &meter.budget).map_err(|why| meter.stop(why))
+        };
+        let call = scope.create_function(move |lua, arguments| match values::of_reply(lua, &serve(arguments)?)? {
             Value::Table(reply) => match values::line(&reply, "err")? {
                 Some(line) => Err(tools::refused(line)),
                 None => Ok(Value::Table(reply)),
@@ -138,23 +163,20 @@ fn perform(call: &Call, text: &[u8], desk: Desk<'_>, meter: &Rc<Meter>, reply: &
             reply => Ok(reply),
         });
         node.raw_set("call", call?)?;
-        node.raw_set("pcall", scope.create_function(move |lua, arguments| values::of_reply(lua, &serve(arguments)))?)?;
-        let (globals, guard): (Table, Function) =
-            lua.load(include_str!("prelude.lua")).set_name("=prelude").call(node)?;
-        let script = lua.load(text).set_name(NAME).set_mode(ChunkMode::Text).set_environment(globals);
-        let script = match script.into_function() {
+        node.raw_set("pcall", scope.create_function(move |lua, arguments| values::of_reply(lua, &serve(arguments)?))?)?;
+        let (globals, guard): (Table, Function) = compile::prelude(&lua)?.call(node)?;
+        let script = match compile::text(&lua, text, NAME, globals, &meter.budget)? {
             Ok(script) => script,
-            Err(mlua::Error::SyntaxError { message, .. }) => {
-                reply.error(&format!("ERR Error compiling script (new function): {message}"));
+            Err(why) => {
+                reply.error(&not_compiled(&why).line);
                 return Ok(());
             }
-            Err(why) => return Err(why),
         };
-        meter.watch_over(&lua, INSTRUCTIONS_CHECKED)?;
+        meter.watch_over(&lua, INSTRUCTIONS_CHECKED_MIN)?;
         let (is_done, value): (bool, Value) = guard.call(script)?;
         lua.remove_hook();
         match (is_done, &value) {
-            (true, value) => values::write(value, reply),
+            (true, value) => values::write(value, meter, reply),
             (false, Value::Table(why)) => {
                 reply.error(&told(why, &sha1hex(whole))?);
                 Ok(())
@@ -200,16 +222,14 @@ fn without_shebang(text: &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
 }
 
 /// Whether a script can be compiled; the error otherwise.
-pub(in super::super) fn check(text: &[u8]) -> Result<(), Refusal> {
-    let (text, _) = without_shebang(text)?;
-    let internal = |why: mlua::Error| Refusal::new(format!("ERR the script could not be compiled: {why}"));
-    let lua = Lua::new_with(StdLib::NONE, LuaOptions::new()).map_err(internal)?;
-    lua.set_memory_limit(MEMORY_BYTES_MAX).map_err(internal)?;
-    match lua.load(&*text).set_name(NAME).set_mode(ChunkMode::Text).into_function() {
-        Ok(_) => Ok(()),
-        Err(mlua::Error::SyntaxError { message, .. }) => {
-            Err(Refusal::new(format!("ERR Error compiling script (new function): {message}")))
-        }
-        Err(why) => Err(internal(why)),
-    }
+pub(in super::super) fn check(text: &[u8], budget: &Budget) -> Result<Result<(), Refusal>, Stop> {
+    let text = match without_shebang(text) {
+        Ok((text, _)) => text,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    let compiled = Lua::new_with(StdLib::NONE, LuaOptions::new()).and_then(|lua| {
+        lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+        Ok(compile::text(&lua, &text, NAME, lua.create_table()?, budget)?.map(drop).map_err(|why| not_compiled(&why)))
+    });
+    compiled.map_err(|why| if budget.has_time() { failed(&why) } else { Stop::Spent })
 }

@@ -1,19 +1,27 @@
 //! Counts what a script does, and tells at which of its lines it is.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
 use mlua::{HookTriggers, Lua};
 
+use crate::api::budget::{Budget, Stop};
+use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 
 /// The most instructions of one run. A step within a pattern counts as one.
 const INSTRUCTIONS_MAX: usize = 500_000_000;
 
-/// How many instructions pass between two looks at the time. One may take milliseconds, where a text is long.
-pub(super) const INSTRUCTIONS_CHECKED: u32 = 500;
+/// The most instructions between two looks at the time.
+const INSTRUCTIONS_CHECKED: u32 = 512;
+/// The same at first, and where they are slow: on a long text one may take many milliseconds.
+pub(super) const INSTRUCTIONS_CHECKED_MIN: u32 = 8;
+/// Instructions are slow where more than this passed between two looks.
+const QUICK_MAX: Duration = Duration::from_millis(1);
+/// How many calls deep the script's line is looked for.
+const LEVELS_MAX: usize = 256;
 
 /// What a script is called where Lua tells of it.
 pub(super) const NAME: &str = "@user_script";
@@ -22,18 +30,18 @@ pub(super) const NAME: &str = "@user_script";
 pub(super) struct Meter {
     guest: Guest,
     started: Duration,
-    until: Duration,
+    pub(super) budget: Budget,
     left: Cell<usize>,
     unchecked: Cell<usize>,
-    /// Which bound it met.
-    pub(super) met: Cell<Option<&'static str>>,
+    /// Why it has to stop.
+    pub(super) met: OnceCell<Stop>,
 }
 
 impl Meter {
-    pub(super) fn new(engine: &Engine) -> Rc<Self> {
-        let (guest, until) = (engine.guest.clone(), engine.until);
+    pub(super) fn new(guest: &Guest, budget: &Budget) -> Rc<Self> {
+        let (guest, budget) = (guest.clone(), budget.clone());
         let (left, unchecked) = (Cell::new(INSTRUCTIONS_MAX), Cell::new(0));
-        Rc::new(Self { started: guest.monotonic(), guest, until, left, unchecked, met: Cell::new(None) })
+        Rc::new(Self { started: guest.monotonic(), guest, budget, left, unchecked, met: OnceCell::new() })
     }
 
     /// How long the script has been running.
@@ -48,27 +56,61 @@ impl Meter {
             let left = self.left.get().saturating_sub(self.unchecked.take());
             self.left.set(left);
             if left == 0 {
-                self.met.set(Some("instructions"));
-            } else if self.guest.monotonic() >= self.until {
-                self.met.set(Some("time"));
+                self.stop(exceeded(&format!("{INSTRUCTIONS_MAX} instructions")));
             }
+            self.look();
         }
         self.met.get().is_none()
     }
 
+    /// The same as an error.
+    pub(super) fn charge(&self, instructions: usize) -> mlua::Result<()> {
+        if self.pay(instructions) { Ok(()) } else { Err(stopped()) }
+    }
+
+    fn look(&self) {
+        if !self.budget.has_time() {
+            self.stop(Stop::Spent);
+        }
+    }
+
+    /// Ends the script, whether or not it catches the error that this returns.
+    pub(super) fn stop(&self, why: Stop) -> mlua::Error {
+        self.met.get_or_init(|| why);
+        stopped()
+    }
+
+    /// Looks at the script after so many instructions, and from then on as often as their speed asks for.
     pub(super) fn watch_over(self: &Rc<Self>, lua: &Lua, every: u32) -> mlua::Result<()> {
-        let meter = Rc::clone(self);
+        let (meter, last) = (Rc::clone(self), Cell::new(self.time()));
         lua.set_hook(HookTriggers::new().every_nth_instruction(every), move |lua, _| {
-            if meter.pay(every as usize) {
-                return Ok(mlua::VmState::Continue);
+            let now = meter.time();
+            let is_slow = now.saturating_sub(last.replace(now)) > QUICK_MAX;
+            if is_slow {
+                meter.look();
             }
-            if every > 1 {
+            let paid = meter.charge(every as usize);
+            let next = match paid {
                 // A script may catch an error, but not one at every step.
-                meter.watch_over(lua, 1)?;
+                Err(_) => 1,
+                Ok(()) if is_slow => INSTRUCTIONS_CHECKED_MIN,
+                Ok(()) => INSTRUCTIONS_CHECKED.min(2 * every),
+            };
+            if next != every {
+                meter.watch_over(lua, next)?;
             }
-            Err(mlua::Error::runtime("the script was stopped"))
+            paid.map(|()| mlua::VmState::Continue)
         })
     }
+}
+
+fn stopped() -> mlua::Error {
+    mlua::Error::runtime("the script was stopped")
+}
+
+/// What a script is told that took more than `bound`.
+pub(super) fn exceeded(bound: &str) -> Stop {
+    ApiError::TooLarge(format!("the script took more than {bound}: it was stopped, and nothing was written")).into()
 }
 
 /// An error with the line of the script that it comes from, as Lua tells its own.
@@ -88,19 +130,5 @@ pub(super) fn line(lua: &Lua) -> Option<usize> {
         })
     };
     // Ends where the stack does.
-    (0..).map_while(at).flatten().next()
-}
-
-/// What scripts need of the node.
-pub(in super::super) struct Engine {
-    pub(super) guest: Guest,
-    /// When a run has to be over, by the monotonic clock.
-    until: Duration,
-}
-
-impl Engine {
-    /// For runs that begin now and have so much time.
-    pub(in super::super) fn new(guest: &Guest, left: Duration) -> Self {
-        Self { guest: guest.clone(), until: guest.monotonic() + left }
-    }
+    (0..LEVELS_MAX).map_while(at).flatten().next()
 }

@@ -12,7 +12,8 @@
 //! and only the last one counts.
 //!
 //! Each run has a fresh state without files, processes, modules or a clock but `os.clock`. Its instructions, time and memory are
-//! bounded (`lua.rs`), and so is what a pattern may cost, which is a single instruction (`patterns.rs`).
+//! bounded (`meter.rs`). What Lua would do in a single instruction, however long it takes, is done in pieces: patterns (`patterns.rs`),
+//! compiling (`compile.rs`), sorting and the like (`prelude.lua`).
 //!
 //! Absent on purpose: RESP3 (`redis.setresp`), `redis.breakpoint`, functions (`FCALL`), coroutines, and the libraries `cmsgpack`, `struct` and
 //! `bit`.
@@ -20,6 +21,7 @@
 mod cache;
 pub(super) mod call;
 mod cjson;
+mod compile;
 mod lua;
 mod meter;
 mod patterns;
@@ -29,4 +31,3 @@ mod values;
 pub(super) use cache::Scripts;
 pub(super) use call::Call;
 pub(super) use lua::{check, run};
-pub(super) use meter::Engine;

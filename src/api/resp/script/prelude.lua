@@ -1,17 +1,26 @@
 -- What a script sees. `node` is what the node gives; returned is where the script's globals are, and what runs it.
 local node = ...
 local error, type, tostring, pcall, xpcall, rawset, unpack = error, type, tostring, pcall, xpcall, rawset, unpack
+local select, tonumber, sub = select, tonumber, string.sub
 
 -- Lua's own counts so many results wrongly.
 local RESULTS_MAX = 7000
+-- From here on, places in a list wrap around in Lua's own functions.
+local PLACES = 2 ^ 31
 local function unpack_some(list, first, last)
   first, last = first or 1, last or #list
-  if last - first >= RESULTS_MAX then error("too many results to unpack", 2) end
+  if last - first <= -1 then return end
+  if not (last - first < RESULTS_MAX and first ^ 2 < PLACES ^ 2 and last ^ 2 < PLACES ^ 2) then error("too many results to unpack", 2) end
   return unpack(list, first, last)
 end
 
 -- An error of the node's as one of Lua's: a text, or a table if it is a reply.
 local function plain(why)
+  -- Lua's functions blame their caller, which may be one of those here.
+  if type(why) == "string" then
+    local _, last = node.search(why, "^prelude:%d+:", 1, "anchored")
+    if last then return "user_script:" .. (node.line() or 0) .. ":" .. sub(why, last + 1) end
+  end
   if type(why) ~= "userdata" then return why end
   local text, is_reply = node.reason(why)
   return is_reply and { err = text } or text
@@ -44,6 +53,18 @@ local function caught(is_done, why, ...)
   return false, why
 end
 
+-- `xpcall` explains an error once it has been caught. Lua's own does so where it arises, and where that is the meter, nothing is counted.
+local EXPLANATIONS_MAX = 200
+local function explained_by(explain, is_done, ...)
+  if is_done then return true, ... end
+  local why = ...
+  for _ = 1, EXPLANATIONS_MAX do
+    is_done, why = pcall(explain, plain(why))
+    if is_done then return false, why end
+  end
+  return false, "error in error handling"
+end
+
 -- What may fail is the node's own, not a function here that calls it: where one ends with such a call, Lua forgets its caller, and
 -- so the line to blame.
 local redis = {
@@ -65,7 +86,7 @@ local redis = {
 string.dump, string.gfind = nil, nil
 
 -- Lua's own matcher may take for ever: the node has another. What is around it is as in Lua.
-local search, sub, format = node.search, string.sub, string.format
+local search, format = node.search, string.format
 string.find, string.match = node.find, node.match
 
 local function text_of(value, place, name)
@@ -162,6 +183,46 @@ function string.gsub(text, pattern, new, most)
   return table.concat(parts), count
 end
 
+-- A function of Lua's library is one instruction, which nothing can stop. Memory bounds the time of most. These are the others.
+local rep, insert, remove, sort, foreach, foreachi = string.rep, table.insert, table.remove, table.sort, table.foreach, table.foreachi
+
+function string.rep(...)
+  local text, times = ...
+  if text == "" and tonumber(times) then return "" end
+  return rep(...)
+end
+
+-- More than fit into memory. A list with gaps can seem longer, and a place can be far below 1.
+local MOVES_MAX = 2 ^ 22
+local function check_moves(list, place)
+  place = tonumber(place)
+  if place and type(list) == "table" and not (place < PLACES and #list - place <= MOVES_MAX) then
+    error("position out of bounds: at most " .. MOVES_MAX .. " elements can be moved")
+  end
+end
+
+function table.insert(...)
+  if select("#", ...) == 3 then check_moves(...) end
+  return insert(...)
+end
+
+function table.remove(...)
+  local list, place = ...
+  if place and type(list) == "table" and #list > MOVES_MAX then check_moves(list, place) end
+  return remove(...)
+end
+
+-- The same function, so that each call of it is counted.
+local function counted(each)
+  if type(each) ~= "function" or not node.is_native(each) then return each end
+  return function(one, other) return each(one, other) end
+end
+
+local function is_less(one, other) return one < other end
+function table.sort(list, is_before) return sort(list, is_before == nil and is_less or counted(is_before)) end
+function table.foreach(list, each) return foreach(list, counted(each)) end
+function table.foreachi(list, each) return foreachi(list, counted(each)) end
+
 math.random, math.randomseed = node.random, node.seed
 
 local globals = {
@@ -169,7 +230,7 @@ local globals = {
   pcall = function(...) return caught(pcall(...)) end,
   rawequal = rawequal, rawget = rawget, select = select, setmetatable = setmetatable, tonumber = tonumber,
   tostring = tostring, type = type, unpack = unpack_some, _VERSION = _VERSION,
-  xpcall = function(run, explain) return xpcall(run, function(why) return explain(plain(why)) end) end,
+  xpcall = function(run, explain) return explained_by(explain, pcall(run)) end,
   math = math, string = string, table = table, os = { clock = node.clock }, cjson = node.cjson,
   redis = redis, server = redis, KEYS = node.keys, ARGV = node.arguments,
 }

@@ -3,15 +3,17 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mlua::chunk::ChunkMode;
-use mlua::{Lua, LuaString, MultiValue, Table, Value, Variadic};
+use mlua::{Function, Lua, LuaString, MultiValue, Table, Value, Variadic};
 
 use super::cache::sha1hex;
 use super::call::Call;
 use super::meter::{Meter, NAME, line, located};
 use super::patterns::{Capture, Found, find, find_plain};
-use super::{cjson, values};
+use super::{cjson, compile, values};
 use crate::api::resp::server::REDIS_VERSION;
+
+/// Where a line of `redis.log` is cut.
+const LOG_BYTES_MAX: usize = 16 * 1024;
 
 /// An error in the words of a reply.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +38,9 @@ pub(super) fn all(lua: &Lua, call: &Call, meter: &Rc<Meter>) -> mlua::Result<Tab
     node.raw_set("version_number", 0x0007_0200)?;
     node.raw_set("line", lua.create_function(|lua, ()| Ok(line(lua)))?)?;
     node.raw_set("reason", lua.create_function(|_, why: Value| Ok(reason(&why)))?)?;
-    node.raw_set("compile", lua.create_function(compile)?)?;
+    let compiler = Rc::clone(meter);
+    node.raw_set("compile", lua.create_function(move |lua, arguments| load(lua, &compiler, arguments))?)?;
+    node.raw_set("is_native", lua.create_function(|_, function: Function| Ok(function.info().what == "C"))?)?;
     node.raw_set("log", lua.create_function(log)?)?;
     node.raw_set("setresp", lua.create_function(set_version)?)?;
     node.raw_set("cjson", cjson::library(lua, meter)?)?;
@@ -44,7 +48,7 @@ pub(super) fn all(lua: &Lua, call: &Call, meter: &Rc<Meter>) -> mlua::Result<Tab
     let hash = move |_: &Lua, arguments: Variadic<Value>| match arguments.first().map(values::argument) {
         Some(text) if arguments.len() == 1 => {
             let text = text.unwrap_or_default();
-            hasher.pay(text.len());
+            hasher.charge(text.len())?;
             Ok(sha1hex(&text))
         }
         _ => Err(refused("ERR wrong number of arguments")),
@@ -71,15 +75,16 @@ fn reason(why: &Value) -> (String, bool) {
     }
 }
 
-/// `loadstring`: text alone, as what claims to be compiled may do anything.
-fn compile(lua: &Lua, (text, name, globals): (LuaString, Option<String>, Table)) -> mlua::Result<MultiValue> {
+/// `loadstring`
+fn load(
+    lua: &Lua,
+    meter: &Meter,
+    (text, name, globals): (LuaString, Option<String>, Table),
+) -> mlua::Result<MultiValue> {
     let name = name.map_or_else(|| NAME.to_owned(), |name| format!("={name}"));
-    let text = text.as_bytes();
-    let chunk = lua.load(&*text).set_name(name).set_mode(ChunkMode::Text).set_environment(globals);
-    Ok(MultiValue::from_vec(match chunk.into_function() {
+    Ok(MultiValue::from_vec(match compile::text(lua, &text.as_bytes(), &name, globals, &meter.budget)? {
         Ok(function) => vec![Value::Function(function)],
-        Err(mlua::Error::SyntaxError { message, .. }) => vec![Value::Nil, Value::String(lua.create_string(message)?)],
-        Err(why) => return Err(why),
+        Err(why) => vec![Value::Nil, Value::String(lua.create_string(why)?)],
     }))
 }
 
@@ -88,8 +93,9 @@ fn log(_: &Lua, words: Variadic<Value>) -> mlua::Result<()> {
     if words.len() < 2 {
         return Err(refused("ERR redis.log() requires two arguments or more."));
     }
-    let words: Vec<_> = words.into_iter().skip(1).filter_map(|word| values::argument(&word)).collect();
-    tracing::debug!(text = %String::from_utf8_lossy(&words.join(&b' ')), "a script says");
+    let words = words.into_iter().skip(1).filter_map(|word| values::argument(&word));
+    let text: Vec<u8> = words.flat_map(|word| std::iter::once(b' ').chain(word)).skip(1).take(LOG_BYTES_MAX).collect();
+    tracing::debug!(text = %String::from_utf8_lossy(&text), "a script says");
     Ok(())
 }
 

@@ -2,8 +2,8 @@
 
 use mlua::{Lua, LuaString, Table, Value};
 
-use super::super::exec::REPLY_BYTES_MAX;
-use super::super::reply::Reply;
+use super::super::reply::{REPLY_BYTES_MAX, Reply};
+use super::meter::{Meter, exceeded};
 
 /// How deep a list of lists may be that a script returns.
 const DEPTH_MAX: usize = 64;
@@ -83,50 +83,58 @@ fn decimal(number: f64) -> String {
 }
 
 /// Writes what a script returned.
-pub(super) fn write(value: &Value, reply: &mut Reply<'_>) -> mlua::Result<()> {
-    write_within(value, reply, DEPTH_MAX, &mut REPLY_BYTES_MAX.clone())
+pub(super) fn write(value: &Value, meter: &Meter, reply: &mut Reply<'_>) -> mlua::Result<()> {
+    Writer { reply, meter, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
 }
 
-fn write_within(value: &Value, reply: &mut Reply<'_>, depth: usize, room: &mut usize) -> mlua::Result<()> {
-    let weight = 8 + value.as_string().map_or(0, |text| text.as_bytes().len());
-    *room = room.checked_sub(weight).ok_or_else(|| mlua::Error::runtime("the reply is too long"))?;
-    match value {
-        Value::String(text) => reply.bulk(&text.as_bytes()),
-        Value::Integer(number) => reply.integer(*number),
-        // Redis cuts a fraction off.
-        #[expect(clippy::cast_possible_truncation, reason = "what is beyond becomes the nearest there is")]
-        Value::Number(number) => reply.integer(*number as i64),
-        Value::Boolean(true) => reply.integer(1),
-        Value::Table(table) => {
-            let depth = depth.checked_sub(1).ok_or_else(|| mlua::Error::runtime("the reply is nested too deeply"))?;
-            return write_table(table, reply, depth, room);
-        }
-        _ => reply.nil(),
-    }
-    Ok(())
+/// A table may hold another many times, so a reply can be far larger than the memory that it is made of.
+struct Writer<'a, 'b> {
+    reply: &'a mut Reply<'b>,
+    meter: &'a Meter,
+    room: usize,
 }
 
-fn write_table(table: &Table, reply: &mut Reply<'_>, depth: usize, room: &mut usize) -> mlua::Result<()> {
-    if let Some(line) = line(table, "err")? {
-        reply.error(&line);
-        return Ok(());
+impl Writer<'_, '_> {
+    fn take(&mut self, bytes: usize) -> mlua::Result<()> {
+        let too_long = || self.meter.stop(exceeded(&format!("{REPLY_BYTES_MAX} bytes for its reply")));
+        self.room = self.room.checked_sub(bytes).ok_or_else(too_long)?;
+        self.meter.charge(bytes / 8)
     }
-    if let Some(line) = line(table, "ok")? {
-        reply.simple(&line.replace(['\r', '\n'], " "));
-        return Ok(());
-    }
-    // It ends where the first one is missing, whatever comes behind.
-    let mut values = Vec::new();
-    loop {
-        let value: Value = table.raw_get(values.len() + 1)?;
-        if value.is_nil() {
-            break;
+
+    fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+        self.take(8 + value.as_string().map_or(0, |text| text.as_bytes().len()))?;
+        match value {
+            Value::String(text) => self.reply.bulk(&text.as_bytes()),
+            Value::Integer(number) => self.reply.integer(*number),
+            // Redis cuts a fraction off.
+            #[expect(clippy::cast_possible_truncation, reason = "what is beyond becomes the nearest there is")]
+            Value::Number(number) => self.reply.integer(*number as i64),
+            Value::Boolean(true) => self.reply.integer(1),
+            Value::Table(table) => {
+                let too_deep = || self.meter.stop(exceeded(&format!("{DEPTH_MAX} levels of nesting for its reply")));
+                return self.table(table, depth.checked_sub(1).ok_or_else(too_deep)?);
+            }
+            _ => self.reply.nil(),
         }
-        *room = room.checked_sub(8).ok_or_else(|| mlua::Error::runtime("the reply is too long"))?;
-        values.push(value);
+        Ok(())
     }
-    reply.array(values.len());
-    values.iter().try_for_each(|value| write_within(value, reply, depth, room))
+
+    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+        if let Some(line) = line(table, "err")? {
+            return self.take(line.len()).map(|()| self.reply.error(&line));
+        }
+        if let Some(line) = line(table, "ok")? {
+            return self.take(line.len()).map(|()| self.reply.simple(&line.replace(['\r', '\n'], " ")));
+        }
+        // It ends where the first one is missing, whatever comes behind.
+        let mut length = 0;
+        while !table.raw_get::<Value>(length + 1)?.is_nil() {
+            self.take(8)?;
+            length += 1;
+        }
+        self.reply.array(length);
+        (1..=length).try_for_each(|place| self.value(&table.raw_get(place)?, depth))
+    }
 }
 
 /// The text that a table has under a name.

@@ -1,0 +1,87 @@
+//! What has been read of a connection and not carried out yet. Pure.
+//!
+//! The buffer changes its size only when it is told to, so that the room for it can be taken first.
+
+/// How much is read at once, where commands are small.
+pub(super) const READ_BYTES: usize = 16 * 1024;
+/// The least that is worth a read.
+const SPARE_BYTES_MIN: usize = READ_BYTES / 4;
+/// A length that a client claims is believed up to so many times what it has sent.
+const GROWTH_MAX: usize = 16;
+
+pub(super) struct Input {
+    buffer: Vec<u8>,
+    /// What lies before is done with.
+    start: usize,
+}
+
+impl std::ops::Deref for Input {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.buffer.get(self.start..).unwrap_or_default()
+    }
+}
+
+impl Input {
+    pub(super) fn new(buffer: Vec<u8>) -> Self {
+        Self { buffer, start: 0 }
+    }
+
+    /// All the memory that it takes.
+    pub(super) fn capacity(&self) -> usize {
+        self.buffer.capacity()
+    }
+
+    pub(super) fn advance(&mut self, bytes: usize) {
+        self.start += bytes;
+    }
+
+    /// The capacity that it should have. `needed` is how long the input is known to become, where more is to be read now.
+    pub(super) fn wanted(&self, needed: Option<usize>) -> usize {
+        let (length, capacity) = (self.len(), self.capacity());
+        match needed {
+            Some(needed) if capacity - length < SPARE_BYTES_MIN => {
+                let believed = (needed + SPARE_BYTES_MIN).min(length * GROWTH_MAX);
+                believed.max(length + READ_BYTES.max(length / 4))
+            }
+            _ if capacity > 2 * READ_BYTES && length.max(needed.unwrap_or(0)) <= capacity / 4 => length + READ_BYTES,
+            _ => capacity,
+        }
+    }
+
+    pub(super) fn resize(&mut self, capacity: usize) {
+        if capacity != self.capacity() {
+            self.compact();
+            self.buffer.reserve_exact(capacity.saturating_sub(self.len()));
+            self.buffer.shrink_to(capacity);
+        }
+    }
+
+    /// What to read into: it has as much capacity to spare as can be.
+    pub(super) fn compact(&mut self) -> &mut Vec<u8> {
+        self.buffer.drain(..std::mem::take(&mut self.start));
+        &mut self.buffer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Half-sent commands took three times their bound: a buffer doubled, and kept its size when its command was thrown away.
+    #[test]
+    fn a_buffer_is_little_larger_than_its_command_and_shrinks_behind_it() {
+        let mut input = Input::new(vec![0; 30]);
+        assert!(input.wanted(Some(1_100_000)) < 2 * READ_BYTES, "a claim alone takes nothing");
+        for _ in 0..3 {
+            let capacity = input.wanted(Some(1_100_000));
+            input.resize(capacity);
+            input.compact().resize(capacity, 0);
+        }
+        assert_eq!(input.capacity(), 1_100_000 + SPARE_BYTES_MIN);
+        input.advance(1_100_000);
+        input.resize(input.wanted(Some(0)));
+        assert_eq!((input.len(), input.capacity()), (SPARE_BYTES_MIN, SPARE_BYTES_MIN + READ_BYTES));
+    }
+}

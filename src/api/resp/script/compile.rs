@@ -1,0 +1,56 @@
+//! Makes functions of texts.
+
+use std::sync::OnceLock;
+
+use mlua::chunk::ChunkMode;
+use mlua::{Function, Lua, LuaString, Table};
+
+use crate::api::budget::Budget;
+
+/// How much of a text the compiler gets between two looks at the time. Its time can go with the square of the length, as in
+/// `a or a or …`.
+const PIECE_BYTES: usize = 2 * 1024;
+/// What Lua takes for compiled code begins with this byte.
+const COMPILED: u8 = 0x1b;
+
+/// Compiles what a client sent: text alone, as what claims to be compiled may do anything. The inner error is one of syntax.
+pub(super) fn text(
+    lua: &Lua,
+    text: &[u8],
+    name: &str,
+    globals: Table,
+    budget: &Budget,
+) -> mlua::Result<Result<Function, String>> {
+    if text.len() <= PIECE_BYTES || text.first() == Some(&COMPILED) {
+        return match lua.load(text).set_name(name).set_mode(ChunkMode::Text).set_environment(globals).into_function() {
+            Err(mlua::Error::SyntaxError { message, .. }) => Ok(Err(message)),
+            compiled => compiled.map(Ok),
+        };
+    }
+    let load: Function = lua.globals().raw_get("load")?;
+    let mut pieces = text.chunks(PIECE_BYTES).take_while(|_| budget.has_time());
+    let (function, why): (Option<Function>, Option<LuaString>) = lua.scope(|scope| {
+        let read =
+            scope.create_function_mut(|lua, ()| pieces.next().map(|piece| lua.create_string(piece)).transpose())?;
+        load.call((read, name))
+    })?;
+    if !budget.has_time() {
+        return Err(mlua::Error::runtime("the script was stopped"));
+    }
+    match (function, why.map(|why| why.to_string_lossy()).unwrap_or_default()) {
+        (Some(function), _) => function.set_environment(globals).map(|_| Ok(function)),
+        (None, why) if why == "not enough memory" => Err(mlua::Error::MemoryError(why)),
+        (None, why) => Ok(Err(why)),
+    }
+}
+
+/// `prelude.lua`, which is compiled once for all runs.
+pub(super) fn prelude(lua: &Lua) -> mlua::Result<Function> {
+    static CODE: OnceLock<Vec<u8>> = OnceLock::new();
+    if let Some(code) = CODE.get() {
+        return lua.load(&**code).set_mode(ChunkMode::Binary).into_function();
+    }
+    let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude").into_function()?;
+    CODE.get_or_init(|| prelude.dump(false));
+    Ok(prelude)
+}
