@@ -146,7 +146,9 @@ impl Index {
     fn remove(&mut self, prefix: &str, id: WatcherId) {
         let Some(of_length) = self.0.get_mut(&prefix.len()) else { return };
         if let Some(ids) = of_length.get_mut(prefix) {
-            ids.retain(|other| *other != id);
+            if let Some(place) = ids.iter().position(|other| *other == id) {
+                ids.remove(place);
+            }
             if ids.is_empty() {
                 of_length.remove(prefix);
             }
@@ -423,8 +425,13 @@ impl<B: Clone> Ring<B> {
             return Err(Full { what: "watched prefixes", max: self.bounds.prefixes_max });
         }
         self.prefixes = wanted;
-        watcher.prefixes.iter().for_each(|prefix| channel.index.remove(prefix, id));
-        prefixes.iter().for_each(|prefix| channel.index.add(prefix, id));
+        // Mostly one of many comes or goes: the others stay in the index.
+        let is_same = |(old, new): &(&String, &String)| old == new;
+        let head = watcher.prefixes.iter().zip(&prefixes).take_while(is_same).count();
+        let (old, new) = (watcher.prefixes.iter().skip(head).rev(), prefixes.iter().skip(head).rev());
+        let tail = old.clone().zip(new.clone()).take_while(is_same).count();
+        old.skip(tail).for_each(|prefix| channel.index.remove(prefix, id));
+        new.skip(tail).for_each(|prefix| channel.index.add(prefix, id));
         watcher.prefixes = prefixes;
         Ok(())
     }
