@@ -201,17 +201,22 @@ async fn a_subscriber_that_is_too_slow_is_cut_off_and_told() {
     let shard = ShardId::parse("_", "default").unwrap();
     let answer = message(&["psubscribe", "__key*", ":1"]);
     say(&mut client, &["PSUBSCRIBE", "__key*"], &answer).await;
+    let mut read = Vec::with_capacity(16 << 20);
     for n in 1..=2 * i64::try_from(FEED_EVENTS_MAX).unwrap() {
         let upd = Ballot(n * 4096);
         let key = Key::parse(&format!("{key}{}", n % 10)).unwrap();
         let frame = Frame { shard: shard.clone(), seq: 0, key, op: Op::Del, upd, ballot: upd };
         Subscriber::on_commit(&*node.manager, &frame);
+        if n % 8_192 == 0 {
+            // Slow, but not silent: on a loaded machine this loop outlasts the node's patience with a client that reads nothing.
+            let _ = client.0.try_read_buf(&mut bytes::BufMut::limit(&mut read, 256 * 1024));
+        }
         if n % 64 == 0 {
             tokio::task::yield_now().await;
         }
     }
     let rest = tokio::time::timeout(Duration::from_secs(30), client.rest()).await.unwrap();
-    let text = String::from_utf8(rest).unwrap();
+    let text = String::from_utf8([read, rest].concat()).unwrap();
     let last = text.rsplit("\r\n").find(|line| !line.is_empty()).unwrap();
     assert!(last.starts_with("-ERR this watcher was overrun"), "{last}");
 }
