@@ -3,7 +3,8 @@
 //! Every connection has bounds of its own, but a thousand of them multiply. So whatever is buffered beyond a small
 //! allowance per connection, while it arrives and for as long as its command waits, is taken from here, and a request
 //! for which there is no room left is read to its end, thrown away, and answered as busy. Likewise the values that
-//! a page, a batch or a transaction of HTTP has read count until they are encoded for their client.
+//! a page, a batch or a transaction of HTTP has read count until they are encoded for their client, and a Redis reply of many keys
+//! until it is sent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -217,3 +217,23 @@ async fn a_write_of_many_keys_gives_up_where_nobody_answers() {
     assert!(node.resp(&[&repeated(&["DEL"], "k", 200)]).await.starts_with("-TIMEOUT"));
     assert!(silent.asked.lock().len() <= 64);
 }
+
+/// Each connection could have the node make a reply of 64 MiB, however many others had.
+#[tokio::test]
+async fn large_replies_that_nobody_reads_have_a_bound_together() {
+    let node = with_value().await;
+    let (large, mut unread) = (repeated(&["MGET"], "v", 1_024), Vec::new());
+    for _ in 0..4 {
+        let mut client = sent(&node, &command(&large)).await;
+        client.expect("*1024\r\n").await;
+        unread.push(client);
+    }
+    let got = node.resp(&[&large, &["MGET", "none"]]).await;
+    assert!(got.starts_with("-BUSY the large answers") && got.ends_with("*1\r\n$-1\r\n"), "{got:.200}");
+    let got = transacted(&node, &["GET", "v"], 50).await;
+    assert!(got.starts_with("-BUSY the large answers") && got.ends_with(":0\r\n"), "{got:.200}");
+    let value = format!("${VALUE_BYTES_MAX}\r\n{}\r\n", "x".repeat(VALUE_BYTES_MAX));
+    unread[0].expect(&value.repeat(1_024)).await;
+    unread[0].send(&command(&large)).await;
+    unread[0].expect("*1024\r\n").await;
+}

@@ -112,6 +112,7 @@ impl Context {
     ) -> Result<Vec<Step>, ApiError> {
         let (time, mut slice) = (self.guest.time(), Slice::default());
         let (mut steps, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
+        let mut share = self.guest.answer_share();
         for words in commands {
             let mut understand = || self.step(&words, time, &mut answer);
             let (step, cost) =
@@ -121,6 +122,7 @@ impl Context {
                 Step::Do(request) => value_bytes += request.value_bytes(),
             }
             check_reply_bytes(reply_bytes)?;
+            share.resize(reply_bytes)?;
             if value_bytes > COMMAND_BYTES_MAX {
                 let why = format!(
                     "the values of a transaction unpack to at most {COMMAND_BYTES_MAX} bytes; nothing was written"

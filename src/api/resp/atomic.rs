@@ -17,6 +17,7 @@ use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, Stop, copy_step
 use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
+use crate::api::room::Share;
 use crate::api::scratch::{self, Scratch};
 use crate::api::service::not_blind;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
@@ -109,13 +110,13 @@ impl Context {
     pub(super) async fn atomically(self, batch: Batch) -> Answered {
         let ended = self.carry_out(batch).await;
         match ended {
-            Ok(Some(out)) => Answered { out, error: None },
+            Ok(Some(reply)) => self.written_within(Ok(reply)),
             ended => self.reply(ended.map(|_| ()), |reply, ()| reply.nil_array()),
         }
     }
 
     /// The reply; none where a watched key has changed.
-    async fn carry_out(&self, mut batch: Batch) -> Result<Option<BytesMut>, ApiError> {
+    async fn carry_out(&self, mut batch: Batch) -> Result<Option<(BytesMut, Share)>, ApiError> {
         if self.writes == Consistency::Local {
             return Err(not_blind());
         }
@@ -135,8 +136,11 @@ impl Context {
         loop {
             let (scratch, out) =
                 self.attempt(&batch, &attempts).await.map_err(|stop| attempts.stopped(batch.name(), stop))?;
+            // Before anything is written.
+            let mut share = self.guest.answer_share();
+            share.resize(out.len())?;
             match attempts.settle(&scratch).await? {
-                Settled::Done => return Ok(Some(out)),
+                Settled::Done => return Ok(Some((out, share))),
                 Settled::Overtaken => return Ok(None),
                 Settled::Again => {}
             }

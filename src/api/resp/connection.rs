@@ -96,6 +96,8 @@ pub(super) struct Connection {
     in_flight_bytes: usize,
     /// The room that `input` and what is in flight take up.
     share: Share,
+    /// The room that the latest reply of many keys takes up, until the client has read it. The backlog bounds those before it.
+    answer_share: Option<Share>,
     /// Why the command being read is thrown away, where it is not for its size.
     turned_away: Option<ApiError>,
     pub(super) busy_keys: HashSet<Address>,
@@ -145,6 +147,7 @@ impl Connection {
             running: FuturesUnordered::new(),
             in_flight_bytes: 0,
             share,
+            answer_share: None,
             turned_away: None,
             busy_keys: HashSet::new(),
             subscriptions: Subscriptions::default(),
@@ -209,7 +212,8 @@ impl Connection {
     }
 
     /// Counts the replies that are here among those that wait for the client.
-    pub(super) fn count_replies(&self) {
+    pub(super) fn count_replies(&mut self) {
+        self.answer_share.take_if(|_| self.replies.bytes() + self.backlog.queued() == 0);
         self.backlog.hold(self.replies.bytes());
     }
 
@@ -538,6 +542,7 @@ impl Connection {
         }
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(finished.input_bytes);
         self.slice.spend(copy_steps(finished.answered.out.len()));
+        self.answer_share = finished.answered.share.or(self.answer_share.take());
         self.replies.fill(finished.slot, finished.answered.out);
     }
 

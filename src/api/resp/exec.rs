@@ -20,6 +20,7 @@ use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::list::PAGE_KEYS_MAX;
+use crate::api::room::Share;
 use crate::api::service::not_blind;
 use crate::store::update::{Change, Outcome, Row, Update, Verdict};
 use crate::types::{Key, ShardId, Value};
@@ -46,13 +47,15 @@ pub(super) struct Answered {
     pub(super) out: BytesMut,
     /// The label of the error that it is.
     pub(super) error: Option<&'static str>,
+    /// Its part of the room for answers, where it is of many keys.
+    pub(super) share: Option<Share>,
 }
 
 /// A reply that is `failure`.
 fn failed(version: Version, failure: &ApiError) -> Answered {
     let mut out = BytesMut::new();
     Reply::new(&mut out, version).failure(failure);
-    Answered { out, error: Some(failure.row().label) }
+    Answered { out, error: Some(failure.row().label), share: None }
 }
 
 impl Context {
@@ -62,7 +65,7 @@ impl Context {
             Ok(value) => {
                 let mut out = BytesMut::new();
                 write(&mut Reply::new(&mut out, self.version), value);
-                Answered { out, error: None }
+                Answered { out, error: None, share: None }
             }
             Err(error) => failed(self.version, &error),
         }
@@ -70,7 +73,15 @@ impl Context {
 
     /// The same where the job has written the reply itself.
     pub(super) fn written(&self, ended: Result<BytesMut, ApiError>) -> Answered {
-        ended.map_or_else(|why| failed(self.version, &why), |out| Answered { out, error: None })
+        ended.map_or_else(|why| failed(self.version, &why), |out| Answered { out, error: None, share: None })
+    }
+
+    /// The same of a reply that has taken room.
+    pub(super) fn written_within(&self, ended: Result<(BytesMut, Share), ApiError>) -> Answered {
+        match ended {
+            Ok((out, share)) => Answered { out, error: None, share: Some(share) },
+            Err(why) => failed(self.version, &why),
+        }
     }
 
     /// Does work of so many steps: here if they are few, and beside the threads that serve otherwise.
@@ -151,7 +162,7 @@ impl Context {
         if let Ok(Outcome { verdict: Verdict::Invalid(why), .. }) = &ended {
             let mut out = BytesMut::new();
             Reply::new(&mut out, self.version).error(&format!("ERR {why}"));
-            return Answered { out, error: Some("invalid-request") };
+            return Answered { out, error: Some("invalid-request"), share: None };
         }
         self.reply(ended, |reply, outcome| write_outcome(reply, &outcome, answer))
     }
@@ -222,14 +233,15 @@ impl Context {
 
     pub(super) async fn mget(self, keys: Vec<Key>) -> Answered {
         let (mut out, mut bytes) = (BytesMut::new(), 0);
-        let mut reply = Reply::new(&mut out, self.version);
+        let (mut reply, mut share) = (Reply::new(&mut out, self.version), self.guest.answer_share());
         reply.array(keys.len());
         let write = |value: Option<&[u8]>| {
             bytes += value.map_or(0, <[u8]>::len);
-            check_reply_bytes(bytes).map(|()| reply.bulk_or_nil(value))
+            check_reply_bytes(bytes)?;
+            share.resize(bytes).map(|()| reply.bulk_or_nil(value))
         };
         let ended = self.read_all(keys, write).await;
-        self.written(ended.map(|()| out))
+        self.written_within(ended.map(|()| (out, share)))
     }
 
     pub(super) async fn exists(self, keys: Vec<Key>) -> Answered {
@@ -305,9 +317,9 @@ impl Context {
             let ((shard, prefix), glob) = (self.place_of(&pattern)?, Glob::new(&pattern));
             let is_wanted = move |key: &Key, budget: &Budget| glob.matches(key.as_str().as_bytes(), budget);
             let keys = self.guest.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
-            Ok(self.write_keys(BytesMut::new(), keys).await)
+            self.write_keys(BytesMut::new(), keys).await
         };
-        self.written(ended.await)
+        self.written_within(ended.await)
     }
 
     pub(super) async fn scan(self, scan: Scan) -> Answered {
@@ -320,9 +332,9 @@ impl Context {
             let mut reply = Reply::new(&mut out, self.version);
             reply.array(2);
             reply.bulk(walked.cursor.to_string().as_bytes());
-            Ok(self.write_keys(out, keys).await)
+            self.write_keys(out, keys).await
         };
-        self.written(ended.await)
+        self.written_within(ended.await)
     }
 
     /// What a pattern costs shows only as it is matched: that is tried here, and begun anew elsewhere where it is much.
@@ -337,14 +349,16 @@ impl Context {
         self.work(SLICE_STEPS, self.guest.deadline(self.guest.config().timeout_max), filter).await
     }
 
-    async fn write_keys(&self, mut out: BytesMut, keys: Vec<Key>) -> BytesMut {
+    async fn write_keys(&self, mut out: BytesMut, keys: Vec<Key>) -> Result<(BytesMut, Share), ApiError> {
+        let mut share = self.guest.answer_share();
+        share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
         let (mut reply, mut slice) = (Reply::new(&mut out, self.version), Slice::default());
         reply.array(keys.len());
         for key in keys {
             reply.bulk(key.as_str().as_bytes());
             slice.pause(ITEM_STEPS).await;
         }
-        out
+        Ok((out, share))
     }
 
     fn place_of(&self, pattern: &[u8]) -> Result<(ShardId, String), ApiError> {
