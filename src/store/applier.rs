@@ -62,6 +62,7 @@ impl Applier {
                 () = shared.queue.back_off(pause), if !failed.is_empty() => None,
                 next = shared.queue.pop(&*shared.clock, &shared.backlog) => next,
             };
+            let began = shared.clock.now().monotonic;
             let is_first = failed.is_empty();
             let is_retry = next.is_none();
             if is_first && is_retry {
@@ -78,14 +79,19 @@ impl Applier {
             }
             if is_first || is_retry {
                 retry_after = if is_first { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
-                retry_at = shared.clock.now().monotonic + retry_after;
+                // To open a locked file takes seconds: half of the time at least is for other shards.
+                let now = shared.clock.now().monotonic;
+                retry_at = now + retry_after.max(now.saturating_sub(began));
             }
         }
     }
 
     /// Applies one batch of `state`.
     fn serve(&self, state: &Arc<ShardState>) -> Next {
+        // First, so that the batch is numbered after the file's last: that is how a log that was removed is missed.
+        let opened = (!state.overlay.is_empty()).then(|| self.core.open(&state.id, Opener::Applier)).transpose();
         self.core.shared.apply(state, |batch| {
+            let _held = opened?;
             loop {
                 let shard = self.core.open(&state.id, Opener::Applier)?;
                 let started = self.core.shared.clock.now().monotonic;

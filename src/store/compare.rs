@@ -19,7 +19,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 use super::core::Core;
-use super::digest::{BUCKETS, Buckets, Digest, Root, Summary, bucket_of};
+use super::digest::{BUCKETS, Buckets, Digest, Root, Sum, Summary, bucket_of};
 use super::error::Error;
 use super::overlay::Eyes;
 pub use super::queries::Table;
@@ -103,6 +103,11 @@ impl Core {
                     if Fault::of(&*self.shared.config.disk, &error) == Fault::Fatal && !self.shared.is_closed() =>
                 {
                     self.spoil(&self.state(&shard), &error);
+                }
+                // Locked, or not this user's to read. It is not empty, so it is told as unlike any other.
+                Err(Error::Sqlite { .. }) => {
+                    let sum = Sum::of("", Ballot(self.shared.clock.now().wall), true);
+                    summaries.insert(shard, Summary { sum, floor: Ballot::ZERO });
                 }
                 Err(error) => return Err(error),
             }

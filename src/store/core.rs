@@ -99,8 +99,9 @@ impl Core {
         self.is_open(id) || self.known(id).is_some_and(|state| state.is_owed()) || self.has_file(id)
     }
 
+    /// Or ought to have one.
     pub(super) fn has_file(&self, id: &ShardId) -> bool {
-        !matches!(self.shared.config.disk.kind(&self.shared.shard_path(id)), Ok(None))
+        self.shared.roster.has(id) || !matches!(self.shared.config.disk.kind(&self.shared.shard_path(id)), Ok(None))
     }
 
     /// The shards that are open, and those with frames on their way into a file.
@@ -210,6 +211,11 @@ impl Core {
                 Fault::Full if opener == Opener::Client => {
                     self.shared.budget.on_no_room(true);
                     Rejection::DiskFull(error.to_string()).into()
+                }
+                // Or reads would fail until a round comes across it.
+                Fault::Fatal if self.shared.roster.has(id) => {
+                    state.poison(&error);
+                    error
                 }
                 _ => error,
             }

@@ -49,6 +49,7 @@ impl Core {
         if self.has_file(id) {
             let path = self.shared.shard_path(id);
             self.bring_log_in(&path)?;
+            self.shared.roster.remove(id).inspect_err(|error| self.spoil(&state, error))?;
             state.discards.fetch_add(1, Ordering::SeqCst);
             state.overlay.file_changed();
             files::remove(&*self.shared.config.disk, &path).inspect_err(|error| self.spoil(&state, error))?;

@@ -38,6 +38,17 @@ fn beside(db: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
+/// An error where a shard file that was there is gone or empty. SQLite would begin a new database in it, and remove its log.
+pub(super) fn check_is_there(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
+    const PAGE_BYTES_MIN: u64 = 512;
+    match disk.kind(db) {
+        Ok(None | Some(Kind::File(..PAGE_BYTES_MIN))) => {
+            Err(Error::io("looking for", db, io::Error::new(io::ErrorKind::InvalidData, "it was deleted or emptied")))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Whether the file is all there is: nothing beside it holds what it lacks.
 pub(super) fn is_alone(disk: &dyn Disk, db: &Path) -> bool {
     companions(db).iter().all(|path| matches!(disk.kind(path), Ok(None | Some(Kind::File(0)))))
@@ -65,7 +76,9 @@ pub(super) fn set_aside(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
         }
     }
     remove_companions(disk, db)?;
+    // Its org's whole directory may be what was deleted.
     sync_directory(disk, db.parent().unwrap_or(db))
+        .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
 }
 
 /// Removes what is beside a shard file; true where something was.
@@ -118,7 +131,7 @@ pub(super) fn refuse_links(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn names_in(disk: &dyn Disk, directory: &Path) -> Result<Vec<String>, Error> {
+pub(super) fn names_in(disk: &dyn Disk, directory: &Path) -> Result<Vec<String>, Error> {
     match disk.names(directory) {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(Vec::new()),
         names => names.map_err(|source| Error::io("listing", directory, source)),

@@ -21,14 +21,21 @@ use super::files;
 use super::schema;
 use super::state::ShardState;
 use super::writer::{Fault, Log, Writer};
+use crate::types::ShardId;
 
 impl Core {
-    /// Makes all files durable as they are, open or closed. Blocking.
-    pub(super) fn sync_files(&self) -> Result<(), Error> {
+    /// Makes all files durable as they are, open or closed; but none of `carried` that is lost. Blocking.
+    pub(super) fn sync_files(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         let _syncing = self.syncing.lock();
         let mut left = Vec::new();
-        let synced = self.states().iter().try_for_each(|state| self.sync_file(state, &mut left));
-        synced.and_then(|()| self.sync_entries(&left)).inspect_err(|_| {
+        let is_lost = |state: &ShardState| {
+            carried.contains(&state.id)
+                && state.is_lacking()
+                && state.poisoned().is_err_and(|error| !error.is_of_disk())
+        };
+        let synced =
+            self.states().iter().filter(|state| !is_lost(state)).try_for_each(|state| self.sync_file(state, &mut left));
+        synced.and_then(|()| self.sync_entries(&left)).and_then(|()| self.shared.roster.sync()).inspect_err(|_| {
             for state in left {
                 let _changing = state.changing.lock();
                 let mut log = state.log.lock();
@@ -90,6 +97,7 @@ impl Core {
         work: impl FnOnce(&mut Writer) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let path = self.shared.shard_path(&state.id);
+        self.shared.roster.check(&state.id, &path)?;
         let mut writer = self.writer(path.clone())?;
         state.check_log(writer.batch(), &path)?;
         let done = work(&mut writer)?;

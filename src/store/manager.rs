@@ -1,6 +1,6 @@
 //! The open-shard cache as the rest of the house sees it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -390,8 +390,13 @@ impl Manager {
     /// Blocks until every frame committed before the call is in its shard file, and synced. After that a journal may
     /// forget them. An error says that it may not: the disk is full, or a shard was spoilt by a failed write or sync.
     pub fn sync_all(&self) -> Result<(), Error> {
+        self.sync_all_but(&BTreeSet::new())
+    }
+
+    /// The same, for a journal that has `carried` along what waits for the files of these shards.
+    pub(crate) fn sync_all_but(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
         self.shared.check_open()?;
-        sync_all(&self.core)
+        sync_all(&self.core, carried)
     }
 
     /// Writes out everything committed to a shard before the call, syncs it and closes the file, whoever holds it. Safe to call
@@ -456,11 +461,13 @@ impl Subscriber for Subscription {
     }
 }
 
-fn sync_all(core: &Arc<Core>) -> Result<(), Error> {
+fn sync_all(core: &Arc<Core>, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
     applier::run_inline(core);
     let number = core.shared.backlog.arrived.load(Ordering::SeqCst);
     // What a file that failed should have held is fetched from others.
-    for state in core.states().iter().filter(|state| !state.is_given_up.load(Ordering::Acquire)) {
+    for state in
+        core.states().iter().filter(|state| !state.is_given_up.load(Ordering::Acquire) && !carried.contains(&state.id))
+    {
         state.overlay.wait_past(number, || {
             state.poisoned()?;
             match state.stuck() {
@@ -469,7 +476,7 @@ fn sync_all(core: &Arc<Core>) -> Result<(), Error> {
             }
         })?;
     }
-    core.sync_files()
+    core.sync_files(carried)
 }
 
 fn close_all(core: &Arc<Core>, appliers: Vec<Worker>) -> Result<(), Error> {
@@ -484,5 +491,5 @@ fn close_all(core: &Arc<Core>, appliers: Vec<Worker>) -> Result<(), Error> {
         let unapplied = stuck.map_or(Ok(()), |stuck| Err(stuck.into()));
         first = first.and(closed).and(unapplied);
     }
-    first.and(core.sync_files())
+    first.and(core.sync_files(&BTreeSet::new()))
 }

@@ -121,7 +121,13 @@ impl Shared {
         }
         // The cluster's configuration is small, and may have to change so that a shard leaves this disk.
         let needs_room = writes == Writes::Values && !state.id.is_system();
-        match state.stuck().filter(|stuck| stuck.is_full) {
+        match state.stuck() {
+            Some(stuck) if !stuck.is_full && self.is_backlog_long() => {
+                let why =
+                    format!("too many writes wait for this shard's file ({}); try again once it is free", stuck.why);
+                return Err(Rejection::Busy(why));
+            }
+            Some(stuck) if !stuck.is_full => {}
             Some(stuck) if self.files_carry_durability() => return Err(Rejection::DiskFull(stuck.why)),
             Some(_) if needs_room => return Err(Rejection::DiskFull(NO_ROOM.to_owned())),
             _ => {}

@@ -8,6 +8,7 @@
 //! *lacking*: local reads of it are [`Error::Unsettled`].
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::core::Core;
@@ -20,6 +21,27 @@ use super::writer::Fault;
 use crate::types::ShardId;
 
 impl Manager {
+    /// From now on a file that is deleted or emptied has failed, and so has each that was before this start.
+    pub(crate) async fn keep_roster(self: &Arc<Self>) -> Result<(), Error> {
+        let this = Arc::clone(self);
+        let read = move || {
+            let roster = &this.shared.roster;
+            for shard in roster.read()? {
+                if let Err(error) = roster.check(&shard, &this.shard_path(&shard)) {
+                    this.core.state(&shard).poison(&error);
+                }
+            }
+            // Those of an earlier version. What cannot be listed now is added when it is opened.
+            this.all_shards()
+                .iter()
+                .flatten()
+                .filter(|shard| this.core.has_file(shard))
+                .for_each(|shard| roster.add(shard));
+            Ok(())
+        };
+        crate::blocking::spawn(read).await.unwrap_or(Err(Error::Closed))
+    }
+
     /// The shards whose files cannot be used any more, with the first error of each.
     #[must_use]
     pub fn failures(&self) -> Vec<(ShardId, Error)> {
@@ -52,6 +74,16 @@ impl Manager {
     pub fn renew(&self, shard: &ShardId) -> Result<bool, Error> {
         self.core.renew(shard)
     }
+
+    /// The same after a look at all its pages: a file that failed before a restart may well open again.
+    pub(crate) fn renew_if_damaged(&self, shard: &ShardId) -> Result<bool, Error> {
+        // An error has either spoilt the shard by now, or says nothing of the file.
+        let checked = self.open(shard).and_then(|open| open.damage());
+        if let Ok(Some(damage)) = checked {
+            self.give_up(shard, damage);
+        }
+        self.renew(shard)
+    }
 }
 
 impl Core {
@@ -72,6 +104,7 @@ impl Core {
             let why = "the file of a shard that failed is still in use; it is set aside soon";
             return Err(Rejection::Busy(why.to_owned()).into());
         }
+        self.shared.roster.remove(id)?;
         files::set_aside(&*self.shared.config.disk, &self.shared.shard_path(id))?;
         state.discards.fetch_add(1, Ordering::SeqCst);
         state.file_gone();

@@ -149,6 +149,7 @@ pub(super) fn rewrite(conn: &Connection) -> rusqlite::Result<()> {
 /// Opens a connection that only reads. It never checkpoints, so it never waits for the writer nor makes it wait: not even as the
 /// last one that closes the file, which brings in the log and removes it unless told otherwise, `query_only` or not.
 pub(super) fn open_reader(disk: &dyn Disk, path: &Path) -> Result<Connection, Error> {
+    files::check_is_there(disk, path)?;
     let conn = connect(disk, path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     conn.pragma_update(None, "query_only", true).map_err(Error::sqlite("opening", path))?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(Error::sqlite("opening", path))?;

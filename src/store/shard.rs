@@ -31,6 +31,8 @@ use crate::types::{Ballot, Key, Namespace, Org, ShardId, Value};
 
 /// How long a write waits for its shard file where the replicator leaves durability to it and the caller names no limit.
 const DURABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+/// How long an applier waits for another program's lock, the first time. Other shards wait for the applier.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long a list waits for one of the connections that lists may hold.
 const LIST_TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -65,8 +67,10 @@ impl Shard {
     /// Opens the file of `state`, creating it where there is none.
     pub(super) fn open(shared: &Arc<Shared>, state: &Arc<ShardState>) -> Result<Self, Error> {
         let (disk, path) = (&shared.config.disk, shared.shard_path(&state.id));
+        shared.roster.check(&state.id, &path)?;
         let (conn, mut meta) = schema::open_writer(&**disk, &shared.config.root_dir, &path)?;
         state.check_log(meta.batch, &path)?;
+        shared.roster.add(&state.id);
         meta.is_synced |= meta.is_digest_saved && matches!(*state.log.lock(), Log::Synced(_));
         state.overlay.resume_batches(meta.batch);
         if let Some(first) = queries::first_expiry(&conn).map_err(Error::sqlite("reading", &path))? {
@@ -396,7 +400,7 @@ impl Inner {
         doing: &'static str,
         read: impl FnOnce(&rusqlite::Connection) -> rusqlite::Result<T>,
     ) -> Result<T, Error> {
-        let reader = self.readers.lend()?;
+        let reader = self.noticed(self.readers.lend())?;
         self.noticed(reader.run(|conn| read(conn).map_err(Error::sqlite(doing, &self.path))))
     }
 
@@ -439,7 +443,7 @@ impl Inner {
         let shared = self.check()?;
         // The protocol sees what has expired: it is there until its deletion is agreed on.
         let time = if eyes == Eyes::Client { shared.time() } else { i64::MIN };
-        let reader = self.readers.lend_for_scan()?;
+        let reader = self.noticed(self.readers.lend_for_scan())?;
         let excerpt = || range.of(eyes, &self.state.overlay, frames_max, &mut *mark);
         self.noticed(reader.run(|conn| read(&Snapshot::open(conn, &self.path, time, excerpt)?)))
     }
@@ -518,10 +522,14 @@ impl Inner {
         let mut writer = self.writer.lock();
         let writer = writer.as_mut()?;
         let (filed, budget) = (self.state.overlay.filed_before(batch), &self.shared.budget);
-        let written = match budget.room() {
+        let patience = if self.state.is_stalled() { Duration::ZERO } else { LOCK_WAIT_MAX };
+        let apply = |writer: &mut Writer| match budget.room() {
             Room::Plenty => writer.apply(batch, filed, durable),
             _ => writer.apply_sparingly(batch, filed, budget, self.state.id.is_system()),
         };
+        // SQLite goes on writing to a file that has lost its name.
+        let is_there = self.shared.roster.check(&self.state.id, &self.path);
+        let written = is_there.and_then(|()| writer.within(patience, apply));
         self.shared.may_shrink(&self.state.id);
         self.shared.summaries.set(&self.state.id, writer.summary());
         Some(written)

@@ -18,6 +18,7 @@ use super::pace::Pace;
 use super::queue::{GATHER_FOR, Queue};
 use super::replicator::Replicator;
 use super::room::{Budget, Room};
+use super::roster::Roster;
 use super::summaries::Summaries;
 use crate::clock::{Clock, HybridClock};
 use crate::telemetry;
@@ -35,6 +36,7 @@ pub(super) struct Shared {
     pub(super) backlog: Arc<Backlog>,
     backlog_gauge: Gauge,
     pub(super) budget: Budget,
+    pub(super) roster: Roster,
     /// Shards whose files may have room to give back.
     pub(super) shrinkable: Mutex<BTreeSet<ShardId>>,
     pub(super) queue: Queue,
@@ -71,6 +73,7 @@ impl Shared {
         let backlog = Arc::default();
         Self {
             budget: Budget::new(&config, Arc::clone(&backlog)),
+            roster: Roster::new(&config),
             shrinkable: Mutex::default(),
             config,
             feed: Feed::new(Arc::clone(&clock)),
@@ -126,6 +129,12 @@ impl Shared {
         let times = if self.budget.room() == Room::Exhausted { 2 } else { 1 };
         self.backlog.frames.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_FRAMES_MAX
             || self.backlog.bytes.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_BYTES_MAX
+    }
+
+    /// Whether what memory is left for frames is for the shards whose files take them: see `stalled.rs`.
+    pub(super) fn is_backlog_long(&self) -> bool {
+        self.backlog.frames.load(Ordering::Relaxed) >= APPLY_BACKLOG_FRAMES_MAX / 4
+            || self.backlog.bytes.load(Ordering::Relaxed) >= APPLY_BACKLOG_BYTES_MAX / 8
     }
 
     /// Notes that the file of a shard was written, where anybody looks after the disk's room.

@@ -52,10 +52,8 @@ impl Manager {
 
     /// Has [`Manager::shrink`] look at every file, written lately or not. Blocking.
     pub(crate) fn shrink_all_next(&self) -> Result<(), Error> {
-        for org in self.orgs()? {
-            let shards = self.shards_of(&org)?;
-            self.shared.shrinkable.lock().extend(shards);
-        }
+        let shards = self.all_shards()?;
+        self.shared.shrinkable.lock().extend(shards);
         Ok(())
     }
 

@@ -232,6 +232,16 @@ impl ShardState {
         self.stuck.lock().clone()
     }
 
+    /// Whether its frames wait for anything else than room: see `stalled.rs`.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stuck.lock().as_ref().is_some_and(|stuck| !stuck.is_full)
+    }
+
+    /// Whether all that it should hold is being fetched from others.
+    pub(super) fn is_lacking(&self) -> bool {
+        self.unsettled.lock().is_lacking
+    }
+
     /// Whether its frames wait for room.
     pub(super) fn lacks_room(&self) -> bool {
         self.stuck.lock().as_ref().is_some_and(|stuck| stuck.is_full) && !self.is_poisoned.load(Ordering::Acquire)

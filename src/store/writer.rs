@@ -1,13 +1,16 @@
 //! The one connection that writes a shard file: frames in, all checkpoints.
 
+mod fault;
 mod sparing;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, ErrorCode, TransactionBehavior, ffi};
+use rusqlite::{Connection, TransactionBehavior};
 
+pub(super) use self::fault::Fault;
 pub(super) use self::sparing::Shrunk;
 use super::burying::Dropped;
 use super::digest::{Digest, Fingerprint, Sum, Summary, bucket_of};
@@ -35,49 +38,6 @@ const PAGE_BYTES: u64 = 4096;
 /// What a frame or a commit adds to the log beside its value, roughly: a page of the table and one of its index.
 const WAL_BYTES_PER_FRAME: u64 = 8 * 1024;
 
-/// What a failed write means for its shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
-    /// No room: the frames wait until there is some.
-    Full,
-    /// Something that passes, such as another program's lock: try again.
-    Passing,
-    /// The handle can no longer be trusted.
-    Fatal,
-}
-
-impl Fault {
-    pub(super) fn of(disk: &dyn Disk, error: &Error) -> Self {
-        match error {
-            // A failed sync leaves pages marked clean that are not on the disk, whatever its reason.
-            _ if error.is_of_disk() => Self::Fatal,
-            Error::Sqlite { source, path, .. } => Self::of_sqlite(disk, source, path),
-            Error::Io { source, path, .. } => match source.kind() {
-                std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => Self::Full,
-                _ if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => Self::Passing,
-                _ if files::is_out_of_room(disk, path, 0) => Self::Full,
-                _ => Self::Fatal,
-            },
-            // One that is not ours to use, such as a newer version's: until somebody sees to it.
-            Error::Rejected(_) | Error::UnusableFile { .. } => Self::Passing,
-            _ => Self::Fatal,
-        }
-    }
-
-    fn of_sqlite(disk: &dyn Disk, error: &rusqlite::Error, path: &Path) -> Self {
-        let Some(error) = error.sqlite_error() else { return Self::Fatal };
-        match (error.code, error.extended_code) {
-            (ErrorCode::DiskFull, _) | (_, ffi::SQLITE_IOERR_SHMSIZE) => Self::Full,
-            (ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::OutOfMemory, _) => Self::Passing,
-            (ErrorCode::SystemIoFailure | ErrorCode::CannotOpen, _) if files::is_out_of_room(disk, path, 0) => {
-                Self::Full
-            }
-            (ErrorCode::CannotOpen, _) => Self::Passing,
-            _ => Self::Fatal,
-        }
-    }
-}
-
 /// In the meta table of a file that was scrubbed: when that was.
 const SCRUBBED: &str = "scrubbed";
 /// In the same table, where another program brought in the log: written so that there is something to sync.
@@ -101,6 +61,8 @@ pub(super) struct Writer {
     conn: Connection,
     disk: Arc<dyn Disk>,
     path: PathBuf,
+    /// How long it waits for another program's lock.
+    patience: Duration,
     syncs_commits: bool,
     /// Something was written since the last [`Writer::sync`].
     is_unsynced: bool,
@@ -126,6 +88,7 @@ impl Writer {
             conn,
             disk,
             path,
+            patience: schema::BUSY_TIMEOUT,
             syncs_commits: false,
             // What an earlier process left in the log was perhaps never synced. Without one, to sync it again would make each use
             // of a shard cost as much as a write.
@@ -244,6 +207,20 @@ impl Writer {
             Some(known) => known,
             None => *self.has_rowids.insert(queries::has_rowids(&self.conn)?),
         })
+    }
+
+    /// Does `work`, and waits for another program's lock no longer than this.
+    pub(super) fn within<T>(
+        &mut self,
+        patience: Duration,
+        work: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.conn.busy_timeout(patience).map_err(Error::sqlite("writing", &self.path))?;
+        let before = std::mem::replace(&mut self.patience, patience);
+        let done = work(self);
+        self.patience = before;
+        self.conn.busy_timeout(before).map_err(Error::sqlite("writing", &self.path))?;
+        done
     }
 
     pub(super) fn gc_floor(&self) -> Ballot {

@@ -55,11 +55,18 @@ fn journal_workload(dir: &Path) {
 
 fn store_workload(dir: &Path) {
     let manager = Manager::new(dir).unwrap();
-    for round in 0..4 {
+    let deeds = ["PRAGMA wal_checkpoint(TRUNCATE)", "VACUUM", "PRAGMA wal_checkpoint(FULL)"];
+    for (round, deed) in (0..).zip(deeds.into_iter().flat_map(|deed| [None, Some(deed)])) {
         for n in 0..20 {
             let (key, upd) = (Key::parse(&format!("k{n}")).unwrap(), Ballot(round * 100 + n + 1));
             let op = Op::Put(Value::from(vec![7; 3_000]));
             Subscriber::on_commit(&*manager, &Frame { shard: shard(), seq: 0, key, op, upd, ballot: upd });
+        }
+        if let Some(deed) = deed {
+            // Another program, which syncs nothing of what it moves. The list waits until the frames are in the log.
+            manager.open(&shard()).unwrap().raised(None, 1).unwrap();
+            let theirs = rusqlite::Connection::open(manager.shard_path(&shard())).unwrap();
+            theirs.execute_batch(&format!("PRAGMA synchronous = OFF; {deed}")).unwrap();
         }
         manager.sync_all().unwrap();
         acknowledged("data/acme");

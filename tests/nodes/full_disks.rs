@@ -67,7 +67,12 @@ impl Drop for Mounted {
 }
 
 async fn start(cluster: &mut Cluster) {
-    cluster.nodes.iter_mut().for_each(Node::start);
+    for node in &mut cluster.nodes {
+        // Large values take their time on a busy machine.
+        let mut config = fs::File::options().append(true).open(node.config()).unwrap();
+        config.write_all(b"[timeouts]\npropose = \"30s\"\n").unwrap();
+        node.start();
+    }
     for node in &mut cluster.nodes {
         node.ready().await;
     }
@@ -75,7 +80,7 @@ async fn start(cluster: &mut Cluster) {
 
 /// True where it was written, false where it was refused for want of room. No outcome may be unknown.
 async fn put(node: &Node, namespace: &str, n: usize) -> bool {
-    let path = format!("/v1/kv/_/{namespace}/k{n}?timeout=30s");
+    let path = format!("/v1/kv/_/{namespace}/k{n}");
     let (status, _, body) = http(node, "PUT", &path, "", &vec![b'x'; VALUE_BYTES]).await;
     assert!(status == 204 || (status == 507 && problem(&body, "written") == "no"), "{status} {body}\n{}", node.log());
     status == 204
@@ -105,7 +110,7 @@ async fn fill_delete_and_fill(node: &Node) {
         count += 1;
     }
     for n in 0..count - 2 {
-        delete(node, &format!("/v1/kv/_/default/k{n}?timeout=30s")).await;
+        delete(node, &format!("/v1/kv/_/default/k{n}")).await;
     }
     put_all(node, "other", 60).await;
     assert!(has(node, "default", count - 1).await && !has(node, "default", 0).await);
@@ -150,7 +155,7 @@ async fn every_kind_of_deletion_works_where_another_program_filled_all_disks() {
         })
         .await;
     }
-    delete(node, "/v1/kv/_/default/k0?timeout=30s").await;
+    delete(node, "/v1/kv/_/default/k0").await;
     assert_eq!(resp(node, &["DEL", "k1"]).await, ":1");
     assert_eq!(resp(node, &["DEL", "k2", "k3", "none"]).await, ":2");
     let is_expired = async |node: &Node| {

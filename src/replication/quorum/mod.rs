@@ -134,6 +134,7 @@ impl QuorumReplicator {
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
 
+        manager.keep_roster().await?;
         room::keep_margin(manager.clone(), journal.segment_bytes()).await;
         let clock = CorrectedClock::new(clock);
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);

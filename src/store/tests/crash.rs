@@ -4,6 +4,8 @@
 //! The files are taken as they are before and after some more commits; the difference, in blocks of 512 bytes, are the
 //! writes that were never synced. Each prefix of them, each one missing, each one half written and some random choices
 //! make the disks of a crash. The index of the log (`-shm`) is memory, and never there.
+//!
+//! Another program is in the file before syncs, and in every other disk of a crash before the store is.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,6 +14,7 @@ use std::path::{Path, PathBuf};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::outsiders::{DEEDS, visit};
 use super::*;
 use crate::clock::OsClock;
 use crate::store::StoreConfig;
@@ -54,6 +57,13 @@ impl Run {
             commit(&self.manager, &frame(&id("", "a"), &name, Op::Put(Value::from(value)), self.last, self.last));
             shard.wait_applied();
         }
+    }
+
+    /// Syncs, after another program has done one of the things that work on an open file.
+    fn sync(&self) {
+        let deed = DEEDS[usize::try_from(self.last).unwrap() / 2 % (DEEDS.len() - 1)];
+        visit(&self.manager.shard_path(&id("", "a")), deed);
+        self.manager.sync_all().unwrap();
     }
 
     /// The files as they are; without the index of the log.
@@ -127,6 +137,10 @@ fn check(image: &Image, synced: i64, last: i64) {
     for (path, bytes) in image {
         fs::write(dir.path().join("_").join(path), bytes).unwrap();
     }
+    let chance = image.values().fold(0, |sum, bytes| crc32c::crc32c_append(sum, bytes)) as usize;
+    if let Some(deed) = DEEDS.get(chance % (2 * DEEDS.len())) {
+        visit(&dir.path().join("_/a.db"), deed);
+    }
     let manager = Manager::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let held = |n: i64| {
@@ -159,7 +173,7 @@ fn nothing_synced_is_lost_whatever_becomes_of_what_came_after() {
     // Twice through: the second time the log is used anew from its beginning.
     for (synced, more, bytes) in [(10, 3, 40), (6, 2, 9_000), (5, 3, 40)] {
         run.commit(synced, 100);
-        run.manager.sync_all().unwrap();
+        run.sync();
         let (before, safe) = (run.image(), run.last);
         run.commit(more, bytes);
         for image in images(&before, &run.image(), &mut rng) {

@@ -8,7 +8,7 @@ use super::*;
 use crate::store::{Error, ListQuery, OPEN_SHARDS_MAX, files};
 
 /// What an operator does with `sqlite3`, and what tools do that show databases.
-const DEEDS: [&str; 6] = [
+pub(super) const DEEDS: [&str; 6] = [
     "SELECT key, upd, hex(value) FROM kv",
     "PRAGMA wal_checkpoint(TRUNCATE)",
     "VACUUM",
@@ -18,7 +18,7 @@ const DEEDS: [&str; 6] = [
     "PRAGMA journal_mode = DELETE",
 ];
 
-fn visit(file: &Path, deed: &str) {
+pub(super) fn visit(file: &Path, deed: &str) {
     let theirs = Connection::open(file).unwrap();
     theirs.busy_timeout(std::time::Duration::from_secs(10)).unwrap();
     for statement in deed.split("; ") {
@@ -170,4 +170,50 @@ fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
     store.manager.sync_all().unwrap();
     store.manager.has_all_again(&id("", "a"));
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "new").unwrap()), (None, b"v".to_vec()));
+}
+
+/// The first batch after a start was numbered 1, below the file's last: the loss of its log went unseen.
+#[test]
+fn so_is_the_first_log_after_a_start_missed() {
+    let mut store = Store::new();
+    (0..3).for_each(|_| store.write());
+    let root = store.manager.root_dir().to_owned();
+    store.manager = Manager::new(root).unwrap();
+    store.manager.with_replicator(Arc::new(Durable));
+    commit(&store.manager, &put(&id("", "a"), "new", "v", 1_000));
+    store.manager.core.state(&id("", "a")).flush().unwrap();
+    store.close();
+    std::fs::remove_file(files::wal_path(&store.file)).unwrap();
+    assert!(store.manager.sync_all().unwrap_err().to_string().contains("is gone"));
+}
+
+/// What waited for one locked file filled the memory for frames, and then no shard took writes.
+#[tokio::test]
+async fn a_locked_file_leaves_memory_to_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let manager = Manager::new(dir.path()).unwrap();
+    let locked = manager.open(&id("", "a")).unwrap();
+    let theirs = Connection::open(locked.path()).unwrap();
+    theirs.execute_batch("BEGIN EXCLUSIVE").unwrap();
+    let large = Op::Put(Value::from(vec![0; 1 << 20]));
+    (0..32).for_each(|n| commit(&manager, &frame(locked.id(), &format!("k{n}"), large.clone(), 1, 1)));
+    locked.inner.flush().unwrap_err();
+    assert!(locked.put("more", "v").await.unwrap_err().to_string().contains("wait for this shard's file"));
+    assert!(manager.is_clogged(locked.id()) && !manager.is_clogged(&id("", "b")) && !manager.is_overloaded());
+    (0..32).for_each(|n| commit(&manager, &put(locked.id(), &format!("k{n}"), "small", 2)));
+}
+
+/// After a restart `recover` kept a damaged file whose first pages were sound, and the shard was lost again at once.
+#[test]
+fn a_file_that_opens_may_be_damaged_all_the_same() {
+    let mut store = Store::new();
+    commit_many(&store.manager, &id("", "a"));
+    store.manager = Manager::new(store.manager.root_dir()).unwrap();
+    let root = "SELECT rootpage FROM sqlite_schema WHERE name = 'kv'";
+    let page: u32 = Connection::open(&store.file).unwrap().query_row(root, [], |row| row.get(0)).unwrap();
+    let mut bytes = std::fs::read(&store.file).unwrap();
+    bytes.chunks_mut(4096).nth(page as usize - 1).unwrap().fill(0x5a);
+    std::fs::write(&store.file, bytes).unwrap();
+    assert!(store.manager.renew_if_damaged(&id("", "a")).unwrap());
+    assert!(!store.manager.renew_if_damaged(&id("", "a")).unwrap());
 }

@@ -139,9 +139,7 @@ impl Writer {
             return Ok(true);
         }
         self.mind_other_checkpoints()?;
-        self.conn.busy_timeout(Duration::ZERO).map_err(Error::sqlite("checkpointing", &self.path))?;
-        let emptied = self.checkpoint_truncate();
-        self.conn.busy_timeout(schema::BUSY_TIMEOUT).map_err(Error::sqlite("checkpointing", &self.path))?;
+        let emptied = self.within(Duration::ZERO, Self::checkpoint_truncate);
         if matches!(emptied, Ok(true)) {
             self.logged = 0;
         }

@@ -319,11 +319,19 @@ impl<'a> With<'a> {
     }
 
     async fn look(&mut self, comparison: &mut Comparison, shards: Vec<ShardId>) -> Result<Next, Error> {
+        let mut looked = Ok(());
         for shard in shards {
             let _turn = self.turn().await;
-            self.fetch_newer(comparison, &shard).await?;
+            match self.fetch_newer(comparison, &shard).await {
+                // What is wrong with one file, here or there, keeps no other shard from catching up.
+                Err(error @ (Error::Store(_) | Error::Peer(_) | Error::NotTakenIn)) => {
+                    self.installing.clear();
+                    looked = looked.and(Err(error));
+                }
+                fetched => fetched?,
+            }
         }
-        Ok(comparison.end_look())
+        looked.map(|()| comparison.end_look())
     }
 
     async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), Error> {

@@ -1,6 +1,7 @@
 //! The core's side of the journal: one append in flight, so that what comes meanwhile shares the next sync; and giving
 //! up old segments once the shard files hold what is in them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::clock::Now;
@@ -8,6 +9,7 @@ use crate::cluster::memory::PeerMemory;
 use crate::replication::journal::{JournalError, JournalWriter, Submission};
 use crate::replication::register::{Acceptor, Entry};
 use crate::store;
+use crate::types::ShardId;
 
 /// How long after a failed compaction the next is tried.
 const COMPACT_RETRY: Duration = Duration::from_secs(10);
@@ -34,6 +36,8 @@ pub(in crate::replication::quorum) struct Disk {
     journal: JournalWriter,
     in_flight: bool,
     compaction: Compaction,
+    /// The shards whose unapplied frames the last compaction repeated in its segment.
+    pub(super) carried: BTreeSet<ShardId>,
     /// No compaction before then: the last one failed.
     compact_after: Duration,
     memories_submitted: u64,
@@ -55,6 +59,7 @@ impl Disk {
             journal,
             in_flight: false,
             compaction: Compaction::Idle,
+            carried: BTreeSet::new(),
             compact_after: Duration::ZERO,
             memories_submitted: 0,
             memories_durable: 0,
@@ -92,7 +97,18 @@ impl Disk {
         self.dead = true;
     }
 
-    /// Submits what the acceptor wants written, unless a batch is in flight already; `outbox` is all that waits in it.
+    /// Whether the next append begins a compaction.
+    pub(super) fn is_about_to_rotate(&self) -> bool {
+        self.compaction == Compaction::Due && !self.in_flight
+    }
+
+    /// The compaction under way cannot end with the segment that it began.
+    pub(super) fn rotate_again(&mut self) {
+        self.compaction = Compaction::Due;
+    }
+
+    /// Submits what the acceptor wants written, unless a batch is in flight already; `outbox` is all else that a new segment
+    /// has to repeat.
     pub(super) fn append(&mut self, acceptor: &mut Acceptor, outbox: impl FnOnce() -> Vec<Entry>, now: Now) {
         let rotate = self.compaction == Compaction::Due;
         if self.in_flight || !(acceptor.has_entries() || rotate) {

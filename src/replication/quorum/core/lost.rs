@@ -15,7 +15,7 @@ const LOST_MAX: usize = 256;
 impl Core {
     /// A shard's file cannot be used any more. Whose it is stands in the log alone: every client is told why it is refused.
     pub(super) fn given_up(&mut self, shard: &ShardId, error: &store::Error) {
-        if self.barred.is_some() || self.acceptor.has_lost(shard) {
+        if self.barred.is_some() || (self.acceptor.has_lost(shard) && !error.is_of_disk()) {
             return;
         }
         // Without the cluster's own file nobody knows who votes.

@@ -6,6 +6,7 @@
 //! ```
 
 mod clients;
+mod compacting;
 mod comparing;
 mod condition;
 mod configuration;
@@ -291,7 +292,7 @@ impl Core {
                 // Whoever asked and has gone needs no answer.
                 let _ = reply.send(self.voters());
             }
-            Input::Synced { before, result } => self.disk.on_synced(now, before, result),
+            Input::Synced { before, result } => self.on_synced(now, before, result),
             Input::Connected { reply } => {
                 let slots = self.peers.iter().filter(|(_, peer)| peer.is_live()).map(|(slot, _)| *slot);
                 // Whoever asked and has gone needs no answer.
@@ -389,7 +390,7 @@ impl Core {
         self.settle_stale(now);
         self.note_mended();
         self.mend_torn(now);
-        if self.missed && self.has_room() && self.full().is_none() {
+        if self.missed && self.has_room() && self.full().is_none() && !self.handles.manager.is_any_clogged() {
             self.missed = false;
             self.compare_anew();
         }
@@ -430,7 +431,7 @@ impl Core {
                 self.receive_bundle(now, me, message);
             }
         }
-        self.disk.append(&mut self.acceptor, || self.torn.entries().chain(self.outbox.entries()).collect(), now);
+        self.append(now);
         let stamp = self.stamp(now);
         // Who leaves may not come back to it.
         let is_leaving = self.is_retiring || self.closing.is_some();
@@ -449,17 +450,6 @@ impl Core {
                 let _ = done.send(());
             }
         }
-    }
-
-    /// Syncs the shard files, so that the journal can give up what is before that batch.
-    fn sync_files(&self, before: u64) {
-        let (manager, inputs) = (self.handles.manager.clone(), self.handles.inputs.clone());
-        tokio::spawn(async move {
-            let synced = crate::blocking::spawn(move || manager.sync_all()).await;
-            // Nobody listens any more only while the node stops.
-            let _ =
-                inputs.send(Input::Synced { before, result: synced.unwrap_or(Err(crate::store::Error::Closed)) }).await;
-        });
     }
 
     fn propose(&mut self, now: Now, proposal: Proposal, reply: oneshot::Sender<Decision>) {

@@ -94,6 +94,7 @@ impl Core {
 
     /// Whether there is room for these, where others chose them.
     pub(super) fn fits<'a>(&self, shard: &ShardId, ops: impl IntoIterator<Item = &'a Op>) -> bool {
-        !self.is_exhausted(shard) || ops.into_iter().all(|op| *op == Op::Del)
+        (!self.is_exhausted(shard) || ops.into_iter().all(|op| *op == Op::Del))
+            && !self.handles.manager.is_clogged(shard)
     }
 }

@@ -92,7 +92,8 @@ impl Core {
         if self.barred.is_some() || !self.decides_on(shard) || self.acceptor.has_lost(shard) {
             return Some(Refusal::Barred);
         }
-        (self.disk.blocked().is_some() || self.is_overloaded()).then_some(Refusal::Full)
+        (self.disk.blocked().is_some() || self.is_overloaded() || self.handles.manager.is_clogged(shard))
+            .then_some(Refusal::Full)
     }
 
     pub(super) fn decides_on(&self, shard: &ShardId) -> bool {

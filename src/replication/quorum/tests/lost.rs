@@ -11,6 +11,19 @@ async fn update_of(node: &Node, shard: ShardId, update: Update) -> Decision {
     node.replicator.propose(Proposal { shard, key: key("k"), update, timeout }).await
 }
 
+/// Writes to another shard until these journals have given up all segments that they have now.
+async fn outlive_segments(node: &Node, dirs: &[&Path]) {
+    let files =
+        dirs.iter().flat_map(|dir| std::fs::read_dir(dir.join(crate::replication::journal::DIRECTORY)).unwrap());
+    let old: Vec<_> =
+        files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|it| it == "log")).collect();
+    until("old segments are given up", async || {
+        update_of(node, other(), Update::put(Value::from(vec![b'x'; 32 * 1024]))).await;
+        old.iter().all(|path| !path.exists())
+    })
+    .await;
+}
+
 fn break_file(node: &Node) {
     let file = node.manager.shard_path(&shard());
     std::fs::write(&file, vec![0x5a; std::fs::metadata(&file).unwrap().len().try_into().unwrap()]).unwrap();
@@ -107,6 +120,8 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
         })
         .await;
         assert!(matches!(update_of(&only, other(), put("w")).await, Decision::Accept(_)));
+        // The journal kept all its segments for as long as the shard was lost.
+        outlive_segments(&only, &[dir.path()]).await;
         only.replicator.close().await;
         only.transport.close().await;
         let _ = only.manager.close().await;
@@ -117,5 +132,59 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
     only.replicator.recover().await.unwrap();
     only.accepted("k", put("w")).await;
     assert!(secret.with_file_name("orders.db.lost").exists());
+    only.stop().await;
+}
+
+/// A file that was deleted or emptied was taken for a new one: two such nodes agreed that nothing had ever been written. And where a
+/// majority had lost a file, nothing but stopping nodes led out of it.
+#[tokio::test(flavor = "multi_thread")]
+async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
+    let mut cluster = Cluster::start().await;
+    cluster.nodes[0].accepted("k", put("v")).await;
+    for node in &cluster.nodes {
+        node.has("k", "v").await;
+    }
+    outlive_segments(&cluster.nodes[0], &[cluster.dirs[1].path(), cluster.dirs[2].path()]).await;
+    for n in 0..NAMES.len() {
+        cluster.stop(n).await;
+    }
+    std::fs::remove_file(cluster.dirs[1].path().join("acme/orders.db")).unwrap();
+    std::fs::write(cluster.dirs[2].path().join("acme/orders.db"), "").unwrap();
+    for n in [1, 2] {
+        cluster.start_off(n, 0).await;
+        cluster.nodes[n].status_is("it is missed", |status| status.lost_shards == 1).await;
+    }
+    let node = &cluster.nodes[1];
+    node.status_is("two", |status| status.reachable == 2).await;
+    assert!(matches!(node.update("k", Update::read()).await, Decision::Reject(_)));
+    assert!(matches!(update_of(node, other(), put("w")).await, Decision::Accept(_)));
+    assert!(node.replicator.recover().await.is_err(), "the third may have it");
+    cluster.start_off(0, 0).await;
+    until("recovered", async || cluster.nodes[1].replicator.recover().await.is_ok()).await;
+    for node in &cluster.nodes {
+        node.status_is("all vote", |status| status.lost_shards == 0 && status.reachable == 3).await;
+        assert_eq!(node.accepted("k", Update::read()).await.after.unwrap().value, Value::from("v"));
+    }
+}
+
+/// While another program held the lock of one file, the journal grew with the writes to all shards.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_waits_for_a_locked_file_outlives_its_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
+    only.ready().await;
+    only.accepted("k", put("v")).await;
+    only.manager.sync_all().unwrap();
+    let theirs = rusqlite::Connection::open(only.manager.shard_path(&shard())).unwrap();
+    theirs.execute_batch("BEGIN EXCLUSIVE").unwrap();
+    only.accepted("k", put("w")).await;
+    outlive_segments(&only, &[dir.path()]).await;
+    only.replicator.close().await;
+    only.transport.close().await;
+    only.manager.close().await.unwrap_err();
+    drop(theirs);
+    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
+    only.ready().await;
+    only.has("k", "w").await;
     only.stop().await;
 }

@@ -501,7 +501,7 @@ async fn a_full_set_of_segments_is_given_up_and_nothing_with_it() {
     let node = &cluster.nodes[0];
     until("old segments are removed", async || {
         node.accepted("tick", put("tock")).await;
-        segments() < 12
+        segments() < 15
     })
     .await;
     cluster.restart(0).await;

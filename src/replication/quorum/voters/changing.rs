@@ -401,13 +401,12 @@ async fn recover(handles: &Handles) -> Result<(), ChangeError> {
     // Those who are new do not vote, though they are there.
     let is_new = handles.greeter.founding().is_some();
     let has_lost = !handles.lost.borrow().is_empty();
-    if has_lost && membership.voters().all(|voter| voting == Some(voter.replica())) {
-        // It decides alone already, and nobody else has what was in the files that failed here.
-        return take_as_is(handles).await;
+    let is_there = |slot| voting == Some(slot) || peers.iter().any(|(peer, _)| *peer == slot);
+    if has_lost && membership.voters().all(|voter| is_there(voter.replica())) {
+        // No voter is missing, so nobody will come who has more of what was in the files that failed here.
+        return take_as_is(handles, &peers).await;
     }
-    if !is_new
-        && membership.quorums().is_met(|slot| voting == Some(slot) || peers.iter().any(|(peer, _)| *peer == slot))
-    {
+    if !is_new && membership.quorums().is_met(is_there) {
         return Err(ChangeError::NotLost(
             "a majority of the voters is in reach; to replace a disk, see `cluster replace`",
         ));
@@ -425,15 +424,18 @@ async fn recover(handles: &Handles) -> Result<(), ChangeError> {
     tracing::warn!(epoch = alone.epoch(), was = ?membership.voter_names(), "this node decides alone from now on, as it was told to");
     // As good as chosen: by the decision of whoever runs the cluster.
     decree(handles, &alone, handles.clock.now().wall).await?;
-    if has_lost { take_as_is(handles).await } else { Ok(()) }
+    if has_lost { take_as_is(handles, &[]).await } else { Ok(()) }
 }
 
-/// Has this node vote again on shards whose files failed here, with whatever is in the new ones.
-async fn take_as_is(handles: &Handles) -> Result<(), ChangeError> {
+/// Has this node vote again on shards whose files failed here, with whatever the new ones and these peers have.
+async fn take_as_is(handles: &Handles, peers: &[(usize, NodeId)]) -> Result<(), ChangeError> {
     let lost = handles.lost.borrow().clone();
-    for shard in lost {
+    for shard in lost.clone() {
         let manager = handles.manager.clone();
-        blocking(move || manager.renew(&shard)).await.map_err(unavailable)?;
+        blocking(move || manager.renew_if_damaged(&shard)).await.map_err(unavailable)?;
+    }
+    for (_, peer) in peers {
+        With::new(peer, handles).fetch_all(|shard| lost.contains(shard)).await.map_err(unavailable)?;
     }
     let taken = handles.ask(|done| Input::Lost(Lost::TakenAsIs { done })).await.map_err(unavailable)?;
     taken.ok_or_else(|| unavailable(Error::Stopping))
