@@ -161,7 +161,7 @@ impl Budget {
 
     /// Whether committed values of `bytes` may go into a log and its file, and leave to deletions what these need. Blocking.
     pub(super) fn may_apply(&self, bytes: u64) -> bool {
-        self.room() != Room::Exhausted || self.fits(2 * bytes + self.margin_bytes() / 3)
+        self.room() != Room::Exhausted || self.fits(2 * bytes + self.margin_bytes() / 2)
     }
 
     /// Whether next to nothing is free beyond the margin, which the short logs of many shards would use up together.

@@ -51,6 +51,8 @@ pub const SEGMENT_BYTES_MIN: u64 = 1024 * 1024;
 
 /// A new segment takes at most this share of what is free: several are there at once, and the shard files need room, too.
 const SEGMENTS_PER_FREE_ROOM: u64 = 12;
+/// But this much, which holds some hundred deletions.
+const SHARE_BYTES_MIN: u64 = 128 * 1024;
 
 /// What an accepted frame waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -309,7 +311,7 @@ impl Journal {
 
     fn create_segment(&mut self, room: usize) -> Result<segment::Segment, JournalError> {
         let share = self.config.disk.free_bytes(&self.directory).unwrap_or(u64::MAX) / SEGMENTS_PER_FREE_ROOM;
-        let bytes = self.config.segment_bytes.min(share.max(SEGMENT_BYTES_MIN)).max(room as u64);
+        let bytes = self.config.segment_bytes.min(share.max(SHARE_BYTES_MIN)).max(room as u64);
         let create = |bytes| segment::Segment::create(&*self.config.disk, &self.directory, self.next_number, bytes);
         let created = match create(bytes) {
             // What little room there is does for a while, and leaves some to the shard files.

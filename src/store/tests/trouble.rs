@@ -205,3 +205,25 @@ fn errno_tells_a_full_disk_from_a_broken_one() {
         assert_eq!(manager.is_passing(&Error::sqlite("writing", dir.path())(failure)), is_full);
     }
 }
+
+/// A step of shrinking needed half a megabyte, failed for ever with less, and kept what there was in its log.
+#[test]
+fn a_file_shrinks_with_next_to_no_room() {
+    let Some(disk) = SmallDisk::mount("16m") else { return };
+    let manager = Manager::new(disk.path()).unwrap();
+    manager.with_replicator(Arc::new(Durable));
+    let (shard, large) = (id("", "a"), Op::Put(Value::from(vec![b'x'; 1 << 20])));
+    for (n, (name, op)) in (1..).zip([("first", large.clone()), ("last", large), ("first", Op::Del)]) {
+        commit(&manager, &frame(&shard, name, op, n, n));
+        manager.sync_all().unwrap();
+    }
+    let open = manager.open(&shard).unwrap();
+    open.with_writer(|writer| writer.checkpoint_truncate()).unwrap().unwrap();
+    std::fs::write(disk.path().join("little"), vec![1; 200_000]).unwrap();
+    fill(&disk.path().join("ballast"));
+    std::fs::remove_file(disk.path().join("little")).unwrap();
+    manager.keep_margin(1 << 20);
+    manager.shrink_all_next().unwrap();
+    while manager.shrink() {}
+    assert!(open.bytes_on_disk() < 1_200_000, "{}", open.bytes_on_disk());
+}

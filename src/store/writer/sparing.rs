@@ -72,7 +72,8 @@ impl Writer {
             if !deletes && !may_use_margin && !budget.may_apply(bytes) {
                 return Err(Error::io("writing", &self.path, io::ErrorKind::StorageFull.into()));
             }
-            self.apply_together(batch.number, &step, &filed, false)?;
+            let applied = self.apply_together(batch.number, &step, &filed, false);
+            self.end_step(applied)?;
             if self.log_file_bytes() >= STEP_BYTES {
                 self.empty_log()?;
             }
@@ -81,6 +82,14 @@ impl Writer {
             self.empty_log()?;
         }
         Ok(())
+    }
+
+    /// A step that found no room has left the log as long as there was any. Other files may get by with that much.
+    fn end_step(&mut self, step: Result<(), Error>) -> Result<(), Error> {
+        if step.as_ref().is_err_and(|error| Fault::of(&*self.disk, error) == Fault::Full) {
+            self.empty_log()?;
+        }
+        step
     }
 
     fn lacks(&self, frame: Placed<'_>, filed: impl Fn(&Key) -> Option<Option<StoredRow>>) -> Result<bool, Error> {
@@ -108,7 +117,8 @@ impl Writer {
             emptied => emptied?,
         };
         let shrunk = if is_incremental && free > 0 {
-            self.drop_free_pages(STEP_BYTES / page)
+            // Each page that moves is written to the log, and so is the one that points to it.
+            self.drop_free_pages((STEP_BYTES.min(budget.free_bytes() / 4) / page).max(1))
         } else if is_emptied
             && free > used.max(STEP_BYTES)
             && used <= REWRITTEN_BYTES_MAX
@@ -119,7 +129,8 @@ impl Writer {
             return Ok((Shrunk::Fully, reusable));
         };
         self.is_unsynced = true;
-        shrunk.map_err(Error::sqlite("making smaller", &self.path))?;
+        let shrunk = shrunk.map_err(Error::sqlite("making smaller", &self.path));
+        self.end_step(shrunk)?;
         self.logged += STEP_BYTES;
         Ok((if self.empty_log()? { Shrunk::Partly } else { Shrunk::NotNow }, 0))
     }
