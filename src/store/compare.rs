@@ -314,7 +314,7 @@ impl Inner {
     /// Builds it from the rows, one builder at a time.
     fn build_digest(&self) -> Result<(), Error> {
         let _one = self.comparing.lock();
-        let reader = self.readers.lend()?;
+        let reader = self.readers.lend_for_scan()?;
         let failed = || Error::sqlite("comparing the rows of", &self.path);
         let built = reader.run(|conn| {
             let snapshot = conn.unchecked_transaction().map_err(failed())?;

@@ -59,7 +59,7 @@ impl Shard {
     /// The first thing that SQLite finds wrong with the file, if anything. Blocking: it reads all of it, indexes too.
     pub fn damage(&self) -> Result<Option<String>, Error> {
         self.inner.check()?;
-        let reader = self.inner.readers.lend()?;
+        let reader = self.inner.readers.lend_for_scan()?;
         // Said, and not the end of the shard: what can be read goes on being read.
         reader.run(|conn| match queries::damage(conn) {
             Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) => {
@@ -171,7 +171,7 @@ impl Shard {
 impl Inner {
     fn verify_digest(&self) -> Result<Buckets, Error> {
         let _one = self.comparing.lock();
-        let reader = self.readers.lend()?;
+        let reader = self.readers.lend_for_scan()?;
         let failed = || Error::sqlite("verifying the digest of", &self.path);
         let wrong = reader.run(|conn| {
             let snapshot = conn.unchecked_transaction().map_err(failed())?;

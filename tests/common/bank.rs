@@ -138,7 +138,8 @@ async fn list(client: Client, work: Arc<Work>) -> usize {
             assert_eq!((listed.len(), sum), (ACCOUNTS, ACCOUNTS as i64 * AT_FIRST), "in a list: {listed:?}");
             sums += 1;
         }
-        tokio::time::sleep(PAUSE).await;
+        // Lists wait for no other node, and would take the processor from the transfers.
+        tokio::time::sleep(4 * PAUSE).await;
     }
     sums
 }

@@ -74,8 +74,9 @@ async fn every_command_about_expiry_answers_as_redis_does() {
         (&["EXISTS", "k"], ":0\r\n"),
         (&["SET", "k", "v", "PXAT", "1"], "+OK\r\n"),
         (&["GET", "k"], "$-1\r\n"),
-        (&["SET", "lock", "me", "NX", "PX", "30"], "+OK\r\n"),
+        (&["SET", "lock", "me", "NX", "EX", "100"], "+OK\r\n"),
         (&["SET", "lock", "you", "NX", "PX", "30"], "$-1\r\n"),
+        (&["PEXPIRE", "lock", "30"], ":1\r\n"),
     ];
     for (words, reply) in dialogue {
         client.send(&command(words)).await;
