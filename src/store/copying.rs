@@ -76,6 +76,13 @@ impl Shard {
     /// needs no log. Ends with [`Error::Closed`] once `is_wanted` says no. Blocking, for as long as it takes to write it.
     pub fn copy(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
         self.inner.check()?;
+        if self.inner.state.is_lacking() {
+            let why = format!(
+                "this node's file of {} failed, and it has not got all rows back yet; ask another node",
+                self.id()
+            );
+            return Err(Rejection::Busy(why).into());
+        }
         // What is left in memory then is little, and the copy has to hold on to it.
         self.inner.flush()?;
         copy(&self.inner, is_wanted)

@@ -7,9 +7,19 @@ use super::rows::{Figures, ShardStats};
 use crate::types::ShardId;
 
 impl Manager {
-    /// None where the shard is not stored here. One that was closed is left closed, so that a list of many shards does not take the
-    /// places of those in use. Blocking.
+    /// None where the shard is not stored here, or its file cannot be read: that must not cost the list of all others. Blocking.
     pub(crate) fn figures(&self, id: &ShardId) -> Result<Option<Figures>, Error> {
+        match self.count(id) {
+            Err(error @ (Error::Sqlite { .. } | Error::Io { .. } | Error::UnusableFile { .. })) => {
+                tracing::warn!(shard = %id, %error, "this shard is left out of the list of shards");
+                Ok(None)
+            }
+            counted => counted,
+        }
+    }
+
+    /// One that was closed is left closed, so that a list of many shards does not take the places of those in use.
+    fn count(&self, id: &ShardId) -> Result<Option<Figures>, Error> {
         self.shared.check_open()?;
         let summaries = &self.shared.summaries;
         let is_all_filed = || self.core.known(id).is_none_or(|state| !state.has_pending() && state.poisoned().is_ok());

@@ -55,3 +55,13 @@ fn scans_leave_a_reader_for_single_keys() {
         assert!(shard.inner.readers.lend().is_ok());
     });
 }
+
+/// One broken file ended the list of all shards.
+#[test]
+fn a_file_that_cannot_be_read_has_no_figures() {
+    let dir = tempfile::tempdir().unwrap();
+    let manager = Manager::new(dir.path()).unwrap();
+    manager.open(&id("acme", "sound")).unwrap();
+    std::fs::write(manager.shard_path(&id("acme", "broken")), [0x5a; 9_000]).unwrap();
+    assert!(manager.figures(&id("acme", "broken")).unwrap().is_none());
+}

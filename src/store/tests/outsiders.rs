@@ -168,6 +168,7 @@ fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
     assert!(matches!(shard.read(&key("k1")), Err(Error::Unsettled)));
     commit(&store.manager, &put(&id("", "a"), "new", "v", 1_000));
     store.manager.sync_all().unwrap();
+    assert!(shard.copy(&|| true).is_err(), "a backup of it would be nearly empty");
     store.manager.has_all_again(&id("", "a"));
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "new").unwrap()), (None, b"v".to_vec()));
 }
