@@ -78,7 +78,7 @@ impl Guest {
             let ops = keys.iter().map(|key| BatchOp::Write(key.clone(), Update::del())).collect();
             let batch = Batch { shard: shard.clone(), ops, reads: Consistency::Local, writes, timeout: None };
             let (mut left, mut failed, before) = (Vec::new(), None, *deleted);
-            for (key, ended) in keys.into_iter().zip(self.batch(batch, &mut self.answer_share()).await) {
+            for (key, ended) in keys.into_iter().zip(self.batch(batch, &mut self.answer_share(&shard.org)).await) {
                 match ended {
                     Ok(outcome) => *deleted += u64::from(outcome.verdict == Verdict::Written),
                     Err(why) => {

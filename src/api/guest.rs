@@ -123,8 +123,8 @@ impl Guest {
     }
 
     /// A share of nothing of the room for answers.
-    pub(super) fn answer_share(&self) -> Share {
-        self.service.answers.share()
+    pub(super) fn answer_share(&self, org: &Org) -> Share {
+        self.service.answers.share_for(org)
     }
 
     /// Waits for the org's turn to parse a large body.
@@ -212,6 +212,21 @@ impl Guest {
     pub(super) async fn get(&self, get: Get) -> Result<Option<Row>, ApiError> {
         self.begin(Want::Read(&get.at.shard), &get.at.shard.org)?;
         self.service.get(get).await
+    }
+
+    /// The same with the room that the value takes until it is sent. Where there is none, it waits without the value.
+    pub(super) async fn get_to_send(&self, get: Get) -> Result<(Option<Row>, Share), ApiError> {
+        self.begin(Want::Read(&get.at.shard), &get.at.shard.org)?;
+        let (mut share, mut deadline) = (self.answer_share(&get.at.shard.org), None);
+        loop {
+            let row = self.service.get(get.clone()).await?;
+            let bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
+            if share.resize(bytes).is_ok() {
+                return Ok((row, share));
+            }
+            drop(row);
+            share.resize_by(bytes, deadline.get_or_insert_with(|| self.deadline(self.timeout(get.timeout)))).await?;
+        }
     }
 
     pub(super) async fn write(&self, write: Write) -> Result<Outcome, ApiError> {

@@ -3,24 +3,36 @@
 //! Every connection has bounds of its own, but a thousand of them multiply. So whatever is buffered beyond a small
 //! allowance per connection, while it arrives and for as long as its command waits, is taken from here, and a request
 //! for which there is no room left is read to its end, thrown away, and answered as busy. Likewise the values that
-//! a page, a batch or a transaction of HTTP has read count until they are encoded for their client, and a Redis reply of many keys
+//! a page, a batch or a transaction of HTTP has read count until they are encoded for their client, and a large value or Redis reply
 //! until it is sent.
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::budget::Deadline;
 use super::error::ApiError;
+use crate::types::Org;
 
 /// How many bytes of input all connections of a node may buffer together, beyond their allowances.
 pub const INPUT_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What each connection may buffer without asking, in bytes.
 pub(super) const ALLOWANCE_BYTES: usize = 32 * 1024;
 /// How many bytes of values all answers may hold together, beyond their allowances.
-const ANSWERS_BYTES_MAX: usize = 256 * 1024 * 1024;
+const ANSWERS_BYTES_MAX: usize = 320 * 1024 * 1024;
+/// The same for one org. It leaves room for the largest answer to another.
+const ORG_ANSWERS_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What each answer may hold without asking, in bytes.
-const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
+pub(super) const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
 /// Room is taken in steps of this, so that it is seldom asked for.
 const STEP_BYTES: usize = 16 * 1024;
+
+/// How often an answer that waits for room looks for it.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// The room of one node.
 #[derive(Debug)]
@@ -30,27 +42,55 @@ pub(super) struct Room {
     allowance: usize,
     /// What takes it up, for refusals.
     what: &'static str,
+    /// The parts that orgs have some of.
+    parts: Mutex<HashMap<Org, Weak<Self>>>,
 }
 
 impl Room {
     /// For input.
     pub(super) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self {
-            taken: AtomicUsize::new(0),
-            max,
-            allowance: ALLOWANCE_BYTES,
-            what: "the requests on their way in",
-        })
+        Self::of(max, ALLOWANCE_BYTES, "the requests on their way in")
     }
 
     pub(super) fn for_answers() -> Arc<Self> {
-        let what = "the large answers that wait for their clients";
-        Arc::new(Self { taken: AtomicUsize::new(0), max: ANSWERS_BYTES_MAX, allowance: ANSWER_ALLOWANCE_BYTES, what })
+        Self::of(ANSWERS_BYTES_MAX, ANSWER_ALLOWANCE_BYTES, "the large answers that wait for their clients")
+    }
+
+    fn of(max: usize, allowance: usize, what: &'static str) -> Arc<Self> {
+        Arc::new(Self { taken: AtomicUsize::new(0), max, allowance, what, parts: Mutex::default() })
     }
 
     /// A share of nothing, to be resized.
     pub(super) fn share(self: &Arc<Self>) -> Share {
-        Share { room: Arc::clone(self), taken: 0 }
+        Share { room: Arc::clone(self), taken: 0, org: None, part: None }
+    }
+
+    /// The same for an answer to a client of `org`.
+    pub(super) fn share_for(self: &Arc<Self>, org: &Org) -> Share {
+        Share { room: Arc::clone(self), taken: 0, org: Some(org.clone()), part: None }
+    }
+
+    fn part_of(&self, org: Org) -> Arc<Self> {
+        let mut parts = self.parts.lock();
+        parts.get(&org).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let part = Self::of(ORG_ANSWERS_BYTES_MAX, 0, "the large answers that wait for this org's clients");
+            parts.retain(|_, part| part.strong_count() > 0);
+            parts.insert(org, Arc::downgrade(&part));
+            part
+        })
+    }
+
+    fn take(&self, bytes: usize) -> Result<(), ApiError> {
+        let Self { max, what, .. } = *self;
+        let take = |taken: usize| taken.checked_add(bytes).filter(|taken| *taken <= max);
+        let taken = self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        taken
+            .map(drop)
+            .map_err(|_| ApiError::Busy(format!("{what} take up all of the {max} bytes that they may; try again")))
+    }
+
+    fn give_back(&self, bytes: usize) {
+        self.taken.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
@@ -59,31 +99,66 @@ impl Room {
 pub(super) struct Share {
     room: Arc<Room>,
     taken: usize,
+    /// Whose it is, until it takes something. From then on it counts in that org's `part` too.
+    org: Option<Org>,
+    part: Option<Arc<Room>>,
 }
 
 impl Share {
+    pub(super) fn taken(&self) -> usize {
+        self.taken
+    }
+
     /// Makes this the share of `bytes`. An error leaves it as it was.
     pub(super) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
         let wanted = bytes.saturating_sub(self.room.allowance).next_multiple_of(STEP_BYTES);
         if wanted <= self.taken {
-            self.room.taken.fetch_sub(self.taken - wanted, Ordering::Relaxed);
+            self.give_back(self.taken - wanted);
         } else {
             let more = wanted - self.taken;
-            let Room { max, what, .. } = *self.room;
-            let take = |taken: usize| taken.checked_add(more).filter(|taken| *taken <= max);
-            if self.room.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
-                let why = format!("{what} take up all of the {max} bytes that they may; try again");
-                return Err(ApiError::Busy(why));
+            if let Some(org) = self.org.take() {
+                self.part = Some(self.room.part_of(org));
             }
+            self.part.iter().try_for_each(|part| part.take(more))?;
+            self.room.take(more).inspect_err(|_| self.part.iter().for_each(|part| part.give_back(more)))?;
         }
         self.taken = wanted;
         Ok(())
+    }
+
+    /// The same, but waits for room until the deadline.
+    pub(super) async fn resize_by(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
+        loop {
+            match self.resize(bytes) {
+                Err(_) if !deadline.left().is_zero() => tokio::time::sleep(LOOK_EVERY).await,
+                resized => return resized,
+            }
+        }
+    }
+
+    /// The same bytes, which keep this share until the last of them is sent.
+    pub(super) fn kept_by(self, bytes: Bytes) -> Bytes {
+        struct Keeping {
+            bytes: Bytes,
+            _share: Share,
+        }
+
+        impl AsRef<[u8]> for Keeping {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+        if self.taken == 0 { bytes } else { Bytes::from_owner(Keeping { bytes, _share: self }) }
+    }
+
+    fn give_back(&self, bytes: usize) {
+        self.part.iter().chain([&self.room]).for_each(|room| room.give_back(bytes));
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.room.taken.fetch_sub(self.taken, Ordering::Relaxed);
+        self.give_back(self.taken);
     }
 }
 

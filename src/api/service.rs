@@ -69,6 +69,8 @@ pub struct Service {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) store_jobs: Places,
     pub(super) computations: Places,
+    /// For those that may take longer than a script could wait.
+    pub(super) long_computations: Places,
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
     pub(super) lock_queues: Queues,
@@ -101,6 +103,7 @@ impl Service {
             clock: OsClock::shared(),
             store_jobs: Places::new(BLOCKING_JOBS_MAX),
             computations: Places::new(COMPUTATIONS_MAX),
+            long_computations: Places::new(COMPUTATIONS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),

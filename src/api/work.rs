@@ -37,7 +37,8 @@ impl Service {
         job: impl FnOnce(&Budget) -> Result<T, Stop> + Send + 'static,
     ) -> Result<T, Stop> {
         let _token = self.begin();
-        let place = tokio::time::timeout(deadline.left(), self.computations.take(Some(org)));
+        let places = if deadline.within > self.timeout(None) { &self.long_computations } else { &self.computations };
+        let place = tokio::time::timeout(deadline.left(), places.take(Some(org)));
         let place = place.await.map_err(|_| Stop::Waited)?;
         let (left, until) = (deadline.left(), deadline.clone());
         let running = run(place, move |wanted| job(&Budget::until(until, wanted)));

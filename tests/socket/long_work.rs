@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use outrigger::store::replicator::Decision;
+use outrigger::store::replicator::{Decision, Frame, Op, Subscriber};
+use outrigger::types::{Ballot, Key, ShardId};
 use tokio::io::AsyncWriteExt;
 
 use crate::support::{Client, Node, Scripted, VALUE_BYTES_MAX, command};
@@ -130,6 +131,7 @@ async fn what_lua_does_in_one_instruction_is_stopped_too() {
     };
     let scripts = [
         "local function spin() while true do end end xpcall(spin, spin)",
+        "local function spin() while true do end end getmetatable('').__tostring = spin spin()",
         "while true do string.rep('', 2e9) end",
         "local t, s = {}, ('\\0'):rep(1e6) for i = 1, 1e5 do t[i] = s end table.sort(t)",
         "loadstring('local a return a' .. (' or a'):rep(4e5))",
@@ -232,8 +234,18 @@ async fn large_replies_that_nobody_reads_have_a_bound_together() {
     assert!(got.starts_with("-BUSY the large answers") && got.ends_with("*1\r\n$-1\r\n"), "{got:.200}");
     let got = transacted(&node, &["GET", "v"], 50).await;
     assert!(got.starts_with("-BUSY the large answers") && got.ends_with(":0\r\n"), "{got:.200}");
+    // So could each with a single large value.
+    let (shard, key) = (ShardId::parse("", "default").unwrap(), Key::parse("large").unwrap());
+    let op = Op::Put(vec![b'x'; 2 << 20].into());
+    node.manager.on_commit(&Frame { shard, seq: 0, key, op, upd: Ballot(1), ballot: Ballot(1) });
+    let (resp, http) = tokio::join!(node.resp(&[&["GET", "large"]]), node.http("GET /v1/kv/_/default/large", b""));
+    assert!(resp.starts_with("-BUSY the large answers") && http.status == 503, "{resp:.200}");
+    let set = ["SET", "v", &"x".repeat(VALUE_BYTES_MAX)];
+    let got = node.resp(&[OTHER_ORG, &set, &repeated(&["MGET"], "v", 50)]).await;
+    assert!(got.starts_with("+OK\r\n+OK\r\n*50\r\n"), "other orgs have room still: {got:.200}");
     let value = format!("${VALUE_BYTES_MAX}\r\n{}\r\n", "x".repeat(VALUE_BYTES_MAX));
     unread[0].expect(&value.repeat(1_024)).await;
+    assert!(node.resp(&[&["GET", "large"]]).await.starts_with("$2097152\r\n"));
     unread[0].send(&command(&large)).await;
     unread[0].expect("*1024\r\n").await;
 }

@@ -145,7 +145,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     if writes == Consistency::Local && ops.iter().any(is_refused) {
         return Err(not_blind());
     }
-    let mut share = guest.answer_share();
+    let mut share = guest.answer_share(&shard.org);
     let run = guest.batch(Batch { shard, ops, reads, writes, timeout }, &mut share);
     let results = if is_get.contains(&false) { run.await } else { guest.presence().unless_left(run).await? };
     for error in results.iter().filter_map(|result| result.as_ref().err()) {

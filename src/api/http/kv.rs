@@ -81,12 +81,15 @@ async fn get(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiEr
     let (consistency, timeout) = (options.read_consistency()?, options.timeout(guest)?);
     let conditions = Conditions::of(&head.headers)?;
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
-    let row = guest.get(Get { at, consistency, timeout }).await?.ok_or(not_found)?;
+    let (row, share) = guest.get_to_send(Get { at, consistency, timeout }).await?;
+    let row = row.ok_or(not_found)?;
     let expires = row.value.expires();
     let mut response = match conditions.of_read(row.upd) {
         Read::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         Read::NotModified => StatusCode::NOT_MODIFIED.into_response(),
-        Read::Whole => ([(CONTENT_TYPE, "application/octet-stream")], row.value.into_bytes()).into_response(),
+        Read::Whole => {
+            ([(CONTENT_TYPE, "application/octet-stream")], share.kept_by(row.value.into_bytes())).into_response()
+        }
     };
     set_etag(response.headers_mut(), row.upd);
     let expires = expires.and_then(date);
@@ -198,7 +201,8 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
     let scope = list.scope.clone();
     let page = tokio::time::timeout(timeout, guest.list(list));
     let listing = page.await.map_err(|_| guest.late(&scope, timeout))??;
-    let mut share = guest.answer_share();
+    let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = &scope;
+    let mut share = guest.answer_share(org);
     share.resize(listing.bytes())?;
     let items: Vec<_> = listing.items.into_iter().map(|(_, item)| ItemBody::from(item)).collect();
     Ok(entries::answer(Format::Json, &PageBody { items: Gap::default(), next: listing.next }, items, share))

@@ -160,7 +160,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     let transacted = guest.transact(&shard, transaction, timeout).await?;
     let is_get = if transacted.succeeded { then } else { otherwise };
     let (frame, mut results) = told(transacted, &is_get);
-    let mut share = guest.answer_share();
+    let mut share = guest.answer_share(&shard.org);
     let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
     // One that wrote is answered also where there is no room: what it read may be gone by now.
     if !is_get.contains(&false) {

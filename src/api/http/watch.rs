@@ -30,9 +30,13 @@ use axum::extract::Request;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName};
 use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 
+use super::entries::Entry as _;
 use super::kv::ItemBody;
 use super::node::shard_in;
 use super::request;
@@ -46,6 +50,8 @@ use crate::store::feed::EventId;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const EVENT_STREAM: &str = "text/event-stream";
+/// Bytes of a value that are encoded at once. A multiple of three, so that base64 needs no padding in between.
+const PIECE_BYTES: usize = 24 * 1024;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -83,10 +89,11 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
         let told = guest.presence().unless_left(watching.next()).await.ok()??;
         // A token may have been taken back meanwhile.
         Some(match told.and_then(|told| guest.check(Want::Read(&shard)).map(|()| told)) {
-            Ok(told) => (Ok::<_, Infallible>(written(told)), Some((watching, guest, shard))),
-            Err(error) => (Ok(last_words(&error)), None),
+            Ok(told) => (written(told), Some((watching, guest, shard))),
+            Err(error) => (vec![Piece::Text(last_words(&error))], None),
         })
     });
+    let pieces = pieces.flat_map(futures_util::stream::iter).then(Piece::encoded);
     let headers = [(CONTENT_TYPE, EVENT_STREAM), (CACHE_CONTROL, "no-store")];
     Ok((headers, Body::from_stream(pieces)).into_response())
 }
@@ -106,14 +113,42 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<EventId>, ApiError> {
     event_id("Last-Event-ID", &String::from_utf8_lossy(header.as_bytes()))
 }
 
-fn written(told: Vec<Told>) -> Bytes {
-    let mut out = BytesMut::new();
+/// A part of the stream.
+enum Piece {
+    Text(Bytes),
+    /// Of a large value, which all watchers share until their clients read on.
+    Value(Bytes),
+}
+
+impl Piece {
+    async fn encoded(self) -> Result<Bytes, Infallible> {
+        match self {
+            Self::Text(text) => Ok(text),
+            Self::Value(bytes) => {
+                tokio::task::yield_now().await;
+                Ok(STANDARD.encode(bytes).into())
+            }
+        }
+    }
+}
+
+fn written(told: Vec<Told>) -> Vec<Piece> {
+    let (mut out, mut pieces) = (BytesMut::new(), Vec::new());
     for told in told {
         match told {
             Told::Snapshot => event(&mut out, "snapshot", None, &NOTHING),
             Told::SnapshotEnd(id) => event(&mut out, "snapshot-end", Some(id), &NOTHING),
             Told::Put { key, value, upd, id } => {
-                event(&mut out, "put", id, &ItemBody::from(Item { key, value: Some(value), upd }));
+                let mut item = ItemBody::from(Item { key, value: Some(value), upd });
+                let large =
+                    item.value().filter(|value| value.0.len() > PIECE_BYTES).map(|value| std::mem::take(&mut value.0));
+                event(&mut out, "put", id, &item);
+                if let Some(large) = large {
+                    // Its place is the last empty string: only numbers follow.
+                    let place = memchr::memmem::rfind(&out, b"\"\"").unwrap_or_default() + 1;
+                    pieces.push(Piece::Text(out.split_to(place).freeze()));
+                    pieces.extend(large.chunks(PIECE_BYTES).map(|piece| Piece::Value(large.slice_ref(piece))));
+                }
             }
             Told::Del { key, upd, id, has_expired } => {
                 let mut deleted = ItemBody::from(Item { key, value: None, upd });
@@ -123,7 +158,8 @@ fn written(told: Vec<Told>) -> Bytes {
             Told::Idle(id) => out.put_slice(format!(":\nid: {id}\n\n").as_bytes()),
         }
     }
-    out.freeze()
+    pieces.push(Piece::Text(out.freeze()));
+    pieces
 }
 
 fn last_words(error: &ApiError) -> Bytes {
@@ -147,4 +183,25 @@ fn event(out: &mut BytesMut, name: &str, id: Option<EventId>, data: &impl Serial
     // Writing into a growing buffer cannot fail; JSON escapes line ends, so that data is one line.
     let _ = serde_json::to_writer(out.writer(), data);
     out.put_slice(b"\n\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Ballot, Key, Value};
+
+    /// Each of 500 watchers encoded a megabyte at once, read or not, and nobody else was served meanwhile.
+    #[tokio::test]
+    async fn a_large_value_is_the_same_event_in_small_pieces() {
+        let (key, upd) = (Key::parse("\"value\":\"").unwrap(), Ballot(7));
+        let value = Value::from((0..=u8::MAX).cycle().take(100_000).collect::<Vec<_>>());
+        let mut sent = Vec::new();
+        for piece in written(vec![Told::Put { key: key.clone(), value: value.clone(), upd, id: None }; 2]) {
+            sent.push(piece.encoded().await.unwrap());
+        }
+        assert!(sent.iter().all(|piece| piece.len() < 2 * PIECE_BYTES));
+        let mut whole = BytesMut::new();
+        event(&mut whole, "put", None, &ItemBody::from(Item { key, value: Some(value), upd }));
+        assert!(sent.concat() == whole.repeat(2));
+    }
 }

@@ -112,7 +112,7 @@ impl Context {
     ) -> Result<Vec<Step>, ApiError> {
         let (time, mut slice) = (self.guest.time(), Slice::default());
         let (mut steps, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
-        let mut share = self.guest.answer_share();
+        let mut share = self.guest.answer_share(&self.keyspace.shard.org);
         for words in commands {
             let mut understand = || self.step(&words, time, &mut answer);
             let (step, cost) =

@@ -137,7 +137,7 @@ impl Context {
             let (scratch, out) =
                 self.attempt(&batch, &attempts).await.map_err(|stop| attempts.stopped(batch.name(), stop))?;
             // Before anything is written.
-            let mut share = self.guest.answer_share();
+            let mut share = self.guest.answer_share(&self.keyspace.shard.org);
             share.resize(out.len())?;
             match attempts.settle(&scratch).await? {
                 Settled::Done => return Ok(Some((out, share))),

@@ -433,6 +433,8 @@ impl Connection {
                     Ok(None) => return Begun::NotYet(Request::Edit(key, edit)),
                     Err(error) => return self.fail(&error),
                 };
+                // A few bytes may ask for a large value.
+                let bytes = bytes.max(edit.growth().min(self.value_bytes_max));
                 let job = self.context().edit(at.clone(), edit);
                 self.start(Some(at), Class::Write, bytes, job);
                 Begun::Yes
@@ -542,8 +544,13 @@ impl Connection {
         }
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(finished.input_bytes);
         self.slice.spend(copy_steps(finished.answered.out.len()));
-        self.answer_share = finished.answered.share.or(self.answer_share.take());
+        finished.answered.share.into_iter().for_each(|share| self.keep_room(share));
         self.replies.fill(finished.slot, finished.answered.out);
+    }
+
+    /// Keeps the room of the largest reply until all are sent. The [`Backlog`] bounds how many there are.
+    pub(super) fn keep_room(&mut self, share: Share) {
+        self.answer_share = self.answer_share.take().into_iter().chain([share]).max_by_key(Share::taken);
     }
 
     /// Takes everything else that has finished meanwhile, so that the replies leave in one piece.

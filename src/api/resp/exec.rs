@@ -47,8 +47,12 @@ pub(super) struct Answered {
     pub(super) out: BytesMut,
     /// The label of the error that it is.
     pub(super) error: Option<&'static str>,
-    /// Its part of the room for answers, where it is of many keys.
+    /// Its part of the room for answers, where it may be large.
     pub(super) share: Option<Share>,
+}
+
+fn length_of(row: Option<&Row>) -> usize {
+    row.map_or(0, |row| row.value.as_bytes().len())
 }
 
 /// A reply that is `failure`.
@@ -135,6 +139,14 @@ impl Context {
     /// `GET` and the like, of one key.
     pub(super) async fn read(self, at: Address, read_as: ReadAs) -> Answered {
         let get = Get { at, consistency: self.consistency, timeout: None };
+        if matches!(read_as, ReadAs::Value) {
+            let (row, share) = match self.guest.get_to_send(get).await {
+                Ok(got) => got,
+                Err(why) => return failed(self.version, &why),
+            };
+            let answered = self.reply(Ok(row), |reply, row| write_value(reply, value_of(row.as_ref()), read_as));
+            return Answered { share: Some(share), ..answered };
+        }
         match self.guest.get(get).await {
             Ok(Some(row)) if read_as.steps(row.value.as_bytes().len()) > SMALL_STEPS_MAX => {
                 Box::pin(self.read_large(row.value, read_as)).await
@@ -215,42 +227,47 @@ impl Context {
         self.reply(ended, |reply, key| reply.bulk_or_nil(key.as_ref().map(|key| key.as_str().as_bytes())))
     }
 
-    /// Reads keys, and shows their values to `each` in their order.
-    async fn read_all(
+    /// Reads keys. Each row goes to `keep` as soon as it is read, and what that makes of it to `each` in the order of the keys.
+    async fn read_all<T>(
         &self,
         keys: Vec<Key>,
-        mut each: impl FnMut(Option<&[u8]>) -> Result<(), ApiError>,
+        keep: impl Fn(Option<Row>) -> Result<T, ApiError>,
+        mut each: impl FnMut(T),
     ) -> Result<(), ApiError> {
-        let mut reads = stream::iter(keys).map(|key| self.get(key)).buffered(FAN_OUT_MAX);
+        let keep = &keep;
+        let read = |key| async move {
+            let row = self.get(key).await?;
+            Ok::<_, ApiError>((length_of(row.as_ref()), keep(row)?))
+        };
+        let mut reads = stream::iter(keys).map(read).buffered(FAN_OUT_MAX);
         let mut slice = Slice::default();
-        while let Some(row) = reads.try_next().await? {
-            let value = value_of(row.as_ref()).map(Value::as_bytes);
-            each(value)?;
-            slice.pause(KEY_STEPS + value.map_or(0, <[u8]>::len)).await;
+        while let Some((bytes, kept)) = reads.try_next().await? {
+            each(kept);
+            slice.pause(KEY_STEPS + bytes).await;
         }
         Ok(())
     }
 
     pub(super) async fn mget(self, keys: Vec<Key>) -> Answered {
-        let (mut out, mut bytes) = (BytesMut::new(), 0);
-        let (mut reply, mut share) = (Reply::new(&mut out, self.version), self.guest.answer_share());
+        let mut out = BytesMut::new();
+        let mut reply = Reply::new(&mut out, self.version);
         reply.array(keys.len());
-        let write = |value: Option<&[u8]>| {
-            bytes += value.map_or(0, <[u8]>::len);
-            check_reply_bytes(bytes)?;
-            share.resize(bytes).map(|()| reply.bulk_or_nil(value))
+        // A row that waits for an earlier one counts too.
+        let held = parking_lot::Mutex::new((0, self.guest.answer_share(&self.keyspace.shard.org)));
+        let keep = |row: Option<Row>| {
+            let (bytes, share) = &mut *held.lock();
+            *bytes += length_of(row.as_ref());
+            check_reply_bytes(*bytes)?;
+            share.resize(*bytes).map(|()| row)
         };
-        let ended = self.read_all(keys, write).await;
-        self.written_within(ended.map(|()| (out, share)))
+        let ended =
+            self.read_all(keys, keep, |row| reply.bulk_or_nil(value_of(row.as_ref()).map(Value::as_bytes))).await;
+        self.written_within(ended.map(|()| (out, held.into_inner().1)))
     }
 
     pub(super) async fn exists(self, keys: Vec<Key>) -> Answered {
         let mut count = 0;
-        let note = |value: Option<&[u8]>| {
-            count += usize::from(value.is_some());
-            Ok(())
-        };
-        let ended = self.read_all(keys, note).await;
+        let ended = self.read_all(keys, |row| Ok(usize::from(row.is_some())), |found| count += found).await;
         self.reply(ended, |reply, ()| reply.count(count))
     }
 
@@ -350,7 +367,7 @@ impl Context {
     }
 
     async fn write_keys(&self, mut out: BytesMut, keys: Vec<Key>) -> Result<(BytesMut, Share), ApiError> {
-        let mut share = self.guest.answer_share();
+        let mut share = self.guest.answer_share(&self.keyspace.shard.org);
         share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
         let (mut reply, mut slice) = (Reply::new(&mut out, self.version), Slice::default());
         reply.array(keys.len());

@@ -7,6 +7,7 @@ use crate::api::budget::{SMALL_STEPS_MAX, copy_steps};
 use crate::api::command::{Address, Consistency};
 use crate::api::error::{ApiError, Written};
 use crate::api::metrics::Class;
+use crate::api::room::ANSWER_ALLOWANCE_BYTES;
 use crate::store::Reads;
 use crate::store::error::Error as StoreError;
 use crate::types::{Key, ShardId, Value};
@@ -92,7 +93,7 @@ impl Connection {
         run
     }
 
-    /// Answers with a value that was read, or begins the job that does where that is much work.
+    /// Answers with a value that was read, or begins the job that does where that is much work, or has to wait for room.
     fn answer_read(&mut self, shard: &ShardId, key: &Key, value: Option<&Value>, read_as: ReadAs) {
         let length = value.map_or(0, |value| value.as_bytes().len());
         let steps = read_as.steps(length);
@@ -102,8 +103,20 @@ impl Connection {
                 let job = self.context().read_large(value.clone(), read_as);
                 self.start(Some(Address { shard: shard.clone(), key: key.clone() }), Class::Read, length, job);
             }
+            _ if length > ANSWER_ALLOWANCE_BYTES
+                && matches!(read_as, ReadAs::Value)
+                && !self.finds_room(shard, length) =>
+            {
+                let at = Address { shard: shard.clone(), key: key.clone() };
+                self.start(Some(at.clone()), Class::Read, length, self.context().read(at, read_as));
+            }
             _ => self.answer(|reply| write_value(reply, value, read_as)),
         }
+    }
+
+    fn finds_room(&mut self, shard: &ShardId, bytes: usize) -> bool {
+        let mut share = self.guest.answer_share(&shard.org);
+        share.resize(bytes).map(|()| self.keep_room(share)).is_ok()
     }
 
     /// True where `key` lives in `shard`, and no command on it is under way.

@@ -255,6 +255,8 @@ globals.loadstring = function(text, name) return node.compile(text, name, script
 
 -- Says where in the script an error came from.
 local function explained(why)
+  -- The error that stops a script is raised in the hook, where nothing could stop a `__tostring` of the script's.
+  if node.is_stopped() then return {} end
   why = plain(why)
   if type(why) ~= "table" then why = { err = "ERR " .. tostring(why) } end
   why.line = why.line or node.line()

@@ -38,6 +38,8 @@ pub(super) fn all(lua: &Lua, call: &Call, meter: &Rc<Meter>) -> mlua::Result<Tab
     node.raw_set("version_number", 0x0007_0200)?;
     node.raw_set("line", lua.create_function(|lua, ()| Ok(line(lua)))?)?;
     node.raw_set("reason", lua.create_function(|_, why: Value| Ok(reason(&why)))?)?;
+    let stopper = Rc::clone(meter);
+    node.raw_set("is_stopped", lua.create_function(move |_, ()| Ok(stopper.met.get().is_some()))?)?;
     let compiler = Rc::clone(meter);
     node.raw_set("compile", lua.create_function(move |lua, arguments| load(lua, &compiler, arguments))?)?;
     node.raw_set("is_native", lua.create_function(|_, function: Function| Ok(function.info().what == "C"))?)?;
