@@ -41,8 +41,8 @@ mod versions;
 
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
-pub(super) use bundles::Claims;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
+pub(super) use bundles::{Claims, weigh};
 pub(super) use gaps::{Gap, Gaps};
 pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};

@@ -10,15 +10,12 @@ use super::tasks::Task;
 use super::{Core, Effect};
 use crate::clock::Now;
 use crate::replication::quorum::core::clients::{Client, Reply};
-use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, Gap, OpId, Refusal};
+use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, Gap, OpId, Refusal, weigh};
 use crate::replication::wire::Batch;
 use crate::store::replicator::{Decision, Op, Rejection};
-use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transacted, Transaction};
+use crate::store::transaction::{Transacted, Transaction};
 use crate::store::{self, Stored};
 use crate::types::{Ballot, Key, NodeId, ShardId};
-
-/// The most bytes that the keys of a transaction may hold when it begins. Every replica reads them, and sends them with its promise.
-const FOUND_BYTES_MAX: usize = 256 << 20;
 
 impl Core {
     /// Takes in a client's transaction.
@@ -33,26 +30,14 @@ impl Core {
         let is_read = transaction.is_read();
         let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
         let unfit = self.unfit_to_propose(&shard, transaction.may_write());
-        let unfit = unfit.or_else(|| self.finds_too_much(&shard, &transaction));
+        let held = |key: &Key| Some(self.handles.manager.known(&shard, key).ok()??.row?.op.weight());
+        let unfit = unfit.or_else(|| weigh(&transaction, self.config.value_bytes_max, held).err());
         if let Some(rejection) = unfit.or_else(|| shard.is_system().then(refused)) {
             return self.tell(reply, Decision::Reject(rejection));
         }
         let within = timeout.unwrap_or(self.config.propose_timeout);
         let (id, deadline) = self.admit(now, Reply::Several(reply), within, is_read);
         self.proposer.transact(now, shard, id, transaction, deadline);
-    }
-
-    /// Refuses a transaction on very large values, as far as this node's copy tells. With values of the default size there is none.
-    fn finds_too_much(&self, shard: &ShardId, transaction: &Transaction) -> Option<Rejection> {
-        if self.config.value_bytes_max <= FOUND_BYTES_MAX / TRANSACTION_KEYS_MAX {
-            return None;
-        }
-        let mut rows =
-            transaction.keys().into_iter().filter_map(|key| self.handles.manager.known(shard, key).ok()??.row);
-        let left = rows.try_fold(FOUND_BYTES_MAX, |left, row| left.checked_sub(row.op.weight()));
-        let why =
-            || format!("the keys of a transaction hold at most {FOUND_BYTES_MAX} bytes; name fewer of them at once");
-        left.is_none().then(|| Rejection::Refused(why()))
     }
 
     /// Tells who waits for a transaction how it ended.

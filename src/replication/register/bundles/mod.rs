@@ -27,6 +27,7 @@ mod tests;
 mod turns;
 
 pub(in crate::replication) use claims::Claims;
+pub(in crate::replication) use heavy::weigh;
 pub(super) use lying::Bundles;
 pub(super) use round::Transactions;
 
