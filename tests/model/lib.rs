@@ -5,7 +5,7 @@
 
 #![cfg(test)]
 // The rest of the program uses what nothing uses here.
-#![allow(dead_code, unreachable_pub)]
+#![allow(dead_code, unreachable_pub, unused_imports)]
 
 #[path = "../../src/clock.rs"]
 pub mod clock;
