@@ -96,7 +96,7 @@ pub(super) struct Connection {
     in_flight_bytes: usize,
     /// The room that `input` and what is in flight take up.
     share: Share,
-    /// The room that the latest reply of many keys takes up, until the client has read it. The backlog bounds those before it.
+    /// The room that the largest reply takes up, until the client has read all. The backlog bounds the others.
     answer_share: Option<Share>,
     /// Why the command being read is thrown away, where it is not for its size.
     turned_away: Option<ApiError>,
