@@ -1,7 +1,7 @@
 //! The shards of a store: what is known of each, and which are open. It opens and closes them, and hands them their frames.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
 use metrics::Gauge;
 use parking_lot::{Mutex, RwLock};
@@ -12,7 +12,7 @@ use super::error::Error;
 use super::replicator::{Frame, Op, Rejection};
 use super::room::Room;
 use super::rows::Stored;
-use super::shard::Shard;
+use super::shard::{Inner, Keeper, Shard};
 use super::shared::Shared;
 use super::state::ShardState;
 use super::writer::{Fault, Log};
@@ -29,6 +29,8 @@ const LOGS_BROUGHT_IN_AT_ONCE: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Core {
+    /// For its shards, which must not keep it alive.
+    itself: Weak<Self>,
     pub(super) shared: Arc<Shared>,
     cache: Arc<RowCache>,
     states: RwLock<KeyMap<ShardId, Arc<ShardState>>>,
@@ -47,9 +49,16 @@ pub(super) enum Opener {
     Applier,
 }
 
+impl Keeper for Core {
+    fn close(&self, shard: &Arc<Inner>) -> Result<(), Error> {
+        self.close_shard(&shard.state, |open| Arc::ptr_eq(&open.inner, shard)).map(drop)
+    }
+}
+
 impl Core {
-    pub(super) fn new(config: StoreConfig, clock: Arc<dyn Clock>) -> Self {
-        Self {
+    pub(super) fn new(config: StoreConfig, clock: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new_cyclic(|itself| Self {
+            itself: itself.clone(),
             cache: Arc::new(RowCache::new(
                 config.cache_bytes_max,
                 config.key_bytes_max.saturating_add(config.value_bytes_max),
@@ -60,7 +69,7 @@ impl Core {
             open_count: AtomicUsize::new(0),
             open_gauge: metrics::gauge!(telemetry::OPEN_SHARDS),
             syncing: Mutex::default(),
-        }
+        })
     }
 
     pub(super) fn open_shard_count(&self) -> usize {
@@ -205,7 +214,7 @@ impl Core {
         if !self.reserve(opener) {
             return Ok(None);
         }
-        let shard = Shard::open(&self.shared, &state).map(Arc::new).map_err(|error| {
+        let shard = Shard::open(&self.shared, &state, self.itself.clone()).map(Arc::new).map_err(|error| {
             self.release();
             match Fault::of(&*self.shared.config.disk, &error) {
                 Fault::Full if opener == Opener::Client => {

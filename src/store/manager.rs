@@ -51,7 +51,7 @@ impl Manager {
         let root = &config.root_dir;
         disk::create_directory(&*config.disk, root).map_err(|source| Error::io("creating", root, source))?;
         copying::clear(&*config.disk, root);
-        let core = Arc::new(Core::new(config, clock));
+        let core = Core::new(config, clock);
         let appliers = Mutex::new(applier::start(&core)?);
         Ok(Arc::new(Self { shared: Arc::clone(&core.shared), core, appliers, closing: tokio::sync::Mutex::default() }))
     }
@@ -399,19 +399,9 @@ impl Manager {
         sync_all(&self.core, carried)
     }
 
-    /// Writes out everything committed to a shard before the call, syncs it and closes the file, whoever holds it. Safe to call
-    /// twice: one that was opened since stays open.
+    /// The same as [`Shard::close`].
     pub async fn close_shard(&self, shard: &Arc<Shard>) -> Result<(), Error> {
-        let (core, shard) = (Arc::clone(&self.core), Arc::clone(shard));
-        let closed = blocking::spawn(move || {
-            if shard.inner.is_closed() || core.shared.is_closed() {
-                return Ok(());
-            }
-            let flushed = shard.inner.flush();
-            let closed = core.close_shard(&shard.inner.state, |open| Arc::ptr_eq(open, &shard));
-            flushed.and(closed.map(drop))
-        });
-        closed.await.unwrap_or(Err(Error::Closed))
+        shard.close().await
     }
 
     /// Applies what waits, syncs and closes every shard. Safe to call twice; everything else returns

@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::fmt;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,10 +38,17 @@ const LIST_TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One (org, namespace): a SQLite file with one writer and a few readers that never wait for it.
 ///
-/// Cheap to share. For as long as someone holds one, its file stays open; after [`Manager::close_shard`](super::Manager::close_shard)
+/// Cheap to share. For as long as someone holds one, its file stays open; after [`Shard::close`]
 /// every method returns [`Error::Closed`], and the manager opens the file anew for who asks.
 pub struct Shard {
     pub(super) inner: Arc<Inner>,
+    keeper: Weak<dyn Keeper>,
+}
+
+/// What keeps the list of open shards.
+pub(super) trait Keeper: Send + Sync {
+    /// Takes this very shard off the list, syncs and closes it. Blocking.
+    fn close(&self, shard: &Arc<Inner>) -> Result<(), Error>;
 }
 
 pub(super) struct Inner {
@@ -65,7 +72,7 @@ impl fmt::Debug for Shard {
 
 impl Shard {
     /// Opens the file of `state`, creating it where there is none.
-    pub(super) fn open(shared: &Arc<Shared>, state: &Arc<ShardState>) -> Result<Self, Error> {
+    pub(super) fn open(shared: &Arc<Shared>, state: &Arc<ShardState>, keeper: Weak<dyn Keeper>) -> Result<Self, Error> {
         let (disk, path) = (&shared.config.disk, shared.shard_path(&state.id));
         shared.roster.check(&state.id, &path)?;
         let (conn, mut meta) = schema::open_writer(&**disk, &shared.config.root_dir, &path)?;
@@ -91,7 +98,7 @@ impl Shard {
             is_closed: AtomicBool::new(false),
             _handle: Arc::clone(&state.handles),
         };
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self { inner: Arc::new(inner), keeper })
     }
 
     /// Which shard this is.
@@ -298,6 +305,21 @@ impl Shard {
             Err(Rejection::Busy(format!("{}: a reader holds on to the log; try again", inner.path.display())).into())
         });
         emptied.await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// Writes out everything committed before the call, syncs it and closes the file, for all holders of this shard. Safe to call
+    /// twice: where the manager has opened the file anew since, it stays open.
+    pub async fn close(&self) -> Result<(), Error> {
+        let Some(keeper) = self.keeper.upgrade() else { return Ok(()) };
+        let inner = Arc::clone(&self.inner);
+        let closed = blocking::spawn(move || {
+            if inner.is_closed() || inner.shared.is_closed() {
+                return Ok(());
+            }
+            let flushed = inner.flush();
+            flushed.and(keeper.close(&inner))
+        });
+        closed.await.unwrap_or(Err(Error::Closed))
     }
 
     /// Closes the connections, and syncs the file, unless it `may_leave_log`. The caller holds the state's `changing` lock.
