@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   DIR/_manifest.json           sizes, hashes, where from and when
+//!   DIR/manifest.json            the same, for scripts and earlier builds; not where an org has that name
 //!   DIR/<org>/<namespace>.db     one SQLite database per shard
 //! ```
 //!
-//! Beside the directories of orgs only names that no org can have are used: those that begin with `_` and go on.
+//! Beside the directories of orgs only names that no org can have are relied on: those that begin with `_` and go on.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -22,10 +23,13 @@ use super::failure::Failure;
 
 /// The file's name.
 pub(super) const MANIFEST: &str = "_manifest.json";
-/// What it was called before 0.1. An org may have that name, so a directory says nothing.
+/// Its second name, and its only one before 0.1. An org may have that name, so a directory says nothing.
 const MANIFEST_BEFORE: &str = "manifest.json";
 /// The layout that this version writes; it refuses a higher one.
 const FORMAT: u32 = 1;
+/// What [`MANIFEST_BEFORE`] says of a backup with values that expire. Builds that would restore these to stay for ever read that file
+/// alone, and so refuse the backup. Builds that know expiry read [`MANIFEST`].
+const FORMAT_EXPIRING: u32 = 2;
 /// No manifest is larger, in bytes: some hundred for each of a hundred thousand shards.
 const MANIFEST_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How much of a file is read at once.
@@ -34,7 +38,7 @@ const PIECE_BYTES: usize = 256 * 1024;
 const IN_URI: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A whole backup.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) format: u32,
     /// The version of the node that was asked.
@@ -98,7 +102,27 @@ impl Manifest {
         for org in &orgs {
             sync(org).map_err(|error| cannot("write", org, &error))?;
         }
-        let (path, unfinished) = (directory.join(MANIFEST), directory.join(format!("{MANIFEST}.partial")));
+        if !directory.join(MANIFEST_BEFORE).is_dir() {
+            let format = if self.has_expiring(directory)? { FORMAT_EXPIRING } else { self.format };
+            Self { format, ..self.clone() }.write_as(directory, MANIFEST_BEFORE)?;
+        }
+        self.write_as(directory, MANIFEST)
+    }
+
+    /// Whether a value in one of its files expires.
+    fn has_expiring(&self, directory: &Path) -> Result<bool, Failure> {
+        let any = "SELECT 1 FROM outrigger_expiry CROSS JOIN kv USING (key, upd)";
+        for path in self.shards.iter().map(|entry| entry.path(directory)) {
+            let found = open(&path).and_then(|file| Ok(knows_expiry(&file)? && file.prepare(any)?.exists([])?));
+            if found.map_err(|why| Failure::Other(format!("cannot read {}: {why}", path.display())))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn write_as(&self, directory: &Path, name: &str) -> Result<(), Failure> {
+        let (path, unfinished) = (directory.join(name), directory.join(format!("{MANIFEST}.partial")));
         let failed = |error| cannot("write", &path, &error);
         let mut text = serde_json::to_vec_pretty(self).map_err(Failure::other)?;
         text.push(b'\n');
@@ -137,7 +161,7 @@ impl Manifest {
         }
         let unreadable = |why: serde_json::Error| Failure::Other(format!("{} cannot be read: {why}", path.display()));
         let Head { format } = serde_json::from_slice(&text).map_err(unreadable)?;
-        if format != FORMAT {
+        if format != FORMAT && !(format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE)) {
             let why = format!(
                 "is of format {format}, and this version reads {FORMAT}: restore with the version that wrote it"
             );
@@ -215,12 +239,16 @@ pub(super) fn open(path: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(uri, flags)
 }
 
-/// Reads all rows: key, value, and when it expires. Files of earlier versions have no table of that.
+/// Files of earlier versions have no table of when values expire.
+fn knows_expiry(file: &Connection) -> rusqlite::Result<bool> {
+    file.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'outrigger_expiry'")?.exists([])
+}
+
+/// Reads all rows: key, value, and when it expires.
 pub(super) fn rows(file: &Connection) -> rusqlite::Result<&'static str> {
-    let has_expiries = "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name = 'outrigger_expiry'";
-    Ok(match file.query_row(has_expiries, [], |row| row.get(0))? {
-        0 => "SELECT key, value, NULL FROM kv ORDER BY key",
-        _ => {
+    Ok(match knows_expiry(file)? {
+        false => "SELECT key, value, NULL FROM kv ORDER BY key",
+        true => {
             "SELECT key, value, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
              FROM kv ORDER BY key"
         }

@@ -230,6 +230,27 @@ async fn an_org_may_have_any_name_and_older_backups_are_read() {
     assert_eq!(read["unchanged"], 1);
 }
 
+/// Scripts look for `manifest.json`. So do builds before expiry, which would restore sessions and locks to stay for ever.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_manifest_has_its_earlier_name_too_and_there_tells_of_values_that_expire() {
+    let cluster = Cluster::start(1).await;
+    let (node, [plain, expiring]) =
+        (&cluster.nodes[0], ["plain", "expiring"].map(|name| cluster.dir.path().join(name)));
+    let both = |dir: &Path| ["_manifest.json", "manifest.json"].map(|name| fs::read_to_string(dir.join(name)).unwrap());
+    client(node, "acme", "pay").put("k", "v").await.unwrap();
+    assert_exit(&run(node, &["backup", path(&plain)]).await, 0);
+    let [own, earlier] = both(&plain);
+    assert_eq!(own, earlier);
+
+    client(node, "acme", "web").put_for("k", "v", Duration::from_secs(3600)).await.unwrap();
+    assert_exit(&run(node, &["backup", path(&expiring)]).await, 0);
+    let [own, earlier] = both(&expiring);
+    assert_ne!(own, earlier);
+    assert_eq!(own.replace("\"format\": 1", "\"format\": 2"), earlier);
+    fs::remove_file(expiring.join("_manifest.json")).unwrap();
+    assert_eq!(summary(&run(node, &["restore", path(&expiring), "--yes", "--json"]).await)["rows"], 2);
+}
+
 /// The first row that was too large for the nodes ended the whole restore.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_that_no_node_can_hold_are_left_out_and_named() {
@@ -306,7 +327,9 @@ async fn what_is_no_whole_backup_is_refused_and_changes_nothing() {
         .await;
     spoilt(&empty, &dir, "astray", edit("\"acme/pay.db\"", "\"../pay.db\""), &["../pay.db"]).await;
     spoilt(&empty, &dir, "upward", edit("\"namespace\": \"pay\"", "\"namespace\": \"..\""), &["_manifest.json"]).await;
-    let unfinish = |dir: &Path| fs::remove_file(dir.join("_manifest.json")).unwrap();
+    let unfinish = |dir: &Path| {
+        ["_manifest.json", "manifest.json"].iter().for_each(|name| fs::remove_file(dir.join(name)).unwrap())
+    };
     spoilt(&empty, &dir, "half", unfinish, &["no _manifest.json", "not finished"]).await;
     let garble = |dir: &Path| fs::write(dir.join("_manifest.json"), "{").unwrap();
     spoilt(&empty, &dir, "garbled", garble, &["_manifest.json", "cannot be read"]).await;
