@@ -248,6 +248,11 @@ impl Manager {
         Ok(shards)
     }
 
+    /// Whether a value that expires was committed since the start, or found in a file that was opened.
+    pub(crate) fn has_met_expiring(&self) -> bool {
+        self.shared.expiries.has_met_any.load(Ordering::Relaxed)
+    }
+
     /// How many shards may be open.
     pub(crate) fn open_shards_max(&self) -> usize {
         self.shared.config.open_shards_max

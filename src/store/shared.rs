@@ -176,10 +176,13 @@ pub(super) struct Expiries {
     pub(super) correction: AtomicI64,
     /// The time that the latest ballot told, in Unix nanoseconds.
     pub(super) reached: AtomicI64,
+    /// One was noted since the start.
+    pub(super) has_met_any: AtomicBool,
 }
 
 impl Expiries {
     pub(super) fn note(&self, shard: &ShardId, expires: Expiry) {
+        self.has_met_any.store(true, Ordering::Relaxed);
         let mut first = self.first.lock();
         match first.get_mut(shard) {
             Some(earliest) => *earliest = expires.min(*earliest),

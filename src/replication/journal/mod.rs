@@ -24,6 +24,7 @@
 //! page cache now claims to hold may not be on the disk, and no later process can tell.
 
 mod header;
+pub(super) mod mark;
 mod replay;
 mod segment;
 mod writer;
@@ -169,6 +170,8 @@ pub struct Journal {
     current: Option<segment::Segment>,
     next_number: u64,
     poisoned: Option<JournalError>,
+    /// It had the [`mark`] when it was opened.
+    was_marked: bool,
     _lock: Lock,
 }
 
@@ -194,6 +197,7 @@ impl Journal {
             drop(found);
             return Self::start_over(config, directory, lock, &header, fresh_storage_id, &why, replay);
         }
+        let was_marked = found.iter().flat_map(|scanned| &scanned.batches).any(|batch| mark::is_in(batch));
         // Past every number in sight, be it behind damage: no segment takes the place of another.
         let unused = found.iter().map(segment::Scanned::unused_number).chain(header.kept_from());
         let next_number = unused.max().unwrap_or(1).max(header.position().saturating_add(1));
@@ -203,8 +207,17 @@ impl Journal {
         // A segment that never got a whole batch has the new one's name, and is the new one now.
         let segments = found.into_iter().filter(|scanned| scanned.first < next_number);
         let segments = segments.map(segment::Scanned::close).collect();
-        let journal =
-            Self { config, directory, header, segments, current: None, next_number, poisoned: None, _lock: lock };
+        let journal = Self {
+            config,
+            directory,
+            header,
+            segments,
+            current: None,
+            next_number,
+            poisoned: None,
+            was_marked,
+            _lock: lock,
+        };
         Ok((journal, recovered))
     }
 
@@ -225,8 +238,17 @@ impl Journal {
         header.begin_boot(Ballot::ZERO, 0, None)?;
         let Recovered { chosen, outbox, .. } = replay.finish(Ballot::ZERO);
         let segments = Vec::new();
-        let mut journal =
-            Self { config, directory, header, segments, current: None, next_number: 1, poisoned: None, _lock: lock };
+        let mut journal = Self {
+            config,
+            directory,
+            header,
+            segments,
+            current: None,
+            next_number: 1,
+            poisoned: None,
+            was_marked: false,
+            _lock: lock,
+        };
         let written: Vec<_> =
             outbox.iter().map(|(address, write)| Entry::Local(address.clone(), write.clone())).collect();
         if !written.is_empty() {

@@ -70,6 +70,8 @@ pub struct JournalWriter {
     // Dropped first, which tells the thread to end.
     submissions: mpsc::UnboundedSender<Submission>,
     _thread: Worker,
+    /// The journal had the [mark](super::mark) when it was opened.
+    pub(in crate::replication) was_marked: bool,
 }
 
 struct Writer {
@@ -89,7 +91,7 @@ impl JournalWriter {
         events: mpsc::UnboundedSender<WriterEvent>,
     ) -> Result<Self, JournalError> {
         let (submissions, inbox) = mpsc::unbounded_channel();
-        let directory = journal.directory.clone();
+        let (directory, was_marked) = (journal.directory.clone(), journal.was_marked);
         let writer = Writer {
             journal,
             clock,
@@ -99,7 +101,7 @@ impl JournalWriter {
             bytes: metrics::gauge!(telemetry::JOURNAL_BYTES),
         };
         let thread = Worker::start("journal", writer.run(inbox));
-        Ok(Self { submissions, _thread: thread.map_err(super::io("start the thread of", &directory))? })
+        Ok(Self { submissions, was_marked, _thread: thread.map_err(super::io("start the thread of", &directory))? })
     }
 
     /// Asks for something; `false` where the thread has ended.

@@ -24,6 +24,7 @@ impl Core {
                 }
             }
         }
+        self.disk.needs_mark = self.handles.manager.has_met_expiring();
         self.disk.append(&mut self.acceptor, || kept, now);
     }
 

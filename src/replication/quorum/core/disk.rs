@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::clock::Now;
 use crate::cluster::memory::PeerMemory;
-use crate::replication::journal::{JournalError, JournalWriter, Submission};
+use crate::replication::journal::{JournalError, JournalWriter, Submission, mark};
 use crate::replication::register::{Acceptor, Entry};
 use crate::store;
 use crate::types::ShardId;
@@ -34,6 +34,10 @@ enum Compaction {
 #[derive(Debug)]
 pub(in crate::replication::quorum) struct Disk {
     journal: JournalWriter,
+    /// The journal has the [`mark`] of values that expire.
+    is_marked: bool,
+    /// The store has met such a value.
+    pub(super) needs_mark: bool,
     in_flight: bool,
     compaction: Compaction,
     /// The shards whose unapplied frames the last compaction repeated in its segment.
@@ -56,6 +60,8 @@ pub(in crate::replication::quorum) struct Disk {
 impl Disk {
     pub(in crate::replication::quorum) fn new(journal: JournalWriter) -> Self {
         Self {
+            is_marked: journal.was_marked,
+            needs_mark: false,
             journal,
             in_flight: false,
             compaction: Compaction::Idle,
@@ -116,6 +122,11 @@ impl Disk {
         }
         acceptor.extend_ceiling(now);
         let (mut entries, lsn) = acceptor.take_entries();
+        let is_mark_due = if self.is_marked { rotate } else { self.needs_mark };
+        if is_mark_due {
+            entries.extend(mark::entries());
+            self.is_marked = true;
+        }
         self.has_grown = !rotate;
         if rotate {
             self.compaction = Compaction::Running;
