@@ -103,10 +103,21 @@ impl Manifest {
             sync(org).map_err(|error| cannot("write", org, &error))?;
         }
         if !directory.join(MANIFEST_BEFORE).is_dir() {
-            let format = if self.has_expiring(directory)? { FORMAT_EXPIRING } else { self.format };
-            Self { format, ..self.clone() }.write_as(directory, MANIFEST_BEFORE)?;
+            Self::write_as(&self.as_before(directory)?, directory, MANIFEST_BEFORE)?;
         }
-        self.write_as(directory, MANIFEST)
+        Self::write_as(self, directory, MANIFEST)
+    }
+
+    /// As readers of [`MANIFEST_BEFORE`] know it: versions are numbers.
+    fn as_before(&self, directory: &Path) -> Result<serde_json::Value, Failure> {
+        let format = if self.has_expiring(directory)? { FORMAT_EXPIRING } else { self.format };
+        let mut json = serde_json::to_value(Self { format, ..self.clone() }).map_err(Failure::other)?;
+        for (index, entry) in self.shards.iter().enumerate() {
+            if let Some(version) = json.pointer_mut(&format!("/shards/{index}/last_upd")) {
+                *version = entry.last_upd.0.into();
+            }
+        }
+        Ok(json)
     }
 
     /// Whether a value in one of its files expires.
@@ -121,10 +132,10 @@ impl Manifest {
         Ok(false)
     }
 
-    fn write_as(&self, directory: &Path, name: &str) -> Result<(), Failure> {
+    fn write_as(manifest: &impl Serialize, directory: &Path, name: &str) -> Result<(), Failure> {
         let (path, unfinished) = (directory.join(name), directory.join(format!("{MANIFEST}.partial")));
         let failed = |error| cannot("write", &path, &error);
-        let mut text = serde_json::to_vec_pretty(self).map_err(Failure::other)?;
+        let mut text = serde_json::to_vec_pretty(manifest).map_err(Failure::other)?;
         text.push(b'\n');
         let mut file = File::create(&unfinished).map_err(failed)?;
         file.write_all(&text).and_then(|()| file.sync_all()).map_err(failed)?;
