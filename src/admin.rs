@@ -4,10 +4,12 @@
 //! own, so that a stuck scraper never takes anything from the node; and silent connections never keep a probe out.
 
 mod seats;
+mod socket;
 
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics::Gauge;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
@@ -27,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::seats::{Seat, Seats};
+use self::socket::Socket;
 use crate::cluster::status::{ClusterStatus, Observe};
 use crate::telemetry::{self, Kind, METRICS};
 
@@ -105,6 +108,7 @@ struct Door {
     metrics: PrometheusHandle,
     ready: Gauge,
     seats: Arc<Seats>,
+    socket: Option<Socket>,
 }
 
 impl Admin {
@@ -115,10 +119,27 @@ impl Admin {
         observe: Arc<dyn Observe>,
         metrics: PrometheusHandle,
     ) -> Result<Self, Error> {
+        Self::start_beside(None, listen, connections_max, observe, metrics).await
+    }
+
+    /// The same, with the socket that `/livez?socket` tries.
+    pub(crate) async fn start_beside(
+        socket: Option<PathBuf>,
+        listen: SocketAddr,
+        connections_max: usize,
+        observe: Arc<dyn Observe>,
+        metrics: PrometheusHandle,
+    ) -> Result<Self, Error> {
         let listener = TcpListener::bind(listen).await.map_err(|source| Error::Listen { listen, source })?;
         let local_addr = listener.local_addr().map_err(|source| Error::Listen { listen, source })?;
         let ready = metrics::gauge!(telemetry::READY);
-        let door = Arc::new(Door { observe, metrics, ready, seats: Seats::new(connections_max) });
+        let door = Arc::new(Door {
+            observe,
+            metrics,
+            ready,
+            seats: Seats::new(connections_max),
+            socket: socket.map(Socket::at),
+        });
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         tasks.spawn(upkeep(door.metrics.clone(), stop.clone()));
         tasks.spawn(accept(listener, door, stop.clone(), tasks.clone()));
@@ -188,8 +209,8 @@ async fn serve(
 ) -> Result<(), hyper::Error> {
     let service = service_fn(move |request: Request<Incoming>| {
         seat.asks();
-        let response = door.answer(request.method(), request.uri().path());
-        async move { Ok::<_, Infallible>(response) }
+        let (door, (head, _)) = (Arc::clone(&door), request.into_parts());
+        async move { Ok::<_, Infallible>(door.answer(&head.method, &head.uri).await) }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
@@ -213,7 +234,8 @@ struct Status {
 }
 
 impl Door {
-    fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    async fn answer(&self, method: &Method, uri: &Uri) -> Response<Full<Bytes>> {
+        let path = uri.path();
         if !matches!(path, "/" | "/status.json" | "/metrics" | "/livez" | "/readyz") {
             return reply(StatusCode::NOT_FOUND, TEXT, "not here; try / /metrics /livez /readyz\n");
         }
@@ -223,12 +245,22 @@ impl Door {
             return refused;
         }
         match path {
-            "/livez" => reply(StatusCode::OK, TEXT, "alive\n"),
+            "/livez" => self.livez(uri.query().unwrap_or_default()).await,
             "/readyz" => self.readyz(),
             "/metrics" => self.metrics(),
             "/status.json" => self.status(),
             _ => page(),
         }
+    }
+
+    async fn livez(&self, query: &str) -> Response<Full<Bytes>> {
+        if query.split('&').any(|pair| pair.split('=').next() == Some("socket"))
+            && let Some(socket) = &self.socket
+            && let Err(why) = socket.answers().await
+        {
+            return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("not alive: {why}\n"));
+        }
+        reply(StatusCode::OK, TEXT, "alive\n")
     }
 
     fn readyz(&self) -> Response<Full<Bytes>> {

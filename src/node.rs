@@ -173,7 +173,8 @@ impl Node {
         let gate = Arc::clone(&socket.gate);
         let server = api::serve(socket, member.service()).await?;
         member.mind(server.obstacle());
-        let admin = Admin::start(config.admin.listen, offer.probes, member.view(), metrics).await?;
+        let socket = Some(config.socket.path.clone());
+        let admin = Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics).await?;
         Ok(Self { member, server, admin, gate, following: JoinSet::new() })
     }
 

@@ -61,9 +61,9 @@ Pods are started in parallel: none is ready before a majority is there.
     periodSeconds: 3
     failureThreshold: 2
   # Both doors: a process whose socket nobody gets in by is of no use to the application. Errors are answers, so that a node
-  # without a quorum, or with more clients than it takes, is left alone.
+  # without a quorum, or with more clients than it takes, is left alone. Earlier images pass over the query.
   livenessProbe:
-    exec: { command: [/usr/bin/outrigger, health, --live, "--admin=localhost:9464"] }
+    httpGet: { path: "/livez?socket", port: admin }
     periodSeconds: 10
     timeoutSeconds: 5
     failureThreshold: 6

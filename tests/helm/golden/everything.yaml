@@ -707,13 +707,10 @@ spec:
         image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
         imagePullPolicy: IfNotPresent
         livenessProbe:
-          exec:
-            command:
-            - /usr/bin/outrigger
-            - health
-            - --live
-            - --admin=localhost:9464
           failureThreshold: 6
+          httpGet:
+            path: /livez?socket
+            port: admin
           periodSeconds: 10
           timeoutSeconds: 5
         name: outrigger

@@ -378,13 +378,10 @@ spec:
         image: outrigger:0.1.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
-          exec:
-            command:
-            - /usr/bin/outrigger
-            - health
-            - --live
-            - --admin=localhost:9464
           failureThreshold: 6
+          httpGet:
+            path: /livez?socket
+            port: admin
           periodSeconds: 10
           timeoutSeconds: 5
         name: outrigger

@@ -1,0 +1,40 @@
+//! `/livez?socket`: whether the application still gets an answer from this node.
+//!
+//! Earlier versions pass over the query and say that they are alive, so one probe works with the images of all versions.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+
+/// Shorter than the timeout of the chart's probe.
+const WITHIN: Duration = Duration::from_secs(3);
+
+/// The node's socket. Probes take turns, so the admin port uses one of its connections at most.
+#[derive(Debug)]
+pub(super) struct Socket(Mutex<PathBuf>);
+
+impl Socket {
+    pub(super) fn at(path: PathBuf) -> Self {
+        Self(Mutex::new(path))
+    }
+
+    /// An error is an answer, and so is the closed connection of a node with too many clients: a restart cures neither.
+    pub(super) async fn answers(&self) -> Result<(), String> {
+        let ask = async {
+            let path = self.0.lock().await;
+            let mut stream =
+                UnixStream::connect(&*path).await.map_err(|why| format!("the socket cannot be opened: {why}"))?;
+            let _ = stream
+                .write_all(b"GET /v1/cluster/health HTTP/1.1\r\nhost: outrigger\r\nconnection: close\r\n\r\n")
+                .await;
+            let _ = stream.read(&mut [0; 16]).await;
+            Ok(())
+        };
+        tokio::time::timeout(WITHIN, ask)
+            .await
+            .unwrap_or_else(|_| Err(format!("no answer from the socket within {WITHIN:?}")))
+    }
+}
