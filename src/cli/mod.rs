@@ -8,6 +8,7 @@
 //!   scrub     files read through        drop    all keys of a shard deleted
 //!   cluster   who votes, on how many replicas each shard is      migrate   on which one is      change    carries these out
 //!   backup    restore    manifest: what a backup says of itself
+//!   move_keys rows that Redis clients wrote before 0.1.0, into the clients' shard
 //!   bench     load on the socket, and what came of it
 //!   completions    for a shell
 //!   output    tables, colours, closed pipes      progress    logging
@@ -31,6 +32,7 @@ mod lock;
 mod logging;
 mod manifest;
 mod migrate;
+mod move_keys;
 mod output;
 mod progress;
 mod restore;
@@ -58,7 +60,7 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
 const NOT_CLIENTS: [&str; 4] = ["serve", "dev", "check-config", "completions"];
 /// Options that change nothing about a command, by its name: taken, so that a script may pass the same ones to every
 /// command, but no part of its help.
-const WITHOUT_EFFECT: [(&str, &[&str]); 12] = [
+const WITHOUT_EFFECT: [(&str, &[&str]); 13] = [
     ("txn", &["consistency", "json"]),
     ("lock", &["consistency", "timeout", "json"]),
     ("drop", &["timeout"]),
@@ -69,6 +71,7 @@ const WITHOUT_EFFECT: [(&str, &[&str]); 12] = [
     ("shards", &["ns", "consistency", "timeout"]),
     ("cluster", &["org", "ns", "consistency", "timeout"]),
     ("migrate", &["consistency", "timeout"]),
+    ("move-keys", &["consistency"]),
     ("backup", &["timeout"]),
     ("restore", &["consistency"]),
 ];
@@ -121,6 +124,7 @@ enum Command {
     Scrub(scrub::Scrub),
     Cluster(cluster::Cluster),
     Migrate(migrate::Migrate),
+    MoveKeys(move_keys::MoveKeys),
     Backup(backup::Backup),
     Restore(restore::Restore),
     Bench(bench::Bench),
@@ -221,6 +225,7 @@ pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
             Command::Migrate(migrate) => {
                 migrate.run(&global.client()?.build(), global.shard()?, global.client.json).await
             }
+            Command::MoveKeys(keys) => keys.run(&global).await,
             Command::Backup(backup) => backup.run(&global).await,
             Command::Restore(restore) => restore.run(&global).await,
             Command::Bench(bench) => bench.run(&global).await,

@@ -233,6 +233,13 @@ impl Client {
         self.send("del", request).await?.success().map(drop)
     }
 
+    /// Deletes a value of exactly this version. False where the key has another or none.
+    pub async fn del_if(&self, key: &str, upd: Ballot) -> Result<bool, Error> {
+        let request = self.request(Method::DELETE, &self.key_path(key)?, Bytes::new(), Some(Expect::Upd(upd)))?;
+        let answer = self.send("del", request).await?;
+        if answer.status == StatusCode::PRECONDITION_FAILED { Ok(false) } else { answer.success().map(|_| true) }
+    }
+
     /// Writes if the key is as expected, atomically.
     pub async fn cas(&self, key: &str, expect: Expect, value: impl Into<Bytes>) -> Result<Cas, Error> {
         cas_of(&self.write("cas", key, value.into(), Some(expect), None).await?)

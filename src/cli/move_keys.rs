@@ -1,0 +1,264 @@
+//! `move-keys`: rows that builds before 0.1.0 stored for Redis clients in the namespace that the key names.
+//!
+//! No transaction spans two shards. So a row is written where there is no value, and then deleted if it still has the version that
+//! was listed. A run that ends in between leaves the same value in both places, and the next one deletes the old row.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use outrigger::client::{self, Cas, Client, Consistency, Expect, Versioned};
+use outrigger::store::{CANONICAL_KINDS, ns_from_key};
+use outrigger::types::{Ballot, Namespace, ShardId};
+use serde_json::json;
+
+use super::failure::Failure;
+use super::global::Global;
+use super::{escape, output, progress};
+
+/// Shards that are listed, or groups of rows that are moved, at once.
+const JOBS: usize = 16;
+/// Rows that are moved one after the other, over the same connections.
+const GROUP_ROWS_MAX: usize = 64;
+/// The list of one run is kept in memory.
+const LIST_BYTES_MAX: usize = 256 << 20;
+/// How often a step is tried while the node is busy or has no quorum, and the pause in between.
+const TRIES_MAX: usize = 20;
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Move keys that Redis clients wrote before 0.1.0 into the clients' own shard
+///
+/// Builds before 0.1.0 stored a key like id/42 or wf/mail/7 in the namespace that it names (42, mail). That went for keys that begin
+/// with ns/, wf/, wfh/, sc/, bt/, dp/, nx/, id/, sa/ or idem/. This moves them into the shard that the clients log in to, which --org
+/// and --ns name.
+///
+/// A row does not tell which client wrote it, and HTTP clients put such keys there on purpose. So it lists the rows first, and moves
+/// only those. It writes over no value: such a row stays where it is, and the exit status is 1. If it is interrupted, run it again.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+EXAMPLES
+  outrigger --org acme --ns web move-keys --dry-run     lists all such rows
+  outrigger --org acme --ns web move-keys id/ idem/     lists these, asks
+  outrigger --org acme --ns web move-keys id/ --yes     does not ask
+  outrigger move-keys id/                  for clients that do not log in")]
+pub(super) struct MoveKeys {
+    /// Only keys that begin with one of these, as in id/ or wf/mail/ [default: all]
+    #[arg(value_name = "PREFIX", value_parser = parse_prefix)]
+    prefixes: Vec<String>,
+    /// List the rows, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask; needs a PREFIX
+    #[arg(long, requires = "prefixes")]
+    yes: bool,
+    /// Leave the rows in their old place too, for other clients that read them there
+    #[arg(long)]
+    copy: bool,
+}
+
+fn parse_prefix(text: &str) -> Result<String, String> {
+    match ns_from_key(text) {
+        Some((kind, ..)) if CANONICAL_KINDS.contains(&kind) => Ok(text.to_owned()),
+        _ => Err(format!(
+            "want one that begins with {}/: no other key was stored elsewhere",
+            CANONICAL_KINDS.join("/, ")
+        )),
+    }
+}
+
+/// A row in the namespace that its key names.
+struct Row {
+    from: Namespace,
+    key: String,
+    upd: Ballot,
+    /// Why it is not moved.
+    stays: Option<&'static str>,
+}
+
+const HAS_OTHER_VALUE: &str = "the key has another value in the clients' shard";
+const EXPIRES: &str = "it expires, so a later version wrote it";
+const HAS_CHANGED: &str = "it has changed since it was listed";
+
+/// Why `old` must stay, where the clients' shard has `new`.
+fn obstacle(old: &Versioned, new: Option<&Versioned>) -> Option<&'static str> {
+    match new {
+        _ if old.expires.is_some() => Some(EXPIRES),
+        Some(new) if new.value != old.value || new.expires.is_some() => Some(HAS_OTHER_VALUE),
+        _ => None,
+    }
+}
+
+impl MoveKeys {
+    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (builder, to) = (global.client()?.consistency(Consistency::Quorum), global.shard()?);
+        let mover = Mover { options: &self, builder, to, json: global.client.json, list_bytes: Cell::new(0) };
+        let mut rows = mover.find().await?;
+        // A reader that leaves early has not seen the list, and must not take the exit status for success.
+        rows.iter().try_for_each(|row| mover.show(row)).map_err(|why| match self.dry_run {
+            true => Failure::from(why),
+            false => Failure::Other(format!("cannot list the rows, so nothing was moved: {why}")),
+        })?;
+        let found = rows.len() as u64;
+        rows.retain(|row| row.stays.is_none());
+        let (verb, to) = (if self.copy { "copied" } else { "moved" }, &mover.to);
+        output::tell(&format!("{} of {} can be {verb} into {to}.\n", rows.len(), output::count(found, "row")));
+        if self.dry_run {
+            return Ok(());
+        }
+        if !rows.is_empty() {
+            output::confirm(self.yes, verb)?;
+        }
+        let done = Cell::new(0);
+        let line = || format!("{} {verb}", output::count(done.get(), "row"));
+        let ended = progress::show(line, mover.move_all(&rows, &done)).await;
+        ended.map_err(|failure| failure.with(&format!("; {}: run it again to go on", line())))?;
+        let left = found - done.get();
+        let summary = if mover.json { json!({ verb: done.get(), "left": left }).to_string() } else { line() };
+        output::print(&format!("{summary}\n"))?;
+        if left > 0 {
+            let way_out = "compare with `outrigger get`, and delete the value that is not wanted";
+            return Err(Failure::Other(format!("{} not {verb}, as listed: {way_out}", output::count(left, "row"))));
+        }
+        Ok(())
+    }
+
+    fn wants(&self, key: &str) -> bool {
+        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Whether it wants any key that begins so.
+    fn wants_some_of(&self, start: &str) -> bool {
+        self.wants(start) || self.prefixes.iter().any(|prefix| prefix.starts_with(start))
+    }
+}
+
+/// One run.
+struct Mover<'a> {
+    options: &'a MoveKeys,
+    builder: client::Builder,
+    to: ShardId,
+    json: bool,
+    list_bytes: Cell<usize>,
+}
+
+impl Mover<'_> {
+    fn at(&self, namespace: &Namespace) -> Result<client::Builder, client::Error> {
+        self.builder.clone().shard(self.to.org.as_str(), namespace.as_str())
+    }
+
+    /// The rows of all other shards of the org, also of those that this node does not replicate.
+    async fn find(&self) -> Result<Vec<Row>, Failure> {
+        let mut shards = self.builder.clone().build().copyable(Some(&self.to.org)).await?.shards;
+        shards.retain(|shard| *shard != self.to);
+        let done = Cell::new(0);
+        let found = stream::iter(&shards).map(|shard| async move {
+            self.find_in(&shard.namespace).await.map_err(|failure| failure.map(|why| format!("shard {shard}: {why}")))
+        });
+        let all = found.buffered(JOBS).inspect(|_| done.set(done.get() + 1)).try_concat();
+        progress::show(|| format!("{} of {} shards listed", done.get(), shards.len()), all).await
+    }
+
+    async fn find_in(&self, from: &Namespace) -> Result<Vec<Row>, Failure> {
+        let lister = self.at(from)?.consistency(Consistency::Local).build();
+        let (source, target) = (self.at(from)?.build(), self.at(&self.to.namespace)?.build());
+        let is_wanted = |key: &String| {
+            self.options.wants(key) && ns_from_key(key).is_some_and(|(_, named, _)| named == from.as_str())
+        };
+        let mut rows = Vec::new();
+        let starts = CANONICAL_KINDS.map(|kind| format!("{kind}/{from}"));
+        for start in starts.iter().filter(|start| self.options.wants_some_of(start)) {
+            let mut after = None;
+            loop {
+                let page = retried(|| lister.page(start, after.as_deref(), client::PAGE_ITEMS_MAX, true)).await?;
+                for key in page.items.into_iter().map(|item| item.key).filter(is_wanted) {
+                    let Some(old) = retried(|| source.get(&key)).await? else { continue };
+                    let stays = obstacle(&old, retried(|| target.get(&key)).await?.as_ref());
+                    self.count(&key)?;
+                    rows.push(Row { from: from.clone(), key, upd: old.upd, stays });
+                }
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(rows)
+    }
+
+    fn count(&self, key: &str) -> Result<(), Failure> {
+        self.list_bytes.set(self.list_bytes.get() + size_of::<Row>() + key.len());
+        if self.list_bytes.get() > LIST_BYTES_MAX {
+            let max = output::bytes(LIST_BYTES_MAX as u64);
+            return Err(Failure::Other(format!("the list takes more than {max}: name longer prefixes, as in id/1")));
+        }
+        Ok(())
+    }
+
+    fn show(&self, Row { from, key, upd, stays }: &Row) -> std::io::Result<()> {
+        let org = &self.to.org;
+        if self.json {
+            let line = json!({ "org": org, "namespace": from, "key": key, "upd": upd, "stays": stays });
+            return output::print(&(escape::json_line(&line) + "\n"));
+        }
+        let stays = stays.map_or_else(String::new, |why| format!("  stays: {why}"));
+        output::print(&format!("{org}/{from}  {}{stays}\n", escape::one_line(key)))
+    }
+
+    async fn move_all(&self, rows: &[Row], done: &Cell<u64>) -> Result<(), Failure> {
+        let groups = rows.chunk_by(|a, b| a.from == b.from).flat_map(|rows| rows.chunks(GROUP_ROWS_MAX));
+        stream::iter(groups).map(|group| self.move_group(group, done)).buffer_unordered(JOBS).try_collect().await
+    }
+
+    async fn move_group(&self, group: &[Row], done: &Cell<u64>) -> Result<(), Failure> {
+        let Some(first) = group.first() else { return Ok(()) };
+        let (source, target) = (self.at(&first.from)?.build(), self.at(&self.to.namespace)?.build());
+        for row in group {
+            let moved = self.move_one(&source, &target, row).await;
+            match moved.map_err(|error| Failure::from(error).map(|why| format!("key {:?}: {why}", row.key)))? {
+                None => done.set(done.get() + 1),
+                stays => {
+                    let row = Row { from: row.from.clone(), key: row.key.clone(), upd: row.upd, stays };
+                    self.show(&row).map_err(Failure::other)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns why the row stays, if it does.
+    async fn move_one(
+        &self,
+        source: &Client,
+        target: &Client,
+        row: &Row,
+    ) -> Result<Option<&'static str>, client::Error> {
+        let Some(old) = retried(|| source.get(&row.key)).await?.filter(|old| old.upd == row.upd) else {
+            return Ok(Some(HAS_CHANGED));
+        };
+        if let Cas::Mismatch(_) = retried(|| target.cas(&row.key, Expect::Absent, old.value.clone())).await? {
+            let new = retried(|| target.get(&row.key)).await?;
+            if let Some(why) = new.map_or(Some(HAS_CHANGED), |new| obstacle(&old, Some(&new))) {
+                return Ok(Some(why));
+            }
+        }
+        let is_done = self.options.copy
+            || retried(|| source.del_if(&row.key, row.upd)).await?
+            // A try whose answer was lost may have deleted it.
+            || retried(|| source.get(&row.key)).await?.is_none();
+        Ok((!is_done).then_some(HAS_CHANGED))
+    }
+}
+
+/// Every step is a read or has a condition, so it may be repeated where its outcome is unknown.
+async fn retried<T, F: Future<Output = Result<T, client::Error>>>(step: impl Fn() -> F) -> Result<T, client::Error> {
+    for _ in 1..TRIES_MAX {
+        match step().await {
+            Err(client::Error::Problem(problem)) if matches!(problem.status, 429 | 503 | 504) => {
+                tokio::time::sleep(PAUSE).await;
+            }
+            ended => return ended,
+        }
+    }
+    step().await
+}
