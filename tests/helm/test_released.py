@@ -1,0 +1,72 @@
+"""The chart with the values and the image of the release before, as tests/released has recorded them."""
+
+import json
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from conftest import CHART, ROOT, render
+from test_chart import CASES, case, check, is_upgrade
+
+RELEASE = ROOT / "tests/released/a84aa74"
+
+
+def test_chart_and_program_carry_the_same_version(program: str) -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    version = subprocess.check_output([program, "--version"], text=True).split()[1]
+    assert chart["version"] == chart["appVersion"] == version
+    assert render().sidecar()["image"].endswith(f":{version}")
+
+
+def test_values_of_the_release_before_are_taken(tmp_path: Path) -> None:
+    # `helm upgrade --reuse-values` knows the old chart's defaults alone.
+    reused = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(RELEASE / "defaults.yaml", reused / "values.yaml")
+    for chart in (CHART, reused):
+        manifests = render(yaml.safe_load((RELEASE / "values.yaml").read_text()), chart=chart, upgrade=True)
+        check(manifests)
+        # Kubernetes refuses an upgrade that changes one of these.
+        spec = manifests.one("StatefulSet", "shop")["spec"]
+        fixed = yaml.safe_load((RELEASE / "immutable.yaml").read_text())
+        assert {field: spec[field] for field in fixed} == fixed
+
+
+def commands(objects: list[dict[str, Any]], image: str) -> list[list[str]]:
+    """The arguments of every start of the program."""
+    pods = [made["spec"] for made in objects if made["kind"] == "Pod"]
+    pods += [made["spec"]["template"]["spec"] for made in objects if made["kind"] in ("StatefulSet", "Job")]
+    found = []
+    for container in (one for pod in pods for one in pod.get("initContainers", []) + pod["containers"]):
+        words = container.get("command", []) + container.get("args", [])
+        if "/usr/bin/outrigger" in words:
+            found.append(words[words.index("/usr/bin/outrigger") + 1 :])
+        elif container["image"] == image:
+            found.append(words)
+    return found
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_image_of_the_release_before_knows_all_that_is_asked_of_it(name: str) -> None:
+    """The liveness probe had a flag that the image before did not know, so its pods were killed every minute."""
+    manifests = render(case(name), upgrade=is_upgrade(case(name)))
+    sidecar = manifests.sidecar()
+    for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
+        assert sidecar[probe]["httpGet"]["path"] in ("/livez", "/livez?socket", "/readyz")
+
+    flags = json.loads((RELEASE / "flags.json").read_text())
+    started = commands(manifests.objects, sidecar["image"])
+    assert {"serve", "health"} <= {words[0] for words in started}
+    for words in started:
+        command = " ".join(words[: 2 if words[0] == "cluster" else 1])
+        assert {word.partition("=")[0] for word in words if word.startswith("--")} <= set(flags[command]), words
+
+    def keys(toml: str) -> set[str]:
+        return {f"{section}__{key}" for section, table in tomllib.loads(toml).items() for key in table}
+
+    known = keys((RELEASE / "outrigger.toml").read_text()) | {"cluster__key_file", "cluster__tls", "peer__advertise"}
+    variables = {variable["name"].partition("OUTRIGGER__")[2].lower() for variable in sidecar["env"]} - {""}
+    assert keys(manifests.toml()) | variables <= known

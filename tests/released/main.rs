@@ -1,0 +1,10 @@
+//! Rust programs of earlier releases, built and run with this one. See `README.md`.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
+
+#[path = "a84aa74/client.rs"]
+mod client;
+#[path = "ec689ab/closing.rs"]
+mod closing;
+#[path = "a84aa74/store.rs"]
+mod store;

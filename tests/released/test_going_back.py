@@ -1,0 +1,84 @@
+"""What earlier builds make of this one's files and probes."""
+
+import contextlib
+import os
+import sqlite3
+import urllib.error
+from pathlib import Path
+
+import pytest
+from node import ON_LOOPBACK, RELEASE, Node, until
+
+MARK = b"journal-format-2"
+
+
+def segments(node: Node) -> set[Path]:
+    return set(node.directory.glob("outrigger-data/.outrigger/journal-*.log"))
+
+
+def is_marked(node: Node) -> bool:
+    return any(MARK in segment.read_bytes() for segment in segments(node))
+
+
+def outlive_segments(node: Node) -> None:
+    """Each start begins a segment, and at the fourth the others are given up."""
+    old = segments(node)
+    while old & segments(node):
+        is_due = len(segments(node)) >= 3
+        with node.serving():
+            node.run("put", "--ns=other", "k", "v")
+            if is_due:
+                until(lambda: not old & segments(node))
+
+
+def fill(node: Node, *flags: str) -> None:
+    with node.serving():
+        node.run("put", "session", "ada", *flags)
+        node.run("backup", "backup")
+    outlive_segments(node)
+
+
+@pytest.mark.parametrize("flags", [[], ["--ttl=1h"]])
+def test_only_values_that_expire_leave_a_mark(node: Node, flags: list[str]) -> None:
+    """Once the journal had forgotten such values, builds before expiry started, and served them for ever."""
+    fill(node, *flags)
+    assert is_marked(node) == bool(flags)
+    with contextlib.closing(sqlite3.connect(node.directory / "outrigger-data/_/default.db")) as file:
+        assert file.execute("SELECT value FROM outrigger_meta WHERE key = 'format'").fetchall() == [(1,)]
+
+
+def test_a_directory_of_the_last_release_gets_the_mark(node: Node) -> None:
+    node.unpack(RELEASE / "data.tar.xz")
+    with node.serving():
+        node.rows()
+        node.run("put", "k", "v")
+    assert is_marked(node)
+
+
+@pytest.mark.parametrize("flags", [[], ["--ttl=1h"]])
+@pytest.mark.parametrize("commit", ["A84AA74", "EC689AB"])
+def test_earlier_builds_read_all_or_refuse(node: Node, commit: str, flags: list[str]) -> None:
+    program = os.environ.get(f"PROGRAM_{commit}") or pytest.skip(f"PROGRAM_{commit} names no build of that commit")
+    fill(node, *flags)
+    earlier = Node(program, node.directory)
+    if flags and commit == "EC689AB":
+        assert "is of a later version" in earlier.attempt("serve", *ON_LOOPBACK).stderr
+        assert "is of format 2" in earlier.attempt("restore", "backup", "--yes").stderr
+    else:
+        with earlier.serving():
+            assert earlier.admin("/livez?socket") == "alive\n"
+            assert earlier.run("get", "session") == "ada"
+            earlier.run("del", "session")
+            earlier.run("restore", "backup", "--yes")
+    with node.serving():
+        assert node.run("get", "session") == "ada"
+
+
+def test_the_probe_that_earlier_builds_take_still_tries_the_socket(node: Node) -> None:
+    with node.serving():
+        in_the_way = node.directory / "file"
+        in_the_way.touch()
+        in_the_way.replace(node.socket)
+        assert node.admin("/livez") == "alive\n"
+        with pytest.raises(urllib.error.HTTPError, match="503"):
+            node.admin("/livez?socket")
