@@ -10,10 +10,11 @@ default:
 fmt:
     cargo fmt --all
 
-# Formatting, lints with warnings denied, and, where cargo-deny is installed, licences and sources.
+# Formatting, lints with warnings denied, and, where cargo-deny is installed, licences and sources. Needs Python.
 lint:
     cargo fmt --all -- --check
     cargo clippy --all-targets --locked -- -D warnings
+    .ci/lint
     @if cargo deny --version >/dev/null 2>&1; then cargo deny check; else echo "cargo-deny is not installed: licences not checked"; fi
 
 # All tests, or those whose name contains what is given: `just test gossip`.
