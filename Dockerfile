@@ -12,7 +12,8 @@
 #
 #   docker build --secret id=ca,src=ca-certificates.crt --secret id=cargo,src="$HOME/.cargo/config.toml" .
 
-# Any image with Rust 1.95 or later, a C compiler, make and glibc.
+# Any image with Rust 1.95 or later, a C compiler, make and glibc 2.34 or later. An older glibc looks up names with libraries that
+# `ldd` does not show, so the image would not find its seeds.
 ARG BUILDER=rust:1.95-bookworm
 # What the final image starts from. The program's libraries come along, so nothing will do.
 ARG RUNTIME=scratch

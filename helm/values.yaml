@@ -75,8 +75,9 @@ scaling:
   enabled: true
   # How many pods there were before this upgrade. Empty: asked of Kubernetes. Only for rendering without it.
   previousReplicas: null
-  # Runs `outrigger cluster remove` in a pod that stays, before pods go.
-  kubectlImage: registry.k8s.io/kubectl:v1.34.1
+  # Runs `outrigger cluster remove` in a pod that stays, before pods go. kubectl has to be within one minor version of the cluster.
+  # Empty: Kubernetes' own image, of the cluster's minor version.
+  kubectlImage: ""
   # How long taking votes away may take; shorter than `helm upgrade --timeout`, 5 minutes by default.
   timeoutSeconds: 270
 
@@ -104,6 +105,7 @@ sidecar:
   # For a volume of `extraVolumes` that backups go to.
   volumeMounts: []
 
+# Kubernetes refuses to change these in a StatefulSet that exists: docs/operations.md, "Upgrade and downgrade", has the way.
 persistence:
   # false: an emptyDir, which a pod loses with its place. Its node comes back with another disk, which the others put in the place of
   # the lost one as long as a majority of them is there; it is ready when that is done. Should a majority go at once, all is lost.
@@ -127,7 +129,7 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: ""
-# Longer than the drain takes: it ends in a second or two.
+# Longer than the application takes to end, and then the node's drain, which begins only after that and takes a second or two.
 terminationGracePeriodSeconds: 60
 
 podSecurityContext:
@@ -143,13 +145,15 @@ containerSecurityContext:
   readOnlyRootFilesystem: true
   capabilities: { drop: [ALL] }
 
-# Two voters on one machine, or most of them in one zone, are lost together.
+# Two voters on one machine, or most of them in one zone, are lost together. Machines with a taint that the pods do not tolerate, such as
+# a control plane or a cordoned one, do not count. So where fewer are left than there are pods, pods share a machine; a required
+# podAntiAffinity in `affinity` keeps them pending instead.
 topologySpread:
   hostname: DoNotSchedule
   zone: ScheduleAnyway
 
 # Lets one pod be evicted at a time, whatever their number: that holds at every moment of a change of voters, which no number made of
-# `replicas` would, and an evicted pod is soon back elsewhere. Not made below three pods: there none can be lost, and a budget that
+# `replicas` would. The next drain waits until that pod is back. Not made below three pods: there none can be lost, and a budget that
 # said so would keep machines from ever being drained.
 podDisruptionBudget:
   enabled: true

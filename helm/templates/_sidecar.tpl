@@ -102,6 +102,7 @@ topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: {{ $key }}
     whenUnsatisfiable: {{ $when }}
+    nodeTaintsPolicy: Honor
     labelSelector:
       matchLabels: {{- include "outrigger.selectorLabels" $ | nindent 8 }}
   {{- end }}

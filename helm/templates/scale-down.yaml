@@ -78,7 +78,8 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: remove
-          image: {{ .Values.scaling.kubectlImage }}
+          {{- $server := semver .Capabilities.KubeVersion.Version }}
+          image: {{ .Values.scaling.kubectlImage | default (printf "registry.k8s.io/kubectl:v%d.%d.0" $server.Major $server.Minor) }}
           command: [kubectl]
           args:
             - exec

@@ -345,3 +345,21 @@ def test_the_schema_knows_every_value():
                 known(below, value, f"{path}{key}.")
 
     known(schema, values, "")
+
+
+def test_machines_that_take_no_pod_do_not_count_for_the_spread() -> None:
+    """With a control plane and two workers the third pod stayed pending, and the cluster never began."""
+    constraints = render().one("StatefulSet")["spec"]["template"]["spec"]["topologySpreadConstraints"]
+    assert [constraint["nodeTaintsPolicy"] for constraint in constraints] == ["Honor", "Honor"]
+
+
+def test_the_service_has_the_ports_of_the_sidecar_by_number() -> None:
+    manifests = render()
+    targets = [port["targetPort"] for port in manifests.one("Service")["spec"]["ports"]]
+    assert targets == [port["containerPort"] for port in manifests.sidecar()["ports"]]
+
+
+def test_kubectl_can_be_named_and_the_version_of_a_vendor_is_read() -> None:
+    job = render({"scaling": {"kubectlImage": "mine:1"}}).one("Job")
+    assert job["spec"]["template"]["spec"]["containers"][0]["image"] == "mine:1"
+    assert sdk.lint(CHART, {}, strict=True, kube_version="v1.29.7-eks-a18cd3a")["errors"] == []

@@ -209,7 +209,7 @@ spec:
         - --within=270s
         command:
         - kubectl
-        image: registry.k8s.io/kubectl:v1.34.1
+        image: registry.k8s.io/kubectl:v1.36.0
         name: remove
         resources:
           limits:
@@ -250,11 +250,11 @@ spec:
   - name: peer
     port: 7117
     protocol: UDP
-    targetPort: peer
+    targetPort: 7117
   - name: admin
     port: 9464
     protocol: TCP
-    targetPort: admin
+    targetPort: 9464
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/instance: app
@@ -456,6 +456,7 @@ spec:
             app.kubernetes.io/name: outrigger
             outrigger/cluster: app-outrigger
         maxSkew: 1
+        nodeTaintsPolicy: Honor
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: DoNotSchedule
       - labelSelector:
@@ -464,6 +465,7 @@ spec:
             app.kubernetes.io/name: outrigger
             outrigger/cluster: app-outrigger
         maxSkew: 1
+        nodeTaintsPolicy: Honor
         topologyKey: topology.kubernetes.io/zone
         whenUnsatisfiable: ScheduleAnyway
       volumes:

@@ -209,7 +209,7 @@ spec:
         - --within=270s
         command:
         - kubectl
-        image: registry.k8s.io/kubectl:v1.34.1
+        image: registry.k8s.io/kubectl:v1.36.0
         name: remove
         resources:
           limits:
@@ -269,11 +269,11 @@ spec:
   - name: peer
     port: 7117
     protocol: UDP
-    targetPort: peer
+    targetPort: 7117
   - name: admin
     port: 9464
     protocol: TCP
-    targetPort: admin
+    targetPort: 9464
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/instance: app
@@ -475,6 +475,7 @@ spec:
             app.kubernetes.io/name: outrigger
             outrigger/cluster: app-outrigger
         maxSkew: 1
+        nodeTaintsPolicy: Honor
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: DoNotSchedule
       - labelSelector:
@@ -483,6 +484,7 @@ spec:
             app.kubernetes.io/name: outrigger
             outrigger/cluster: app-outrigger
         maxSkew: 1
+        nodeTaintsPolicy: Honor
         topologyKey: topology.kubernetes.io/zone
         whenUnsatisfiable: ScheduleAnyway
       volumes:

@@ -66,11 +66,11 @@ spec:
   - name: peer
     port: 7117
     protocol: UDP
-    targetPort: peer
+    targetPort: 7117
   - name: admin
     port: 9464
     protocol: TCP
-    targetPort: admin
+    targetPort: 9464
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/instance: app
@@ -228,6 +228,7 @@ spec:
             app.kubernetes.io/name: outrigger
             outrigger/cluster: app-outrigger
         maxSkew: 1
+        nodeTaintsPolicy: Honor
         topologyKey: kubernetes.io/hostname
         whenUnsatisfiable: DoNotSchedule
       - labelSelector:
@@ -236,6 +237,7 @@ spec:
             app.kubernetes.io/name: outrigger
             outrigger/cluster: app-outrigger
         maxSkew: 1
+        nodeTaintsPolicy: Honor
         topologyKey: topology.kubernetes.io/zone
         whenUnsatisfiable: ScheduleAnyway
       volumes:
