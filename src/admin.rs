@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 
 use self::seats::{Seat, Seats};
 use self::socket::Socket;
-use crate::cluster::status::{ClusterStatus, Observe};
+use crate::cluster::status::{ClusterReport, Observe};
 use crate::telemetry::{self, Kind, METRICS};
 
 /// How many connections are served at once, where open files are not scarce; one more has the place of one that is silent.
@@ -83,6 +83,8 @@ pub fn install_metrics() -> Result<PrometheusHandle, Error> {
     }
     let handle = recorder()?.install_recorder()?;
     telemetry::describe();
+    metrics::gauge!(telemetry::BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    metrics::counter!(telemetry::LOG_DROPPED).increment(0);
     Ok(INSTALLED.get_or_init(|| handle).clone())
 }
 
@@ -228,7 +230,7 @@ async fn serve(
 #[derive(Serialize)]
 struct Status {
     #[serde(flatten)]
-    cluster: ClusterStatus,
+    cluster: ClusterReport,
     /// What the node waits for before it serves; absent once it does.
     waits_for: Option<String>,
 }
@@ -280,7 +282,8 @@ impl Door {
     }
 
     fn status(&self) -> Response<Full<Bytes>> {
-        let cluster = self.observe.cluster().showing(|_| false);
+        let cluster =
+            ClusterReport { status: self.observe.cluster().showing(|_| false), versions: self.observe.versions() };
         let status = Status { cluster, waits_for: self.observe.ready().err() };
         match serde_json::to_vec(&status) {
             Ok(json) => reply(StatusCode::OK, "application/json", json),
@@ -316,7 +319,7 @@ mod tests {
     use super::*;
     use crate::cluster::change::VoterChange;
     use crate::cluster::membership::Membership;
-    use crate::cluster::status::{ChangeStatus, DecisionCounts, NodeStatus, Pin, Role, ScrubStatus};
+    use crate::cluster::status::{ChangeStatus, ClusterStatus, DecisionCounts, NodeStatus, Pin, Role, ScrubStatus};
     use crate::types::{Namespace, NodeId, Org, ShardId, StorageId};
 
     const PATIENCE: Duration = Duration::from_secs(60);

@@ -55,6 +55,7 @@ pub mod node;
 pub mod replication;
 pub mod store;
 pub mod telemetry;
+mod text;
 pub mod token;
 pub mod transport;
 pub mod types;

@@ -29,7 +29,9 @@ fn main() -> ExitCode {
         }
         None => cli::run(command_line),
     };
-    outcome.map_or_else(Failure::report, |()| ExitCode::SUCCESS)
+    let status = outcome.map_or_else(Failure::report, |()| ExitCode::SUCCESS);
+    cli::flush_log();
+    status
 }
 
 fn run(story: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {

@@ -100,6 +100,8 @@ metrics_table! {
     MEMBERS, Gauge, "outrigger_members", "Members of the cluster, voters and observers.";
     VOTERS, Gauge, "outrigger_voters", "Voters; while a change is under way, those of before and those of after.";
     VOTES, Gauge, "outrigger_votes", "1 where this node's disk has a vote that counts, 0 where it has none.";
+    BUILD_INFO, Gauge, "outrigger_build_info", "Always 1, by version of the program.";
+    LOG_DROPPED, Counter, "outrigger_log_lines_dropped_total", "Log lines dropped because standard error was not read in time.";
     READY, Gauge, "outrigger_ready", "1 once this node serves, 0 before and while draining.";
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A file has one token per line; blank lines and those that begin with `#` count for nothing. A node takes every token of
 //! a file, so that one can be replaced without a moment in which neither is good; a client shows the first.
+//!
+//! What was copied along with a token is no part of it: quotes, `Bearer` or `token=` before it, a comment behind it.
 
 use std::fmt;
 use std::fs::File;
@@ -11,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use subtle::{Choice, ConstantTimeEq as _};
+
+use crate::text::{self, Stray};
 
 /// The shortest token, in bytes: less could be guessed.
 pub const TOKEN_BYTES_MIN: usize = 16;
@@ -117,6 +121,24 @@ pub enum Error {
 
 /// Reads a file of tokens: at least one.
 pub fn read_file(path: &Path) -> Result<Vec<Token>, Error> {
+    Ok(read_lines(path)?.into_iter().map(|line| line.token).collect())
+}
+
+/// All that a node takes by this file.
+pub(crate) fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
+    let spellings = read_lines(path)?.into_iter().flat_map(|line| [Some(line.token), line.verbatim]).flatten();
+    Ok(spellings.map(|token| TokenDigest::of(token.reveal().as_bytes())).collect())
+}
+
+/// A line with a token.
+#[derive(Debug)]
+struct Line {
+    token: Token,
+    /// All of the line, where that could be a token too: a client that sends `$(cat FILE)` shows this.
+    verbatim: Option<Token>,
+}
+
+fn read_lines(path: &Path) -> Result<Vec<Line>, Error> {
     let unreadable = |source| Error::Unreadable { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
     // Of what was opened, not of what the name may lead to by now.
@@ -124,28 +146,76 @@ pub fn read_file(path: &Path) -> Result<Vec<Token>, Error> {
     if mode & OPEN_TO_OTHERS != 0 {
         return Err(Error::OpenToOthers { path: path.to_owned(), mode });
     }
-    let mut text = String::new();
-    file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(unreadable)?;
-    parse_file(&text).map_err(|what| Error::Malformed { path: path.to_owned(), what })
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    parse_file(&bytes).map_err(|what| Error::Malformed { path: path.to_owned(), what })
 }
 
-fn parse_file(text: &str) -> Result<Vec<Token>, String> {
-    if text.len() as u64 > FILE_BYTES_MAX {
+fn parse_file(bytes: &[u8]) -> Result<Vec<Line>, String> {
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("larger than {FILE_BYTES_MAX} bytes"));
     }
+    let text = text::decode_lines(bytes).map_err(|why| why.to_string())?;
     let mut tokens = Vec::new();
     for (place, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        tokens.push(Token::parse(line).ok_or_else(|| format!("line {} is no token", place + 1))?);
+        tokens.push(parse_line(line).map_err(|why| format!("line {} is no token, as it has {why}", place + 1))?);
     }
     match tokens.len() {
         0 => Err("there is no token in it".to_owned()),
         1..=FILE_TOKENS_MAX => Ok(tokens),
         count => Err(format!("{count} tokens, more than {FILE_TOKENS_MAX}")),
     }
+}
+
+/// An error says what the line has, and nothing of a secret.
+fn parse_line(line: &str) -> Result<Line, String> {
+    let bare = bare(line);
+    let mut parts = bare.split([',', ';', ' ', '\t']).filter(|part| !part.is_empty());
+    if parts.clone().count() > 1 && parts.all(|part| generated(part).is_some()) {
+        return Err("several tokens".to_owned());
+    }
+    match (Token::parse(bare), Token::parse(line)) {
+        (Some(token), verbatim) => Ok(Line { token, verbatim: verbatim.filter(|_| bare != line) }),
+        (None, Some(token)) => Ok(Line { token, verbatim: None }),
+        (None, None) => Err(match Stray::within(line) {
+            Some(stray) => stray.to_string(),
+            None if bare.contains(char::is_whitespace) => "a space in it".to_owned(),
+            None if bare.contains(|c: char| !c.is_ascii_graphic()) => {
+                "a character that is not visible ASCII".to_owned()
+            }
+            None => format!("{} characters", bare.len()),
+        }),
+    }
+}
+
+/// A line without what was copied along with its token.
+fn bare(line: &str) -> &str {
+    let mut before_marks = line.match_indices('#').map(|(at, _)| line.split_at(at).0);
+    let line = before_marks.find(|before| before.ends_with(char::is_whitespace)).unwrap_or(line).trim_end();
+    let line = line.split_once(['=', ':']).filter(|(name, _)| is_label(name)).map_or(line, |(_, rest)| rest.trim());
+    let line = text::unquoted(line).unwrap_or(line);
+    let scheme = line.split_once(char::is_whitespace).filter(|(word, _)| word.eq_ignore_ascii_case("bearer"));
+    let line = scheme.map_or(line, |(_, rest)| rest.trim());
+    generated(line).unwrap_or(line)
+}
+
+/// As in `token`, `export API_TOKEN` and `Authorization`.
+fn is_label(name: &str) -> bool {
+    let name = name.strip_prefix("export ").unwrap_or(name).trim().to_ascii_lowercase();
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && ["token", "tokens", "authorization"].iter().any(|end| name.ends_with(end))
+}
+
+/// The token within the punctuation of a list, where it is of the letters of hex or base64 (`b64token` of RFC 6750). In a
+/// password of all letters a comma or a bracket is one more of them.
+fn generated(text: &str) -> Option<&str> {
+    let inner = text.trim_matches(['"', '\'', ',', ';', '[', ']', '<', '>']);
+    let is_plain = inner.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte));
+    (is_plain && inner.len() >= TOKEN_BYTES_MIN).then_some(inner)
 }
 
 #[cfg(test)]
@@ -158,7 +228,8 @@ mod tests {
 
     #[test]
     fn a_file_has_one_token_per_line() {
-        let tokens = parse_file(&format!("# old\n\n{ONE}\r\n  {ONE}ffff  \n")).unwrap();
+        let lines = parse_file(format!("# old\n\n{ONE}\r\n  {ONE}ffff  \n").as_bytes()).unwrap();
+        let tokens: Vec<_> = lines.into_iter().map(|line| line.token).collect();
         assert_eq!(tokens, [Token::parse(ONE).unwrap(), Token::parse(&format!("{ONE}ffff")).unwrap()]);
         for (text, why) in [
             (String::new(), "no token"),
@@ -168,7 +239,7 @@ mod tests {
             ("x".repeat(TOKEN_BYTES_MAX + 1), "line 1"),
             (format!("{ONE}\n").repeat(FILE_TOKENS_MAX + 1), "more than 64"),
         ] {
-            let error = parse_file(&text).unwrap_err();
+            let error = parse_file(text.as_bytes()).unwrap_err();
             assert!(error.contains(why), "{error}");
             assert!(!error.contains("short") && !error.contains(ONE), "{error} gives a secret away");
         }

@@ -26,7 +26,7 @@ const STOREYS: &[&[&str]] = &[
     &["cluster"],
     &["store", "transport"],
     &["allocator", "blocking", "clock", "disk", "messagepack", "telemetry", "token"],
-    &["types"],
+    &["text", "types"],
 ];
 /// The map of the house: it names every room.
 const MAP: &str = "lib";
@@ -49,6 +49,7 @@ const PURE: &[&str] = &[
     "src/store/feed/ring.rs",
     "src/store/digest.rs",
     "src/store/update.rs",
+    "src/text.rs",
     "src/types",
 ];
 /// What no pure file mentions: I/O, the clock, and ambient randomness.

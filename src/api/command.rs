@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::error::ApiError;
 use crate::store::update::Update;
 use crate::types::{Key, Org, ShardId};
 
@@ -120,4 +121,12 @@ impl BatchOp {
             Self::Get(key) | Self::Write(key, _) => key,
         }
     }
+}
+
+/// The org that a request names. An empty name is most often a variable that was not set: it must not lead to the org that all share.
+pub(super) fn named_org(name: &str) -> Result<Org, ApiError> {
+    if name.is_empty() {
+        return Err(ApiError::Invalid("the org is empty: name one, or `_` for the shared org".to_owned()));
+    }
+    Ok(Org::parse(name)?)
 }

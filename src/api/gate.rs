@@ -193,7 +193,7 @@ impl Gate {
         while stop.run_until_cancelled(tokio::time::sleep(TOKENS_REREAD_EVERY)).await.is_some() {
             let files = files_of(&self.policy.read().rules);
             let again = files.clone();
-            let read = move || again.into_iter().map(|file| (digests(&file), file)).collect::<Vec<_>>();
+            let read = move || again.into_iter().map(|file| (token::read_digests(&file), file)).collect::<Vec<_>>();
             let Ok(read) = blocking::spawn(read).await else { continue };
             let failed_before = std::mem::take(&mut failed);
             let mut tokens = Vec::new();
@@ -220,7 +220,7 @@ impl Gate {
 }
 
 fn tokens_of(rules: &[Rule]) -> Result<Tokens, token::Error> {
-    files_of(rules).into_iter().map(|file| digests(&file).map(|digests| (file, digests))).collect()
+    files_of(rules).into_iter().map(|file| token::read_digests(&file).map(|digests| (file, digests))).collect()
 }
 
 fn files_of(rules: &[Rule]) -> Vec<PathBuf> {
@@ -228,11 +228,6 @@ fn files_of(rules: &[Rule]) -> Vec<PathBuf> {
     files.sort();
     files.dedup();
     files
-}
-
-fn digests(file: &std::path::Path) -> Result<Vec<TokenDigest>, token::Error> {
-    let tokens = token::read_file(file)?;
-    Ok(tokens.iter().map(|token| TokenDigest::of(token.reveal().as_bytes())).collect())
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use super::service::{Service, ServiceConfig};
 use super::turns::Queues;
 use super::watch::Watching;
 use crate::cluster::change::VoterChange;
-use crate::cluster::status::{ClusterStatus, ShardStatus};
+use crate::cluster::status::{ClusterReport, ClusterStatus, ShardStatus};
 use crate::store::feed::{EventId, Watch};
 use crate::store::update::{Change, Outcome, Row};
 use crate::store::{ListQuery, Page, PageQuery, Shard, Walked};
@@ -136,6 +136,10 @@ impl Guest {
     pub(super) fn cluster(&self) -> ClusterStatus {
         let cluster = self.service.observe().cluster();
         if self.gate.shows(&self.who, Want::Govern) { cluster } else { cluster.showing(|shard| self.sees(shard)) }
+    }
+
+    pub(super) fn cluster_report(&self) -> ClusterReport {
+        ClusterReport { status: self.cluster(), versions: self.service.observe().versions() }
     }
 
     pub(super) fn health(&self) -> Result<(), ApiError> {

@@ -272,8 +272,10 @@ fn check_spans_namespaces(prefix: &str) -> Result<(), ApiError> {
         return Ok(());
     }
     let kinds = CROSS_NAMESPACE_KINDS.map(|kind| format!("{kind}/")).join(", ");
-    let why =
-        format!("prefix={prefix:?} does not span namespaces: want one of {kinds}, or name a namespace in the path");
+    let why = format!(
+        "the path names no namespace: want /v1/kv/{{org}}/{{namespace}}/{{key}}, or no key for a list. \
+         prefix={prefix:?} does not span namespaces, as {kinds} do"
+    );
     Err(ApiError::Invalid(why))
 }
 

@@ -10,10 +10,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
 /// How long a process that listens may take to show that it does.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Connections that may wait to be accepted: as many as the kernel allows (`net.core.somaxconn`).
+const BACKLOG_MAX: u32 = i32::MAX.unsigned_abs();
 
 /// What names a file however its path is used later: device and inode.
 type Identity = (u64, u64);
@@ -99,10 +101,13 @@ impl Place {
         }
     }
 
+    /// The file has its mode before the socket listens: until then the umask would say who gets in.
     fn listen(&mut self) -> Result<UnixListener, Error> {
-        let listener = UnixListener::bind(&self.path).map_err(|error| self.failed("listen on", error))?;
+        let socket = UnixSocket::new_stream().and_then(|socket| socket.bind(&self.path).map(|()| socket));
+        let socket = socket.map_err(|error| self.failed("listen on", error))?;
         let mode = Permissions::from_mode(self.mode);
         fs::set_permissions(&self.path, mode).map_err(|error| self.failed("set the mode of", error))?;
+        let listener = socket.listen(BACKLOG_MAX).map_err(|error| self.failed("listen on", error))?;
         self.ours = Some(identity(&self.path).map_err(|error| self.failed("look at", error))?);
         Ok(listener)
     }

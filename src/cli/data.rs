@@ -32,7 +32,7 @@ EXAMPLES
 pub(super) struct Put {
     /// The key inside the shard
     key: String,
-    /// The value; `-` or nothing reads standard input
+    /// The value; `-` reads standard input. So does none, but then an empty input is refused
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
     /// How long the value lives, such as 30s or 7d; for ever where this is left out
@@ -263,6 +263,7 @@ fn json_item(item: &Item) -> String {
 
 /// The value as given, or what standard input holds, up to the largest that any node takes.
 fn value(given: Option<String>) -> Result<Vec<u8>, Failure> {
+    let is_asked_for = given.is_some();
     match given {
         Some(text) if text != "-" => return Ok(text.into_bytes()),
         _ => {}
@@ -270,6 +271,11 @@ fn value(given: Option<String>) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let stdin = io::stdin().lock().take(VALUE_BYTES_LIMIT as u64 + 1).read_to_end(&mut bytes);
     stdin.map_err(|error| Failure::Other(format!("cannot read the value from standard input: {error}")))?;
+    // As in `put key $UNSET` in a script.
+    if bytes.is_empty() && !is_asked_for {
+        let why = "nothing written: there is no VALUE, and standard input is empty; for an empty value give '' or -";
+        return Err(Failure::Usage(why.to_owned()));
+    }
     if bytes.len() > VALUE_BYTES_LIMIT {
         let limit = output::bytes(VALUE_BYTES_LIMIT as u64);
         return Err(Failure::Usage(format!("the value on standard input has more than {limit}, which no node takes")));

@@ -1,6 +1,6 @@
 //! How a command fails: what is said, and the exit status.
 
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use outrigger::client;
@@ -150,5 +150,5 @@ impl From<std::io::Error> for Failure {
 pub(super) fn complain(message: &str) {
     // What a node says may repeat what was in a request.
     let lines: Vec<_> = message.split('\n').map(super::escape::one_line).collect();
-    let _ = writeln!(io::stderr(), "outrigger: {}", lines.join("\n"));
+    let _ = super::stderr::Lines.write_all(format!("outrigger: {}\n", lines.join("\n")).as_bytes());
 }

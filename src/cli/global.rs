@@ -30,7 +30,7 @@ pub(super) struct Global {
 #[command(next_help_heading = "Client options")]
 pub(super) struct ClientOptions {
     /// The org of the shard [default: `_`, the org of those who have none; for shards, backup and restore: all]
-    #[arg(long, global = true)]
+    #[arg(long, global = true, value_parser = org)]
     pub(super) org: Option<String>,
     /// The namespace of the shard [default: `default`; for backup and restore: all]
     #[arg(long, global = true, visible_alias = "namespace")]
@@ -54,6 +54,19 @@ pub(super) struct ClientOptions {
 pub(super) enum Consistency {
     Local,
     Quorum,
+}
+
+/// Refuses two mistakes by name. What else is no org is refused where it is used.
+fn org(text: &str) -> Result<String, String> {
+    if text.is_empty() {
+        return Err(
+            "the org is empty, as from a variable that is not set: name one, or `_` for the shared org".to_owned()
+        );
+    }
+    match text.split_once('/').and_then(|(org, namespace)| ShardId::parse(org, namespace).ok()) {
+        Some(ShardId { org, namespace }) => Err(format!("that names a shard: want --org {org} --ns {namespace}")),
+        None => Ok(text.to_owned()),
+    }
 }
 
 impl Global {

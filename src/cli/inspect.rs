@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use outrigger::client::Client;
 use outrigger::cluster::membership::majority;
-use outrigger::cluster::status::{ClusterStatus, NodeStatus, Role, ScrubStatus, ShardStatus};
+use outrigger::cluster::status::{ClusterReport, ClusterStatus, NodeStatus, Role, ScrubStatus, ShardStatus};
 use outrigger::config::{Config, Environment, Overrides};
 use outrigger::token;
 use outrigger::types::{NodeId, Org};
@@ -31,10 +31,12 @@ EXAMPLES
 COLUMNS
   RTT      smoothed round trip to that node
   EPOCH    the voter configuration it has installed
+  OPEN     shards whose files it holds open now; `outrigger shards` lists all
   PENDING  accepted frames it does not yet know to be chosen
   LAG      committed frames that wait for their shard file there
   SKEW     how far its clock is ahead of ours
-  IN STEP  all rows there and here were compared since the two last connected")]
+  IN STEP  all rows there and here were compared since the two last connected
+  VERSION  of its program; `-` where it is too old to tell, or was not heard")]
 pub(super) struct Status {}
 
 /// Show what this node stores: each shard's keys, size, latest version, who replicates it, and who is in step
@@ -65,7 +67,7 @@ pub(super) struct CheckConfig {
 
 impl Status {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
-        let status = client.cluster().await?;
+        let status = client.cluster_report().await?;
         if json {
             let line = serde_json::to_string(&status).map_err(Failure::other)?;
             return Ok(output::print(&format!("{line}\n"))?);
@@ -74,7 +76,7 @@ impl Status {
     }
 }
 
-fn render_status(status: &ClusterStatus, colours: bool) -> String {
+fn render_status(ClusterReport { status, versions, .. }: &ClusterReport, colours: bool) -> String {
     let voting = |node: &&NodeStatus| node.live && node.role == Role::Voter && status.voters.contains(&node.node);
     let live = status.nodes.iter().filter(voting).count();
     let needed = majority(status.voters.len());
@@ -106,7 +108,8 @@ fn render_status(status: &ClusterStatus, colours: bool) -> String {
     for refusal in &status.refusals {
         let _ = writeln!(out, "{}", paint(&format!("no connection to {refusal}"), Tone::Bad, colours));
     }
-    let rows: Vec<_> = status.nodes.iter().map(node_row).collect();
+    let version = |node: &NodeStatus| if node.me { Some(&status.version) } else { versions.get(&node.node) };
+    let rows: Vec<_> = status.nodes.iter().map(|node| node_row(node, version(node))).collect();
     let heads = [
         "NODE",
         "LIVE",
@@ -115,11 +118,12 @@ fn render_status(status: &ClusterStatus, colours: bool) -> String {
         "ADDRESS",
         ">RTT",
         ">EPOCH",
-        ">SHARDS",
+        ">OPEN",
         ">PENDING",
         ">LAG",
         ">SKEW",
         "IN STEP",
+        "VERSION",
     ];
     let _ = write!(out, "\n{}", output::table(&heads, &rows, colours));
     let counts = status.decisions;
@@ -169,7 +173,7 @@ fn render_replicas(status: &ClusterStatus) -> String {
     out
 }
 
-fn node_row(node: &NodeStatus) -> (Vec<String>, Tone) {
+fn node_row(node: &NodeStatus, version: Option<&String>) -> (Vec<String>, Tone) {
     let tone = match (node.live, node.role) {
         (false, _) => Tone::Bad,
         (true, Role::Barred) => Tone::Odd,
@@ -194,6 +198,7 @@ fn node_row(node: &NodeStatus) -> (Vec<String>, Tone) {
         shown(node.lag_frames),
         node.clock_skew_us.map_or_else(dash, |us| milliseconds(us as f64)),
         if node.me { dash() } else { yes(node.in_step) },
+        shown(version),
     ];
     (cells, tone)
 }

@@ -7,6 +7,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
 use super::failure::Failure;
+use super::stderr;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Logging")]
@@ -39,7 +40,7 @@ impl Options {
             return Err(wrong(&format!("{word:?} is not a level")));
         }
         let filter = EnvFilter::try_new(directives(level)).map_err(|error| wrong(&error))?;
-        let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+        let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| stderr::Lines);
         // Complaining on standard error that standard error is closed would end the process.
         let builder = builder.log_internal_errors(false);
         let installed = match self.log_format {

@@ -12,6 +12,7 @@
 //!   bench     load on the socket, and what came of it
 //!   completions    for a shell
 //!   output    tables, colours, closed pipes      progress    logging
+//!   stderr    for which a node never waits       variables   of the environment that have no effect
 //!   global    the options of all commands        failure     what is said where one fails, and the exit status
 //! ```
 
@@ -38,7 +39,9 @@ mod progress;
 mod restore;
 mod scrub;
 mod serve;
+mod stderr;
 mod txn;
+mod variables;
 mod watch;
 
 use clap::{Arg, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
@@ -46,6 +49,7 @@ use clap::{Arg, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Su
 pub(crate) use failure::Failure;
 use global::Global;
 pub(crate) use serve::parent_gone;
+pub(crate) use stderr::flush_log;
 
 /// Options of the client that mean nothing to the commands in [`NOT_CLIENTS`], by their ids.
 /// Beside each, the name that nobody types.
@@ -142,7 +146,9 @@ pub(crate) struct ServeCommand<'a> {
 impl ServeCommand<'_> {
     /// Starts logging and reads the configuration.
     pub(crate) fn configuration(&self) -> Result<outrigger::config::Config, Failure> {
+        stderr::detach().map_err(|why| Failure::Other(format!("cannot start the thread that logs: {why}")))?;
         self.global.log.install("info")?;
+        variables::warn_of_unknown(&self.global.client);
         Ok(self.flags.configuration(self.global.socket.clone())?)
     }
 
@@ -190,6 +196,7 @@ fn command() -> clap::Command {
 pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
     let CommandLine { global, command } = command_line;
     global.log.install("warn")?;
+    variables::warn_of_unknown(&global.client);
     match &command {
         Command::CheckConfig(check) => return check.run(),
         Command::Completions(completions) => return completions.run(),

@@ -20,10 +20,10 @@ const INPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
 EXAMPLES
   # moves 10 from alice, who has 100, to bob, who has 5
   outrigger txn <<EOF
-  {\"if\":   [{\"key\": \"alice\", \"value\": \"$(printf 100 | base64)\"},
-            {\"key\": \"bob\",   \"value\": \"$(printf 5 | base64)\"}],
-   \"then\": [{\"put\": {\"key\": \"alice\", \"value\": \"$(printf 90 | base64)\"}},
-            {\"put\": {\"key\": \"bob\",   \"value\": \"$(printf 15 | base64)\"}}],
+  {\"if\":   [{\"key\": \"alice\", \"text\": \"100\"},
+            {\"key\": \"bob\",   \"text\": \"5\"}],
+   \"then\": [{\"put\": {\"key\": \"alice\", \"text\": \"90\"}},
+            {\"put\": {\"key\": \"bob\",   \"text\": \"15\"}}],
    \"else\": [{\"get\": {\"key\": \"alice\"}}, {\"get\": {\"key\": \"bob\"}}]}
 EOF
   # two keys as they are at one moment
@@ -32,9 +32,9 @@ EOF
   outrigger txn transfer.json                   from a file
 
 All that stands in `if` must hold for `then` to be done; otherwise `else` is.
-A condition is a `value`, or an `upd`: a version, `absent` or `present`. There
+A condition is a `text`, or an `upd`: a version, `absent` or `present`. There
 are three operations: get, del, and put, which takes a `ttl` such as 30s.
-Values are in base64.
+In place of `text`, `value` takes any bytes in base64. Answers have `value`.
 
 EXIT STATUS
   0   `then` was done: the answer has \"succeeded\":true

@@ -37,7 +37,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 
-use crate::cluster::status::{ClusterStatus, ScrubStatus, ShardStatus};
+use crate::cluster::status::{ClusterReport, ClusterStatus, ScrubStatus, ShardStatus};
 use crate::token::Token;
 use crate::types::{Ballot, Expiry, InvalidInput, Namespace, NodeId, Org, ShardId};
 pub use backup::{COPY_BEGINS_WITHIN, Copy, Copyable};
@@ -345,6 +345,11 @@ impl Client {
 
     /// The cluster as this node sees it.
     pub async fn cluster(&self) -> Result<ClusterStatus, Error> {
+        self.show("cluster", "/v1/cluster").await
+    }
+
+    /// The same, with the version of the program on each node.
+    pub async fn cluster_report(&self) -> Result<ClusterReport, Error> {
         self.show("cluster", "/v1/cluster").await
     }
 

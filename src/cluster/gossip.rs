@@ -128,6 +128,7 @@ struct Shared {
     /// Wakes the session to pass on what was said.
     changed: Notify,
     peers: watch::Sender<Arc<Vec<Peer>>>,
+    versions: Mutex<BTreeMap<NodeId, String>>,
 }
 
 #[derive(Clone)]
@@ -166,6 +167,7 @@ impl Gossip {
             said: Mutex::new(said),
             changed: Notify::new(),
             peers: sender,
+            versions: Mutex::default(),
             config,
         });
         let stop = CancellationToken::new();
@@ -194,6 +196,11 @@ impl Gossip {
     #[must_use]
     pub fn peers(&self) -> Vec<Peer> {
         self.peers.borrow().to_vec()
+    }
+
+    /// The version of the program on each of [`Gossip::peers`] that tells it.
+    pub(crate) fn versions(&self) -> BTreeMap<NodeId, String> {
+        self.shared.versions.lock().clone()
     }
 
     /// Follows [`Gossip::peers`].
@@ -373,6 +380,7 @@ impl Session {
         for (key, value) in said.card.pairs(said.left) {
             chitchat.self_node_state().set(key, value);
         }
+        chitchat.self_node_state().set(card::VERSION, env!("CARGO_PKG_VERSION"));
         let view = self.view(&chitchat, &said.voters);
         drop(chitchat);
 
@@ -412,6 +420,7 @@ impl Session {
         let mut malformed = HashSet::new();
         let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
         let mut names = HashMap::new();
+        let mut versions = self.shared.versions.lock();
         // Those that are heard first: they are not left out for others that are gone.
         let mut states: Vec<_> =
             chitchat.node_states().iter().map(|(id, state)| (live.contains(id), id, state)).collect();
@@ -438,6 +447,10 @@ impl Session {
             // One that is heard before one that is not: the clock may have been set back between.
             let rank = (heard, id.generation_id);
             if latest.get(&node).is_none_or(|(heard, generation, _)| rank >= (*heard, *generation)) {
+                match state.get(card::VERSION).filter(|version| card::is_version(version)) {
+                    Some(version) => versions.insert(node.clone(), version.to_owned()),
+                    None => versions.remove(&node),
+                };
                 let address = card.address;
                 latest.insert(node.clone(), (heard, rank.1, Peer { node, card, live: heard && !left, address }));
             }
@@ -447,6 +460,7 @@ impl Session {
             let silent = || (false, 0, Peer { live: false, ..known.clone() });
             latest.entry(known.node.clone()).or_insert_with(silent);
         }
+        versions.retain(|node, _| latest.contains_key(node));
         View { peers: latest.into_values().map(|(_, _, peer)| peer).collect(), names }
     }
 

@@ -1,6 +1,8 @@
 //! What a node tells people about itself and its cluster: the shapes behind `/v1/cluster`, `status`, the status page
 //! and `/readyz`. One definition for the server that writes them and the clients that read them.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
@@ -223,6 +225,18 @@ impl ClusterStatus {
     }
 }
 
+/// All of the answer to `GET /v1/cluster`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ClusterReport {
+    /// The cluster and its nodes.
+    #[serde(flatten)]
+    pub status: ClusterStatus,
+    /// The version of the program on each node that tells it. Nodes of the first release do not.
+    #[serde(default)]
+    pub versions: BTreeMap<NodeId, String>,
+}
+
 /// One shard, as `GET /v1/shards` lists it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ShardStatus {
@@ -266,6 +280,11 @@ pub trait Govern: Send + Sync + 'static {
 pub trait Observe: Send + Sync + 'static {
     /// The whole picture, the names of shards included.
     fn cluster(&self) -> ClusterStatus;
+
+    /// The version of the program on each node that tells it.
+    fn versions(&self) -> BTreeMap<NodeId, String> {
+        BTreeMap::new()
+    }
 
     /// The configuration installed here, which says who replicates which shard.
     fn membership(&self) -> Membership;

@@ -169,12 +169,19 @@ fn patterns(
     if texts.is_empty() || texts.len() > RULE_ITEMS_MAX {
         return Err(format!("{name}: want 1 to {RULE_ITEMS_MAX} names"));
     }
+    // As a template leaves it whose variable is not set. It would open the org that all share.
+    if texts.iter().any(String::is_empty) {
+        return Err(format!("{name}: a name is empty; the shared org is called _"));
+    }
     let wrong =
         |text: &str| format!("{name}: {text:?} is neither a name nor \"*\" nor a name's beginning as in \"team-*\"");
     texts.iter().map(|text| parse(text).ok_or_else(|| wrong(text))).collect()
 }
 
 fn limit(table: LimitTable) -> Result<OrgLimit, String> {
+    if table.org.is_empty() {
+        return Err("org is empty; the shared org is called _".to_owned());
+    }
     let org = Pattern::of_orgs(&table.org).ok_or_else(|| format!("org = {:?}: want a name, or \"*\"", table.org))?;
     let size = |text: String| {
         let bytes = text.parse::<ByteSize>().map(|size| size.as_u64());

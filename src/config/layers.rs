@@ -8,6 +8,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::{ConfigError, FILE_BYTES_MAX};
+use crate::text::{decode_lines, hint, line_at};
 
 /// What a key of the configuration takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,10 +202,10 @@ impl Layers {
     }
 
     pub(super) fn add_toml(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
-        let table: Table = text.parse().map_err(|error: toml::de::Error| ConfigError::NotToml {
-            path: name.to_owned(),
-            line: error.span().map_or(1, |span| line_of(text, span.start)),
-            reason: error.message().escape_debug().to_string(),
+        let table: Table = text.parse().map_err(|error: toml::de::Error| {
+            let line = error.span().map_or(1, |span| line_at(text.as_bytes(), span.start));
+            let reason = format!("{}{}", error.message().escape_debug(), hint(text, line));
+            ConfigError::NotToml { path: name.to_owned(), line, reason }
         })?;
         self.add_table(&format!("configuration file {name}"), "", &table)
     }
@@ -262,16 +263,12 @@ impl Layers {
 
 fn read_bounded(path: &Path) -> Result<String, String> {
     let file = std::fs::File::open(path).map_err(|error| error.to_string())?;
-    let mut text = String::new();
-    file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(|error| error.to_string())?;
-    if text.len() as u64 > FILE_BYTES_MAX {
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("larger than {FILE_BYTES_MAX} bytes"));
     }
-    Ok(text)
-}
-
-fn line_of(text: &str, offset: usize) -> usize {
-    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
+    decode_lines(&bytes).map(String::from).map_err(|error| error.to_string())
 }
 
 /// A list of tables in the words of TOML: `[{ uid = 1000, allow = "write" }]`.

@@ -98,19 +98,21 @@ pub(super) fn list<T: Display>(items: &[T]) -> String {
     format!("[{}]", items.iter().map(text).collect::<Vec<_>>().join(", "))
 }
 
+/// Whole days as days: humantime would make months of 30.44 days of them, and hours of the rest.
 fn duration(value: Duration) -> String {
-    text(humantime::format_duration(value))
+    const DAY_NANOS: u128 = 24 * 60 * 60 * 1_000_000_000;
+    match (value.as_nanos() / DAY_NANOS, value.as_nanos() % DAY_NANOS) {
+        (days @ 2.., 0) => text(format!("{days}days")),
+        _ => text(humantime::format_duration(value)),
+    }
 }
 
-/// Exact: the largest binary unit that divides it.
+/// Exact: in the largest unit that divides it.
 pub(super) fn size(bytes: usize) -> String {
-    const KIB: usize = 1024;
-    const MIB: usize = KIB * KIB;
-    match bytes {
-        _ if bytes > 0 && bytes.is_multiple_of(MIB) => format!("{}MiB", bytes / MIB),
-        _ if bytes > 0 && bytes.is_multiple_of(KIB) => format!("{}KiB", bytes / KIB),
-        _ => format!("{bytes}B"),
-    }
+    const UNITS: [(usize, &str); 6] =
+        [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB"), (1 << 10, "KiB"), (1_000, "kB")];
+    let (unit, name) = UNITS.into_iter().find(|(unit, _)| bytes > 0 && bytes.is_multiple_of(*unit)).unwrap_or((1, "B"));
+    format!("{}{name}", bytes / unit)
 }
 
 /// A rule as the inside of its table.
@@ -143,7 +145,8 @@ pub(super) fn show_rule(rule: &Rule) -> String {
 /// A limit as the inside of its table.
 pub(super) fn show_limit(limit: &OrgLimit) -> String {
     let mut parts = vec![format!("org = {}", text(&limit.org))];
-    parts.extend(limit.bytes_max.map(|bytes| format!("bytes_max = \"{bytes}B\"")));
+    let shown = |bytes| usize::try_from(bytes).map_or_else(|_| format!("{bytes}B"), size);
+    parts.extend(limit.bytes_max.map(|bytes| format!("bytes_max = {}", text(shown(bytes)))));
     parts.extend(limit.requests_per_second_max.map(|max| format!("requests_per_second_max = {max}")));
     parts.join(", ")
 }

@@ -141,7 +141,7 @@ fn every_refusal_names_key_value_and_wish() {
         ("[store]\nkey_size_max = \"0\"", &["store.key_size_max", "64KiB"]),
         ("[store]\noutbox_entries_max = -1", &["store.outbox_entries_max", "-1", "0 to 1000000"]),
         ("[store]\noutbox_entries_max = [\"1\"]", &["store.outbox_entries_max", "0 to 1000000"]),
-        ("[store]\noutbox_size_max = \"2GiB\"", &["store.outbox_size_max", "1024MiB"]),
+        ("[store]\noutbox_size_max = \"2GiB\"", &["store.outbox_size_max", "1GiB"]),
         ("[store]\ndurability = \"maybe\"", &["store.durability", "maybe", "\"fsync\" or \"os\""]),
         ("[timeouts]\npropose = \"61s\"", &["timeouts.propose", "61s", "1ms to 1m"]),
         ("[timeouts]\npropose = \"0s\"", &["timeouts.propose", "0s"]),

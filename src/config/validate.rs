@@ -23,7 +23,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// As fast as it goes.
 const SCRUB_RATE_MAX: usize = 1 << 30;
 const CACHE_BYTES_LIMIT: usize = 64 << 30;
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// What `1year` is read as: 365.25 days.
+const YEAR: Duration = Duration::from_secs(31_557_600);
 
 pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, ConfigError> {
     let fields = Fields(layers);
@@ -46,11 +47,11 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, 
         limits: super::access::limits(layers)?,
         admin: AdminConfig { listen: fields.listen("admin.listen", "127.0.0.1:9464")? },
         store: StoreConfig {
-            idle_evict_after: fields.duration("store.idle_evict_after", "10m", MILLISECOND..=365 * DAY)?,
+            idle_evict_after: fields.duration("store.idle_evict_after", "10m", MILLISECOND..=YEAR)?,
             cache_size: fields.size("store.cache_size", "32MiB", CACHE_BYTES_LIMIT)?,
-            unused_drop_after: fields.duration("store.unused_drop_after", "1h", SECOND..=365 * DAY)?,
-            tombstone_grace: fields.duration("store.tombstone_grace", "1h", 100 * MILLISECOND..=365 * DAY)?,
-            scrub_every: fields.duration("store.scrub_every", "7d", Duration::ZERO..=365 * DAY)?,
+            unused_drop_after: fields.duration("store.unused_drop_after", "1h", SECOND..=YEAR)?,
+            tombstone_grace: fields.duration("store.tombstone_grace", "1h", 100 * MILLISECOND..=YEAR)?,
+            scrub_every: fields.duration("store.scrub_every", "7d", Duration::ZERO..=YEAR)?,
             scrub_rate: fields.size("store.scrub_rate", "4MiB", SCRUB_RATE_MAX)?,
             durability: fields.parsed("store.durability", "fsync", "\"fsync\" or \"os\"", |text| match text {
                 "fsync" => Some(Durability::Fsync),

@@ -1,5 +1,6 @@
 //! What the doors of a node show of it, put together from every room.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -83,7 +84,8 @@ impl View {
                 (None, _) => Role::Observer,
             },
             storage_id: Some(self.greeter.figures().storage_id),
-            address: Some(self.advertise.to_string()),
+            // A node that is alone listens for no peers.
+            address: self.gossip.read().is_some().then(|| self.advertise.to_string()),
             round_trip_us: None,
             epoch: Some(membership.epoch()),
             open_shards: Some(self.manager.open_shard_count() as u64),
@@ -184,6 +186,12 @@ impl Observe for View {
             degraded: None,
         };
         if status.health().is_ok() { shown.with_missing_votes() } else { shown }
+    }
+
+    fn versions(&self) -> BTreeMap<NodeId, String> {
+        let mut versions = self.gossip.read().as_ref().map(|gossip| gossip.versions()).unwrap_or_default();
+        versions.insert(self.node.clone(), env!("CARGO_PKG_VERSION").to_owned());
+        versions
     }
 
     fn membership(&self) -> Membership {

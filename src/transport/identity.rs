@@ -17,6 +17,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::certificate::{NoName, SECRET_BYTES_MAX, SECRET_BYTES_MIN};
+use crate::text::{self, Stray};
 use crate::types::NodeId;
 
 /// The largest PEM file, in bytes.
@@ -232,6 +233,11 @@ fn secrets(path: &Path, held: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
     };
     let numbered = || lines.iter().zip(1..).filter(|(line, _)| !line.is_empty());
     let keys = numbered().count();
+    if let Some((why, line)) = numbered().find_map(|(secret, line)| Some((no_key(secret).filter(|_| keys > 1)?, line)))
+    {
+        let source = io::Error::new(io::ErrorKind::InvalidData, format!("line {line} is {why}"));
+        return Err(Error::Read { what: KEY_FILE, path: path.to_owned(), source });
+    }
     if keys > KEYS_MAX {
         return Err(Error::TooManyKeys { path: path.to_owned(), keys });
     }
@@ -243,9 +249,52 @@ fn secrets(path: &Path, held: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
     }
 }
 
+/// What a line beside others is, where it was not meant as a key.
+fn no_key(line: &[u8]) -> Option<String> {
+    match line {
+        [b'`', b'`', b'`', ..] => Some(Stray::Fence.to_string()),
+        [b'#', b' ', ..] => {
+            Some("a comment, which would be a key that can be guessed: remove it on all nodes".to_owned())
+        }
+        _ => None,
+    }
+}
+
+impl Sources {
+    /// Logs what counts as a part of a key and does not look it. Such a key is neither cleaned nor refused: that would cut a node off
+    /// from peers that run with the same file.
+    pub(super) fn warn_of_oddities(&self) {
+        let Self::Secrets(secrets) = self else { return };
+        for (odd, key) in secrets.iter().zip(1..).filter_map(|(secret, key)| Some((oddity(secret)?, key))) {
+            tracing::warn!(
+                "key {key} of the key file counts byte for byte, so it fits only peers whose file also has {odd}"
+            );
+        }
+    }
+}
+
+fn oddity(secret: &[u8]) -> Option<String> {
+    if matches!(secret, [_, 0, _, 0, _, 0, ..] | [0, _, 0, _, 0, _, ..]) {
+        return Some("the encoding UTF-16".to_owned());
+    }
+    let line = std::str::from_utf8(secret).ok()?;
+    let is_named =
+        line.split_once(['=', ':']).is_some_and(|(name, _)| name.trim().to_ascii_lowercase().ends_with("key"));
+    let found = [
+        (text::unquoted(line).is_some(), "quotes around it"),
+        (line.starts_with('#') || line.contains(" #"), "what looks like a comment"),
+        (is_named, "a name before it"),
+    ];
+    let found = found.into_iter().find_map(|(is, what)| is.then(|| what.to_owned()));
+    found.or_else(|| Stray::within(line).map(|stray| stray.to_string()))
+}
+
 impl PemFile {
     fn read(what: &'static str, path: &Path, kept: Kept) -> Result<Self, Error> {
-        Ok(Self { path: path.to_owned(), held: read(what, path, PEM_BYTES_MAX, kept)? })
+        let held = read(what, path, PEM_BYTES_MAX, kept)?;
+        // Between its sections PEM may have any bytes.
+        let decoded = text::decode(&held).map(|text| text.as_bytes().to_vec());
+        Ok(Self { path: path.to_owned(), held: decoded.unwrap_or(held) })
     }
 
     pub(super) fn certificates(&self, what: &'static str) -> Result<Vec<CertificateDer<'static>>, Error> {

@@ -54,6 +54,7 @@ impl QuicTransport {
     /// Listens, and accepts peers from now on. Must be called on a tokio runtime.
     pub fn start(config: Config, greeter: Arc<dyn Greeter>) -> Result<(Arc<Self>, Inbox), Error> {
         let sources = config.identity.read()?;
+        sources.warn_of_oddities();
         let configs = endpoint::configure(&sources, &config.node)?;
         let endpoint = endpoint::open(&config, configs.server)?;
         let local_addr = endpoint.local_addr().map_err(|source| Error::Listen { listen: config.listen, source })?;

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use crate::fake::{Answer, CLUSTER, Fake, problem};
 
-fn command(args: &[&str]) -> Command {
+pub(crate) fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OUTRIGGER")) {
         command.env_remove(name);
@@ -22,26 +22,26 @@ fn secret(path: &Path, text: &str) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
 }
 
-fn run(fake: &Fake, args: &[&str]) -> Output {
+pub(crate) fn run(fake: &Fake, args: &[&str]) -> Output {
     command(args).env("OUTRIGGER_SOCKET", &fake.socket).output().unwrap()
 }
 
-fn out(output: &Output) -> String {
+pub(crate) fn out(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
-fn err(output: &Output) -> String {
+pub(crate) fn err(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
 #[track_caller]
-fn exits(output: &Output, code: i32) {
+pub(crate) fn exits(output: &Output, code: i32) {
     assert_eq!(output.status.code(), Some(code), "stdout {:?} stderr {:?}", out(output), err(output));
     assert_eq!(output.stderr.is_empty(), code == 0, "stderr {:?}", err(output));
 }
 
 #[track_caller]
-fn fails_with(output: &Output, code: i32, parts: &[&str]) {
+pub(crate) fn fails_with(output: &Output, code: i32, parts: &[&str]) {
     exits(output, code);
     for part in parts {
         assert!(err(output).contains(part), "{:?} lacks {part:?}", err(output));
@@ -372,9 +372,9 @@ fn status_is_a_table_with_the_quorum_on_top() {
         let line = lines.iter().find(|line| line.starts_with(name)).unwrap();
         line.split_whitespace().collect::<Vec<_>>().join(" ")
     };
-    assert_eq!(row("a "), "a (this) yes voter 00000000000000aa 10.0.0.1:7117 - 1 4 0 0 - -");
-    assert_eq!(row("b "), "b yes voter 00000000000000bb 10.0.0.2:7117 0.42 ms 1 4 2 1 -1.50 ms yes");
-    assert_eq!(row("c "), "c no voter - - - - - - - - no");
+    assert_eq!(row("a "), "a (this) yes voter 00000000000000aa 10.0.0.1:7117 - 1 4 0 0 - - 0.1.0");
+    assert_eq!(row("b "), "b yes voter 00000000000000bb 10.0.0.2:7117 0.42 ms 1 4 2 1 -1.50 ms yes -");
+    assert_eq!(row("c "), "c no voter - - - - - - - - no -");
     assert!(text.contains("12 accepted, 1 rejected, 0 timed out"), "{text}");
     let json: serde_json::Value = serde_json::from_str(&out(&run(&fake, &["status", "--json"]))).unwrap();
     assert_eq!(json["nodes"][1]["round_trip_us"], 420);

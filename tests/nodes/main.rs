@@ -15,6 +15,7 @@ mod backup;
 #[path = "../common/bank.rs"]
 mod bank;
 mod bench;
+mod by_hand;
 mod cli;
 mod client;
 #[path = "../common/mod.rs"]
@@ -33,6 +34,7 @@ mod outcomes;
 mod placement;
 mod processes;
 mod rolling;
+mod telling;
 mod tombstones;
 mod transactions;
 mod voters;

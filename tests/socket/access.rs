@@ -203,7 +203,8 @@ async fn a_token_opens_what_its_rules_name() {
         let answer = tenants.ask(token, line, body).await;
         assert_eq!(answer.status, status, "{token:?} {line}: {}", answer.text());
         if status == 401 {
-            assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
+            let error = if token == Some(WRONG) { r#", error="invalid_token""# } else { "" };
+            assert_eq!(answer.header("www-authenticate").unwrap(), format!(r#"Bearer realm="outrigger"{error}"#));
         }
     }
     let line = "GET /v1/kv/acme/pay/k";

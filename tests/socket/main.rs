@@ -11,6 +11,7 @@
 mod access;
 #[path = "../common/bank.rs"]
 mod bank;
+mod by_hand;
 mod clearing;
 mod clients;
 mod cluster;

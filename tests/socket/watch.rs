@@ -411,3 +411,11 @@ async fn a_head_alone_watches_nothing() {
     let rest = tokio::time::timeout(PATIENCE, client.rest()).await.unwrap();
     assert_eq!(Answer::parse(&rest).status, 200);
 }
+
+/// An `EventSource` kept the id from before a snapshot, and went on from there with half of the rows.
+#[tokio::test]
+async fn a_snapshot_takes_back_the_last_id() {
+    let node = Node::start().await;
+    let first = Watcher::start(&node, "_/default", "").await.event().await;
+    assert_eq!((first.name.as_str(), first.id.as_deref()), ("snapshot", Some("")));
+}

@@ -20,11 +20,10 @@ use super::kv::json;
 use super::node::shard_in;
 use super::request;
 use crate::api::backup::Copied;
-use crate::api::command::Consistency;
+use crate::api::command::{Consistency, named_org};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::blocking;
-use crate::types::Org;
 
 /// How much of a copy is read at once.
 const PIECE_BYTES: u64 = 256 * 1024;
@@ -46,7 +45,7 @@ struct CopyOptions {
 pub(super) async fn list(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: ListOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
-    let org = options.org.map(|org| Org::parse(&org)).transpose()?;
+    let org = options.org.map(|org| named_org(&org)).transpose()?;
     let shards = guest.shards_to_copy(org, consistency).await?;
     let shards: Vec<_> = shards.iter().map(|shard| json!({ "org": shard.org, "namespace": shard.namespace })).collect();
     let about = guest.cluster();

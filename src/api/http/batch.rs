@@ -4,15 +4,16 @@
 //!
 //! ```json
 //! {"ops":[
-//!   {"put":{"key":"a","value":"aGVsbG8="}},
-//!   {"put":{"key":"b","value":"aGVsbG8=","if_absent":true}},
+//!   {"put":{"key":"a","text":"hello"}},
+//!   {"put":{"key":"b","text":"hello","if_absent":true}},
 //!   {"put":{"key":"c","value":"aGVsbG8=","if_upd":"1700000000000000000","ttl":"30s"}},
 //!   {"get":{"key":"a"}},
 //!   {"del":{"key":"a","if_upd":"1700000000000000000"}}
 //! ]}
 //! ```
 //!
-//! A `value` is base64 in JSON and binary in MessagePack. A version is a string in JSON, where a number is read too, and an integer
+//! A `put` has a `text`, which is stored as UTF-8, or a `value`: base64 in JSON and binary in MessagePack.
+//! A version is a string in JSON, where a number is read too, and an integer
 //! in MessagePack. At most [`OPS_MAX`] operations and [`BODY_BYTES_MAX`] bytes.
 //! Operations on the same key take effect in their order, others at the same time. `?consistency=` is that of all of
 //! them - left out, gets are local and writes want a quorum -, `?timeout=` that of each operation.
@@ -38,7 +39,7 @@ use axum::response::Response;
 use serde::{Deserialize, Serialize};
 
 use super::entries::{self, Entry, Gap};
-use super::format::{Blob, Format};
+use super::format::{Blob, Format, at, content};
 use super::kv::check;
 use super::node::shard_in;
 use super::request::{self, Lifetime, Options};
@@ -75,13 +76,16 @@ enum OpBody {
 #[serde(deny_unknown_fields)]
 struct PutBody {
     key: String,
-    value: Blob,
+    value: Option<Blob>,
     if_upd: Option<Ballot>,
     #[serde(default)]
     if_absent: bool,
     ttl: Option<String>,
     #[serde(default)]
     keep_ttl: bool,
+    /// Last, and with a default: MessagePack may have the fields by their order.
+    #[serde(default)]
+    text: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -162,7 +166,8 @@ fn parse(format: Format, body: &[u8], guest: &Guest) -> Result<Vec<BatchOp>, Api
         }
         why => why,
     })?;
-    batch.ops.into_iter().map(|op| checked(op, guest)).collect()
+    let placed = |(n, op)| checked(op, guest).map_err(|why| at(&format!("ops[{n}]"), why));
+    batch.ops.into_iter().enumerate().map(placed).collect()
 }
 
 fn checked(op: OpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
@@ -183,7 +188,8 @@ fn checked(op: OpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
                     return Err(ApiError::Invalid("if_upd and if_absent: want one of them".to_owned()));
                 }
             };
-            let value = Value::parse(put.value.0, config.value_bytes_max)?;
+            let (_, bytes) = content(put.text, put.value)?;
+            let value = Value::parse(bytes, config.value_bytes_max)?;
             let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
             let change = lifetime.put(value, lifetime.expires(guest)?);
             BatchOp::Write(parse_key(put.key)?, Update { condition, change })

@@ -7,12 +7,13 @@ use axum::http::header::CONTENT_TYPE;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::accept;
 use super::request::ECHO_BYTES_MAX;
 use crate::api::error::{ApiError, shortened};
-use crate::messagepack;
+use crate::{messagepack, text};
 
 /// Bytes as the format at hand writes them: base64 where it is text.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +34,27 @@ impl<'de> Deserialize<'de> for Blob {
             return Bytes::deserialize(deserializer).map(Self);
         }
         let text = String::deserialize(deserializer)?;
-        let bytes = STANDARD.decode(text).map_err(|why| serde::de::Error::custom(format!("no base64: {why}")))?;
-        Ok(Self(Bytes::from(bytes)))
+        let wrong =
+            |why| serde::de::Error::custom(format!("no base64: {why} (plain text goes in `text`, not `value`)"));
+        Ok(Self(Bytes::from(STANDARD.decode(text).map_err(wrong)?)))
+    }
+}
+
+/// The bytes that a `put` has as its `text` or its `value`, and which of the two that is.
+pub(super) fn content(text: Option<String>, value: Option<Blob>) -> Result<(&'static str, Bytes), ApiError> {
+    match (text, value) {
+        (Some(text), None) => Ok(("text", text.into())),
+        (None, Some(Blob(bytes))) => Ok(("value", bytes)),
+        _ => Err(ApiError::Invalid("want one of text and value (bytes, in JSON as base64)".to_owned())),
+    }
+}
+
+/// The same error, with its place in the body.
+pub(super) fn at(place: &str, error: ApiError) -> ApiError {
+    match error {
+        ApiError::Invalid(why) => ApiError::Invalid(format!("{place}: {why}")),
+        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{place}: {why}")),
+        other => other,
     }
 }
 
@@ -71,13 +91,17 @@ impl Format {
     }
 
     /// Reads a body; `what` names it in errors, which tell the place of what is wrong, as in `ops[2].put.key`.
-    pub(super) fn read<'a, T: Deserialize<'a>>(self, body: &'a [u8], what: &str) -> Result<T, ApiError> {
+    pub(super) fn read<T: DeserializeOwned>(self, body: &[u8], what: &str) -> Result<T, ApiError> {
         let bad = |why: &dyn fmt::Display| ApiError::Invalid(format!("{what} cannot be read: {why}"));
         match self {
+            _ if body.trim_ascii().is_empty() => Err(bad(&"it is empty")),
             Self::Json => {
-                let mut reader = serde_json::Deserializer::from_slice(body);
-                let read = serde_path_to_error::deserialize(&mut reader).map_err(|why| bad(&placed(&why)))?;
-                reader.end().map_err(|why| bad(&why))?;
+                let json = text::decode_lines(body).map_err(|why| bad(&why))?;
+                let hinted = |why: String, line| bad(&(why + &text::hint(&json, line)));
+                let mut reader = serde_json::Deserializer::from_str(&json);
+                let read = serde_path_to_error::deserialize(&mut reader);
+                let read = read.map_err(|why| hinted(placed(&why), why.inner().line()))?;
+                reader.end().map_err(|why| hinted(why.to_string(), why.line()))?;
                 Ok(read)
             }
             Self::MsgPack => {

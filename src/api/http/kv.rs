@@ -31,6 +31,7 @@ use crate::types::{Ballot, Expiry, Key, Org, ShardId, Value};
 
 /// When the value expires. HTTP's own `Expires` is about copies in caches.
 const EXPIRES: HeaderName = HeaderName::from_static("outrigger-expires");
+const KEY_PATH: &str = "/v1/kv/{org}/{namespace}/{key}";
 const NDJSON: &str = "application/x-ndjson";
 
 /// Every request under `/v1/kv`.
@@ -38,9 +39,12 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     let (head, body) = request.into_parts();
     let mut parts = head.uri.path().strip_prefix("/v1/kv/").unwrap_or_default().splitn(3, '/');
     let org = parts.next().filter(|org| !org.is_empty());
-    let org = org.ok_or_else(|| ApiError::NotFound("want /v1/kv/{org}/{namespace}/{key}".to_owned()))?;
+    let org = org.ok_or_else(|| ApiError::NotFound(format!("want {KEY_PATH}")))?;
     let org = Org::parse(&request::decoded(org)?)?;
     match (parts.next().filter(|namespace| !namespace.is_empty()), parts.next()) {
+        (None, Some(key)) if !key.is_empty() => {
+            Err(ApiError::Invalid(format!("the namespace is empty: want {KEY_PATH}")))
+        }
         (None, _) => list(&guest, Scope::Org(org), &head).await,
         (Some(namespace), None) => {
             let shard = ShardId::parse(org.as_str(), &request::decoded(namespace)?)?;
@@ -109,7 +113,9 @@ async fn put(guest: &Guest, at: Address, head: &Parts, body: Body) -> Result<Res
     guest.check(Want::Write(&at.shard))?;
     let value = request::body(guest, body, guest.config().value_bytes_max, "the value").await;
     let value = value.map_err(|why| match why {
-        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{why} by value_size_max")),
+        ApiError::TooLarge(why) => {
+            ApiError::TooLarge(format!("{why} by store.value_size_max; split it, or raise that on all nodes"))
+        }
         why => why,
     })?;
     let update = Update { condition, change: lifetime.put(Value::from(value.bytes.clone()), expires) };
@@ -175,7 +181,7 @@ struct ListOptions {
 
 async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, ApiError> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
-        return Ok(other_method(&head.method, "a list", "GET,HEAD"));
+        return Ok(other_method(&head.method, &format!("a list (a key is at {KEY_PATH})"), "GET,HEAD"));
     }
     let options: ListOptions = request::query(&head.uri)?;
     if request::consistency(options.consistency.as_deref(), Consistency::Local)? == Consistency::Quorum {

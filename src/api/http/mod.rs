@@ -216,7 +216,12 @@ impl IntoResponse for ApiError {
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         if row.status == StatusCode::UNAUTHORIZED {
-            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            // RFC 6750, section 3: at least one parameter, and an error only where a token was shown.
+            let challenge = match self {
+                Self::TokenUnknown(_) => r#"Bearer realm="outrigger", error="invalid_token""#,
+                _ => r#"Bearer realm="outrigger""#,
+            };
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
         }
         if row.retry_after {
             headers.insert(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_SECONDS));

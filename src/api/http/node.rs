@@ -10,11 +10,11 @@ use serde_json::json;
 
 use super::kv::json;
 use super::request;
-use crate::api::command::Consistency;
+use crate::api::command::{Consistency, named_org};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::cluster::change::VoterChange;
-use crate::types::{NodeId, Org, ShardId};
+use crate::types::{Namespace, NodeId, ShardId};
 
 /// Refuses parameters where there are none.
 #[derive(Debug, Deserialize)]
@@ -36,14 +36,14 @@ pub(super) async fn orgs(guest: Guest, request: Request) -> Result<Response, Api
 /// `GET /v1/shards?org=`: `{"shards":[ShardStatus]}`, of every org where none is named.
 pub(super) async fn shards(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: ShardsOptions = request::query(request.uri())?;
-    let org = options.org.map(|org| Org::parse(&org)).transpose()?;
+    let org = options.org.map(|org| named_org(&org)).transpose()?;
     Ok(json(&json!({ "shards": guest.shard_statuses(org).await? })))
 }
 
 /// `GET /v1/cluster`.
 pub(super) async fn cluster(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    Ok(json(&guest.cluster()))
+    Ok(json(&guest.cluster_report()))
 }
 
 #[derive(Debug, Deserialize)]
@@ -220,5 +220,5 @@ pub(super) fn shard_in(path: &str) -> Result<ShardId, ApiError> {
     let mut parts = path.split('/');
     let mut part = || request::decoded(parts.next().unwrap_or_default());
     let (org, namespace) = (part()?, part()?);
-    Ok(ShardId::parse(&org, &namespace)?)
+    Ok(ShardId { org: named_org(&org)?, namespace: Namespace::parse(&namespace)? })
 }

@@ -1,8 +1,8 @@
 //! `POST /v1/txn/{org}/{ns}`: several keys of one shard, all or nothing, serializable.
 //!
 //! ```json
-//! {"if":[{"key":"alice","upd":"1700000000000000000"},{"key":"transfer/1","upd":"absent"},{"key":"mode","value":"b24="}],
-//!  "then":[{"put":{"key":"alice","value":"OTA="}},{"put":{"key":"transfer/1","value":"","ttl":"1h"}},{"del":{"key":"old"}}],
+//! {"if":[{"key":"alice","upd":"1700000000000000000"},{"key":"transfer/1","upd":"absent"},{"key":"mode","text":"on"}],
+//!  "then":[{"put":{"key":"alice","text":"90"}},{"put":{"key":"transfer/1","text":"","ttl":"1h"}},{"del":{"key":"old"}}],
 //!  "else":[{"get":{"key":"alice"}}]}
 //! ```
 //!
@@ -27,7 +27,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::batch::{ResultBody, result_body};
 use super::entries::{self, Entry as _, Gap};
-use super::format::{Blob, Format};
+use super::format::{Blob, Format, at, content};
 use super::node::shard_in;
 use super::request::{self, Lifetime, Options};
 use crate::api::access::Want;
@@ -62,6 +62,8 @@ struct IfBody {
     key: String,
     upd: Option<UpdIs>,
     value: Option<Blob>,
+    #[serde(default)]
+    text: Option<String>,
 }
 
 #[derive(Debug)]
@@ -119,10 +121,13 @@ enum OpBody {
 #[serde(deny_unknown_fields)]
 struct PutBody {
     key: String,
-    value: Blob,
+    value: Option<Blob>,
     ttl: Option<String>,
     #[serde(default)]
     keep_ttl: bool,
+    /// Last, and with a default: MessagePack may have the fields by their order.
+    #[serde(default)]
+    text: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -198,12 +203,13 @@ impl Parser<'_> {
     }
 
     fn condition(&mut self, place: &str, body: IfBody) -> Result<(Key, Condition), ApiError> {
-        let condition = match (body.upd, body.value) {
-            (Some(UpdIs::Absent), None) => Condition::Absent,
-            (Some(UpdIs::Present), None) => Condition::Present,
-            (Some(UpdIs::Version(upd)), None) => Condition::UpdIs(upd),
-            (None, Some(value)) => Condition::ValueIs(Value::from(value.0)),
-            _ => return Err(ApiError::Invalid(format!("{place}: want one of upd and value"))),
+        let condition = match (body.upd, body.text, body.value) {
+            (Some(UpdIs::Absent), None, None) => Condition::Absent,
+            (Some(UpdIs::Present), None, None) => Condition::Present,
+            (Some(UpdIs::Version(upd)), None, None) => Condition::UpdIs(upd),
+            (None, Some(text), None) => Condition::ValueIs(Value::from(text.into_bytes())),
+            (None, None, Some(value)) => Condition::ValueIs(Value::from(value.0)),
+            _ => return Err(ApiError::Invalid(format!("{place}: want one of upd, text and value"))),
         };
         Ok((self.key(place, &body.key)?, condition))
     }
@@ -217,8 +223,9 @@ impl Parser<'_> {
                 OpBody::Del(del) => (format!("{name}[{n}].del"), del.key, Change::Del),
                 OpBody::Put(put) => {
                     let place = format!("{name}[{n}].put");
-                    let value = Value::parse(put.value.0, self.guest.config().value_bytes_max);
-                    let value = value.map_err(|why| at(&format!("{place}.value"), why.into()))?;
+                    let (field, bytes) = content(put.text, put.value).map_err(|why| at(&place, why))?;
+                    let value = Value::parse(bytes, self.guest.config().value_bytes_max);
+                    let value = value.map_err(|why| at(&format!("{place}.{field}"), why.into()))?;
                     let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
                     let expires = lifetime.expires(self.guest).map_err(|why| at(&format!("{place}.ttl"), why))?;
                     (place, put.key, lifetime.put(value, expires))
@@ -245,15 +252,6 @@ impl Parser<'_> {
             return Err(ApiError::Invalid(why));
         }
         Ok(key)
-    }
-}
-
-/// The same error, with its place in the body.
-fn at(place: &str, error: ApiError) -> ApiError {
-    match error {
-        ApiError::Invalid(why) => ApiError::Invalid(format!("{place}: {why}")),
-        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{place}: {why}")),
-        other => other,
     }
 }
 

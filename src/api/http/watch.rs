@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   event: snapshot            the rows that follow replace what the client knew
+//!   id:                        empty: an `EventSource` forgets the id that it had
 //!   data: {}
 //!
 //!   event: put                 without an id: half a snapshot is nothing to go on from
@@ -136,7 +137,7 @@ fn written(told: Vec<Told>) -> Vec<Piece> {
     let (mut out, mut pieces) = (BytesMut::new(), Vec::new());
     for told in told {
         match told {
-            Told::Snapshot => event(&mut out, "snapshot", None, &NOTHING),
+            Told::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
             Told::SnapshotEnd(id) => event(&mut out, "snapshot-end", Some(id), &NOTHING),
             Told::Put { key, value, upd, id } => {
                 let mut item = ItemBody::from(Item { key, value: Some(value), upd });

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use super::args::Refusal;
+use crate::api::command::named_org;
 use crate::api::error::ApiError;
 use crate::store::{CANONICAL_KINDS, ns_from_key};
 use crate::types::{Namespace, Org, ShardId};
@@ -43,7 +44,7 @@ impl Keyspace {
         let is_org_wide = namespace == ANY_NAMESPACE;
         let default = Namespace::default_name();
         let namespace = if is_org_wide { default.as_str() } else { namespace };
-        let shard = ShardId::parse(org, namespace).map_err(ApiError::from)?;
+        let shard = ShardId { org: named_org(org)?, namespace: Namespace::parse(namespace).map_err(ApiError::from)? };
         Ok(Some(Self { shard, is_org_wide }))
     }
 

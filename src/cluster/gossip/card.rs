@@ -45,6 +45,9 @@ const LEFT: &str = "left";
 /// All rows in one number, in hexadecimal digits after what names the way in which it comes about; a card may lack it.
 const ROOT: &str = "root";
 const ROOT_FORMAT: &str = "1-";
+/// The version of the node's program, beside its card. Nodes of the first release neither tell nor read it.
+pub(super) const VERSION: &str = "version";
+const VERSION_BYTES_MAX: usize = 64;
 /// Every key a complete card has.
 const KEYS: [&str; 13] = [
     "address",
@@ -143,6 +146,11 @@ impl Card {
             root: pairs.get(ROOT).and_then(|root| root.strip_prefix(ROOT_FORMAT)).and_then(parse_root),
         })
     }
+}
+
+/// Whether it can be shown as a version.
+pub(super) fn is_version(text: &str) -> bool {
+    (1..=VERSION_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 fn parse_root(digits: &str) -> Option<Root> {

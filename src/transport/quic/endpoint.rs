@@ -162,6 +162,7 @@ fn refresh(shared: &Shared, sources: &Sources) -> Result<(), Error> {
     shared.metrics.expires(configs.expires);
     shared.metrics.changes.increment(1);
     shared.changes.fetch_add(1, Ordering::Relaxed);
+    sources.warn_of_oddities();
     tracing::info!("key or certificate files changed: new connections use {sources}");
     Ok(())
 }

@@ -1,0 +1,126 @@
+//! Standard error, for which a node never waits.
+//!
+//! A write to a full pipe or a stopped terminal waits for the reader. So a node queues its lines for one thread that writes them, and
+//! drops those for which the queue has no room. Other commands, and a node that logs to a file, write at once.
+
+use std::io::{self, Write};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use outrigger::telemetry;
+use parking_lot::{Condvar, Mutex};
+use rustix::fs::{FileType, fstat};
+
+/// How much may wait, beside as much that is being written.
+const QUEUE_BYTES_MAX: usize = 1024 * 1024;
+/// How long a process that ends waits for the reader.
+const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+
+static QUEUE: OnceLock<Queue> = OnceLock::new();
+
+#[derive(Default)]
+struct Queue {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    waiting: Vec<u8>,
+    is_writing: bool,
+    /// Lines that the log has not yet told of.
+    dropped: u64,
+}
+
+/// Takes whole lines, one or more in each write.
+pub(super) struct Lines;
+
+impl Write for Lines {
+    fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
+        match QUEUE.get() {
+            Some(queue) => queue.push(lines),
+            None => io::stderr().write_all(lines)?,
+        }
+        Ok(lines.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// From now on [`Lines`] waits for no reader.
+pub(super) fn detach() -> io::Result<()> {
+    if fstat(io::stderr()).is_ok_and(|file| FileType::from_raw_mode(file.st_mode) == FileType::RegularFile) {
+        return Ok(());
+    }
+    std::thread::Builder::new().name("log".to_owned()).spawn(|| QUEUE.wait().write_out())?;
+    let queue = QUEUE.get_or_init(Queue::default);
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if queue.flush() { report(panic) } else { queue.push(format!("{panic}\n").as_bytes()) }
+    }));
+    Ok(())
+}
+
+/// Gives the last lines [`FLUSH_WITHIN`] to be written.
+pub(crate) fn flush_log() {
+    if let Some(queue) = QUEUE.get() {
+        queue.flush();
+    }
+}
+
+impl Queue {
+    fn push(&self, lines: &[u8]) {
+        let mut state = self.state.lock();
+        if state.waiting.len() + lines.len() > QUEUE_BYTES_MAX {
+            state.dropped += 1;
+            drop(state);
+            metrics::counter!(telemetry::LOG_DROPPED).increment(1);
+            return;
+        }
+        state.waiting.extend_from_slice(lines);
+        self.changed.notify_all();
+    }
+
+    fn write_out(&self) {
+        loop {
+            let mut state = self.state.lock();
+            state.is_writing = false;
+            self.changed.notify_all();
+            self.changed.wait_while(&mut state, |state| state.waiting.is_empty());
+            let State { waiting, dropped, .. } = std::mem::take(&mut *state);
+            state.is_writing = true;
+            drop(state);
+            if dropped > 0 {
+                tracing::error!(dropped, "log lines were dropped, as standard error was not read in time");
+            }
+            // One by one: a pipe that other processes share keeps only short writes in one piece.
+            for line in waiting.split_inclusive(|byte| *byte == b'\n') {
+                // Where standard error is closed there is no place to say so.
+                let _ = io::stderr().write_all(line);
+            }
+        }
+    }
+
+    /// False where the reader did not take all in time.
+    fn flush(&self) -> bool {
+        let is_busy = |state: &mut State| state.is_writing || !state.waiting.is_empty();
+        !self.changed.wait_while_for(&mut self.state.lock(), is_busy, FLUSH_WITHIN).timed_out()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_drops_whole_lines_and_counts_them() {
+        let queue = Queue::default();
+        for _ in 0..QUEUE_BYTES_MAX / 1000 + 7 {
+            queue.push(&[b'x'; 1000]);
+        }
+        let state = queue.state.lock();
+        assert_eq!((state.waiting.len(), state.dropped), (QUEUE_BYTES_MAX / 1000 * 1000, 7));
+    }
+}

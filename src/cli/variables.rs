@@ -1,0 +1,56 @@
+//! Variables of the environment that look as if they were read, and are not.
+
+use outrigger::config::KEYS;
+
+use super::global::ClientOptions;
+
+const PREFIX: &str = "OUTRIGGER_";
+/// Those that commands read, without the prefix.
+const READ: [&str; 3] = ["SOCKET", "TOKEN_FILE", "LOG"];
+
+/// Logs each of them by its name. Its value may be a secret.
+pub(super) fn warn_of_unknown(options: &ClientOptions) {
+    for (name, _) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        if let Some(advice) = name.strip_prefix(PREFIX).and_then(|rest| advice(rest, options)) {
+            tracing::warn!("the variable {} has no effect; {advice}", name.escape_debug());
+        }
+    }
+}
+
+/// None where nothing is wrong with it.
+fn advice(name: &str, options: &ClientOptions) -> Option<String> {
+    // The configuration checks its own, and `lock` sets some for its command.
+    if READ.contains(&name) || name.starts_with('_') || name.starts_with("LOCK_") || is_service_link(name) {
+        return None;
+    }
+    match name {
+        // A script may keep there what it passes as the flag.
+        "ORG" => options.org.is_none().then(|| "use --org".to_owned()),
+        "NS" | "NAMESPACE" => options.ns.is_none().then(|| "use --ns".to_owned()),
+        _ => Some(key_like(name).map_or_else(
+            || {
+                format!(
+                    "there are {}, and {PREFIX}_SECTION__KEY",
+                    READ.map(|name| format!("{PREFIX}{name}")).join(", ")
+                )
+            },
+            |key| format!("did you mean {PREFIX}_{key}?"),
+        )),
+    }
+}
+
+/// The key of the configuration that it spells with other underscores, or without its section.
+fn key_like(name: &str) -> Option<String> {
+    let mut keys = KEYS.iter().map(|key| key.path.to_ascii_uppercase().replace('.', "__"));
+    keys.find(|key| key.replace('_', "") == name.replace('_', "") || key.ends_with(&format!("__{name}")))
+}
+
+/// Kubernetes sets such variables for each Service whose name begins with `outrigger`.
+fn is_service_link(name: &str) -> bool {
+    std::env::vars_os().any(|(other, _)| {
+        let service = other.to_str().and_then(|other| other.strip_prefix(PREFIX)?.strip_suffix("SERVICE_HOST"));
+        let rest = service.and_then(|service| name.strip_prefix(service));
+        rest.is_some_and(|rest| rest.starts_with("SERVICE_") || rest.starts_with("PORT"))
+    })
+}

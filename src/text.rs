@@ -1,0 +1,141 @@
+//! Text as editors and shells save it, and what pasting leaves in it. Pure.
+//!
+//! An encoding is read where the first bytes tell it. What is none of a format's syntax is not guessed at: it is named in the error.
+
+use std::borrow::Cow;
+
+/// What stands around a quoted text.
+const QUOTES: [(char, char); 7] =
+    [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’'), ('„', '“'), ('«', '»')];
+
+/// Why bytes are no text.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("line {0} is not UTF-8, but perhaps Latin-1 or Windows-1252: save it as UTF-8")]
+    NotUtf8(usize),
+    #[error("it begins as UTF-16 and does not go on so: save it as UTF-8")]
+    NotUtf16,
+    #[error("it is in UTF-32: save it as UTF-8")]
+    Utf32,
+}
+
+/// Reads UTF-8, or UTF-16 as Windows PowerShell writes it, without its byte order mark. UTF-16 that has none begins with ASCII.
+pub(crate) fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
+    match bytes {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(Error::Utf32),
+        [0xff, 0xfe, rest @ ..] | rest @ [1..0x80, 0, ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] | rest @ [0, 1..0x80, ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
+            std::str::from_utf8(rest).map(Cow::Borrowed).map_err(|why| Error::NotUtf8(line_at(rest, why.valid_up_to())))
+        }
+    }
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'static, str>, Error> {
+    let (pairs, []) = bytes.as_chunks() else { return Err(Error::NotUtf16) };
+    char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<_, _>>().map_err(|_| Error::NotUtf16)
+}
+
+/// As [`decode`], for a format of lines: where they all end in CR alone, they end in LF.
+pub(crate) fn decode_lines(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
+    let text = decode(bytes)?;
+    let inner = text.trim_end_matches('\n');
+    Ok(if inner.contains('\r') && !inner.contains('\n') { text.replace('\r', "\n").into() } else { text })
+}
+
+/// The number of the line that `offset` is in, from 1.
+pub(crate) fn line_at(bytes: &[u8], offset: usize) -> usize {
+    bytes.iter().take(offset).filter(|byte| **byte == b'\n').count() + 1
+}
+
+/// What stands between the quotes, where `text` is in quotes of any kind.
+pub(crate) fn unquoted(text: &str) -> Option<&str> {
+    QUOTES.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close))
+}
+
+/// Something that came along from a web page, a chat or a word processor, and that is hard to see.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Stray {
+    #[error("a Markdown fence (```): remove that line")]
+    Fence,
+    #[error("a no-break or other special space (U+{:04X}): remove it, or type a plain one", u32::from(*.0))]
+    Space(char),
+    #[error("an invisible character (U+{:04X}): remove it", u32::from(*.0))]
+    Invisible(char),
+    #[error("a typographic quote ({0}): type a straight one")]
+    Quote(char),
+    #[error("a carriage return (CR) without a line feed: end lines with LF or CRLF")]
+    Return,
+}
+
+impl Stray {
+    /// The first in `line`.
+    pub(crate) fn within(line: &str) -> Option<Self> {
+        if line.trim_start().starts_with("```") { Some(Self::Fence) } else { line.chars().find_map(Self::of) }
+    }
+
+    /// The first in a line of JSON or TOML, outside its strings and its comment: in those any character may be meant.
+    pub(crate) fn in_syntax(line: &str) -> Option<Self> {
+        if line.trim_start().starts_with("```") {
+            return Some(Self::Fence);
+        }
+        let (mut chars, mut open) = (line.chars(), None);
+        while let Some(next) = chars.next() {
+            match (open, next) {
+                (None, '#') => return chars.any(|c| c == '\r').then_some(Self::Return),
+                (None, '"' | '\'') => open = Some(next),
+                (None, _) if Self::of(next).is_some() => return Self::of(next),
+                (Some('"'), '\\') => _ = chars.next(),
+                (Some(quote), _) if quote == next => open = None,
+                _ => {}
+            }
+        }
+        None
+    }
+
+    fn of(c: char) -> Option<Self> {
+        match c {
+            '\r' => Some(Self::Return),
+            '\u{2018}'..='\u{201f}' | '«' | '»' => Some(Self::Quote(c)),
+            '\0'
+            | '\u{1a}'
+            | '\u{ad}'
+            | '\u{200b}'..='\u{200f}'
+            | '\u{202a}'..='\u{202e}'
+            | '\u{2060}'
+            | '\u{feff}' => Some(Self::Invisible(c)),
+            _ => (c.is_whitespace() && !c.is_ascii()).then_some(Self::Space(c)),
+        }
+    }
+}
+
+/// What to add to a parser's complaint about line `number` of `text`: nothing where no [`Stray`] is in it.
+pub(crate) fn hint(text: &str, number: usize) -> String {
+    let stray = text.lines().nth(number.saturating_sub(1)).and_then(Stray::in_syntax);
+    stray.map_or_else(String::new, |stray| format!("; that line has {stray}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encodings_are_told_by_their_first_bytes() {
+        for text in ["a = \"é🙂\"", "\u{feff}a = \"é🙂\""] {
+            let wide = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
+            for bytes in [text.into(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
+                assert_eq!(decode(&bytes).unwrap(), "a = \"é🙂\"");
+            }
+        }
+        assert_eq!(decode(b"a\ncaf\xe9"), Err(Error::NotUtf8(2)));
+        assert_eq!(decode(b"\xff\xfea\0b"), Err(Error::NotUtf16));
+        assert_eq!(decode(b"\xff\xfe\0\xd8"), Err(Error::NotUtf16));
+        assert_eq!(decode(b"\xff\xfe\0\0a\0\0\0"), Err(Error::Utf32));
+    }
+
+    #[test]
+    fn what_stands_in_strings_and_comments_is_not_blamed() {
+        assert_eq!(Stray::in_syntax("a = \"\\\"\u{a0}\" '“' # ”"), None);
+        assert_eq!(Stray::in_syntax("a = \"“\"\u{a0}"), Some(Stray::Space('\u{a0}')));
+    }
+}
