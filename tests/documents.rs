@@ -23,8 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// What examples need beside the program and a shell. An example whose tool is not installed is left out, and said so.
 const TOOLS: [&str; 4] = ["curl", "openssl", "redis-cli", "sqlite3"];
 
-/// Runs what `cargo run --quiet --example NAME -- …` would, which the tests were built with.
-const CARGO: &str = r#"cargo() { example=$4; shift 5; "$BUILT/$example" "$@"; }"#;
+/// Runs what `cargo run --example NAME -- …` would, which the tests were built with.
+const CARGO: &str = r#"cargo() { example=$3; shift 4; "$BUILT/$example" "$@"; }"#;
 
 /// A process with all that it has started, which end with it.
 struct Group(Child);
