@@ -53,11 +53,13 @@ pub(crate) fn unquoted(text: &str) -> Option<&str> {
     QUOTES.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close))
 }
 
-/// Something that came along from a web page, a chat or a word processor, and that is hard to see.
+/// Something that came along from a web page, a chat or a word processor, and that a parser does not name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Stray {
     #[error("a Markdown fence (```): remove that line")]
     Fence,
+    #[error("a comment of a kind that this format lacks: remove it")]
+    Comment,
     #[error("a no-break or other special space (U+{:04X}): remove it, or type a plain one", u32::from(*.0))]
     Space(char),
     #[error("an invisible character (U+{:04X}): remove it", u32::from(*.0))]
@@ -79,11 +81,16 @@ impl Stray {
         if line.trim_start().starts_with("```") {
             return Some(Self::Fence);
         }
+        let is_comment = |rest: &str| rest.starts_with("//") || rest.starts_with("/*");
+        if is_comment(line) {
+            return Some(Self::Comment);
+        }
         let (mut chars, mut open) = (line.chars(), None);
         while let Some(next) = chars.next() {
             match (open, next) {
                 (None, '#') => return chars.any(|c| c == '\r').then_some(Self::Return),
                 (None, '"' | '\'') => open = Some(next),
+                (None, ' ' | '\t' | ',') if is_comment(chars.as_str()) => return Some(Self::Comment),
                 (None, _) if Self::of(next).is_some() => return Self::of(next),
                 (Some('"'), '\\') => _ = chars.next(),
                 (Some(quote), _) if quote == next => open = None,
@@ -131,6 +138,14 @@ mod tests {
         assert_eq!(decode(b"\xff\xfea\0b"), Err(Error::NotUtf16));
         assert_eq!(decode(b"\xff\xfe\0\xd8"), Err(Error::NotUtf16));
         assert_eq!(decode(b"\xff\xfe\0\0a\0\0\0"), Err(Error::Utf32));
+    }
+
+    #[test]
+    fn comments_of_other_formats_are_named() {
+        for line in ["// a", "\"a\": 1, /* b */"] {
+            assert_eq!(Stray::in_syntax(line), Some(Stray::Comment));
+        }
+        assert_eq!(Stray::in_syntax("\" //\" = http://a"), None);
     }
 
     #[test]

@@ -375,6 +375,17 @@ mod tests {
     }
 
     #[test]
+    fn pem_is_read_as_windows_saves_it() {
+        let pem = "\u{feff}-----BEGIN CERTIFICATE-----\r\nYWJj\r\n-----END CERTIFICATE-----\r\n";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for saved in [Vec::from(pem), pem.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            std::fs::write(&file, saved).unwrap();
+            let read = PemFile::read("CA file", file.path(), Kept::Open).unwrap();
+            assert_eq!(read.certificates("CA file").unwrap()[0].as_ref(), b"abc");
+        }
+    }
+
+    #[test]
     fn a_secret_that_others_may_see_or_change_is_refused_by_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.key");
