@@ -4,12 +4,13 @@
 //! progress does.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
-use crate::types::{Ballot, RoundKind, Slot};
+use crate::types::{Ballot, Expiry, RoundKind, Slot};
 
 /// One reading of both clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,6 +118,103 @@ impl Clock for CorrectedClock {
     }
 }
 
+/// A span of time in nanoseconds, as many as there is room for.
+pub(crate) fn nanos(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// How far the cluster's time is ahead of the date: none, unless clocks were set (`cluster/timekeeping.rs`). In whole seconds, so
+/// that nodes come to the very same. Values expire by that time, and clients speak of dates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Lead(i64);
+
+impl Lead {
+    pub(crate) const NONE: Self = Self(0);
+    const SECOND: i64 = 1_000_000_000;
+
+    pub(crate) fn nearest(nanos: i64) -> Self {
+        Self(nanos.saturating_add(Self::SECOND / 2).div_euclid(Self::SECOND))
+    }
+
+    pub(crate) fn of_seconds(seconds: i64) -> Self {
+        Self(seconds)
+    }
+
+    pub(crate) fn seconds(self) -> i64 {
+        self.0
+    }
+
+    pub(crate) fn nanos(self) -> i64 {
+        self.0.saturating_mul(Self::SECOND)
+    }
+
+    /// The cluster's time at a date, both in nanoseconds.
+    pub(crate) fn time_at(self, date: i64) -> i64 {
+        date.saturating_add(self.nanos())
+    }
+
+    /// The reverse.
+    pub(crate) fn date_at(self, time: i64) -> i64 {
+        time.saturating_sub(self.nanos())
+    }
+
+    /// When a value expires, as clients are told.
+    pub(crate) fn shown(self, expires: Expiry) -> Expiry {
+        Expiry(self.date_at(expires.0))
+    }
+}
+
+/// The cluster's time as a node's driver last found it, counted on by the monotonic clock. Setting the system's clock does not move it.
+#[derive(Debug)]
+pub(crate) struct SteadyClock {
+    inner: Arc<dyn Clock>,
+    /// The time at which the monotonic clock showed zero.
+    origin: AtomicI64,
+    lead: AtomicI64,
+    is_in_doubt: AtomicBool,
+}
+
+impl SteadyClock {
+    /// Begins `lead` ahead of what `inner` shows.
+    pub(crate) fn new(inner: Arc<dyn Clock>, lead: Lead) -> Arc<Self> {
+        let date = inner.now();
+        let clock = Self {
+            inner,
+            origin: AtomicI64::default(),
+            lead: AtomicI64::default(),
+            is_in_doubt: AtomicBool::default(),
+        };
+        clock.set(Now { wall: lead.time_at(date.wall), ..date }, lead, true);
+        Arc::new(clock)
+    }
+
+    pub(crate) fn set(&self, time: Now, lead: Lead, is_in_doubt: bool) {
+        self.origin.store(time.wall.saturating_sub(nanos(time.monotonic)), Ordering::Relaxed);
+        self.lead.store(lead.0, Ordering::Relaxed);
+        self.is_in_doubt.store(is_in_doubt, Ordering::Release);
+    }
+
+    /// Whether this node's time may still turn out to be far from the cluster's.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.is_in_doubt.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn lead(&self) -> Lead {
+        Lead(self.lead.load(Ordering::Relaxed))
+    }
+
+    /// What it shows when the monotonic clock shows this.
+    pub(crate) fn at(&self, monotonic: Duration) -> Now {
+        Now { wall: self.origin.load(Ordering::Relaxed).saturating_add(nanos(monotonic)), monotonic }
+    }
+}
+
+impl Clock for SteadyClock {
+    fn now(&self) -> Now {
+        self.at(self.inner.now().monotonic)
+    }
+}
+
 /// What sets a clock right that others contradict: the median of `ahead`, by how many nanoseconds each of them is ahead
 /// of it, where at least `majority` of them are more than `max_skew` off in the same direction. With fewer there is no
 /// telling whose clock is wrong.
@@ -173,7 +271,7 @@ pub struct TooFarAhead {
 /// What others number at the same time may be a little higher or lower: to stay above all of it, nodes that are busy would drive
 /// each other's clocks ahead. Only what has to be exceeded is merged, and the rest is followed.
 ///
-/// Where the cluster's numbers are ahead of time, as its clocks once were, it counts on from there until time has caught up.
+/// Where the cluster's numbers are ahead of the clock that it is given, it counts on from there.
 #[derive(Debug, Clone)]
 pub struct HybridClock {
     slot: Slot,

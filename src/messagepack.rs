@@ -5,7 +5,7 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use rmp_serde::decode::ReadRefReader;
-use serde::de::{Deserialize, Deserializer, Error as _, SeqAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, SeqAccess, Visitor};
 
 /// How deep what is read may be nested. What this program writes takes less than half of it.
 const DEPTH_MAX: usize = 32;
@@ -15,6 +15,12 @@ pub(crate) const TOO_LONG: &str = "a list of more than";
 /// Reads one value; bytes after it are left alone.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     T::deserialize(&mut reader(bytes))
+}
+
+/// Reads the value behind the first one, if there is one of this type.
+pub(crate) fn decode_second<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    let mut reader = reader(bytes);
+    IgnoredAny::deserialize(&mut reader).and_then(|_| T::deserialize(&mut reader)).ok()
 }
 
 /// What [`decode`] reads with.

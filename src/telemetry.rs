@@ -57,6 +57,7 @@ metrics_table! {
     CLOCK_SKEW, Gauge, "outrigger_peer_clock_skew_seconds", "How far a peer's clock is ahead of ours, by peer.";
     CLOCK_REFUSED, Counter, "outrigger_clock_refused_total", "Messages refused because their time was more than max_skew ahead.";
     AHEAD_OF_TIME, Gauge, "outrigger_ahead_of_time_seconds", "How far the versions that the voters have come to are ahead of this node's clock; 0 where versions are times.";
+    TIME_LEAD, Gauge, "outrigger_time_lead_seconds", "How far the cluster's time is ahead of the date, or behind it; 0 unless clocks were set.";
     PEERS_REFUSED, Counter, "outrigger_peer_connections_refused_total", "Connections refused, by reason: tls, hello.";
     CERTIFICATE_EXPIRY, Gauge, "outrigger_certificate_expiry_timestamp_seconds", "When this node's certificate ends, in Unix seconds.";
     IDENTITY_OUTDATED, Gauge, "outrigger_identity_outdated", "1 while key or certificate files, as they are now, cannot be used and the former ones are.";

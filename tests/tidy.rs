@@ -35,6 +35,7 @@ const PURE: &[&str] = &[
     "src/api/access.rs",
     "src/api/http/conditions.rs",
     "src/api/limits.rs",
+    "src/cluster/timekeeping.rs",
     "src/replication/register",
     "src/replication/collection.rs",
     "src/replication/repair.rs",

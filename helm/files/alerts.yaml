@@ -133,12 +133,12 @@ groups:
           description: A clock is wrong by more than max_skew. Writes through that node fail until it is set.
           runbook: docs/operations.md#outriggerclockrefused
       - alert: OutriggerAheadOfTime
-        expr: outrigger_ahead_of_time_seconds{job="@JOB@"} > 0
+        expr: outrigger_ahead_of_time_seconds{job="@JOB@"} > 0 unless on (job) outrigger_ahead_of_time_seconds{job="@JOB@"} offset 1d > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: Versions on {{ $labels.pod }} are {{ $value | humanizeDuration }} ahead of time
-          description: The clocks of a majority were ahead once. The cluster serves; versions are not times until time has caught up.
+          description: The clocks of a majority were ahead once. The cluster serves; versions are not to be read as dates.
           runbook: docs/operations.md#outriggeraheadoftime
       - alert: OutriggerCertificateEnds
         expr: outrigger_certificate_expiry_timestamp_seconds{job="@JOB@"} - time() < 3 * 86400

@@ -84,7 +84,7 @@ impl Guest {
 impl Attempts<'_> {
     /// What to work on.
     pub(super) fn scratch(&self) -> Scratch {
-        Scratch::new(&self.rows, self.guest.time(), self.guest.config().value_bytes_max)
+        Scratch::new(&self.rows, self.guest.time(), self.guest.lead(), self.guest.config().value_bytes_max)
     }
 
     /// What to tell the client where the work on the last scratch, which is `what`, was stopped.

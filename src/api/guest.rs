@@ -25,6 +25,7 @@ use super::room::Share;
 use super::service::{Service, ServiceConfig};
 use super::turns::Queues;
 use super::watch::Watching;
+use crate::clock::Lead;
 use crate::cluster::change::VoterChange;
 use crate::cluster::status::{ClusterReport, ClusterStatus, ShardStatus};
 use crate::store::feed::{EventId, Watch};
@@ -76,6 +77,15 @@ impl Guest {
     /// The time by which values expire, in Unix nanoseconds.
     pub(super) fn time(&self) -> i64 {
         self.service.manager().time()
+    }
+
+    /// How far that time is ahead of the dates that clients send and are told.
+    pub(super) fn lead(&self) -> Lead {
+        self.service.manager().lead()
+    }
+
+    pub(super) fn is_time_in_doubt(&self) -> bool {
+        self.service.manager().is_time_in_doubt()
     }
 
     pub(super) fn monotonic(&self) -> Duration {

@@ -5,18 +5,20 @@
 //! ```
 //!
 //! Whoever waits is told by the feed when the key is deleted, and tries again. On one node one of those who wait for a lock tries at a
-//! time, in the order in which they came; between nodes chance decides. A waiter whose client has left does not get the lock.
+//! time, in the order in which they came; between nodes chance decides. A client that has left does not get the lock.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::access::Want;
 use super::command::{Address, Consistency, Get, Write};
 use super::error::{ApiError, Holder, Written};
 use super::guest::Guest;
 use super::presence::client_left;
 use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
+use crate::clock::nanos;
 use crate::store::feed::{Cut, Watch};
 use crate::store::replicator::Op;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -36,10 +38,19 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(super) struct Taken {
     /// Its key's version. Tokens of one lock only rise.
     pub(super) token: Ballot,
-    /// When another may have it.
+    /// The date from which another may have it.
     pub(super) expires: Expiry,
     /// How long after it sent its request the holder may take itself for the holder, by its own clock.
     pub(super) valid: Duration,
+}
+
+/// The time for which a lock is asked for.
+#[derive(Debug, Clone, Copy)]
+struct Lease {
+    /// By the monotonic clock.
+    since: Duration,
+    ttl: Duration,
+    expires: Expiry,
 }
 
 impl Guest {
@@ -56,8 +67,8 @@ impl Guest {
         let place = self.lock_queues().join(at);
         // Who may not wait has no turn either: it learns who has the lock.
         let _turn = self.presence().unless_left(tokio::time::timeout(left(), place.queue.lock())).await?;
-        // Without `wait` it is a write like any other, which is carried out once it was sent.
-        let has_given_up = || !wait.is_zero() && self.presence().has_left();
+        // A lock whose token reaches no client could be neither renewed nor released.
+        let has_given_up = || self.presence().has_left();
         loop {
             if has_given_up() {
                 return Err(client_left());
@@ -69,19 +80,18 @@ impl Guest {
             } else {
                 Some(self.subscribe(&at.shard, vec![at.key.to_string()], &bell)?)
             };
-            let waited = self.monotonic().saturating_sub(began);
-            let expires = self.expiry_in(ttl);
-            let change = Change::Put(holder.clone().expiring(Some(expires)));
+            let lease = self.lease(at, ttl)?;
+            let change = Change::Put(holder.clone().expiring(Some(lease.expires)));
             let mut held = match self.write_lock(at, Condition::Absent, change).await? {
                 Ok(token) if has_given_up() => return self.release_lock(at, token).await.and(Err(client_left())),
-                Ok(token) => return Ok(self.taken(token, expires, waited + ttl, ttl)),
+                Ok(token) => return Ok(self.taken(token, lease, began)),
                 Err(held) => held,
             };
-            let Some(watch) = watch else { return Err(lock_held(at, held.as_ref())) };
+            let Some(watch) = watch else { return Err(ApiError::LockHeld(self.holder(at, held.as_ref()))) };
             let freed = tokio::time::timeout(left(), self.freed(&watch, &at.key, &mut held));
             match self.presence().unless_left(freed).await? {
                 Ok(freed) => freed?,
-                Err(_) => return Err(lock_held(at, held.as_ref())),
+                Err(_) => return Err(ApiError::LockHeld(self.holder(at, held.as_ref()))),
             }
         }
     }
@@ -114,15 +124,17 @@ impl Guest {
 
     /// Has a lock expire later, for whoever shows its latest token.
     pub(super) async fn renew_lock(&self, at: &Address, token: Ballot, ttl: Duration) -> Result<Taken, ApiError> {
-        let expires = self.expiry_in(ttl);
-        let renewed = self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(expires))).await?;
-        renewed.map(|token| self.taken(token, expires, ttl, ttl)).map_err(|now| lock_lost(at, now.as_ref()))
+        let lease = self.lease(at, ttl)?;
+        let renewed = self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await?;
+        renewed
+            .map(|token| self.taken(token, lease, lease.since))
+            .map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
     }
 
     /// Lets others have a lock, for whoever shows its latest token.
     pub(super) async fn release_lock(&self, at: &Address, token: Ballot) -> Result<(), ApiError> {
         let released = self.write_lock(at, Condition::UpdIs(token), Change::Del).await?;
-        released.map(drop).map_err(|now| lock_lost(at, now.as_ref()))
+        released.map(drop).map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
     }
 
     /// The version that was written, or what is there instead.
@@ -153,30 +165,34 @@ impl Guest {
         }
     }
 
-    fn expiry_in(&self, ttl: Duration) -> Expiry {
-        Expiry(self.time().saturating_add(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX)))
+    fn lease(&self, at: &Address, ttl: Duration) -> Result<Lease, ApiError> {
+        if self.is_time_in_doubt() {
+            self.check(Want::Write(&at.shard))?;
+            let why = "since this node started, no majority has agreed on the time; `outrigger status` shows the voters and their clocks";
+            return Err(ApiError::NoQuorum(why.to_owned()));
+        }
+        Ok(Lease { since: self.monotonic(), ttl, expires: Expiry(self.time().saturating_add(nanos(ttl))) })
     }
 
-    /// `after` is how long after the request the lock expires.
-    fn taken(&self, token: Ballot, expires: Expiry, after: Duration, ttl: Duration) -> Taken {
-        // Another node's clock may be ahead, and the lock expires by that.
+    /// For a request that came at `asked`, by the monotonic clock.
+    fn taken(&self, token: Ballot, Lease { since, ttl, expires }: Lease, asked: Duration) -> Taken {
+        // A node may join whose clock is ahead, and the lock expires by that.
         let margin = self.config().max_skew.min(ttl / 2);
-        Taken { token, expires, valid: after - margin }
+        // A machine that stood still finds out only during the round how late it is.
+        let left = expires.after(self.time().max(token.nanos()));
+        let skipped = Duration::from_secs((since + ttl).saturating_sub(self.monotonic() + left).as_secs());
+        Taken {
+            token,
+            expires: self.lead().shown(expires),
+            valid: (since + ttl).saturating_sub(asked + margin + skipped),
+        }
     }
-}
 
-fn lock_held(at: &Address, held: Option<&Row>) -> ApiError {
-    ApiError::LockHeld(Box::new(holder(at, held)))
-}
-
-fn lock_lost(at: &Address, now: Option<&Row>) -> ApiError {
-    ApiError::LockLost(Box::new(holder(at, now)))
-}
-
-fn holder(at: &Address, held: Option<&Row>) -> Holder {
-    Holder {
-        lock: at.key.as_str().strip_prefix(PREFIX).unwrap_or_default().to_owned(),
-        name: held.map(|row| String::from_utf8_lossy(row.value.as_bytes()).into_owned()),
-        expires: held.and_then(|row| row.value.expires()),
+    fn holder(&self, at: &Address, held: Option<&Row>) -> Box<Holder> {
+        Box::new(Holder {
+            lock: at.key.as_str().strip_prefix(PREFIX).unwrap_or_default().to_owned(),
+            name: held.map(|row| String::from_utf8_lossy(row.value.as_bytes()).into_owned()),
+            expires: held.and_then(|row| row.value.expires()).map(|expires| self.lead().shown(expires)),
+        })
     }
 }

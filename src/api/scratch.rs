@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::edit::Edited;
 use super::error::ApiError;
+use crate::clock::Lead;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
@@ -34,23 +35,28 @@ struct Cell {
 pub(super) struct Scratch {
     /// In Unix nanoseconds. None of the rows has expired by then.
     time: i64,
+    lead: Lead,
     value_bytes_max: usize,
     cells: BTreeMap<Key, Cell>,
 }
 
 impl Scratch {
     /// Of these rows, at about `time`, in Unix nanoseconds. What is not among them has no value.
-    pub(super) fn new(rows: &BTreeMap<Key, Row>, time: i64, value_bytes_max: usize) -> Self {
+    pub(super) fn new(rows: &BTreeMap<Key, Row>, time: i64, lead: Lead, value_bytes_max: usize) -> Self {
         // Whoever said what is there may have done so by another clock.
         let ends = rows.values().filter_map(|row| row.value.expires()).map(|expires| expires.0 - 1);
         let time = ends.fold(time, i64::min);
         let cell = |row: &Row| Cell { before: Some(row.upd), now: Some(row.clone()), ..Cell::default() };
         let cells = rows.iter().map(|(key, row)| (key.clone(), cell(row))).collect();
-        Self { time, value_bytes_max, cells }
+        Self { time, lead, value_bytes_max, cells }
     }
 
     pub(super) fn time(&self) -> i64 {
         self.time
+    }
+
+    pub(super) fn lead(&self) -> Lead {
+        self.lead
     }
 
     pub(super) fn value_bytes_max(&self) -> usize {
@@ -140,7 +146,7 @@ mod tests {
 
     fn scratch(rows: &[(&str, Value)]) -> Scratch {
         let row = |(name, value): &(&str, Value)| (key(name), Row { value: value.clone(), upd: Ballot(7) });
-        Scratch::new(&rows.iter().map(row).collect(), NOW, 100)
+        Scratch::new(&rows.iter().map(row).collect(), NOW, Lead::NONE, 100)
     }
 
     #[test]

@@ -19,9 +19,11 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// What this program speaks.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: 1, max: 2 };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: 1, max: 3 };
 /// From this version on a ballot tells its kind, and a row comes with its lineage: gaps can be told (rule 17).
 pub(crate) const VERSION_WITH_GAPS: u16 = 2;
+/// From this version on a node keeps the cluster's time. Its reading follows its hello, and each batch that tells only the time.
+pub(crate) const VERSION_WITH_STEADY_TIME: u16 = 3;
 
 /// The protocol versions that a program speaks, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,6 +9,7 @@
 //!   hello        PURE: what two nodes say first, and whether they may go on
 //!   memory       PURE: what a node remembers of its peers' disks, to notice one that forgot
 //!   horizon      PURE: how far the voters' numbers have come, where that is ahead of time
+//!   timekeeping  PURE: the cluster's time, which runs on when clocks are set
 //!   gossip       chitchat over our own transport: where everyone is, whom to dial
 //!   status       the shapes that doors of a node show
 //! ```
@@ -26,3 +27,4 @@ pub mod memory;
 pub mod placement;
 mod quorums;
 pub mod status;
+pub(crate) mod timekeeping;

@@ -180,7 +180,7 @@ impl Observe for View {
             },
             scrub: *self.replicator.scrub_status().borrow(),
             unready: self.ready().err(),
-            notes: status.notes(),
+            notes: self.notes(),
             ahead_of_time_ms: status.ahead_of_time.map(|ahead| u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX)),
             refusals: self.transport.refusals().iter().map(refused).collect(),
             degraded: None,
@@ -213,7 +213,14 @@ impl Observe for View {
     }
 
     fn notes(&self) -> Vec<String> {
-        self.replicator.status().notes()
+        let mut notes = self.replicator.status().notes();
+        if let Ok(seconds @ 1..) = u64::try_from(self.manager.lead().seconds().saturating_neg()) {
+            let behind = humantime::format_duration(std::time::Duration::from_secs(seconds));
+            notes.push(format!(
+                "versions are {behind} behind the date, as clocks were set ahead; they are not to be read as dates"
+            ));
+        }
+        notes
     }
 
     fn in_step(&self) -> Vec<NodeId> {

@@ -20,7 +20,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::clock::Now;
+use crate::clock::{Now, nanos};
 use crate::store::Tombstones;
 use crate::store::digest::{Buckets, Digest, Summary};
 use crate::types::{Ballot, ShardId};
@@ -130,10 +130,6 @@ impl Schedule {
         let nanos = oldest.map_or(0, |oldest| now.wall.saturating_sub(oldest.nanos()));
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
     }
-}
-
-fn nanos(duration: Duration) -> i64 {
-    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// Old rows of all replicas, compared until each bucket has been alike on all of them once.

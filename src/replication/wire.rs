@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::register::{BundleMessage, Message, Record};
+use crate::cluster::timekeeping::Reading;
 use crate::messagepack::{self, at_most};
 use crate::store::digest::{Buckets, Digest, Fingerprint, Summary};
 use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
@@ -180,6 +181,11 @@ pub struct Malformed(String);
 /// Encodes anything of this file.
 pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
     rmp_serde::to_vec_named(message).map(Bytes::from).map_err(|error| Malformed(error.to_string()))
+}
+
+/// Puts a node's reading behind a hello or a batch. Older nodes do not look there.
+pub(crate) fn with_reading(first: &[u8], reading: Reading) -> Bytes {
+    [first, &encode(&reading).unwrap_or_default()].concat().into()
 }
 
 /// Decodes anything of this file. Names and keys are checked as they are read.

@@ -23,6 +23,7 @@ use super::queries::{Range, Snapshot};
 use super::replicator::Rejection;
 use super::schema;
 use super::shard::{Inner, Shard};
+use crate::clock::Lead;
 use crate::disk::{self, Disk, File, Kind};
 
 /// A copy is not begun where it would leave less than this free on the disk, in bytes: the shards need room to grow.
@@ -110,7 +111,7 @@ pub(super) fn copy(shard: &Inner, is_wanted: &dyn Fn() -> bool) -> Result<ShardC
         let snapshot = Snapshot::open(&from, &shard.path, i64::MIN, excerpt)?;
         Ok((!was_torn).then_some(snapshot))
     })?;
-    fill(&snapshot, &made, is_wanted).map_err(|error| match error {
+    fill(&snapshot, &made, shard.shared.lead(), is_wanted).map_err(|error| match error {
         Error::Sqlite { ref source, .. } if is_full(source) => Rejection::DiskFull(error.to_string()).into(),
         error => error,
     })?;
@@ -137,7 +138,7 @@ fn is_full(error: &rusqlite::Error) -> bool {
 }
 
 /// Copies all pages, in one read transaction, and makes the copy do without a log.
-fn fill(from: &Snapshot<'_>, to: &Named<'_>, is_wanted: &dyn Fn() -> bool) -> Result<(), Error> {
+fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() -> bool) -> Result<(), Error> {
     let failed = || Error::sqlite("copying a shard to", &to.path);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let open = || {
@@ -162,6 +163,11 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, is_wanted: &dyn Fn() -> bool) -> Re
     }
     drop(backup);
     lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
+    if lead != Lead::NONE {
+        // A backup tells dates. A difference that overflows is a real number, which the cast brings back into range.
+        let dates = "UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)";
+        conn.execute(dates, [lead.nanos()]).map_err(failed())?;
+    }
     // That was true of this node's copy, among its peers; who restores it compares it with theirs.
     schema::unmark_whole(&conn).map_err(failed())?;
     let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(failed())?;

@@ -6,6 +6,7 @@
 //! A shard counts here from the moment it is opened, or a value that expires is committed to it. The expired values of a shard
 //! that nobody has used since the start are deleted once somebody does.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::error::Error;
@@ -14,17 +15,33 @@ use super::queries;
 pub use super::queries::Expired;
 use super::replicator::Rejection;
 use super::shard::Shard;
+use crate::clock::{Lead, SteadyClock};
 use crate::types::{Ballot, Expiry, ShardId};
 
 /// How long a shard is left alone once all its expired values were named.
 const LOOK_AGAIN_NANOS: i64 = 5_000_000_000;
 
 impl Manager {
-    /// The time by which values expire on this node, in Unix nanoseconds. It never lags behind the ballots that this node knows, so what
-    /// is to live for a while lives that long also where the cluster's numbers are ahead of time.
+    /// The time by which values expire on this node, in Unix nanoseconds. In a cluster it runs on steadily when clocks are set,
+    /// and differs from the date from then on. It never lags behind the ballots that this node knows.
     #[must_use]
     pub fn time(&self) -> i64 {
         self.shared.time()
+    }
+
+    /// How far that time is ahead of the date.
+    pub(crate) fn lead(&self) -> Lead {
+        self.shared.lead()
+    }
+
+    /// Whether that time may still turn out to be far from the cluster's.
+    pub(crate) fn is_time_in_doubt(&self) -> bool {
+        self.shared.expiries.clock.read().as_ref().is_some_and(|clock| clock.is_in_doubt())
+    }
+
+    /// Values expire by this clock from now on.
+    pub(crate) fn expire_by(&self, clock: Arc<SteadyClock>) {
+        *self.shared.expiries.clock.write() = Some(clock);
     }
 
     /// Learns what sets the system's clock right, in nanoseconds, and how far ballots have come.

@@ -40,6 +40,7 @@ mod files;
 mod frames;
 mod keys;
 mod latch;
+mod lead;
 mod listing;
 mod logs;
 mod manager;

@@ -20,7 +20,7 @@ use super::replicator::Replicator;
 use super::room::{Budget, Room};
 use super::roster::Roster;
 use super::summaries::Summaries;
-use crate::clock::{Clock, HybridClock};
+use crate::clock::{Clock, HybridClock, Lead, SteadyClock};
 use crate::telemetry;
 use crate::types::{Ballot, Expiry, ShardId, Slot, Value};
 
@@ -158,8 +158,13 @@ impl Shared {
 
     /// The time by which values expire here, in Unix nanoseconds: it follows the time that ballots tell.
     pub(super) fn time(&self) -> i64 {
-        let wall = self.clock.now().wall.saturating_add(self.expiries.correction.load(Ordering::Relaxed));
+        let now = self.expiries.clock.read().as_ref().map_or_else(|| self.clock.now(), |steady| steady.now());
+        let wall = now.wall.saturating_add(self.expiries.correction.load(Ordering::Relaxed));
         wall.max(self.expiries.reached.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn lead(&self) -> Lead {
+        self.expiries.clock.read().as_ref().map_or(Lead::NONE, |steady| steady.lead())
     }
 
     pub(super) fn has_expired(&self, value: &Value) -> bool {
@@ -172,7 +177,9 @@ impl Shared {
 pub(super) struct Expiries {
     /// No value of the shard expires earlier.
     pub(super) first: Mutex<HashMap<ShardId, Expiry>>,
-    /// How far the system's clock is off, in nanoseconds.
+    /// The cluster's time. A store without a cluster goes by the system's clock.
+    pub(super) clock: RwLock<Option<Arc<SteadyClock>>>,
+    /// How far the clock is off, in nanoseconds.
     pub(super) correction: AtomicI64,
     /// The time that the latest ballot told, in Unix nanoseconds.
     pub(super) reached: AtomicI64,

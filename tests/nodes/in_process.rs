@@ -19,7 +19,7 @@ const VOTERS: [&str; 3] = ["a", "b", "c"];
 /// How long anything may take before a test calls it lost.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn config(dir: &Path, name: &str, seeds: &[String]) -> Config {
+pub(crate) fn config(dir: &Path, name: &str, seeds: &[String]) -> Config {
     let home = dir.join(name);
     std::fs::create_dir_all(&home).unwrap();
     let key = std::fs::File::options().create(true).truncate(false).write(true).mode(0o600).open(dir.join("key"));
@@ -37,11 +37,11 @@ fn config(dir: &Path, name: &str, seeds: &[String]) -> Config {
     Config::load(None, &Environment::default(), overrides).unwrap()
 }
 
-async fn ready(node: &Node) {
+pub(crate) async fn ready(node: &Node) {
     assert!(tokio::time::timeout(PATIENCE, node.member().wait_ready()).await.is_ok(), "never ready");
 }
 
-fn client(dir: &Path, name: &str) -> Client {
+pub(crate) fn client(dir: &Path, name: &str) -> Client {
     Client::builder(dir.join(name).join("s")).consistency(Consistency::Quorum).build()
 }
 
@@ -130,9 +130,19 @@ async fn a_node_is_not_ready_while_another_has_its_socket() {
 
 /// The system's clock, with a wall clock that can be set by hand.
 #[derive(Debug)]
-struct SettableClock {
+pub(crate) struct SettableClock {
     os: Arc<dyn Clock>,
     off: AtomicI64,
+}
+
+impl SettableClock {
+    pub(crate) fn off_by(seconds: i64) -> Arc<Self> {
+        Arc::new(Self { os: OsClock::shared(), off: AtomicI64::new(seconds * 1_000_000_000) })
+    }
+
+    pub(crate) fn set_off(&self, seconds: i64) {
+        self.off.store(seconds * 1_000_000_000, Ordering::Relaxed);
+    }
 }
 
 impl Clock for SettableClock {
@@ -149,7 +159,7 @@ fn problem(error: Error) -> (u16, String, Option<Written>) {
     }
 }
 
-/// Two rows of the outcome table that take a clock and a moment of the process's own: with one peer in reach, a node whose
+/// Two rows of the outcome table that take a clock and a moment of the process's own: of two nodes that start, the one whose
 /// clock is minutes ahead is rejected; while it drains it is busy, and says that nothing was written.
 async fn rejected_and_busy_over_the_socket() {
     let dir = tempfile::Builder::new().prefix("og").tempdir_in("/tmp").unwrap();
@@ -162,11 +172,12 @@ async fn rejected_and_busy_over_the_socket() {
     for node in others.iter().chain([&b]) {
         ready(node).await;
     }
-    for node in others {
+    for node in others.into_iter().chain([b]) {
         node.drain().await;
     }
-    let clock = Arc::new(SettableClock { os: OsClock::shared(), off: AtomicI64::new(600_000_000_000) });
-    let surroundings = Surroundings { clock, ..Surroundings::default() };
+    let b = Node::start(config(dir, "b", &[])).await.unwrap();
+    let seeds = [b.member().peer_addr().unwrap().to_string()];
+    let surroundings = Surroundings { clock: SettableClock::off_by(600), ..Surroundings::default() };
     let a = Node::start_in(config(dir, "a", &seeds), surroundings).await.unwrap();
     ready(&a).await;
     ready(&b).await;
@@ -176,6 +187,8 @@ async fn rejected_and_busy_over_the_socket() {
     assert_eq!((status, written), (409, Some(Written::No)), "{kind}");
     assert!(kind.contains("frame-rejected"), "{kind}");
     assert_eq!(client(dir, "b").get("new").await.unwrap(), None, "nothing was written");
+    let unsure = client(dir, "b").lock("job", "b", PATIENCE, Duration::ZERO).await.unwrap_err();
+    assert!(unsure.to_string().contains("agreed on the time"), "{unsure}");
 
     let writer = client(dir, "b");
     let draining = tokio::spawn(b.drain());

@@ -18,6 +18,7 @@ mod bench;
 mod by_hand;
 mod cli;
 mod client;
+mod clocks;
 #[path = "../common/mod.rs"]
 mod common;
 mod crash_consistency;

@@ -22,7 +22,10 @@ const ONLY_FIELDS: [&str; 2] = ["ballot", "record"];
 
 /// What a later program says where this one says `bytes`. This one must be able to read it: otherwise the seed fails.
 pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
-    let mut value = rmpv::decode::read_value(&mut &*bytes).expect("what the program says is MessagePack");
+    // A node's reading of the time may follow.
+    let mut rest = bytes;
+    let mut value = rmpv::decode::read_value(&mut rest).expect("what the program says is MessagePack");
+    let bytes = &bytes[..bytes.len() - rest.len()];
     let mut added = 0;
     add_to(&mut value, &mut added);
     if words == Words::Hello {
@@ -30,6 +33,7 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
     }
     let mut later = Vec::new();
     rmpv::encode::write_value(&mut later, &value).expect("memory takes anything");
+    later.extend(rest);
     let understood = match words {
         Words::Hello => hello(&later),
         Words::Message => understood::<Batch>(&later),

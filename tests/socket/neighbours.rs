@@ -56,11 +56,11 @@ async fn a_waiter_that_left_loses_its_place_and_one_that_only_sends_no_more_gets
 }
 
 #[tokio::test]
-async fn a_lock_is_released_whose_waiter_left_while_it_was_agreed_on() {
+async fn a_lock_is_released_whose_client_left_while_it_was_agreed_on() {
     let after = Some(Row { value: "gone".into(), upd: Ballot(7) });
     let script = Scripted::new(Decision::Accept(Outcome { verdict: Verdict::Written, before: None, after }), 0);
     let node = Node::scripted(script.clone()).await;
-    let gone = asking(&node, &format!("POST {LOCK}?wait=1m"), "gone").await;
+    let gone = asking(&node, &format!("POST {LOCK}"), "gone").await;
     until(async || script.asked.lock().len() == 1).await;
     // Not just dropped: a process that another test starts holds a copy of it for a moment.
     gone.0.into_std().unwrap().shutdown(std::net::Shutdown::Both).unwrap();

@@ -48,6 +48,7 @@ use crate::api::command::{Batch, BatchOp, Consistency};
 use crate::api::error::{ApiError, Problem, Written};
 use crate::api::guest::Guest;
 use crate::api::service::not_blind;
+use crate::clock::Lead;
 use crate::messagepack::{TOO_LONG, at_most};
 use crate::store::update::{Change, Condition, Outcome, Update};
 use crate::types::{Ballot, Expiry, Key, Value};
@@ -155,7 +156,8 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         guest.metrics().http.count_error(error.row().label);
     }
-    let results: Vec<_> = results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, is_get)).collect();
+    let results: Vec<_> =
+        results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, is_get, guest.lead())).collect();
     Ok(entries::answer(answer_format, &ResultsBody { results: Gap::default() }, results, share))
 }
 
@@ -197,12 +199,12 @@ fn checked(op: OpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
     })
 }
 
-pub(super) fn result_body(result: Result<Outcome, ApiError>, is_get: bool) -> ResultBody {
+pub(super) fn result_body(result: Result<Outcome, ApiError>, is_get: bool, lead: Lead) -> ResultBody {
     let checked = result.and_then(|outcome| check(&outcome).map(|()| outcome));
     match checked {
         Ok(Outcome { after: Some(row), .. }) if is_get => ResultBody {
             status: 200,
-            expires: row.value.expires(),
+            expires: row.value.expires().map(|expires| lead.shown(expires)),
             value: Some(Blob(row.value.into_bytes())),
             upd: Some(row.upd),
             ..Default::default()

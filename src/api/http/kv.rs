@@ -25,6 +25,7 @@ use crate::api::error::{ApiError, date};
 use crate::api::guest::Guest;
 use crate::api::list::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
 use crate::api::service::not_blind;
+use crate::clock::Lead;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::store::{Item, ListQuery};
 use crate::types::{Ballot, Expiry, Key, Org, ShardId, Value};
@@ -87,7 +88,7 @@ async fn get(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiEr
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
     let (row, share) = guest.get_to_send(Get { at, consistency, timeout }).await?;
     let row = row.ok_or(not_found)?;
-    let expires = row.value.expires();
+    let expires = row.value.expires().map(|expires| guest.lead().shown(expires));
     let mut response = match conditions.of_read(row.upd) {
         Read::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         Read::NotModified => StatusCode::NOT_MODIFIED.into_response(),
@@ -210,7 +211,7 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
     let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = &scope;
     let mut share = guest.answer_share(org);
     share.resize(listing.bytes())?;
-    let items: Vec<_> = listing.items.into_iter().map(|(_, item)| ItemBody::from(item)).collect();
+    let items: Vec<_> = listing.items.into_iter().map(|(_, item)| ItemBody::new(item, guest.lead())).collect();
     Ok(entries::answer(Format::Json, &PageBody { items: Gap::default(), next: listing.next }, items, share))
 }
 
@@ -242,9 +243,9 @@ impl Entry for ItemBody {
     }
 }
 
-impl From<Item> for ItemBody {
-    fn from(item: Item) -> Self {
-        let expires = item.value.as_ref().and_then(Value::expires);
+impl ItemBody {
+    pub(super) fn new(item: Item, lead: Lead) -> Self {
+        let expires = item.value.as_ref().and_then(Value::expires).map(|expires| lead.shown(expires));
         let value = item.value.map(|value| Blob(value.into_bytes()));
         Self { key: item.key, value, upd: item.upd, expires, reason: None }
     }
@@ -268,8 +269,8 @@ async fn stream(guest: &Guest, list: List, rows_max: Option<usize>) -> Result<Re
     let query = ListQuery { prefix: list.prefix, after: list.after, keys_only: list.keys_only };
     let mut whole = guest.whole(list.scope, query, rows_max).await?;
     // The first rows decide on the status.
-    let first = whole.next().await?;
-    let pieces = futures_util::stream::unfold(Some((Ok(first), whole, rows_max)), |state| async {
+    let (first, lead) = (whole.next().await?, guest.lead());
+    let pieces = futures_util::stream::unfold(Some((Ok(first), whole, rows_max)), move |state| async move {
         let (rows, mut whole, mut rows_left) = state?;
         let mut rows = match rows {
             Ok(rows) => rows?,
@@ -277,7 +278,7 @@ async fn stream(guest: &Guest, list: List, rows_max: Option<usize>) -> Result<Re
         };
         rows.truncate(rows_left);
         rows_left -= rows.len();
-        let piece = lines(rows);
+        let piece = lines(rows, lead);
         let state = if rows_left > 0 { Some((whole.next().await, whole, rows_left)) } else { None };
         Some((Ok(piece), state))
     });
@@ -290,11 +291,11 @@ fn last_line(error: &ApiError) -> Bytes {
     Bytes::from(line)
 }
 
-fn lines(rows: Vec<Item>) -> Bytes {
+fn lines(rows: Vec<Item>, lead: Lead) -> Bytes {
     let mut out = BytesMut::new();
     for row in rows {
         // Writing into a growing buffer cannot fail, and every key is text.
-        let _ = serde_json::to_writer((&mut out).writer(), &ItemBody::from(row));
+        let _ = serde_json::to_writer((&mut out).writer(), &ItemBody::new(row, lead));
         out.put_u8(b'\n');
     }
     out.freeze()

@@ -35,6 +35,7 @@ use crate::api::batch::check_read;
 use crate::api::command::Consistency;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
+use crate::clock::Lead;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
     TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transacted, Transaction,
@@ -164,7 +165,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
         .map(|branch| branch.iter().map(|(_, change)| *change == Change::Read).collect::<Vec<_>>());
     let transacted = guest.transact(&shard, transaction, timeout).await?;
     let is_get = if transacted.succeeded { then } else { otherwise };
-    let (frame, mut results) = told(transacted, &is_get);
+    let (frame, mut results) = told(transacted, &is_get, guest.lead());
     let mut share = guest.answer_share(&shard.org);
     let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
     // One that wrote is answered also where there is no room: what it read may be gone by now.
@@ -174,7 +175,11 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     Ok(entries::answer(answer_format, &frame, results, share))
 }
 
-fn told(Transacted { succeeded, outcomes }: Transacted, is_get: &[bool]) -> (TransactedBody, Vec<ResultBody>) {
+fn told(
+    Transacted { succeeded, outcomes }: Transacted,
+    is_get: &[bool],
+    lead: Lead,
+) -> (TransactedBody, Vec<ResultBody>) {
     let written = outcomes.iter().filter(|outcome| outcome.verdict == Verdict::Written);
     let upd = written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next();
     let mut reply_bytes = 0;
@@ -182,7 +187,7 @@ fn told(Transacted { succeeded, outcomes }: Transacted, is_get: &[bool]) -> (Tra
         let row = outcome.after.as_ref().filter(|_| *is_get);
         reply_bytes += row.map_or(0, |row| row.value.as_bytes().len());
         let fits = if row.is_some() { check_read(reply_bytes) } else { Ok(()) };
-        result_body(fits.map(|()| outcome), *is_get)
+        result_body(fits.map(|()| outcome), *is_get, lead)
     };
     (TransactedBody { succeeded, upd, results: Gap::default() }, outcomes.into_iter().zip(is_get).map(result).collect())
 }
@@ -269,7 +274,8 @@ mod tests {
         let read = |row: &Option<Row>| Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row.clone() };
         let write = Outcome { verdict: Verdict::Written, before: None, after: row(1) };
         let outcomes = vec![read(&large), write, read(&large), read(&row(1)), read(&None)];
-        let (told, results) = told(Transacted { succeeded: true, outcomes }, &[true, false, true, true, true]);
+        let (told, results) =
+            told(Transacted { succeeded: true, outcomes }, &[true, false, true, true, true], Lead::NONE);
         let statuses: Vec<_> = results.iter().map(|result| result.status).collect();
         assert_eq!((told.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));
     }

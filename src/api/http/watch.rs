@@ -46,6 +46,7 @@ use crate::api::command::Consistency;
 use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;
 use crate::api::watch::Told;
+use crate::clock::Lead;
 use crate::store::Item;
 use crate::store::feed::EventId;
 
@@ -90,7 +91,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
         let told = guest.presence().unless_left(watching.next()).await.ok()??;
         // A token may have been taken back meanwhile.
         Some(match told.and_then(|told| guest.check(Want::Read(&shard)).map(|()| told)) {
-            Ok(told) => (written(told), Some((watching, guest, shard))),
+            Ok(told) => (written(told, guest.lead()), Some((watching, guest, shard))),
             Err(error) => (vec![Piece::Text(last_words(&error))], None),
         })
     });
@@ -133,14 +134,14 @@ impl Piece {
     }
 }
 
-fn written(told: Vec<Told>) -> Vec<Piece> {
+fn written(told: Vec<Told>, lead: Lead) -> Vec<Piece> {
     let (mut out, mut pieces) = (BytesMut::new(), Vec::new());
     for told in told {
         match told {
             Told::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
             Told::SnapshotEnd(id) => event(&mut out, "snapshot-end", Some(id), &NOTHING),
             Told::Put { key, value, upd, id } => {
-                let mut item = ItemBody::from(Item { key, value: Some(value), upd });
+                let mut item = ItemBody::new(Item { key, value: Some(value), upd }, lead);
                 let large =
                     item.value().filter(|value| value.0.len() > PIECE_BYTES).map(|value| std::mem::take(&mut value.0));
                 event(&mut out, "put", id, &item);
@@ -152,7 +153,7 @@ fn written(told: Vec<Told>) -> Vec<Piece> {
                 }
             }
             Told::Del { key, upd, id, has_expired } => {
-                let mut deleted = ItemBody::from(Item { key, value: None, upd });
+                let mut deleted = ItemBody::new(Item { key, value: None, upd }, lead);
                 deleted.reason = has_expired.then_some("expired");
                 event(&mut out, "del", Some(id), &deleted);
             }
@@ -197,12 +198,12 @@ mod tests {
         let (key, upd) = (Key::parse("\"value\":\"").unwrap(), Ballot(7));
         let value = Value::from((0..=u8::MAX).cycle().take(100_000).collect::<Vec<_>>());
         let mut sent = Vec::new();
-        for piece in written(vec![Told::Put { key: key.clone(), value: value.clone(), upd, id: None }; 2]) {
+        for piece in written(vec![Told::Put { key: key.clone(), value: value.clone(), upd, id: None }; 2], Lead::NONE) {
             sent.push(piece.encoded().await.unwrap());
         }
         assert!(sent.iter().all(|piece| piece.len() < 2 * PIECE_BYTES));
         let mut whole = BytesMut::new();
-        event(&mut whole, "put", None, &ItemBody::from(Item { key, value: Some(value), upd }));
+        event(&mut whole, "put", None, &ItemBody::new(Item { key, value: Some(value), upd }, Lead::NONE));
         assert!(sent.concat() == whole.repeat(2));
     }
 }

@@ -152,7 +152,7 @@ mod tests {
 
     /// Sends these commands, one after the other; what became of each: `ok`, `queued`, or the first word of the error.
     fn told(admission: &mut Admission, commands: &[&str]) -> Vec<String> {
-        let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &|| 0 };
+        let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
         let tell = |command: &&str| match admission.admit(Words::of(command.as_bytes()).unwrap().args(), limits) {
             Ok((_, Request::Meta(Meta::Queued))) => "queued".to_owned(),
             Ok((_, Request::Exec(queue))) => format!("{} {}", queue.commands.len(), queue.is_spoilt),

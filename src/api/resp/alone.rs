@@ -138,8 +138,11 @@ impl Context {
     /// One of them, and what it took to understand it.
     fn step(&self, words: &Words, time: i64, answer: &mut impl FnMut(&Meta, &mut Reply<'_>)) -> (Step, usize) {
         let config = self.guest.config();
-        let limits =
-            Limits { key_bytes_max: config.key_bytes_max, value_bytes_max: config.value_bytes_max, clock: &|| time };
+        let limits = Limits {
+            key_bytes_max: config.key_bytes_max,
+            value_bytes_max: config.value_bytes_max,
+            clock: &|| (time, self.guest.lead()),
+        };
         let parsed = parse(words.args(), limits);
         let cost = cost::of_command(parsed.as_ref().ok().map(|(name, _)| *name), words.weight());
         let request = parsed.and_then(|(_, request)| match request {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::parse::parse_i64;
 use crate::api::error::ApiError;
+use crate::clock::Lead;
 use crate::types::{Key, Value};
 
 /// The arguments of one command, where they lie in the connection's input.
@@ -48,14 +49,18 @@ impl<'a> Args<'a> {
 pub(super) struct Limits<'a> {
     pub(super) key_bytes_max: usize,
     pub(super) value_bytes_max: usize,
-    /// Tells the time by which values expire: asked only where it matters.
-    pub(super) clock: &'a dyn Fn() -> i64,
+    /// Tells the time by which values expire, and its lead: asked only where it matters.
+    pub(super) clock: &'a dyn Fn() -> (i64, Lead),
 }
 
 impl Limits<'_> {
     /// In Unix nanoseconds.
     pub(super) fn time(&self) -> i64 {
-        (self.clock)()
+        (self.clock)().0
+    }
+
+    pub(super) fn lead(&self) -> Lead {
+        (self.clock)().1
     }
 
     pub(super) fn key(&self, bytes: &[u8]) -> Result<Key, Refusal> {

@@ -119,7 +119,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("evalsha", -3, "", NO_KEY, |a, l| Ok(Request::Eval(call::parse(a, l, Call::digest)?))),
     spec("evalsha_ro", -3, "readonly", NO_KEY, |a, l| Ok(Request::Eval(call::parse(a, l, Call::digest)?))),
     spec("script", -2, "", NO_KEY, |_, _| Err(syntax())),
-    spec("time", 1, "fast", NO_KEY, |_, l| meta(Meta::Time(l.time()))),
+    spec("time", 1, "fast", NO_KEY, |_, l| meta(Meta::Time(l.lead().date_at(l.time())))),
     spec("reset", 1, "fast", NO_KEY, |_, _| meta(Meta::Reset)),
     spec("quit", -1, "fast", NO_KEY, |_, _| meta(Meta::Quit)),
     spec("readonly", 1, "fast", NO_KEY, |_, _| meta(Meta::ReadOnly)),

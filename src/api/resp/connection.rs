@@ -336,7 +336,7 @@ impl Connection {
                 return None;
             }
             let (key_bytes_max, value_bytes_max) = (self.key_bytes_max, self.value_bytes_max);
-            let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| self.guest.time() };
+            let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (self.guest.time(), self.guest.lead()) };
             let parsed = self.admission.understand(args, is_subscribed, limits);
             let weight = bytes + args.len() * ARG_BYTES;
             self.slice.spend(cost::of_command(parsed.as_ref().ok().map(|(name, _)| *name), bytes));

@@ -42,7 +42,7 @@ pub(super) fn expiry(
     let millis = if unit == Unit::Seconds { count.checked_mul(1_000) } else { Some(count) };
     let millis = millis.ok_or_else(|| invalid(command))?;
     if since == Since::Epoch {
-        return Ok(Expiry::at_millis(millis));
+        return Ok(Expiry(limits.lead().time_at(Expiry::at_millis(millis).0)));
     }
     let now = limits.time();
     Expiry(now).millis().checked_add(millis).ok_or_else(|| invalid(command))?;
@@ -115,6 +115,6 @@ pub(super) fn expire(
 
 /// `TTL`, `PTTL`, `EXPIRETIME`, `PEXPIRETIME`
 pub(super) fn ask(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
-    let now = (since == Since::Now).then(|| limits.time());
-    Ok(Request::Read(limits.key(args.at(1))?, ReadAs::Expiry(Asked { unit, now })))
+    let since = if since == Since::Now { limits.time() } else { limits.lead().time_at(0) };
+    Ok(Request::Read(limits.key(args.at(1))?, ReadAs::Expiry(Asked { unit, since })))
 }

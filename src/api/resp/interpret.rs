@@ -59,7 +59,7 @@ pub(super) fn carry_out(
     match request {
         Request::Meta(Meta::Ping(None)) => reply.simple("PONG"),
         Request::Meta(Meta::Ping(Some(text)) | Meta::Echo(text)) => reply.bulk(text),
-        Request::Meta(Meta::Time(_)) => time(scratch.time(), reply),
+        Request::Meta(Meta::Time(_)) => time(scratch.lead().date_at(scratch.time()), reply),
         Request::Read(key, read_as) => write_value(reply, scratch.get(key).as_ref(), *read_as),
         Request::Write(key, update, answer) => {
             let outcome = scratch.update(key, update, *answer != Answer::OkOrNil);

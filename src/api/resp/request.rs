@@ -249,8 +249,8 @@ pub(super) enum Since {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Asked {
     pub(super) unit: Unit,
-    /// The node's time where what is left is asked for, in Unix nanoseconds.
-    pub(super) now: Option<i64>,
+    /// The cluster's time from which the answer counts, in nanoseconds.
+    pub(super) since: i64,
 }
 
 impl Asked {
@@ -258,7 +258,7 @@ impl Asked {
     pub(super) fn answer(self, value: Option<&Value>) -> i64 {
         let Some(value) = value else { return -2 };
         let Some(expires) = value.expires() else { return -1 };
-        let millis = self.now.map_or(expires, |now| Expiry(expires.0.saturating_sub(now))).millis().max(0);
+        let millis = Expiry(expires.0.saturating_sub(self.since)).millis().max(0);
         match self.unit {
             Unit::Millis => millis,
             Unit::Seconds => millis.saturating_add(500) / 1_000,

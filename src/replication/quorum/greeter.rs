@@ -2,6 +2,7 @@
 //! because connections are made on other tasks, and a hello must tell what is durable at that very moment.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -10,7 +11,9 @@ use crate::cluster::founding::{Founding, founding};
 use crate::cluster::hello::{self, Hello, Local, Refusal};
 use crate::cluster::membership::Membership;
 use crate::cluster::memory::{Figures, PeerMemory, Standing, self_standing};
+use crate::cluster::timekeeping::Reading;
 use crate::replication::journal::Header;
+use crate::replication::wire;
 use crate::transport;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
 
@@ -43,6 +46,8 @@ struct State {
     displaced: Option<String>,
     /// Why nobody has given this disk a slot yet, as the last one that was asked told it.
     unregistered: Option<String>,
+    /// This node's time, and what the monotonic clock showed then. None before the driver runs.
+    reading: Option<(Reading, Duration)>,
 }
 
 impl State {
@@ -96,6 +101,7 @@ impl Greeter {
             accused: None,
             displaced,
             unregistered: None,
+            reading: None,
         };
         let was_level = header.was_level(membership.epoch());
         state.go_by(membership);
@@ -106,6 +112,10 @@ impl Greeter {
     #[must_use]
     pub fn membership(&self) -> Membership {
         self.state.lock().local.membership.clone()
+    }
+
+    pub(super) fn set_reading(&self, reading: Reading, monotonic: Duration) {
+        self.state.lock().reading = Some((reading, monotonic));
     }
 
     /// Goes by this configuration from now on.
@@ -245,6 +255,7 @@ impl Greeter {
 impl transport::Greeter for Greeter {
     fn hello(&self, peer: &NodeId) -> Bytes {
         let state = self.state.lock();
+        let now = self.clock.now();
         let hello = Hello {
             versions: state.local.versions,
             cluster: state.local.cluster.clone(),
@@ -254,7 +265,7 @@ impl transport::Greeter for Greeter {
             epoch: state.local.membership.epoch(),
             voters: state.local.membership.old_voter_names(),
             replication_factor: state.local.membership.placement().replication_factor,
-            wall: self.clock.now().wall,
+            wall: now.wall,
             storage_id: state.mine.storage_id,
             run: state.mine.run,
             ceiling: state.mine.ceiling,
@@ -262,7 +273,10 @@ impl transport::Greeter for Greeter {
             is_new: state.is_new(),
             remembered: state.memory.remembered(peer),
         };
-        hello.encode()
+        match state.reading {
+            Some((reading, at)) => wire::with_reading(&hello.encode(), reading.after(now.monotonic.saturating_sub(at))),
+            None => hello.encode(),
+        }
     }
 
     fn check(&self, peer: &NodeId, hello: &[u8]) -> Result<(), String> {

@@ -11,7 +11,7 @@ use super::copies::{Copies, Holding};
 use super::greeter::Greeter;
 use super::input::Input;
 use super::parcels::{Arrivals, StrayPiece};
-use crate::clock::CorrectedClock;
+use crate::clock::SteadyClock;
 use crate::cluster::membership::Membership;
 use crate::cluster::status::ChangeStatus;
 use crate::replication::scrub::Suspects;
@@ -26,7 +26,7 @@ pub(super) type Subscribers = Arc<RwLock<Vec<Arc<dyn Subscriber>>>>;
 /// What the driver and its helpers share.
 #[derive(Clone)]
 pub(super) struct Handles {
-    pub(super) clock: Arc<CorrectedClock>,
+    pub(super) clock: Arc<SteadyClock>,
     pub(super) greeter: Arc<Greeter>,
     pub(super) manager: Arc<Manager>,
     pub(super) transport: Arc<dyn Transport>,

@@ -16,6 +16,7 @@
 //!   voters         who votes: installed at the start, changed, and compared for
 //!   forgetting     old deletions and expired values: asked of all replicas, and done here
 //!   room           looks how much room the disk has, and has files give some back
+//!   lead           writes down how far the cluster's time is from the date
 //!   scrub          reads all rows through for what was changed in the files
 //!   catching_up    rows that a peer has and this node missed; copies of shards, and keeping them level
 //!   core           the driver's own: rounds, journal, what waits for which peer
@@ -32,6 +33,7 @@ mod forgetting;
 mod greeter;
 mod handles;
 mod input;
+mod lead;
 mod parcels;
 mod room;
 mod scrub;
@@ -53,6 +55,7 @@ pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
 use self::core::Core;
 use self::core::disk::Disk;
+use self::core::time::Time;
 use self::forgetting::{collect, expire};
 pub use self::greeter::Greeter;
 use self::handles::{Handles, Subscribers};
@@ -62,7 +65,7 @@ pub use self::voters::installed::{Installed, StartError};
 use self::voters::{changing, scan};
 use super::journal::{Journal, JournalWriter, Recovered, WriterEvent};
 use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig};
-use crate::clock::{Clock, CorrectedClock, HybridClock, Now};
+use crate::clock::{Clock, HybridClock, SteadyClock};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
@@ -131,12 +134,15 @@ impl QuorumReplicator {
         // One that is no member proposes nothing, under whichever number.
         let slot = greeter.slot().unwrap_or_default();
         let ceiling = recovered.restored.ceiling;
+        let (lead, leads) = watch::channel(crate::blocking::timed(|| manager.saved_lead()).await);
+        let (system, clock) = (clock.clone(), SteadyClock::new(clock, *leads.borrow()));
+        let time = Time::new(system, lead, config.max_skew);
+        manager.expire_by(clock.clone());
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
 
         manager.keep_roster().await?;
         room::keep_margin(manager.clone(), journal.segment_bytes()).await;
-        let clock = CorrectedClock::new(clock);
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (writer_events, written) = mpsc::unbounded_channel();
         let writer = JournalWriter::spawn(journal, clock.clone(), writer_events)?;
@@ -202,7 +208,7 @@ impl QuorumReplicator {
         let helpers = handles.clone();
         copying::begin(&handles).await;
         let (grace, unused_drop_after, scrubbing) = (config.tombstone_grace, config.unused_drop_after, config.scrub);
-        let mut core = Core::new(config, installed, handles, acceptor, proposer, Disk::new(writer));
+        let mut core = Core::new(config, installed, handles, acceptor, proposer, Disk::new(writer), time);
         core.recover(chosen, open);
         for shard in mending::torn_at_start(&restored, &helpers.manager).await {
             core.recover_torn(clock.now(), &shard);
@@ -220,12 +226,13 @@ impl QuorumReplicator {
         helping.spawn(scrub::run(helpers.clone(), scrubbing, scrub_orders, scrub_shown));
         helping.spawn(expire::delete_expired(helpers.clone()));
         helping.spawn(lost::regain_lost(helpers.clone()));
+        helping.spawn(lead::save(helpers.manager.clone(), leads));
         helping.spawn(room::look(helpers.manager.clone()));
         helping.spawn(room::shrink(helpers.manager.clone()));
         helping.spawn(collect::collect(helpers, grace));
         core.bar_at_start(damage);
         shown.send_replace(core.status());
-        let driver = Driver { core, clock, inbox, events, written, shown };
+        let driver = Driver { core, inbox, events, written, shown };
         tokio::spawn(async move {
             driver.run().await;
             // They end with it.
@@ -431,7 +438,6 @@ async fn restore(core: &mut Core, manager: &Manager, outbox: Vec<(Address, Local
 
 struct Driver {
     core: Core,
-    clock: Arc<CorrectedClock>,
     inbox: mpsc::Receiver<Input>,
     events: mpsc::Receiver<Event>,
     written: mpsc::UnboundedReceiver<WriterEvent>,
@@ -447,23 +453,23 @@ impl Driver {
         while !self.core.is_finished() {
             tokio::select! {
                 Some(event) = self.written.recv() => {
-                    let now = self.now();
+                    let now = self.core.now();
                     self.core.on_writer(now, event);
                 }
                 Some(event) = self.events.recv() => {
-                    let now = self.now();
+                    let now = self.core.now();
                     self.core.on_event(now, event);
                 }
                 Some(input) = self.inbox.recv() => {
-                    let now = self.now();
+                    let now = self.core.now();
                     self.core.on_input(now, input);
                 }
                 _ = tick.tick(), if self.core.is_busy() => {
-                    let now = self.now();
+                    let now = self.core.now();
                     self.core.on_tick(now);
                 }
                 _ = slow_tick.tick() => {
-                    let now = self.now();
+                    let now = self.core.now();
                     self.core.on_slow_tick(now, self.inbox.len() + self.events.len());
                     self.shown.send_replace(self.core.status());
                 }
@@ -479,7 +485,7 @@ impl Driver {
                     break;
                 }
             }
-            let now = self.now();
+            let now = self.core.now();
             self.core.pump(now);
             if self.core.take_news() {
                 self.shown.send_replace(self.core.status());
@@ -488,7 +494,8 @@ impl Driver {
         // What still comes is refused, not left without an answer, which would mean "unknown".
         self.inbox.close();
         while let Ok(input) = self.inbox.try_recv() {
-            self.core.on_input(self.clock.now(), input);
+            let now = self.core.now();
+            self.core.on_input(now, input);
         }
         // Ending the journal's thread waits for the disk; but not for room on a full one, once nobody listens.
         let Self { core, written, .. } = self;
@@ -496,24 +503,19 @@ impl Driver {
         let _ = crate::blocking::spawn(move || core.finish()).await;
     }
 
-    fn now(&mut self) -> Now {
-        let now = self.clock.now();
-        self.core.check_time(now)
-    }
-
     /// What arrived meanwhile shares the batches that go out next. False where there was nothing.
     fn take_what_waits(&mut self) -> bool {
         let mut any = false;
         while let Ok(event) = self.written.try_recv() {
             any = true;
-            let now = self.now();
+            let now = self.core.now();
             self.core.on_writer(now, event);
         }
         for _ in 0..TAKEN_AT_ONCE {
             // Each has a time of its own: what came before it may have set the clock right.
-            let now = self.now();
+            let now = self.core.now();
             let event = self.events.try_recv().map(|event| self.core.on_event(now, event));
-            let now = self.now();
+            let now = self.core.now();
             let input = self.inbox.try_recv().map(|input| self.core.on_input(now, input));
             if event.is_err() && input.is_err() {
                 break;

@@ -112,8 +112,7 @@ impl QuorumStatus {
         let whole = |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
         let ahead = self.ahead_of_time.map(|ahead| {
             format!(
-                "versions are {} ahead of time, as the clocks of a majority once were; they are not to be read as times until \
-                 time has caught up",
+                "versions are {} ahead of time, as the clocks of a majority once were; they are not to be read as dates",
                 whole(ahead)
             )
         });

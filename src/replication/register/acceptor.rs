@@ -13,7 +13,7 @@ use super::message::{Address, Body, Message, Refusal};
 use super::record::{LocalWrite, Record, Vote};
 use super::rules::{self, BrokenRule};
 use super::sealed::{Durable, Lsn, Sealed};
-use crate::clock::Now;
+use crate::clock::{Now, nanos};
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, KeyMap, ShardId};
 use lineages::Lineages;
@@ -596,7 +596,3 @@ impl Acceptor {
 
 #[cfg(test)]
 mod tests;
-
-fn nanos(duration: Duration) -> i64 {
-    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
-}

@@ -70,7 +70,8 @@ impl Desk<'_> {
         }
         self.check(words.args())?;
         let (time, value_bytes_max) = (self.scratch.time(), self.scratch.value_bytes_max());
-        let limits = Limits { key_bytes_max: self.key_bytes_max, value_bytes_max, clock: &|| time };
+        let limits =
+            Limits { key_bytes_max: self.key_bytes_max, value_bytes_max, clock: &|| (time, self.scratch.lead()) };
         let (_, request) = parse(words.args(), limits)?;
         match request.keys().into_iter().find(|key| !self.keys.contains(key)) {
             None => Ok(request),

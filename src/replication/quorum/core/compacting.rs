@@ -25,7 +25,7 @@ impl Core {
             }
         }
         self.disk.needs_mark = self.handles.manager.has_met_expiring();
-        self.disk.append(&mut self.acceptor, || kept, now);
+        self.disk.append(&mut self.acceptor, kept, Some(now).filter(|_| !self.handles.clock.is_in_doubt()));
     }
 
     fn to_carry(&self) -> BTreeSet<ShardId> {

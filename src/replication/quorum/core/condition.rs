@@ -43,8 +43,8 @@ impl Core {
             outbox: self.outbox_status(self.handles.clock.now()),
             forwarded: self.metrics.forwarded,
             ceiling: self.acceptor.ceiling(),
-            clock_correction_us: self.handles.clock.correction() / 1_000,
-            ahead_of_time: self.ahead_of_time,
+            clock_correction_us: self.time.date.correction() / 1_000,
+            ahead_of_time: self.time.ahead_of_date(),
             overshoot: self.proposer.overshoot(self.handles.clock.now()),
         }
     }

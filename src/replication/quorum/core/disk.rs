@@ -113,14 +113,16 @@ impl Disk {
         self.compaction = Compaction::Due;
     }
 
-    /// Submits what the acceptor wants written, unless a batch is in flight already; `outbox` is all else that a new segment
-    /// has to repeat.
-    pub(super) fn append(&mut self, acceptor: &mut Acceptor, outbox: impl FnOnce() -> Vec<Entry>, now: Now) {
+    /// Submits what the acceptor wants written, unless a batch is in flight already; `kept` is all else that a new segment
+    /// has to repeat. The ceiling moves on with it where the time is known.
+    pub(super) fn append(&mut self, acceptor: &mut Acceptor, kept: Vec<Entry>, now: Option<Now>) {
         let rotate = self.compaction == Compaction::Due;
         if self.in_flight || !(acceptor.has_entries() || rotate) {
             return;
         }
-        acceptor.extend_ceiling(now);
+        if let Some(now) = now {
+            acceptor.extend_ceiling(now);
+        }
         let (mut entries, lsn) = acceptor.take_entries();
         let is_mark_due = if self.is_marked { rotate } else { self.needs_mark };
         if is_mark_due {
@@ -132,7 +134,7 @@ impl Disk {
             self.compaction = Compaction::Running;
             entries.push(Entry::Ceiling(acceptor.ceiling()));
             entries.extend(acceptor.kept_entries());
-            entries.extend(outbox());
+            entries.extend(kept);
         }
         self.in_flight = self.journal.submit(Submission::Append { entries, lsn, rotate });
     }
@@ -263,7 +265,7 @@ mod tests {
         let mut acceptor = Acceptor::new(AcceptorConfig::default(), restored);
         let now = Now { wall: 0, monotonic: Duration::ZERO };
         assert_eq!(disk.on_durable(now, None, COMPACT_AT_SEGMENTS), None);
-        disk.append(&mut acceptor, || vec![own], now);
+        disk.append(&mut acceptor, vec![own], Some(now));
         let Some(WriterEvent::Durable { rotated_at: Some(at), .. }) = written.recv().await else { panic!() };
         disk.on_synced(now, at, Ok(()));
         drop(disk);
@@ -286,7 +288,7 @@ mod tests {
         let mut acceptor = Acceptor::new(AcceptorConfig::default(), Restored::default());
         let at = |seconds| Now { wall: 0, monotonic: Duration::from_secs(seconds) };
         assert_eq!(disk.on_durable(at(0), None, COMPACT_AT_SEGMENTS), None);
-        disk.append(&mut acceptor, Vec::new, at(0));
+        disk.append(&mut acceptor, Vec::new(), Some(at(0)));
         assert_eq!(disk.on_durable(at(0), Some(7), COMPACT_AT_SEGMENTS), Some(7));
         for round in 1..4 {
             disk.on_synced(at(round * 20), 7, Err(store::Error::Timeout));

@@ -14,7 +14,7 @@ use crate::replication::register::BrokenRule;
 use crate::types::{NodeId, Slot, StorageId};
 
 impl Core {
-    pub(super) fn on_up(&mut self, now: Now, node: &NodeId, hello: &[u8]) {
+    pub(super) fn on_up(&mut self, node: &NodeId, said: &[u8]) {
         if let Some(accused) = self.handles.greeter.accused() {
             self.bar(accused);
         }
@@ -24,10 +24,13 @@ impl Core {
         // Of the disk that was there, if another is now.
         self.note_votes();
         // The transport has decoded it before it said that the peer is there.
-        let Ok(hello) = Hello::decode(hello) else { return };
+        let Ok(hello) = Hello::decode(said) else { return };
         self.connected.insert(node.clone(), hello.storage_id);
         self.handles.greeter.met(node, hello.storage_id, hello.is_new);
         self.torn.meet(node, hello.versions);
+        self.time.meet(node, hello.versions);
+        self.hear_reading(node, said);
+        let now = self.now();
         self.configuration.reconnected(node);
         self.see_epoch(now, node, hello.epoch);
         if hello.slot.is_none() {
@@ -49,7 +52,7 @@ impl Core {
         let Some(peer) = self.peers.get_mut(&index) else { return };
         peer.storage_id = Some(disk);
         if let Some(wall) = wall {
-            peer.hear_time(now, wall, 0);
+            peer.hear_date(self.time.date.at(now.monotonic), wall, 0);
         }
         peer.not_compared();
         peer.link = match (standing, memories) {
@@ -64,8 +67,8 @@ impl Core {
         if peer.link != Link::Forgot {
             self.catch_up(index, node.clone());
         }
-        self.correct_time(now);
-        self.look_at_horizon(now);
+        self.correct_date(now);
+        self.keep_time();
         self.update_reachable();
     }
 
@@ -178,7 +181,8 @@ impl Core {
     }
 
     pub(super) fn stamp(&self, now: Now) -> Stamp {
-        Stamp { epoch: self.membership().epoch(), wall: now.wall, correction: self.handles.clock.correction() }
+        let date = &self.time.date;
+        Stamp { epoch: self.membership().epoch(), wall: date.at(now.monotonic).wall, correction: date.correction() }
     }
 
     /// The slot of the member that is connected as `node`.

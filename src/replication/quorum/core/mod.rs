@@ -10,6 +10,7 @@ mod compacting;
 mod comparing;
 mod condition;
 mod configuration;
+mod date;
 pub(super) mod disk;
 mod floors;
 mod gaps;
@@ -23,7 +24,7 @@ mod room;
 mod settling;
 mod stale;
 mod tasks;
-mod time;
+pub(super) mod time;
 mod transactions;
 mod votes;
 
@@ -40,10 +41,10 @@ use self::homes::{Contended, Forwarded};
 use self::peers::{Link, Peer};
 use self::settling::Settling;
 use self::tasks::{Parked, Task};
+use self::time::Time;
 use super::handles::Handles;
 use super::{Input, Installed, QuorumConfig};
 use crate::clock::{Clock, Now};
-use crate::cluster::horizon::Horizon;
 use crate::replication::journal::WriterEvent;
 use crate::replication::outbox::Outbox;
 use crate::replication::register::{
@@ -143,11 +144,7 @@ pub(super) struct Core {
     is_retiring: bool,
     retired: Vec<oneshot::Sender<()>>,
     closing: Option<oneshot::Sender<()>>,
-    /// Wall clock less monotonic clock, when last looked at, in nanoseconds.
-    wall_offset: Option<i64>,
-    horizon: Horizon,
-    /// How far what the voters have come to is ahead of this node's clock, where that is more than they reserve.
-    ahead_of_time: Option<Duration>,
+    time: Time,
     /// Whether it can serve may have changed since that was last shown.
     has_news: bool,
     metrics: metrics::CoreMetrics,
@@ -161,6 +158,7 @@ impl Core {
         acceptor: Acceptor,
         proposer: Proposer,
         disk: Disk,
+        time: Time,
     ) -> Self {
         let Installed { membership, row } = installed;
         let others = membership.members().iter().filter(|member| member.node != config.node);
@@ -201,9 +199,7 @@ impl Core {
             is_retiring: false,
             retired: Vec::new(),
             closing: None,
-            wall_offset: None,
-            horizon: Horizon::default(),
-            ahead_of_time: None,
+            time,
             has_news: false,
             metrics: metrics::CoreMetrics::default(),
             config,
@@ -225,7 +221,7 @@ impl Core {
         }
         self.let_votes_go(self.handles.clock.now());
         self.remember_lost();
-        self.look_at_horizon(self.handles.clock.now());
+        self.keep_time();
         self.see_whether_level();
         self.update_reachable();
     }
@@ -309,13 +305,14 @@ impl Core {
 
     pub(super) fn on_event(&mut self, now: Now, event: Event) {
         match event {
-            Event::Up { node, hello } => self.on_up(now, &node, &hello),
+            Event::Up { node, hello } => self.on_up(&node, &hello),
             Event::Down { node, reason } => {
                 let index = self.index(&node);
                 self.connected.remove(&node);
                 self.handles.greeter.lost(&node);
                 self.handles.arrivals.forget(&node);
                 self.torn.lose(&node);
+                self.time.lose(&node);
                 tracing::debug!(peer = %node, reason, "peer lost");
                 let Some(index) = index else { return };
                 self.note_votes();
@@ -325,10 +322,18 @@ impl Core {
                 self.home_lost(now, index);
                 self.update_reachable();
             }
-            Event::Message { node, message } => match (wire::decode::<Batch>(&message), self.index(&node)) {
-                (Ok(batch), Some(from)) => self.on_batch(now, from, batch),
-                (Ok(batch), None) => self.on_guest(now, &node, batch),
-                (Err(malformed), _) => {
+            Event::Message { node, message } => match wire::decode::<Batch>(&message) {
+                Ok(batch) => {
+                    let is_empty = batch.messages.is_empty() && batch.bundles.is_empty();
+                    match self.index(&node) {
+                        Some(from) => self.on_batch(now, from, batch),
+                        None => self.on_guest(now, &node, batch),
+                    }
+                    if is_empty {
+                        self.hear_reading(&node, &message);
+                    }
+                }
+                Err(malformed) => {
                     self.metrics.malformed.increment(1);
                     tracing::warn!(peer = %node, %malformed, "a batch was dropped");
                 }
@@ -382,7 +387,6 @@ impl Core {
     /// What is done a few times a second, busy or not.
     pub(super) fn on_slow_tick(&mut self, now: Now, waiting: usize) {
         self.on_tick(now);
-        self.handles.manager.set_time(self.handles.clock.correction(), self.proposer.reached());
         let overdue: Vec<OpId> = self.clients.overdue(now.monotonic);
         for id in overdue {
             self.decide(now, id, Decision::Timeout, Ballot::ZERO);
@@ -396,13 +400,10 @@ impl Core {
         }
         self.acceptor.hasten();
         self.acceptor.on_slow_tick(now);
-        let stamp = self.stamp(now);
-        for peer in self.peers.values_mut() {
-            peer.unblock();
-            peer.tell_time(now.monotonic, stamp, &*self.handles.transport);
-        }
+        self.peers.values_mut().for_each(Peer::unblock);
         self.note_votes();
-        self.look_at_horizon(now);
+        self.correct_date(now);
+        self.keep_time();
         self.see_to_room(now);
         for (shard, failure) in self.handles.manager.failures() {
             self.given_up(&shard, &failure);
@@ -528,10 +529,10 @@ impl Core {
 
     fn on_batch(&mut self, now: Now, from: usize, batch: Batch) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.hear_time(now, batch.wall, batch.correction);
+            peer.hear_date(self.time.date.at(now.monotonic), batch.wall, batch.correction);
             peer.epoch = batch.epoch;
         }
-        self.correct_time(now);
+        self.correct_date(now);
         if batch.epoch != self.membership().epoch() {
             return self.on_other_epoch(now, from, batch);
         }

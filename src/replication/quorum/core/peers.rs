@@ -28,11 +28,8 @@ const UNTOLD_BUNDLES_BYTES_MAX: usize = 2 * PARCEL_BYTES_MIN;
 /// is in it.
 const COMMITS_HELD_MAX: Duration = Duration::from_millis(2);
 
-/// How often each peer is told the time, however idle the cluster is.
-const TELL_TIME_EVERY: Duration = Duration::from_secs(1);
-
 /// How long it counts what a peer's clock showed. It may have been set since.
-const TIME_IS_GOOD_FOR: Duration = Duration::from_secs(5);
+pub(super) const TIME_IS_GOOD_FOR: Duration = Duration::from_secs(5);
 
 /// One other replica.
 #[derive(Debug)]
@@ -60,8 +57,6 @@ pub(super) struct Peer {
     pub(super) system_skew: Option<i64>,
     /// When it last told its time, on this node's monotonic clock.
     told_time: Duration,
-    /// When it was last told ours.
-    was_told_time: Duration,
     /// It leaves, or is silent in the gossip: nothing is forwarded to it, which it might not come to.
     pub(super) is_leaving: bool,
     /// Until when its disk counts as full.
@@ -111,7 +106,6 @@ impl Peer {
             skew: None,
             system_skew: None,
             told_time: Duration::ZERO,
-            was_told_time: Duration::ZERO,
             is_leaving: false,
             full_until: None,
             outbox: Vec::new(),
@@ -144,7 +138,7 @@ impl Peer {
     }
 
     /// Learns what its clock shows at this moment; as for [`Peer::set_skew`].
-    pub(super) fn hear_time(&mut self, now: Now, wall: i64, correction: i64) {
+    pub(super) fn hear_date(&mut self, now: Now, wall: i64, correction: i64) {
         self.told_time = now.monotonic;
         self.set_skew(wall.saturating_sub(now.wall), correction);
     }
@@ -152,18 +146,6 @@ impl Peer {
     /// How far its system's clock is ahead of ours, if it said so lately.
     pub(super) fn system_skew_now(&self, now: Duration) -> Option<i64> {
         self.system_skew.filter(|_| now.saturating_sub(self.told_time) <= TIME_IS_GOOD_FOR)
-    }
-
-    /// Tells it this node's time, where it was not told for a while.
-    pub(super) fn tell_time(&mut self, now: Duration, stamp: Stamp, transport: &dyn Transport) {
-        if !self.is_live() || now.saturating_sub(self.was_told_time) < TELL_TIME_EVERY {
-            return;
-        }
-        self.was_told_time = now;
-        if let Ok(bytes) = wire::encode(&stamp.batch(Vec::new())) {
-            // Where its queue is full it is told the time by what is in there.
-            let _ = transport.send(&self.node, bytes);
-        }
     }
 
     pub(super) fn down(&mut self) {
@@ -346,7 +328,7 @@ mod tests {
     fn a_clock_that_was_told_long_ago_does_not_count() {
         let mut peer = Peer::new(NodeId::parse("b").unwrap());
         let at = |seconds| Now { wall: 0, monotonic: Duration::from_secs(seconds) };
-        peer.hear_time(at(100), 3_600, 0);
+        peer.hear_date(at(100), 3_600, 0);
         assert_eq!(peer.system_skew_now(at(105).monotonic), Some(3_600));
         assert_eq!(peer.system_skew_now(at(106).monotonic), None, "it may have been set since");
     }

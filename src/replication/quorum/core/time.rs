@@ -1,90 +1,142 @@
-//! Keeping a broken clock from doing harm to its own node (rule 11). A node whose clock ran ahead would push its durable
-//! ceiling there, and be of no use to anybody until real time came by, restarts included. So time goes on as before where
-//! a clock is set while the node runs, until more of the others agree with the new reading than with the old; and a clock
-//! that a majority of the voters contradicts by more than `max_skew` is corrected by theirs. Where a majority went by a wrong
-//! clock all the same, the cluster goes on from the numbers that it came to (`cluster/horizon.rs`).
+//! Keeping the cluster's time (rule 11): what is heard of the others' goes to `cluster/timekeeping.rs`, and what that makes of it
+//! to the clock of ballots, the store and the peers.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::Core;
-use crate::clock::{Clock, Now, correction, is_correction_obsolete, is_system_clock_right};
-use crate::cluster::horizon::Known;
-use crate::cluster::membership::{Member, majority};
-use crate::replication::quorum::QuorumConfig;
-use crate::replication::quorum::core::peers::Peer;
-use crate::types::Ballot;
+use tokio::sync::watch;
 
-/// A wall clock that moved this much against the monotonic one has been set, by whatever.
-const JUMP: Duration = Duration::from_secs(1);
+use super::Core;
+use super::date::Date;
+use super::peers::{Peer, TIME_IS_GOOD_FOR};
+use crate::clock::{Clock, Lead, Now, nanos};
+use crate::cluster::hello::{VERSION_WITH_STEADY_TIME, Versions};
+use crate::cluster::horizon::{Horizon, Known};
+use crate::cluster::membership::{Member, majority};
+use crate::cluster::timekeeping::{Reading, Seen, Timekeeper};
+use crate::messagepack;
+use crate::replication::wire;
+use crate::types::{Ballot, NodeId};
+
+/// How often each peer is told the time, however idle the cluster is.
+const TELL_EVERY: Duration = Duration::from_secs(1);
+
+/// What the driver knows of time.
+pub(in crate::replication::quorum) struct Time {
+    pub(super) date: Date,
+    keeper: Timekeeper,
+    horizon: Horizon,
+    /// The last reading of each node that is connected, and when it came.
+    heard: BTreeMap<NodeId, (Reading, Duration)>,
+    /// The connected nodes that go by the date.
+    older: BTreeSet<NodeId>,
+    /// What the peers were told last, and when.
+    told: Option<(Reading, Duration)>,
+    /// For the task that writes it down.
+    lead: watch::Sender<Lead>,
+    ahead_of_date: Option<Duration>,
+}
+
+impl Time {
+    pub(in crate::replication::quorum) fn new(
+        system: Arc<dyn Clock>,
+        lead: watch::Sender<Lead>,
+        max_skew: Duration,
+    ) -> Self {
+        let date = Date::new(system);
+        let keeper = Timekeeper::new(date.now(), *lead.borrow(), max_skew);
+        let (horizon, heard, older) = Default::default();
+        Self { date, keeper, horizon, heard, older, told: None, lead, ahead_of_date: None }
+    }
+
+    pub(super) fn meet(&mut self, node: &NodeId, versions: Versions) {
+        self.lose(node);
+        // The hello that it got may have had no reading.
+        self.told = None;
+        if versions.max < VERSION_WITH_STEADY_TIME {
+            self.older.insert(node.clone());
+        }
+    }
+
+    pub(super) fn lose(&mut self, node: &NodeId) {
+        self.heard.remove(node);
+        self.older.remove(node);
+    }
+
+    /// How far new versions are ahead of the date, where that is more than clocks may differ.
+    pub(super) fn ahead_of_date(&self) -> Option<Duration> {
+        self.ahead_of_date
+    }
+}
 
 impl Core {
-    /// Notices that the wall clock was set, and goes on as if it had not been: whether it was set right or wrong is for
-    /// the others to say. Cheap: called before everything. Returns the time to go by.
-    pub(in crate::replication::quorum) fn check_time(&mut self, now: Now) -> Now {
-        let offset = now.wall.saturating_sub(i64::try_from(now.monotonic.as_nanos()).unwrap_or(i64::MAX));
-        let moved = offset.saturating_sub(*self.wall_offset.get_or_insert(offset));
-        if Duration::from_nanos(moved.unsigned_abs()) < JUMP {
-            return now;
-        }
-        let seconds = moved / 1_000_000_000;
-        tracing::warn!(seconds, "this machine's clock was set");
-        if self.peers.is_empty() {
-            // Alone there is nobody to say so.
-            self.wall_offset = Some(offset);
-            return now;
-        }
-        self.handles.clock.correct(moved.saturating_neg());
-        self.handles.clock.now()
-    }
-
-    /// Believes a majority rather than its own clock, and its own clock again where others agree with it. Others are judged by
-    /// their systems' clocks, not by what they correct them to: else nodes that were wrong together would stay so together.
-    pub(super) fn correct_time(&mut self, now: Now) {
-        let QuorumConfig { max_skew, .. } = self.config;
-        let voters = self.peers.iter().filter(|(slot, _)| self.membership().is_voter(**slot));
-        let skews: Vec<i64> = voters.filter_map(|(_, peer)| peer.system_skew_now(now.monotonic)).collect();
-        let quorum = majority(self.membership().voters().count());
-        let is_voter = self.me.is_some_and(|me| self.membership().is_voter(me));
-        let corrected = self.handles.clock.correction();
-        if is_system_clock_right(&skews, corrected, is_voter, quorum, max_skew) {
-            self.believe_own_clock("a majority agrees with this machine's clock as it is now; it is believed again");
-        } else if let Some(by) = correction(&skews, quorum, max_skew) {
-            self.shift_time(by);
-            let seconds = self.handles.clock.correction() / 1_000_000_000;
-            tracing::warn!(
-                seconds,
-                "this machine's clock is wrong by what a majority says; it is corrected here meanwhile"
-            );
-        } else if is_correction_obsolete(&skews, corrected, max_skew) {
-            self.believe_own_clock("others agree with this machine's clock as it is now; it is believed again");
+    /// Takes the reading that follows a hello or an empty batch.
+    pub(super) fn hear_reading(&mut self, node: &NodeId, said: &[u8]) {
+        let Some(reading) = messagepack::decode_second::<Reading>(said) else { return };
+        // Read after it came: by an earlier look the sender would seem ahead.
+        let before = self.time.heard.insert(node.clone(), (reading, self.time.date.now().monotonic));
+        if before.is_none_or(|(before, _)| is_news(before, reading)) {
+            self.keep_time();
         }
     }
 
-    fn believe_own_clock(&mut self, why: &'static str) {
-        let corrected = self.handles.clock.correction();
-        if corrected != 0 {
-            self.shift_time(corrected.saturating_neg());
-            tracing::warn!("{why}");
+    pub(super) fn on_date_set(&mut self, by: i64) {
+        self.time.keeper.on_date_set(by);
+        self.keep_time();
+    }
+
+    /// Finds the cluster's time anew, and has everything go by it.
+    pub(super) fn keep_time(&mut self) {
+        let date = self.time.date.now();
+        let horizon = self.look_at_horizon(date);
+        let seen = self.seen(date, horizon);
+        let now = self.time.keeper.look(date, &seen);
+        let reading = self.time.keeper.reading(date);
+        self.handles.clock.set(now, reading.lead, !reading.is_agreed && !seen.has_older);
+        self.handles.greeter.set_reading(reading, now.monotonic);
+        // Other nodes propose for one whose disk alone is ahead, so its values expire by their ballots.
+        let is_ahead = self.proposer.overshoot(now).is_some();
+        self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { self.proposer.reached() });
+        self.show_lead(reading.lead, seen.horizon.saturating_sub(date.wall));
+        if self.time.told.is_none_or(|(told, at)| is_news(told, reading) || now.monotonic >= at + TELL_EVERY) {
+            self.tell_time();
         }
     }
 
-    /// Goes on by a clock that is ahead by so many nanoseconds, on purpose.
-    fn shift_time(&mut self, by: i64) {
-        self.handles.clock.correct(by);
-        if let Some(offset) = &mut self.wall_offset {
-            *offset = offset.saturating_add(by);
+    fn seen(&self, now: Now, horizon: Ballot) -> Seen {
+        let is_voter = |slot: Option<usize>| slot.is_some_and(|slot| self.membership().is_voter(slot));
+        let mut seen = Seen {
+            is_voter: is_voter(self.me),
+            majority: majority(self.membership().voters().count()),
+            // Ceilings are reserved ahead of time.
+            horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
+            has_older: !self.time.older.is_empty(),
+            ..Seen::default()
+        };
+        for (node, (reading, at)) in &self.time.heard {
+            let passed = now.monotonic.saturating_sub(*at);
+            let list = if is_voter(self.index(node)) { &mut seen.voters } else { &mut seen.observers };
+            list.extend((passed <= TIME_IS_GOOD_FOR).then(|| reading.after(passed)));
         }
-        // This node's clock went ahead: everybody's is that much less ahead of it.
-        for peer in self.peers.values_mut() {
-            if let (Some(skew), Some(system)) = (peer.skew, peer.system_skew) {
-                peer.set_skew(skew.saturating_sub(by), skew.saturating_sub(system));
-            }
+        seen
+    }
+
+    pub(super) fn tell_time(&mut self) {
+        let date = self.time.date.now();
+        let reading = self.time.keeper.reading(date);
+        self.time.told = Some((reading, date.monotonic));
+        let Ok(batch) = wire::encode(&self.stamp(date).batch(Vec::new())) else { return };
+        let message = wire::with_reading(&batch, reading);
+        for node in self.connected.keys() {
+            // A peer whose queue is full hears the next one.
+            let _ = self.handles.transport.send(node, message.clone());
         }
     }
 
     /// Learns how far the voters' numbers have come, which is what ballots are judged by where it is ahead of the clock.
-    pub(super) fn look_at_horizon(&mut self, now: Now) {
-        let limit = i64::try_from(self.config.max_skew.as_nanos()).unwrap_or(i64::MAX);
+    fn look_at_horizon(&mut self, now: Now) -> Ballot {
+        let limit = nanos(self.config.max_skew);
         let known = |member: &Member| {
             let slot = member.replica();
             let peer = self.peers.get(&slot);
@@ -98,33 +150,29 @@ impl Core {
             }
         };
         let voters: Vec<Known> = self.membership().voters().map(known).collect();
-        let mut looking = std::mem::take(&mut self.horizon);
+        let mut looking = std::mem::take(&mut self.time.horizon);
         let horizon = looking.look(now.monotonic, &voters, |has| self.membership().is_enough(has));
-        self.horizon = looking;
+        self.time.horizon = looking;
         self.acceptor.set_horizon(horizon);
         self.proposer.set_horizon(horizon);
-        self.show_horizon(now, horizon);
+        horizon
     }
 
-    /// Says how far the cluster is ahead of time, and once when that begins and ends.
-    fn show_horizon(&mut self, now: Now, horizon: Ballot) {
-        let ahead = Duration::from_nanos(u64::try_from(horizon.nanos().saturating_sub(now.wall)).unwrap_or(0));
-        let was_ahead = self.ahead_of_time.is_some();
-        self.ahead_of_time = (ahead > self.config.ceiling_lead + self.config.max_skew).then_some(ahead);
-        self.metrics.ahead_of_time.set(self.ahead_of_time.unwrap_or_default().as_secs_f64());
-        if was_ahead == self.ahead_of_time.is_some() {
-            return;
+    /// Says how far the cluster's time is from the date. The voters' disks are `disks_ahead` of the date, in nanoseconds.
+    fn show_lead(&mut self, lead: Lead, disks_ahead: i64) {
+        if self.time.lead.send_if_modified(|known| std::mem::replace(known, lead) != lead) {
+            tracing::warn!(lead_seconds = lead.seconds(), "clocks were set; the cluster's time runs on steadily");
         }
-        let seconds = ahead.as_secs();
-        if was_ahead {
-            tracing::info!("time has caught up with the cluster's numbers: versions are times again");
-        } else {
-            tracing::warn!(
-                seconds,
-                "the numbers on the disks of a majority are ahead of time, as its clocks once were: the cluster counts on from \
-                 there, and versions are not to be read as times until time has caught up"
-            );
-        }
-        self.has_news = true;
+        let ahead = Duration::from_nanos(u64::try_from(disks_ahead.max(lead.nanos())).unwrap_or(0));
+        let ahead = (ahead > self.config.max_skew).then_some(ahead);
+        self.has_news |= ahead.is_some() != self.time.ahead_of_date.is_some();
+        self.time.ahead_of_date = ahead;
+        self.metrics.ahead_of_time.set(ahead.unwrap_or_default().as_secs_f64());
+        self.metrics.time_lead.set(lead.seconds() as f64);
     }
+}
+
+/// Whether more has happened between two readings of a node than that time has passed.
+fn is_news(before: Reading, now: Reading) -> bool {
+    (before.lead, before.is_agreed) != (now.lead, now.is_agreed)
 }

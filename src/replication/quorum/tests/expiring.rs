@@ -45,13 +45,14 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
     .await;
 }
 
-/// Two nodes whose clocks are seconds apart: once one of them found a value expired, the other does not see it either.
+/// A node comes whose clock is seconds ahead: once it found a value expired, the others do not see it either.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
-    let cluster = Cluster::start().await;
-    cluster.nodes[1].clock.set_off(5);
+    let mut cluster = Cluster::start().await;
+    cluster.nodes[0].accepted("lock", put_for(&cluster.nodes[0], "theirs", Duration::from_secs(3))).await;
+    cluster.restart_off(1, 5).await;
     let (behind, ahead) = (&cluster.nodes[0], &cluster.nodes[1]);
-    behind.accepted("lock", put_for(behind, "theirs", Duration::from_secs(3))).await;
+    ahead.ready().await;
     let seen = ahead.accepted("lock", Update::read()).await;
     assert_eq!((seen.after, seen.verdict), (None, Verdict::Unchanged), "it has expired by the time of who reads");
     assert_eq!(behind.accepted("lock", Update::read()).await.after, None, "and so for everybody");

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use tempfile::TempDir;
 
 use super::*;
-use crate::clock::OsClock;
+use crate::clock::{Now, OsClock};
 use crate::cluster::hello::{Local, PROTOCOL_VERSIONS};
 use crate::disk::{Disk, OsDisk};
 use crate::replication::journal::{Durability, JournalConfig};

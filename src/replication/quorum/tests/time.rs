@@ -32,13 +32,12 @@ async fn a_clock_that_jumps_does_no_harm() {
     cluster.nodes[0].accepted("k", put("1")).await;
 }
 
-/// With one other node there is no telling whose clock is wrong: the one that is ahead is refused, and says so.
+/// Of two nodes that start there is no telling whose clock is wrong: the one that is ahead is refused, and says so.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_clock_against_one_is_refused() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
-    // While it runs, time would go on as before.
-    cluster.restart_off(0, 600).await;
+    restart_two(&mut cluster, 600).await;
     cluster.nodes[0].status_is("two", |status| status.reachable == 2).await;
     let decision = cluster.nodes[0].update("k", put("v")).await;
     assert!(matches!(&decision, Decision::Reject(Rejection::Refused(why)) if why.contains("max_skew")), "{decision:?}");
@@ -46,6 +45,24 @@ async fn one_clock_against_one_is_refused() {
     cluster.rejoin(2);
     cluster.nodes[1].status_is("whole", |status| status.reachable == 3).await;
     cluster.nodes[1].accepted("k", put("w")).await;
+}
+
+/// Restarts the first two nodes so that neither learns the time from a running one. The first one's clock is off.
+async fn restart_two(cluster: &mut Cluster, seconds: i64) {
+    cluster.stop(1).await;
+    cluster.restart_off(0, seconds).await;
+    cluster.start_off(1, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_starts_with_a_wrong_clock_takes_the_time_of_one_that_runs() {
+    let mut cluster = Cluster::start().await;
+    cluster.isolate(2);
+    for seconds in [600, -HOUR] {
+        cluster.restart_off(0, seconds).await;
+        cluster.nodes[0].ready().await;
+        assert!(seconds_ahead(cluster.nodes[0].accepted("k", put("v")).await.after.unwrap().upd).abs() < 60);
+    }
 }
 
 /// With one peer in reach nobody contradicted a clock that was set while the node ran. What it issued meanwhile kept it
@@ -67,7 +84,7 @@ async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
 async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
-    cluster.restart_off(0, -600).await;
+    restart_two(&mut cluster, -600).await;
     cluster.nodes[1].status_is("two", |status| status.reachable == 2).await;
     let refused = cluster.nodes[1].update("k", put("v")).await;
     assert!(matches!(&refused, Decision::Reject(Rejection::Refused(why)) if why.contains("max_skew")), "{refused:?}");
@@ -147,6 +164,7 @@ async fn one_disk_that_is_ahead_is_served_by_the_others() {
         assert_eq!(node.accepted("k", Update::read()).await.before.unwrap().upd, upd);
     }
     assert!(cluster.nodes.iter().all(|node| node.replicator.status().ahead_of_time.is_none()));
+    assert!(seconds_ahead(Ballot(cluster.nodes[0].manager.time())) < 60, "its values expire by the others' time");
 }
 
 /// Nobody took such a node's question what had become of its votes, so it was not ready for as long. Found by a simulated world.

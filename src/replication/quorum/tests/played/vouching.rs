@@ -9,7 +9,7 @@ use crate::replication::wire::Collection;
 async fn an_old_voter_vouches_once_its_votes_are_settled_and_not_before() {
     for is_restarted in [false, true] {
         let mut open = record(Ballot(2 << 20), "open");
-        let entries = vec![Entry::Accepted(at("k"), open.clone())];
+        let entries = vec![Entry::Ceiling(open.ballot), Entry::Accepted(at("k"), open.clone())];
         let real = if is_restarted { Real::start(second(), entries) } else { Real::start(first(), Vec::new()) }.await;
         let mut b = Played::join(&real, 1).await;
         let inherited = |epoch| Request::Inherited { epoch, slot: 0 };

@@ -1,0 +1,203 @@
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+
+const SECOND: i64 = 1_000_000_000;
+const HOUR: i64 = 3_600;
+const MAX_SKEW: Duration = Duration::from_secs(10);
+
+/// Voters whose dates are wrong by so many seconds.
+struct Voters {
+    passed: Duration,
+    wrong_by: Vec<i64>,
+    keepers: Vec<Timekeeper>,
+    horizon: i64,
+    away: Option<usize>,
+}
+
+impl Voters {
+    fn start(wrong_by: &[i64]) -> Self {
+        let mut all =
+            Self { passed: Duration::ZERO, wrong_by: wrong_by.to_vec(), keepers: Vec::new(), horizon: 0, away: None };
+        all.keepers = (0..wrong_by.len()).map(|n| Timekeeper::new(all.date(n), Lead::NONE, MAX_SKEW)).collect();
+        all.run(3);
+        all
+    }
+
+    fn truth(&self) -> i64 {
+        1_800_000_000 * SECOND + nanos(self.passed)
+    }
+
+    fn date(&self, n: usize) -> Now {
+        Now { wall: self.truth() + self.wrong_by[n] * SECOND, monotonic: self.passed }
+    }
+
+    fn set(&mut self, n: usize, wrong_by: i64) {
+        self.keepers[n].on_date_set((wrong_by - self.wrong_by[n]) * SECOND);
+        self.wrong_by[n] = wrong_by;
+    }
+
+    fn restart(&mut self, n: usize, wrong_by: i64, lead: i64) {
+        self.wrong_by[n] = wrong_by;
+        self.keepers[n] = Timekeeper::new(self.date(n), Lead::nearest(lead * SECOND), MAX_SKEW);
+    }
+
+    /// How far the time of one is ahead of the truth, once it has heard readings that are `late`. Both in nanoseconds.
+    fn look(&mut self, n: usize, late: i64) -> i64 {
+        let count = self.keepers.len();
+        let others = (0..count).filter(|other| *other != n && self.away.is_none_or(|away| away != n && away != *other));
+        let voters = others.map(|other| self.keepers[other].reading(self.date(other)));
+        let voters = voters.map(|reading| Reading { time: reading.time - late, ..reading }).collect();
+        let seen = Seen { voters, is_voter: true, majority: count / 2 + 1, horizon: self.horizon, ..Seen::default() };
+        let date = self.date(n);
+        self.keepers[n].look(date, &seen).wall - self.truth()
+    }
+
+    /// How many seconds the time of each is ahead of the truth after so many seconds.
+    fn run(&mut self, seconds: usize) -> Vec<i64> {
+        let mut ahead = Vec::new();
+        for _ in 0..seconds {
+            self.passed += Duration::from_secs(1);
+            ahead = (0..self.keepers.len()).map(|n| self.look(n, 0) / SECOND).collect();
+        }
+        ahead
+    }
+
+    fn leads(&self) -> Vec<i64> {
+        self.keepers.iter().map(|keeper| keeper.lead.seconds()).collect()
+    }
+}
+
+/// Every sequence of four steps of three clocks and restarts with any clock, with all in reach and with one away.
+#[test]
+fn time_runs_on_however_clocks_are_set() {
+    let mut steps = Vec::new();
+    for n in 0..3 {
+        steps.extend([0, 5, -40, HOUR].map(|to| (n, to, false)));
+    }
+    steps.extend([(0, HOUR * 2, true), (1, -HOUR, true)]);
+    for away in [None, Some(2)] {
+        for number in 0..steps.len().pow(4) {
+            let story: Vec<_> = (0..4).map(|place| steps[number / steps.len().pow(place) % steps.len()]).collect();
+            let mut all = Voters { away, ..Voters::start(&[0, 0, 0]) };
+            for &(n, to, restarts) in &story {
+                if restarts {
+                    all.restart(n, to, 0)
+                } else {
+                    all.set(n, to)
+                }
+                assert_eq!(all.run(1), [0, 0, 0], "{story:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_restart_after_a_small_step_moves_nothing() {
+    for (step, restarts) in [(9, 0), (-9, 1)] {
+        let mut all = Voters { away: Some(2), ..Voters::start(&[0, 0, 0]) };
+        all.set(0, step);
+        all.restart(restarts, all.wrong_by[restarts], all.leads()[restarts]);
+        assert_eq!(all.run(2), [0, 0, 0]);
+    }
+}
+
+#[test]
+fn a_node_that_starts_is_as_far_as_those_that_are_still_ahead() {
+    let mut all = Voters::start(&[0, 0, 9]);
+    all.restart(2, 0, 0);
+    assert_eq!(all.run(16), [8, 8, 8]);
+    assert_eq!(all.run(300), [0, 0, 0]);
+}
+
+/// Whatever clocks they start with, in whatever order they meet.
+#[test]
+fn nodes_that_hear_each_other_have_one_time() {
+    for seed in 0..5_000 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut all = Voters::start(&[0, 0, 0]);
+        for _ in 0..20 {
+            let (n, wrong_by) = (random.random_range(0..3), random.random_range(-9..=9));
+            match random.random_range(0..6) {
+                0 => all.restart(n, wrong_by, all.leads()[n]),
+                1 => all.set(n, wrong_by),
+                2 => all.away = Some(n),
+                _ => drop(all.look(n, 0)),
+            }
+        }
+        all.away = None;
+        for n in 0..3 {
+            let ahead = [1, 2].map(|other| (all.wrong_by[(n + other) % 3] - all.wrong_by[n]) * SECOND);
+            all.set(n, all.wrong_by[n] + crate::clock::correction(&ahead, 2, MAX_SKEW).unwrap_or(0) / SECOND);
+        }
+        all.run(3);
+        let times = [0, 1, 2].map(|n| all.look(n, 0));
+        assert!(times.iter().all(|time| *time == times[0]), "{seed}: {times:?} {:?} {:?}", all.wrong_by, all.leads());
+    }
+}
+
+#[test]
+fn late_readings_move_nothing() {
+    let (mut all, mut random) = (Voters::start(&[0, 0, 0]), StdRng::seed_from_u64(1));
+    for _ in 0..5_000 {
+        all.passed += Duration::from_millis(100);
+        assert_eq!(all.look(random.random_range(0..3), random.random_range(0..30 * SECOND)), 0);
+    }
+}
+
+#[test]
+fn all_go_by_the_fastest_clock_that_is_taken_and_come_back_slowly() {
+    let mut all = Voters::start(&[-9, 0, 9]);
+    assert_eq!((all.run(1), all.leads()), (vec![9, 9, 9], vec![0, 0, 0]));
+    all.set(0, 0);
+    all.set(2, 0);
+    assert_eq!((all.run(32), all.leads()), (vec![8, 8, 8], vec![0, 0, 0]));
+    assert_eq!(all.run(300), [0, 0, 0]);
+}
+
+#[test]
+fn a_clock_that_runs_away_takes_no_other_along() {
+    for away in [None, Some(1)] {
+        let mut all = Voters { away, ..Voters::start(&[0, 0, 0]) };
+        all.wrong_by[2] = HOUR;
+        assert_eq!(all.run(3)[..2], [0, 0]);
+    }
+}
+
+#[test]
+fn a_machine_that_stood_still_catches_up_once_its_date_is_right() {
+    for away in [None, Some(2)] {
+        let mut all = Voters { away, ..Voters::start(&[0, 0, 0]) };
+        all.wrong_by[0] = -60;
+        assert_eq!(all.run(2), [-60, 0, 0]);
+        all.set(0, 0);
+        assert_eq!((all.run(1), all.leads()), (vec![0, 0, 0], vec![0, 0, 0]));
+    }
+}
+
+#[test]
+fn time_runs_on_from_where_the_disks_are() {
+    let mut all = Voters::start(&[HOUR, HOUR, HOUR]);
+    all.horizon = all.truth() + HOUR * SECOND;
+    (0..3).for_each(|n| all.restart(n, 0, 0));
+    assert_eq!(all.run(100), [HOUR - 1; 3], "less the second in which no node ran");
+    assert_eq!(all.leads(), [HOUR - 1; 3]);
+}
+
+#[test]
+fn of_two_leads_that_nodes_start_with_the_lower_counts() {
+    let mut all = Voters { away: Some(2), ..Voters::start(&[0, 0, 0]) };
+    all.restart(0, 0, 0);
+    all.restart(1, 0, -HOUR);
+    assert_eq!(all.run(1)[..2], [-HOUR, -HOUR]);
+}
+
+#[test]
+fn beside_an_older_node_time_is_the_date() {
+    let mut all = Voters::start(&[0]);
+    all.set(0, HOUR);
+    assert_eq!(all.run(1), [0]);
+    let date = all.date(0);
+    assert_eq!(all.keepers[0].look(date, &Seen { has_older: true, ..Seen::default() }), date);
+}

@@ -1,0 +1,119 @@
+//! The date: what the clocks of a majority show (rule 11). It goes on as before where this machine's clock is set, until more of
+//! the others agree with the new reading than with the old. A clock that a majority of the voters contradicts by more than
+//! `max_skew` is corrected by theirs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Core;
+use crate::clock::{Clock, CorrectedClock, Now, correction, is_correction_obsolete, is_system_clock_right, nanos};
+use crate::cluster::membership::majority;
+use crate::replication::quorum::QuorumConfig;
+
+/// A wall clock that moved this much against the monotonic one has been set, by whatever.
+const JUMP: Duration = Duration::from_secs(1);
+
+/// The date as this node takes it to be.
+pub(super) struct Date {
+    clock: Arc<CorrectedClock>,
+    /// The date less the monotonic clock at the last look, in nanoseconds.
+    origin: i64,
+    /// The same when the date was last set.
+    set_origin: i64,
+}
+
+impl Date {
+    pub(super) fn new(system: Arc<dyn Clock>) -> Self {
+        let origin = origin(system.now());
+        Self { clock: CorrectedClock::new(system), origin, set_origin: origin }
+    }
+
+    /// The date when the monotonic clock shows this.
+    pub(super) fn at(&self, monotonic: Duration) -> Now {
+        Now { wall: self.origin.saturating_add(nanos(monotonic)), monotonic }
+    }
+
+    pub(super) fn now(&self) -> Now {
+        self.at(self.clock.now().monotonic)
+    }
+
+    /// How far it is ahead of the system's clock, in nanoseconds.
+    pub(super) fn correction(&self) -> i64 {
+        self.clock.correction()
+    }
+
+    fn move_on(&mut self, by: i64) {
+        self.origin = self.origin.saturating_add(by);
+        self.set_origin = self.set_origin.saturating_add(by);
+    }
+}
+
+fn origin(now: Now) -> i64 {
+    now.wall.saturating_sub(nanos(now.monotonic))
+}
+
+impl Core {
+    /// Returns the cluster's time, and notices where the system's clock was set. Cheap: called before everything.
+    pub(in crate::replication::quorum) fn now(&mut self) -> Now {
+        let date = &mut self.time.date;
+        let read = date.clock.now();
+        let moved = origin(read).saturating_sub(date.set_origin);
+        if Duration::from_nanos(moved.unsigned_abs()) < JUMP {
+            date.origin = origin(read);
+        } else {
+            tracing::warn!(seconds = moved / 1_000_000_000, "this machine's clock was set");
+            // Whether right or wrong is for the others to say, if there are any.
+            date.clock.correct(moved.saturating_neg());
+            date.origin = date.set_origin;
+            if self.peers.is_empty() {
+                self.shift_date(moved);
+            }
+            self.tell_time();
+        }
+        self.handles.clock.at(read.monotonic)
+    }
+
+    /// Believes a majority rather than its own clock, and its own clock again where others agree with it. Others are judged by
+    /// their systems' clocks, not by what they correct them to: else nodes that were wrong together would stay so together.
+    pub(super) fn correct_date(&mut self, now: Now) {
+        let QuorumConfig { max_skew, .. } = self.config;
+        let voters = self.peers.iter().filter(|(slot, _)| self.membership().is_voter(**slot));
+        let skews: Vec<i64> = voters.filter_map(|(_, peer)| peer.system_skew_now(now.monotonic)).collect();
+        let quorum = majority(self.membership().voters().count());
+        let is_voter = self.me.is_some_and(|me| self.membership().is_voter(me));
+        let corrected = self.time.date.correction();
+        if is_system_clock_right(&skews, corrected, is_voter, quorum, max_skew) {
+            self.believe_own_clock("a majority agrees with this machine's clock as it is now; it is believed again");
+        } else if let Some(by) = correction(&skews, quorum, max_skew) {
+            self.shift_date(by);
+            let seconds = self.time.date.correction() / 1_000_000_000;
+            tracing::warn!(
+                seconds,
+                "this machine's clock is wrong by what a majority says; it is corrected here meanwhile"
+            );
+        } else if is_correction_obsolete(&skews, corrected, max_skew) {
+            self.believe_own_clock("others agree with this machine's clock as it is now; it is believed again");
+        }
+    }
+
+    fn believe_own_clock(&mut self, why: &'static str) {
+        let corrected = self.time.date.correction();
+        if corrected != 0 {
+            self.shift_date(corrected.saturating_neg());
+            tracing::warn!("{why}");
+        }
+    }
+
+    /// Goes on by a clock that is ahead by so many nanoseconds, on purpose.
+    fn shift_date(&mut self, by: i64) {
+        self.time.date.clock.correct(by);
+        self.time.date.move_on(by);
+        // This node's clock went ahead: everybody's is that much less ahead of it.
+        for peer in self.peers.values_mut() {
+            if let (Some(skew), Some(system)) = (peer.skew, peer.system_skew) {
+                peer.set_skew(skew.saturating_sub(by), skew.saturating_sub(system));
+            }
+        }
+        self.on_date_set(by);
+    }
+}
