@@ -13,6 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
 use cli::Failure;
+use cli::lock::watchdog;
 
 /// Before a node starts over: a disk that fails again and again must not keep the others busy.
 const START_OVER_PAUSE: Duration = Duration::from_secs(2);
@@ -20,6 +21,10 @@ const START_OVER_PAUSE: Duration = Duration::from_secs(2);
 const DRAIN_WITHIN: Duration = Duration::from_secs(20);
 
 fn main() -> ExitCode {
+    if watchdog::is_this_process() {
+        watchdog::run();
+        return ExitCode::SUCCESS;
+    }
     allocator::lend_to_sqlite();
     let command_line = cli::parse();
     let outcome = match command_line.serve() {

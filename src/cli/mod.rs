@@ -29,7 +29,7 @@ mod failure;
 mod global;
 mod health;
 mod inspect;
-mod lock;
+pub(crate) mod lock;
 mod logging;
 mod manifest;
 mod migrate;

@@ -48,7 +48,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// the quorum and as a new version, so others may go on meanwhile. Keys that exist get the backup's value, or with
 /// --if-absent stay as they are; keys that the backup does not have stay. A row whose value is there already is left
 /// alone, so a restore that was interrupted can simply be run again. A row that the nodes cannot hold, as it is larger than they
-/// are configured for, is left out and named at the end, and the exit status is 1.
+/// are configured for, is left out and named at the end, and the exit status is 1. Locks are not restored: their holders
+/// are those of another time.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -82,6 +83,8 @@ struct Counts {
     unchanged: AtomicU64,
     /// Another value was there, and was to be left alone.
     kept: AtomicU64,
+    /// It was a lock.
+    locks: AtomicU64,
     /// No node can hold it.
     left_out: AtomicU64,
     /// The first of these: where, and why.
@@ -256,14 +259,18 @@ impl Restore {
 
 fn summary(shards: usize, rows: u64, counts: &Counts, took: Duration, complete: bool, json: bool) -> String {
     let ([written, unchanged, kept], seconds) = (counts.figures(), took.as_secs_f64());
+    let locks = counts.locks.load(Ordering::Relaxed);
     if json {
         let (left_out, named) = (counts.left_out.load(Ordering::Relaxed), counts.named.lock().clone());
         let summary = json!({ "complete": complete && left_out == 0, "shards": shards, "rows": rows, "written": written,
-            "unchanged": unchanged, "kept": kept, "left_out": left_out, "left_out_rows": named, "seconds": seconds });
+            "unchanged": unchanged, "kept": kept, "locks": locks, "left_out": left_out, "left_out_rows": named, "seconds": seconds });
         return format!("{summary}\n");
     }
     let (shards, rows) = (output::count(shards as u64, "shard"), output::count(rows, "row"));
-    format!("{shards}, {rows} in {seconds:.1} s: {written} written, {unchanged} were there already, {kept} kept\n")
+    let locks = if locks == 0 { String::new() } else { format!("; {} not restored", output::count(locks, "lock")) };
+    format!(
+        "{shards}, {rows} in {seconds:.1} s: {written} written, {unchanged} were there already, {kept} kept{locks}\n"
+    )
 }
 
 /// Sends the rows of one shard in chunks; ends early where nobody takes them.
@@ -297,6 +304,11 @@ fn read(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts
         };
         let expires = row.get_ref(2).map_err(|error| failed(&error))?.as_i64().ok().map(Expiry);
         if expires.is_some_and(|expires| expires.is_past(now)) {
+            continue;
+        }
+        // It would take the lock from its holder, and give it to one that has no token for it.
+        if expires.is_some() && key.starts_with("lock/") {
+            counts.locks.fetch_add(1, Ordering::Relaxed);
             continue;
         }
         bytes += value.len();

@@ -9,7 +9,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::watch::{Change, Mirror, Watch};
-use super::{ANSWER_SLACK, ANSWER_WITHIN, Answer, Body, Client, Error, escape};
+use super::{ANSWER_SLACK, ANSWER_WITHIN, Answer, Body, Client, Error, Problem, Written, escape};
 use crate::types::{Ballot, ShardId};
 
 /// What the keys of locks begin with.
@@ -19,10 +19,15 @@ const WAIT_AT_ONCE: Duration = Duration::from_secs(30);
 /// The pause before another try where the node or its quorum is out of reach.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// How long the answer to a request is still waited for whose caller has given up. It may bring a lock to release.
+const LINGER: Duration = Duration::from_millis(500);
+const LOCK_LOST: &str = "urn:outrigger:problem:lock-lost";
+
 /// A lock that this process holds. It is renewed in the background, and released when this is dropped.
 ///
 /// A process that stands still for long loses its lock and does not notice: look at [`Lock::is_held`] before what must not be done
-/// twice, or send [`Lock::token`] along, so that the receiver can refuse a token that is lower than one it has seen.
+/// twice, or send [`Lock::token`] along, so that the receiver can refuse a token that is lower than one it has seen. Only the
+/// token helps where the whole machine is suspended: its clock stands still as well.
 #[derive(Debug)]
 pub struct Lock {
     held: watch::Receiver<Held>,
@@ -70,12 +75,36 @@ impl Lock {
     }
 
     /// Lets others have the lock. [`Lock`] does the same when it is dropped, and tells nobody how it went.
+    ///
+    /// Where the lock was lost before, the error says so by [`Error::is_lock_lost`]: another may have worked at the same time.
     pub async fn release(mut self) -> Result<(), Error> {
         let (done, answer) = oneshot::channel();
-        let asked = self.release.take().is_some_and(|release| release.send(done).is_ok());
-        // One that was lost needs no release.
-        if asked { answer.await.unwrap_or(Ok(())) } else { Ok(()) }
+        let was_held = self.is_held();
+        if let Some(release) = self.release.take() {
+            // Where the renewals have ended, `done` is dropped.
+            let _ = release.send(done);
+        }
+        answer.await.ok().filter(|_| was_held).unwrap_or_else(|| Err(lost()))
     }
+}
+
+impl Error {
+    /// True where [`Lock::release`] found that the lock had been lost.
+    #[must_use]
+    pub fn is_lock_lost(&self) -> bool {
+        matches!(self, Self::Problem(problem) if problem.kind == LOCK_LOST)
+    }
+}
+
+/// What the node says of a lock that it finds lost.
+fn lost() -> Error {
+    Error::Problem(Problem {
+        kind: LOCK_LOST.to_owned(),
+        title: "The lock is lost".to_owned(),
+        status: StatusCode::CONFLICT.as_u16(),
+        detail: "it was not renewed in time, or taken away; another may have had it since".to_owned(),
+        written: Some(Written::No),
+    })
 }
 
 /// Who holds a lock.
@@ -142,6 +171,8 @@ impl Client {
     /// Takes the lock `name` as soon as it is free, and keeps it until the guard is dropped; none where another has it for longer than
     /// `wait`. `holder` is what others are told who ask who has it. Where this process dies, the lock is free again after `ttl`.
     ///
+    /// It waits on a connection of its own. The future may be dropped: a lock that is granted just then is released.
+    ///
     /// ```no_run
     /// # use std::time::Duration;
     /// # async fn work() {}
@@ -160,11 +191,11 @@ impl Client {
         let path = self.lock_path(name);
         loop {
             let left = wait.saturating_sub(began.elapsed());
-            let asked = now();
-            match self.take(&path, holder, ttl, left.min(WAIT_AT_ONCE)).await {
-                Ok(Some(taken)) => return Ok(Some(self.keep(path, ttl, taken.since(asked)))),
+            match self.take_apart(&path, holder, ttl, left.min(WAIT_AT_ONCE)).await {
+                // It may have run out while this process stood still.
+                Ok(Some(lock)) if lock.is_held() || left.is_zero() => return Ok(Some(lock)),
                 Ok(None) if left.is_zero() => return Ok(None),
-                Ok(None) => {}
+                Ok(_) => {}
                 Err(error) if left.is_zero() || !error.is_unavailable() => return Err(error),
                 Err(_) => tokio::time::sleep(PAUSE.min(left)).await,
             }
@@ -178,12 +209,33 @@ impl Client {
         Ok(Holders { key, watch, rows: Mirror::default(), is_over: false, told: None })
     }
 
+    /// Takes the lock on a task that outlives the caller a little. A guard that finds no caller is dropped, and so released.
+    async fn take_apart(&self, path: &str, holder: &str, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
+        let take = self.options.clone().build().take(path.to_owned(), holder.to_owned(), ttl, wait);
+        let (mut caller, taken) = oneshot::channel();
+        tokio::spawn(async move {
+            let given_up = async {
+                caller.closed().await;
+                tokio::time::sleep(LINGER).await;
+            };
+            tokio::select! {
+                biased;
+                taken = take => drop(caller.send(taken)),
+                () = given_up => {}
+            }
+        });
+        let (socket, reason) = (self.options.socket.clone(), "the runtime shuts down".to_owned());
+        taken.await.unwrap_or(Err(Error::Broken { socket, tried: "lock", reason }))
+    }
+
     /// None where another has it still.
-    async fn take(&self, path: &str, holder: &str, ttl: Duration, wait: Duration) -> Result<Option<Taken>, Error> {
-        let path = format!("{path}?ttl={}&wait={}", parameter(ttl), parameter(wait));
-        let answer =
-            self.ask(Method::POST, &path, wait + ANSWER_WITHIN, Bytes::copy_from_slice(holder.as_bytes())).await?;
-        if is_refused(&answer, "lock-held") { Ok(None) } else { answer.success()?.json().map(Some) }
+    async fn take(self, path: String, holder: String, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
+        let (request, asked) = (format!("{path}?ttl={}&wait={}", parameter(ttl), parameter(wait)), now());
+        let answer = self.ask(Method::POST, &request, wait + ANSWER_WITHIN, holder.into()).await?;
+        if is_refused(&answer, "lock-held") {
+            return Ok(None);
+        }
+        Ok(Some(self.keep(path, ttl, answer.success()?.json::<Taken>()?.since(asked))))
     }
 
     async fn ask(&self, method: Method, path: &str, within: Duration, body: Bytes) -> Result<Answer, Error> {
@@ -196,27 +248,27 @@ impl Client {
         format!("/v1/locks/{}/{}/{}", escape(org.as_str()), escape(namespace.as_str()), escape(name))
     }
 
-    /// Renews the lock over a connection of its own, until it is released or lost.
-    fn keep(&self, path: String, ttl: Duration, first: Held) -> Lock {
+    /// Renews the lock until it is released or lost.
+    fn keep(self, path: String, ttl: Duration, first: Held) -> Lock {
         let (held, state) = watch::channel(first);
         let (release, mut released) = oneshot::channel::<oneshot::Sender<Result<(), Error>>>();
-        let client = self.options.clone().build();
         tokio::spawn(async move {
             let mut pause = renew_after(first.until);
             // A renewal under way is not given up: its answer has the token that the release needs.
             let told = loop {
                 tokio::select! {
+                    biased;
                     told = &mut released => break told,
                     () = tokio::time::sleep(pause) => {}
                 }
-                match client.renew(&path, ttl, &held).await {
+                match self.renew(&path, ttl, &held).await {
                     Some(next) => pause = next,
                     None => return,
                 }
             };
             let path = format!("{path}?token={}", held.borrow().token);
-            let answer = client.ask(Method::DELETE, &path, ANSWER_SLACK, Bytes::new()).await;
-            let done = answer.and_then(|answer| if is_refused(&answer, "lock-lost") { Ok(()) } else { answer.check() });
+            let answer = self.ask(Method::DELETE, &path, ANSWER_SLACK, Bytes::new()).await;
+            let done = answer.and_then(|answer| answer.check());
             if let Ok(told) = told {
                 // Whoever waited for it may have given up.
                 let _ = told.send(done);

@@ -1,16 +1,18 @@
 //! Locks on three real nodes: one holder at a time, whatever is killed or stands still.
 
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use rustix::process::{Pid, kill_process, kill_process_group};
+use rustix::process::{Pid, kill_process};
 
 use crate::common::{Cluster, Node, PATIENCE, Signal, until};
 
 const TTL: Duration = Duration::from_secs(30);
+const HOUR: Duration = Duration::from_secs(3_600);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifty_who_want_one_lock_have_it_one_after_the_other() {
@@ -58,6 +60,47 @@ async fn a_lock_is_renewed_and_whoever_watches_it_knows_who_leads() {
     a.del("lock/leader").await.unwrap();
     tokio::time::timeout(TTL, lock.lost()).await.expect("it is noticed at the next renewal");
     assert!(!lock.is_held());
+    assert!(lock.release().await.unwrap_err().is_lock_lost());
+    let lock = b.lock("leader", "b", HOUR, Duration::ZERO).await.unwrap().unwrap();
+    a.del("lock/leader").await.unwrap();
+    assert!(lock.release().await.unwrap_err().is_lock_lost(), "also where only the node knows");
+}
+
+/// The lock was granted, its future dropped before it looked at the answer, and the lock stayed taken for its whole `ttl`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_whose_future_is_dropped_is_released() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.nodes[0].client();
+    let mut taking = Box::pin(client.lock("job", "gone", HOUR, HOUR));
+    assert!(futures_util::FutureExt::now_or_never(taking.as_mut()).is_none());
+    until("it is granted", async || client.get("lock/job").await.unwrap().is_some()).await;
+    drop(taking);
+    assert!(client.lock("job", "next", TTL, PATIENCE).await.unwrap().is_some());
+}
+
+/// It took the lock from its holder, and gave it to the one of the backup.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_leaves_locks_alone() {
+    let cluster = Cluster::start(1).await;
+    let (client, backup) = (cluster.nodes[0].client(), cluster.dir.path().join("backup"));
+    let run = |words: &[&str]| {
+        String::from_utf8(outrigger(&cluster.nodes[0]).args(words).arg(&backup).output().unwrap().stdout)
+    };
+    client.put("lock/by-hand", "v").await.unwrap();
+    let first = client.lock("leader", "pod-1", HOUR, Duration::ZERO).await.unwrap().unwrap();
+    run(&["backup"]).unwrap();
+    first.release().await.unwrap();
+    client.del("lock/by-hand").await.unwrap();
+    let second = client.lock("leader", "pod-2", HOUR, Duration::ZERO).await.unwrap().unwrap();
+    let told = run(&["restore", "--yes"]).unwrap();
+    assert!(told.ends_with("1 written, 0 were there already, 0 kept; 1 lock not restored\n"), "{told}");
+    second.release().await.unwrap();
+}
+
+fn outrigger(node: &Node) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
+    command.arg("--socket").arg(node.socket()).stdin(Stdio::null());
+    command
 }
 
 /// A command under the lock `work` that writes down its token again and again.
@@ -65,10 +108,18 @@ struct Worker(Child);
 
 impl Worker {
     fn start(node: &Node, log: &Path) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-        command.arg("--socket").arg(node.socket()).args(["lock", "work", "--ttl", "4s", "--", "sh", "-c"]);
+        let mut command = outrigger(node);
+        command.args(["lock", "work", "--ttl", "4s", "--", "sh", "-c"]);
         command.arg(format!("while echo $OUTRIGGER_LOCK_TOKEN >> {}; do sleep 0.02; done", log.display()));
-        Self(command.stdin(Stdio::null()).spawn().unwrap())
+        Self(command.spawn().unwrap())
+    }
+
+    /// One whose script has begun, and has printed the id of a process.
+    fn with_script(node: &Node, lock: &str, ttl: &str, script: &str) -> (Self, String) {
+        let words = ["lock", lock, "--ttl", ttl, "--", "sh", "-c", script];
+        let mut child = outrigger(node).args(words).stdout(Stdio::piped()).spawn().unwrap();
+        let id = BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        (Self(child), id)
     }
 
     fn signal(&self, signal: Signal) {
@@ -106,16 +157,13 @@ async fn a_command_ends_before_another_has_its_lock() {
     assert!(seen.is_sorted(), "the first worked on under the second's lock");
     assert!(seen.contains(&next));
 
-    // One that stands still, together with its command, cannot be ended in time: its token tells.
+    // One that stands still cannot end its command: its watchdog does.
     let third = Worker::start(&cluster.nodes[2], &log);
-    let group = command_of(&second);
     second.signal(Signal::STOP);
-    kill_process_group(group, Signal::STOP).unwrap();
-    let last = successor(&log, next).await;
+    successor(&log, next).await;
     second.signal(Signal::CONT);
-    kill_process_group(group, Signal::CONT).unwrap();
-    assert!(second.end().await.code().is_some(), "it finds the lock lost");
-    assert!(tokens(&log).iter().all(|token| *token <= last), "its token is the lower one");
+    assert_eq!(second.end().await.code(), Some(128 + Signal::KILL.as_raw()));
+    assert!(tokens(&log).is_sorted(), "the second worked on under the third's lock");
     // A signal gets to the command.
     third.signal(Signal::TERM);
     assert_eq!(third.end().await.code(), Some(128 + Signal::TERM.as_raw()));
@@ -123,9 +171,47 @@ async fn a_command_ends_before_another_has_its_lock() {
     assert!(free.is_some(), "and the lock is released");
 }
 
-/// The process group of what runs under the lock.
-fn command_of(worker: &Worker) -> Pid {
-    let id = worker.0.id();
-    let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap();
-    Pid::from_raw(children.trim().parse().unwrap()).unwrap()
+/// The state of a process as `ps` shows it; none once it has ended.
+fn state(id: &str) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.chars().next().filter(|state| *state != 'Z')
+}
+
+/// Signals ended or stopped `outrigger lock` alone, and its command ran on without the lock.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_signal_leaves_a_command_running_without_its_lock() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    for signal in [Signal::TERM, Signal::USR1, Signal::USR2, Signal::ALARM, Signal::PROF] {
+        let (worker, _) = Worker::with_script(node, "passed", "1h", "echo $$; exec sleep 300");
+        worker.signal(signal);
+        assert_eq!(worker.end().await.code(), Some(128 + signal.as_raw()));
+    }
+
+    let (worker, grandchild) = Worker::with_script(node, "killed", "1h", "trap '' TSTP; sleep 300 & echo $!; wait");
+    worker.signal(Signal::TSTP);
+    let both = [worker.0.id().to_string(), grandchild.clone()];
+    until("both stand still", async || both.iter().all(|id| state(id) == Some('T'))).await;
+    worker.signal(Signal::CONT);
+    until("it goes on", async || state(&grandchild) == Some('S')).await;
+    worker.signal(Signal::KILL);
+    worker.end().await;
+    until("what the command started has ended", async || state(&grandchild).is_none()).await;
+
+    let done = cluster.dir.path().join("done");
+    let script =
+        format!("(trap 'sleep 0.5; touch {}; exit' TERM; echo 0; while sleep 0.1; do :; done) & wait", done.display());
+    let (worker, _) = Worker::with_script(node, "passed", "1h", &script);
+    worker.signal(Signal::TERM);
+    worker.end().await;
+    assert!(done.exists(), "the lock is kept while the group winds up");
+    let (worker, id) = Worker::with_script(node, "passed", "1h", "echo $$; kill -STOP $$");
+    until("it stands still", async || state(&id) == Some('T')).await;
+    worker.signal(Signal::TERM);
+    assert_eq!(worker.end().await.code(), Some(128 + Signal::TERM.as_raw()));
+
+    let mut nohup = Command::new("nohup");
+    nohup.arg(env!("CARGO_BIN_EXE_outrigger")).arg("--socket").arg(node.socket());
+    let ended = nohup.args(["lock", "nohup", "--", "sh", "-c", "kill -HUP $$; exit 7"]).output().unwrap();
+    assert_eq!(ended.status.code(), Some(7), "the command ignores what this process was started to ignore");
 }

@@ -1,15 +1,20 @@
 //! `lock`: a command that runs while a lock is held.
 
+mod job;
+mod signals;
+pub(crate) mod watchdog;
+
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::Args;
 use outrigger::client::{Client, Lock as Held};
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
+use rustix::process::{Signal, getpid, kill_process};
 
+use self::job::Job;
+use self::signals::Signals;
+use self::watchdog::Watchdog;
 use super::failure::Failure;
 use super::output;
 
@@ -31,7 +36,9 @@ the receiver refuse a number that is lower than one it has seen.
 The lock is renewed while the command runs. Where that fails, because this
 node or a majority is out of reach, the command is ended (SIGTERM, then
 SIGKILL) before another can have the lock. It runs in a process group of its
-own, which all signals are passed on to, and cannot read from a terminal.
+own, and cannot read from a terminal. HUP, INT, QUIT, TERM, USR1, USR2, ALRM,
+VTALRM, PROF, WINCH and CONT are passed on to that group; Ctrl-Z stops it. It
+is killed if this process dies, or stands still until the lock runs out.
 
 EXIT STATUS
   that of the command; 128 and the signal's number where a signal ended it;
@@ -60,15 +67,25 @@ impl Lock {
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
             format!("{host} pid {}", std::process::id())
         });
-        let Some(mut held) = client.lock(&self.name, &holder, self.ttl, self.wait).await? else {
+        let mut watchdog = Watchdog::start();
+        let taken = tokio::select! {
+            taken = client.lock(&self.name, &holder, self.ttl, self.wait) => taken?,
+            Some(signal) = signals::end_of_init() => return Err(Failure::Command(shell_status(ExitStatus::from_raw(signal.as_raw())))),
+        };
+        let Some(mut held) = taken else {
             let holder = client.get(&format!("lock/{}", self.name)).await.ok().flatten();
             let holder = holder.map_or_else(|| "another".to_owned(), |row| super::data::preview(&row.value));
             let wait = humantime::format_duration(self.wait);
             return Err(Failure::NotInTime(format!("{holder} still has the lock {:?} after {wait}", self.name)));
         };
-        let ended = self.hold(&mut held).await;
-        if let Err(error) = held.release().await {
-            output::complain(&format!("the lock {:?} is free only once it has expired: {error}", self.name));
+        let ended = self.hold(&mut held, &mut watchdog).await;
+        watchdog.dismiss();
+        match held.release().await {
+            Ok(()) => {}
+            Err(lost) if lost.is_lock_lost() => output::complain(&format!("{:?}: {lost}", self.name)),
+            Err(error) => {
+                output::complain(&format!("the lock {:?} is free only once it has expired: {error}", self.name));
+            }
         }
         match shell_status(ended?) {
             0 => Ok(()),
@@ -77,58 +94,42 @@ impl Lock {
     }
 
     /// Runs the command to its end.
-    async fn hold(&self, held: &mut Held) -> Result<ExitStatus, Failure> {
-        let Some((program, arguments)) = self.command.split_first() else {
-            return Err(Failure::Usage("want a command after --".to_owned()));
-        };
-        let mut command = Command::new(program);
-        command.args(arguments).env("OUTRIGGER_LOCK_TOKEN", held.token().to_string()).process_group(0);
-        let mut child = command.spawn().map_err(|error| {
-            output::complain(&format!("cannot run {}: {error}", program.to_string_lossy()));
-            Failure::Command(if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 })
-        })?;
-        let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        // Whoever has ended already needs no signal.
-        let send = |signal| group.map(|group| kill_process_group(group, signal));
+    async fn hold(&self, held: &mut Held, watchdog: &mut Watchdog) -> Result<ExitStatus, Failure> {
+        if !held.is_held() {
+            return Err(Failure::NotInTime(format!(
+                "the lock {:?} ran out before it arrived; want a longer --ttl",
+                self.name
+            )));
+        }
+        let (mut job, mut signals) = Signals::around(|| Job::start(&self.command, held.token()))?;
         let time_to_stop = held.time_left() / 4;
-        tokio::select! {
-            ended = child.wait() => return ended.map_err(Failure::other),
-            passed = pass_signals_on(&send) => passed?,
-            () = held.lost_in(time_to_stop) => {}
+        loop {
+            watchdog.allow(job.group(), held.time_left().saturating_sub(KILL_BEFORE));
+            tokio::select! {
+                ended = job.wait() => return ended,
+                signal = signals.next() => pass_on(signal, &mut job, held),
+                () = tokio::time::sleep(time_to_stop / 4) => {}
+                () = held.lost_in(time_to_stop) => break,
+            }
         }
         output::complain(&format!("the lock {:?} could not be renewed in time: ending the command", self.name));
-        send(Signal::TERM);
-        end(&mut child, held.time_left().saturating_sub(KILL_BEFORE), &send).await
+        job.end(held.time_left().saturating_sub(KILL_BEFORE)).await
     }
 }
 
-async fn end(
-    child: &mut Child,
-    within: Duration,
-    send: &impl Fn(Signal) -> Option<rustix::io::Result<()>>,
-) -> Result<ExitStatus, Failure> {
-    let ended = tokio::time::timeout(within, child.wait()).await;
-    // Also what the command started and left behind.
-    send(Signal::KILL);
-    match ended {
-        Ok(ended) => ended.map_err(Failure::other),
-        Err(_) => child.wait().await.map_err(Failure::other),
-    }
-}
-
-/// Tells the command what this process is told; ends only where it cannot listen.
-async fn pass_signals_on(send: &impl Fn(Signal) -> Option<rustix::io::Result<()>>) -> Result<(), Failure> {
-    let listen = |kind| signal(kind).map_err(Failure::other);
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-    let (mut hang_up, mut quit) = (listen(SignalKind::hangup())?, listen(SignalKind::quit())?);
-    loop {
-        let told = tokio::select! {
-            _ = interrupt.recv() => Signal::INT,
-            _ = terminate.recv() => Signal::TERM,
-            _ = hang_up.recv() => Signal::HUP,
-            _ = quit.recv() => Signal::QUIT,
-        };
-        send(told);
+/// Tells the command what this process is told.
+fn pass_on(signal: Signal, job: &mut Job, held: &Held) {
+    match signal {
+        // Process 1 cannot stop itself.
+        Signal::TSTP if getpid().is_init() => {}
+        // Ctrl-Z. A command may ignore that signal, and would run on while nothing renews its lock.
+        Signal::TSTP => {
+            job.send(Signal::STOP);
+            let _ = kill_process(getpid(), Signal::STOP);
+        }
+        _ if !held.is_held() => {}
+        Signal::TERM | Signal::INT | Signal::HUP | Signal::QUIT => job.ask_to_end(signal),
+        signal => job.send(signal),
     }
 }
 

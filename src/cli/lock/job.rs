@@ -1,0 +1,103 @@
+//! The command that runs under a lock, and all that it starts: one process group.
+
+use std::ffi::OsString;
+use std::io;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use outrigger::types::Ballot;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, test_kill_process_group, waitpgid};
+use tokio::process::{Child, Command};
+
+use crate::cli::failure::Failure;
+use crate::cli::output;
+
+/// How long the rest of the group is waited for once a command has ended that was asked to.
+const REST_ENDS_WITHIN: Duration = Duration::from_secs(30);
+/// No event tells that a group is empty.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+pub(super) struct Job {
+    child: Child,
+    group: Pid,
+    /// How long its group is still waited for; none unless it was asked to end.
+    patience: Option<Duration>,
+}
+
+impl Job {
+    /// For the main thread: the kernel kills the command when the thread ends that started it.
+    pub(super) fn start(words: &[OsString], token: Ballot) -> Result<Self, Failure> {
+        let Some((program, arguments)) = words.split_first() else {
+            return Err(Failure::Usage("want a command after --".to_owned()));
+        };
+        let mut command = Command::new(program);
+        command.args(arguments).env("OUTRIGGER_LOCK_TOKEN", token.to_string()).process_group(0);
+        #[cfg(target_os = "linux")]
+        die_with_this_process(&mut command);
+        let child = command.spawn().map_err(|error| {
+            output::complain(&format!("cannot run {}: {error}", program.to_string_lossy()));
+            Failure::Command(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
+        })?;
+        let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+        Ok(Self {
+            child,
+            patience: None,
+            group: group.ok_or_else(|| Failure::Other("the command has no process id".to_owned()))?,
+        })
+    }
+
+    pub(super) fn group(&self) -> Pid {
+        self.group
+    }
+
+    pub(super) fn send(&self, signal: Signal) {
+        // A group that has ended needs no signal.
+        let _ = kill_process_group(self.group, signal);
+    }
+
+    pub(super) fn ask_to_end(&mut self, signal: Signal) {
+        self.patience.get_or_insert(REST_ENDS_WITHIN);
+        self.send(signal);
+        // One that tried to read the terminal is stopped, and would never get the signal.
+        self.send(Signal::CONT);
+    }
+
+    /// Waits for the command, and for its group where it was asked to end: a shell ends at once, while what it started winds up.
+    pub(super) async fn wait(&mut self) -> Result<ExitStatus, Failure> {
+        let ended = self.child.wait().await.map_err(Failure::other)?;
+        while let Some(patience) = self.patience.filter(|_| test_kill_process_group(self.group).is_ok()) {
+            tokio::time::sleep(LOOK_EVERY).await;
+            // Process 1 inherits the orphans, and they stay in the group until it has waited for them.
+            while let Ok(Some(_)) = waitpgid(self.group, WaitOptions::NOHANG) {}
+            self.patience = patience.checked_sub(LOOK_EVERY);
+            if self.patience.is_none() {
+                self.send(Signal::KILL);
+            }
+        }
+        Ok(ended)
+    }
+
+    /// Asks it to end, and kills it once the time is over.
+    pub(super) async fn end(mut self, within: Duration) -> Result<ExitStatus, Failure> {
+        self.send(Signal::TERM);
+        let _ = tokio::time::timeout(within, self.wait()).await;
+        // Also what the command started and left behind.
+        self.send(Signal::KILL);
+        self.child.wait().await.map_err(Failure::other)
+    }
+}
+
+/// For the moment before the watchdog knows of the command, and for a `kill` that hits the watchdog as well.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "only the child itself can ask for it, between fork and exec")]
+fn die_with_this_process(command: &mut Command) {
+    use rustix::process::{getpid, getppid, set_parent_process_death_signal};
+
+    let parent = getpid();
+    let ask = move || {
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
+    };
+    // SAFETY: it makes two system calls, allocates nothing and takes no lock.
+    unsafe { command.pre_exec(ask) };
+}

@@ -1,0 +1,74 @@
+//! The signals that are meant for the command under a lock.
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+use rustix::process::{Signal, getpid};
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::cli::failure::Failure;
+
+/// What users, terminals and service managers send.
+const CAUGHT: [Signal; 12] = [
+    Signal::HUP,
+    Signal::INT,
+    Signal::QUIT,
+    Signal::TERM,
+    Signal::USR1,
+    Signal::USR2,
+    Signal::ALARM,
+    Signal::VTALARM,
+    Signal::PROF,
+    Signal::WINCH,
+    Signal::TSTP,
+    Signal::CONT,
+];
+
+pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    /// Catches them before `start` starts the command, so that none ends this process alone. Those that this process ignores, as
+    /// under `nohup`, are caught only afterwards: the command is to inherit that.
+    pub(super) fn around<T>(start: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Self), Failure> {
+        let mask = ignored_mask().unwrap_or(0);
+        let (ignored, fatal): (Vec<_>, _) =
+            CAUGHT.into_iter().partition(|signal| mask & (1 << (signal.as_raw() - 1)) != 0);
+        let mut caught = fatal.into_iter().map(catch).collect::<Result<Vec<_>, _>>().map_err(Failure::other)?;
+        let started = start()?;
+        caught.extend(ignored.into_iter().flat_map(catch));
+        Ok((started, Self(caught)))
+    }
+
+    pub(super) async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let came =
+                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+            came.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+fn catch(signal: Signal) -> std::io::Result<(Signal, unix::Signal)> {
+    unix::signal(SignalKind::from_raw(signal.as_raw())).map(|stream| (signal, stream))
+}
+
+/// For process 1 of a container, waits for a signal that ends other processes by itself: see pid_namespaces(7). None for others.
+pub(super) async fn end_of_init() -> Option<Signal> {
+    let caught = getpid().is_init().then(|| [Signal::TERM, Signal::INT].into_iter().flat_map(catch).collect())?;
+    Some(Signals(caught).next().await)
+}
+
+/// Has none of them end or stop this process. A handler of tokio stays for the life of the process.
+pub(super) fn withstand() {
+    if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() {
+        let _inside = runtime.enter();
+        CAUGHT.into_iter().flat_map(catch).for_each(drop);
+    }
+}
+
+/// Bit n − 1 is set where signal n is ignored: see proc_pid_status(5).
+fn ignored_mask() -> Option<u128> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    u128::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
+}

@@ -1,0 +1,88 @@
+//! A second process, which kills the command under a lock when `outrigger lock` cannot: it was killed, or stands still.
+//!
+//! It is this program under another name. Each line of its input names a process group, and the milliseconds for which that may
+//! still run. It kills the group when they are over, or when its input ends.
+
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::cli::output;
+
+/// Without the program's own, so that `pkill outrigger` spares it.
+const NAME: &str = "lock-watchdog";
+
+/// The process and its input; none where it could not be started.
+pub(super) struct Watchdog(Option<(Child, UnixStream)>);
+
+impl Watchdog {
+    pub(super) fn start() -> Self {
+        let start = || -> io::Result<_> {
+            let (input, theirs) = UnixStream::pair()?;
+            input.set_nonblocking(true)?;
+            let mut command = Command::new(std::env::current_exe()?);
+            // In a group of its own, it gets no signal that is meant for either of the others.
+            command
+                .arg0(NAME)
+                .process_group(0)
+                .stdin(OwnedFd::from(theirs))
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            Ok((command.spawn()?, input))
+        };
+        let complain = |error| {
+            output::complain(&format!("no watchdog ({error}): the command runs on if this process stands still"));
+        };
+        Self(start().map_err(complain).ok())
+    }
+
+    /// Lets `group` run for so long from now on.
+    pub(super) fn allow(&mut self, group: Pid, time: Duration) {
+        if let Some((_, input)) = &mut self.0 {
+            // Without the watchdog this process still ends the command in time.
+            let _ = input.write_all(format!("{} {}\n", group.as_raw_nonzero(), time.as_millis()).as_bytes());
+        }
+    }
+
+    /// Ends it before its input does. What a command leaves running when it ends by itself is its own affair.
+    pub(super) fn dismiss(self) {
+        if let Some((mut child, _input)) = self.0 {
+            let _ = child.kill().and_then(|()| child.wait());
+        }
+    }
+}
+
+/// Whether this process was started as a watchdog.
+pub(crate) fn is_this_process() -> bool {
+    std::env::args_os().next().is_some_and(|name| name == NAME)
+}
+
+/// All that such a process does.
+pub(crate) fn run() {
+    // Service managers signal all processes of a unit at once.
+    super::signals::withstand();
+    let _ = std::fs::write("/proc/self/comm", NAME);
+    let (sender, lines) = mpsc::sync_channel(1);
+    std::thread::spawn(move || {
+        io::stdin().lines().map_while(|line| parse(&line.ok()?)).try_for_each(|line| sender.send(line))
+    });
+    let Ok((group, mut time)) = lines.recv() else { return };
+    while let Ok((_, more)) = lines.recv_timeout(time) {
+        time = more;
+    }
+    // It may have ended by itself.
+    let _ = kill_process_group(group, Signal::KILL);
+}
+
+fn parse(line: &str) -> Option<(Pid, Duration)> {
+    let (group, millis) = line.split_once(' ')?;
+    // To kill(2), group 1 means every process.
+    let group = Pid::from_raw(group.parse().ok().filter(|group| *group > 1)?)?;
+    Some((group, Duration::from_millis(millis.parse().ok()?)))
+}
