@@ -95,7 +95,7 @@ async fn resp2_takes_few_commands_between_messages() {
     client.send(&pipeline.concat()).await;
     client.expect("+OK\r\n").await;
     client.expect(&message(&["subscribe", "__keyspace@0__:k", ":1"])).await;
-    let refused = "-ERR Can't execute 'get': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context\r\n";
+    let refused = "-ERR Can't execute 'get': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context\r\n";
     client.expect(refused).await;
     client.expect(&message(&["pong", ""])).await;
     client.expect(&message(&["pong", "hi"])).await;

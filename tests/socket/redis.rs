@@ -1,190 +1,255 @@
-//! The same commands to a node and to a real `redis-server`: are the answers the same?
+//! The same commands to a node and to a real `redis-server` 7.2: are the answers the same, byte for byte?
+//!
+//! `tests/clients/compare` runs these. `SEED` and `COUNT` say which commands are drawn from the files in `redis/`, and how many.
+
+mod grammar;
+mod servers;
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use redis_protocol::resp2::decode::decode;
-use redis_protocol::resp2::types::OwnedFrame;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 
-use crate::support::{Node, command};
+use self::grammar::{Grammar, bytes};
+use self::servers::{Answer, Servers, shown};
+use crate::support::VALUE_BYTES_MAX;
 
-/// Commands about strings and keys, with what stands for their arguments: see [`argument`].
-const COMMANDS: &str = "GET k, SET k v, SET k v, SET k n, SET k f, DEL k, STRLEN k, APPEND k v, INCR k, INCRBY k i, \
-    GETSET k v, GETDEL k, GETRANGE k i i, SUBSTR k i i, GETRANGE k i i, SETRANGE k o v, SETRANGE k i v, INCRBYFLOAT k f, \
-    INCRBYFLOAT k f, INCRBYFLOAT k f, INCRBYFLOAT k v, SETBIT k o b, SETBIT k o b, SETBIT k i i, GETBIT k o, \
-    GETBIT k i, BITCOUNT k, BITCOUNT k i, BITCOUNT k i i, BITCOUNT k i i u, BITPOS k b, BITPOS k b i, \
-    BITPOS k b i i, BITPOS k b i i u, BITPOS k i i i u, BITFIELD k GET t p, BITFIELD k SET t p i, BITFIELD k INCRBY t p i, \
-    BITFIELD k SET t p n overflow w INCRBY t p n GET t p INCRBY t p i, BITFIELD k, BITFIELD k GET t, BITFIELD_RO k GET t p, \
-    BITFIELD_RO k SET t p i, BITOP c k k, BITOP c k k k, BITOP c k, LCS k k, LCS k k LEN, LCS k k IDX, \
-    LCS k k IDX WITHMATCHLEN, LCS k k IDX MINMATCHLEN i, LCS k k MINMATCHLEN i WITHMATCHLEN IDX, \
-    LCS k k LEN IDX, LCS k k v, TOUCH k, TOUCH k k k, EXISTS k k, TYPE k, OBJECT ENCODING none, OBJECT, \
-    OBJECT nothing k, OBJECT ENCODING, OBJECT REFCOUNT none, OBJECT IDLETIME none, GETRANGE k i, SETRANGE k, \
-    SETBIT k, BITPOS k, BITCOUNT, LCS k, TOUCH, RANDOMKEY k, INCRBYFLOAT k";
+type Words = Vec<Vec<u8>>;
 
-fn argument(kind: &str, random: &mut StdRng) -> String {
-    let pick = |random: &mut StdRng, among: &str| {
-        let among: Vec<&str> = among.split(' ').collect();
-        (*among.choose(random).unwrap()).to_owned()
-    };
-    match kind {
-        "k" => pick(random, "a b c d"),
-        "b" => pick(random, "0 1 0 1 0 1 2 -1 x"),
-        "u" => pick(random, "BIT BYTE bit byte BITS"),
-        "t" if random.random_bool(0.1) => pick(random, "u64 i65 u0 x8 8 i u"),
-        "t" => format!("{}{}", pick(random, "i u"), random.random_range(1..64)),
-        "p" => format!("{}{}", pick(random, "# "), random.random_range(0..40)).trim().to_owned(),
-        "w" => pick(random, "WRAP SAT FAIL sat fail none"),
-        "c" => pick(random, "AND OR XOR NOT and NAND"),
-        "o" => random.random_range(0..40).to_string(),
-        "i" if random.random_bool(0.1) => {
-            pick(random, " x 01 -0 9223372036854775807 -9223372036854775808 9223372036854775808 1.0")
-        }
-        "i" => random.random_range(-30..30).to_string(),
-        "n" => random.random_range(-1_000..1_000_000).to_string(),
-        "f" if random.random_bool(0.2) => pick(
-            random,
-            "inf -inf nan 1e400 1e-400 1e4932 -1e4932 1e5000 1e-5000 5e-18 1e25 0x1f 0X.8p-3 0x1p99999 .5 5.",
-        ),
-        "f" => {
-            let digits = random.random_range(-10_000_000_000_i64..10_000_000_000);
-            match random.random_range(0..3) {
-                0 => format!("{}e{}", digits, random.random_range(-30..20)),
-                1 => format!("{}.{}", digits / 100_000, digits.unsigned_abs() % 100_000),
-                _ => format!("{}", f64::from(random.random_range(-1_000..1_000)) / 8_192.0),
-            }
-        }
-        // Few letters, so that values have something in common; all of ASCII, so that some bits are set and some are not.
-        "v" => {
-            let letters = ["ab", "abc", "\0", "\u{7f}", "xyz 0189"][random.random_range(0..5)].as_bytes();
-            let length = random.random_range(0..12);
-            (0..length).map(|_| char::from(*letters.choose(random).unwrap())).collect()
-        }
-        word => word.to_owned(),
-    }
-}
-
-/// Ends when the test does.
-struct Redis(Child);
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-impl Redis {
-    async fn start(socket: &Path) -> (Self, UnixStream) {
-        let mut redis = Command::new("redis-server");
-        redis.args(["--port", "0", "--save", "", "--unixsocket"]).arg(socket).stdout(Stdio::null());
-        let redis = Self(redis.spawn().expect("redis-server is on the PATH"));
-        for _ in 0..1_000 {
-            if let Ok(stream) = UnixStream::connect(socket).await {
-                return (redis, stream);
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("redis-server does not listen");
-    }
-}
-
-async fn ask(stream: &mut UnixStream, words: &[&str]) -> OwnedFrame {
-    stream.write_all(&command(words)).await.unwrap();
-    let mut answer = Vec::new();
-    loop {
-        assert_ne!(stream.read_buf(&mut answer).await.unwrap(), 0, "{words:?} ended the connection");
-        if let Some((frame, _)) = decode(&answer).unwrap() {
-            return frame;
-        }
-    }
-}
+/// Parts of errors for limits that Redis does not have: see the guide.
+const LIMITS: [&str; 5] =
+    ["_size_max", "ERR the key ", "cannot be part of a transaction", "a name has at most", "'restore' command"];
+/// Rounds between two fresh starts: few, so that keys are often missing.
+const ROUNDS: u64 = 25;
 
 fn from_environment(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |number| number.parse().unwrap())
 }
 
-/// A random one of these commands, with random arguments.
-fn random_words(templates: &[&str], random: &mut StdRng) -> Vec<String> {
-    templates.choose(random).unwrap().split(' ').map(|kind| argument(kind, random)).collect()
+fn words(line: &str) -> Words {
+    line.split(' ').map(bytes).collect()
 }
 
-/// `SEED` and `COUNT` say which commands, and how many. Written for Redis 7.0.
-#[tokio::test]
-#[ignore = "needs redis-server on the PATH"]
-async fn random_commands_are_answered_as_redis_answers_them() {
-    let (seed, count) = (from_environment("SEED", 1), from_environment("COUNT", 20_000));
-    let node = Node::start().await;
-    let (_redis, mut redis) = Redis::start(&node.dir.path().join("redis.sock")).await;
-    let mut ours = node.connect().await.0;
-    let mut random = StdRng::seed_from_u64(seed);
-    let commands: Vec<&str> = COMMANDS.split(", ").collect();
-    let mut differences = BTreeMap::new();
-    for _ in 0..count {
-        let template = *commands.choose(&mut random).unwrap();
-        let words: Vec<String> = template.split(' ').map(|kind| argument(kind, &mut random)).collect();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let before = ask(&mut redis, &["MGET", "a", "b", "c", "d"]).await;
-        let (want, got) = (ask(&mut redis, &words).await, ask(&mut ours, &words).await);
-        if want == got {
-            continue;
+fn is(word: &[u8], names: &str) -> bool {
+    names.split(' ').any(|name| word.eq_ignore_ascii_case(name.as_bytes()))
+}
+
+struct Draw {
+    grammar: Grammar,
+    random: StdRng,
+}
+
+impl Draw {
+    fn new(file: &str) -> Self {
+        Self { grammar: Grammar::read(file), random: StdRng::seed_from_u64(from_environment("SEED", 1)) }
+    }
+
+    fn text(&mut self, rule: &str) -> String {
+        self.grammar.draw(rule, &mut self.random)
+    }
+
+    /// A third of them have mistakes.
+    fn command(&mut self, rule: &str) -> Words {
+        let mut words = words(&self.text(rule));
+        while self.random.random_bool(0.33) {
+            self.spoil(&mut words);
         }
-        // 7.0 overlooks faults in the arguments of these where the answer is clear without; later ones do not.
-        let is_overlooked = matches!((&want, &got), (OwnedFrame::Integer(_), OwnedFrame::Error(_)));
-        if !(is_overlooked && template.starts_with("BIT")) {
-            differences
-                .entry(template)
-                .or_insert(format!("{words:?} on {before:?}:\n  Redis {want:?}\n  here  {got:?}"));
-            // So that the next difference is one of its own.
-            for server in [&mut redis, &mut ours] {
-                ask(server, &["FLUSHALL"]).await;
+        // No value may expire while the test runs, and no two at nearly the same time.
+        for place in 2..words.len() {
+            let is_life =
+                is(&words[place - 1], "ex px") || place == 2 && is(&words[0], "setex psetex expire pexpire restore");
+            if is_life && shown(&words[place]).parse::<u32>().is_ok_and(|life| life > 0) {
+                words[place] = self.text("life").into_bytes();
             }
         }
+        words
     }
+
+    fn spoil(&mut self, words: &mut Words) {
+        let [one, other] = [(); 2].map(|()| self.random.random_range(0..words.len()));
+        match self.random.random_range(0..7) {
+            0 if one > 0 => drop(words.remove(one)),
+            1 => words.insert(one + 1, bytes(&self.text("any"))),
+            2 | 3 if one > 0 => words[one] = bytes(&self.text("any")),
+            4 if one > 0 && other > 0 => words.swap(one, other),
+            5 => words.extend_from_within(one + 1..),
+            _ => words[one].iter_mut().filter(|_| self.random.random_bool(0.7)).for_each(u8::make_ascii_lowercase),
+        }
+    }
+
+    /// Commands to send, each with the name of the command that answers in the end.
+    fn round(&mut self) -> Vec<(Vec<u8>, Words)> {
+        let named = |words: Words| (words[0].clone(), words);
+        let mut round = Vec::new();
+        match self.random.random_range(0..4) {
+            0 => {
+                round.extend(self.text("begin").split(", ").map(words).map(named));
+                round.extend((0..self.random.random_range(0..5)).map(|_| named(self.command("queued"))));
+                round.push(named(words(&self.text("end"))));
+            }
+            1 => {
+                let command = self.command("on-keys");
+                round.push((command[0].clone(), self.scripted(command)));
+            }
+            _ => round.push(named(self.command("command"))),
+        }
+        round.extend(self.text("look").split(", ").map(words).map(named));
+        round
+    }
+
+    fn scripted(&mut self, command: Words) -> Words {
+        let is_key =
+            |word: &&Vec<u8>| (1..=1024).contains(&word.len()) && !word.contains(&0) && str::from_utf8(word).is_ok();
+        let keys: Words = command.iter().filter(is_key).cloned().collect();
+        let name = *["EVAL", "EVAL", "EVAL", "EVAL_RO"].choose(&mut self.random).unwrap();
+        let head = [name.to_owned(), self.text("caller"), keys.len().to_string()];
+        head.map(String::into_bytes).into_iter().chain(keys).chain(command).collect()
+    }
+}
+
+fn meets_limit(answer: &Answer) -> bool {
+    let is_limit = |line: String| !line.contains("wrong number") && LIMITS.iter().any(|limit| line.contains(limit));
+    answer.error().is_some_and(is_limit) || answer.items.iter().any(meets_limit)
+}
+
+/// Whether two answers to the command of this name say the same.
+fn agree(name: &[u8], want: &Answer, got: &Answer) -> bool {
+    if want == got {
+        return true;
+    }
+    if let (Some(want), Some(got)) = (want.error(), got.error()) {
+        // Errors show arguments as text and cut at 128 bytes, where Redis repeats their bytes.
+        return want == got
+            || got.contains(char::REPLACEMENT_CHARACTER) && want.get(..20) == got.get(..20)
+            || got.len() > 128 && want.starts_with(got.split(" script: ").next().unwrap());
+    }
+    match (want.head[0], got.head[0], want.number(), got.number()) {
+        (b':', b':', Some(want @ 0..), Some(got @ 0..)) if is(name, "ttl pttl expiretime pexpiretime") => {
+            let second = if is(name, "ttl expiretime") { 1 } else { 1_000 };
+            // Time passes between the two, and ours ends in 2262.
+            (want - got).abs() < 60 * second || want > got && got > 6_000_000_000 * second
+        }
+        // What these say depends on how a server keeps its keys. Dumps have a test of their own.
+        (one, other, Some(0..), Some(0..)) if is(name, "dump object scan") => one == other,
+        (b'*', b'*', ..) if is(name, "keys") => {
+            want.head == got.head && want.items.iter().all(|key| got.items.contains(key))
+        }
+        _ => false,
+    }
+}
+
+enum Ended {
+    Same,
+    AtLimit,
+    /// In which command, and how.
+    Different(String, String),
+}
+
+async fn compare(servers: &mut Servers, round: &[(Vec<u8>, Words)]) -> Ended {
+    let (mut queued, mut said) = (Vec::new(), Vec::new());
+    for (name, words) in round {
+        said.push(words.iter().map(|word| shown(word)).collect::<Vec<_>>().join(" "));
+        let got = servers.ours.ask(words).await;
+        if meets_limit(&got) {
+            return Ended::AtLimit;
+        }
+        let want = servers.redis.ask(words).await;
+        if want.head == b"+QUEUED\r\n" {
+            queued.push(name);
+        }
+        let pairs = if is(name, "exec") && want.head == got.head {
+            queued.drain(..).zip(want.items.iter().zip(&got.items)).collect()
+        } else {
+            vec![(name, (&want, &got))]
+        };
+        if let Some((name, (want, got))) = pairs.into_iter().find(|(name, (want, got))| !agree(name, want, got)) {
+            return Ended::Different(
+                shown(name).to_uppercase(),
+                format!("{}\n  Redis {want:?}\n  here  {got:?}", said.join("; ")),
+            );
+        }
+    }
+    Ended::Same
+}
+
+fn assert_none(differences: BTreeMap<String, String>) {
     let told: Vec<String> = differences.into_values().collect();
     assert!(told.is_empty(), "{}", told.join("\n"));
 }
 
-/// The same commands within transactions, and from scripts.
+/// Alone, within transactions, and from scripts.
 #[tokio::test]
-#[ignore = "needs redis-server on the PATH"]
-async fn random_commands_at_once_are_answered_as_redis_answers_them() {
-    let (seed, count) = (from_environment("SEED", 1), from_environment("COUNT", 3_000));
-    let node = Node::start().await;
-    let (_redis, mut redis) = Redis::start(&node.dir.path().join("redis.sock")).await;
-    let mut ours = node.connect().await.0;
-    let mut random = StdRng::seed_from_u64(seed);
-    // 7.0 overlooks faults in the arguments of the former; and a name without an argument is none that a script may use.
-    let commands: Vec<&str> =
-        COMMANDS.split(", ").filter(|command| !command.starts_with("BIT") && !command.ends_with(" none")).collect();
-    let several = "MSET k v k v, MSETNX k v k v, RENAME k k, RENAMENX k k, COPY k k, COPY k k REPLACE, EXPIRE k i, PERSIST k, \
-        BITOP XOR k k k, BITFIELD k INCRBY u5 o i GET i9 o, SET k v NX GET, SET k v XX, SET k n KEEPTTL, GETEX k PERSIST";
-    let commands: Vec<&str> = commands.into_iter().chain(several.split(", ")).collect();
-    for round in 0..count {
-        let mut said: Vec<Vec<String>> = Vec::new();
-        let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-        if random.random_bool(0.5) {
-            said.push(owned(&["MULTI"]));
-            said.extend((0..random.random_range(0..6)).map(|_| random_words(&commands, &mut random)));
-            said.push(owned(&["EXEC"]));
-        } else {
-            let script =
-                ["return redis.pcall(unpack(ARGV))", "return {redis.call(unpack(ARGV)), redis.call('get', KEYS[1])}"];
-            let mut call = owned(&["EVAL", script.choose(&mut random).unwrap(), "4", "a", "b", "c", "d"]);
-            call.extend(random_words(&commands, &mut random));
-            said.push(call);
+#[ignore = "needs redis-server 7.2"]
+async fn random_commands_are_answered_as_redis_answers_them() {
+    let (mut servers, mut draw) = (Servers::start().await, Draw::new("commands.txt"));
+    let (count, mut at_limit, mut differences) = (from_environment("COUNT", 3_000), 0, BTreeMap::new());
+    for round in 1..=count {
+        match compare(&mut servers, &draw.round()).await {
+            Ended::Same if round % ROUNDS != 0 => continue,
+            Ended::Same => {}
+            Ended::AtLimit => at_limit += 1,
+            Ended::Different(name, how) => drop(differences.insert(name, format!("round {round}: {how}"))),
         }
-        said.push(owned(&["MGET", "a", "b", "c", "d"]));
-        for words in &said {
-            let words: Vec<&str> = words.iter().map(String::as_str).collect();
-            let (want, got) = (ask(&mut redis, &words).await, ask(&mut ours, &words).await);
-            assert_eq!(got, want, "{words:?} in round {round}, in {said:?}");
+        servers.reset(draw.random.random_range(2..=3)).await;
+        for _ in 0..draw.random.random_range(0..6) {
+            let words = words(&draw.text("start"));
+            assert_eq!(servers.ours.ask(&words).await, servers.redis.ask(&words).await);
         }
     }
+    assert_none(differences);
+    assert!(at_limit <= count / 10, "{at_limit} of {count} rounds met a limit, and were not compared");
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 7.2"]
+async fn random_scripts_are_answered_as_redis_answers_them() {
+    let (mut servers, mut draw) = (Servers::start().await, Draw::new("scripts.txt"));
+    let mut differences = BTreeMap::new();
+    for round in 0..from_environment("COUNT", 3_000) {
+        if round % ROUNDS == 0 {
+            servers.reset(draw.random.random_range(2..=3)).await;
+        }
+        let script = draw.text("script");
+        let words = ["EVAL", &script, "2", "a", "b"];
+        let (want, got) = (servers.redis.ask(&words).await, servers.ours.ask(&words).await);
+        assert!(!want.head.starts_with(b"-ERR Error compiling"), "{script}: {want:?}");
+        if want != got {
+            differences
+                .insert(script.chars().take(22).collect(), format!("{script}\n  Redis {want:?}\n  here  {got:?}"));
+        }
+    }
+    assert_none(differences);
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 7.2"]
+async fn each_restores_what_the_other_dumps() {
+    let mut servers = Servers::start().await;
+    let mut random = StdRng::seed_from_u64(from_environment("SEED", 1));
+    let (mut from, mut to) = (&mut servers.ours, &mut servers.redis);
+    for length in [0, 1, 20, 21, 63, 64, 16_383, 16_384, VALUE_BYTES_MAX - 15, VALUE_BYTES_MAX] {
+        // Both ways with bytes that Redis compresses, and with bytes that it cannot.
+        for highest in [1, 1, u8::MAX, u8::MAX] {
+            let value: Vec<u8> = (0..length).map(|_| random.random_range(0..=highest)).collect();
+            from.ask(&[&b"SET"[..], b"a", &value]).await;
+            let dumped = from.ask(&["DUMP", "a"]).await.bulk;
+            assert_eq!(to.ask(&[&b"RESTORE"[..], b"b", b"0", &dumped, b"REPLACE"]).await.error(), None, "{length}");
+            assert!(to.ask(&["GET", "b"]).await.bulk == value, "{length}");
+            std::mem::swap(&mut from, &mut to);
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 7.2"]
+async fn subscribers_are_answered_as_redis_answers_them() {
+    let mut servers = Servers::start().await;
+    for version in [2, 3] {
+        servers.reset(version).await;
+        for line in ["SUBSCRIBE __keyspace@0__:a", "GET", "NOTHING", "CLIENT GETNAME", "PING", "PING a", "SET a 1"] {
+            assert_eq!(servers.ours.ask(&words(line)).await, servers.redis.ask(&words(line)).await, "{line}");
+        }
+    }
+    assert_eq!(servers.ours.next().await, servers.redis.next().await, "the message comes behind the reply");
 }

@@ -231,3 +231,48 @@ async fn a_script_that_does_not_end_is_stopped_and_writes_nothing() {
         assert!(got.ends_with("it was stopped, and nothing was written\r\n:0\r\n"), "{got}");
     }
 }
+
+/// Each of these tables was answered as an empty array.
+#[tokio::test]
+async fn tables_stand_for_the_types_of_resp3() {
+    let node = Node::start().await;
+    for (script, resp2, resp3) in [
+        ("return {double = 3.5}", "$3 3.5", ",3.5"),
+        ("return {map = {a = 1}}", "*2 $1 a :1", "%1 $1 a :1"),
+        ("return {set = {a = true}}", "*1 $1 a", "~1 $1 a"),
+        ("return {big_number = '123'}", "$3 123", "(123"),
+        ("return {verbatim_string = {format = 'mkd', string = 'hi'}}", "$2 hi", "=6 mkd:hi"),
+        ("redis.setresp(3) return {false, redis.call('get', 'k') == nil}", "*2 :0 :1", "*2 #f #t"),
+        ("redis.setresp(3) return redis.call('lcs', 'k', 'k', 'idx').map.len", ":0", ":0"),
+    ] {
+        for (version, answer) in [("2", resp2), ("3", resp3)] {
+            let got = node.resp(&[&["HELLO", version], &["EVAL", script, "1", "k"]]).await.replace("\r\n", " ");
+            assert_eq!(got.split_once("modules *0 ").unwrap().1.trim_end(), answer, "{script}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn json_has_settings_and_bounds() {
+    returned(&[
+        ("cjson.encode_sparse_array(true) return {ok = cjson.encode({[20] = 1})}", "+{\"20\":1}"),
+        ("cjson.encode_number_precision(3) return {ok = cjson.encode({1 / 3, 12345})}", "+[0.333,1.23e+04]"),
+        ("return cjson.decode('[01, 0x10, \"\\t\"]')", "*3\\n:1\\n:16\\n$1\\n\t"),
+        ("return cjson.decode('[1 2]')", "-ERR user_script:1: Expected comma or array end but found T_NUMBER at character 4"),
+        // From here on unlike Redis, where settings last and can lift the bounds.
+        ("cjson.new().encode_number_precision(3) return cjson.encode_number_precision()", ":14"),
+        (
+            "local t = {} t.t = t cjson.encode_max_depth(1e9) return cjson.encode(t)",
+            "-ERR user_script:1: Cannot serialise, excessive nesting (1001)",
+        ),
+        (
+            "cjson.decode_max_depth(1e9) return cjson.decode(('['):rep(1e5))",
+            "-ERR user_script:1: Found too many nested data structures (1001) at character 1001",
+        ),
+        (
+            "local t = {} t.map = t return t",
+            "-ERR the script took more than 64 levels of nesting for its reply: it was stopped, and nothing was written",
+        ),
+    ])
+    .await;
+}

@@ -322,3 +322,39 @@ async fn what_this_node_knows_is_no_answer_by_itself() {
     assert_eq!(node.resp(&[&["SETRANGE", "k", "0", ""]]).await, ":3\r\n");
     assert_eq!(node.resp(&[&["INCRBYFLOAT", "k", "1"]]).await, "-ERR value is not a valid float\r\n");
 }
+
+/// A dump is 16 bytes longer than its value, and was refused as too long an argument.
+#[tokio::test]
+async fn the_dump_of_the_largest_value_is_restored() {
+    let node = Node::start().await;
+    let mut client = node.connect().await;
+    client
+        .send(
+            &[command(&["SET", "a", &"x".repeat(VALUE_BYTES_MAX)]), command(&["DUMP", "a"]), command(&["QUIT"])]
+                .concat(),
+        )
+        .await;
+    client.expect(&format!("+OK\r\n${}\r\n", VALUE_BYTES_MAX + 16)).await;
+    let rest = client.rest().await;
+    let mut client = node.connect().await;
+    let too_long = format!("-ERR an argument exceeds value_size_max = {VALUE_BYTES_MAX} bytes\r\n");
+    for (name, more, answer) in [("RESTORE", 17, &*too_long), ("SETEX", 1, &too_long), ("restore", 16, "+OK\r\n")] {
+        client.send(&command(&[name.as_bytes(), b"b", b"0", &rest[..VALUE_BYTES_MAX + more]])).await;
+        client.expect(answer).await;
+    }
+    assert_eq!(node.resp(&[&["STRLEN", "b"]]).await, format!(":{VALUE_BYTES_MAX}\r\n"));
+}
+
+#[tokio::test]
+async fn faults_in_arguments_are_found_in_the_order_of_redis() {
+    answers(&[
+        (&["GETEX", "k", "EX", "0"], "$-1\r\n"),
+        (&["BITPOS", "k", "1", "x"], ":-1\r\n"),
+        (&["SET", "k", "v", "EX", "x", "NX", "XX"], "-ERR syntax error\r\n"),
+        (&["SET", "k", "v", "EX", "x", "EX", "1000"], "+OK\r\n"),
+        (&["GETEX", "k", "EX", "0"], "-ERR invalid expire time in 'getex' command\r\n"),
+        (&["RESTORE", "k", "-1", "x"], "-BUSYKEY Target key name already exists.\r\n"),
+        (&["EXPIRE", "k", "x", "y"], "-ERR Unsupported option y\r\n"),
+    ])
+    .await;
+}

@@ -260,3 +260,44 @@ async fn nobody_sees_half_a_transfer() {
         client.await.unwrap();
     }
 }
+
+/// A command and `count` different keys, each `times` times.
+fn with_keys(name: &str, count: usize, times: usize) -> Vec<u8> {
+    let keys = (0..count * times).map(|place| format!("k{}", place / times));
+    command(&[name.to_owned()].into_iter().chain(keys).collect::<Vec<_>>())
+}
+
+/// redis-py sends no `UNWATCH` then, and the next transaction on that connection of its pool failed with the same words.
+#[tokio::test]
+async fn a_watch_of_too_many_keys_ends_only_a_transaction_that_was_sent_with_it() {
+    let node = Node::start().await;
+    let mut client = node.connect().await;
+    let refused = "-ERR at most 128 keys can be watched at once: watch fewer, or one key that every writer changes\r\n";
+    let transaction = [command(&["MULTI"]), command(&["INCR", "n"]), command(&["EXEC"])].concat();
+    say(&mut client, &["PING"], "+PONG\r\n").await;
+    client.send(&[with_keys("WATCH", 129, 1), transaction.clone()].concat()).await;
+    client.expect(&format!("{refused}+OK\r\n+QUEUED\r\n{refused}")).await;
+    // None of its keys is watched, and those from before still are.
+    for (changed, answer) in [("k0", "*1\r\n:1"), ("before", "*-1")] {
+        say(&mut client, &["WATCH", "before"], "+OK\r\n").await;
+        client.send(&with_keys("WATCH", 128, 1)).await;
+        client.expect(refused).await;
+        say(&mut client, &["SET", changed, "1"], "+OK\r\n").await;
+        client.send(&transaction).await;
+        client.expect(&format!("+OK\r\n+QUEUED\r\n{answer}\r\n")).await;
+    }
+    client.send(&with_keys("WATCH", 128, 2)).await;
+    client.expect("+OK\r\n").await;
+}
+
+/// Few know that `pipeline()` of redis-py is a transaction.
+#[tokio::test]
+async fn a_transaction_of_too_many_keys_is_told_the_way_out() {
+    let node = Node::start().await;
+    let mut client = node.connect().await;
+    client
+        .send(&[command(&["MULTI"]), with_keys("MSET", 129, 2), command(&["EXEC"]), command(&["QUIT"])].concat())
+        .await;
+    client.expect("+OK\r\n+QUEUED\r\n-ERR a transaction has at most 128 keys; this one has 129. ").await;
+    assert!(String::from_utf8(client.rest().await).unwrap().contains("pipeline(transaction=False)"));
+}

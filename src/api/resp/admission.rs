@@ -85,6 +85,10 @@ impl Admission {
                 label: "unauthorized",
             });
         }
+        if args.len() > 1 && is(&["exec"]) {
+            self.queue = None;
+            return Ok(("exec", Request::ExecWithArguments));
+        }
         let Some(queue) = &mut self.queue else {
             match args.len() {
                 1 if is(&["multi"]) => self.queue = Some(Queue::default()),
@@ -102,12 +106,6 @@ impl Admission {
             1 if is(&["discard"]) => {
                 self.queue = None;
                 return parse(args, limits);
-            }
-            _ if is(&["exec"]) => {
-                self.queue = None;
-                return Err(Refusal::new(
-                    "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command",
-                ));
             }
             _ => {}
         }

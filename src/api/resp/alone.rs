@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::args::{Limits, Refusal};
-use super::atomic::{Batch, Step};
+use super::atomic::{Batch, Step, Watched};
 use super::commands::parse;
 use super::connection::{COMMAND_BYTES_MAX, Connection};
 use super::exec::{Answered, Context};
@@ -50,16 +50,22 @@ impl Connection {
             }
             Request::Lcs(one, other, form) => self.start_read(Class::Read, bytes, context.lcs(one, other, form)),
             Request::GetFields(key, fields) => self.start_read(Class::Read, bytes, context.get_fields(key, fields)),
+            Request::Faulty(key, faulty) => self.start_read(Class::Read, bytes, context.faulty(key, faulty)),
             Request::RandomKey => self.start_read(Class::Other, bytes, context.random_key()),
             Request::DbSize => self.start_read(Class::Other, bytes, context.dbsize()),
             Request::Flush => self.start(None, Class::Other, bytes, context.flush()),
             Request::Keys(pattern) => self.start_read(Class::Other, bytes, context.keys(pattern)),
             Request::Scan(scan) => self.start_read(Class::Other, bytes, context.scan(scan)),
             Request::Watch(keys) => {
-                let watched = Arc::clone(&self.watched);
-                self.start(None, Class::Read, bytes, context.watch(keys, watched));
+                let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
+                self.start(None, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
             }
             Request::Exec(queue) => self.exec(queue, bytes),
+            Request::ExecWithArguments => {
+                *self.watched.lock() = Watched::default();
+                let why = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
+                self.refuse(&Refusal::new(why));
+            }
             Request::Eval(call) => match context.find_script(call) {
                 Ok(call) if !call.may_write() => {
                     self.start_read(Class::Write, bytes, context.at_once(Request::Eval(call)));

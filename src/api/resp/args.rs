@@ -112,7 +112,7 @@ pub(super) const SHOWN_BYTES_MAX: usize = 128;
 
 /// The beginning of an argument, for an error. What is no text is shown as such.
 pub(super) fn shown(argument: &[u8]) -> Cow<'_, str> {
-    String::from_utf8_lossy(argument.get(..SHOWN_BYTES_MAX).unwrap_or(argument))
+    String::from_utf8_lossy(until_nul(argument.get(..SHOWN_BYTES_MAX).unwrap_or(argument)))
 }
 
 pub(super) fn wrong_arity(name: &str) -> Refusal {
@@ -125,6 +125,22 @@ pub(super) fn syntax() -> Refusal {
 
 pub(super) fn integer(bytes: &[u8]) -> Result<i64, Refusal> {
     parse_i64(bytes).ok_or_else(|| Refusal::new("ERR value is not an integer or out of range"))
+}
+
+/// Refuses the number of any database but the only one.
+pub(super) fn check_database(number: &[u8]) -> Result<(), Refusal> {
+    match i32::try_from(integer(number)?) {
+        Ok(0) => Ok(()),
+        Ok(_) => Err(Refusal::new("ERR DB index is out of range")),
+        Err(_) => {
+            Err(Refusal::new(format!("ERR value is out of range, value must between {} and {}", i32::MIN, i32::MAX)))
+        }
+    }
+}
+
+/// What Redis sees of a text where it takes it for a string of C.
+pub(super) fn until_nul(text: &[u8]) -> &[u8] {
+    text.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
 pub(super) fn copy(bytes: &[u8]) -> Bytes {

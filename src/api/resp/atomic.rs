@@ -1,6 +1,6 @@
 //! Commands that take effect at one moment: a transaction, a script, and `MSET` and the like.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -125,7 +125,7 @@ impl Context {
             return Err(why);
         }
         let named = batch.requests().flat_map(Request::keys).chain(watched.keys.keys().map(|at| &at.key)).collect();
-        let (shard, keys) = self.gather(named).await?;
+        let (shard, keys) = self.gather(named, batch.is_listed).await?;
         // The login may have changed since.
         if watched.keys.keys().any(|at| at.shard != shard) {
             return Err(several_shards());
@@ -160,14 +160,14 @@ impl Context {
     }
 
     /// The one shard in which all of these keys are, and each of them once.
-    async fn gather(&self, named: Vec<&Key>) -> Result<(ShardId, Vec<Key>), ApiError> {
+    async fn gather(&self, named: Vec<&Key>, is_multi: bool) -> Result<(ShardId, Vec<Key>), ApiError> {
         let (mut keys, mut slice) = (BTreeSet::new(), Slice::default());
         for key in named {
             keys.insert(key);
             slice.pause(ITEM_STEPS).await;
         }
         if keys.len() > TRANSACTION_KEYS_MAX {
-            return Err(InvalidTransaction::TooManyKeys(keys.len()).into());
+            return Err(too_many_keys(keys.len(), is_multi));
         }
         let mut shard = None;
         for key in &keys {
@@ -186,7 +186,7 @@ impl Context {
         let fits = pairs.len() <= TRANSACTION_KEYS_MAX && bytes <= TRANSACTION_BYTES_MAX;
         let is_one = self.writes == Consistency::Quorum
             && fits
-            && self.gather(pairs.iter().map(|(key, _)| key).collect()).await.is_ok();
+            && self.gather(pairs.iter().map(|(key, _)| key).collect(), false).await.is_ok();
         if is_one { self.at_once(Request::MSet(pairs)).await } else { self.mset_each(pairs).await }
     }
 
@@ -204,33 +204,56 @@ impl Context {
         })
     }
 
-    /// `WATCH`
-    pub(super) async fn watch(self, keys: Vec<Key>, watched: SharedWatched) -> Answered {
-        let ended = async {
-            let mut slice = Slice::default();
-            for key in keys {
-                slice.pause(ITEM_STEPS).await;
-                let at = self.at(key.clone())?;
-                if watched.lock().keys.contains_key(&at) {
-                    continue;
-                }
-                if watched.lock().keys.len() >= TRANSACTION_KEYS_MAX {
-                    let why = format!("at most {TRANSACTION_KEYS_MAX} keys can be watched at once");
-                    return Err(ApiError::TooLarge(why));
-                }
-                let row = self.get(key).await?;
-                watched.lock().keys.insert(at, row.as_ref().map(|row| row.upd));
-                slice.spend(row.map_or(0, |row| row.value.as_bytes().len()));
-            }
-            Ok(())
+    /// `WATCH`. It `is_pipelined` where its client has sent more without waiting for the answer.
+    pub(super) async fn watch(self, keys: Vec<Key>, watched: SharedWatched, is_pipelined: bool) -> Answered {
+        let (ended, ends_transaction) = match self.unwatched(keys, &watched).await {
+            Ok(keys) => (self.note_versions(keys, &watched).await, true),
+            // A client that hears this sends no `UNWATCH`, and its pool hands the connection on.
+            Err(refused) => (Err(refused), is_pipelined),
         };
-        let ended = ended.await;
         // Its client may have sent the transaction already, which must not be carried out as if nothing had changed.
-        if let Err(why) = &ended {
+        if ends_transaction && let Err(why) = &ended {
             watched.lock().failed = Some(why.clone());
         }
         self.reply(ended, |reply, ()| reply.ok())
     }
+
+    /// Those of the keys that are not watched yet, if there is room for all of them.
+    async fn unwatched(&self, keys: Vec<Key>, watched: &SharedWatched) -> Result<HashSet<Address>, ApiError> {
+        let (mut new, mut slice) = (HashSet::new(), Slice::default());
+        for key in keys {
+            slice.pause(ITEM_STEPS).await;
+            let (at, watched) = (self.at(key)?, watched.lock());
+            if !watched.keys.contains_key(&at) {
+                new.insert(at);
+            }
+            if watched.keys.len() + new.len() > TRANSACTION_KEYS_MAX {
+                return Err(ApiError::TooLarge(format!(
+                    "at most {TRANSACTION_KEYS_MAX} keys can be watched at once: watch fewer, or one key that every writer changes"
+                )));
+            }
+        }
+        Ok(new)
+    }
+
+    async fn note_versions(&self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
+        let mut slice = Slice::default();
+        for at in keys {
+            let row = self.get(at.key.clone()).await?;
+            watched.lock().keys.insert(at, row.as_ref().map(|row| row.upd));
+            slice.pause(ITEM_STEPS + row.map_or(0, |row| row.value.as_bytes().len())).await;
+        }
+        Ok(())
+    }
+}
+
+fn too_many_keys(count: usize, is_multi: bool) -> ApiError {
+    let way_out = if is_multi {
+        "split it, or send the commands without MULTI, where there is no such limit (in redis-py: pipeline(transaction=False))"
+    } else {
+        "name fewer keys in each call"
+    };
+    ApiError::Invalid(format!("{}. Nothing was written: {way_out}", InvalidTransaction::TooManyKeys(count)))
 }
 
 fn several_shards() -> ApiError {

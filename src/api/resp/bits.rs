@@ -31,6 +31,7 @@ pub(super) struct Part {
 
 impl Part {
     pub(super) const ALL: Self = Self { span: Span { first: 0, last: -1 }, is_in_bits: false };
+    pub(super) const NONE: Self = Self { span: Span { first: 1, last: 0 }, is_in_bits: false };
 
     /// The places of the first and the last bit in so many bytes, where `cut` tells which places a span has.
     fn of(

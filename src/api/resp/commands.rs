@@ -3,13 +3,14 @@
 use bytes::Bytes;
 
 use super::args::{
-    Args, Limits, Refusal, SHOWN_BYTES_MAX, copy, integer, keys, lowered, shown, syntax, topics, wrong_arity,
+    Args, Limits, Refusal, SHOWN_BYTES_MAX, check_database, copy, integer, keys, lowered, shown, syntax, topics,
+    wrong_arity,
 };
 use super::meta::{auth, client_name, flush_scripts, hello, kill, list, meta, on_or_off, ping, set_info, writes};
 use super::pubsub::{By, Pubsub};
 use super::request::{Answer, Meta, Queue, ReadAs, Request, Scan, Since, Unit};
 use super::script::{Call, call};
-use super::{dump, expiry, lcs, object, several, strings};
+use super::{dump, expiry, lcs, object, set, several, strings};
 use crate::store::update::{Change, Condition, Update};
 
 /// One command that is understood, as `COMMAND` tells clients of it.
@@ -23,6 +24,13 @@ pub(super) struct Spec {
     /// Places of the first and the last key (-1: the last argument), and the step between keys.
     pub(super) keys: (i64, i64, i64),
     parse: fn(Args<'_>, Limits<'_>) -> Result<Request, Refusal>,
+}
+
+impl Spec {
+    /// False where a script is refused the command, whatever its arguments are.
+    pub(super) fn is_for_scripts(&self) -> bool {
+        self.keys != NO_KEY && self.name != "watch" || matches!(self.name, "ping" | "echo" | "time" | "select")
+    }
 }
 
 const fn spec(
@@ -42,7 +50,7 @@ const ALL_KEYS: (i64, i64, i64) = (1, -1, 1);
 /// Every command. Those of one key come first, as they are looked up most.
 pub(super) static COMMANDS: &[Spec] = &[
     spec("get", 2, "readonly", ONE_KEY, |a, l| read(a, l, ReadAs::Value)),
-    spec("set", -3, "write", ONE_KEY, set),
+    spec("set", -3, "write", ONE_KEY, set::set),
     spec("incr", 2, "write", ONE_KEY, |a, l| add(a, l, 1)),
     spec("decr", 2, "write", ONE_KEY, |a, l| add(a, l, -1)),
     spec("incrby", 3, "write", ONE_KEY, |a, l| add(a, l, integer(a.at(2))?)),
@@ -64,7 +72,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     }),
     spec("setex", 4, "write", ONE_KEY, |a, l| expiry::set("setex", a, l, Unit::Seconds)),
     spec("psetex", 4, "write", ONE_KEY, |a, l| expiry::set("psetex", a, l, Unit::Millis)),
-    spec("getex", -2, "write", ONE_KEY, expiry::get),
+    spec("getex", -2, "write", ONE_KEY, set::get),
     spec("expire", -3, "write", ONE_KEY, |a, l| expiry::expire("expire", a, l, Unit::Seconds, Since::Now)),
     spec("pexpire", -3, "write", ONE_KEY, |a, l| expiry::expire("pexpire", a, l, Unit::Millis, Since::Now)),
     spec("expireat", -3, "write", ONE_KEY, |a, l| expiry::expire("expireat", a, l, Unit::Seconds, Since::Epoch)),
@@ -101,10 +109,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("echo", 2, "fast", NO_KEY, |a, _| meta(Meta::Echo(copy(a.at(1))))),
     spec("hello", -1, "fast", NO_KEY, hello),
     spec("auth", -2, "fast", NO_KEY, auth),
-    spec("select", 2, "fast", NO_KEY, |a, _| match integer(a.at(1))? {
-        0 => meta(Meta::Select),
-        _ => Err(Refusal::new("ERR DB index is out of range")),
-    }),
+    spec("select", 2, "fast", NO_KEY, |a, _| check_database(a.at(1)).and_then(|()| meta(Meta::Select))),
     spec("client", -2, "", NO_KEY, |_, _| Err(syntax())),
     spec("command", -1, "", NO_KEY, |_, _| meta(Meta::CommandList)),
     spec("info", -1, "", NO_KEY, info),
@@ -178,13 +183,12 @@ fn names(args: Args<'_>) -> Vec<Bytes> {
 /// Refuses what RESP2 has no words for between messages of subscriptions.
 pub(super) fn check_while_subscribed(args: Args<'_>) -> Result<(), Refusal> {
     const ALLOWED: [&str; 7] = ["subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset"];
-    if ALLOWED.iter().any(|name| args.is(0, name)) {
+    let name = spec_of(args)?.name;
+    if ALLOWED.contains(&name) {
         return Ok(());
     }
-    let name = args.at(0).get(..args.at(0).len().min(128)).unwrap_or_default().to_ascii_lowercase();
     Err(Refusal::new(format!(
-        "ERR Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
-        name.escape_ascii()
+        "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
     )))
 }
 
@@ -222,52 +226,6 @@ fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         2 if args.is(1, "SYNC") || args.is(1, "ASYNC") => Ok(Request::Flush),
         _ => Err(syntax()),
     }
-}
-
-fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let key = limits.key(args.at(1))?;
-    let value = limits.value(args.at(2))?;
-    let (mut condition, mut answer) = (Condition::Always, Answer::OkOrNil);
-    let (mut expires, mut keeps_expiry) = (None, false);
-    let mut place = 3;
-    while place < args.len() {
-        let before = if args.is(place, "NX") {
-            std::mem::replace(&mut condition, Condition::Absent)
-        } else if args.is(place, "XX") {
-            std::mem::replace(&mut condition, Condition::Present)
-        } else if args.is(place, "IFEQ") && place + 1 < args.len() {
-            place += 1;
-            std::mem::replace(&mut condition, Condition::ValueIs(limits.value(args.at(place))?))
-        } else if args.is(place, "IFNE") && place + 1 < args.len() {
-            place += 1;
-            std::mem::replace(&mut condition, Condition::ValueIsNot(limits.value(args.at(place))?))
-        } else if args.is(place, "GET") {
-            answer = Answer::Before;
-            Condition::Always
-        } else if args.is(place, "KEEPTTL") {
-            keeps_expiry = true;
-            Condition::Always
-        } else if let Some(time) = expiry::option("set", args, place, limits)? {
-            place += 1;
-            if expires.replace(time).is_some() {
-                return Err(syntax());
-            }
-            Condition::Always
-        } else {
-            return Err(syntax());
-        };
-        // The same again is no other condition.
-        if before != Condition::Always && before != condition {
-            return Err(syntax());
-        }
-        place += 1;
-    }
-    let change = match (expires, keeps_expiry) {
-        (Some(_), true) => return Err(syntax()),
-        (_, true) => Change::PutKeepingExpiry(value),
-        _ => Change::Put(value.expiring(expires)),
-    };
-    Ok(Request::Write(key, Update { condition, change }, answer))
 }
 
 fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {

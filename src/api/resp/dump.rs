@@ -10,10 +10,12 @@ use crc::{CRC_64_REDIS, Crc};
 
 use super::args::{Args, Limits, Refusal, integer, syntax};
 use super::expiry::expiry;
+use super::faulty::{Faulty, Unless};
+use super::parse::DUMP_FRAME_BYTES_MAX;
 use super::request::{Answer, Request, Since, Unit};
 use crate::api::error::ApiError;
 use crate::store::update::{Change, Condition, Update};
-use crate::types::InvalidInput;
+use crate::types::{InvalidInput, Value};
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
@@ -23,7 +25,7 @@ const STRING: u8 = 0;
 
 /// What `DUMP` answers for a value.
 pub(super) fn dump(value: &[u8]) -> Vec<u8> {
-    let mut dumped = Vec::with_capacity(value.len() + 16);
+    let mut dumped = Vec::with_capacity(value.len() + DUMP_FRAME_BYTES_MAX);
     dumped.push(STRING);
     match (u8::try_from(value.len()), u16::try_from(value.len())) {
         (Ok(length @ ..0x40), _) => dumped.push(length),
@@ -46,28 +48,38 @@ pub(super) fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Ref
     let (mut condition, mut answer, mut since) = (Condition::Absent, Answer::OkOrBusyKey, Since::Now);
     let mut place = 4;
     // How often a value is used is told of those from Redis, and of no use here.
-    let mut has_use = false;
+    let mut is_frequency = None;
     while place < args.len() {
         if args.is(place, "REPLACE") {
             (condition, answer) = (Condition::Always, Answer::OkOrNil);
         } else if args.is(place, "ABSTTL") {
             since = Since::Epoch;
-        } else if (args.is(place, "IDLETIME") || args.is(place, "FREQ")) && place + 1 < args.len() && !has_use {
-            has_use = true;
+        } else if (args.is(place, "IDLETIME") || args.is(place, "FREQ")) && place + 1 < args.len() {
+            let is = args.is(place, "FREQ");
+            if is_frequency.replace(is) == Some(!is) {
+                return Err(syntax());
+            }
             place += 1;
-            check_use(args.is(place - 1, "FREQ"), integer(args.at(place))?)?;
+            check_use(is, integer(args.at(place))?)?;
         } else {
             return Err(syntax());
         }
         place += 1;
     }
+    match restored(args, since, limits) {
+        Ok(value) => Ok(Request::Write(key, Update { condition, change: Change::Put(value) }, answer)),
+        Err(refusal) if condition == Condition::Always => Err(refusal),
+        Err(refusal) => Ok(Request::Faulty(key, Faulty { refusal, unless: Unless::Present })),
+    }
+}
+
+fn restored(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Value, Refusal> {
     let expires = match integer(args.at(2))? {
         0 => None,
         ..0 => return Err(Refusal::new("ERR Invalid TTL value, must be >= 0")),
         millis => Some(expiry("restore", millis, Unit::Millis, since, limits)?),
     };
-    let value = limits.value(&undump(args.at(3), limits.value_bytes_max)?)?.expiring(expires);
-    Ok(Request::Write(key, Update { condition, change: Change::Put(value) }, answer))
+    Ok(limits.value(&undump(args.at(3), limits.value_bytes_max)?)?.expiring(expires))
 }
 
 fn check_use(is_frequency: bool, count: i64) -> Result<(), Refusal> {

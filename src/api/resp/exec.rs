@@ -8,6 +8,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
 use super::bitfield::{Field, write_fields};
 use super::edit::Edit;
+use super::faulty::{BUSY_KEY, Faulty, Unless};
 use super::glob::{self, Glob};
 use super::keyspace::Keyspace;
 use super::lcs::{self, Common};
@@ -222,6 +223,14 @@ impl Context {
         self.written(ended.await)
     }
 
+    pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Answered {
+        // Where the key cannot be read, the fault is the more useful answer.
+        let has_value = self.get(key).await.map_or(faulty.unless != Unless::Present, |row| row.is_some());
+        let mut out = BytesMut::new();
+        let error = faulty.answer(has_value, &mut Reply::new(&mut out, self.version));
+        Answered { error, ..self.written(Ok(out)) }
+    }
+
     pub(super) async fn random_key(self) -> Answered {
         let ended = self.guest.any_key(&self.keyspace.shard).await;
         self.reply(ended, |reply, key| reply.bulk_or_nil(key.as_ref().map(|key| key.as_str().as_bytes())))
@@ -412,7 +421,7 @@ pub(super) fn write_outcome(reply: &mut Reply<'_>, outcome: &Outcome, answer: An
     match answer {
         Answer::OkOrNil if outcome.verdict == Verdict::ConditionFailed => reply.nil(),
         Answer::OkOrBusyKey if outcome.verdict == Verdict::ConditionFailed => {
-            reply.error("BUSYKEY Target key name already exists.");
+            reply.error(BUSY_KEY);
         }
         Answer::OkOrNil | Answer::OkOrBusyKey => reply.ok(),
         Answer::Before => reply.bulk_or_nil(before),

@@ -60,18 +60,6 @@ pub(super) fn set(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit)
     Ok(Request::Write(limits.key(args.at(1))?, Update::put(value), Answer::OkOrNil))
 }
 
-/// `GETEX`
-pub(super) fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let key = limits.key(args.at(1))?;
-    let to = match args.len() {
-        2 => return Ok(Request::Read(key, ReadAs::Value)),
-        3 if args.is(2, "PERSIST") => None,
-        4 => Some(option("getex", args, 2, limits)?.ok_or_else(syntax)?),
-        _ => return Err(syntax()),
-    };
-    Ok(Request::Write(key, Update::always(Change::Expire(to)), Answer::Before))
-}
-
 /// `PERSIST`
 pub(super) fn persist(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let update = Update { condition: Condition::Expires(ExpiryIs::Ever), change: Change::Expire(None) };
@@ -87,7 +75,6 @@ pub(super) fn expire(
     since: Since,
 ) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
-    let expires = expiry(command, integer(args.at(2))?, unit, since, limits)?;
     let (mut nx, mut xx, mut gt, mut lt) = (false, false, false, false);
     for place in 3..args.len() {
         let options = [("NX", &mut nx), ("XX", &mut xx), ("GT", &mut gt), ("LT", &mut lt)];
@@ -96,14 +83,15 @@ pub(super) fn expire(
         };
         *given = true;
     }
+    if nx && (xx || gt || lt) {
+        return Err(Refusal::new("ERR NX and XX, GT or LT options at the same time are not compatible"));
+    }
+    if gt && lt {
+        return Err(Refusal::new("ERR GT and LT options at the same time are not compatible"));
+    }
+    let expires = expiry(command, integer(args.at(2))?, unit, since, limits)?;
     let condition = match (nx, xx, gt, lt) {
-        (true, false, false, false) => Condition::Expires(ExpiryIs::Never),
-        (true, ..) => {
-            return Err(Refusal::new("ERR NX and XX, GT or LT options at the same time are not compatible"));
-        }
-        (_, _, true, true) => {
-            return Err(Refusal::new("ERR GT and LT options at the same time are not compatible"));
-        }
+        (true, ..) => Condition::Expires(ExpiryIs::Never),
         (_, _, true, _) => Condition::Expires(ExpiryIs::Before(expires)),
         (_, true, _, true) => Condition::Expires(ExpiryIs::After(expires)),
         (_, _, _, true) => Condition::Expires(ExpiryIs::AfterOrNever(expires)),

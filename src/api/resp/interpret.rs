@@ -16,7 +16,11 @@ impl Request {
     /// The keys that it names.
     pub(super) fn keys(&self) -> Vec<&Key> {
         match self {
-            Self::Read(key, _) | Self::Write(key, ..) | Self::Edit(key, _) | Self::GetFields(key, _) => vec![key],
+            Self::Read(key, _)
+            | Self::Write(key, ..)
+            | Self::Edit(key, _)
+            | Self::GetFields(key, _)
+            | Self::Faulty(key, _) => vec![key],
             Self::MGet(keys) | Self::DelMany(keys) | Self::ExistsMany(keys) | Self::Watch(keys) => {
                 keys.iter().collect()
             }
@@ -60,6 +64,10 @@ pub(super) fn carry_out(
         Request::Meta(Meta::Ping(None)) => reply.simple("PONG"),
         Request::Meta(Meta::Ping(Some(text)) | Meta::Echo(text)) => reply.bulk(text),
         Request::Meta(Meta::Time(_)) => time(scratch.lead().date_at(scratch.time()), reply),
+        Request::Meta(Meta::Select) => reply.ok(),
+        Request::Faulty(key, faulty) => {
+            faulty.answer(scratch.get(key).is_some(), reply);
+        }
         Request::Read(key, read_as) => write_value(reply, scratch.get(key).as_ref(), *read_as),
         Request::Write(key, update, answer) => {
             let outcome = scratch.update(key, update, *answer != Answer::OkOrNil);

@@ -84,7 +84,7 @@ pub(super) fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal
         return Err(Refusal::new(format!("ERR Unrecognized option '{}'", shown(args.at(2)))));
     }
     if !is_name(args.at(3))? {
-        let what = if is_version { "lib-ver" } else { "lib-name" };
+        let what = shown(args.at(2));
         return Err(Refusal::new(format!("ERR {what} cannot contain spaces, newlines or special characters.")));
     }
     let value = copy(args.at(3));

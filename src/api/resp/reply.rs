@@ -28,6 +28,15 @@ pub(super) enum Version {
     Resp3,
 }
 
+/// The replies of one line that a script can make.
+#[derive(Clone, Copy)]
+pub(super) enum Line {
+    Status,
+    Error,
+    Double,
+    BigNumber,
+}
+
 /// Appends replies to a buffer.
 pub(super) struct Reply<'a> {
     out: &'a mut BytesMut,
@@ -136,15 +145,41 @@ impl<'a> Reply<'a> {
 
     /// Text for people: told apart from other bulk strings in RESP3.
     pub(super) fn verbatim(&mut self, text: &str) {
+        self.verbatim_as(b"txt", text.as_bytes());
+    }
+
+    /// The same in any format, whose name is cut or filled up to three bytes.
+    pub(super) fn verbatim_as(&mut self, format: &[u8], text: &[u8]) {
         match self.version {
-            Version::Resp2 => self.bulk(text.as_bytes()),
+            Version::Resp2 => self.bulk(text),
             Version::Resp3 => {
                 self.length(b'=', text.len() + 4);
-                self.out.put_slice(b"txt:");
-                self.out.put_slice(text.as_bytes());
+                self.out.extend(format.iter().chain(b"   ").take(3).chain(b":"));
+                self.out.put_slice(text);
                 self.out.put_slice(b"\r\n");
             }
         }
+    }
+
+    /// 1 or 0 in RESP2.
+    pub(super) fn boolean(&mut self, is: bool) {
+        match self.version {
+            Version::Resp2 => self.integer(is.into()),
+            Version::Resp3 => self.line(b'#', if is { 't' } else { 'f' }),
+        }
+    }
+
+    /// A line of any bytes; line ends in it become blanks. Numbers are bulk strings in RESP2.
+    pub(super) fn line_of(&mut self, kind: Line, text: &[u8]) {
+        match (kind, self.version) {
+            (Line::Status, _) => self.out.put_u8(b'+'),
+            (Line::Error, _) => self.out.put_u8(b'-'),
+            (_, Version::Resp2) => self.length(b'$', text.len()),
+            (Line::Double, _) => self.out.put_u8(b','),
+            (Line::BigNumber, _) => self.out.put_u8(b'('),
+        }
+        self.out.extend(text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }));
+        self.out.put_slice(b"\r\n");
     }
 
     /// The head of an array; its `length` elements follow.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::bits::Combination;
 use super::edit::Edit;
+use super::faulty::Faulty;
 use super::inline::Words;
 use super::keyspace::Keyspace;
 use super::pubsub::Pubsub;
@@ -68,6 +69,7 @@ pub(super) enum Request {
     Read(Key, ReadAs),
     Write(Key, Update, Answer),
     Edit(Key, Edit),
+    Faulty(Key, Faulty),
     MGet(Vec<Key>),
     MSet(Vec<(Key, Value)>),
     /// The same where none of the keys has a value.
@@ -92,6 +94,8 @@ pub(super) enum Request {
     Watch(Vec<Key>),
     /// What came since `MULTI`.
     Exec(Queue),
+    /// It is refused, and ends the transaction and its watches all the same.
+    ExecWithArguments,
     Eval(Call),
     /// `SCRIPT LOAD`
     LoadScript(Bytes),
@@ -177,6 +181,7 @@ impl Meta {
         match self {
             Self::Ping(_)
             | Self::Echo(_)
+            | Self::Hello { version: None, .. }
             | Self::Select
             | Self::ClientGetName
             | Self::ClientId

@@ -1,6 +1,6 @@
 //! Commands that write several keys at one moment.
 
-use super::args::{Args, Limits, Refusal, integer, syntax, wrong_arity};
+use super::args::{Args, Limits, Refusal, check_database, syntax, wrong_arity};
 use super::bits::{Combination, Operator};
 use super::request::{Move, Request};
 use crate::types::{Key, Value};
@@ -43,9 +43,7 @@ pub(super) fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusa
             replaces = true;
         } else if args.is(place, "DB") && place + 1 < args.len() {
             place += 1;
-            if integer(args.at(place))? != 0 {
-                return Err(Refusal::new("ERR DB index is out of range"));
-            }
+            check_database(args.at(place))?;
         } else {
             return Err(syntax());
         }

@@ -10,10 +10,14 @@ pub(super) struct Span {
 }
 
 impl Span {
+    /// Whether it counts from the end, and ends before it begins.
+    pub(super) fn is_backward(self) -> bool {
+        self.last < self.first && self.first < 0
+    }
+
     /// Which of `length` places these are; none where that is empty.
     pub(super) fn of(self, length: usize) -> Option<RangeInclusive<usize>> {
-        let is_backward = self.first < 0 && self.last < 0 && self.first > self.last;
-        if is_backward { None } else { self.cut(length) }
+        if self.is_backward() { None } else { self.cut(length) }
     }
 
     /// The same, but that what ends before it begins, and both before the first place, is the first place: so `BITPOS` has it.

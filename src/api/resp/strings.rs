@@ -4,6 +4,7 @@ use super::args::{Args, Limits, Refusal, copy, integer, syntax};
 use super::bitfield;
 use super::bits::{self, Part, STRING_BYTES_MAX, part, place};
 use super::edit::{Edit, not_a_float};
+use super::faulty::{Faulty, Unless};
 use super::float::Float;
 use super::request::{ReadAs, Request};
 use super::span::Span;
@@ -62,16 +63,22 @@ pub(super) fn set_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Ref
 /// `BITCOUNT`
 pub(super) fn count_bits(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
-    let part = match args.len() {
-        2 => Part::ALL,
+    Ok(match counted_part(args) {
+        Ok(part) => Request::Read(key, ReadAs::Bits(bits::Asked::Count(part))),
+        Err(refusal) => Request::Faulty(key, Faulty { refusal, unless: Unless::Absent(Some(0)) }),
+    })
+}
+
+fn counted_part(args: Args<'_>) -> Result<Part, Refusal> {
+    match args.len() {
+        2 => Ok(Part::ALL),
         4 | 5 => {
-            // Unlike `BITPOS`, it looks at the word behind the numbers last.
-            integer(args.at(3))?;
-            part(args, 2)?
+            // Unlike `BITPOS`, it looks at the word behind the numbers last, and only where that could matter.
+            let span = Span { first: integer(args.at(2))?, last: integer(args.at(3))? };
+            if span.is_backward() { Ok(Part::NONE) } else { part(args, 2) }
         }
-        _ => return Err(syntax()),
-    };
-    Ok(Request::Read(key, ReadAs::Bits(bits::Asked::Count(part))))
+        _ => Err(syntax()),
+    }
 }
 
 /// `BITPOS`
@@ -82,6 +89,13 @@ pub(super) fn find_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Re
         1 => true,
         _ => return Err(Refusal::new("ERR The bit argument must be 1 or 0.")),
     };
-    let part = if args.len() > 3 { part(args, 3)? } else { Part::ALL };
-    Ok(Request::Read(key, ReadAs::Bits(bits::Asked::First { is_set, part, has_end: args.len() > 4 })))
+    let part = match args.len() {
+        3 => Ok(Part::ALL),
+        4..=6 => part(args, 3),
+        _ => Err(syntax()),
+    };
+    Ok(match part {
+        Ok(part) => Request::Read(key, ReadAs::Bits(bits::Asked::First { is_set, part, has_end: args.len() > 4 })),
+        Err(refusal) => Request::Faulty(key, Faulty { refusal, unless: Unless::Absent(Some(-i64::from(is_set))) }),
+    })
 }

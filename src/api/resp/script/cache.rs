@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
-use super::call::{Call, Source};
+use super::call::{Call, Source, no_script};
 use crate::api::error::ApiError;
 use crate::api::resp::args::Refusal;
 use crate::types::Org;
@@ -85,9 +85,7 @@ impl Scripts {
                 let _ = self.keep(org, text.clone());
                 text.clone()
             }
-            Source::Digest(digest) => {
-                self.find(org, digest).ok_or_else(|| Refusal::new("NOSCRIPT No matching script. Please use EVAL."))?
-            }
+            Source::Digest(digest) => self.find(org, digest).ok_or_else(no_script)?,
         };
         Ok(Call { source: Source::Text(text), ..call })
     }

@@ -5,6 +5,8 @@ use bytes::Bytes;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer};
 use crate::types::Key;
 
+const DIGEST_BYTES: usize = 40;
+
 /// The script to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) enum Source {
@@ -44,6 +46,10 @@ pub(in super::super) fn parse(
     limits: Limits<'_>,
     source: fn(&[u8]) -> Source,
 ) -> Result<Call, Refusal> {
+    let source = source(args.at(1));
+    if matches!(&source, Source::Digest(digest) if digest.len() != DIGEST_BYTES) {
+        return Err(no_script());
+    }
     let count = integer(args.at(2))?;
     let Ok(count) = usize::try_from(count) else {
         return Err(Refusal::new("ERR Number of keys can't be negative"));
@@ -54,5 +60,9 @@ pub(in super::super) fn parse(
     let keys = args.from(3).take(count).map(|key| limits.key(key)).collect::<Result<_, _>>()?;
     let arguments = args.from(3 + count).map(copy).collect();
     let is_read_only = args.at(0).to_ascii_lowercase().ends_with(b"_ro");
-    Ok(Call { source: source(args.at(1)), keys, arguments, is_read_only })
+    Ok(Call { source, keys, arguments, is_read_only })
+}
+
+pub(super) fn no_script() -> Refusal {
+    Refusal::new("NOSCRIPT No matching script. Please use EVAL.")
 }

@@ -27,6 +27,7 @@ use crate::types::Key;
 const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// What a script may say of itself. All but the first ask for what is so anyway, or cannot be.
 const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 
 /// What a script may do with keys.
 struct Desk<'a> {
@@ -34,10 +35,12 @@ struct Desk<'a> {
     is_read_only: bool,
     scratch: &'a mut Scratch,
     key_bytes_max: usize,
+    /// In which the script gets replies: see `redis.setresp`.
+    version: Version,
 }
 
 impl Desk<'_> {
-    /// `redis.call`: the reply in the words of RESP2.
+    /// `redis.call`: the reply, as a client would get it.
     fn serve(&mut self, arguments: &[Value], budget: &Budget) -> Result<BytesMut, Stop> {
         // One text may be given many times, and each is copied.
         let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
@@ -46,11 +49,11 @@ impl Desk<'_> {
         }
         budget.pay(bytes)?;
         let mut out = BytesMut::new();
-        let mut reply = Reply::new(&mut out, Version::Resp2);
+        let mut reply = Reply::new(&mut out, self.version);
         match self.understand(arguments) {
             Ok(request) => {
                 if !carry_out(&request, self.scratch, budget, &mut reply)? {
-                    reply.error("ERR This Redis command is not allowed from script");
+                    reply.error(NOT_ALLOWED);
                 }
             }
             Err(refusal) => reply.error(&refusal.line),
@@ -89,6 +92,9 @@ impl Desk<'_> {
                 "ERR Unknown Redis command called from script"
             })
         })?;
+        if !spec.is_for_scripts() {
+            return Err(Refusal::new(NOT_ALLOWED));
+        }
         if self.is_read_only && spec.flag == "write" {
             return Err(Refusal::new("ERR Write commands are not allowed from read-only scripts."));
         }
@@ -117,7 +123,7 @@ pub(in super::super) fn run(
         }
     };
     let key_bytes_max = guest.config().key_bytes_max;
-    let desk = Desk { keys: call.keys.iter().collect(), is_read_only, scratch, key_bytes_max };
+    let desk = Desk { keys: call.keys.iter().collect(), is_read_only, scratch, key_bytes_max, version: Version::Resp2 };
     let meter = Meter::new(guest, budget);
     let ended = perform(call, &text, desk, &meter, reply);
     if !budget.has_time() {
@@ -165,6 +171,10 @@ fn perform(call: &Call, text: &[u8], desk: Desk<'_>, meter: &Rc<Meter>, reply: &
         });
         node.raw_set("call", call?)?;
         node.raw_set("pcall", scope.create_function(move |lua, arguments| values::of_reply(lua, &serve(arguments)?))?)?;
+        let choose = |lua: &Lua, arguments: Variadic<Value>| {
+            tools::version(lua, &arguments).map(|version| desk.borrow_mut().version = version)
+        };
+        node.raw_set("setresp", scope.create_function(choose)?)?;
         let (globals, guard): (Table, Function) = compile::prelude(&lua)?.call(node)?;
         let script = match compile::text(&lua, text, NAME, globals, &meter.budget)? {
             Ok(script) => script,
@@ -177,7 +187,7 @@ fn perform(call: &Call, text: &[u8], desk: Desk<'_>, meter: &Rc<Meter>, reply: &
         let (is_done, value): (bool, Value) = guard.call(script)?;
         lua.remove_hook();
         match (is_done, &value) {
-            (true, value) => values::write(value, meter, reply),
+            (true, value) => values::write(value, desk.borrow().version, meter, reply),
             (false, Value::Table(why)) => {
                 reply.error(&told(why, &sha1hex(whole))?);
                 Ok(())
@@ -191,7 +201,7 @@ fn perform(call: &Call, text: &[u8], desk: Desk<'_>, meter: &Rc<Meter>, reply: &
 /// An error that a script did not catch, in Redis' words.
 fn told(why: &Table, script: &str) -> mlua::Result<String> {
     let text = values::line(why, "err")?.unwrap_or_else(|| "ERR unknown error".to_owned());
-    let line: Option<i64> = why.raw_get("line")?;
+    let line = why.raw_get::<Value>("line")?.as_integer();
     Ok(match line {
         Some(line) => format!("{text} script: {script}, on {NAME}:{line}."),
         None => format!("{text} script: {script}."),
@@ -214,7 +224,7 @@ fn without_shebang(text: &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
         let Some(flags) = word.strip_prefix("flags=") else {
             return Err(Refusal::new(format!("ERR Unknown lua shebang option: {word}")));
         };
-        if let Some(unknown) = flags.split(',').find(|flag| !FLAGS.contains(flag)) {
+        if let Some(unknown) = flags.split(',').find(|flag| !flags.is_empty() && !FLAGS.contains(flag)) {
             return Err(Refusal::new(format!("ERR Unexpected flag in script shebang: {unknown}")));
         }
         only_reads |= flags.split(',').any(|flag| flag == "no-writes");

@@ -115,7 +115,9 @@ pub(super) fn exceeded(bound: &str) -> Stop {
 
 /// An error with the line of the script that it comes from, as Lua tells its own.
 pub(super) fn located(lua: &Lua, why: &impl Display) -> mlua::Error {
-    match line(lua) {
+    // Lua names the line of the caller, and `pcall` has none.
+    let has_line = lua.inspect_stack(1, |caller| caller.source().what != "C") == Some(true);
+    match line(lua).filter(|_| has_line) {
         Some(line) => mlua::Error::runtime(format!("user_script:{line}: {why}")),
         None => mlua::Error::runtime(why.to_string()),
     }

@@ -15,7 +15,7 @@
 //! bounded (`meter.rs`). What Lua would do in a single instruction, however long it takes, is done in pieces: patterns (`patterns.rs`),
 //! compiling (`compile.rs`), sorting and the like (`prelude.lua`).
 //!
-//! Absent on purpose: RESP3 (`redis.setresp`), `redis.breakpoint`, functions (`FCALL`), coroutines, and the libraries `cmsgpack`, `struct` and
+//! Absent on purpose: `redis.breakpoint`, functions (`FCALL`), coroutines, and the libraries `cmsgpack`, `struct` and
 //! `bit`.
 
 mod cache;
@@ -24,6 +24,8 @@ mod cjson;
 mod compile;
 mod lua;
 mod meter;
+mod native;
+mod numbers;
 mod patterns;
 mod tools;
 mod values;

@@ -241,6 +241,9 @@ impl Matcher<'_, '_> {
     /// `%1`: the same text again.
     fn again(&mut self, s: usize, digit: u8) -> Matched<Option<usize>> {
         let capture = usize::from(digit).checked_sub(usize::from(b'1')).and_then(|place| self.captures.get(place));
+        if let Some(Capture::Place(_)) = capture {
+            return Ok(None);
+        }
         let Some(&Capture::Text { start, end }) = capture else {
             return Err(Fault::Malformed("invalid capture index"));
         };

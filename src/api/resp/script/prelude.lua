@@ -83,7 +83,7 @@ local redis = {
   REDIS_VERSION = node.version, REDIS_VERSION_NUM = node.version_number,
 }
 
-string.dump, string.gfind = nil, nil
+string.dump = nil
 
 -- Lua's own matcher may take for ever: the node has another. What is around it is as in Lua.
 local search, format = node.search, string.format
@@ -95,10 +95,15 @@ local function text_of(value, place, name)
   error(format("bad argument #%d to '%s' (string expected, got %s)", place, name, value == nil and "no value" or type(value)), 3)
 end
 
+local function finished(capture)
+  return capture or error("unfinished capture")
+end
+
 -- The captures, or all of it where there are none.
 local function captured(text, first, last, ...)
   if not first then return nil end
   if select("#", ...) == 0 then return sub(text, first, last) end
+  for place = 1, select("#", ...) do finished((select(place, ...))) end
   return ...
 end
 
@@ -118,6 +123,7 @@ function string.gmatch(text, pattern)
     return step(search(text, pattern, from, "free"))
   end
 end
+string.gfind = string.gmatch
 
 -- What comes in place of a match, `new` being a text with `%1` and the like.
 local function filled(new, text, first, last, ...)
@@ -135,7 +141,7 @@ local function filled(new, text, first, last, ...)
     elseif digit > count then
       error("user_script:" .. (node.line() or 0) .. ": invalid capture index", 0)
     else
-      parts[#parts + 1] = tostring((select(digit, ...)))
+      parts[#parts + 1] = tostring(finished((select(digit, ...))))
     end
     from = at + 2
   end
@@ -150,6 +156,7 @@ function string.gsub(text, pattern, new, most)
   if kind ~= "string" and kind ~= "table" and kind ~= "function" then
     error("bad argument #3 to 'gsub' (string/function/table expected)", 2)
   end
+  most = tonumber(most) and math.floor(most) or most
   local parts, from, count = {}, 1, 0
   local function replace(first, last, ...)
     if not first then return false end
@@ -157,7 +164,7 @@ function string.gsub(text, pattern, new, most)
     if kind == "string" then
       value = filled(new, text, first, last, ...)
     elseif kind == "table" then
-      value = new[(captured(text, first, last, ...))]
+      value = new[select("#", ...) == 0 and sub(text, first, last) or finished((...))]
     else
       value = new(captured(text, first, last, ...))
     end
@@ -231,13 +238,17 @@ local globals = {
   rawequal = rawequal, rawget = rawget, select = select, setmetatable = setmetatable, tonumber = tonumber,
   tostring = tostring, type = type, unpack = unpack_some, _VERSION = _VERSION,
   xpcall = function(run, explain) return explained_by(explain, pcall(run)) end,
-  math = math, string = string, table = table, os = { clock = node.clock }, cjson = node.cjson,
+  math = math, string = string, table = table, os = { clock = node.clock },
   redis = redis, server = redis, KEYS = node.keys, ARGV = node.arguments,
 }
 
 local script = setmetatable({}, {
   __index = function(_, name)
     local value = globals[name]
+    if value == nil and type(name) == "string" then
+      value = node.library(name)
+      globals[name] = value
+    end
     if value == nil then
       error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
     end
@@ -259,7 +270,7 @@ local function explained(why)
   if node.is_stopped() then return {} end
   why = plain(why)
   if type(why) ~= "table" then why = { err = "ERR " .. tostring(why) } end
-  why.line = why.line or node.line()
+  why.line = node.line()
   return why
 end
 

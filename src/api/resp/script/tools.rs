@@ -7,13 +7,17 @@ use mlua::{Function, Lua, LuaString, MultiValue, Table, Value, Variadic};
 
 use super::cache::sha1hex;
 use super::call::Call;
-use super::meter::{Meter, NAME, line, located};
+use super::meter::{Meter, NAME, line};
+use super::native::{Given, Library};
 use super::patterns::{Capture, Found, find, find_plain};
 use super::{cjson, compile, values};
+use crate::api::resp::reply::Version;
 use crate::api::resp::server::REDIS_VERSION;
 
 /// Where a line of `redis.log` is cut.
 const LOG_BYTES_MAX: usize = 16 * 1024;
+/// Stands for a capture that was never closed. That is an error only where the capture is used.
+const UNFINISHED: Value = Value::Boolean(false);
 
 /// An error in the words of a reply.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +30,8 @@ pub(super) fn refused(line: impl Into<String>) -> mlua::Error {
 
 /// Everything but what the keys are needed for.
 pub(super) fn all(lua: &Lua, call: &Call, meter: &Rc<Meter>) -> mlua::Result<Table> {
-    let node = lua.create_table()?;
+    let library = Library::new(lua, meter)?;
+    let node = &library.table;
     let texts = |texts: &mut dyn Iterator<Item = &[u8]>| {
         let table = lua.create_table()?;
         texts.zip(1..).try_for_each(|(text, place)| table.raw_set(place, lua.create_string(text)?))?;
@@ -44,23 +49,32 @@ pub(super) fn all(lua: &Lua, call: &Call, meter: &Rc<Meter>) -> mlua::Result<Tab
     node.raw_set("compile", lua.create_function(move |lua, arguments| load(lua, &compiler, arguments))?)?;
     node.raw_set("is_native", lua.create_function(|_, function: Function| Ok(function.info().what == "C"))?)?;
     node.raw_set("log", lua.create_function(log)?)?;
-    node.raw_set("setresp", lua.create_function(set_version)?)?;
-    node.raw_set("cjson", cjson::library(lua, meter)?)?;
-    let hasher = Rc::clone(meter);
-    let hash = move |_: &Lua, arguments: Variadic<Value>| match arguments.first().map(values::argument) {
-        Some(text) if arguments.len() == 1 => {
-            let text = text.unwrap_or_default();
-            hasher.charge(text.len())?;
-            Ok(sha1hex(&text))
-        }
-        _ => Err(refused("ERR wrong number of arguments")),
-    };
-    node.raw_set("sha1hex", lua.create_function(hash)?)?;
+    library.add("library", library_named)?;
+    library.add("sha1hex", hash)?;
     let clock = Rc::clone(meter);
     node.raw_set("clock", lua.create_function(move |_, ()| Ok(clock.time().as_secs_f64()))?)?;
-    texts_of(lua, &node, meter)?;
-    chance(lua, &node)?;
-    Ok(node)
+    library.add("find", find_in)?;
+    library.add("match", match_in)?;
+    library.add("search", search_in)?;
+    chance(&library)?;
+    Ok(library.table)
+}
+
+/// A library is made when a script first names it: most scripts need none.
+fn library_named(given: Given<'_>) -> mlua::Result<Option<Table>> {
+    let make = match &*given.text(1)?.as_bytes() {
+        b"cjson" => cjson::library,
+        _ => return Ok(None),
+    };
+    make(given.lua, given.meter).map(Some)
+}
+
+/// `redis.sha1hex`
+fn hash(given: Given<'_>) -> mlua::Result<String> {
+    let [value] = given.values else { return Err(refused("ERR wrong number of arguments")) };
+    let Some(text) = given.lua.coerce_string(value.clone())? else { return Ok(sha1hex(b"")) };
+    given.meter.charge(text.as_bytes().len())?;
+    Ok(sha1hex(&text.as_bytes()))
 }
 
 /// The text of an error that one of these functions raised, and whether it is in the words of a reply.
@@ -101,69 +115,47 @@ fn log(_: &Lua, words: Variadic<Value>) -> mlua::Result<()> {
     Ok(())
 }
 
-fn set_version(_: &Lua, version: i64) -> mlua::Result<()> {
-    match version {
-        2 => Ok(()),
-        3 => Err(refused("ERR scripts get replies in the words of RESP2 alone here")),
+/// What `redis.setresp` asks for.
+pub(super) fn version(lua: &Lua, arguments: &[Value]) -> mlua::Result<Version> {
+    let [version] = arguments else { return Err(refused("ERR redis.setresp() requires one argument.")) };
+    match lua.coerce_number(version.clone())? {
+        Some(2.0..3.0) => Ok(Version::Resp2),
+        Some(3.0..4.0) => Ok(Version::Resp3),
         _ => Err(refused("ERR RESP version must be 2 or 3.")),
     }
 }
 
-/// `find`, `match`, and `search` for `gmatch` and `gsub`.
-fn texts_of(lua: &Lua, node: &Table, meter: &Rc<Meter>) -> mlua::Result<()> {
-    let finding = Rc::clone(meter);
-    let find = move |lua: &Lua, arguments: Variadic<Value>| {
-        let is_plain = arguments.get(3).is_some_and(|plain| !matches!(plain, Value::Nil | Value::Boolean(false)));
-        let (text, pattern, from) = subject(lua, "find", &arguments)?;
-        let found = search(lua, &finding, &text, &pattern, from, if is_plain { How::Plain } else { How::Anchored })?;
-        places(lua, &text, found)
-    };
-    node.raw_set("find", lua.create_function(find)?)?;
-    let matching = Rc::clone(meter);
-    let matched = move |lua: &Lua, arguments: Variadic<Value>| {
-        let (text, pattern, from) = subject(lua, "match", &arguments)?;
-        let Some(mut found) = search(lua, &matching, &text, &pattern, from, How::Anchored)? else {
-            return Ok(MultiValue::from_vec(vec![Value::Nil]));
-        };
-        if found.captures.is_empty() {
-            found.captures.push(Capture::Text { start: found.start, end: found.end });
-        }
-        captured(lua, &text, &found)
-    };
-    node.raw_set("match", lua.create_function(matched)?)?;
-    let searching = Rc::clone(meter);
-    let search = move |lua: &Lua, (text, pattern, from, how): (LuaString, LuaString, usize, LuaString)| {
-        let how = match &*how.as_bytes() {
-            b"plain" => How::Plain,
-            b"anchored" => How::Anchored,
-            _ => How::Free,
-        };
-        let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-        let found = search(lua, &searching, &text, &pattern, from.saturating_sub(1), how)?;
-        places(lua, &text, found)
-    };
-    node.raw_set("search", lua.create_function(search)?)
+/// `string.find`
+fn find_in(given: Given<'_>) -> mlua::Result<MultiValue> {
+    let is_plain = given.at(4).is_some_and(|plain| *plain != Value::Boolean(false));
+    let (text, found) = search(given, if is_plain { How::Plain } else { How::Either })?;
+    finished(given, places(given.lua, &text.as_bytes(), found)?)
 }
 
-/// The text and the pattern that a function is given, and where to begin.
-fn subject(lua: &Lua, name: &str, arguments: &[Value]) -> mlua::Result<(Vec<u8>, Vec<u8>, usize)> {
-    let text = |place: usize| {
-        let got = arguments.get(place).map_or("no value", Value::type_name);
-        let why = || located(lua, &format!("bad argument #{} to '{name}' (string expected, got {got})", place + 1));
-        arguments.get(place).and_then(values::argument).ok_or_else(why)
+/// `string.match`
+fn match_in(given: Given<'_>) -> mlua::Result<MultiValue> {
+    let (text, Some(mut found)) = search(given, How::Anchored)? else {
+        return Ok(MultiValue::from_vec(vec![Value::Nil]));
     };
-    let (text, pattern) = (text(0)?, text(1)?);
-    let from = arguments.get(2).and_then(|from| from.as_integer().or_else(|| from.as_f64().map(truncated)));
-    let from = match usize::try_from(from.unwrap_or(1)) {
-        Ok(from) => from.saturating_sub(1).min(text.len()),
-        Err(_) => text.len().saturating_sub(usize::try_from(from.unwrap_or(1).unsigned_abs()).unwrap_or(usize::MAX)),
-    };
-    Ok((text, pattern, from))
+    if found.captures.is_empty() {
+        found.captures.push(Capture::Text { start: found.start, end: found.end });
+    }
+    finished(given, captured(given.lua, &text.as_bytes(), &found)?)
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "what is beyond becomes the nearest there is")]
-fn truncated(number: f64) -> i64 {
-    number as i64
+fn finished(given: Given<'_>, captures: MultiValue) -> mlua::Result<MultiValue> {
+    if captures.contains(&UNFINISHED) { Err(given.error("unfinished capture")) } else { Ok(captures) }
+}
+
+/// For `gmatch` and `gsub`.
+fn search_in(given: Given<'_>) -> mlua::Result<MultiValue> {
+    let how = match &*given.text(4)?.as_bytes() {
+        b"plain" => How::Plain,
+        b"anchored" => How::Anchored,
+        _ => How::Free,
+    };
+    let (text, found) = search(given, how)?;
+    places(given.lua, &text.as_bytes(), found)
 }
 
 /// How to look.
@@ -175,15 +167,24 @@ enum How {
     Anchored,
     /// For a pattern, where it is none.
     Free,
+    /// For the text itself, unless it has signs of a pattern.
+    Either,
 }
 
-fn search(lua: &Lua, meter: &Meter, text: &[u8], pattern: &[u8], from: usize, how: How) -> mlua::Result<Option<Found>> {
-    let mut pay = |steps| meter.pay(steps);
-    let found = match how {
-        How::Plain => find_plain(text, pattern, from, &mut pay),
-        How::Anchored | How::Free => find(text, pattern, from, how == How::Anchored, &mut pay),
+/// Takes a text, a pattern and where to begin. Returns the text, and what was found in it.
+fn search(given: Given<'_>, how: How) -> mlua::Result<(LuaString, Option<Found>)> {
+    let (subject, pattern, from) = (given.text(1)?, given.text(2)?, given.integer_or(3, 1)?);
+    let (text, pattern) = (subject.as_bytes(), pattern.as_bytes());
+    let distance = usize::try_from(from.unsigned_abs()).unwrap_or(usize::MAX);
+    let from = if from < 0 { text.len().saturating_sub(distance) } else { distance.saturating_sub(1).min(text.len()) };
+    given.meter.charge(pattern.len() / 8)?;
+    let mut pay = |steps| given.meter.pay(steps);
+    let found = if how == How::Plain || how == How::Either && !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
+        find_plain(&text, &pattern, from, &mut pay)
+    } else {
+        find(&text, &pattern, from, how != How::Free, &mut pay)
     };
-    found.map_err(|fault| located(lua, &fault))
+    Ok((subject.clone(), found.map_err(|fault| given.error(fault))?))
 }
 
 fn number(number: usize) -> Value {
@@ -203,33 +204,28 @@ fn captured(lua: &Lua, text: &[u8], found: &Found) -> mlua::Result<MultiValue> {
     let value = |capture: &Capture| match *capture {
         Capture::Text { start, end } => Ok(Value::String(lua.create_string(text.get(start..end).unwrap_or_default())?)),
         Capture::Place(place) => Ok(number(place + 1)),
-        Capture::Open { .. } => Err(located(lua, &"unfinished capture")),
+        Capture::Open { .. } => Ok(UNFINISHED),
     };
     Ok(MultiValue::from_vec(found.captures.iter().map(value).collect::<mlua::Result<_>>()?))
 }
 
 /// `math.random` and its seed: the numbers that Redis draws from the same seed. Without one they are others each time.
-fn chance(lua: &Lua, node: &Table) -> mlua::Result<()> {
+fn chance(library: &Library<'_>) -> mlua::Result<()> {
     let state = Rc::new(Cell::new(seeded(i64::from(rand::random::<u32>()))));
     let seeding = Rc::clone(&state);
-    let seed = move |_: &Lua, seed: f64| {
-        seeding.set(seeded(truncated(seed)));
-        Ok(())
-    };
-    node.raw_set("seed", lua.create_function(seed)?)?;
-    let draw = move |lua: &Lua, (first, last): (Option<f64>, Option<f64>)| {
+    library.add("seed", move |given| given.integer(1).map(|seed| seeding.set(seeded(seed))))?;
+    library.add("random", move |given| {
         let drawn = next_random(&state);
-        let (first, last) = match (first, last) {
+        let (first, last) = match (given.at(1), given.at(2)) {
             (None, _) => return Ok(drawn),
-            (Some(last), None) => (1.0, last),
-            (Some(first), Some(last)) => (first.floor(), last.floor()),
+            (_, None) => (1.0, given.number(1)?.trunc()),
+            _ => (given.number(1)?.trunc(), given.number(2)?.trunc()),
         };
         if first > last {
-            return Err(located(lua, &"bad argument #2 to 'random' (interval is empty)"));
+            return Err(given.bad(given.values.len(), "interval is empty"));
         }
         Ok((drawn * (last - first + 1.0)).floor() + first)
-    };
-    node.raw_set("random", lua.create_function(draw)?)
+    })
 }
 
 /// Where `drand48` begins.

@@ -2,13 +2,16 @@
 
 use mlua::{Lua, LuaString, Table, Value};
 
-use super::super::reply::{REPLY_BYTES_MAX, Reply};
+use super::super::args::until_nul;
+use super::super::reply::{Line, REPLY_BYTES_MAX, Reply, Version};
 use super::meter::{Meter, exceeded};
+use super::native::{TABLE_INSTRUCTIONS, number_of};
+use super::numbers::shortest;
 
 /// How deep a list of lists may be that a script returns.
 const DEPTH_MAX: usize = 64;
 
-/// What a script gets of a reply, which is in the words of RESP2 and whole.
+/// What a script gets of a reply, which is whole. Of the types of RESP3, the commands that scripts may call answer only null and maps.
 pub(super) fn of_reply(lua: &Lua, reply: &[u8]) -> mlua::Result<Value> {
     read(lua, &mut &*reply)
 }
@@ -27,6 +30,7 @@ fn read(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
     };
     match (kind, number) {
         (b'+', _) => single("ok"),
+        (b'_', _) => Ok(Value::Nil),
         (b'-', _) => single("err"),
         #[expect(clippy::cast_precision_loss, reason = "Lua has no other numbers, nor has Redis' Lua")]
         (b':', Some(number)) => Ok(Value::Number(number as f64)),
@@ -44,6 +48,13 @@ fn read(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
             }
             Ok(Value::Table(table))
         }
+        (b'%', Some(pairs)) => {
+            let map = lua.create_table()?;
+            for _ in 0..pairs {
+                map.raw_set(read(lua, rest)?, read(lua, rest)?)?;
+            }
+            lua.create_table_from([("map", map)]).map(Value::Table)
+        }
         _ => Err(cut()),
     }
 }
@@ -52,44 +63,20 @@ fn read(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
 pub(super) fn argument(value: &Value) -> Option<Vec<u8>> {
     match value {
         Value::String(text) => Some(text.as_bytes().to_vec()),
-        Value::Integer(number) => Some(number.to_string().into_bytes()),
-        Value::Number(number) => Some(decimal(*number).into_bytes()),
-        _ => None,
+        // Adding zero takes the sign from -0.
+        other => number_of(other).map(|number| shortest(number + 0.0).into_bytes()),
     }
 }
 
-/// A number in the fewest digits that tell it from all others, as Redis 7.2 writes it.
-fn decimal(number: f64) -> String {
-    if !number.is_finite() {
-        return if number.is_nan() {
-            "nan"
-        } else if number > 0.0 {
-            "inf"
-        } else {
-            "-inf"
-        }
-        .to_owned();
-    }
-    let text = format!("{number:e}");
-    let Some((digits, exponent)) = text.split_once('e') else { return text };
-    let exponent: i32 = exponent.parse().unwrap_or_default();
-    let count = i32::try_from(digits.bytes().filter(u8::is_ascii_digit).count()).unwrap_or(i32::MAX);
-    let shift = exponent - count + 1;
-    let is_plain = if shift >= 0 { exponent < count + 7 } else { shift > -7 || exponent.abs() < 4 };
-    if is_plain {
-        return number.to_string();
-    }
-    if exponent < 0 { text } else { format!("{digits}e+{exponent}") }
-}
-
-/// Writes what a script returned.
-pub(super) fn write(value: &Value, meter: &Meter, reply: &mut Reply<'_>) -> mlua::Result<()> {
-    Writer { reply, meter, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
+/// Writes what a script returned. `chosen` is the version that the script has asked for, whichever its client speaks.
+pub(super) fn write(value: &Value, chosen: Version, meter: &Meter, reply: &mut Reply<'_>) -> mlua::Result<()> {
+    Writer { reply, chosen, meter, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
 }
 
 /// A table may hold another many times, so a reply can be far larger than the memory that it is made of.
 struct Writer<'a, 'b> {
     reply: &'a mut Reply<'b>,
+    chosen: Version,
     meter: &'a Meter,
     room: usize,
 }
@@ -109,6 +96,7 @@ impl Writer<'_, '_> {
             // Redis cuts a fraction off.
             #[expect(clippy::cast_possible_truncation, reason = "what is beyond becomes the nearest there is")]
             Value::Number(number) => self.reply.integer(*number as i64),
+            Value::Boolean(is) if self.chosen == Version::Resp3 => self.reply.boolean(*is),
             Value::Boolean(true) => self.reply.integer(1),
             Value::Table(table) => {
                 let too_deep = || self.meter.stop(exceeded(&format!("{DEPTH_MAX} levels of nesting for its reply")));
@@ -119,13 +107,67 @@ impl Writer<'_, '_> {
         Ok(())
     }
 
+    fn line(&mut self, kind: Line, text: &[u8]) -> mlua::Result<()> {
+        self.take(text.len()).map(|()| self.reply.line_of(kind, text))
+    }
+
+    /// The first of these fields that has the right type says what a table stands for.
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
-        if let Some(line) = line(table, "err")? {
-            return self.take(line.len()).map(|()| self.reply.error(&line));
+        if let Value::String(text) = table.raw_get("err")? {
+            let text = text.as_bytes();
+            self.meter.charge(text.len() / 8)?;
+            let mut text = until_nul(&text);
+            while let [rest @ .., b'\r' | b'\n'] = text {
+                text = rest;
+            }
+            self.line(Line::Error, text)
+        } else if let Value::String(text) = table.raw_get("ok")? {
+            self.line(Line::Status, until_nul(&text.as_bytes()))
+        } else if let Some(number) = number_of(&table.raw_get("double")?) {
+            self.line(Line::Double, shortest(number).as_bytes())
+        } else if let Value::String(digits) = table.raw_get("big_number")? {
+            self.line(Line::BigNumber, &digits.as_bytes())
+        } else if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
+            && let Value::String(format) = verbatim.raw_get("format")?
+            && let Value::String(text) = verbatim.raw_get("string")?
+        {
+            let (format, text) = (format.as_bytes(), text.as_bytes());
+            self.take(format.len() + text.len()).map(|()| self.reply.verbatim_as(until_nul(&format), &text))
+        } else if let Value::Table(map) = table.raw_get("map")? {
+            self.entries(&map, true, depth)
+        } else if let Value::Table(set) = table.raw_get("set")? {
+            self.entries(&set, false, depth)
+        } else {
+            self.list(table, depth)
         }
-        if let Some(line) = line(table, "ok")? {
-            return self.take(line.len()).map(|()| self.reply.simple(&line.replace(['\r', '\n'], " ")));
+    }
+
+    /// A map, or the set of its keys.
+    fn entries(&mut self, table: &Table, is_map: bool, depth: usize) -> mlua::Result<()> {
+        self.meter.charge(TABLE_INSTRUCTIONS)?;
+        let count = table
+            .pairs::<Value, Value>()
+            .try_fold(0, |count, entry| entry.and_then(|_| self.take(8)).map(|()| count + 1))?;
+        if is_map {
+            self.reply.map(count);
+        } else {
+            self.reply.set(count);
         }
+        let mut written = 0;
+        for entry in table.pairs() {
+            let (key, value) = entry?;
+            self.value(&key, depth)?;
+            if is_map {
+                self.value(&value, depth)?;
+            }
+            written += 1;
+        }
+        // A weak table may have lost entries since they were counted.
+        (0..(count - written) * (1 + usize::from(is_map))).for_each(|_| self.reply.nil());
+        Ok(())
+    }
+
+    fn list(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
         // It ends where the first one is missing, whatever comes behind.
         let mut length = 0;
         while !table.raw_get::<Value>(length + 1)?.is_nil() {
@@ -141,27 +183,4 @@ impl Writer<'_, '_> {
 pub(super) fn line(table: &Table, name: &str) -> mlua::Result<Option<String>> {
     let text: Value = table.raw_get(name)?;
     Ok(text.as_string().map(LuaString::to_string_lossy))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_are_written_as_redis_writes_them() {
-        for (number, text) in [
-            (0.1, "0.1"),
-            (-1.5, "-1.5"),
-            (3.0, "3"),
-            (1e21, "1e+21"),
-            (123_456_789_012_345_680_000.0, "123456789012345680000"),
-            (1e-7, "1e-7"),
-            (0.000_125, "0.000125"),
-            (0.000_012_5, "1.25e-5"),
-            (1.0 / 3.0, "0.3333333333333333"),
-            (f64::INFINITY, "inf"),
-        ] {
-            assert_eq!(decimal(number), text);
-        }
-    }
 }

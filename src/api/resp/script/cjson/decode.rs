@@ -1,0 +1,201 @@
+//! `cjson.decode`. As in Redis it takes more than JSON: any byte but NUL in a string, and numbers as C writes them.
+//!
+//! Lua's values are made as the text is read, so they count against the script's memory.
+
+use mlua::{LuaString, Table, Value};
+
+use super::super::native::{DEPTH_MAX, Given};
+use super::super::numbers::{begins, leading};
+use super::settings::Settings;
+
+enum Token {
+    /// One of `{}[],:`.
+    Mark(u8),
+    Scalar(Value),
+    End,
+    Invalid(&'static str),
+}
+
+impl Token {
+    /// What Redis' errors call it.
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Mark(b'{') => "T_OBJ_BEGIN",
+            Self::Mark(b'}') => "T_OBJ_END",
+            Self::Mark(b'[') => "T_ARR_BEGIN",
+            Self::Mark(b']') => "T_ARR_END",
+            Self::Mark(b':') => "T_COLON",
+            Self::Mark(_) => "T_COMMA",
+            Self::Scalar(Value::String(_)) => "T_STRING",
+            Self::Scalar(Value::Number(_)) => "T_NUMBER",
+            Self::Scalar(Value::Boolean(_)) => "T_BOOLEAN",
+            Self::Scalar(_) => "T_NULL",
+            Self::End => "T_END",
+            Self::Invalid(why) => why,
+        }
+    }
+}
+
+/// A table that is partly read.
+struct Open {
+    table: Table,
+    /// The mark that ends it.
+    end: u8,
+    entries: usize,
+}
+
+struct Decoder<'a> {
+    given: Given<'a>,
+    settings: Settings,
+    text: &'a [u8],
+    /// The next byte to read.
+    at: usize,
+    /// Where the last token began, or went wrong.
+    blamed: usize,
+    open: Vec<Open>,
+}
+
+pub(super) fn value(given: Given<'_>, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
+    given.meter.charge(text.len())?;
+    if matches!(text, [0, _, ..] | [_, 0, ..]) {
+        return Err(given.error("JSON parser does not support UTF-16 or UTF-32"));
+    }
+    let mut decoder = Decoder { given, settings, text, at: 0, blamed: 0, open: Vec::new() };
+    let first = decoder.token()?;
+    let value = decoder.begin(first)?;
+    while let Some(open) = decoder.open.pop() {
+        decoder.resume(open)?;
+    }
+    match decoder.token()? {
+        Token::End => Ok(value),
+        other => Err(decoder.expected("the end", &other)),
+    }
+}
+
+impl<'a> Decoder<'a> {
+    fn expected(&self, wanted: &str, found: &Token) -> mlua::Error {
+        self.given.error(format!("Expected {wanted} but found {} at character {}", found.name(), self.blamed + 1))
+    }
+
+    /// The value that begins with this token. A table is filled later.
+    fn begin(&mut self, token: Token) -> mlua::Result<Value> {
+        let end = match token {
+            Token::Scalar(value) => return Ok(value),
+            Token::Mark(b'[') => b']',
+            Token::Mark(b'{') => b'}',
+            other => return Err(self.expected("value", &other)),
+        };
+        let (depth, at) = (self.open.len() + 1, self.at);
+        if depth > self.settings.decode_depth_max.min(DEPTH_MAX) {
+            return Err(self.given.error(format!("Found too many nested data structures ({depth}) at character {at}")));
+        }
+        let table = self.given.lua.create_table()?;
+        self.open.push(Open { table: table.clone(), end, entries: 0 });
+        Ok(Value::Table(table))
+    }
+
+    /// Begins the next entry of a table, unless that ends.
+    fn resume(&mut self, Open { table, end, entries }: Open) -> mlua::Result<()> {
+        let is_list = end == b']';
+        let token = match self.token()? {
+            Token::Mark(mark) if mark == end => return Ok(()),
+            token if entries == 0 => token,
+            Token::Mark(b',') => self.token()?,
+            other if is_list => return Err(self.expected("comma or array end", &other)),
+            other => return Err(self.expected("comma or object end", &other)),
+        };
+        self.open.push(Open { table: table.clone(), end, entries: entries + 1 });
+        if is_list {
+            return table.raw_set(entries + 1, self.begin(token)?);
+        }
+        let (name, token) = (self.name(token)?, self.token()?);
+        table.raw_set(name, self.begin(token)?)
+    }
+
+    /// The key that this token is. Its colon is read, too.
+    fn name(&mut self, token: Token) -> mlua::Result<LuaString> {
+        let Token::Scalar(Value::String(name)) = token else { return Err(self.expected("object key string", &token)) };
+        match self.token()? {
+            Token::Mark(b':') => Ok(name),
+            other => Err(self.expected("colon", &other)),
+        }
+    }
+
+    fn rest(&self) -> &'a [u8] {
+        self.text.get(self.at..).unwrap_or_default()
+    }
+
+    fn token(&mut self) -> mlua::Result<Token> {
+        self.given.meter.charge(1)?;
+        self.at += self.rest().iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\r')).count();
+        self.blamed = self.at;
+        let (token, length) = match self.rest() {
+            [] | [0, ..] => (Token::End, 0),
+            [mark @ (b'{' | b'}' | b'[' | b']' | b',' | b':'), ..] => (Token::Mark(*mark), 1),
+            [b'"', ..] => return self.string(),
+            rest if rest.starts_with(b"true") => (Token::Scalar(Value::Boolean(true)), 4),
+            rest if rest.starts_with(b"false") => (Token::Scalar(Value::Boolean(false)), 5),
+            rest if rest.starts_with(b"null") => (Token::Scalar(Value::NULL), 4),
+            rest => number(rest, self.settings.reads_any_number),
+        };
+        self.at += length;
+        Ok(token)
+    }
+
+    fn string(&mut self) -> mlua::Result<Token> {
+        let mut text = Vec::new();
+        self.at += 1;
+        let why = loop {
+            self.given.meter.charge(1)?;
+            let plain = self.rest().split(|byte| matches!(byte, b'"' | b'\\' | 0)).next().unwrap_or_default();
+            text.extend_from_slice(plain);
+            self.at += plain.len();
+            let (character, length) = match self.rest() {
+                [b'"', ..] => {
+                    self.at += 1;
+                    return Ok(Token::Scalar(Value::String(self.given.lua.create_string(text)?)));
+                }
+                [b'\\', b'u', ..] => match unicode(self.rest()) {
+                    Some(character) => (character, 6 * character.len_utf16()),
+                    None => break "invalid unicode escape code",
+                },
+                [b'\\', same @ (b'"' | b'\\' | b'/'), ..] => (char::from(*same), 2),
+                [b'\\', b'b', ..] => ('\x08', 2),
+                [b'\\', b'f', ..] => ('\x0c', 2),
+                [b'\\', b'n', ..] => ('\n', 2),
+                [b'\\', b'r', ..] => ('\r', 2),
+                [b'\\', b't', ..] => ('\t', 2),
+                [b'\\', ..] => break "invalid escape code",
+                _ => break "unexpected end of string",
+            };
+            text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+            self.at += length;
+        };
+        self.blamed = self.at;
+        Ok(Token::Invalid(why))
+    }
+}
+
+/// The number that a text begins with, and its length.
+fn number(text: &[u8], reads_any: bool) -> (Token, usize) {
+    let digits = text.strip_prefix(b"-").unwrap_or(text);
+    let is_foreign = matches!(digits, [b'+', ..] | [b'0', b'0'..=b'9' | b'x' | b'X', ..])
+        || begins(digits, "inf")
+        || begins(digits, "nan");
+    if !(matches!(text, [b'-' | b'0'..=b'9', ..]) || is_foreign && reads_any) {
+        return (Token::Invalid("invalid token"), 0);
+    }
+    match leading(text).filter(|_| reads_any || !is_foreign) {
+        Some((number, length)) => (Token::Scalar(Value::Number(number)), length),
+        None => (Token::Invalid("invalid number"), 0),
+    }
+}
+
+/// The character of the one or two `\uXXXX` that a text begins with.
+fn unicode(text: &[u8]) -> Option<char> {
+    let unit = |escape: &[u8]| {
+        let mut digits = escape.strip_prefix(b"\\u")?.iter().map(|digit| char::from(*digit).to_digit(16));
+        u16::try_from(digits.try_fold(0, |unit, digit| Some(unit * 16 + digit?))?).ok()
+    };
+    char::decode_utf16(text.chunks_exact(6).map_while(unit)).next()?.ok()
+}

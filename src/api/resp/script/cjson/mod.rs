@@ -1,0 +1,52 @@
+//! `cjson`: what Redis' scripts read and write JSON with. Each byte of JSON counts as an instruction.
+//!
+//! Neither direction recurses, so nesting takes no room on the thread's stack.
+
+mod decode;
+mod encode;
+mod settings;
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use mlua::{Lua, Table, Value};
+
+use self::settings::{SETTERS, Settings};
+use super::meter::Meter;
+use super::native::{Given, Library};
+
+/// The library, with settings of its own.
+pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
+    let library = Library::new(lua, meter)?;
+    let settings = Rc::new(Cell::new(Settings::DEFAULT));
+    let (writing, reading) = (Rc::clone(&settings), Rc::clone(&settings));
+    library.add("encode", move |given| encode::text(given, writing.get(), only(given)?))?;
+    library.add("decode", move |given| {
+        only(given)?;
+        decode::value(given, reading.get(), &given.text(1)?.as_bytes())
+    })?;
+    for (name, arguments_max, setter) in SETTERS {
+        let settings = Rc::clone(&settings);
+        library.add(name, move |given| {
+            if given.values.len() > arguments_max {
+                return Err(given.bad(arguments_max + 1, "found too many arguments"));
+            }
+            let mut changed = settings.get();
+            let answer = setter(given, &mut changed);
+            settings.set(changed);
+            answer
+        })?;
+    }
+    library.add("new", |given| self::library(given.lua, given.meter))?;
+    library.table.raw_set("null", Value::NULL)?;
+    library.table.raw_set("_NAME", "cjson")?;
+    library.table.raw_set("_VERSION", "2.1.0")?;
+    Ok(library.table)
+}
+
+fn only(given: Given<'_>) -> mlua::Result<&Value> {
+    match given.values {
+        [value] => Ok(value),
+        _ => Err(given.bad(1, "expected 1 argument")),
+    }
+}

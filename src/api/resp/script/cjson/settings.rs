@@ -1,0 +1,109 @@
+//! What a script may choose about JSON. Each function takes new values, or nil for none, and returns those that hold.
+
+use mlua::{IntoLuaMulti as _, MultiValue, Value};
+
+use super::super::native::{DEPTH_MAX, Given};
+use crate::api::resp::args::shown;
+
+const COUNT_MAX: usize = i32::MAX as usize;
+const PRECISION_MAX: usize = 14;
+
+/// What is written for an infinite number, and for NaN.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NotFinite {
+    Refused,
+    Word,
+    Null,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Settings {
+    /// Whether a list with too many gaps becomes an object. It is refused otherwise.
+    pub(super) converts_sparse: bool,
+    /// How many places a list may have for each value; any number if 0.
+    pub(super) sparse_ratio: usize,
+    /// A list that is no longer may have any gaps.
+    pub(super) sparse_safe: usize,
+    pub(super) encode_depth_max: usize,
+    pub(super) decode_depth_max: usize,
+    pub(super) precision: usize,
+    pub(super) not_finite: NotFinite,
+    /// Whether `0x10`, `01`, `+1`, `inf` and `nan` are read.
+    pub(super) reads_any_number: bool,
+    /// Changes no result.
+    keeps_buffer: bool,
+}
+
+impl Settings {
+    pub(super) const DEFAULT: Self = Self {
+        converts_sparse: false,
+        sparse_ratio: 2,
+        sparse_safe: 10,
+        encode_depth_max: DEPTH_MAX,
+        decode_depth_max: DEPTH_MAX,
+        precision: PRECISION_MAX,
+        not_finite: NotFinite::Refused,
+        reads_any_number: true,
+        keeps_buffer: true,
+    };
+}
+
+type Setter = fn(Given<'_>, &mut Settings) -> mlua::Result<MultiValue>;
+
+/// Each with its name, and the most arguments that it takes.
+pub(super) const SETTERS: [(&str, usize, Setter); 7] = [
+    ("encode_sparse_array", 3, sparse),
+    ("encode_max_depth", 1, |g, s| count(g, 1, (1, COUNT_MAX), &mut s.encode_depth_max)?.into_lua_multi(g.lua)),
+    ("decode_max_depth", 1, |g, s| count(g, 1, (1, COUNT_MAX), &mut s.decode_depth_max)?.into_lua_multi(g.lua)),
+    ("encode_number_precision", 1, |g, s| count(g, 1, (1, PRECISION_MAX), &mut s.precision)?.into_lua_multi(g.lua)),
+    ("encode_keep_buffer", 1, |g, s| switch(g, &mut s.keeps_buffer)?.into_lua_multi(g.lua)),
+    ("encode_invalid_numbers", 1, not_finite),
+    ("decode_invalid_numbers", 1, |g, s| switch(g, &mut s.reads_any_number)?.into_lua_multi(g.lua)),
+];
+
+fn sparse(given: Given<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
+    let converts = switch(given, &mut settings.converts_sparse)?;
+    let ratio = count(given, 2, (0, COUNT_MAX), &mut settings.sparse_ratio)?;
+    let safe = count(given, 3, (0, COUNT_MAX), &mut settings.sparse_safe)?;
+    (converts, ratio, safe).into_lua_multi(given.lua)
+}
+
+fn not_finite(given: Given<'_>, settings: &mut Settings) -> mlua::Result<MultiValue> {
+    settings.not_finite = match given.at(1) {
+        None => settings.not_finite,
+        Some(Value::String(word)) if *word == "null" => NotFinite::Null,
+        Some(_) if is_on(given)? => NotFinite::Word,
+        Some(_) => NotFinite::Refused,
+    };
+    match settings.not_finite {
+        NotFinite::Null => "null".into_lua_multi(given.lua),
+        other => (other == NotFinite::Word).into_lua_multi(given.lua),
+    }
+}
+
+fn switch(given: Given<'_>, setting: &mut bool) -> mlua::Result<bool> {
+    if given.at(1).is_some() {
+        *setting = is_on(given)?;
+    }
+    Ok(*setting)
+}
+
+fn is_on(given: Given<'_>) -> mlua::Result<bool> {
+    if let Some(Value::Boolean(is_on)) = given.at(1) {
+        return Ok(*is_on);
+    }
+    match &*given.text(1)?.as_bytes() {
+        b"on" => Ok(true),
+        b"off" => Ok(false),
+        other => Err(given.bad(1, format!("invalid option '{}'", shown(other)))),
+    }
+}
+
+fn count(given: Given<'_>, place: usize, (min, max): (usize, usize), setting: &mut usize) -> mlua::Result<usize> {
+    if given.at(place).is_some() {
+        let count = usize::try_from(given.integer(place)?).ok().filter(|count| (min..=max).contains(count));
+        // Redis blames the first argument, whichever it was.
+        *setting = count.ok_or_else(|| given.bad(1, format!("expected integer between {min} and {max}")))?;
+    }
+    Ok(*setting)
+}

@@ -1,0 +1,133 @@
+//! Functions for scripts that are written in Rust: they take arguments and refuse them as Lua's own do, and their work is counted.
+
+use std::fmt::Display;
+use std::rc::Rc;
+
+use mlua::{IntoLuaMulti, Lua, LuaString, Table, Value, Variadic};
+
+use super::meter::{Meter, located};
+
+/// The longest text that a library writes, in bytes. Until it is finished, it does not count as memory of the script.
+const TEXT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// How deep the tables may be nested that a library reads from a text, or writes into one.
+pub(super) const DEPTH_MAX: usize = 1_000;
+/// What it counts to go through a table, beside its entries: one that was emptied keeps its size.
+pub(super) const TABLE_INSTRUCTIONS: usize = 32;
+
+/// A table of such functions.
+pub(super) struct Library<'a> {
+    lua: &'a Lua,
+    meter: &'a Rc<Meter>,
+    pub(super) table: Table,
+}
+
+impl<'a> Library<'a> {
+    pub(super) fn new(lua: &'a Lua, meter: &'a Rc<Meter>) -> mlua::Result<Self> {
+        Ok(Self { lua, meter, table: lua.create_table()? })
+    }
+
+    pub(super) fn add<R: IntoLuaMulti>(
+        &self,
+        name: &str,
+        function: impl Fn(Given<'_>) -> mlua::Result<R> + 'static,
+    ) -> mlua::Result<()> {
+        let meter = Rc::clone(self.meter);
+        let function = self.lua.create_function(move |lua, values: Variadic<Value>| {
+            meter.charge(values.len())?;
+            function(Given { lua, meter: &meter, values: &values })
+        });
+        self.table.raw_set(name, function?)
+    }
+}
+
+/// What one call is given. Places count from 1, as in Lua's errors.
+#[derive(Clone, Copy)]
+pub(super) struct Given<'a> {
+    pub(super) lua: &'a Lua,
+    pub(super) meter: &'a Rc<Meter>,
+    pub(super) values: &'a [Value],
+}
+
+impl<'a> Given<'a> {
+    /// None where it is missing or nil.
+    pub(super) fn at(self, place: usize) -> Option<&'a Value> {
+        self.values.get(place - 1).filter(|value| !value.is_nil())
+    }
+
+    /// A text, or a number as one.
+    pub(super) fn text(self, place: usize) -> mlua::Result<LuaString> {
+        let text = self.lua.coerce_string(self.at(place).cloned().unwrap_or_default())?;
+        text.ok_or_else(|| self.expected(place, "string"))
+    }
+
+    /// A number, or a text that is one.
+    pub(super) fn number(self, place: usize) -> mlua::Result<f64> {
+        let value = self.at(place).cloned().unwrap_or_default();
+        self.meter.charge(value.as_string().map_or(0, |text| text.as_bytes().len()))?;
+        self.lua.coerce_number(value)?.ok_or_else(|| self.expected(place, "number"))
+    }
+
+    /// The same without its fraction.
+    pub(super) fn integer(self, place: usize) -> mlua::Result<i64> {
+        self.number(place).map(|number| number as i64)
+    }
+
+    pub(super) fn integer_or(self, place: usize, default: i64) -> mlua::Result<i64> {
+        self.at(place).map_or(Ok(default), |_| self.integer(place))
+    }
+
+    fn expected(self, place: usize, kind: &str) -> mlua::Error {
+        self.bad(place, format!("{kind} expected, got {}", self.values.get(place - 1).map_or("no value", type_of)))
+    }
+
+    /// The error for an argument. It has the name by which the script called the function.
+    pub(super) fn bad(self, place: usize, why: impl Display) -> mlua::Error {
+        let called = self.lua.inspect_stack(0, |frame| {
+            let names = frame.names();
+            Some((names.name?.into_owned(), names.name_what == Some("method")))
+        });
+        let (name, is_method) = called.flatten().unwrap_or_else(|| ("?".to_owned(), false));
+        self.error(format!("bad argument #{} to '{name}' ({why})", place.saturating_sub(usize::from(is_method))))
+    }
+
+    pub(super) fn error(self, why: impl Display) -> mlua::Error {
+        located(self.lua, &why)
+    }
+
+    /// Adds to a text that is being written. Each byte counts as an instruction.
+    pub(super) fn append(self, text: &mut Vec<u8>, bytes: &[u8]) -> mlua::Result<()> {
+        if text.len() + bytes.len() > TEXT_BYTES_MAX {
+            return Err(
+                self.error(format!("Cannot serialise value: the text would be longer than {TEXT_BYTES_MAX} bytes"))
+            );
+        }
+        text.extend_from_slice(bytes);
+        self.meter.charge(bytes.len())
+    }
+
+    /// The highest key of a table and how many it has, if all are places of a list.
+    pub(super) fn places(self, table: &Table) -> mlua::Result<Option<(usize, usize)>> {
+        self.meter.charge(TABLE_INSTRUCTIONS)?;
+        let (mut last, mut count) = (0, 0);
+        for entry in table.pairs::<Value, Value>() {
+            self.meter.charge(1)?;
+            let Some(place @ 1..) = entry?.0.as_usize() else { return Ok(None) };
+            (last, count) = (last.max(place), count + 1);
+        }
+        Ok(Some((last, count)))
+    }
+}
+
+/// Lua 5.1 has one type of number, which `mlua` tells apart.
+pub(super) fn number_of(value: &Value) -> Option<f64> {
+    value.as_number().or_else(|| value.as_integer().map(|number| number as f64))
+}
+
+/// As Lua's `type` says it.
+pub(super) fn type_of(value: &Value) -> &'static str {
+    match value {
+        Value::Integer(_) => "number",
+        Value::LightUserData(_) => "userdata",
+        value => value.type_name(),
+    }
+}

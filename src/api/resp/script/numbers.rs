@@ -1,0 +1,111 @@
+//! Lua's numbers as texts, as Redis and the C library write and read them. Pure.
+
+use rustc_apfloat::ieee::Double;
+use rustc_apfloat::{Float as _, Round};
+
+/// Up to here Redis writes a whole number with all of its digits.
+const WHOLE_MAX: f64 = (1_u64 << 62) as f64;
+
+/// The fewest digits that tell a number from all others, as Redis 7.2 writes them.
+pub(super) fn shortest(number: f64) -> String {
+    if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
+        return format!("{number:.0}");
+    }
+    let text = format!("{number:e}");
+    let Some((digits, exponent)) = parts(&text) else { return text.to_lowercase() };
+    let count = i32::try_from(digits.bytes().filter(u8::is_ascii_digit).count()).unwrap_or(i32::MAX);
+    let shift = exponent - count + 1;
+    let is_plain = if shift >= 0 { exponent < count + 7 } else { shift > -7 || exponent.abs() < 4 };
+    if is_plain { number.to_string() } else { format!("{digits}e{exponent:+}") }
+}
+
+/// At most `precision` digits, as C's `%g` writes them.
+pub(super) fn rounded(number: f64, precision: usize) -> String {
+    fn trimmed(digits: &str) -> &str {
+        if digits.contains('.') { digits.trim_end_matches('0').trim_end_matches('.') } else { digits }
+    }
+    let decimals = precision.saturating_sub(1);
+    let text = format!("{number:.decimals$e}");
+    let Some((digits, exponent)) = parts(&text) else { return text.to_lowercase() };
+    match decimals.checked_add_signed(-exponent as isize) {
+        Some(decimals) if exponent >= -4 => trimmed(&format!("{number:.decimals$}")).to_owned(),
+        _ => format!("{}e{exponent:+03}", trimmed(digits)),
+    }
+}
+
+/// The digits and the exponent of what `{:e}` wrote; none of a number that is not finite.
+fn parts(text: &str) -> Option<(&str, i32)> {
+    let (digits, exponent) = text.split_once('e')?;
+    Some((digits, exponent.parse().ok()?))
+}
+
+/// Whether `text` begins with `word`, in upper or lower case.
+pub(super) fn begins(text: &[u8], word: &str) -> bool {
+    text.get(..word.len()).is_some_and(|head| head.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+/// The number that a text begins with and how many bytes it has, as C's `strtod` finds them.
+pub(super) fn leading(text: &[u8]) -> Option<(f64, usize)> {
+    match text {
+        [b'-', rest @ ..] => unsigned(rest).map(|(number, length)| (-number, length + 1)),
+        [b'+', rest @ ..] => unsigned(rest).map(|(number, length)| (number, length + 1)),
+        _ => unsigned(text),
+    }
+}
+
+fn unsigned(text: &[u8]) -> Option<(f64, usize)> {
+    let words = [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)];
+    if let Some((word, number)) = words.into_iter().find(|(word, _)| begins(text, word)) {
+        return Some((number, word.len()));
+    }
+    if begins(text, "0x")
+        && let Some(digits) = numeral(text.get(2..)?, 16, b'p')
+    {
+        let exponent = if digits.contains(['p', 'P']) { "" } else { "p0" };
+        let number = Double::from_str_r(&format!("0x{digits}{exponent}"), Round::NearestTiesToEven).ok()?.value;
+        return Some((f64::from_bits(u64::try_from(number.to_bits()).ok()?), digits.len() + 2));
+    }
+    let digits = numeral(text, 10, b'e')?;
+    Some((digits.parse().ok()?, digits.len()))
+}
+
+/// The digits that a text begins with, with their point and the exponent behind `mark`.
+fn numeral(text: &[u8], radix: u32, mark: u8) -> Option<&str> {
+    let digits = |from, radix| text.iter().skip(from).take_while(|byte| char::from(**byte).is_digit(radix)).count();
+    let whole = digits(0, radix);
+    let fraction = (text.get(whole) == Some(&b'.')).then(|| digits(whole + 1, radix));
+    if whole + fraction.unwrap_or(0) == 0 {
+        return None;
+    }
+    let mut end = whole + fraction.map_or(0, |count| count + 1);
+    if text.get(end).is_some_and(|byte| byte.eq_ignore_ascii_case(&mark)) {
+        let from = end + 1 + usize::from(matches!(text.get(end + 1), Some(b'+' | b'-')));
+        if let count @ 1.. = digits(from, 10) {
+            end = from + count;
+        }
+    }
+    std::str::from_utf8(text.get(..end)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_written_as_redis_writes_them() {
+        for (number, text) in [
+            (0.1, "0.1"),
+            (-1.5, "-1.5"),
+            (3.0, "3"),
+            (1e21, "1e+21"),
+            (123_456_789_012_345_680_000.0, "123456789012345680000"),
+            (1e-7, "1e-7"),
+            (0.000_125, "0.000125"),
+            (0.000_012_5, "1.25e-5"),
+            (1.0 / 3.0, "0.3333333333333333"),
+            (f64::INFINITY, "inf"),
+        ] {
+            assert_eq!(shortest(number), text);
+        }
+    }
+}

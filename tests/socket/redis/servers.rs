@@ -1,0 +1,114 @@
+//! A node and a `redis-server` side by side, and their answers as bytes.
+
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+
+use crate::support::{Node, command};
+
+pub(super) struct Connection(BufReader<UnixStream>);
+
+impl Connection {
+    pub(super) async fn ask(&mut self, words: &[impl AsRef<[u8]>]) -> Answer {
+        self.0.write_all(&command(words)).await.unwrap();
+        self.next().await
+    }
+
+    pub(super) async fn next(&mut self) -> Answer {
+        let mut head = Vec::new();
+        let read = tokio::time::timeout(Duration::from_secs(60), self.0.read_until(b'\n', &mut head));
+        assert_ne!(read.await.expect("an answer").unwrap(), 0, "the connection has ended");
+        let mut answer = Answer { head, bulk: Vec::new(), items: Vec::new() };
+        match (answer.head[0], answer.number().and_then(|length| usize::try_from(length).ok())) {
+            (b'$' | b'=', Some(length)) => {
+                answer.bulk.resize(length + 2, 0);
+                self.0.read_exact(&mut answer.bulk).await.unwrap();
+                assert_eq!(answer.bulk.split_off(length), b"\r\n");
+            }
+            (kind @ (b'*' | b'~' | b'>' | b'%'), Some(length)) => {
+                for _ in 0..length * (1 + usize::from(kind == b'%')) {
+                    answer.items.push(Box::pin(self.next()).await);
+                }
+            }
+            _ => {}
+        }
+        answer
+    }
+}
+
+/// Of RESP2 or RESP3.
+#[derive(PartialEq, Eq)]
+pub(super) struct Answer {
+    /// Its first line.
+    pub(super) head: Vec<u8>,
+    pub(super) bulk: Vec<u8>,
+    pub(super) items: Vec<Self>,
+}
+
+impl Answer {
+    pub(super) fn number(&self) -> Option<i64> {
+        std::str::from_utf8(&self.head[1..]).ok()?.trim_end().parse().ok()
+    }
+
+    pub(super) fn error(&self) -> Option<String> {
+        self.head.strip_prefix(b"-").map(|line| String::from_utf8_lossy(line).trim_end().to_owned())
+    }
+}
+
+impl std::fmt::Debug for Answer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", shown(self.head.trim_ascii_end()), shown(&self.bulk))?;
+        if self.items.is_empty() { Ok(()) } else { self.items.fmt(f) }
+    }
+}
+
+pub(super) fn shown(bytes: &[u8]) -> String {
+    bytes[..bytes.len().min(200)].escape_ascii().to_string()
+}
+
+/// Ends when the test does.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+pub(super) struct Servers {
+    pub(super) ours: Connection,
+    pub(super) redis: Connection,
+    _running: (Process, Node),
+}
+
+impl Servers {
+    pub(super) async fn start() -> Self {
+        let node = Node::start().await;
+        let socket = node.dir.path().join("redis.sock");
+        let mut redis = Command::new(std::env::var_os("REDIS_SERVER").unwrap_or_else(|| "redis-server".into()));
+        redis.args(["--port", "0", "--save", "", "--databases", "1", "--notify-keyspace-events", "K$", "--unixsocket"]);
+        let process = Process(redis.arg(&socket).stdout(Stdio::null()).spawn().expect("redis-server can be run"));
+        for _ in 0..6_000 {
+            if let Ok(stream) = UnixStream::connect(&socket).await {
+                let [mut redis, ours] = [stream, node.connect().await.0].map(BufReader::new).map(Connection);
+                let info = redis.ask(&["INFO", "server"]).await;
+                assert!(shown(&info.bulk).contains("redis_version:7.2."), "REDIS_SERVER must name a 7.2: {info:?}");
+                return Self { ours, redis, _running: (process, node) };
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        panic!("redis-server does not listen");
+    }
+
+    /// Without keys or a transaction, in this version of the protocol.
+    pub(super) async fn reset(&mut self, version: u8) {
+        for server in [&mut self.ours, &mut self.redis] {
+            for words in [&["RESET"][..], &["FLUSHALL"], &["SCRIPT", "FLUSH"], &["HELLO", &version.to_string()]] {
+                assert_eq!(server.ask(words).await.error(), None);
+            }
+        }
+    }
+}
