@@ -136,6 +136,7 @@ async fn what_lua_does_in_one_instruction_is_stopped_too() {
         "local t, s = {}, ('\\0'):rep(1e6) for i = 1, 1e5 do t[i] = s end table.sort(t)",
         "loadstring('local a return a' .. (' or a'):rep(4e5))",
         "local t = {} for i = 1, 60 do t = {t, t} end while true do pcall(cjson.encode, t) end",
+        "local t = {} for i = 1, 60 do t[i] = t end while true do pcall(cmsgpack.pack, t) end",
         "redis.call('set', 'k', ('a'):rep(11000)) while true do redis.call('lcs', 'k', 'k') end",
     ];
     join_all(scripts.map(run)).await;

@@ -55,6 +55,10 @@ impl Draw {
         while self.random.random_bool(0.33) {
             self.spoil(&mut words);
         }
+        // Redis checks a name only as far as its first NUL.
+        if is(&words[0], "client") {
+            words.iter_mut().for_each(|word| word.retain(|byte| *byte != 0));
+        }
         // No value may expire while the test runs, and no two at nearly the same time.
         for place in 2..words.len() {
             let is_life =
@@ -113,6 +117,11 @@ fn meets_limit(answer: &Answer) -> bool {
     answer.error().is_some_and(is_limit) || answer.items.iter().any(meets_limit)
 }
 
+/// In a script the highest integers become 2^63. What Redis answers for that depends on the processor.
+fn is_saturated(answer: &Answer) -> bool {
+    answer.number() == Some(i64::MAX) || answer.items.iter().any(is_saturated)
+}
+
 /// Whether two answers to the command of this name say the same.
 fn agree(name: &[u8], want: &Answer, got: &Answer) -> bool {
     if want == got {
@@ -151,7 +160,7 @@ async fn compare(servers: &mut Servers, round: &[(Vec<u8>, Words)]) -> Ended {
     for (name, words) in round {
         said.push(words.iter().map(|word| shown(word)).collect::<Vec<_>>().join(" "));
         let got = servers.ours.ask(words).await;
-        if meets_limit(&got) {
+        if meets_limit(&got) || is(&words[0], "eval eval_ro") && is_saturated(&got) {
             return Ended::AtLimit;
         }
         let want = servers.redis.ask(words).await;
@@ -252,4 +261,20 @@ async fn subscribers_are_answered_as_redis_answers_them() {
         }
     }
     assert_eq!(servers.ours.next().await, servers.redis.next().await, "the message comes behind the reply");
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 7.2"]
+async fn every_command_of_redis_is_there_or_says_where_to_look() {
+    let mut servers = Servers::start().await;
+    let mut missing = 0;
+    for name in servers.redis.ask(&["COMMAND", "LIST"]).await.items {
+        let name = shown(&name.bulk);
+        if servers.ours.ask(&["COMMAND", "INFO", &name]).await.items[0].items.is_empty() {
+            let line = servers.ours.ask(&name.split('|').collect::<Vec<_>>()).await.error().unwrap();
+            assert!(line.starts_with("ERR unknown ") && line.contains("docs/guide/redis.md"), "{line}");
+            missing += 1;
+        }
+    }
+    assert!(missing > 0);
 }

@@ -88,7 +88,10 @@ async fn every_command_answers_as_redis_does() {
         (&["CLIENT", "KILL", "ID", "0"], "-ERR client-id should be greater than 0\r\n"),
         (&["CLIENT", "KILL", "SKIPME", "x"], "-ERR syntax error\r\n"),
         (&["CLIENT", "KILL"], "-ERR wrong number of arguments for 'client|kill' command\r\n"),
-        (&["CLIENT", "PAUSE", "1"], "-ERR unknown subcommand 'PAUSE'. Try CLIENT HELP.\r\n"),
+        (
+            &["CLIENT", "PAUSE", "1"],
+            "-ERR unknown subcommand 'PAUSE'. Try CLIENT HELP. (Outrigger does not have this command of Redis: see COMMAND LIST, or docs/guide/redis.md)\r\n",
+        ),
         (&["CONFIG", "GET", "save"], "*2\r\n$4\r\nsave\r\n$0\r\n\r\n"),
         (&["CONFIG", "GET", "nothing"], "*0\r\n"),
         (&["CONFIG"], "-ERR wrong number of arguments for 'config' command\r\n"),
@@ -100,7 +103,10 @@ async fn every_command_answers_as_redis_does() {
         (&["MSET", "a"], "-ERR wrong number of arguments for 'mset' command\r\n"),
         (&["MSET", "a", "1", "b"], "-ERR wrong number of arguments for 'mset' command\r\n"),
         (&["GET", ""], "-ERR the key is empty\r\n"),
-        (&["PUBLISH", "c"], "-ERR unknown command 'PUBLISH', with args beginning with: 'c' \r\n"),
+        (
+            &["PUBLISH", "c"],
+            "-ERR unknown command 'PUBLISH', with args beginning with: 'c' (Outrigger has no channels but keyspace notifications: see COMMAND LIST, or docs/guide/redis.md)\r\n",
+        ),
         (&["a\r\nb"], "-ERR unknown command 'a  b', with args beginning with: \r\n"),
         (&["ü", "\u{e4}\n"], "-ERR unknown command 'ü', with args beginning with: 'ä ' \r\n"),
         (&["x", &x100, &x100, "a"], &too_much),

@@ -276,3 +276,35 @@ async fn json_has_settings_and_bounds() {
     ])
     .await;
 }
+
+#[tokio::test]
+async fn bits_structs_and_messagepack_are_there_within_bounds() {
+    returned(&[
+        ("return {ok = bit.tohex(bit.bxor(bit.lshift(1, 31), 0xff))}", "+800000ff"),
+        ("return {struct.unpack('>hBc0', struct.pack('>hBc0', -2, 2, 'ab'))}", "*3\\n:-2\\n$2\\nab\\n:6"),
+        (r"return cmsgpack.pack({a = {1, 300}}) == '\129\161a\146\1\205\1\44'", ":1"),
+        (r"return cmsgpack.unpack('\129\161a\146\1\205\1\44').a", "*2\\n:1\\n:300"),
+        (r"return cmsgpack.unpack('\221\255\255\255\255')", "-ERR user_script:1: Missing bytes in input."),
+        // From here on unlike Redis.
+        (r"return cmsgpack.unpack(('\145'):rep(1e5))", "-ERR user_script:1: the input is nested more than 1000 deep"),
+        (
+            r"return cmsgpack.unpack(('\160'):rep(1e5))",
+            "-ERR user_script:1: more than 7000 values to return: use unpack_one or unpack_limit",
+        ),
+        (
+            "return struct.unpack(('c'):rep(1e4), ('c'):rep(1e4))",
+            "-ERR user_script:1: more than 7000 values to return: unpack a part at a time",
+        ),
+        // More values at once than Rust can hold of Lua's.
+        (r"return (pcall(cmsgpack.unpack, ('\160'):rep(6999) .. ('\129\160'):rep(999) .. '\1'))", "$-1"),
+        (
+            "local s = ('x'):rep(1000):rep(1000) local t = {s, s, s, s, s} return cmsgpack.pack(t, t, t, t)",
+            "-ERR user_script:1: Cannot serialise value: the text would be longer than 16777216 bytes",
+        ),
+        (
+            "return redis.call('hset', 'k', 'a', 1)",
+            "-ERR Unknown Redis command called from script (Outrigger keeps strings only: see COMMAND LIST, or docs/guide/redis.md)",
+        ),
+    ])
+    .await;
+}

@@ -7,6 +7,7 @@ use super::args::{
     wrong_arity,
 };
 use super::meta::{auth, client_name, flush_scripts, hello, kill, list, meta, on_or_off, ping, set_info, writes};
+use super::missing::explained;
 use super::pubsub::{By, Pubsub};
 use super::request::{Answer, Meta, Queue, ReadAs, Request, Scan, Since, Unit};
 use super::script::{Call, call};
@@ -168,7 +169,8 @@ fn unknown(args: Args<'_>) -> Refusal {
         let argument = shown(argument.get(..room).unwrap_or(argument));
         beginning.extend(["'", &*argument, "' "]);
     }
-    Refusal::new(format!("ERR unknown command '{}', with args beginning with: {beginning}", shown(args.at(0))))
+    let name = shown(args.at(0));
+    Refusal::new(explained(format!("ERR unknown command '{name}', with args beginning with: {beginning}"), &name))
 }
 
 fn subscribe(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
@@ -313,7 +315,8 @@ fn subcommand(spec: &'static Spec, args: Args<'_>) -> Result<&'static Spec, Refu
     let is_meant = |sub: &&Spec| sub.name.split_once('|').is_some_and(|(of, name)| of == spec.name && args.is(1, name));
     SUBCOMMANDS.iter().find(is_meant).ok_or_else(|| {
         let what = shown(args.at(1));
-        Refusal::new(format!("ERR unknown subcommand '{what}'. Try {} HELP.", spec.name.to_uppercase()))
+        let line = format!("ERR unknown subcommand '{what}'. Try {} HELP.", spec.name.to_uppercase());
+        Refusal::new(explained(line, &format!("{}|{what}", spec.name)))
     })
 }
 

@@ -45,6 +45,7 @@ mod interpret;
 mod keyspace;
 mod lcs;
 mod meta;
+mod missing;
 mod object;
 mod parse;
 mod pubsub;

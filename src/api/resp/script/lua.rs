@@ -18,8 +18,9 @@ use super::{compile, tools, values};
 use crate::api::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;
-use crate::api::resp::args::{Args, Limits, Refusal};
+use crate::api::resp::args::{Args, Limits, Refusal, shown};
 use crate::api::resp::commands::{parse, spec_of};
+use crate::api::resp::missing::explained;
 use crate::api::scratch::Scratch;
 use crate::types::Key;
 
@@ -86,11 +87,10 @@ impl Desk<'_> {
 
     fn check(&self, args: Args<'_>) -> Result<(), Refusal> {
         let spec = spec_of(args).map_err(|refusal| {
-            Refusal::new(if refusal.line.starts_with("ERR wrong number") {
-                "ERR Wrong number of args calling Redis command from script"
-            } else {
-                "ERR Unknown Redis command called from script"
-            })
+            if refusal.line.starts_with("ERR wrong number") {
+                return Refusal::new("ERR Wrong number of args calling Redis command from script");
+            }
+            Refusal::new(explained("ERR Unknown Redis command called from script".to_owned(), &shown(args.at(0))))
         })?;
         if !spec.is_for_scripts() {
             return Err(Refusal::new(NOT_ALLOWED));

@@ -15,18 +15,22 @@
 //! bounded (`meter.rs`). What Lua would do in a single instruction, however long it takes, is done in pieces: patterns (`patterns.rs`),
 //! compiling (`compile.rs`), sorting and the like (`prelude.lua`).
 //!
-//! Absent on purpose: `redis.breakpoint`, functions (`FCALL`), coroutines, and the libraries `cmsgpack`, `struct` and
-//! `bit`.
+//! The libraries `cjson`, `cmsgpack`, `struct` and `bit` are written in Rust, and count their work (`native.rs`).
+//!
+//! Absent on purpose: `redis.breakpoint`, functions (`FCALL`) and coroutines.
 
+mod bit;
 mod cache;
 pub(super) mod call;
 mod cjson;
+mod cmsgpack;
 mod compile;
 mod lua;
 mod meter;
 mod native;
 mod numbers;
 mod patterns;
+mod structs;
 mod tools;
 mod values;
 

@@ -11,6 +11,8 @@ use super::meter::{Meter, located};
 const TEXT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How deep the tables may be nested that a library reads from a text, or writes into one.
 pub(super) const DEPTH_MAX: usize = 1_000;
+/// The most values that one call returns: Lua's stack has room for 8,000.
+pub(super) const RESULTS_MAX: usize = 7_000;
 /// What it counts to go through a table, beside its entries: one that was emptied keeps its size.
 pub(super) const TABLE_INSTRUCTIONS: usize = 32;
 

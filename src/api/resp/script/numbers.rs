@@ -1,4 +1,4 @@
-//! Lua's numbers as texts, as Redis and the C library write and read them. Pure.
+//! Lua's numbers as texts and bytes, as Redis and the C library write and read them. Pure.
 
 use rustc_apfloat::ieee::Double;
 use rustc_apfloat::{Float as _, Round};
@@ -47,13 +47,13 @@ pub(super) fn begins(text: &[u8], word: &str) -> bool {
 /// The number that a text begins with and how many bytes it has, as C's `strtod` finds them.
 pub(super) fn leading(text: &[u8]) -> Option<(f64, usize)> {
     match text {
-        [b'-', rest @ ..] => unsigned(rest).map(|(number, length)| (-number, length + 1)),
-        [b'+', rest @ ..] => unsigned(rest).map(|(number, length)| (number, length + 1)),
-        _ => unsigned(text),
+        [b'-', rest @ ..] => magnitude(rest).map(|(number, length)| (-number, length + 1)),
+        [b'+', rest @ ..] => magnitude(rest).map(|(number, length)| (number, length + 1)),
+        _ => magnitude(text),
     }
 }
 
-fn unsigned(text: &[u8]) -> Option<(f64, usize)> {
+fn magnitude(text: &[u8]) -> Option<(f64, usize)> {
     let words = [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)];
     if let Some((word, number)) = words.into_iter().find(|(word, _)| begins(text, word)) {
         return Some((number, word.len()));
@@ -85,6 +85,17 @@ fn numeral(text: &[u8], radix: u32, mark: u8) -> Option<&str> {
         }
     }
     std::str::from_utf8(text.get(..end)?).ok()
+}
+
+/// The lowest 64 bits of a big-endian number.
+pub(super) fn unsigned(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+/// The same in two's complement.
+pub(super) fn signed(bytes: &[u8]) -> i64 {
+    let sign = -i64::from(matches!(bytes, [0x80..=0xff, ..]));
+    bytes.iter().fold(sign, |number, byte| number << 8 | i64::from(*byte))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::call::Call;
 use super::meter::{Meter, NAME, line};
 use super::native::{Given, Library};
 use super::patterns::{Capture, Found, find, find_plain};
-use super::{cjson, compile, values};
+use super::{bit, cjson, cmsgpack, compile, structs, values};
 use crate::api::resp::reply::Version;
 use crate::api::resp::server::REDIS_VERSION;
 
@@ -64,6 +64,9 @@ pub(super) fn all(lua: &Lua, call: &Call, meter: &Rc<Meter>) -> mlua::Result<Tab
 fn library_named(given: Given<'_>) -> mlua::Result<Option<Table>> {
     let make = match &*given.text(1)?.as_bytes() {
         b"cjson" => cjson::library,
+        b"cmsgpack" => cmsgpack::library,
+        b"struct" => structs::library,
+        b"bit" => bit::library,
         _ => return Ok(None),
     };
     make(given.lua, given.meter).map(Some)

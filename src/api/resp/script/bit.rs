@@ -1,0 +1,51 @@
+//! `bit`: operations on the lowest 32 bits of numbers. Results are signed.
+
+use std::rc::Rc;
+
+use mlua::{Lua, Table};
+
+use super::meter::Meter;
+use super::native::{Given, Library};
+
+type Binary = fn(i32, i32) -> i32;
+
+/// These take any number of operands.
+const FOLDS: [(&str, Binary); 3] = [("band", |a, b| a & b), ("bor", |a, b| a | b), ("bxor", |a, b| a ^ b)];
+/// By 0 to 31 places.
+const SHIFTS: [(&str, Binary); 5] = [
+    ("lshift", |bits, by| bits << by),
+    ("rshift", |bits, by| (bits.cast_unsigned() >> by).cast_signed()),
+    ("arshift", |bits, by| bits >> by),
+    ("rol", |bits, by| bits.rotate_left(by.cast_unsigned())),
+    ("ror", |bits, by| bits.rotate_right(by.cast_unsigned())),
+];
+
+pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
+    let library = Library::new(lua, meter)?;
+    library.add("tobit", |given| bits(given, 1))?;
+    library.add("bnot", |given| Ok(!bits(given, 1)?))?;
+    library.add("bswap", |given| Ok(bits(given, 1)?.swap_bytes()))?;
+    library.add("tohex", hexadecimal)?;
+    for (name, fold) in FOLDS {
+        library.add(name, move |given| {
+            (2..=given.values.len()).rev().try_fold(bits(given, 1)?, |all, place| Ok(fold(all, bits(given, place)?)))
+        })?;
+    }
+    for (name, shift) in SHIFTS {
+        library.add(name, move |given| Ok(shift(bits(given, 1)?, bits(given, 2)? & 31)))?;
+    }
+    Ok(library.table)
+}
+
+/// Adding 1.5 × 2^52 rounds a number and leaves it in the lowest bits. Hashes in scripts rely on what that does to larger numbers, too.
+fn bits(given: Given<'_>, place: usize) -> mlua::Result<i32> {
+    Ok((given.number(place)? + (3_u64 << 51) as f64).to_bits() as i32)
+}
+
+/// The last so many digits; in upper case where their count is negative.
+fn hexadecimal(given: Given<'_>) -> mlua::Result<String> {
+    let number = bits(given, 1)?;
+    let count = if given.values.len() < 2 { 8 } else { bits(given, 2)? };
+    let mut digits = if count < 0 { format!("{number:08X}") } else { format!("{number:08x}") };
+    Ok(digits.split_off(8_usize.saturating_sub(count.unsigned_abs() as usize)))
+}

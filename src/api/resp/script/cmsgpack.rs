@@ -1,0 +1,238 @@
+//! `cmsgpack`: MessagePack as Redis' scripts have it, without the types `bin` and `ext`. Each byte counts as an instruction.
+
+use std::rc::Rc;
+
+use mlua::{Lua, LuaString, MultiValue, Table, Value};
+
+use super::meter::Meter;
+use super::native::{DEPTH_MAX, Given, Library, RESULTS_MAX};
+use super::numbers::{signed, unsigned};
+
+/// A table that lies deeper is written as nil, as in Redis.
+const PACKED_DEPTH_MAX: usize = 16;
+const NIL: u8 = 0xc0;
+
+pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
+    let library = Library::new(lua, meter)?;
+    library.add("pack", pack)?;
+    library.add("unpack", |given| unpack(given, 0, 0))?;
+    library.add("unpack_one", |given| unpack(given, 1, given.integer_or(2, 0)?))?;
+    library.add("unpack_limit", |given| unpack(given, given.integer(2)?, given.integer_or(3, 0)?))?;
+    library.table.raw_set("_NAME", "cmsgpack")?;
+    library.table.raw_set("_VERSION", "lua-cmsgpack 0.4.0")?;
+    Ok(library.table)
+}
+
+fn pack(given: Given<'_>) -> mlua::Result<LuaString> {
+    if given.values.is_empty() {
+        return Err(given.bad(0, "MessagePack pack needs input."));
+    }
+    let mut packer = Packer { given, out: Vec::new() };
+    given.values.iter().try_for_each(|value| packer.value(value, 0))?;
+    given.lua.create_string(packer.out)
+}
+
+struct Packer<'a> {
+    given: Given<'a>,
+    out: Vec<u8>,
+}
+
+impl Packer<'_> {
+    /// A marker, and the lowest `width` bytes of a number.
+    fn head(&mut self, marker: u8, number: u64, width: usize) -> mlua::Result<()> {
+        self.given.append(&mut self.out, &[marker])?;
+        self.given.append(&mut self.out, number.to_be_bytes().get(8 - width..).unwrap_or_default())
+    }
+
+    fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+        match *value {
+            Value::Boolean(is) => self.head(0xc2 + u8::from(is), 0, 0),
+            Value::Integer(number) => self.integer(number),
+            Value::Number(0.0) => self.integer(0),
+            Value::Number(number) if f64::from(number as f32) == number => {
+                self.head(0xca, (number as f32).to_bits().into(), 4)
+            }
+            Value::Number(number) => self.head(0xcb, number.to_bits(), 8),
+            Value::String(ref text) => self.string(&text.as_bytes()),
+            Value::Table(ref table) if depth < PACKED_DEPTH_MAX => self.table(table, depth + 1),
+            _ => self.head(NIL, 0, 0),
+        }
+    }
+
+    fn integer(&mut self, number: i64) -> mlua::Result<()> {
+        let (marker, width) = match number {
+            ..-0x8000_0000 => (0xd3, 8),
+            -0x8000_0000..-0x8000 => (0xd2, 4),
+            -0x8000..-0x80 => (0xd1, 2),
+            -0x80..-0x20 => (0xd0, 1),
+            -0x20..0x80 => (number as u8, 0),
+            0x80..0x100 => (0xcc, 1),
+            0x100..0x1_0000 => (0xcd, 2),
+            0x1_0000..0x1_0000_0000 => (0xce, 4),
+            _ => (0xcf, 8),
+        };
+        self.head(marker, number.cast_unsigned(), width)
+    }
+
+    fn string(&mut self, text: &[u8]) -> mlua::Result<()> {
+        let (marker, width) = match text.len() {
+            length @ ..0x20 => (0xa0 | length as u8, 0),
+            0x20..0x100 => (0xd9, 1),
+            0x100..0x1_0000 => (0xda, 2),
+            _ => (0xdb, 4),
+        };
+        self.head(marker, text.len() as u64, width)?;
+        self.given.append(&mut self.out, text)
+    }
+
+    /// The head of an array or a map, by its markers for a count of 4 bits and of 16.
+    fn count(&mut self, (short, long): (u8, u8), count: usize) -> mlua::Result<()> {
+        match count {
+            ..0x10 => self.head(short | count as u8, 0, 0),
+            0x10..0x1_0000 => self.head(long, count as u64, 2),
+            _ => self.head(long + 1, count as u64, 4),
+        }
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+        if let Some((length, _)) = self.given.places(table)?.filter(|(last, count)| last == count) {
+            self.count((0x90, 0xdc), length)?;
+            return (1..=length).try_for_each(|place| self.value(&table.raw_get(place)?, depth));
+        }
+        let count =
+            table.pairs::<Value, Value>().try_fold(0, |count, _| self.given.meter.charge(1).map(|()| count + 1))?;
+        self.count((0x80, 0xde), count)?;
+        table.pairs().try_for_each(|entry| {
+            let (key, value) = entry?;
+            self.value(&key, depth)?;
+            self.value(&value, depth)
+        })
+    }
+}
+
+/// Where to go on (-1 at the end), and `limit` values from `offset` on. Where both are 0: all values, and nothing before them.
+fn unpack(given: Given<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue> {
+    let text = given.text(1)?;
+    let text = text.as_bytes();
+    let (is_all, length) = (limit == 0 && offset == 0, text.len());
+    let (Ok(limit), Ok(from)) = (usize::try_from(limit), usize::try_from(offset)) else {
+        // Redis shows the length in the place of the limit.
+        return Err(given.error(format!("Invalid request to unpack with offset of {offset} and limit of {length}.")));
+    };
+    let beyond = || given.error(format!("Start offset {offset} greater than input length {length}."));
+    let mut unpacker = Unpacker { given, rest: text.get(from..).ok_or_else(beyond)? };
+    let mut values = MultiValue::new();
+    while !unpacker.rest.is_empty() && (is_all || values.len() < limit) {
+        if values.len() == RESULTS_MAX {
+            return Err(
+                given.error(format!("more than {RESULTS_MAX} values to return: use unpack_one or unpack_limit"))
+            );
+        }
+        values.push_back(unpacker.value()?);
+    }
+    if !is_all {
+        let left = unpacker.rest.len();
+        values.push_front(Value::Number(if left == 0 { -1.0 } else { (length - left) as f64 }));
+    }
+    Ok(values)
+}
+
+/// What a marker begins.
+enum Item {
+    Whole(Value),
+    Open(Open),
+}
+
+/// A table that is partly read.
+struct Open {
+    table: Table,
+    is_map: bool,
+    entries: u64,
+    length: u64,
+    /// It waits for its value.
+    key: Option<Value>,
+}
+
+impl Open {
+    fn take(&mut self, value: Value) -> mlua::Result<()> {
+        match self.key.take() {
+            None if self.is_map => {
+                self.key = Some(value);
+                return Ok(());
+            }
+            None => self.table.raw_set(self.entries + 1, value)?,
+            Some(Value::Nil) => return Err(mlua::Error::runtime("table index is nil")),
+            Some(Value::Number(key)) if key.is_nan() => return Err(mlua::Error::runtime("table index is NaN")),
+            Some(key) => self.table.raw_set(key, value)?,
+        }
+        self.entries += 1;
+        Ok(())
+    }
+}
+
+struct Unpacker<'a> {
+    given: Given<'a>,
+    rest: &'a [u8],
+}
+
+impl<'a> Unpacker<'a> {
+    /// Does not recurse, so nesting takes no room on the thread's stack.
+    fn value(&mut self) -> mlua::Result<Value> {
+        let (mut above, mut item) = (Vec::<Open>::new(), self.item()?);
+        loop {
+            item = match item {
+                Item::Open(_) if above.len() == DEPTH_MAX => {
+                    return Err(self.given.error(format!("the input is nested more than {DEPTH_MAX} deep")));
+                }
+                Item::Open(open) if open.entries == open.length => Item::Whole(Value::Table(open.table)),
+                Item::Open(open) => {
+                    above.push(open);
+                    self.item()?
+                }
+                Item::Whole(value) => {
+                    let Some(mut open) = above.pop() else { return Ok(value) };
+                    open.take(value)?;
+                    Item::Open(open)
+                }
+            };
+        }
+    }
+
+    fn item(&mut self) -> mlua::Result<Item> {
+        let marker = self.number(1)?;
+        let length = match marker {
+            0x80..=0x9f => marker & 0xf,
+            0xa0..=0xbf => marker & 0x1f,
+            0xd9 => self.number(1)?,
+            0xda | 0xdc | 0xde => self.number(2)?,
+            0xdb | 0xdd | 0xdf => self.number(4)?,
+            _ => 0,
+        };
+        Ok(Item::Whole(match marker {
+            ..0x80 | 0xe0.. => Value::Integer((marker as i8).into()),
+            0xc0 => Value::Nil,
+            0xc2 | 0xc3 => Value::Boolean(marker == 0xc3),
+            0xca => Value::Number(f32::from_bits(self.number(4)? as u32).into()),
+            0xcb => Value::Number(f64::from_bits(self.number(8)?)),
+            // From 2^63 on it is negative in Redis, too.
+            0xcc..=0xcf => Value::Integer(self.number(1 << (marker & 3))?.cast_signed()),
+            0xd0..=0xd3 => Value::Integer(signed(self.bytes(1 << (marker & 3))?)),
+            0xa0..=0xbf | 0xd9..=0xdb => Value::String(self.given.lua.create_string(self.bytes(length)?)?),
+            0x80..=0x9f | 0xdc..=0xdf => {
+                let (table, is_map) = (self.given.lua.create_table()?, !(0x90..=0xdd).contains(&marker));
+                return Ok(Item::Open(Open { table, is_map, entries: 0, length, key: None }));
+            }
+            _ => return Err(self.given.error("Bad data format in input.")),
+        }))
+    }
+
+    fn number(&mut self, width: u64) -> mlua::Result<u64> {
+        self.bytes(width).map(unsigned)
+    }
+
+    fn bytes(&mut self, count: u64) -> mlua::Result<&'a [u8]> {
+        let bytes = usize::try_from(count).ok().and_then(|count| self.rest.split_off(..count));
+        let bytes = bytes.ok_or_else(|| self.given.error("Missing bytes in input."))?;
+        self.given.meter.charge(bytes.len()).map(|()| bytes)
+    }
+}

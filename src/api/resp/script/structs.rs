@@ -1,0 +1,213 @@
+//! `struct`: numbers and texts in the layouts of C. Sizes and byte order are those of x86-64 on every node.
+//!
+//! Each byte of a format and of the data counts as an instruction.
+
+use std::rc::Rc;
+
+use mlua::{Lua, LuaString, MultiValue, Table, Value};
+
+use super::super::args::until_nul;
+use super::meter::Meter;
+use super::native::{Given, Library, RESULTS_MAX};
+use super::numbers::{signed, unsigned};
+
+const INTEGER_BYTES_MAX: usize = 32;
+
+pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
+    let library = Library::new(lua, meter)?;
+    library.add("pack", pack)?;
+    library.add("unpack", unpack)?;
+    library.add("size", size)?;
+    Ok(library.table)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Signed,
+    Unsigned,
+    Float,
+    Double,
+    /// A zero byte.
+    Gap,
+    /// Of a fixed size; of any where that is 0.
+    Text,
+    /// It ends with a zero byte.
+    Terminated,
+    /// Says how the following fields are laid out.
+    Setting(u8),
+}
+
+struct Field {
+    kind: Kind,
+    size: usize,
+    /// Bytes before it, so that it is aligned.
+    padding: usize,
+}
+
+/// A format, as far as it has been read.
+struct Format<'a> {
+    given: Given<'a>,
+    rest: &'a [u8],
+    is_big_endian: bool,
+    alignment: usize,
+}
+
+impl<'a> Format<'a> {
+    fn new(given: Given<'a>, text: &'a [u8]) -> mlua::Result<Self> {
+        given.meter.charge(text.len())?;
+        Ok(Self { given, rest: until_nul(text), is_big_endian: false, alignment: 1 })
+    }
+
+    /// The field that follows `offset` bytes of data.
+    fn field(&mut self, offset: usize) -> mlua::Result<Option<Field>> {
+        self.given.meter.charge(1)?;
+        let Some(&letter) = self.rest.split_off_first() else { return Ok(None) };
+        let integer = if letter.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
+        let (kind, size) = match letter {
+            b'b' | b'B' => (integer, 1),
+            b'h' | b'H' => (integer, 2),
+            b'i' | b'I' => (integer, self.count_or(4)?),
+            b'l' | b'L' | b'T' => (integer, 8),
+            b'f' => (Kind::Float, 4),
+            b'd' => (Kind::Double, 8),
+            b'x' => (Kind::Gap, 1),
+            b'c' => (Kind::Text, self.count_or(1)?),
+            b's' => (Kind::Terminated, 0),
+            _ => (Kind::Setting(letter), 0),
+        };
+        if kind == integer && size > INTEGER_BYTES_MAX {
+            return Err(self.given.error(format!("integral size {size} is larger than limit of {INTEGER_BYTES_MAX}")));
+        }
+        // Redis masks with sizes that are no power of two as well, and data has to lie where it puts it.
+        let mask = if kind == Kind::Text { 0 } else { size.min(self.alignment).saturating_sub(1) };
+        Ok(Some(Field { kind, size, padding: (mask + 1 - (offset & mask)) & mask }))
+    }
+
+    fn count_or(&mut self, default: usize) -> mlua::Result<usize> {
+        let length = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let Some(digits @ [_, ..]) = self.rest.split_off(..length) else { return Ok(default) };
+        let count = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i32>().ok());
+        count.map(|count| count as usize).ok_or_else(|| self.given.error("integral size overflow"))
+    }
+
+    fn set(&mut self, setting: u8) -> mlua::Result<()> {
+        match setting {
+            b' ' => {}
+            b'<' | b'>' => self.is_big_endian = setting == b'>',
+            b'!' => match self.count_or(8)? {
+                alignment if alignment.is_power_of_two() => self.alignment = alignment,
+                other => return Err(self.given.error(format!("alignment {other} is not a power of 2"))),
+            },
+            other => return Err(self.given.bad(1, format!("invalid format option '{}'", char::from(other)))),
+        }
+        Ok(())
+    }
+
+    /// Turns the bytes of a number from the format's order to big-endian, or back.
+    fn turned(&self, mut bytes: Vec<u8>) -> Vec<u8> {
+        if !self.is_big_endian {
+            bytes.reverse();
+        }
+        bytes
+    }
+}
+
+fn pack(given: Given<'_>) -> mlua::Result<LuaString> {
+    let text = given.text(1)?;
+    let text = text.as_bytes();
+    // Redis calls a missing value nil here.
+    let values = [given.values, &[Value::Nil]].concat();
+    let given = Given { values: &values, ..given };
+    let (mut format, mut out, mut place) = (Format::new(given, &text)?, Vec::new(), 1);
+    while let Some(Field { kind, size, padding }) = format.field(out.len())? {
+        given.append(&mut out, &vec![0; padding])?;
+        match kind {
+            Kind::Setting(setting) => format.set(setting)?,
+            Kind::Gap => given.append(&mut out, &[0])?,
+            Kind::Text | Kind::Terminated => {
+                place += 1;
+                let text = given.text(place)?;
+                let text = text.as_bytes();
+                let part = if size == 0 { Some(&*text) } else { text.get(..size) };
+                // Redis blames the next argument.
+                given.append(&mut out, part.ok_or_else(|| given.bad(place + 1, "string too short"))?)?;
+                if kind == Kind::Terminated {
+                    given.append(&mut out, &[0])?;
+                }
+            }
+            Kind::Signed | Kind::Unsigned | Kind::Float | Kind::Double => {
+                place += 1;
+                given.append(&mut out, &format.turned(big_endian(given.number(place)?, kind, size)))?;
+            }
+        }
+    }
+    given.lua.create_string(out)
+}
+
+fn big_endian(number: f64, kind: Kind, size: usize) -> Vec<u8> {
+    let bits = match kind {
+        Kind::Float => (number as f32).to_bits().into(),
+        Kind::Double => number.to_bits(),
+        _ if number < 0.0 => (number as i64).cast_unsigned(),
+        _ => number as u64,
+    };
+    (0..size).rev().map(|place| bits.to_le_bytes().get(place).copied().unwrap_or(0)).collect()
+}
+
+/// The values, and the place behind them.
+fn unpack(given: Given<'_>) -> mlua::Result<MultiValue> {
+    let (text, data) = (given.text(1)?, given.text(2)?);
+    let (text, data) = (text.as_bytes(), data.as_bytes());
+    let first = usize::try_from(given.integer_or(3, 1)?).unwrap_or(usize::MAX);
+    let mut offset = first.checked_sub(1).ok_or_else(|| given.bad(3, "offset must be 1 or greater"))?;
+    let (mut format, mut values) = (Format::new(given, &text)?, MultiValue::new());
+    let too_short = || given.bad(2, "data string too short");
+    while let Some(Field { kind, size, padding }) = format.field(offset)? {
+        let rest = data.get(offset.saturating_add(padding)..).ok_or_else(too_short)?;
+        let size = match kind {
+            Kind::Text if size == 0 => {
+                let size = given.lua.coerce_number(values.pop_back().unwrap_or_default())?;
+                let size = size.ok_or_else(|| given.error("format 'c0' needs a previous size"))?;
+                usize::try_from(size as i64).unwrap_or(usize::MAX)
+            }
+            Kind::Terminated => until_nul(rest).len() + 1,
+            _ => size,
+        };
+        given.meter.charge(size.min(rest.len()))?;
+        let missing = || if kind == Kind::Terminated { given.error("unfinished string in data") } else { too_short() };
+        let bytes = rest.get(..size).ok_or_else(missing)?;
+        offset += padding + size;
+        let number = || format.turned(bytes.to_vec());
+        values.extend(match kind {
+            Kind::Setting(setting) => format.set(setting).map(|()| None)?,
+            Kind::Gap => None,
+            Kind::Text => Some(Value::String(given.lua.create_string(bytes)?)),
+            Kind::Terminated => Some(Value::String(given.lua.create_string(until_nul(bytes))?)),
+            Kind::Signed => Some(Value::Integer(signed(&number()))),
+            Kind::Unsigned => Some(Value::Number(unsigned(&number()) as f64)),
+            Kind::Float => Some(Value::Number(f32::from_bits(unsigned(&number()) as u32).into())),
+            Kind::Double => Some(Value::Number(f64::from_bits(unsigned(&number())))),
+        });
+        if values.len() > RESULTS_MAX {
+            return Err(given.error(format!("more than {RESULTS_MAX} values to return: unpack a part at a time")));
+        }
+    }
+    values.push_back(Value::Number((offset + 1) as f64));
+    Ok(values)
+}
+
+fn size(given: Given<'_>) -> mlua::Result<usize> {
+    let text = given.text(1)?;
+    let text = text.as_bytes();
+    let (mut format, mut total) = (Format::new(given, &text)?, 0_usize);
+    while let Some(Field { kind, size, padding }) = format.field(total)? {
+        match kind {
+            Kind::Terminated => return Err(given.bad(1, "option 's' has no fixed size")),
+            Kind::Text if size == 0 => return Err(given.bad(1, "option 'c0' has no fixed size")),
+            // Only here Redis passes over letters that mean nothing.
+            Kind::Setting(setting) if !setting.is_ascii_alphanumeric() => format.set(setting)?,
+            _ => total = total.saturating_add(padding + size),
+        }
+    }
+    Ok(total)
+}
