@@ -1,11 +1,14 @@
 """redis-py, and what is built on it."""
 
 import asyncio
+import os
 import threading
 import time
 
+import pytest
 import redis
 import redis.asyncio
+from conftest import Cluster
 
 
 def at_once(*tasks):
@@ -178,3 +181,21 @@ def test_dogpile_makes_a_value_once(cluster):
 
     at_once(*[lambda: double(4)] * 6)
     assert double(4) == 8 and made == [4]
+
+
+def test_a_pooled_connection_goes_on_after_too_many_keys(cluster: Cluster) -> None:
+    client = cluster.client("many", max_connections=1)
+    values = {f"k{n}": n for n in range(129)}
+    with pytest.raises(redis.ResponseError, match="watched at once"), client.pipeline() as pipeline:
+        pipeline.watch(*values)
+    assert client.pipeline().incr("other").execute() == [1]
+    with pytest.raises(redis.ResponseError, match="transaction=False"):
+        client.pipeline().mset(values).execute()
+    assert client.pipeline(transaction=False).mset(values).execute() == [True]
+
+
+def test_the_largest_value_is_dumped_and_restored(cluster: Cluster) -> None:
+    client, value = cluster.client("dump"), os.urandom(1024 * 1024)
+    client.set("a", value)
+    client.restore("b", 0, client.dump("a"))
+    assert client.get("b") == value
