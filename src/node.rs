@@ -150,6 +150,7 @@ impl Node {
         let gate = Gate::new(config.access.clone(), config.limits.clone())?;
         let offer = Offer::within(surroundings.open_files_max)?;
         offer.tell(surroundings.open_files_max);
+        let disk = Arc::clone(&surroundings.disk);
         let member = Member::start(&config, surroundings).await?;
         let socket = api::Config {
             path: config.socket.path.clone(),
@@ -175,7 +176,9 @@ impl Node {
         member.mind(server.obstacle());
         let socket = Some(config.socket.path.clone());
         let admin = Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics).await?;
-        Ok(Self { member, server, admin, gate, following: JoinSet::new() })
+        let mut following = JoinSet::new();
+        following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
+        Ok(Self { member, server, admin, gate, following })
     }
 
     /// Goes by the rules of access and limits that `read` finds, as they change. All else is as it was at the start.

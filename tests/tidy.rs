@@ -47,6 +47,7 @@ const PURE: &[&str] = &[
     "src/cluster/horizon.rs",
     "src/cluster/memory.rs",
     "src/cluster/quorums.rs",
+    "src/cluster/recovery.rs",
     "src/store/feed/ring.rs",
     "src/store/digest.rs",
     "src/store/update.rs",

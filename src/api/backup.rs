@@ -8,8 +8,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::command::Consistency;
 use super::error::{ApiError, Written};
 use super::service::{COPIES_MAX, Service};
+use crate::cluster::status::{NodeStatus, Role};
 use crate::store::ShardCopy;
-use crate::types::{Org, ShardId};
+use crate::types::{Flaw, Org, ShardId};
 
 /// How long a copy waits for its turn before it is refused as busy.
 const COPY_TURN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,6 +22,7 @@ const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Copied {
     /// The copy.
     pub copy: ShardCopy,
+    pub(super) flaw: Option<Flaw>,
     _turn: OwnedSemaphorePermit,
 }
 
@@ -33,8 +35,10 @@ impl Service {
             && let Some(replicator) = self.manager().replicator()
         {
             shards = replicator.shards().await?;
-            shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
         }
+        // They look empty here, and a backup must not pass over them in silence.
+        shards.extend(self.manager().lacking());
+        shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
         shards.extend(self.filled_shards(org).await?);
         shards.sort();
         shards.dedup();
@@ -53,18 +57,50 @@ impl Service {
     /// [`Consistency::Quorum`], by this one with [`Consistency::Local`]. None where it is stored nowhere.
     pub async fn copy(&self, shard: &ShardId, consistency: Consistency) -> Result<Option<Copied>, ApiError> {
         let _token = self.begin_unless_draining()?;
-        let turn = tokio::time::timeout(COPY_TURN_TIMEOUT, Arc::clone(&self.copies).acquire_owned()).await;
-        let Ok(Ok(turn)) = turn else {
-            return Err(ApiError::Busy(format!("{COPIES_MAX} copies of shards are being read already; try again")));
-        };
+        let turn = self.copy_turn().await?;
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
         self.manager().mended(shard, MENDED_TIMEOUT).await?;
         let copied = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await;
-        let copy = copied.map_err(|error| match error {
-            ApiError::Internal { detail, .. } => ApiError::Internal { detail, written: Written::No },
-            error => error,
-        })?;
-        Ok(Some(Copied { copy, _turn: turn }))
+        Ok(Some(Copied { copy: copied.map_err(unwritten)?, flaw: None, _turn: turn }))
+    }
+
+    /// Whatever this node has of a shard, and what is wrong with that. It waits for other replicas only where a majority is in reach.
+    pub(super) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
+        let _token = self.begin_unless_draining()?;
+        let turn = self.copy_turn().await?;
+        let within = if self.has_majority(shard) { MENDED_TIMEOUT } else { self.timeout(None) };
+        let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
+        let (manager, id) = (Arc::clone(self.manager()), shard.clone());
+        if !manager.exists(shard) && !manager.lacking().contains(shard) {
+            return Ok(None);
+        }
+        let can_mend = self.has_majority(shard) && manager.mended(shard, MENDED_TIMEOUT).await.is_ok();
+        let salvaged =
+            self.blocking(Some(&shard.org), move |wanted| manager.salvage(&id, can_mend, &|| wanted.still()));
+        let (copy, flaw) = salvaged.await.map_err(unwritten)?;
+        Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _turn: turn }))
+    }
+
+    fn has_majority(&self, shard: &ShardId) -> bool {
+        let (membership, nodes) = (self.observe().membership(), self.observe().cluster().nodes);
+        let slot_of = |node: &NodeStatus| Some(membership.slot_of(&node.node, node.storage_id?)?.replica());
+        let there: Vec<_> =
+            nodes.iter().filter(|node| node.live && node.role == Role::Voter).filter_map(slot_of).collect();
+        membership.quorums_on(shard).is_met(|slot| there.contains(&slot))
+    }
+
+    async fn copy_turn(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        match tokio::time::timeout(COPY_TURN_TIMEOUT, Arc::clone(&self.copies).acquire_owned()).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ => Err(ApiError::Busy(format!("{COPIES_MAX} copies of shards are being read already; try again"))),
+        }
+    }
+}
+
+fn unwritten(error: ApiError) -> ApiError {
+    match error {
+        ApiError::Internal { detail, .. } => ApiError::Internal { detail, written: Written::No },
+        error => error,
     }
 }

@@ -468,6 +468,11 @@ impl Guest {
         self.service.copy(shard, consistency).await
     }
 
+    pub(super) async fn salvage(&self, shard: &ShardId) -> Result<Option<Copied>, ApiError> {
+        self.check(Want::Keep(shard))?;
+        self.service.salvage(shard).await
+    }
+
     pub(super) async fn change(&self, change: VoterChange) -> Result<(), ApiError> {
         self.check(Want::Govern)?;
         Ok(self.service.govern()?.change(change).await?)

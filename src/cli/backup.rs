@@ -11,13 +11,14 @@ use clap::Args;
 use futures_util::StreamExt as _;
 use outrigger::client::{self, Client, Copyable};
 use outrigger::clock::OsClock;
+use outrigger::cluster::status::{ClusterStatus, Role};
 use outrigger::types::{Namespace, Org, ShardId};
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-use super::failure::Failure;
+use super::failure::{Failure, complain};
 use super::global::Global;
-use super::manifest::{self, Entry, Hash, MANIFEST, Manifest, cannot};
+use super::manifest::{self, Entry, Hash, LeftOut, MANIFEST, Manifest, cannot};
 use super::{output, progress};
 
 /// Copy every shard into a new directory while writes go on
@@ -26,6 +27,9 @@ use super::{output, progress};
 /// DIR/<org>/<namespace>.db, and of DIR/_manifest.json with their sizes and SHA-256 hashes, which is written last: a
 /// directory without one is not a whole backup. The node needs room on its disk for a second copy of the largest shards
 /// for a while.
+///
+/// With --consistency local it needs no other node, and saves whatever this one has, the readable rows of a damaged file too.
+/// Shards that are left out, or may lack something, are named here and in the manifest. The exit status is then 3.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -44,6 +48,32 @@ pub(super) struct Backup {
 
 /// Copies that have come whole and are being synced and checked.
 const FINISHING_MAX: usize = 16;
+
+/// The exit status of a backup that is finished and can be restored, but lacks something.
+const INCOMPLETE: u8 = 3;
+
+/// Why a shard is not in the backup.
+enum Unsaved {
+    /// The node cannot give this one, and may well give the others.
+    Shard(Failure),
+    /// The node is gone, or the directory cannot be written.
+    All(Failure),
+}
+
+impl From<Failure> for Unsaved {
+    fn from(failure: Failure) -> Self {
+        Self::All(failure)
+    }
+}
+
+impl From<client::Error> for Unsaved {
+    fn from(error: client::Error) -> Self {
+        match &error {
+            client::Error::Problem(problem) if problem.status >= 500 => Self::Shard(error.into()),
+            _ => Self::All(error.into()),
+        }
+    }
+}
 
 /// Which shards are meant.
 pub(super) struct Selection {
@@ -87,7 +117,9 @@ impl Backup {
         let began = clock.now();
         let selection = Selection::of(global)?;
         let client = global.client()?.build();
-        let Copyable { cluster, node, version, mut shards } = client.copyable(selection.org.as_ref()).await?;
+        let is_local = global.is_local();
+        let listed = client.copyable(selection.org.as_ref()).await;
+        let Copyable { cluster, node, version, mut shards } = listed.map_err(|error| advise(error.into(), is_local))?;
         shards.retain(|shard| selection.has(shard));
         if shards.is_empty()
             && let Some(failure) = selection.not_found("to back up")
@@ -96,32 +128,60 @@ impl Backup {
         }
         let directory = &self.dir;
         make_empty(directory)?;
-        let consistency = if global.is_local() { "local" } else { "quorum" };
+        let consistency = if is_local { "local" } else { "quorum" };
         let mut manifest = Manifest::new(version, cluster, node, consistency);
         manifest.began = rfc3339(began.wall);
 
         let (count, done) = (shards.len(), Arc::new(Done::default()));
         let turns = Semaphore::new(usize::from(self.jobs));
-        let copy = |shard: ShardId| fetch(&client, directory, shard, &done, &turns);
+        let copy =
+            async |shard: ShardId| (shard.clone(), fetch(&client, directory, shard, is_local, &done, &turns).await);
         let at_once = usize::from(self.jobs) + FINISHING_MAX;
-        let mut entries = futures_util::stream::iter(shards).map(copy).buffer_unordered(at_once);
+        let mut entries = futures_util::stream::iter(shards).map(|shard| copy(shard)).buffer_unordered(at_once);
         let all = async {
-            let mut all = Vec::new();
-            while let Some(entry) = entries.next().await {
-                all.push(entry?);
+            while let Some((shard, entry)) = entries.next().await {
+                match entry {
+                    Ok(entry) => manifest.shards.push(entry),
+                    Err(Unsaved::Shard(why)) if is_local => {
+                        let ShardId { org, namespace } = shard;
+                        manifest.left_out.push(LeftOut { org, namespace, why: why.message().to_owned() });
+                    }
+                    Err(why) => return Err(advise(why, is_local).map(|why| format!("shard {shard}: {why}"))),
+                }
             }
-            Ok::<_, Failure>(all)
+            Ok(())
         };
         let line = || {
             let (shards, bytes) = (done.shards.load(Ordering::Relaxed), done.bytes.load(Ordering::Relaxed));
             format!("backup: {shards} of {}, {}", output::count(count as u64, "shard"), output::bytes(bytes))
         };
-        manifest.shards = progress::show(line, all).await.map_err(|failure| unfinished(directory, failure))?;
+        progress::show(line, all).await.map_err(|failure| unfinished(directory, failure))?;
         manifest.shards.sort_by_key(Entry::shard);
         manifest.ended = rfc3339(clock.now().wall);
         manifest.write(directory).map_err(|failure| unfinished(directory, failure))?;
         let took = clock.now().monotonic.saturating_sub(began.monotonic);
-        Ok(output::print(&summary(&manifest, directory, took, global.client.json))?)
+        let printed = output::print(&summary(&manifest, directory, took, global.client.json));
+        if is_local && client.cluster().await.is_ok_and(|now| !holds_all(&now)) {
+            output::tell("note: this node need not have every shard; take a backup of each node that is left\n");
+        }
+        let lacks = manifest.lacks();
+        if lacks.is_empty() {
+            return Ok(printed?);
+        }
+        complain(&format!("the backup is finished and can be restored, but:\n{}", lacks.join("\n")));
+        Err(Failure::Command(INCOMPLETE))
+    }
+}
+
+fn holds_all(now: &ClusterStatus) -> bool {
+    let votes = now.nodes.iter().any(|node| node.me && node.role != Role::Observer);
+    votes && !now.joint && now.replication_factor.is_none_or(|factor| factor >= now.voters.len() as u64)
+}
+
+fn advise(why: Unsaved, is_local: bool) -> Failure {
+    match why {
+        Unsaved::Shard(failure) if !is_local => failure.with("; `--consistency local` saves what this node has"),
+        Unsaved::Shard(failure) | Unsaved::All(failure) => failure,
     }
 }
 
@@ -135,7 +195,11 @@ fn summary(manifest: &Manifest, directory: &Path, took: Duration, json: bool) ->
     let keys: u64 = manifest.shards.iter().map(|entry| entry.keys).sum();
     let (shards, seconds) = (manifest.shards.len(), took.as_secs_f64());
     if json {
-        let summary = json!({ "dir": directory, "shards": shards, "keys": keys, "bytes": bytes, "seconds": seconds });
+        let flawed = manifest.shards.iter().filter(|entry| entry.flaw.is_some()).count();
+        let summary = json!({
+            "dir": directory, "shards": shards, "keys": keys, "bytes": bytes, "seconds": seconds,
+            "flawed": flawed, "left_out": manifest.left_out.len(),
+        });
         return format!("{summary}\n");
     }
     let (shards, keys) = (output::count(shards as u64, "shard"), output::count(keys, "key"));
@@ -153,6 +217,11 @@ fn make_empty(directory: &Path) -> Result<(), Failure> {
     match fs::read_dir(directory) {
         Ok(mut entries) => match entries.next() {
             None => Ok(()),
+            Some(_) if is_unfinished(directory) => Err(Failure::Other(format!(
+                "{} is not empty: it has files of shards and no {MANIFEST}, as an unfinished backup does; remove it if it is one, or \
+                 name a new directory",
+                directory.display()
+            ))),
             Some(_) => Err(Failure::Other(format!("{} is not empty: name a new directory", directory.display()))),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -164,21 +233,28 @@ fn make_empty(directory: &Path) -> Result<(), Failure> {
     }
 }
 
+/// Whether there is nothing in it but directories of orgs with files of shards.
+fn is_unfinished(directory: &Path) -> bool {
+    fn has_only(directory: &Path, is: impl Fn(&Path) -> bool) -> bool {
+        fs::read_dir(directory).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| is(&entry.path()))))
+    }
+    has_only(directory, |org| has_only(org, |file| file.extension().is_some_and(|end| end == "db" || end == "partial")))
+}
+
 /// Fetches, writes and checks one shard. Whoever writes and checks no longer keeps the next from being fetched: with many small
 /// shards the time goes there.
 async fn fetch(
     client: &Client,
     directory: &Path,
     shard: ShardId,
+    is_local: bool,
     done: &Done,
     turns: &Semaphore,
-) -> Result<Entry, Failure> {
+) -> Result<Entry, Unsaved> {
     let turn = turns.acquire().await.map_err(Failure::other)?;
-    let mut copy = match client.copy(&shard).await {
-        Ok(Some(copy)) => copy,
-        Ok(None) => return Err(Failure::Other(format!("shard {shard} is gone"))),
-        Err(error) => return Err(of_shard(&shard, error)),
-    };
+    let copy = if is_local { client.salvage(&shard).await? } else { client.copy(&shard).await? };
+    let mut copy = copy.ok_or_else(|| Unsaved::Shard(Failure::other("it is gone")))?;
+    let flaw = copy.flaw();
     let file = manifest::file_of(&shard);
     let path = directory.join(&file);
     let unfinished = directory.join(format!("{file}.partial"));
@@ -187,7 +263,7 @@ async fn fetch(
     fs::create_dir_all(&parent).map_err(|error| cannot("make", &parent, &error))?;
     let mut out = File::options().write(true).create_new(true).open(&unfinished).map_err(failed)?;
     let (mut hash, mut bytes) = (Hash::new(), 0);
-    while let Some(piece) = copy.next().await.map_err(|error| of_shard(&shard, error))? {
+    while let Some(piece) = copy.next().await? {
         out.write_all(&piece).map_err(failed)?;
         hash.update(&piece);
         bytes += piece.len() as u64;
@@ -196,18 +272,14 @@ async fn fetch(
     drop((copy, turn));
     let checked = tokio::task::spawn_blocking(move || {
         out.sync_all().map_err(|error| cannot("write", &unfinished, &error))?;
-        let figures = check(&unfinished)?;
+        let figures = check(&unfinished).map_err(Unsaved::Shard)?;
         fs::rename(&unfinished, &path).map_err(|error| cannot("write", &path, &error))?;
-        Ok::<_, Failure>(figures)
+        Ok::<_, Unsaved>(figures)
     });
     let (keys, last_upd) = checked.await.map_err(Failure::other)??;
     done.shards.fetch_add(1, Ordering::Relaxed);
     let ShardId { org, namespace } = shard;
-    Ok(Entry { org, namespace, file, bytes, sha256: hash.finish(), keys, last_upd })
-}
-
-fn of_shard(shard: &ShardId, error: client::Error) -> Failure {
-    Failure::from(error).map(|message| format!("shard {shard}: {message}"))
+    Ok(Entry { org, namespace, file, bytes, sha256: hash.finish(), keys, last_upd, flaw })
 }
 
 /// A copy that cannot be read is none.

@@ -15,6 +15,8 @@ use super::failure::Failure;
 
 /// How often the node is asked how far it is.
 const POLL: Duration = Duration::from_millis(200);
+/// How often before it is said what may stand in the way.
+const QUIET_POLLS: u64 = 25;
 /// How often it may not answer before this is given up: it may be restarting.
 const UNANSWERED_MAX: u32 = 25;
 /// How long after a failure the next try is.
@@ -45,7 +47,7 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
         };
         let known = match (&why, change) {
             (Failure::Unavailable(_), VoterChange::Add(node)) => {
-                client.cluster().await.ok().filter(|now| votes(now, node))
+                client.cluster().await.ok().filter(|now| votes(now, node) && is_live(now, node))
             }
             _ => None,
         };
@@ -100,6 +102,45 @@ fn votes(now: &ClusterStatus, node: &NodeId) -> bool {
     now.voters.contains(node) && !elsewhere
 }
 
+/// A voter that is away may have lost its disk.
+fn is_live(now: &ClusterStatus, node: &NodeId) -> bool {
+    now.nodes.iter().any(|known| known.node == *node && known.live)
+}
+
+/// Recovers, and shows the steps that `onlooker`, a second connection, learns of. The last one says what was given up.
+pub(super) async fn recover(client: &Client, onlooker: &Client) -> Result<ClusterStatus, Failure> {
+    let mut shown = onlooker.cluster().await?.change;
+    let mut show = |now: &ClusterStatus| {
+        if let Some(change) = now.change.as_ref().filter(|_| now.change != shown) {
+            tell(&format!("{}: {}", change.change, change.step));
+            shown.clone_from(&now.change);
+        }
+    };
+    let mut recovering = std::pin::pin!(client.recover());
+    loop {
+        let ended = tokio::time::timeout(POLL, &mut recovering).await;
+        match &ended {
+            Ok(Ok(done)) => show(done),
+            _ => onlooker.cluster().await.iter().for_each(&mut show),
+        }
+        if let Ok(ended) = ended {
+            return Ok(ended?);
+        }
+    }
+}
+
+/// What may keep a change from ending, as far as this node knows.
+fn obstacles(now: &ClusterStatus) -> String {
+    let first = now.degraded.as_ref().or(now.unready.as_ref());
+    let notes = now.notes.iter().filter(|note| first.is_none_or(|first| !first.contains(*note)));
+    let all: Vec<_> = first.into_iter().chain(notes).map(String::as_str).collect();
+    if all.is_empty() {
+        "all voters are there; `status` on each says whether files have failed".to_owned()
+    } else {
+        all.join("; ")
+    }
+}
+
 /// On standard error. Where nobody reads it there is nobody to tell.
 fn tell(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
@@ -112,6 +153,7 @@ async fn wait_done(
     is_done: impl Fn(&ClusterStatus) -> bool,
 ) -> Result<ClusterStatus, Failure> {
     let (mut now, mut shown, mut unanswered) = (begun, None, 0);
+    let (mut polls, mut told) = (0, String::new());
     loop {
         if let Some(change) = now.change.clone().filter(|change| shown.as_ref() != Some(change)) {
             if change.failed {
@@ -122,6 +164,11 @@ async fn wait_done(
         }
         if !now.joint && is_done(&now) {
             return Ok(now);
+        }
+        polls += 1;
+        if polls > QUIET_POLLS && told != obstacles(&now) {
+            told = obstacles(&now);
+            tell(&format!("waiting: {told}"));
         }
         tokio::time::sleep(POLL).await;
         match client.cluster().await {

@@ -6,8 +6,9 @@ use outrigger::cluster::change::VoterChange;
 use outrigger::cluster::status::ClusterStatus;
 use outrigger::types::NodeId;
 
-use super::change::{Wait, carry_out, spread, under_way};
+use super::change::{Wait, carry_out, recover, spread, under_way};
 use super::failure::Failure;
+use super::global::Global;
 use super::output;
 
 /// Change who votes: add, remove or replace a voter, and how many replicate each shard, while the cluster serves
@@ -33,8 +34,8 @@ EXAMPLES
   outrigger cluster replication-factor 3
                                          each shard on three voters, which its
                                          name picks; `all` for every voter
-  outrigger cluster recover --force      a majority is lost for good, and this
-                                         node is what is left")]
+  outrigger cluster recover --force      a majority of the voters, or of a
+                                         shard's replicas, is lost for good")]
 pub(super) struct Cluster {
     #[command(subcommand)]
     what: What,
@@ -44,7 +45,8 @@ pub(super) struct Cluster {
 enum What {
     /// Have a running node vote that has no vote so far
     ///
-    /// Of a node that votes already nothing is asked. Where no majority answers for 5 s, what the asked node knows counts.
+    /// Of a node that votes already nothing is asked. Where no majority answers for 5 s, what the asked node knows counts,
+    /// if it is that node or is connected to it.
     Add {
         /// Its name
         #[arg(value_parser = NodeId::parse)]
@@ -93,10 +95,15 @@ EXAMPLES
         #[command(flatten)]
         wait: Wait,
     },
-    /// Let this node decide alone, where a majority is lost for good
+    /// Go on without disks or files that are lost for good
     ///
-    /// Use it on one node only, the one that has the newest data, while the lost ones are down. Acknowledged writes that only
-    /// they had are lost. If this node was catching up (`outrigger_torn_shards`), so may be a part of a transaction.
+    /// Acknowledged writes that only they had are lost, and so may be parts of transactions. First take
+    /// `backup --consistency local` on each node that is left. Leave those running, and use this on one of them only.
+    ///
+    /// Where a majority of the voters is lost, this node fetches what the others that are left have, and decides alone. Where
+    /// only some shards have lost a majority of their replicas, the voters that are away lose their votes, and all other shards
+    /// lose nothing. Damaged files of this node are set aside. It says what it gave up.
+    ///
     /// Nodes that come back later join as observers: `cluster add` gives them their vote.
     Recover {
         /// Yes, acknowledged writes may be lost
@@ -106,7 +113,8 @@ EXAMPLES
 }
 
 impl Cluster {
-    pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
+    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (client, json) = (&global.client()?.build(), global.client.json);
         let is_factor = matches!(self.what, What::ReplicationFactor { .. });
         let done = match self.what {
             What::Add { node, wait } => carry_out(client, &VoterChange::Add(node), &wait).await?,
@@ -118,7 +126,7 @@ impl Cluster {
                 carry_out(client, &VoterChange::Replace { node, with }, &wait).await?
             }
             What::ReplicationFactor { factor, wait } => carry_out(client, &factor, &wait).await?,
-            What::Recover { .. } => client.recover().await?,
+            What::Recover { .. } => recover(client, &global.client()?.build()).await?,
         };
         if json {
             let line = serde_json::to_string(&done).map_err(Failure::other)?;

@@ -31,6 +31,7 @@ EXAMPLES
                                           whatever it answers? With --admin, and
                                           does that port say that it is alive?
 
+A node on a new disk is not healthy until that disk has its vote.
 The node has 3 s to answer.")]
 pub(super) struct Health {
     /// Ask `/readyz` of this admin port, in place of the socket

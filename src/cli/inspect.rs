@@ -109,7 +109,7 @@ fn render_status(ClusterReport { status, versions, .. }: &ClusterReport, colours
         let _ = writeln!(out, "{}", paint(&format!("no connection to {refusal}"), Tone::Bad, colours));
     }
     let version = |node: &NodeStatus| if node.me { Some(&status.version) } else { versions.get(&node.node) };
-    let rows: Vec<_> = status.nodes.iter().map(|node| node_row(node, version(node))).collect();
+    let rows: Vec<_> = status.nodes.iter().map(|node| node_row(node, version(node), &status.voters)).collect();
     let heads = [
         "NODE",
         "LIVE",
@@ -173,7 +173,7 @@ fn render_replicas(status: &ClusterStatus) -> String {
     out
 }
 
-fn node_row(node: &NodeStatus, version: Option<&String>) -> (Vec<String>, Tone) {
+fn node_row(node: &NodeStatus, version: Option<&String>, voters: &[NodeId]) -> (Vec<String>, Tone) {
     let tone = match (node.live, node.role) {
         (false, _) => Tone::Bad,
         (true, Role::Barred) => Tone::Odd,
@@ -182,6 +182,8 @@ fn node_row(node: &NodeStatus, version: Option<&String>) -> (Vec<String>, Tone) 
     let name = if node.me { format!("{} (this)", node.node) } else { node.node.to_string() };
     let role = match node.role {
         Role::Voter => "voter",
+        // A voter by name, on a disk that has no vote yet.
+        Role::Observer if voters.contains(&node.node) => "joining",
         Role::Observer => "observer",
         Role::Barred => "barred",
     };

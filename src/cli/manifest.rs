@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use outrigger::types::{Ballot, Namespace, Org, ShardId};
+use outrigger::types::{Ballot, Flaw, Namespace, Org, ShardId};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest;
 use rusqlite::{Connection, OpenFlags};
@@ -51,6 +51,17 @@ pub(super) struct Manifest {
     /// `quorum`: with all that any node had acknowledged; `local`: that node's copy as it was.
     pub(super) consistency: String,
     pub(super) shards: Vec<Entry>,
+    /// Only a local backup leaves any out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) left_out: Vec<LeftOut>,
+}
+
+/// A shard that the node could not give.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct LeftOut {
+    pub(super) org: Org,
+    pub(super) namespace: Namespace,
+    pub(super) why: String,
 }
 
 /// One shard of it.
@@ -64,6 +75,8 @@ pub(super) struct Entry {
     pub(super) sha256: String,
     pub(super) keys: u64,
     pub(super) last_upd: Ballot,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) flaw: Option<Flaw>,
 }
 
 impl Entry {
@@ -93,7 +106,17 @@ impl Manifest {
             ended,
             consistency: consistency.to_owned(),
             shards: Vec::new(),
+            left_out: Vec::new(),
         }
+    }
+
+    /// A line for each shard that is left out or flawed.
+    pub(super) fn lacks(&self) -> Vec<String> {
+        let flawed =
+            |entry: &Entry| Some(format!("shard {} ({} keys saved): {}", entry.shard(), entry.keys, entry.flaw?));
+        let left_out =
+            |LeftOut { org, namespace, why }: &LeftOut| format!("shard {org}/{namespace} is left out: {why}");
+        self.shards.iter().filter_map(flawed).chain(self.left_out.iter().map(left_out)).collect()
     }
 
     /// Makes a whole backup of the files in `directory`, durably; each of these is synced already.

@@ -99,7 +99,7 @@ EXAMPLES
 EXIT STATUS
   0 success              64 bad configuration
   2 bad usage            69 socket or quorum out of reach
-  1 anything else"
+  1 anything else         3 a backup that lacks something"
 )]
 pub(crate) struct CommandLine {
     #[command(flatten)]
@@ -228,7 +228,7 @@ pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
                 let everything = global.client.org.is_none() && global.client.ns.is_none();
                 scrub.run(&global.shard_client()?, everything, global.client.json).await
             }
-            Command::Cluster(cluster) => cluster.run(&global.client()?.build(), global.client.json).await,
+            Command::Cluster(cluster) => cluster.run(&global).await,
             Command::Migrate(migrate) => {
                 migrate.run(&global.client()?.build(), global.shard()?, global.client.json).await
             }

@@ -225,6 +225,7 @@ impl Restore {
             output::count(rows, "row"),
         );
         output::tell(&text);
+        manifest.lacks().iter().for_each(|lack| super::failure::complain(&format!("in this backup, {lack}")));
     }
 
     async fn write_all(&self, global: &Global, chosen: Vec<Entry>, counts: &Arc<Counts>) -> Result<(), Failure> {

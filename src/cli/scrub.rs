@@ -64,6 +64,9 @@ impl Scrub {
             )
         };
         output::print(&text)?;
+        if !self.no_wait {
+            client.cluster().await?.notes.iter().for_each(|note| output::tell(&format!("note: {note}\n")));
+        }
         let failed = now.failed - before.failed.min(now.failed);
         match wrong(&now, failed) {
             Some(why) if !self.no_wait => Err(Failure::other(why)),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::wire::{self, Body, Sender};
 use super::{Error, Problem};
-use crate::types::{Namespace, Org, ShardId};
+use crate::types::{Flaw, Namespace, Org, ShardId};
 
 /// How long a node may take before the first byte of a copy: it waits for its turn, compares the shard with other
 /// nodes' and copies it on its own disk.
@@ -51,6 +51,7 @@ pub struct Copy {
     body: Incoming,
     bytes: u64,
     received: u64,
+    flaw: Option<Flaw>,
     _sender: Sender,
 }
 
@@ -66,7 +67,15 @@ pub(super) async fn start(socket: &Path, request: Request<Body>) -> Result<Optio
         }
         let length = response.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let bytes = length.ok_or_else(|| Error::Unreadable("a copy that does not say how long it is".to_owned()))?;
-        Ok(Some(Copy { socket: socket.to_owned(), body: response.into_body(), bytes, received: 0, _sender: sender }))
+        let flaw = response.headers().get(Flaw::HEADER).map(|name| Flaw::named(name.as_bytes()));
+        Ok(Some(Copy {
+            socket: socket.to_owned(),
+            body: response.into_body(),
+            bytes,
+            received: 0,
+            flaw,
+            _sender: sender,
+        }))
     };
     let late = |_| Err(broken(socket, &format!("nothing came for {}", humantime::format_duration(COPY_BEGINS_WITHIN))));
     tokio::time::timeout(COPY_BEGINS_WITHIN, begin).await.unwrap_or_else(late)
@@ -86,6 +95,12 @@ impl Copy {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// What is wrong with one that was [salvaged](super::Client::salvage).
+    #[must_use]
+    pub fn flaw(&self) -> Option<Flaw> {
+        self.flaw
     }
 
     /// The next bytes; none after the last. A copy that breaks off is an error.

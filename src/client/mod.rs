@@ -55,6 +55,8 @@ pub const ANSWER_WITHIN: Duration = Duration::from_secs(65);
 pub const ANSWER_SLACK: Duration = Duration::from_secs(5);
 /// How long [`Client::clear`] waits where nothing else is set: a shard may have many millions of keys.
 pub const CLEARED_WITHIN: Duration = Duration::from_secs(60 * 60);
+/// How long a recovery may take: it reads all files, and copies rows between the nodes that are left.
+const RECOVERED_WITHIN: Duration = Duration::from_secs(24 * 60 * 60);
 /// The largest answer that is read whole, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The most items in one page.
@@ -309,8 +311,21 @@ impl Client {
     /// A copy of a shard as an SQLite database, over a connection of its own; none where there is no such shard. Unless
     /// the client's consistency is local it has every write that any node acknowledged before the call.
     pub async fn copy(&self, shard: &ShardId) -> Result<Option<Copy>, Error> {
+        self.copy_with(shard, &format!("consistency={}", self.copy_consistency())).await
+    }
+
+    /// A copy of whatever this node has of a shard, also where its file is damaged or it cannot catch up: see [`Copy::flaw`].
+    pub async fn salvage(&self, shard: &ShardId) -> Result<Option<Copy>, Error> {
+        match self.copy_with(shard, "consistency=local&salvage=true").await {
+            // A node of 0.1.0.
+            Err(error) if error.is_bad_request() => self.copy_with(shard, "consistency=local").await,
+            copy => copy,
+        }
+    }
+
+    async fn copy_with(&self, shard: &ShardId, query: &str) -> Result<Option<Copy>, Error> {
         let (org, namespace) = (escape(shard.org.as_str()), escape(shard.namespace.as_str()));
-        let path = format!("/v1/backup/{org}/{namespace}?consistency={}", self.copy_consistency());
+        let path = format!("/v1/backup/{org}/{namespace}?{query}");
         let request = self.options.begin(Method::GET, &path).body(Body::default());
         backup::start(&self.options.socket, request.map_err(|why| Error::malformed_request(&path, &why))?).await
     }
@@ -388,10 +403,14 @@ impl Client {
         self.order("migrate", Method::PUT, &format!("{path}?to={names}")).await
     }
 
-    /// Lets this node decide alone from now on, where a majority is lost for good. Acknowledged writes that only the lost
-    /// nodes had are lost with them.
+    /// Gives up disks and files that are lost for good; where they are a majority of the voters, this node decides alone. Acknowledged
+    /// writes that only they had are lost with them. [`ClusterStatus::change`] says what was given up.
     pub async fn recover(&self) -> Result<ClusterStatus, Error> {
-        self.order("cluster recover", Method::POST, "/v1/cluster/recover?force=true").await
+        let path = "/v1/cluster/recover?force=true";
+        let request = self.options.begin(Method::POST, path).body(Body::default());
+        let request = request.map_err(|why| Error::malformed_request(path, &why))?;
+        let within = self.options.answer_within.unwrap_or(RECOVERED_WITHIN);
+        self.send_within(within, "cluster recover", request).await?.success()?.json()
     }
 
     /// Deletes all keys of the client's shard that it had when this was called, one write each; returns how many there were. Where

@@ -23,6 +23,9 @@ const EPOCHS_FORCED: u64 = 1000;
 /// What the text of a change begins with that names a shard.
 pub(super) const MOVE: &str = "move ";
 
+/// What a recovery is called where it is shown as a change. Its steps name shards.
+pub(crate) const RECOVER: &str = "recover";
+
 /// A change of who votes, and on what.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VoterChange {
@@ -94,10 +97,8 @@ impl std::fmt::Display for VoterChange {
 /// Why a change cannot be begun: nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// Nobody of that name.
-    #[error(
-        "{0} is no member of this cluster; start it with a seed and the key of this cluster, and try again (members: {1})"
-    )]
+    /// No member of that name could take a vote.
+    #[error("{}", no_observer(.0, .1))]
     Unknown(NodeId, String),
     /// Nobody of that name, to be removed.
     #[error("{0} is no member of this cluster (members: {1})")]
@@ -226,7 +227,7 @@ impl Membership {
             }
             VoterChange::Replace { node, with } => {
                 let slot = self.known_voter(node)?;
-                let other = match with {
+                let other = match with.as_ref().filter(|other| *other != node) {
                     None => self.observer_of(node).ok_or_else(|| Refused::NoOtherDisk(node.clone()))?,
                     Some(other) => self.observer_of(other).ok_or_else(|| self.unknown_node(other))?,
                 };
@@ -319,7 +320,7 @@ impl Membership {
         self.voter_of(node).ok_or_else(|| Refused::NotAVoter(node.clone(), names(&self.voter_names())))
     }
 
-    fn observer_of(&self, node: &NodeId) -> Option<usize> {
+    pub(super) fn observer_of(&self, node: &NodeId) -> Option<usize> {
         let of_node = self.members.iter().rev().filter(|member| member.node == *node).map(Member::replica);
         of_node.into_iter().find(|slot| !self.is_voter(*slot))
     }
@@ -332,6 +333,15 @@ impl Membership {
         let members: BTreeSet<_> = self.members.iter().map(|member| member.node.clone()).collect();
         names(&members.into_iter().collect::<Vec<_>>())
     }
+}
+
+fn no_observer(node: &NodeId, members: &str) -> String {
+    if members.split(", ").any(|member| member == node.as_str()) {
+        return format!("{node} has a vote already; name a node that has none");
+    }
+    format!(
+        "{node} is no member of this cluster; start it with a seed and the key of this cluster, and try again (members: {members})"
+    )
 }
 
 fn names(nodes: &[NodeId]) -> String {

@@ -4,6 +4,7 @@
 //!   quorums      PURE: what a majority is, and who votes on what
 //!   membership   PURE: who votes in an epoch, and their slots
 //!   change       PURE: from one epoch to the next
+//!   recovery     PURE: the same without disks that are lost for good
 //!   founding     PURE: whether first voters on new disks are a new cluster
 //!   placement    PURE: which voters replicate which shard
 //!   hello        PURE: what two nodes say first, and whether they may go on
@@ -26,5 +27,6 @@ pub mod membership;
 pub mod memory;
 pub mod placement;
 mod quorums;
+pub(crate) mod recovery;
 pub mod status;
 pub(crate) mod timekeeping;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use super::change::{ChangeError, MOVE, VoterChange};
+use super::change::{ChangeError, MOVE, RECOVER, VoterChange};
 use super::membership::Membership;
 use crate::types::{Ballot, Namespace, NodeId, Org, ShardId, StorageId};
 
@@ -216,11 +216,11 @@ impl ClusterStatus {
     }
 
     /// The same for somebody who may know of those shards alone that `shows` lets through: of a change that moves a shard,
-    /// whose text names it, nothing.
+    /// or a recovery, whose texts name shards, nothing.
     #[must_use]
     pub fn showing(mut self, shows: impl Fn(&ShardId) -> bool) -> Self {
         self.pins.retain(|pin| shows(&pin.shard()));
-        self.change = self.change.filter(|change| !change.change.starts_with(MOVE));
+        self.change = self.change.filter(|change| !change.change.starts_with(MOVE) && change.change != RECOVER);
         self
     }
 }
@@ -269,7 +269,7 @@ pub trait Govern: Send + Sync + 'static {
     /// Begins a change of voters; returns once it is begun, or where all is as wished already.
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError>;
 
-    /// Lets this node decide alone from now on.
+    /// Goes on without the disks and files that are lost for good.
     async fn recover(&self) -> Result<(), ChangeError>;
 
     /// Has all shards of this node read through and compared, or one; returns once that is noted.

@@ -1,6 +1,7 @@
 //! A node without doors: everything that agrees, stores and talks to the peers.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -38,6 +39,8 @@ const DRAIN_REQUESTS: Duration = Duration::from_secs(10);
 const DRAIN_DRIVER: Duration = Duration::from_secs(3);
 /// How often the card is renewed and idle shards are looked for.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
+/// How often a node looks whether its data directory is still there.
+const DIRECTORY_LOOK: Duration = Duration::from_millis(250);
 
 /// What surrounds a node: the machine by default, or what a test has in its place.
 pub struct Surroundings {
@@ -193,6 +196,24 @@ impl Member {
     /// From now on this node is not ready while `obstacle` says that nobody gets in.
     pub fn mind(&self, obstacle: watch::Receiver<Option<String>>) {
         *self.view.obstacle.write() = Some(obstacle);
+    }
+
+    /// Ends this node's vote if its data directory is deleted or moved away, for as long as the future runs.
+    pub(super) fn watch_directory(&self, disk: Arc<dyn Disk>, data_dir: PathBuf) -> impl Future<Output = ()> + use<> {
+        let view = self.view.clone();
+        async move {
+            // Twice in a row: one listing may miss both a new segment and the old one that goes.
+            let (first, mut misses) = (view.greeter.figures().position, 0);
+            while misses < 2 {
+                tokio::time::sleep(DIRECTORY_LOOK).await;
+                let (disk, path, has_batches) =
+                    (disk.clone(), data_dir.clone(), view.greeter.figures().position > first);
+                let is_gone = blocking::spawn(move || journal::is_gone(&*disk, &path, has_batches)).await;
+                misses = if is_gone.unwrap_or(false) { misses + 1 } else { 0 };
+            }
+            let why = "its data directory, or the journal in it, was deleted or moved away; put it back if you can, and restart the node";
+            view.replicator.lose_journal(why.to_owned()).await;
+        }
     }
 
     /// Carries out what clients ask.

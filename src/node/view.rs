@@ -17,7 +17,7 @@ use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{Greeter, PeerStatus, QuorumStatus};
 use crate::store::Manager;
 use crate::transport::{self, Transport};
-use crate::types::{NodeId, ShardId};
+use crate::types::{NodeId, ShardId, Slot};
 
 /// All that is needed for it.
 pub(super) struct View {
@@ -93,6 +93,21 @@ impl View {
             clock_skew_us: Some(-status.clock_correction_us).filter(|skew| *skew != 0),
             in_step: status.ready().is_ok(),
             lag_frames: Some(self.manager.apply_backlog()),
+        }
+    }
+
+    fn short_of_replicas(&self, status: &QuorumStatus) -> Option<String> {
+        let me = self.greeter.slot().map(Slot::replica);
+        let votes = |slot| status.peers.iter().any(|peer| peer.slot == slot && peer.live && !peer.forgot);
+        self.greeter.membership().short_of_replicas(|slot| me == Some(slot) || votes(slot))
+    }
+
+    /// Adds why peers may be missing: another key, say.
+    fn with_refusal(&self, status: &QuorumStatus, why: String) -> String {
+        let is_cut_off = status.no_quorum.is_some() || status.not_joined.is_some();
+        match self.transport.refusals().last().filter(|_| is_cut_off) {
+            Some(refusal) => format!("{why}; no connection to {}", refused(refusal)),
+            None => why,
         }
     }
 
@@ -185,7 +200,11 @@ impl Observe for View {
             refusals: self.transport.refusals().iter().map(refused).collect(),
             degraded: None,
         };
-        if status.health().is_ok() { shown.with_missing_votes() } else { shown }
+        let mut shown = if status.health().is_ok() { shown.with_missing_votes() } else { shown };
+        if let (Some(degraded), Some(short)) = (&mut shown.degraded, self.short_of_replicas(&status)) {
+            *degraded = format!("{degraded}; {short}");
+        }
+        shown
     }
 
     fn versions(&self) -> BTreeMap<NodeId, String> {
@@ -199,7 +218,10 @@ impl Observe for View {
     }
 
     fn health(&self) -> Result<(), String> {
-        self.replicator.status().health().and(self.replay.check(self.manager.is_overloaded()))
+        let status = self.replicator.status();
+        // A script that replaces one disk after the other goes on to the next as soon as this one is healthy.
+        let health = status.health().and(status.not_replaced.clone().map_or(Ok(()), Err));
+        health.map_err(|why| self.with_refusal(&status, why)).and(self.replay.check(self.manager.is_overloaded()))
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -209,11 +231,17 @@ impl Observe for View {
         if let Some(why) = self.obstacle.read().as_ref().and_then(|obstacle| obstacle.borrow().clone()) {
             return Err(why);
         }
-        self.replicator.status().ready().and(self.replay.check(self.manager.is_overloaded()))
+        let status = self.replicator.status();
+        status
+            .ready()
+            .map_err(|why| self.with_refusal(&status, why))
+            .and(self.replay.check(self.manager.is_overloaded()))
     }
 
     fn notes(&self) -> Vec<String> {
-        let mut notes = self.replicator.status().notes();
+        let status = self.replicator.status();
+        let mut notes = status.notes();
+        notes.extend(self.short_of_replicas(&status).into_iter().chain(self.replicator.scrub_note()));
         if let Ok(seconds @ 1..) = u64::try_from(self.manager.lead().seconds().saturating_neg()) {
             let behind = humantime::format_duration(std::time::Duration::from_secs(seconds));
             notes.push(format!(

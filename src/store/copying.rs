@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 
+use super::config::StoreConfig;
 use super::entering::lay_over;
 use super::error::Error;
 use super::files;
@@ -92,32 +93,43 @@ impl Shard {
 
 /// Copies `shard` as it is now. Ends with [`Error::Closed`] once `is_wanted` says no.
 pub(super) fn copy(shard: &Inner, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
-    let (disk, root) = (&*shard.shared.config.disk, &*shard.shared.config.root_dir);
-    check_room(disk, root, &shard.path)?;
-    let directory = root.join(DIRECTORY);
-    // Nothing in it has to outlive the process: where it is there nothing is synced, which would cost more than a small copy.
-    if disk.kind(&directory).ok() != Some(Some(Kind::Directory)) {
-        disk::create_directory(disk, &directory).map_err(|source| Error::io("creating", &directory, source))?;
-    }
-    let path = directory.join(format!("{PREFIX}{}.db", NUMBER.fetch_add(1, Ordering::Relaxed)));
-    let made = Named { disk, path };
+    let made = Named::beside(&shard.shared.config, &[&shard.path])?;
     // A connection of its own: those that are lent belong to readers who take microseconds.
-    let from = schema::open_reader(disk, &shard.path)?;
-    let everything = Range::new("", None);
-    let state = &shard.state;
-    let snapshot = state.untorn(|| {
-        let mut was_torn = false;
-        let excerpt = || everything.of(Eyes::Protocol, &state.overlay, usize::MAX, || was_torn = state.torn.is_set());
-        let snapshot = Snapshot::open(&from, &shard.path, i64::MIN, excerpt)?;
-        Ok((!was_torn).then_some(snapshot))
-    })?;
-    fill(&snapshot, &made, shard.shared.lead(), is_wanted).map_err(|error| match error {
+    let from = schema::open_reader(made.disk, &shard.path)?;
+    let untorn = || snapshot(shard, &from).map(|(snapshot, was_torn)| (!was_torn).then_some(snapshot));
+    fill(&shard.state.untorn(untorn)?, &made, shard.shared.lead(), is_wanted).map_err(or_full)?;
+    made.into_copy()
+}
+
+/// The same, also where it stays torn; true where it did.
+pub(super) fn copy_even_if_torn(
+    shard: &Inner,
+    can_mend: bool,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<(ShardCopy, bool), Error> {
+    if can_mend && let Ok(copy) = copy(shard, is_wanted) {
+        return Ok((copy, false));
+    }
+    let made = Named::beside(&shard.shared.config, &[&shard.path])?;
+    let from = schema::open_reader(made.disk, &shard.path)?;
+    let (snapshot, was_torn) = snapshot(shard, &from)?;
+    fill(&snapshot, &made, shard.shared.lead(), is_wanted).map_err(or_full)?;
+    Ok((made.into_copy()?, was_torn))
+}
+
+/// All of the shard at one moment, and whether it was torn then.
+fn snapshot<'a>(shard: &'a Inner, from: &'a Connection) -> Result<(Snapshot<'a>, bool), Error> {
+    let (everything, state, mut was_torn) = (Range::new("", None), &shard.state, false);
+    let excerpt = || everything.of(Eyes::Protocol, &state.overlay, usize::MAX, || was_torn = state.torn.is_set());
+    let snapshot = Snapshot::open(from, &shard.path, i64::MIN, excerpt)?;
+    Ok((snapshot, was_torn))
+}
+
+pub(super) fn or_full(error: Error) -> Error {
+    match error {
         Error::Sqlite { ref source, .. } if is_full(source) => Rejection::DiskFull(error.to_string()).into(),
         error => error,
-    })?;
-    let file = disk.open(&made.path).map_err(|source| Error::io("opening", &made.path, source))?;
-    let bytes = file.bytes().map_err(|source| Error::io("looking at", &made.path, source))?;
-    Ok(ShardCopy { file, bytes })
+    }
 }
 
 fn check_room(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Error> {
@@ -163,11 +175,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     }
     drop(backup);
     lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
-    if lead != Lead::NONE {
-        // A backup tells dates. A difference that overflows is a real number, which the cast brings back into range.
-        let dates = "UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)";
-        conn.execute(dates, [lead.nanos()]).map_err(failed())?;
-    }
+    tell_dates(&conn, lead).map_err(failed())?;
     // That was true of this node's copy, among its peers; who restores it compares it with theirs.
     schema::unmark_whole(&conn).map_err(failed())?;
     let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(failed())?;
@@ -178,10 +186,39 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     conn.close().map_err(|(_, error)| failed()(error))
 }
 
+/// A backup tells the dates at which values expire.
+pub(super) fn tell_dates(copy: &Connection, lead: Lead) -> rusqlite::Result<()> {
+    if lead != Lead::NONE {
+        // A difference that overflows is a real number, which the cast brings back into range.
+        copy.execute("UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)", [lead.nanos()])?;
+    }
+    Ok(())
+}
+
 /// A file whose name goes with this.
-struct Named<'a> {
+pub(super) struct Named<'a> {
     disk: &'a dyn Disk,
-    path: PathBuf,
+    pub(super) path: PathBuf,
+}
+
+impl<'a> Named<'a> {
+    /// The name for a copy of these files, where there is room for one.
+    pub(super) fn beside(config: &'a StoreConfig, files: &[&Path]) -> Result<Self, Error> {
+        let (disk, root) = (&*config.disk, &*config.root_dir);
+        files.iter().try_for_each(|path| check_room(disk, root, path))?;
+        let directory = root.join(DIRECTORY);
+        // Nothing in it has to outlive the process: where it is there nothing is synced, which would cost more than a small copy.
+        if disk.kind(&directory).ok() != Some(Some(Kind::Directory)) {
+            disk::create_directory(disk, &directory).map_err(|source| Error::io("creating", &directory, source))?;
+        }
+        Ok(Self { disk, path: directory.join(format!("{PREFIX}{}.db", NUMBER.fetch_add(1, Ordering::Relaxed))) })
+    }
+
+    pub(super) fn into_copy(self) -> Result<ShardCopy, Error> {
+        let file = self.disk.open(&self.path).map_err(|source| Error::io("opening", &self.path, source))?;
+        let bytes = file.bytes().map_err(|source| Error::io("looking at", &self.path, source))?;
+        Ok(ShardCopy { file, bytes })
+    }
 }
 
 impl Drop for Named<'_> {

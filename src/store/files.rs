@@ -27,6 +27,11 @@ pub(super) fn wal_path(db: &Path) -> PathBuf {
     beside(db, "-wal")
 }
 
+/// Where a shard file lies once it has failed.
+pub(super) fn aside_path(db: &Path) -> PathBuf {
+    beside(db, ASIDE)
+}
+
 /// Whatever SQLite may keep beside it: logs, and the index of one.
 fn companions(db: &Path) -> [PathBuf; 3] {
     [wal_path(db), beside(db, "-journal"), beside(db, "-shm")]
@@ -67,7 +72,7 @@ pub(super) fn remove(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
 
 /// Gives a shard file and its log another name, under which `sqlite3` still opens them. One that was set aside before goes.
 pub(super) fn set_aside(disk: &dyn Disk, db: &Path) -> Result<(), Error> {
-    let aside = beside(db, ASIDE);
+    let aside = aside_path(db);
     // Never beside a file that it is not of, wherever this ends.
     remove_companions(disk, &aside)?;
     for (from, to) in [(db.to_owned(), aside.clone()), (wal_path(db), wal_path(&aside))] {

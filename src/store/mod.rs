@@ -56,6 +56,7 @@ pub mod replicator;
 mod room;
 mod roster;
 mod rows;
+mod salvage;
 mod schema;
 mod scrubbing;
 mod shard;

@@ -248,7 +248,7 @@ pub(super) fn first_expiry(conn: &Connection) -> rusqlite::Result<Option<Expiry>
 }
 
 /// Another program may have stored text or numbers where we store bytes; they read as the text that SQLite shows.
-fn value(stored: ValueRef<'_>) -> Value {
+pub(super) fn value(stored: ValueRef<'_>) -> Value {
     match stored {
         ValueRef::Blob(bytes) | ValueRef::Text(bytes) => Value::from(bytes.to_vec()),
         ValueRef::Integer(number) => Value::from(number.to_string().into_bytes()),

@@ -11,13 +11,15 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use rusqlite::ErrorCode;
+
 use super::core::Core;
 use super::error::Error;
-use super::files;
 use super::manager::Manager;
 use super::replicator::Rejection;
 use super::state::ShardState;
 use super::writer::Fault;
+use super::{files, queries, schema};
 use crate::types::ShardId;
 
 impl Manager {
@@ -77,12 +79,49 @@ impl Manager {
 
     /// The same after a look at all its pages: a file that failed before a restart may well open again.
     pub(crate) fn renew_if_damaged(&self, shard: &ShardId) -> Result<bool, Error> {
+        self.give_up_if_damaged(shard);
+        self.renew(shard)
+    }
+
+    /// Reads all pages of all clients' shards, and gives up the files that are damaged. Blocking.
+    pub(crate) fn give_up_damaged(&self) -> Result<(), Error> {
+        self.all_shards()?.iter().filter(|shard| !shard.is_system()).for_each(|shard| self.give_up_if_damaged(shard));
+        Ok(())
+    }
+
+    fn give_up_if_damaged(&self, shard: &ShardId) {
         // An error has either spoilt the shard by now, or says nothing of the file.
-        let checked = self.open(shard).and_then(|open| open.damage());
-        if let Ok(Some(damage)) = checked {
+        if let Ok(Some(damage)) = self.damage_on_disk(shard) {
             self.give_up(shard, damage);
         }
-        self.renew(shard)
+    }
+
+    /// The first thing that is wrong with a shard's file, by a connection that remembers no page from before. Blocking.
+    pub(super) fn damage_on_disk(&self, shard: &ShardId) -> Result<Option<String>, Error> {
+        let checked = self.open(shard).and_then(|open| {
+            let conn = schema::open_reader(&*self.shared.config.disk, open.path())?;
+            queries::damage(&conn).map_err(Error::sqlite("checking", open.path()))
+        });
+        let is_damage = |code| matches!(code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase);
+        match checked {
+            Err(Error::Sqlite { source, .. }) if source.sqlite_error_code().is_some_and(is_damage) => {
+                Ok(Some(source.to_string()))
+            }
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
+                Ok(Some(source.to_string()))
+            }
+            checked => checked,
+        }
+    }
+
+    /// The shards whose files have failed, and whose rows are not all here again.
+    pub(crate) fn lacking(&self) -> Vec<ShardId> {
+        let states = self.core.states();
+        states
+            .iter()
+            .filter(|state| state.is_lacking() || state.poisoned().is_err())
+            .map(|state| state.id.clone())
+            .collect()
     }
 }
 

@@ -3,6 +3,7 @@
 //! Each is parsed once, at the edge, and cannot hold anything invalid afterwards. Cloning one is cheap: all are numbers,
 //! short texts that lie in place, or reference-counted.
 
+mod flaw;
 mod map;
 mod value;
 
@@ -11,6 +12,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use smol_str::SmolStr;
 
+pub use flaw::Flaw;
 pub use map::{KeyMap, Seeded};
 pub use value::{Expiry, Value};
 

@@ -3,7 +3,8 @@
 //! `GET /v1/backup?org=&consistency=` answers `{"cluster","node","version","shards":[{"org","namespace"}]}`, of every org
 //! where none is named. `GET /v1/backup/{org}/{ns}?consistency=` answers with a whole SQLite database, or 404.
 //! `consistency` is `quorum` by default: the copy has every write that any node acknowledged before the request. `local`
-//! takes this node's copy as it is, which needs no other node.
+//! takes this node's copy, where that is sound and whole. With `salvage=true` beside it the answer is whatever the node has, and the
+//! header `Outrigger-Flaw` says what is wrong with that.
 
 use std::io;
 
@@ -24,6 +25,7 @@ use crate::api::command::{Consistency, named_org};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::blocking;
+use crate::types::Flaw;
 
 /// How much of a copy is read at once.
 const PIECE_BYTES: u64 = 256 * 1024;
@@ -38,6 +40,8 @@ struct ListOptions {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CopyOptions {
+    #[serde(default)]
+    salvage: bool,
     consistency: Option<String>,
 }
 
@@ -58,9 +62,15 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
     let options: CopyOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
     let shard = shard_in(request.uri().path().strip_prefix("/v1/backup/").unwrap_or_default())?;
-    let copied = guest.copy(&shard, consistency).await?;
+    let copied = match (options.salvage, consistency) {
+        (false, _) => guest.copy(&shard, consistency).await?,
+        (true, Consistency::Local) => guest.salvage(&shard).await?,
+        (true, _) => {
+            return Err(ApiError::Invalid("salvage=true takes this node's copy: add consistency=local".to_owned()));
+        }
+    };
     let copied = copied.ok_or_else(|| ApiError::NotFound(format!("there is no shard {shard}")))?;
-    let bytes = copied.copy.bytes();
+    let (bytes, flaw) = (copied.copy.bytes(), copied.flaw);
     let pieces = futures_util::stream::unfold(Some((copied, 0)), |state| async move {
         let (copied, at) = state?;
         match piece(copied, at).await {
@@ -77,6 +87,9 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/vnd.sqlite3"));
     headers.insert(CONTENT_LENGTH, HeaderValue::from(bytes));
+    if let Some(flaw) = flaw {
+        headers.insert(Flaw::HEADER, HeaderValue::from_static(flaw.as_str()));
+    }
     Ok(response)
 }
 

@@ -79,7 +79,7 @@ pub(super) async fn replace(guest: Guest, request: Request) -> Result<Response, 
     change(&guest, VoterChange::Replace { node: voter_in(request.uri())?, with }).await
 }
 
-/// `POST /v1/cluster/recover?force=true`: 200 once this node decides alone.
+/// `POST /v1/cluster/recover?force=true`: 200 once the cluster does without what is lost.
 pub(super) async fn recover(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let RecoverOptions { force } = request::query(request.uri())?;
     if !force {

@@ -368,6 +368,14 @@ impl Journal {
     }
 }
 
+/// Whether the header of an open journal, or all of its segments, have lost their names. Writes to them still succeed. What cannot
+/// be told counts as there.
+pub(crate) fn is_gone(disk: &dyn Disk, data_dir: &Path, has_batches: bool) -> bool {
+    let directory = data_dir.join(DIRECTORY);
+    matches!(disk.kind(&directory.join(Header::NAME)), Ok(None))
+        || (has_batches && segment::find(disk, &directory).is_ok_and(|segments| segments.is_empty()))
+}
+
 /// Puts all that made this disk what it was aside, for somebody to look at: header and segments.
 fn give_up(disk: &dyn Disk, directory: &Path, was: StorageId) -> Result<(), JournalError> {
     let aside = directory.join(format!("given-up-{was}"));

@@ -132,7 +132,7 @@ pub(super) enum Floors {
     Raised { shard: ShardId, floor: Ballot },
 }
 
-/// What the core is told of shards whose file failed.
+/// What the core is told of files and disks that are lost.
 #[derive(Debug)]
 pub(super) enum Lost {
     /// To say so once it is written down which they are.
@@ -141,6 +141,10 @@ pub(super) enum Lost {
     Regained { shard: ShardId, epoch: u64, told: BTreeSet<usize>, done: oneshot::Sender<()> },
     /// What is here of them is all there is: who runs the cluster says so.
     TakenAsIs { done: oneshot::Sender<()> },
+    /// The journal is not where the next start would look for it.
+    Journal { why: String },
+    /// The operator has given up these old voters of this joint epoch.
+    Voters { epoch: u64, slots: BTreeSet<usize> },
 }
 
 /// The replicas of a shard but for this one.
@@ -159,4 +163,12 @@ pub(super) struct Voters {
     pub(super) peers: Vec<(usize, NodeId)>,
     /// The configuration.
     pub(super) membership: Membership,
+}
+
+impl Voters {
+    /// The voters whose votes cannot be had.
+    pub(super) fn away(&self) -> BTreeSet<usize> {
+        let is_there = |slot: usize| self.me == Some(slot) || self.peers.iter().any(|(peer, _)| *peer == slot);
+        self.membership.voters().map(|voter| voter.replica()).filter(|slot| !is_there(*slot)).collect()
+    }
 }

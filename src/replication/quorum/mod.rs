@@ -123,6 +123,7 @@ pub struct QuorumReplicator {
     first_copies: mpsc::Sender<copying::Wanted>,
     scrubs: mpsc::Sender<scrub::Order>,
     scrubbed: watch::Receiver<ScrubStatus>,
+    scrub_changed: Arc<scrub::Changed>,
 }
 
 impl QuorumReplicator {
@@ -183,6 +184,7 @@ impl QuorumReplicator {
             first_copies,
             scrubs,
             scrubbed: scrub_shown.subscribe(),
+            scrub_changed: Arc::default(),
         });
         // Before anything is committed: the store subscribes with this.
         manager.with_replicator(this.clone());
@@ -223,7 +225,7 @@ impl QuorumReplicator {
         helping.spawn(copying::serve(wanted_copies, helpers.clone()));
         helping.spawn(copying::follow(helpers.clone(), this.first_copies.clone(), unused_drop_after));
         helping.spawn(roots::ask(helpers.clone()));
-        helping.spawn(scrub::run(helpers.clone(), scrubbing, scrub_orders, scrub_shown));
+        helping.spawn(scrub::run(helpers.clone(), scrubbing, scrub_orders, scrub_shown, this.scrub_changed.clone()));
         helping.spawn(expire::delete_expired(helpers.clone()));
         helping.spawn(lost::regain_lost(helpers.clone()));
         helping.spawn(lead::save(helpers.manager.clone(), leads));
@@ -291,6 +293,11 @@ impl QuorumReplicator {
         self.scrubbed.clone()
     }
 
+    /// What else the last scrub found, in words.
+    pub(crate) fn scrub_note(&self) -> Option<String> {
+        self.scrub_changed.note()
+    }
+
     /// How it stands, as of a moment ago.
     #[must_use]
     pub fn status(&self) -> QuorumStatus {
@@ -316,7 +323,14 @@ impl QuorumReplicator {
         self.order(|reply| changing::Order::Change(change, reply)).await
     }
 
-    /// Lets this node decide alone from now on, where a majority is lost for good. Whatever only those had is lost.
+    /// Stops voting until the next start: the journal's files are gone.
+    pub(crate) async fn lose_journal(&self, why: String) {
+        // Nobody listens any more only while the node stops.
+        let _ = self.inputs.send(Input::Lost(input::Lost::Journal { why })).await;
+    }
+
+    /// Goes on without the disks and files that are lost for good; where these are a majority of the voters, this node decides alone.
+    /// Whatever only they had is lost: [`QuorumReplicator::change_status`] says what that may be.
     pub async fn recover(&self) -> Result<(), ChangeError> {
         self.order(changing::Order::Recover).await
     }

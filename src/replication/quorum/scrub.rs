@@ -25,6 +25,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -60,6 +61,25 @@ const TRIES_PER_TIME: u32 = 8;
 /// The longest that is waited at a time to keep to the rate.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
+/// Unclear rows of one shard that are remembered, to see when they are written again. More count until the next scrub.
+const UNCLEAR_KEPT_MAX: usize = 1024;
+/// How often they are looked at.
+const UNCLEAR_LOOK: Duration = Duration::from_secs(2);
+
+/// In how many files the scrub under way, or the last one, found what its status has no figure for.
+#[derive(Debug, Default)]
+pub(super) struct Changed(AtomicU64);
+
+impl Changed {
+    pub(super) fn note(&self) -> Option<String> {
+        let shards = Some(self.0.load(Ordering::Relaxed)).filter(|shards| *shards > 0)?;
+        Some(format!(
+            "the last scrub found rows added, deleted or renumbered, or pages damaged, in the files of {shards} shards, which the log \
+             names; what is missing comes from the other replicas, and what was added spreads to them"
+        ))
+    }
+}
+
 /// What is to be scrubbed now.
 #[derive(Debug)]
 pub(super) enum Order {
@@ -75,17 +95,23 @@ pub(super) async fn run(
     config: ScrubConfig,
     mut orders: mpsc::Receiver<Order>,
     shown: watch::Sender<ScrubStatus>,
+    changed: Arc<Changed>,
 ) {
     let every = Some(config.every).filter(|every| !every.is_zero());
-    let mut scrubber = Scrubber::new(handles, config, shown);
+    let mut scrubber = Scrubber::new(handles, config, shown, changed);
     let mut pause = every.map_or(LOOK_EVERY_MAX, |every| every.min(FIRST_AFTER));
+    let mut paused = std::pin::pin!(tokio::time::sleep(pause));
     loop {
         tokio::select! {
+            () = tokio::time::sleep(UNCLEAR_LOOK), if scrubber.wrong.values().any(|wrong| !wrong.rows.is_empty()) => {
+                scrubber.forget_rewritten().await;
+                continue;
+            }
             order = orders.recv() => match order {
                 Some(order) => scrubber.take(order).await,
                 None => return,
             },
-            () = tokio::time::sleep(pause) => {
+            () = &mut paused => {
                 if let Some(every) = every {
                     scrubber.find_due(every).await;
                     pause = (every / TRIES_PER_TIME).clamp(LOOK_EVERY_MIN, LOOK_EVERY_MAX);
@@ -99,6 +125,7 @@ pub(super) async fn run(
             }
         }
         scrubber.rest().await;
+        paused.set(tokio::time::sleep(pause));
     }
 }
 
@@ -107,6 +134,7 @@ struct Scrubber {
     every: Duration,
     rate_bytes: u64,
     shown: watch::Sender<ScrubStatus>,
+    changed: Arc<Changed>,
     /// Asked for one by one: before the others.
     wanted: VecDeque<ShardId>,
     due: VecDeque<ShardId>,
@@ -120,10 +148,12 @@ struct Scrubber {
     bytes: Counter,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Wrong {
     is_damaged: bool,
     unclear: u64,
+    /// The first of them, each with its version.
+    rows: Vec<(Key, Ballot)>,
 }
 
 /// What a scrub of one shard came to.
@@ -134,7 +164,7 @@ struct Findings {
 }
 
 impl Scrubber {
-    fn new(handles: Handles, config: ScrubConfig, shown: watch::Sender<ScrubStatus>) -> Self {
+    fn new(handles: Handles, config: ScrubConfig, shown: watch::Sender<ScrubStatus>, changed: Arc<Changed>) -> Self {
         // From 0 on, so that the first thing found shows as an increase.
         for kind in ["digest", "row", "unclear", "damage"] {
             counter!(telemetry::SCRUB_FOUND, "kind" => kind).increment(0);
@@ -144,6 +174,7 @@ impl Scrubber {
             every: config.every,
             rate_bytes: config.rate_bytes.max(1),
             shown,
+            changed,
             wanted: VecDeque::new(),
             due: VecDeque::new(),
             scrubbed: BTreeMap::new(),
@@ -217,6 +248,9 @@ impl Scrubber {
             if !status.running {
                 status.done = 0;
             }
+            if !status.running && left > 0 {
+                self.changed.0.store(0, Ordering::Relaxed);
+            }
             status.running = left > 0;
             status.shards = status.done + left;
         });
@@ -246,14 +280,17 @@ impl Scrubber {
         match scrubbed {
             Ok(Some(Findings { wrong, mended })) => {
                 self.scrubbed.insert(shard.clone(), self.now());
+                tracing::debug!(%shard, mended, wrong.is_damaged, wrong.unclear, "scrubbed");
                 if wrong == Wrong::default() {
                     self.wrong.remove(shard);
                 } else {
                     self.wrong.insert(shard.clone(), wrong);
                 }
-                tracing::debug!(%shard, mended, ?wrong, "scrubbed");
             }
-            Ok(None) => drop(self.scrubbed.remove(shard)),
+            Ok(None) => {
+                self.scrubbed.remove(shard);
+                self.wrong.remove(shard);
+            }
             Err(error) => {
                 self.show(|status| status.failed += 1);
                 // Its local part is not done over and over for as long as a replica is away.
@@ -262,14 +299,30 @@ impl Scrubber {
                 tracing::warn!(%shard, %error, "scrubbing broke off; it is tried again");
             }
         }
+        self.show_wrong();
+        self.show(|status| status.done += 1);
+    }
+
+    /// A row that was written again is clear: all replicas take the new version.
+    async fn forget_rewritten(&mut self) {
+        for (shard, wrong) in self.wrong.iter_mut().filter(|(_, wrong)| !wrong.rows.is_empty()) {
+            let Ok(Some(open)) = self.handles.manager.find(shard).await else { continue };
+            let is_newer = move |key: &Key, upd| open.stored(key).is_ok_and(|row| row.is_some_and(|row| row.upd > upd));
+            let rows = wrong.rows.clone().into_iter();
+            let left = blocking(move || Ok(rows.filter(|(key, upd)| !is_newer(key, *upd)).collect::<Vec<_>>()));
+            let Ok(left) = left.await else { continue };
+            wrong.unclear -= (wrong.rows.len() - left.len()) as u64;
+            wrong.rows = left;
+        }
+        self.show_wrong();
+    }
+
+    fn show_wrong(&self) {
         let damaged = self.wrong.values().filter(|wrong| wrong.is_damaged).count() as u64;
         let unclear: u64 = self.wrong.values().map(|wrong| wrong.unclear).sum();
         gauge!(telemetry::SCRUB_DAMAGED).set(damaged as f64);
         gauge!(telemetry::SCRUB_UNCLEAR).set(unclear as f64);
-        self.show(|status| {
-            status.done += 1;
-            (status.damaged, status.unclear) = (damaged, unclear);
-        });
+        self.show(|status| (status.damaged, status.unclear) = (damaged, unclear));
     }
 
     /// None where the shard is here no more.
@@ -281,6 +334,7 @@ impl Scrubber {
         if let Some(damage) = blocking(move || own.damage()).await? {
             if self.jury(shard).await.is_ok_and(|jury| jury.can_do_without_this_node()) {
                 self.handles.manager.give_up(shard, damage);
+                self.changed.0.fetch_add(1, Ordering::Relaxed);
                 return Ok(None);
             }
             findings.wrong.is_damaged = true;
@@ -288,6 +342,7 @@ impl Scrubber {
             tracing::error!(%shard, damage, "the file of this shard is damaged; see docs/operations.md on OutriggerShardDamaged");
         }
         let is_wrong = verify(&open).await?;
+        self.changed.0.fetch_add(u64::from(is_wrong), Ordering::Relaxed);
         drop(open);
         self.pause(bytes).await;
         let jury = self.jury(shard).await?;
@@ -375,7 +430,12 @@ impl Scrubber {
         for (key, seen, verdict) in verdicts {
             match verdict {
                 Verdict::Stays => {}
-                Verdict::Unclear => unclear += 1,
+                Verdict::Unclear => {
+                    unclear += 1;
+                    if findings.wrong.rows.len() < UNCLEAR_KEPT_MAX {
+                        findings.wrong.rows.push((key, seen.map_or(floor, |seen| seen.upd)));
+                    }
+                }
                 Verdict::Mend(None) => gone.push(Mend { key, floor, seen, to: None }),
                 Verdict::Mend(to @ Some(_)) => {
                     let holds = |(_, heard): &&(NodeId, Heard)| {

@@ -11,6 +11,7 @@ use super::handles::{Error, Handles, PRINTS_MAX, Scanned, blocking};
 use super::parcels::Piece;
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changing;
+use super::voters::recovering::GivenUp;
 use super::voters::scan::settle_inherited;
 use crate::cluster::membership::Membership;
 use crate::replication::repair::KEYS_PER_REQUEST_MAX;
@@ -48,7 +49,12 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
     let manager = &handles.manager;
     let request = match wire::decode(&call.request) {
         Ok(request) => request,
-        Err(malformed) => return piece(call, handles, wire::decode(&call.request).or(Err(malformed))?).await,
+        Err(malformed) => {
+            return match wire::decode(&call.request) {
+                Ok(part) => piece(call, handles, part).await,
+                Err(_) => wire::decode::<GivenUp>(&call.request).or(Err(malformed))?.note(handles).await,
+            };
+        }
     };
     match request {
         Request::Shards => {

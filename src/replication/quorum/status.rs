@@ -133,7 +133,7 @@ impl QuorumStatus {
         });
         let lost = (self.lost_shards > 0).then(|| {
             let count = self.lost_shards;
-            format!("the files of {count} shards failed here: their rows are fetched from the other replicas; the log names them")
+            format!("the files of {count} shards failed here: their rows are fetched from the other replicas; the log names them. If those are lost too, see `outrigger cluster recover --help`")
         });
         ahead.into_iter().chain(overshoot).chain(corrected).chain(lost).collect()
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::Serialize;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 use crate::clock::Clock as _;
@@ -270,7 +271,7 @@ impl<'a> With<'a> {
     }
 
     /// The shards that the peer stores, once all that was chosen before is visible there.
-    pub(super) async fn shards(&self) -> Result<BTreeMap<ShardId, Summary>, Error> {
+    pub(in crate::replication::quorum) async fn shards(&self) -> Result<BTreeMap<ShardId, Summary>, Error> {
         let mut theirs = BTreeMap::new();
         let mut answers = self.ask(&Request::Shards).await?;
         while let Some(answer) = answers.next().await? {
@@ -474,6 +475,11 @@ impl<'a> With<'a> {
         }
     }
 
+    /// Says what needs no answer but that it was heard.
+    pub(in crate::replication::quorum) async fn tell(&self, news: &impl Serialize) -> Result<(), Error> {
+        self.ask(news).await?.end().await
+    }
+
     /// Asks for what is answered in one part.
     async fn ask_once(&self, request: &Request) -> Result<Answer, Error> {
         let mut answers = self.ask(request).await?;
@@ -482,7 +488,7 @@ impl<'a> With<'a> {
         Ok(answer)
     }
 
-    async fn ask(&self, request: &Request) -> Result<Answers, Error> {
+    async fn ask(&self, request: &impl Serialize) -> Result<Answers, Error> {
         let parts = self.handles.transport.call(self.node, wire::encode(request)?).await?;
         Ok(Answers { parts, bytes: self.bytes.clone() })
     }

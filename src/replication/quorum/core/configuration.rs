@@ -8,7 +8,7 @@
 //! Votes count among those of one epoch only. A batch of an older epoch is answered with the newer configuration; of one of
 //! a later, the votes wait until this node has that too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -300,6 +300,17 @@ impl Core {
         }
         let open = self.inherited.iter().map(|(address, ballot)| (address.clone(), *ballot)).collect();
         self.settle_records(now, open, done);
+    }
+
+    /// The joint epoch no longer waits for votes that cannot be settled without these voters. They stay open, and the new replicas
+    /// settle them (rule 7).
+    pub(super) fn give_up_inherited(&mut self, epoch: u64, lost: &BTreeSet<usize>) {
+        let membership = &self.configuration.membership;
+        if membership.epoch() == epoch {
+            let is_stuck = |address: &Address| membership.has_lost_majority(&address.shard, lost);
+            self.inherited.retain(|address, _| !is_stuck(address));
+            self.settling.turn_away(is_stuck);
+        }
     }
 
     /// Promises nothing up to this ballot any more, and says so once that is durable. One further ahead than any ballot may be

@@ -77,6 +77,8 @@ impl Core {
                     self.regain(now, &shard, done);
                 }
             }
+            Lost::Journal { why } => self.stop_voting(why),
+            Lost::Voters { epoch, slots } => self.give_up_inherited(epoch, &slots),
             Lost::TakenAsIs { done } => {
                 for shard in self.acceptor.lost() {
                     tracing::warn!(%shard, "what is here of this shard counts as all there is, as it was told to");

@@ -108,11 +108,18 @@ impl Core {
 
     /// Rule 12: stops voting for good, and says so.
     pub(super) fn bar(&mut self, why: String) {
+        if self.barred.is_none() {
+            self.disk.bar(&why);
+        }
+        self.stop_voting(why);
+    }
+
+    /// Until the next start, which finds out what the disk still knows.
+    pub(super) fn stop_voting(&mut self, why: String) {
         if self.barred.is_some() {
             return;
         }
         tracing::error!(why, "this node stops voting");
-        self.disk.bar(&why);
         self.barred = Some(why);
         self.update_reachable();
     }

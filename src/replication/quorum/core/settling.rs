@@ -27,6 +27,11 @@ struct Open {
 }
 
 impl Settling {
+    /// Ends each wait for such a record, without saying that it is settled.
+    pub(super) fn turn_away(&mut self, is_stuck: impl Fn(&Address) -> bool) {
+        self.0.retain(|open| !open.records.keys().any(&is_stuck));
+    }
+
     /// Takes note of a commit; returns those who have nothing left to wait for.
     pub(super) fn settled(&mut self, address: &Address, ballot: Ballot) -> Vec<oneshot::Sender<()>> {
         for open in &mut self.0 {

@@ -9,28 +9,24 @@
 //! ones, do no harm. Besides what it is asked for, a node does three things on its own: it has itself registered where it is
 //! no member, it ends a change that is under way, and it replaces a voter's disk that was lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 
-use super::installed::configuration_address;
-use super::scan;
+use super::recovering::recover;
+use super::scan::{self, ASK_TIMEOUT};
+use super::writing::{REGISTER_TIMEOUT, Written, decree, read, say, unavailable, write};
 use crate::clock::Clock as _;
-use crate::cluster::change::{ChangeError, Refused, VoterChange};
+use crate::cluster::change::{ChangeError, RECOVER, Refused, VoterChange};
 use crate::cluster::founding::Founding;
 use crate::cluster::hello::Refusal;
-use crate::cluster::membership::{FIRST_EPOCH, Member, Membership};
-use crate::cluster::status::ChangeStatus;
-use crate::replication::quorum::Input;
+use crate::cluster::membership::{FIRST_EPOCH, Membership};
 use crate::replication::quorum::catching_up;
 use crate::replication::quorum::catching_up::rows::With;
-use crate::replication::quorum::handles::{Error, Handles, Scanned, blocking, connected};
-use crate::replication::quorum::input::{Lost, Voters};
-use crate::replication::register::{Address, Lineage, Record};
-use crate::store::replicator::{Decision, Op, Proposal};
-use crate::store::update::{self, Condition, Update, Verdict};
-use crate::types::{Ballot, NodeId, ShardId, StorageId, Value};
+use crate::replication::quorum::handles::{Error, Handles, connected};
+use crate::types::{NodeId, ShardId, StorageId};
 
 /// Orders that wait.
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = 4;
@@ -38,33 +34,20 @@ pub(in crate::replication::quorum) const ORDERS_MAX: usize = 4;
 const LOOK: Duration = Duration::from_millis(250);
 /// How much longer each further voter leaves it to those before it.
 const PRECEDENCE: Duration = Duration::from_secs(2);
-/// How long one read or write of the register may take.
-const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a disk must be away, and its node there with another, before that takes its place.
 const LOST_FOR: Duration = Duration::from_secs(2);
 /// How long an observer may be away before it is struck off the list; it registers anew where it comes back.
 const ABSENT_FOR: Duration = Duration::from_secs(600);
-/// How long a peer may take to say how far it is.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one may take to say with which disk another is connected: whoever asked for a slot waits.
 const TWIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a write is tried that another one came before.
-const WRITES_MAX: usize = 8;
 
 /// What a node is asked for.
 #[derive(Debug)]
 pub(in crate::replication::quorum) enum Order {
     /// A change of voters; answered when it is begun, or with why it cannot be.
     Change(VoterChange, oneshot::Sender<Result<(), ChangeError>>),
-    /// To decide alone from now on.
+    /// To go on without what is lost for good.
     Recover(oneshot::Sender<Result<(), ChangeError>>),
-}
-
-/// What is written in the register.
-struct Written {
-    membership: Membership,
-    /// None where nothing is.
-    upd: Option<Ballot>,
 }
 
 /// Serves orders, and does what is due without one. Ends with the driver.
@@ -73,13 +56,21 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Ord
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut due = Due::default();
     let mut begun: Option<tokio::task::JoinHandle<()>> = None;
+    let mut recovering = JoinSet::<(oneshot::Sender<_>, _)>::new();
     loop {
         tokio::select! {
+            Some(ended) = recovering.join_next() => if let Ok((reply, recovered)) = ended {
+                // A caller that has gone needs no answer.
+                let _ = reply.send(recovered);
+            },
             order = orders.recv() => match order {
                 None => return,
+                Some(Order::Recover(reply) | Order::Change(_, reply)) if !recovering.is_empty() => {
+                    let _ = reply.send(Err(unavailable("this node is recovering; `status --json` has the step under `change`")));
+                }
                 Some(Order::Recover(reply)) => {
-                    // Whoever asked and has gone needs no answer.
-                    let _ = reply.send(recover(&handles).await);
+                    let handles = handles.clone();
+                    recovering.spawn(async move { (reply, recover(&handles).await) });
                 }
                 Some(Order::Change(_, reply)) if begun.as_ref().is_some_and(|task| !task.is_finished()) => {
                     let _ = reply.send(Err(unavailable("this node prepares another change; try again when it is done")));
@@ -97,7 +88,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Ord
                     Err(why) => drop(reply.send(Err(why))),
                 },
             },
-            _ = look.tick() => due.look(&handles).await,
+            _ = look.tick(), if recovering.is_empty() => due.look(&handles).await,
         }
     }
 }
@@ -162,6 +153,8 @@ impl Due {
         }
         let done = match &task {
             Task::Finish(_) => finish(handles, &membership).await,
+            // It could not end, and would stand in the way of every other. `status` says what is missing.
+            Task::Replace(change) if cannot_end(&membership, change, &connected) => Ok(()),
             Task::Replace(change) | Task::Strike(change) => {
                 write(handles, |now| now.begin(change).map_err(refused(change))).await.map(drop)
             }
@@ -171,6 +164,11 @@ impl Due {
             tracing::warn!(?task, %error, "changing the cluster's configuration; it is tried again");
         }
     }
+}
+
+fn cannot_end(membership: &Membership, change: &VoterChange, connected: &BTreeSet<usize>) -> bool {
+    let next = membership.begin(change).ok().flatten();
+    next.is_some_and(|next| next.cannot_decide(|slot| connected.contains(&slot)).is_some())
 }
 
 fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Task> {
@@ -271,8 +269,16 @@ pub(in crate::replication::quorum) async fn register(
 /// True where the change is to be made, false where all is as wished.
 async fn check(handles: &Handles, change: &VoterChange) -> Result<bool, ChangeError> {
     let Written { membership, .. } = read(handles).await?;
-    let Some(next) = membership.begin(change).map_err(refused(change))? else { return Ok(false) };
-    decides(handles, &next).await.map(|()| true)
+    if let Some(next) = membership.begin(change).map_err(refused(change))? {
+        return decides(handles, &next).await.map(|()| true);
+    }
+    // A voter that came back with another disk gets its vote without an order, if it can.
+    if let VoterChange::Add(node) = change
+        && let Ok(Some(next)) = membership.begin(&VoterChange::Replace { node: node.clone(), with: None })
+    {
+        decides(handles, &next).await?;
+    }
+    Ok(false)
 }
 
 /// Whether those who are to decide from then on are there: once the joint epoch has begun there is no way back.
@@ -281,21 +287,9 @@ async fn decides(handles: &Handles, next: &Membership) -> Result<(), ChangeError
     let Some(told) = next.cannot_decide(|slot| connected.contains(&slot)) else { return Ok(()) };
     Err(unavailable(format!(
         "old and new voters could not decide together now, and nothing could be written: in reach {told}; \
-         nothing was changed, try again when more of them are up"
+         nothing was changed, try again when more of them are up. If their disks are lost for good, see \
+         `outrigger cluster recover --help`"
     )))
-}
-
-/// Says how a change stands, where that is news.
-fn say(handles: &Handles, change: &str, step: String, failed: bool) {
-    let status = Some(ChangeStatus { change: change.to_owned(), step, failed });
-    handles.progress.send_if_modified(|known| {
-        let is_news = *known != status;
-        if is_news {
-            tracing::info!(?status, "changing voters");
-            known.clone_from(&status);
-        }
-        is_news
-    });
 }
 
 /// Lets the new voter get level, then begins.
@@ -355,9 +349,7 @@ async fn level(handles: &Handles, next: &Membership, node: &NodeId) -> Result<()
 
 /// Ends a joint epoch where its new voters know what the old ones chose.
 async fn finish(handles: &Handles, membership: &Membership) -> Result<(), ChangeError> {
-    let new = membership.new_voters().iter().filter_map(|slot| membership.member(*slot));
-    let asked = futures_util::future::join_all(new.map(|new| how_far(handles, new))).await;
-    let scanned: BTreeMap<usize, Scanned> = asked.into_iter().flatten().collect();
+    let scanned = scan::ask_all(handles, membership).await;
     let has_compared = |new, old| scan::has_compared(&scanned, membership.epoch(), new, old);
     let new = membership.new_voters();
     let step = format!(
@@ -366,8 +358,8 @@ async fn finish(handles: &Handles, membership: &Membership) -> Result<(), Change
         new.iter().filter(|new| membership.is_level(**new, has_compared)).count(),
         new.len()
     );
-    let change =
-        handles.progress.borrow().as_ref().map_or_else(|| "change of voters".to_owned(), |known| known.change.clone());
+    let known = handles.progress.borrow().as_ref().map(|known| known.change.clone());
+    let change = known.filter(|known| known != RECOVER).unwrap_or_else(|| "change of voters".to_owned());
     say(handles, &change, step, false);
     if !membership.is_scanned(has_compared) {
         return Ok(());
@@ -378,140 +370,6 @@ async fn finish(handles: &Handles, membership: &Membership) -> Result<(), Change
     Ok(())
 }
 
-/// With whom a new voter has compared its rows, as far as it says so.
-async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, Scanned)> {
-    let slot = new.replica();
-    if handles.greeter.slot() == Some(new.slot) {
-        return Some((slot, handles.scanned.lock().clone()));
-    }
-    let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).scanned()).await;
-    let error = match asked.unwrap_or(Err(Error::Unsettled)) {
-        Ok(scanned) => return Some((slot, scanned)),
-        Err(error) => error,
-    };
-    tracing::debug!(peer = %new.node, %error, "asking how far a new voter is");
-    None
-}
-
-/// Decides alone from now on, as the only voter.
-async fn recover(handles: &Handles) -> Result<(), ChangeError> {
-    let (membership, disk) = (handles.membership.borrow().clone(), handles.greeter.figures().storage_id);
-    let voters = handles.ask(|reply| Input::Voters { reply }).await.map_err(unavailable)?;
-    let Voters { me: voting, peers, .. } = voters.ok_or_else(|| unavailable(Error::Stopping))?;
-    // Those who are new do not vote, though they are there.
-    let is_new = handles.greeter.founding().is_some();
-    let has_lost = !handles.lost.borrow().is_empty();
-    let is_there = |slot| voting == Some(slot) || peers.iter().any(|(peer, _)| *peer == slot);
-    if has_lost && membership.voters().all(|voter| is_there(voter.replica())) {
-        // No voter is missing, so nobody will come who has more of what was in the files that failed here.
-        return take_as_is(handles, &peers).await;
-    }
-    if !is_new && membership.quorums().is_met(is_there) {
-        return Err(ChangeError::NotLost(
-            "a majority of the voters is in reach; to replace a disk, see `cluster replace`",
-        ));
-    }
-    if voting.is_none() && handles.greeter.slot().is_some() {
-        // It would be a cluster whose only voter may not vote.
-        return Err(ChangeError::NotLost(
-            "this node's disk must not vote any more; restart the node, which makes it another disk with the same rows, \
-             and ask it again",
-        ));
-    }
-    let alone = membership
-        .forced(&handles.greeter.node(), disk)
-        .ok_or(ChangeError::NotLost("this node has not heard of any configuration"))?;
-    tracing::warn!(epoch = alone.epoch(), was = ?membership.voter_names(), "this node decides alone from now on, as it was told to");
-    // As good as chosen: by the decision of whoever runs the cluster.
-    decree(handles, &alone, handles.clock.now().wall).await?;
-    if has_lost { take_as_is(handles, &[]).await } else { Ok(()) }
-}
-
-/// Has this node vote again on shards whose files failed here, with whatever the new ones and these peers have.
-async fn take_as_is(handles: &Handles, peers: &[(usize, NodeId)]) -> Result<(), ChangeError> {
-    let lost = handles.lost.borrow().clone();
-    for shard in lost.clone() {
-        let manager = handles.manager.clone();
-        blocking(move || manager.renew_if_damaged(&shard)).await.map_err(unavailable)?;
-    }
-    for (_, peer) in peers {
-        With::new(peer, handles).fetch_all(|shard| lost.contains(shard)).await.map_err(unavailable)?;
-    }
-    let taken = handles.ask(|done| Input::Lost(Lost::TakenAsIs { done })).await.map_err(unavailable)?;
-    taken.ok_or_else(|| unavailable(Error::Stopping))
-}
-
-/// Goes by this configuration, and tells it, with no vote: in a round of that time, or above what this node knows.
-async fn decree(handles: &Handles, membership: &Membership, wall: i64) -> Result<(), ChangeError> {
-    let slot = membership.slot_of(&handles.greeter.node(), handles.greeter.figures().storage_id);
-    let Some(slot) = slot else { return Err(ChangeError::NotLost("this node would have no slot")) };
-    let address = configuration_address();
-    let known = match handles.manager.find(&address.shard).await.map_err(unavailable)? {
-        Some(open) => open.stored(&address.key).map_err(unavailable)?.map_or(Ballot::ZERO, |row| row.ballot),
-        None => Ballot::ZERO,
-    };
-    let ballot = Ballot::at(wall, slot).max(known.next_of(slot));
-    let op = Op::Put(Value::from(membership.encode()));
-    let record = Record { ballot, upd: ballot, op, lineage: Lineage::default() };
-    install(handles, address, record).await
-}
-
-async fn install(handles: &Handles, address: Address, record: Record) -> Result<(), ChangeError> {
-    let installed =
-        handles.ask(|done| Input::Install { rows: vec![(address, record)], done }).await.map_err(unavailable)?;
-    installed.ok_or_else(|| unavailable("the configuration could not be written to this disk"))
-}
-
-/// What is in the register, or what it begins with.
-async fn read(handles: &Handles) -> Result<Written, ChangeError> {
-    let outcome = propose(handles, Update::read()).await?;
-    let first = handles.greeter.membership();
-    match outcome.before {
-        None => Ok(Written { membership: first, upd: None }),
-        Some(row) => {
-            let membership = Membership::decode(row.value.as_bytes()).map_err(unavailable)?;
-            Ok(Written { membership, upd: Some(row.upd) })
-        }
-    }
-}
-
-/// Writes what `change` makes of what is in the register, unless it makes nothing; and waits until this node goes by it.
-async fn write(
-    handles: &Handles,
-    change: impl Fn(&Membership) -> Result<Option<Membership>, ChangeError>,
-) -> Result<Membership, ChangeError> {
-    for _ in 0..WRITES_MAX {
-        let Written { membership, upd } = read(handles).await?;
-        let known = membership.with_disks(|node| handles.greeter.disk_of(node));
-        let next = match change(&known)? {
-            Some(next) if next != membership => next,
-            _ => return Ok(membership),
-        };
-        let condition = upd.map_or(Condition::Absent, Condition::UpdIs);
-        let put = update::Change::Put(Value::from(next.encode()));
-        let outcome = propose(handles, Update { condition, change: put }).await?;
-        if outcome.verdict == Verdict::Written {
-            return Ok(next);
-        }
-    }
-    Err(unavailable("others change the configuration at the same time; try again"))
-}
-
-fn unavailable(why: impl std::fmt::Display) -> ChangeError {
-    ChangeError::Unavailable(why.to_string())
-}
-
 fn refused(change: &VoterChange) -> impl Fn(Refused) -> ChangeError {
     move |why| ChangeError::Refused(Box::new(change.clone()), why)
-}
-
-async fn propose(handles: &Handles, update: Update) -> Result<update::Outcome, ChangeError> {
-    let Address { shard, key } = configuration_address();
-    let proposal = Proposal { shard, key, update, timeout: Some(REGISTER_TIMEOUT) };
-    let decision = handles.ask(|reply| Input::Propose { proposal, reply }).await.map_err(unavailable)?;
-    match decision.ok_or_else(|| unavailable(Error::Stopping))? {
-        Decision::Accept(outcome) => Ok(outcome),
-        Decision::Reject(why) => Err(unavailable(why)),
-        Decision::Timeout => Err(unavailable("no answer in time; it may have been written all the same")),
-    }
 }

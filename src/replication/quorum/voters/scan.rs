@@ -23,6 +23,8 @@ use crate::types::{Ballot, ShardId};
 
 /// How long after a failed comparison the next is tried.
 const RETRY: Duration = Duration::from_millis(500);
+/// How long a peer may take to say how far it is.
+pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compares in every joint epoch in which this node is among the new voters. Ends with the driver.
 pub(in crate::replication::quorum) async fn follow(handles: Handles) {
@@ -108,6 +110,27 @@ pub(in crate::replication::quorum) async fn settle_inherited(
 /// Promises nothing up to this ballot from now on, also after a restart.
 async fn promise_above(handles: &Handles, ballot: Ballot) -> Result<(), Error> {
     handles.ask(|done| Input::PromiseAbove { ballot, done }).await?.ok_or(Error::Ahead(ballot))
+}
+
+/// What the new voters say of how far they are.
+pub(super) async fn ask_all(handles: &Handles, membership: &Membership) -> BTreeMap<usize, Scanned> {
+    let new = membership.new_voters().iter().filter_map(|slot| membership.member(*slot));
+    futures_util::future::join_all(new.map(|new| how_far(handles, new))).await.into_iter().flatten().collect()
+}
+
+/// With whom a new voter has compared its rows, as far as it says so.
+async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, Scanned)> {
+    let slot = new.replica();
+    if handles.greeter.slot() == Some(new.slot) {
+        return Some((slot, handles.scanned.lock().clone()));
+    }
+    let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).scanned()).await;
+    let error = match asked.unwrap_or(Err(Error::Unsettled)) {
+        Ok(scanned) => return Some((slot, scanned)),
+        Err(error) => error,
+    };
+    tracing::debug!(peer = %new.node, %error, "asking how far a new voter is");
+    None
 }
 
 /// Whether a new voter has compared with an old one.

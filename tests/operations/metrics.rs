@@ -1,7 +1,5 @@
 //! The table of metrics in docs/operations.md is the one in the code.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
-
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;

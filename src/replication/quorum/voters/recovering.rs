@@ -1,0 +1,294 @@
+//! `cluster recover --force`: going on without what is lost for good (docs/protocol.md, *Recovery*). It may lose acknowledged
+//! writes, so nothing here runs without an operator's order.
+//!
+//! ```text
+//!   a majority of the voters ─────────► fetch what the other survivors have ─► this node decides alone
+//!   a majority of a shard's replicas ─► a change of voters that ends once all survivors have compared their rows
+//!   files, here ──────────────────────► fetch what the others have ─► vote on those shards again
+//! ```
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::scan::{self, ASK_TIMEOUT};
+use super::writing::{decree, say, unavailable, write};
+use crate::clock::Clock as _;
+use crate::cluster::change::{ChangeError, RECOVER};
+use crate::cluster::membership::{Member, Membership};
+use crate::cluster::recovery::listed;
+use crate::replication::quorum::Input;
+use crate::replication::quorum::catching_up::rows::With;
+use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
+use crate::replication::quorum::input::{Lost, Voters};
+use crate::store::{self, replicator::Rejection};
+use crate::types::ShardId;
+
+/// How often a step that is waited for is looked at.
+const LOOK: Duration = Duration::from_millis(100);
+/// How many looks the driver gets to notice a failed file, and readers to let go of it.
+const LOOKS_MAX: usize = 100;
+
+const IN_REACH: &str = "a majority of the voters is in reach; to replace a disk, see `cluster replace`. A node that was just \
+    killed counts as in reach for some seconds, until `status` shows otherwise";
+const MAY_HAVE_MORE: &str = "a majority of the voters is in reach, and one that is away may have what the files held that failed \
+    here; start it, with an empty disk if its own is lost, and try again";
+const SEEN_BY_OTHERS: &str = "a voter that this node does not reach is connected to another one; if it was just killed or started, \
+    try again in some seconds";
+const BARRED: &str = "this node's disk must not vote any more; restart the node, which makes it another disk with the same rows, \
+    and ask it again";
+
+/// The request of a call: in this joint epoch these old voters will not answer. Earlier versions refuse it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(in crate::replication::quorum) struct GivenUp {
+    epoch: u64,
+    given_up: BTreeSet<usize>,
+}
+
+impl GivenUp {
+    pub(in crate::replication::quorum) async fn note(self, handles: &Handles) -> Result<(), Error> {
+        let input = Input::Lost(Lost::Voters { epoch: self.epoch, slots: self.given_up });
+        handles.inputs.send(input).await.map_err(|_| Error::Stopping)
+    }
+}
+
+/// Takes the way out that gives up least, and says what that was.
+pub(super) async fn recover(handles: &Handles) -> Result<(), ChangeError> {
+    let mut recovery = Recovery { handles, losses: Vec::new() };
+    let recovered = recovery.run().await;
+    let has_begun = handles.progress.borrow().as_ref().is_some_and(|known| known.change == RECOVER);
+    let losses = recovery.losses.join(". ");
+    match &recovered {
+        Ok(()) => say(handles, RECOVER, format!("done. {losses}"), false),
+        Err(ChangeError::Unavailable(_)) if has_begun => say(handles, RECOVER, format!("broke off. {losses}"), false),
+        Err(_) if has_begun => drop(handles.progress.send_replace(None)),
+        Err(_) => {}
+    }
+    recovered
+}
+
+/// The three lines of the picture above.
+enum WayOut {
+    Alone,
+    Survivors,
+    Files,
+}
+
+struct Recovery<'a> {
+    handles: &'a Handles,
+    /// What was given up so far, in sentences.
+    losses: Vec<String>,
+}
+
+impl Recovery<'_> {
+    async fn run(&mut self) -> Result<(), ChangeError> {
+        self.way_out(&self.voters().await?).await?;
+        self.find_damage().await?;
+        // Reading all files may have taken minutes.
+        let voters = self.voters().await?;
+        match self.way_out(&voters).await? {
+            WayOut::Alone => self.decide_alone(&voters).await,
+            WayOut::Survivors => self.do_without(&voters).await,
+            WayOut::Files if self.handles.lost.borrow().is_empty() => Err(ChangeError::NotLost(IN_REACH)),
+            WayOut::Files => self.take_as_is(&voters).await,
+        }
+    }
+
+    async fn way_out(&self, voters: &Voters) -> Result<WayOut, ChangeError> {
+        let (greeter, membership, away) = (&self.handles.greeter, &voters.membership, voters.away());
+        if voters.me.is_none() && greeter.slot().is_some() {
+            return Err(ChangeError::NotLost(BARRED));
+        }
+        let is_there = |slot| !away.contains(&slot);
+        // New disks do not vote, though they are there.
+        if greeter.founding().is_some() || !membership.quorums().is_met(is_there) {
+            return Ok(WayOut::Alone);
+        }
+        if !membership.is_enough(is_there) {
+            return self.refuse_if_seen(voters).await.map(|()| WayOut::Survivors);
+        }
+        let has_other_disk =
+            |voter: &Member| greeter.connected(&voter.node).is_some_and(|disk| !voter.is(&voter.node, disk));
+        let may_come = membership.voters().any(|voter| !is_there(voter.replica()) && !has_other_disk(voter));
+        let has_lost = !self.handles.lost.borrow().is_empty();
+        // Damage that is not known yet would heal without any loss (rule 13).
+        let would_heal = away.len() < membership.placement().spare();
+        match (has_lost, may_come) {
+            (true, true) => Err(ChangeError::NotLost(MAY_HAVE_MORE)),
+            (false, _) if may_come || would_heal => Err(ChangeError::NotLost(IN_REACH)),
+            _ => Ok(WayOut::Files),
+        }
+    }
+
+    async fn voters(&self) -> Result<Voters, ChangeError> {
+        let voters = self.handles.ask(|reply| Input::Voters { reply }).await.map_err(unavailable)?;
+        voters.ok_or_else(|| unavailable(Error::Stopping))
+    }
+
+    fn step(&self, step: String) {
+        say(self.handles, RECOVER, step, false);
+    }
+
+    fn give_up(&mut self, loss: String) {
+        tracing::warn!(loss, "recovering, as this node was told to");
+        self.losses.push(loss);
+    }
+
+    /// Has damaged files count as lost: no new voter could copy them.
+    async fn find_damage(&self) -> Result<(), ChangeError> {
+        self.step("checking this node's files".to_owned());
+        let manager = self.handles.manager.clone();
+        blocking(move || manager.give_up_damaged()).await.map_err(unavailable)?;
+        for _ in 0..LOOKS_MAX {
+            if self.handles.manager.failures().iter().all(|(shard, _)| self.handles.lost.borrow().contains(shard)) {
+                return Ok(());
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+        Err(ChangeError::NotLost(BARRED))
+    }
+
+    /// Makes this node the only voter.
+    async fn decide_alone(&mut self, voters: &Voters) -> Result<(), ChangeError> {
+        let handles = self.handles;
+        let alone = voters.membership.forced(&handles.greeter.node(), handles.greeter.figures().storage_id);
+        let alone = alone.ok_or(ChangeError::NotLost("this node has not heard of any configuration"))?;
+        self.renew_lost().await?;
+        handles.copies.expect(alone.clone());
+        handles.copies.none_given_up().await;
+        for (_, peer) in &voters.peers {
+            self.step(format!("fetching what {peer} has"));
+            if let Err(error) = With::new(peer, handles).fetch_all(|shard| !shard.is_system()).await {
+                self.give_up(format!("Not all that {peer} has could be fetched ({error}): restore its backup"));
+            }
+        }
+        // As good as chosen: by the operator's decision.
+        decree(handles, &alone, handles.clock.now().wall).await?;
+        let away = listed(voters.membership.names_of(&voters.away()));
+        self.give_up(format!(
+            "This node decides alone. Writes that were only on the disks of {away} are lost, and so may be parts of transactions"
+        ));
+        self.take_as_is(&self.voters().await?).await
+    }
+
+    /// Takes the votes of the voters that are away, though some shards have no majority without them.
+    async fn do_without(&mut self, voters: &Voters) -> Result<(), ChangeError> {
+        let (handles, lost) = (self.handles, voters.away());
+        let connected = connected(handles).await;
+        let joint = write(handles, |now| Ok(now.without(&lost, |slot| connected.contains(&slot)))).await?;
+        let shards = self.without_majority(voters).await;
+        self.give_up(format!(
+            "The disks of {} are given up. Shards that had no majority without them may lack writes, or parts of transactions: \
+             {}. A shard that was on no other disk is gone",
+            listed(voters.membership.names_of(&lost)),
+            listed(shards),
+        ));
+        if joint.is_joint() {
+            self.wait_compared(&joint, &lost).await?;
+            write(handles, |now| Ok(now.finish_without(&lost).filter(|_| now.epoch() == joint.epoch()))).await?;
+        }
+        Ok(())
+    }
+
+    /// A node that has just started, or is cut off from some, must not give up disks that run.
+    async fn refuse_if_seen(&self, voters: &Voters) -> Result<(), ChangeError> {
+        for lost in voters.away().iter().filter_map(|slot| voters.membership.member(*slot)) {
+            for (_, peer) in &voters.peers {
+                let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(peer, self.handles).disk_of(&lost.node)).await;
+                let Ok(Ok(disk)) = asked else {
+                    return Err(unavailable(format!("{peer} does not answer; no vote was taken away, try again")));
+                };
+                if disk.is_some_and(|disk| lost.is(&lost.node, disk)) {
+                    return Err(ChangeError::NotLost(SEEN_BY_OTHERS));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The shards that have lost a majority of their replicas, as far as the survivors tell of them. The log names each.
+    async fn without_majority(&self, voters: &Voters) -> BTreeSet<ShardId> {
+        let (manager, lost) = (self.handles.manager.clone(), voters.away());
+        let mut shards = BTreeSet::from_iter(blocking(move || manager.all_shards()).await.unwrap_or_default());
+        for (_, peer) in &voters.peers {
+            shards.extend(With::new(peer, self.handles).shards().await.unwrap_or_default().into_keys());
+        }
+        shards.retain(|shard| voters.membership.has_lost_majority(shard, &lost));
+        for shard in &shards {
+            tracing::warn!(%shard, "a majority of this shard's replicas is given up: it may lack acknowledged writes");
+        }
+        shards
+    }
+
+    /// Waits, while all survivors stay in reach, until every new voter has compared its rows with each of them.
+    async fn wait_compared(&mut self, joint: &Membership, lost: &BTreeSet<usize>) -> Result<(), ChangeError> {
+        let (handles, epoch) = (self.handles, joint.epoch());
+        let given_up = GivenUp { epoch, given_up: lost.clone() };
+        loop {
+            let now = self.voters().await?;
+            if now.membership.epoch() > epoch && !now.membership.is_joint() {
+                // Another node has ended it.
+                return Ok(());
+            }
+            if now.membership.epoch() > epoch || !now.away().is_subset(lost) {
+                return Err(unavailable("another voter went away meanwhile; start it, and recover again"));
+            }
+            self.take_as_is(&now).await?;
+            // In each round: a peer may not have installed the epoch yet, or may have restarted.
+            given_up.clone().note(handles).await.map_err(unavailable)?;
+            let tell = async |peer| tokio::time::timeout(ASK_TIMEOUT, With::new(peer, handles).tell(&given_up)).await;
+            join_all(now.peers.iter().map(|(_, peer)| tell(peer))).await;
+            let scanned = scan::ask_all(handles, joint).await;
+            let left = joint.not_compared(lost, |new, old| scan::has_compared(&scanned, epoch, new, old));
+            if left.is_empty() {
+                return Ok(());
+            }
+            self.step(format!(
+                "epoch {epoch}: copying the rows of {}; if files have failed there, recover there too",
+                listed(joint.names_of(&left))
+            ));
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    /// Has this node vote again on shards whose files failed here, with whatever the new ones and the peers have.
+    async fn take_as_is(&mut self, voters: &Voters) -> Result<(), ChangeError> {
+        let lost = self.renew_lost().await?;
+        if lost.is_empty() {
+            return Ok(());
+        }
+        for (_, peer) in &voters.peers {
+            With::new(peer, self.handles).fetch_all(|shard| lost.contains(shard)).await.map_err(unavailable)?;
+        }
+        let taken = self.handles.ask(|done| Input::Lost(Lost::TakenAsIs { done })).await.map_err(unavailable)?;
+        taken.ok_or_else(|| unavailable(Error::Stopping))?;
+        self.give_up(format!(
+            "The files of {} failed here. Rows that were only in them are missing: restore a backup with --if-absent, or see \
+             <namespace>.db.lost",
+            listed(lost)
+        ));
+        Ok(())
+    }
+
+    /// Sets the files aside that have failed, and returns their shards.
+    async fn renew_lost(&self) -> Result<BTreeSet<ShardId>, ChangeError> {
+        let lost = self.handles.lost.borrow().clone();
+        // Before the journal may forget what was in them.
+        self.handles.ask(|done| Input::Lost(Lost::Noted { done })).await.map_err(unavailable)?;
+        for shard in &lost {
+            for looks_left in (0..LOOKS_MAX).rev() {
+                let (manager, shard) = (self.handles.manager.clone(), shard.clone());
+                match blocking(move || manager.renew_if_damaged(&shard)).await {
+                    Ok(_) => break,
+                    Err(Error::Store(store::Error::Rejected(Rejection::Busy(_)))) if looks_left > 0 => {
+                        tokio::time::sleep(LOOK).await;
+                    }
+                    Err(error) => return Err(unavailable(error)),
+                }
+            }
+        }
+        Ok(lost)
+    }
+}

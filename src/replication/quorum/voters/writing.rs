@@ -1,0 +1,110 @@
+//! Reading and writing the register that holds the configuration.
+
+use std::time::Duration;
+
+use super::installed::configuration_address;
+use crate::cluster::change::ChangeError;
+use crate::cluster::membership::Membership;
+use crate::cluster::status::ChangeStatus;
+use crate::replication::quorum::Input;
+use crate::replication::quorum::handles::{Error, Handles};
+use crate::replication::register::{Address, Lineage, Record};
+use crate::store::replicator::{Decision, Op, Proposal};
+use crate::store::update::{self, Condition, Update, Verdict};
+use crate::types::{Ballot, Value};
+
+/// How long one read or write of the register may take.
+pub(super) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a write is tried that another one came before.
+const WRITES_MAX: usize = 8;
+
+/// What is written in the register.
+pub(super) struct Written {
+    pub(super) membership: Membership,
+    /// None where nothing is.
+    upd: Option<Ballot>,
+}
+
+/// Goes by this configuration, and tells it, with no vote: in a round of that time, or above what this node knows.
+pub(super) async fn decree(handles: &Handles, membership: &Membership, wall: i64) -> Result<(), ChangeError> {
+    let slot = membership.slot_of(&handles.greeter.node(), handles.greeter.figures().storage_id);
+    let Some(slot) = slot else { return Err(ChangeError::NotLost("this node would have no slot")) };
+    let address = configuration_address();
+    let known = match handles.manager.find(&address.shard).await.map_err(unavailable)? {
+        Some(open) => open.stored(&address.key).map_err(unavailable)?.map_or(Ballot::ZERO, |row| row.ballot),
+        None => Ballot::ZERO,
+    };
+    let ballot = Ballot::at(wall, slot).max(known.next_of(slot));
+    let op = Op::Put(Value::from(membership.encode()));
+    let record = Record { ballot, upd: ballot, op, lineage: Lineage::default() };
+    install(handles, address, record).await
+}
+
+async fn install(handles: &Handles, address: Address, record: Record) -> Result<(), ChangeError> {
+    let installed =
+        handles.ask(|done| Input::Install { rows: vec![(address, record)], done }).await.map_err(unavailable)?;
+    installed.ok_or_else(|| unavailable("the configuration could not be written to this disk"))
+}
+
+/// What is in the register, or what it begins with.
+pub(super) async fn read(handles: &Handles) -> Result<Written, ChangeError> {
+    let outcome = propose(handles, Update::read()).await?;
+    let first = handles.greeter.membership();
+    match outcome.before {
+        None => Ok(Written { membership: first, upd: None }),
+        Some(row) => {
+            let membership = Membership::decode(row.value.as_bytes()).map_err(unavailable)?;
+            Ok(Written { membership, upd: Some(row.upd) })
+        }
+    }
+}
+
+/// Writes what `change` makes of what is in the register, unless it makes nothing; and waits until this node goes by it.
+pub(super) async fn write(
+    handles: &Handles,
+    change: impl Fn(&Membership) -> Result<Option<Membership>, ChangeError>,
+) -> Result<Membership, ChangeError> {
+    for _ in 0..WRITES_MAX {
+        let Written { membership, upd } = read(handles).await?;
+        let known = membership.with_disks(|node| handles.greeter.disk_of(node));
+        let next = match change(&known)? {
+            Some(next) if next != membership => next,
+            _ => return Ok(membership),
+        };
+        let condition = upd.map_or(Condition::Absent, Condition::UpdIs);
+        let put = update::Change::Put(Value::from(next.encode()));
+        let outcome = propose(handles, Update { condition, change: put }).await?;
+        if outcome.verdict == Verdict::Written {
+            return Ok(next);
+        }
+    }
+    Err(unavailable("others change the configuration at the same time; try again"))
+}
+
+pub(super) fn unavailable(why: impl std::fmt::Display) -> ChangeError {
+    ChangeError::Unavailable(why.to_string())
+}
+
+async fn propose(handles: &Handles, update: Update) -> Result<update::Outcome, ChangeError> {
+    let Address { shard, key } = configuration_address();
+    let proposal = Proposal { shard, key, update, timeout: Some(REGISTER_TIMEOUT) };
+    let decision = handles.ask(|reply| Input::Propose { proposal, reply }).await.map_err(unavailable)?;
+    match decision.ok_or_else(|| unavailable(Error::Stopping))? {
+        Decision::Accept(outcome) => Ok(outcome),
+        Decision::Reject(why) => Err(unavailable(why)),
+        Decision::Timeout => Err(unavailable("no answer in time; it may have been written all the same")),
+    }
+}
+
+/// Says how a change stands, where that is news.
+pub(super) fn say(handles: &Handles, change: &str, step: String, failed: bool) {
+    let status = Some(ChangeStatus { change: change.to_owned(), step, failed });
+    handles.progress.send_if_modified(|known| {
+        let is_news = *known != status;
+        if is_news {
+            tracing::info!(?status, "changing voters");
+            known.clone_from(&status);
+        }
+        is_news
+    });
+}
