@@ -137,7 +137,7 @@ impl Backup {
         let copy =
             async |shard: ShardId| (shard.clone(), fetch(&client, directory, shard, is_local, &done, &turns).await);
         let at_once = usize::from(self.jobs) + FINISHING_MAX;
-        let mut entries = futures_util::stream::iter(shards).map(|shard| copy(shard)).buffer_unordered(at_once);
+        let mut entries = futures_util::stream::iter(shards).map(copy).buffer_unordered(at_once);
         let all = async {
             while let Some((shard, entry)) = entries.next().await {
                 match entry {

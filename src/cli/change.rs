@@ -69,14 +69,17 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
 }
 
 async fn attempt(client: &Client, change: &VoterChange, wait: &Wait) -> Result<ClusterStatus, Failure> {
-    let before = client.cluster().await?.epoch;
+    let before = client.cluster().await?;
     let begun = match change {
         VoterChange::Add(node) => client.add_voter(node).await,
         VoterChange::Remove(node) => client.remove_voter(node).await,
         VoterChange::Replace { node, with } => client.replace_voter(node, with.as_ref()).await,
         VoterChange::Factor(factor) => client.set_replication_factor(*factor).await,
         VoterChange::Move { shard, to } => client.move_shard(shard, to).await,
-    }?;
+    };
+    let why =
+        if before.joint { format!("; the change that is under way: {}", obstacles(&before)) } else { String::new() };
+    let (begun, before) = (begun.map_err(|error| Failure::from(error).with(&why))?, before.epoch);
     if wait.no_wait { Ok(begun) } else { wait_done(client, begun, |now| is_in_force(change, now, before)).await }
 }
 
@@ -111,7 +114,7 @@ fn is_live(now: &ClusterStatus, node: &NodeId) -> bool {
 pub(super) async fn recover(client: &Client, onlooker: &Client) -> Result<ClusterStatus, Failure> {
     let mut shown = onlooker.cluster().await?.change;
     let mut show = |now: &ClusterStatus| {
-        if let Some(change) = now.change.as_ref().filter(|_| now.change != shown) {
+        if let Some(change) = now.change.as_ref().filter(|change| change.change == "recover" && now.change != shown) {
             tell(&format!("{}: {}", change.change, change.step));
             shown.clone_from(&now.change);
         }

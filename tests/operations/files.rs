@@ -1,9 +1,10 @@
 //! Procedures for files that were changed, damaged or lost.
 
 use std::fs;
+use std::process::Stdio;
 
 use crate::common::{Node, until};
-use crate::operator::{done, err, fails_with, outrigger, sees};
+use crate::operator::{command, done, err, fails_with, outrigger, sees};
 use crate::page::Procedure;
 use crate::site::*;
 
@@ -55,7 +56,7 @@ async fn a_damaged_file_heals_once_the_others_are_back() {
     has_all(&cluster.nodes[0], "payments", ROWS).await;
 }
 
-/// One replica has lost its file and another its disk: the file waited for the disk's vote, and that for the file.
+/// One replica has lost its file and another its disk: the file waited for a change of voters, and that for the file, without a word.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_file_beside_a_lost_disk_is_recovered() {
     let mut cluster = start(3, 3).await;
@@ -66,13 +67,22 @@ async fn a_lost_file_beside_a_lost_disk_is_recovered() {
     cluster.nodes[0].terminate();
     cluster.nodes[0].start();
     until("it is set aside", async || cluster.nodes[0].data().join("acme/payments.db.lost").exists()).await;
+    sees_voters(&cluster.nodes[0], 2).await;
+    let mut remove = command(&cluster.nodes[0], &["cluster", "remove", "n2", "--within", "1m"]);
+    let told = cluster.dir.path().join("told");
+    let mut remove = remove.stdout(Stdio::null()).stderr(fs::File::create(&told).unwrap()).spawn().unwrap();
+    let is_why = |line: &str| line.starts_with("waiting: ") && line.contains("cluster recover");
+    until("it says why it waits", async || fs::read_to_string(&told).unwrap().lines().any(is_why)).await;
+    fails_with(&outrigger(&cluster.nodes[0], &["cluster", "add", "n2"]), 1, "files of 1 shards failed");
+    fails_with(&outrigger(&cluster.nodes[0], &["cluster", "recover", "--force"]), 1, "start it, with an empty disk");
     cluster.nodes[2].start();
-    sees(&cluster.nodes[0], "a change that waits", |now| now.joint).await;
+    sees(&cluster.nodes[0], "the new disk", |now| now.nodes.iter().filter(|node| node.live).count() == 3).await;
 
     let mut page = Procedure::of("Shards whose files are lost");
     fails_with(&page.next("backup").run(&cluster), 3, "shard acme/payments");
     fails_with(&page.next("recover").run(&cluster), 0, "The files of acme/payments failed here");
     whole(&mut cluster).await;
+    assert!(remove.wait().unwrap().success());
     assert_eq!(kept(&cluster.nodes[2], "payments", ROWS).await, ROWS);
     says(&page.next("restore").done(&cluster), " 0 written");
 }

@@ -32,6 +32,8 @@ use crate::types::{NodeId, ShardId, StorageId};
 pub(in crate::replication::quorum) const ORDERS_MAX: usize = 4;
 /// How often a node looks whether there is something to do.
 const LOOK: Duration = Duration::from_millis(250);
+/// How long what a recovery gave up stays in the status at least, where its caller reads it. The log keeps it.
+const RECOVERY_SHOWN: Duration = Duration::from_secs(2);
 /// How much longer each further voter leaves it to those before it.
 const PRECEDENCE: Duration = Duration::from_secs(2);
 /// How long a disk must be away, and its node there with another, before that takes its place.
@@ -60,6 +62,9 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Ord
     loop {
         tokio::select! {
             Some(ended) = recovering.join_next() => if let Ok((reply, recovered)) = ended {
+                if Result::is_ok(&recovered) {
+                    look.reset_after(RECOVERY_SHOWN);
+                }
                 // A caller that has gone needs no answer.
                 let _ = reply.send(recovered);
             },

@@ -166,9 +166,11 @@ impl Recovery<'_> {
         }
         // As good as chosen: by the operator's decision.
         decree(handles, &alone, handles.clock.now().wall).await?;
-        let away = listed(voters.membership.names_of(&voters.away()));
+        let mut away = voters.membership.names_of(&voters.away());
+        away.retain(|node| *node != handles.greeter.node());
+        let away = listed(away);
         self.give_up(format!(
-            "This node decides alone. Writes that were only on the disks of {away} are lost, and so may be parts of transactions"
+            "This node decides alone. Writes that were only on other disks (away: {away}) are lost, and so may be parts of transactions"
         ));
         self.take_as_is(&self.voters().await?).await
     }
