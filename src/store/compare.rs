@@ -71,7 +71,7 @@ impl Core {
         open: impl FnOnce() -> Result<std::sync::Arc<Shard>, Error>,
     ) -> bool {
         let is_in_memory = self.known(shard).is_some_and(|state| state.has_pending());
-        match self.shared.summaries.get(shard).filter(|_| !is_in_memory) {
+        match self.shared.summaries.get(shard).filter(|_| !is_in_memory && !self.shared.may_hold_expired(shard)) {
             Some(summary) => summary.sum.live != 0,
             None if self.known(shard).is_some_and(|state| state.torn.is_set()) => self.exists(shard),
             None => {

@@ -16,11 +16,14 @@ use std::collections::HashSet;
 use super::error::Error;
 use super::overlay::Eyes;
 use super::queries::{self, Range};
+use super::replicator::Op;
 use super::shard::Shard;
 use crate::types::Key;
 
 /// How many keys one is picked from.
 const SAMPLE_KEYS: usize = 16;
+/// How many are looked at in one step where those had no value.
+const SEARCH_KEYS: usize = 1_024;
 
 /// Some keys of a shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,9 +35,10 @@ pub struct Walked {
 }
 
 impl Shard {
-    /// About `limit` keys from `cursor` on, which is zero at the beginning. Blocking.
+    /// About `limit` keys from `cursor` on, which is zero at the beginning; fewer or none where values have expired. Blocking.
     pub fn walk_keys(&self, cursor: u64, limit: usize) -> Result<Walked, Error> {
-        self.inner.check()?;
+        let time = self.inner.check()?.time();
+        let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(time));
         let limit = limit.max(1);
         self.inner.check_settled(&Range::new("", None), None)?;
         if !self.inner.query("looking at", queries::has_rowids)? {
@@ -46,16 +50,18 @@ impl Shard {
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
             let waiting = overlay.excerpt(Eyes::Client, "", None, usize::MAX, || ()).frames;
-            keys.extend(waiting.into_iter().filter(|(_, pending)| pending.op.value().is_some()).map(|(key, _)| key));
+            keys.extend(waiting.into_iter().filter(|(_, pending)| is_live(&pending.op)).map(|(key, _)| key));
         }
         let from = if cursor == 0 { i64::MAX } else { number(cursor) };
+        let moment = overlay.moment();
         let (found, next) = self.inner.query("scanning", |conn| queries::keys_lying(conn, from, limit))?;
-        for key in found {
-            let deletion = overlay.get(Eyes::Client, &key).filter(|pending| pending.op.value().is_none());
-            // One that waits may be older than what the file has by now.
-            let is_there = match deletion {
-                Some(_) => self.inner.row(Eyes::Client, &key)?.is_some_and(|row| row.op.value().is_some()),
-                None => true,
+        for (key, expires) in found {
+            let is_live_in_file = expires.is_none_or(|expires| !expires.is_past(time));
+            let is_there = match overlay.get(Eyes::Client, &key) {
+                Some(pending) if is_live_in_file && is_live(&pending.op) => true,
+                None if is_live_in_file || overlay.moment() == moment => is_live_in_file,
+                // A frame that waits may be older than the file's row. One that gave the value more time may just have left.
+                _ => self.inner.row(Eyes::Client, &key)?.is_some_and(|row| is_live(&row.op)),
             };
             if is_there {
                 keys.insert(key);
@@ -85,7 +91,7 @@ impl Shard {
             if walked.cursor == 0 && std::mem::replace(&mut is_again, true) {
                 return Ok(None);
             }
-            walked = self.walk_keys(walked.cursor, SAMPLE_KEYS)?;
+            walked = self.walk_keys(walked.cursor, SEARCH_KEYS)?;
         }
     }
 

@@ -11,15 +11,13 @@ use std::sync::atomic::Ordering;
 
 use super::error::Error;
 use super::manager::Manager;
+use super::overlay::Eyes;
 use super::queries;
 pub use super::queries::Expired;
-use super::replicator::Rejection;
 use super::shard::Shard;
+use super::shared::LOOK_AGAIN_NANOS;
 use crate::clock::{Lead, SteadyClock};
 use crate::types::{Ballot, Expiry, ShardId};
-
-/// How long a shard is left alone once all its expired values were named.
-const LOOK_AGAIN_NANOS: i64 = 5_000_000_000;
 
 impl Manager {
     /// The time by which values expire on this node, in Unix nanoseconds. In a cluster it runs on steadily when clocks are set,
@@ -68,28 +66,54 @@ impl Shard {
     pub fn expired(&self, limit: usize) -> Result<Vec<Expired>, Error> {
         let shared = self.inner.check()?;
         let time = shared.time();
-        // What is committed from here on is noted anew; what was before is in the file once it is flushed.
-        let earliest = shared.expiries.forget(self.id());
-        let read = || {
-            match self.inner.flush() {
-                // What has expired in the file makes room for what waits.
-                Err(Error::Rejected(Rejection::DiskFull(_))) => shared.expiries.note(self.id(), Expiry(time)),
-                flushed => flushed?,
-            }
-            self.inner.query("looking for expired values in", |conn| {
-                Ok((queries::expired(conn, time, limit)?, queries::first_expiry(conn)?))
-            })
-        };
-        let (expired, first) = match read() {
-            Ok((expired, first)) => (Ok(expired), first),
-            Err(error) => (Err(error), earliest),
-        };
-        // Another node may delete them, or none can just now. Where there are more, they are next.
-        let is_all = expired.as_ref().map_or(true, |expired| expired.len() < limit);
-        let again = if is_all { Expiry(time.saturating_add(LOOK_AGAIN_NANOS)) } else { Expiry(time) };
-        if let Some(first) = first {
-            shared.expiries.note(self.id(), first.max(again));
+        // What is committed from here on is noted anew.
+        shared.expiries.forget(self.id());
+        let found = self.expired_at(time, limit);
+        let next = found.as_ref().map_or(Some(again(time)), |(_, next)| *next);
+        if let Some(next) = next {
+            shared.expiries.note(self.id(), next);
         }
-        expired
+        found.map(|(expired, _)| expired)
     }
+
+    /// The same, and when to look next. It does not wait for the appliers, which may be busy with other shards.
+    fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
+        // In this order: what leaves memory meanwhile is in the file by then.
+        let waiting = self.inner.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ()).frames;
+        let mut has_filed = false;
+        let is_unchanged = |key: &str| {
+            has_filed = true;
+            waiting.binary_search_by(|(changed, _)| changed.as_str().cmp(key)).is_err()
+        };
+        let (mut expired, mut next) = self.inner.query("looking for expired values in", |conn| {
+            Ok((
+                queries::expired(conn, time, limit, is_unchanged)?,
+                queries::first_expiry_from(conn, time.saturating_add(1))?,
+            ))
+        })?;
+        let mut look_at = |then: Expiry| next = Some(next.map_or(then, |next| next.min(then)));
+        for (key, pending) in waiting {
+            let Some(value) = pending.op.value() else { continue };
+            match value.expires() {
+                Some(expires) if expires.is_past(time) => {
+                    expired.push(Expired { bytes: key.as_str().len() + value.as_bytes().len(), key, expires });
+                }
+                Some(expires) => look_at(expires),
+                None => {}
+            }
+        }
+        if expired.len() >= limit {
+            look_at(Expiry(time));
+        } else if has_filed || !expired.is_empty() {
+            // Another node may delete them, or none can just now.
+            look_at(again(time));
+        }
+        expired.sort_by_key(|value| value.expires);
+        expired.truncate(limit);
+        Ok((expired, next))
+    }
+}
+
+fn again(time: i64) -> Expiry {
+    Expiry(time.saturating_add(LOOK_AGAIN_NANOS))
 }

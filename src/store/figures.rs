@@ -1,4 +1,4 @@
-//! The figures of a shard, for lists of shards. A closed file does not change, so it is counted once.
+//! The figures of a shard, for lists of shards. A closed file does not change, so it is counted once, unless its values expire.
 
 use super::error::Error;
 use super::files;
@@ -24,7 +24,9 @@ impl Manager {
         let summaries = &self.shared.summaries;
         let is_all_filed = || self.core.known(id).is_none_or(|state| !state.has_pending() && state.poisoned().is_ok());
         let (was_open, was_all_filed) = (self.core.is_open(id), is_all_filed());
-        if let Some(kept) = summaries.figures(id).filter(|_| !was_open && was_all_filed) {
+        if let Some(kept) =
+            summaries.figures(id).filter(|_| !was_open && was_all_filed && !self.shared.may_hold_expired(id))
+        {
             // The log of a closed file may have been brought in since.
             let bytes = files::bytes_on_disk(&*self.shared.config.disk, &self.shard_path(id));
             return Ok(Some(Figures { stats: ShardStats { bytes, ..kept.stats }, ..kept }));

@@ -327,6 +327,10 @@ impl Overlay {
         self.look(eyes, key).0
     }
 
+    pub(super) fn moment(&self) -> Moment {
+        self.slots.lock().moment
+    }
+
     /// The key's frame, and the moment of this look.
     pub(super) fn look(&self, eyes: Eyes, key: &Key) -> (Option<Arc<Pending>>, Moment) {
         let slots = self.slots.lock();

@@ -30,6 +30,16 @@ const POINT: &str = "\
     SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL \
         FROM tombstone WHERE key = ?1 \
     LIMIT 1";
+/// The same with the value's length, which is in the row's header. Neither a large value is read, nor `upd`, which lies behind it.
+const WEIGH: &str = "\
+    SELECT 1, iif(octet_length(value) > ?2, NULL, value), iif(octet_length(value) > ?2, NULL, upd), \
+        (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
+        iif(octet_length(value) > ?2, NULL, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd)), \
+        octet_length(value) FROM kv WHERE key = ?1 \
+    UNION ALL \
+    SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, 0 \
+        FROM tombstone WHERE key = ?1 \
+    LIMIT 1";
 const POINT_AT: &str = "\
     SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
         (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd) \
@@ -116,11 +126,16 @@ pub(super) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
     conn.query_row(count, [], |row| Ok(row.get::<_, i64>(0)? == 2))
 }
 
+/// Keys, and when their values expire.
+type Lives = Vec<(Key, Option<Expiry>)>;
+
 /// Up to `limit` keys as they lie in the file, from the row numbered `from` downwards, and where to go on; none where the file
 /// ends with them.
-pub(super) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite::Result<(Vec<Key>, Option<i64>)> {
-    let mut statement =
-        conn.prepare_cached("SELECT rowid, key FROM kv WHERE rowid <= ?1 ORDER BY rowid DESC LIMIT ?2")?;
+pub(super) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite::Result<(Lives, Option<i64>)> {
+    let mut statement = conn.prepare_cached(
+        "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
+         FROM kv WHERE rowid <= ?1 ORDER BY rowid DESC LIMIT ?2",
+    )?;
     let mut rows = statement.query((from, i64::try_from(limit).unwrap_or(i64::MAX)))?;
     let (mut keys, mut seen, mut last) = (Vec::new(), 0, i64::MIN);
     while let Some(row) = rows.next()? {
@@ -129,7 +144,7 @@ pub(super) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite
         if let Ok(key) = row.get_ref(1)?.as_str()
             && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
         {
-            keys.push(key);
+            keys.push((key, expires(row.get_ref(2)?)));
         }
     }
     Ok((keys, last.checked_sub(1).filter(|_| seen == limit)))
@@ -201,6 +216,23 @@ pub(super) fn point(conn: &Connection, key: &Key) -> rusqlite::Result<Option<Sto
     conn.prepare_cached(POINT)?.query_row([key.as_str()], stored_row).optional()
 }
 
+/// What [`weigh`] found.
+pub(super) enum Weighed {
+    Small(Option<StoredRow>),
+    /// A value of so many bytes.
+    Large(usize),
+}
+
+/// The same as [`point`], unless the value has more than `bytes_max`.
+pub(super) fn weigh(conn: &Connection, key: &Key, bytes_max: u32) -> rusqlite::Result<Weighed> {
+    let weighed = |row: &rusqlite::Row<'_>| match row.get::<_, Option<u32>>(5)? {
+        Some(bytes) if bytes > bytes_max => Ok(Weighed::Large(bytes as usize)),
+        _ => stored_row(row).map(Some).map(Weighed::Small),
+    };
+    let found = conn.prepare_cached(WEIGH)?.query_row((key.as_str(), bytes_max), weighed).optional()?;
+    Ok(found.unwrap_or(Weighed::Small(None)))
+}
+
 /// The number of the live row of `key`. Only the index is read.
 pub(super) fn place(conn: &Connection, key: &Key) -> rusqlite::Result<Option<i64>> {
     conn.prepare_cached("SELECT rowid FROM kv WHERE key = ?1")?.query_row([key.as_str()], |row| row.get(0)).optional()
@@ -219,16 +251,24 @@ fn stored_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<StoredRow> {
     Ok(StoredRow { op, upd, ballot: upd.max(Ballot(beside.unwrap_or(0))) })
 }
 
-/// What has expired at `time`, in Unix nanoseconds, `limit` at most, the first to expire first.
-pub(super) fn expired(conn: &Connection, time: i64, limit: usize) -> rusqlite::Result<Vec<Expired>> {
+/// What has expired at `time`, in Unix nanoseconds, `limit` at most, the first to expire first. Keys that `is_wanted` refuses are left out.
+pub(super) fn expired(
+    conn: &Connection,
+    time: i64,
+    limit: usize,
+    mut is_wanted: impl FnMut(&str) -> bool,
+) -> rusqlite::Result<Vec<Expired>> {
     let mut statement = conn.prepare_cached(
         "SELECT e.key, e.expires, octet_length(e.key) + octet_length(kv.value) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
-         WHERE e.expires <= ?1 ORDER BY e.expires LIMIT ?2",
+         WHERE e.expires <= ?1 ORDER BY e.expires",
     )?;
-    let mut rows = statement.query((time, i64::try_from(limit).unwrap_or(i64::MAX)))?;
+    let mut rows = statement.query([time])?;
     let mut expired = Vec::new();
-    while let Some(row) = rows.next()? {
+    while expired.len() < limit
+        && let Some(row) = rows.next()?
+    {
         if let Ok(key) = row.get_ref(0)?.as_str()
+            && is_wanted(key)
             && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
         {
             let bytes = usize::try_from(row.get::<_, i64>(2)?).unwrap_or(usize::MAX);
@@ -240,11 +280,16 @@ pub(super) fn expired(conn: &Connection, time: i64, limit: usize) -> rusqlite::R
 
 /// When the first value expires, of those that do.
 pub(super) fn first_expiry(conn: &Connection) -> rusqlite::Result<Option<Expiry>> {
+    first_expiry_from(conn, i64::MIN)
+}
+
+/// The same of those that expire at `time` or later.
+pub(super) fn first_expiry_from(conn: &Connection, time: i64) -> rusqlite::Result<Option<Expiry>> {
     let mut first = conn.prepare_cached(
         "SELECT e.expires FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
-         ORDER BY e.expires LIMIT 1",
+         WHERE e.expires >= ?1 ORDER BY e.expires LIMIT 1",
     )?;
-    first.query_row([], |row| row.get(0)).optional().map(|first| first.map(Expiry))
+    first.query_row([time], |row| row.get(0)).optional().map(|first| first.map(Expiry))
 }
 
 /// Another program may have stored text or numbers where we store bytes; they read as the text that SQLite shows.
@@ -443,19 +488,23 @@ impl<'a> Snapshot<'a> {
         Ok(Found { item: Item { key, value, upd }, expires })
     }
 
-    /// Live keys and the highest version of any row.
+    /// Keys with a value that has not expired, and the highest version of any row.
     pub(super) fn count(&self) -> Result<(u64, Ballot), Error> {
         let failed = || Error::sqlite("counting the rows of", self.path);
         let one = |sql: &str| self.conn.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(failed());
-        let mut keys = one("SELECT count(*) FROM kv")?;
+        let expired = "SELECT count(*) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
+            WHERE e.expires <= ?1";
+        let expired: i64 = self.conn.query_row(expired, [self.time], |row| row.get(0)).map_err(failed())?;
+        let mut keys = one("SELECT count(*) FROM kv")? - expired;
+        let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(self.time));
         let mut last =
             one("SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))")?;
         for (key, pending) in &self.excerpt.frames {
             let stored = point(&self.conn, key).map_err(failed())?;
             let is_newest = || supersedes(pending.ballot, pending.upd, stored.as_ref(), self.gc_floor);
             if pending.is_above_file() || is_newest() {
-                let was_live = stored.is_some_and(|row| row.op != Op::Del);
-                keys += i64::from(pending.op != Op::Del) - i64::from(was_live);
+                let was_live = stored.is_some_and(|row| is_live(&row.op));
+                keys += i64::from(is_live(&pending.op)) - i64::from(was_live);
                 last = last.max(pending.upd.0);
             }
         }

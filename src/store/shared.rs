@@ -29,6 +29,9 @@ pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 65_536;
 /// Their size in memory, in bytes, above which it is so, too.
 pub const APPLY_BACKLOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
+/// How long after expired values were named it is looked whether they are gone.
+pub(super) const LOOK_AGAIN_NANOS: i64 = 5_000_000_000;
+
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) config: StoreConfig,
@@ -142,6 +145,12 @@ impl Shared {
         if self.budget.margin_bytes() > 0 {
             self.shrinkable.lock().insert(shard.clone());
         }
+    }
+
+    /// Whether counts of the shard's rows may include values that have expired.
+    pub(super) fn may_hold_expired(&self, shard: &ShardId) -> bool {
+        let next = self.expiries.first.lock().get(shard).copied();
+        next.is_some_and(|next| next.is_past(self.time().saturating_add(LOOK_AGAIN_NANOS)))
     }
 
     /// Has the metrics tell how many frames wait.

@@ -3,13 +3,25 @@
 //! The home of a key does it. That is a hint: two nodes that do it at once do no harm, as the second finds nothing.
 //!
 //! A transaction on some keys has those deleted that have expired, as any round does. For many keys that costs half of what
-//! a round for each would. After it this node rests for several times as long as it took. So deletions leave most of a node's
-//! time to its clients, and the more these need, the slower deletions go. It does not rest where room on the disk is tight.
+//! a round for each would.
+//!
+//! ```text
+//!   shards that are due ──► first turn: few values? ── yes ──► deleted at once
+//!                                 │ no
+//!                                 └──► backlog: one group in each turn, then a rest
+//! ```
+//!
+//! Each of the two has a [`Rota`], so no first turn waits for a backlog. After a group of a backlog this node rests for many times as
+//! long as it took. So deletions leave most of a node's time to its clients, and the more these need, the slower deletions go. It
+//! does not rest where room on the disk is tight.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use metrics::counter;
 
+use super::rota::Rota;
 use crate::clock::Clock as _;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
@@ -23,7 +35,17 @@ use crate::types::{Key, ShardId};
 
 /// How often this node looks for expired values.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How many of a shard are looked at each time.
+/// From so many expired values on, a shard has a backlog.
+const BACKLOG_MIN: usize = 300;
+/// How many first turns run at once.
+const FIRST_TURNS_MAX: usize = 4;
+/// The most groups that a first turn deletes.
+const FIRST_GROUPS_MAX: usize = 3;
+/// A first turn rests as long as it took, and so long at most.
+const FIRST_REST_MAX: Duration = Duration::from_millis(50);
+/// Of how many backlogs the keys are kept from turn to turn. The others are looked at in each turn.
+const KEPT_MAX: usize = 8;
+/// How many values of such a backlog are looked at each time.
 const LOOKED_AT_MAX: usize = 5_000;
 /// How many are deleted at once. Others have to wait a little for each such deletion. So many keys a minute disturb fewer of them
 /// in large groups: with 24 in each, the p99 of reads rose by four fifths, with 100 by a quarter.
@@ -39,41 +61,113 @@ const REST_MAX: Duration = Duration::from_secs(5);
 /// the time.
 const LATE: Duration = Duration::from_secs(2 * 3600);
 
+/// What a look at a shard found for this node to delete.
+#[derive(Default)]
+struct Found {
+    groups: VecDeque<Vec<Key>>,
+    /// How long ago the first value expired.
+    age: Duration,
+    /// The look ended at its limit.
+    has_more: bool,
+}
+
 /// Deletes what has expired, until the driver ends.
 pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
+    let handles = &handles;
+    let (mut due, mut backlogs) = (Rota::from_both_ends(FIRST_TURNS_MAX), Rota::in_order());
+    let (mut first_turns, mut backlog_turns) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let (mut in_a_rota, mut kept) = (BTreeSet::new(), BTreeMap::new());
+    let mut looks = tokio::time::interval(LOOK_EVERY);
+    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    looks.reset();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        for shard in handles.manager.shards_with_expired() {
-            if let Err(error) = see_to(&handles, &shard).await {
-                tracing::debug!(%shard, %error, "expired values are deleted later");
-            }
+        while let Some(shard) = due.begin() {
+            first_turns.push(async move { (first_turn(handles, &shard).await, shard) });
         }
+        while let Some(shard) = backlogs.begin() {
+            let found = kept.remove(&shard);
+            let limit = if kept.len() < KEPT_MAX { LOOKED_AT_MAX } else { 2 * BACKLOG_MIN };
+            backlog_turns.push(async move { (backlog_turn(handles, &shard, found, limit).await, shard) });
+        }
+        let (left, shard) = tokio::select! {
+            biased;
+            _ = looks.tick() => {
+                let shards = handles.manager.shards_with_expired().into_iter();
+                shards.filter(|shard| in_a_rota.insert(shard.clone())).for_each(|shard| due.join(shard));
+                continue;
+            }
+            Some(ended) = backlog_turns.next() => ended,
+            Some(ended) = first_turns.next() => ended,
+        };
+        due.end(&shard);
+        backlogs.end(&shard);
+        let left = left.inspect_err(|error| tracing::debug!(%shard, %error, "expired values are deleted later"));
+        let left = left.unwrap_or_default();
+        if left.groups.is_empty() && !left.has_more {
+            in_a_rota.remove(&shard);
+            continue;
+        }
+        if !left.groups.is_empty() && kept.len() < KEPT_MAX {
+            kept.insert(shard.clone(), left);
+        }
+        backlogs.join(shard);
     }
 }
 
-async fn see_to(handles: &Handles, shard: &ShardId) -> Result<(), Error> {
-    let Some(open) = handles.manager.find(shard).await? else { return Ok(()) };
-    let mut expired = blocking(move || open.expired(LOOKED_AT_MAX)).await?;
-    let age = expired.first().map_or(0, |first| handles.manager.time().saturating_sub(first.expires.0));
-    let age = Duration::from_nanos(u64::try_from(age).unwrap_or(0));
+/// Deletes the expired values of a shard where they are few. Returns what is left for further turns.
+async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Found, Error> {
+    let found = look(handles, shard, BACKLOG_MIN).await?;
+    if found.has_more || found.groups.len() > FIRST_GROUPS_MAX {
+        return Ok(found);
+    }
+    for keys in found.groups {
+        let Some(took) = delete(handles, shard, keys).await? else { break };
+        pause(handles, took.min(FIRST_REST_MAX)).await;
+    }
+    Ok(Found::default())
+}
+
+/// Deletes one group of what was `found` before, or of a new look. A shard that gets no further has no turn until it is due again.
+async fn backlog_turn(handles: &Handles, shard: &ShardId, found: Option<Found>, limit: usize) -> Result<Found, Error> {
+    let mut found = match found {
+        Some(found) => found,
+        None => look(handles, shard, limit).await?,
+    };
+    let Some(keys) = found.groups.pop_front() else { return Ok(Found::default()) };
+    let count = keys.len();
+    let Some(took) = delete(handles, shard, keys).await? else { return Ok(Found::default()) };
+    pause(handles, rest(took, count, found.age)).await;
+    Ok(found)
+}
+
+async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<Found, Error> {
+    let Some(open) = handles.manager.find(shard).await? else { return Ok(Found::default()) };
+    let mut expired = blocking(move || open.expired(limit)).await?;
+    let Some(first) = expired.first() else { return Ok(Found::default()) };
+    let age = Duration::from_nanos(u64::try_from(handles.manager.time().saturating_sub(first.expires.0)).unwrap_or(0));
+    let has_more = expired.len() >= limit;
     let (here, membership) = (connected(handles).await, handles.greeter.membership());
     expired.retain(|value| {
         let home = membership.home(shard, &value.key, |member| here.contains(&member.replica()));
         home.is_some_and(|home| home.node == handles.greeter.node())
     });
-    for keys in groups(expired) {
-        let (began, count) = (handles.clock.now().monotonic, keys.len());
-        let (shard, transaction) = (shard.clone(), nothing_on(keys));
-        let deletion = |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), reply };
-        if let Some(Decision::Accept(_)) = handles.ask(deletion).await? {
-            counter!(telemetry::EXPIRED).increment(count as u64);
-        }
-        let took = handles.clock.now().monotonic.saturating_sub(began);
-        if handles.manager.room() == Room::Plenty {
-            tokio::time::sleep(rest(took, count, age)).await;
-        }
+    Ok(Found { groups: groups(expired).into(), age, has_more })
+}
+
+/// How long it took; none where it was not agreed on.
+async fn delete(handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<Option<Duration>, Error> {
+    let (began, count) = (handles.clock.now().monotonic, keys.len());
+    let (shard, transaction) = (shard.clone(), nothing_on(keys));
+    let deletion = |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), reply };
+    let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
+    counter!(telemetry::EXPIRED).increment(count as u64);
+    Ok(Some(handles.clock.now().monotonic.saturating_sub(began)))
+}
+
+async fn pause(handles: &Handles, rest: Duration) {
+    if handles.manager.room() == Room::Plenty {
+        tokio::time::sleep(rest).await;
     }
-    Ok(())
 }
 
 /// How long to rest after a deletion of so many keys, the first of which expired so long ago.

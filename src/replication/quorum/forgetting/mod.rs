@@ -4,3 +4,4 @@
 pub(super) mod collect;
 pub(super) mod expire;
 pub(super) mod floors;
+mod rota;

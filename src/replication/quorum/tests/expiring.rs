@@ -45,6 +45,34 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
     .await;
 }
 
+/// Shards were seen to one after the other, each to its end: one value of a quiet org waited for 50 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_shard_waits_for_no_backlog() {
+    let cluster = Cluster::start().await;
+    let of = |org, namespace| ShardId::parse(org, namespace).unwrap();
+    let fill = |shard: &ShardId, count: u64| {
+        let op = Op::Put(Value::from("v").expiring(Some(Expiry(cluster.nodes[0].manager.time()))));
+        let (upd, ballot) = (Ballot(1), Ballot(1));
+        let frame =
+            |seq| Frame { shard: shard.clone(), seq, key: key(&format!("k{seq}")), op: op.clone(), upd, ballot };
+        let frames: Vec<_> = (0..count).map(frame).collect();
+        cluster.nodes.iter().for_each(|node| node.manager.on_commit_together(&frames));
+    };
+    let left = async |shard: &ShardId, count: u64| {
+        let open = cluster.nodes[0].manager.get(shard).await.unwrap();
+        (0..count).filter(|n| open.stored(&key(&format!("k{n}"))).unwrap().unwrap().op != Op::Del).count()
+    };
+    let (busy, quiet) = ([of("busy", "a"), of("busy", "b")], [of("busy", "quiet"), of("quiet", "a")]);
+    busy.iter().for_each(|shard| fill(shard, 4_000));
+    until("deletions begin", async || left(&busy[0], 20).await < 20).await;
+    quiet.iter().for_each(|shard| fill(shard, 1));
+    for shard in &quiet {
+        until("the quiet shard's turn", async || left(shard, 1).await == 0).await;
+    }
+    until("the second backlog's turn", async || left(&busy[1], 20).await < 20).await;
+    assert!(left(&busy[0], 4_000).await > 1_000);
+}
+
 /// A node comes whose clock is seconds ahead: once it found a value expired, the others do not see it either.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {

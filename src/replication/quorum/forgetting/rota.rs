@@ -1,0 +1,98 @@
+//! Whose turn it is: orgs take turns, and so do the shards of each. Pure.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::types::{Org, ShardId};
+
+/// Shards that wait for a turn, or have one.
+#[derive(Debug, Default)]
+pub(super) struct Rota {
+    /// The orgs that have a shard waiting, the next one first.
+    orgs: VecDeque<Org>,
+    lines: BTreeMap<Org, Line>,
+    running: Vec<ShardId>,
+    running_max: usize,
+    /// Every other turn of an org goes to the shard that came last, so that it need not wait for a crowd that came before it.
+    serves_both_ends: bool,
+}
+
+#[derive(Debug, Default)]
+struct Line {
+    shards: VecDeque<ShardId>,
+    is_last_next: bool,
+}
+
+impl Rota {
+    /// One turn at a time, and an org's shards in the order in which they came.
+    pub(super) fn in_order() -> Self {
+        Self { running_max: 1, ..Self::default() }
+    }
+
+    /// So many turns at a time, half of them for one org, and its shards from both ends of its line.
+    pub(super) fn from_both_ends(running_max: usize) -> Self {
+        Self { running_max, serves_both_ends: true, ..Self::default() }
+    }
+
+    pub(super) fn join(&mut self, shard: ShardId) {
+        let line = self.lines.entry(shard.org.clone()).or_default();
+        if line.shards.is_empty() {
+            self.orgs.push_back(shard.org.clone());
+        }
+        line.shards.push_back(shard);
+    }
+
+    /// The shard whose turn begins now, if any may.
+    pub(super) fn begin(&mut self) -> Option<ShardId> {
+        if self.running.len() >= self.running_max {
+            return None;
+        }
+        let has_room = |org: &Org| 2 * self.running.iter().filter(|shard| shard.org == *org).count() < self.running_max;
+        let org = self.orgs.remove(self.orgs.iter().position(has_room)?)?;
+        let line = self.lines.get_mut(&org)?;
+        let shard = if line.is_last_next { line.shards.pop_back() } else { line.shards.pop_front() }?;
+        line.is_last_next ^= self.serves_both_ends;
+        if line.shards.is_empty() {
+            self.lines.remove(&org);
+        } else {
+            self.orgs.push_back(org);
+        }
+        self.running.push(shard.clone());
+        Some(shard)
+    }
+
+    pub(super) fn end(&mut self, shard: &ShardId) {
+        self.running.retain(|running| running != shard);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The turns that begin where one org has four shards and another has one.
+    fn turns(mut rota: Rota, do_they_end: bool) -> Vec<String> {
+        for (org, namespace) in [("a", "1"), ("a", "2"), ("a", "3"), ("a", "4"), ("b", "1")] {
+            rota.join(ShardId::parse(org, namespace).unwrap());
+        }
+        let mut turns = Vec::new();
+        while let Some(shard) = rota.begin() {
+            if do_they_end {
+                rota.end(&shard);
+            }
+            turns.push(shard.to_string());
+        }
+        turns
+    }
+
+    #[test]
+    fn many_shards_give_an_org_no_more_turns() {
+        assert_eq!(turns(Rota::in_order(), true), ["a/1", "b/1", "a/2", "a/3", "a/4"]);
+        assert_eq!(turns(Rota::from_both_ends(4), true), ["a/1", "b/1", "a/4", "a/2", "a/3"]);
+    }
+
+    #[test]
+    fn an_org_whose_turns_hang_has_half_of_them() {
+        assert_eq!(turns(Rota::from_both_ends(4), false), ["a/1", "b/1", "a/4"]);
+        assert_eq!(turns(Rota::in_order(), false), ["a/1"]);
+    }
+}
