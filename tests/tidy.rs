@@ -36,6 +36,8 @@ const PURE: &[&str] = &[
     "src/api/http/conditions.rs",
     "src/api/limits.rs",
     "src/cluster/timekeeping.rs",
+    "src/api/resp/flight.rs",
+    "src/replication/quorum/forgetting/rota.rs",
     "src/replication/register",
     "src/replication/collection.rs",
     "src/replication/repair.rs",

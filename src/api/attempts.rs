@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use super::access::Want;
 use super::budget::{Deadline, Slice, Stop};
-use super::command::{Address, Consistency, Get, Write};
+use super::command::Address;
 use super::edit::{ATTEMPTS_MAX, given_up};
 use super::error::ApiError;
 use super::guest::Guest;
+use super::load::Pass;
 use super::scratch::{Scratch, Version, unchanged_since};
 use super::turns::Turn;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX, Transacted, Transaction};
@@ -49,6 +50,7 @@ pub(super) struct Attempts<'a> {
     is_proved: bool,
     made: usize,
     pub(super) deadline: Deadline,
+    pass: Pass,
     _turns: Vec<Turn<'a>>,
 }
 
@@ -64,11 +66,7 @@ impl Guest {
             return Err(InvalidTransaction::TooManyKeys(keys.len()).into());
         }
         self.check(Want::Read(&shard))?;
-        let deadline = self.deadline(self.timeout(None));
-        let addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
-        // Changes of the same keys by this node would only come too late for each other.
-        let turns = tokio::time::timeout(deadline.within, self.service().turns.of_all(addresses.collect()));
-        let _turns = turns.await.map_err(|_| given_up(0, &deadline))?;
+        let (_turns, pass, deadline) = self.service().begin_work(&shard, &keys, 0).await?;
         let (mut rows, mut slice) = (Rows::new(), Slice::default());
         if let Some(open) = self.service().open_shard(&shard) {
             for key in &keys {
@@ -77,7 +75,7 @@ impl Guest {
                 rows.insert(key.clone(), row);
             }
         }
-        Ok(Attempts { guest: self, shard, keys, pinned, rows, is_proved: false, made: 0, deadline, _turns })
+        Ok(Attempts { guest: self, shard, keys, pinned, rows, is_proved: false, made: 0, deadline, pass, _turns })
     }
 }
 
@@ -131,28 +129,36 @@ impl Attempts<'_> {
     }
 
     /// The rows that there are where some have changed; none where the transaction took effect.
-    async fn propose(&self, mut transaction: Transaction, left: Duration) -> Result<Option<Rows>, ApiError> {
+    async fn propose(&mut self, mut transaction: Transaction, left: Duration) -> Result<Option<Rows>, ApiError> {
         if let Some((key, update)) = single(&transaction, &self.keys) {
             let at = Address { shard: self.shard.clone(), key: key.clone() };
-            let write = Write { at, update, consistency: Consistency::Quorum, timeout: Some(left) };
-            let Outcome { verdict, before, .. } = self.guest.write(write).await?;
+            self.guest.begin_write(&at.shard, &at.key, &update.change).await?;
+            let Outcome { verdict, before, .. } =
+                self.guest.service().write_with(&mut self.pass, at, update, left).await?;
             let is_refused = verdict == Verdict::ConditionFailed;
             return Ok(is_refused.then(|| before.map(|row| (key, row)).into_iter().collect()));
         }
         transaction.otherwise = self.keys.iter().map(|key| (key.clone(), Change::Read)).collect();
-        let transacted = self.guest.transact(&self.shard, transaction, Some(left)).await?;
+        let transacted = self.transact(transaction, left).await?;
         Ok((!transacted.succeeded).then(|| self.rows_of(transacted)))
     }
 
     /// The rows that there are.
-    async fn read(&self, left: Duration) -> Result<Rows, ApiError> {
+    async fn read(&mut self, left: Duration) -> Result<Rows, ApiError> {
         if let [key] = &*self.keys {
             let at = Address { shard: self.shard.clone(), key: key.clone() };
-            let row = self.guest.get(Get { at, consistency: Consistency::Quorum, timeout: Some(left) }).await?;
+            let service = self.guest.let_through(Want::Read(&self.shard), &self.shard, 1, None).await?;
+            let row = service.read_with(&self.pass, at, left).await?;
             return Ok(row.map(|row| (key.clone(), row)).into_iter().collect());
         }
         let read = Transaction::read(self.keys.iter().cloned());
-        Ok(self.rows_of(self.guest.transact(&self.shard, read, Some(left)).await?))
+        let transacted = self.transact(read, left).await?;
+        Ok(self.rows_of(transacted))
+    }
+
+    async fn transact(&mut self, transaction: Transaction, left: Duration) -> Result<Transacted, ApiError> {
+        let service = self.guest.let_transact(&self.shard, &transaction).await?;
+        service.transact_with(&mut self.pass, &self.shard, transaction, left).await
     }
 
     /// What reads of all keys came to.

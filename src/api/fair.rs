@@ -3,6 +3,9 @@
 //! An org gets a place while it holds fewer than are free. So one org alone takes half of them at most, a second one half of the
 //! rest, and an org that holds none waits only where none is free. A place that is given back goes to the org that holds the
 //! fewest, and among such to each in turn. The jobs of one org begin in the order in which they came.
+//!
+//! A job may take many places, one for each of its bytes. It gets them all as soon as it would get one, so a large job is not passed
+//! over for ever, and the bound is exceeded by less than one job.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +19,10 @@ use crate::types::Org;
 pub(super) struct Places(Arc<Mutex<State>>);
 
 struct State {
-    free: usize,
+    count: usize,
+    taken: usize,
+    /// An org that holds so many gets no more, however many are free.
+    org_max: usize,
     /// Counts up, to tell what came first.
     ticks: u64,
     /// Of the orgs that hold a place or wait for one. The node's own work counts as that of one more org.
@@ -28,8 +34,8 @@ struct Line {
     held: usize,
     /// The tick at which the org came, or last got a place.
     served: u64,
-    /// By ticket. No more than there are requests under way.
-    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+    /// By ticket, with how many places each wants. No more than there are requests under way.
+    waiting: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
 }
 
 /// A place, or the claim to one. Dropping it gives it up.
@@ -37,18 +43,34 @@ pub(super) struct Place {
     state: Arc<Mutex<State>>,
     org: Option<Org>,
     ticket: u64,
+    count: usize,
 }
 
 impl Places {
     pub(super) fn new(count: usize) -> Self {
-        Self(Arc::new(Mutex::new(State { free: count, ticks: 0, lines: BTreeMap::new() })))
+        Self(Arc::new(Mutex::new(State {
+            count,
+            taken: 0,
+            org_max: count.div_ceil(2),
+            ticks: 0,
+            lines: BTreeMap::new(),
+        })))
     }
 
     /// Waits for a place for work of `org`, or of the node itself.
     pub(super) async fn take(&self, org: Option<&Org>) -> Place {
+        self.take_many(org, 1).await
+    }
+
+    pub(super) fn is_waited_for(&self, org: &Org) -> bool {
+        self.0.lock().lines.get(&Some(org.clone())).is_some_and(|line| !line.waiting.is_empty())
+    }
+
+    /// Waits for `count` places, at least one, that are given up together.
+    pub(super) async fn take_many(&self, org: Option<&Org>, count: usize) -> Place {
         let (grant, granted) = oneshot::channel();
-        let ticket = self.0.lock().join(org.cloned(), grant);
-        let place = Place { state: Arc::clone(&self.0), org: org.cloned(), ticket };
+        let ticket = self.0.lock().join(org.cloned(), count, grant);
+        let place = Place { state: Arc::clone(&self.0), org: org.cloned(), ticket, count };
         // The sender stays in its line until it has sent, or `place` is dropped.
         let _ = granted.await;
         place
@@ -56,25 +78,34 @@ impl Places {
 }
 
 impl State {
-    fn join(&mut self, org: Option<Org>, grant: oneshot::Sender<()>) -> u64 {
+    fn join(&mut self, org: Option<Org>, count: usize, grant: oneshot::Sender<()>) -> u64 {
         self.ticks += 1;
         let ticket = self.ticks;
         let line = self.lines.entry(org).or_insert_with(|| Line { served: ticket, ..Line::default() });
-        line.waiting.insert(ticket, grant);
+        line.waiting.insert(ticket, (count, grant));
         self.hand_out();
         ticket
     }
 
     fn hand_out(&mut self) {
-        while self.free > 0 {
-            let due = self.lines.values_mut().filter(|line| line.held < self.free && !line.waiting.is_empty());
+        while let free @ 1.. = self.count.saturating_sub(self.taken) {
+            let due =
+                self.lines.values_mut().filter(|line| line.held < free.min(self.org_max) && !line.waiting.is_empty());
             let Some(line) = due.min_by_key(|line| (line.held, line.served)) else { return };
-            let Some((_, grant)) = line.waiting.pop_first() else { return };
+            let Some((_, (count, grant))) = line.waiting.pop_first() else { return };
             self.ticks += 1;
-            self.free -= 1;
-            (line.held, line.served) = (line.held + 1, self.ticks);
+            self.taken += count;
+            (line.held, line.served) = (line.held + count, self.ticks);
             let _ = grant.send(());
         }
+    }
+}
+
+impl Place {
+    /// Gives it up, and changes how many places one org may hold from now on.
+    pub(super) fn leave(self, org_max: impl FnOnce(usize) -> usize) {
+        let mut state = self.state.lock();
+        state.org_max = org_max(state.org_max);
     }
 }
 
@@ -83,8 +114,8 @@ impl Drop for Place {
         let state = &mut *self.state.lock();
         let Some(line) = state.lines.get_mut(&self.org) else { return };
         if line.waiting.remove(&self.ticket).is_none() {
-            line.held -= 1;
-            state.free += 1;
+            line.held -= self.count;
+            state.taken -= self.count;
         }
         if line.held == 0 && line.waiting.is_empty() {
             state.lines.remove(&self.org);
@@ -111,7 +142,7 @@ mod tests {
         assert_eq!(taken.each_ref().map(Vec::len), [8, 4, 2, 1, 1, 0]);
         drop(taken);
         let state = places.0.lock();
-        assert_eq!((state.free, state.lines.len()), (16, 0));
+        assert_eq!((state.taken, state.lines.len()), (0, 0));
     }
 
     #[test]

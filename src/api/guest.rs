@@ -258,7 +258,7 @@ impl Guest {
         self.begin(Want::Write(&at.shard), &at.shard.org)?;
         let more = at.key.as_str().len().saturating_add(more);
         self.let_in(&at.shard, u64::try_from(more).unwrap_or(u64::MAX)).await?;
-        self.service.edit(at, edit).await
+        self.service.edit(at, more, edit).await
     }
 
     /// The shard, to be read, if that can be done without waiting for it to be opened. Each read of it is to be
@@ -268,7 +268,17 @@ impl Guest {
         Ok(self.service.open_shard(shard))
     }
 
-    async fn begin_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
+    /// The bytes of a key's value, where that takes no waiting. Nothing is looked up for a caller without any right there.
+    pub(super) fn value_bytes(&self, at: &Address) -> Option<usize> {
+        if self.sees(&at.shard) { self.service.manager().value_bytes(&at.shard, &at.key) } else { Some(0) }
+    }
+
+    /// Whether heavy commands of `org` wait for their turn.
+    pub(super) fn is_crowded(&self, org: &Org) -> bool {
+        self.service.load.is_crowded(org)
+    }
+
+    pub(super) async fn begin_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
         self.begin(Want::Write(shard), &shard.org)?;
         match growth(key, change) {
             Some(more) => self.let_in(shard, more).await,

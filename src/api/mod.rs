@@ -28,6 +28,7 @@ mod http;
 pub mod limits;
 pub mod list;
 mod listener;
+mod load;
 mod locks;
 mod metrics;
 mod place;

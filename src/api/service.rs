@@ -11,6 +11,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::command::{Address, Consistency, Get, Scope, Write};
 use super::error::{ApiError, Written};
 use super::fair::Places;
+use super::load::{Demand, Load, Pass};
 use super::metrics::Metrics;
 use super::room::Room;
 use super::turns::Queues;
@@ -61,6 +62,7 @@ pub struct Service {
     config: ServiceConfig,
     pub(super) room: Arc<Room>,
     pub(super) answers: Arc<Room>,
+    pub(super) load: Load,
     pub(super) parsers: Places,
     pub(super) snapshots: Places,
     manager: Arc<Manager>,
@@ -91,7 +93,9 @@ impl Service {
         govern: Option<Arc<dyn Govern>>,
     ) -> Arc<Self> {
         let room = Room::new(config.input_bytes_max);
+        let clock = OsClock::shared();
         Arc::new(Self {
+            load: Load::new(Arc::clone(&manager), Arc::clone(&clock), config.timeout_default, config.timeout_max),
             config,
             room,
             answers: Room::for_answers(),
@@ -100,7 +104,7 @@ impl Service {
             manager,
             observe,
             govern,
-            clock: OsClock::shared(),
+            clock,
             store_jobs: Places::new(BLOCKING_JOBS_MAX),
             computations: Places::new(COMPUTATIONS_MAX),
             long_computations: Places::new(COMPUTATIONS_MAX),
@@ -248,17 +252,39 @@ impl Service {
     }
 
     async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
+        let pass = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
+        self.read_with(&pass, at, pass.timeout).await
+    }
+
+    /// A quorum read that is part of a command which was let in.
+    pub(super) async fn read_with(&self, _: &Pass, at: Address, timeout: Duration) -> Result<Option<Row>, ApiError> {
         Ok(self.update(at, Update::read(), Consistency::Quorum, timeout, Written::No).await?.after)
     }
 
     /// Carries out one update. That its condition does not hold is an outcome, not an error.
     pub async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
-        let _token = self.begin_write()?;
         let Write { at, update, consistency, timeout } = write;
         if consistency == Consistency::Local && update.blind().is_none() {
             return Err(not_blind());
         }
-        self.update(at, update, consistency, timeout, Written::Unknown).await
+        self.check_not_draining()?;
+        let pass = self.load.enter(demand(&at, &update, consistency, timeout)).await?;
+        // After the wait, so that a drain refuses what has not begun.
+        let _token = self.begin_write()?;
+        self.update(at, update, consistency, pass.timeout, Written::Unknown).await
+    }
+
+    /// A quorum write that is part of a command which was let in.
+    pub(super) async fn write_with(
+        &self,
+        pass: &mut Pass,
+        at: Address,
+        update: Update,
+        timeout: Duration,
+    ) -> Result<Outcome, ApiError> {
+        self.load.grow(pass, demand(&at, &update, Consistency::Quorum, None)).await?;
+        let _token = self.begin_write()?;
+        self.update(at, update, Consistency::Quorum, timeout, Written::Unknown).await
     }
 
     async fn update(
@@ -266,10 +292,9 @@ impl Service {
         at: Address,
         update: Update,
         consistency: Consistency,
-        timeout: Option<Duration>,
+        timeout: Duration,
         on_failure: Written,
     ) -> Result<Outcome, ApiError> {
-        let timeout = self.timeout(timeout);
         let run = async {
             let mut attempts = 0;
             loop {
@@ -375,6 +400,11 @@ impl Service {
         };
         found.checkpoint().await.map_err(|error| ApiError::from_store(error, Written::No))
     }
+}
+
+fn demand<'a>(at: &'a Address, update: &Update, consistency: Consistency, timeout: Option<Duration>) -> Demand<'a> {
+    let (bytes, writes) = (update.change.weight(), update.change.may_write());
+    Demand { shard: &at.shard, keys: std::slice::from_ref(&at.key), bytes, writes, consistency, timeout }
 }
 
 /// What a local write is told that is more than a write.

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use super::access::Want;
+use super::command::Consistency;
 use super::error::{ApiError, Written};
 use super::guest::Guest;
 use super::limits::growth;
+use super::load::{Demand, Pass};
 use super::service::{REOPEN_ATTEMPTS_MAX, REPLICATOR_SLACK, Service};
 use crate::store::error::Error as StoreError;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_PARTS_MAX, Transacted, Transaction};
-use crate::types::ShardId;
+use crate::types::{Key, ShardId};
 
 impl Service {
     /// Has a transaction over keys of `shard` agreed on. That what must hold does not is an outcome, not an error.
@@ -20,11 +22,25 @@ impl Service {
         timeout: Option<Duration>,
     ) -> Result<Transacted, ApiError> {
         check(&transaction)?;
+        let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
+        let mut pass = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
+        let timeout = pass.timeout;
+        self.transact_with(&mut pass, shard, transaction, timeout).await
+    }
+
+    /// The same as part of a command that was let in with what these keys hold.
+    pub(super) async fn transact_with(
+        &self,
+        pass: &mut Pass,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Duration,
+    ) -> Result<Transacted, ApiError> {
+        self.load.grow(pass, demand(shard, &[], &transaction, None)).await?;
         // Reads go on while the node drains, as those of one key do.
         let is_read = transaction.is_read();
         let _token = if is_read { None } else { Some(self.begin_write()?) };
         let on_failure = if is_read { Written::No } else { Written::Unknown };
-        let timeout = self.timeout(timeout);
         let run = async {
             let mut attempts = 0;
             loop {
@@ -51,12 +67,21 @@ impl Guest {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<Transacted, ApiError> {
-        // Before it costs the org anything.
-        check(&transaction)?;
-        let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
-        let service = self.let_through(want, shard, transaction.keys().len(), growth_by(&transaction)).await?;
-        service.transact(shard, transaction, timeout).await
+        self.let_transact(shard, &transaction).await?.transact(shard, transaction, timeout).await
     }
+
+    /// The service, once the gate has let the transaction through.
+    pub(super) async fn let_transact(&self, shard: &ShardId, transaction: &Transaction) -> Result<&Service, ApiError> {
+        // Before it costs the org anything.
+        check(transaction)?;
+        let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
+        self.let_through(want, shard, transaction.keys().len(), growth_by(transaction)).await
+    }
+}
+
+fn demand<'a>(shard: &'a ShardId, keys: &'a [Key], transaction: &Transaction, timeout: Option<Duration>) -> Demand<'a> {
+    let (bytes, writes) = (transaction.weight(), transaction.may_write());
+    Demand { shard, keys, bytes, writes, consistency: Consistency::Quorum, timeout }
 }
 
 /// Refuses what no node would take.

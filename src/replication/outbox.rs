@@ -27,6 +27,8 @@ pub const OUTBOX_ENTRIES_LIMIT: usize = 1_000_000;
 pub const OUTBOX_BYTES_LIMIT: usize = 1 << 30;
 /// Writes proposed at once.
 pub const DRAINED_AT_ONCE: usize = 256;
+/// No further one is proposed while those have so many bytes: clients' rounds wait behind them.
+const DRAINED_BYTES_MAX: usize = 4 << 20;
 /// How long a write that could not be proposed, or whose fate is unknown, is left alone.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// What a write costs in memory beside its key and value, roughly, in bytes.
@@ -88,7 +90,9 @@ pub struct Outbox {
     versions: BTreeSet<Ballot>,
     /// Durable and not being proposed, by when they are due and how old they are.
     due: BTreeMap<(Duration, Ballot), Address>,
-    proposed: HashMap<OpId, (Address, Ballot)>,
+    proposed: HashMap<OpId, (Address, Ballot, usize)>,
+    /// The bytes of their values, which each has beside its version.
+    proposed_bytes: usize,
     counts: OutboxCounts,
 }
 
@@ -222,7 +226,15 @@ impl Outbox {
     pub fn next(&self, now: Duration) -> Vec<(Address, LocalWrite)> {
         let room = DRAINED_AT_ONCE.saturating_sub(self.proposed.len());
         let due = self.due.iter().take_while(|((due, _), _)| *due <= now).take(room);
-        due.filter_map(|(_, address)| Some((address.clone(), self.get(address)?.clone()))).collect()
+        let mut bytes = self.proposed_bytes;
+        let has_room = |(_, write): &(Address, LocalWrite)| {
+            let has_room = bytes < DRAINED_BYTES_MAX;
+            bytes += write.op.weight();
+            has_room
+        };
+        due.filter_map(|(_, address)| Some((address.clone(), self.get(address)?.clone())))
+            .take_while(has_room)
+            .collect()
     }
 
     /// Learns that the key's write is being proposed.
@@ -233,13 +245,16 @@ impl Outbox {
         if let Some(due) = waiting.due.take() {
             self.due.remove(&(due, upd));
         }
-        self.proposed.insert(id, (address.clone(), upd));
+        let bytes = waiting.write.op.weight();
+        self.proposed_bytes += bytes;
+        self.proposed.insert(id, (address.clone(), upd, bytes));
     }
 
     /// Learns how a proposal of it ended. A write that was overtaken by something that is not a row here, such as a
     /// deletion since forgotten, ends by this alone, and comes back.
     pub fn decided(&mut self, now: Duration, id: OpId, decision: &Decision) -> Option<Overtaken> {
-        let (address, upd) = self.proposed.remove(&id)?;
+        let (address, upd, bytes) = self.proposed.remove(&id)?;
+        self.proposed_bytes -= bytes;
         let waiting = self.waiting.get_mut(&address).filter(|waiting| waiting.proposed == Some(id))?;
         waiting.proposed = None;
         let (mine, is_over) = (waiting.write.upd, matches!(decision, Decision::Accept(_)));
@@ -290,7 +305,7 @@ impl Outbox {
         for (address, Waiting { write, is_durable, chosen, proposed, due }) in all {
             (address, write, is_durable, chosen, proposed, due.is_some()).hash(into);
         }
-        let proposed: BTreeMap<_, _> = self.proposed.iter().map(|(id, (_, upd))| (id, upd)).collect();
+        let proposed: BTreeMap<_, _> = self.proposed.iter().map(|(id, (_, upd, _))| (id, upd)).collect();
         proposed.hash(into);
     }
 }
@@ -337,6 +352,19 @@ mod tests {
         assert!(outbox.on_chosen(&address("b"), Ballot(3)));
         assert!(outbox.is_empty() && outbox.bytes() == 0 && outbox.oldest().is_none() && due(&outbox, NOW).is_empty());
         assert_eq!(outbox.counts(), OutboxCounts { drained: 1, superseded: 1, replaced: 0 });
+    }
+
+    #[test]
+    fn few_large_writes_are_proposed_at_once() {
+        let mut outbox = Outbox::default();
+        let op = Op::Put(Value::from(vec![0; DRAINED_BYTES_MAX / 2]));
+        for (key, upd) in [("a", 1), ("b", 2), ("c", 3)] {
+            outbox.restore(&address(key), LocalWrite { upd: Ballot(upd), op: op.clone() });
+        }
+        outbox.propose(&address("a"), OpId(1));
+        assert_eq!(due(&outbox, NOW), [2]);
+        outbox.decided(NOW, OpId(1), &Decision::Timeout);
+        assert_eq!(due(&outbox, NOW), [2, 3]);
     }
 
     #[test]

@@ -70,6 +70,7 @@ mod tear;
 mod tombstones;
 pub mod transaction;
 pub mod update;
+mod weighing;
 mod writer;
 
 #[cfg(test)]

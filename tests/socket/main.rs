@@ -16,6 +16,7 @@ mod clearing;
 mod clients;
 mod cluster;
 mod expiry;
+mod heavy;
 mod http;
 mod http_transactions;
 mod listening;

@@ -19,6 +19,7 @@ use super::args::{Args, Limits, Refusal};
 use super::atomic::{SharedWatched, Watched};
 use super::clients::{Activity, Client};
 use super::exec::{Answered, Context};
+use super::flight::{Flight, Weight};
 use super::inline::Words;
 use super::input::{Input, READ_BYTES};
 use super::keyspace::Keyspace;
@@ -26,7 +27,7 @@ use super::parse::{ARGS_MANY, Parser, Step};
 use super::pubsub::{Pubsub, Subscriptions};
 use super::replies::Replies;
 use super::reply::{Reply, Version};
-use super::request::{Meta, Request};
+use super::request::{Answer, Meta, Request};
 use super::session::Session;
 use super::{Shared, cost};
 use crate::api::backlog::Backlog;
@@ -39,10 +40,6 @@ use crate::api::room::Share;
 use crate::store::update::Update;
 use crate::types::Key;
 
-/// The most commands of one connection that wait for something at once.
-const IN_FLIGHT_MAX: usize = 256;
-/// No further command is begun while those that wait took this many bytes of input together.
-const IN_FLIGHT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// No further command is begun while this many bytes of replies wait for one before them, or to be handed to the stream.
 const OUTPUT_BYTES_MAX: usize = 1024 * 1024;
 /// An idle connection keeps no larger buffer for replies.
@@ -60,7 +57,7 @@ pub(super) struct Finished {
     /// Its reply's place.
     slot: u64,
     key: Option<Address>,
-    input_bytes: usize,
+    weight: Weight,
     class: Class,
     started: Duration,
     answered: Answered,
@@ -93,7 +90,7 @@ pub(super) struct Connection {
     pub(super) replies: Replies,
     backlog: Arc<Backlog>,
     pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
-    in_flight_bytes: usize,
+    flight: Flight,
     /// The room that `input` and what is in flight take up.
     share: Share,
     /// The room that the largest reply takes up, until the client has read all. The backlog bounds the others.
@@ -145,7 +142,7 @@ impl Connection {
             replies: Replies::default(),
             backlog,
             running: FuturesUnordered::new(),
-            in_flight_bytes: 0,
+            flight: Flight::default(),
             share,
             answer_share: None,
             turned_away: None,
@@ -184,7 +181,7 @@ impl Connection {
             is_in_multi: self.admission.is_in_multi(),
             input_bytes: self.input.len(),
             input_bytes_free: self.input.capacity() - self.input.len(),
-            in_flight_bytes: self.in_flight_bytes,
+            in_flight_bytes: self.flight.input_bytes,
             output_bytes: self.replies.output.len(),
             held_replies,
             held_bytes,
@@ -204,8 +201,7 @@ impl Connection {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.running.len() >= IN_FLIGHT_MAX
-            || self.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
+        self.flight.is_full(|| self.guest.is_crowded(&self.session.keyspace.shard.org))
             || self.replies.bytes() >= OUTPUT_BYTES_MAX
             || self.slice.is_overdrawn()
             || self.backlog.met().is_some()
@@ -270,7 +266,7 @@ impl Connection {
     fn take_room(&mut self) -> Result<(), ApiError> {
         let input_bytes = self.input_wanted().saturating_sub(READ_BYTES).max(self.input.len());
         let held_bytes = self.held_back.as_ref().map_or(0, |(_, bytes)| *bytes);
-        let kept_bytes = held_bytes + self.in_flight_bytes + self.admission.queued_bytes();
+        let kept_bytes = held_bytes + self.flight.input_bytes + self.admission.queued_bytes();
         self.share.resize(input_bytes + self.parser.args_capacity_bytes() + kept_bytes)
     }
 
@@ -423,8 +419,9 @@ impl Connection {
                 };
                 // A linearizable read is a read to those who look at times.
                 let class = if Update::is_read(&update) { Class::Read } else { Class::Write };
+                let weight = self.weigh(&at, bytes, matches!(answer, Answer::Before));
                 let job = self.context().write(at.clone(), update, answer);
-                self.start(Some(at), class, bytes, job);
+                self.start(Some(at), class, weight, job);
                 Begun::Yes
             }
             Request::Edit(key, edit) => {
@@ -434,9 +431,9 @@ impl Connection {
                     Err(error) => return self.fail(&error),
                 };
                 // A few bytes may ask for a large value.
-                let bytes = bytes.max(edit.growth().min(self.value_bytes_max));
+                let weight = self.weigh(&at, bytes, false).at_least(edit.growth().min(self.value_bytes_max));
                 let job = self.context().edit(at.clone(), edit);
-                self.start(Some(at), Class::Write, bytes, job);
+                self.start(Some(at), Class::Write, weight, job);
                 Begun::Yes
             }
             several if !self.running.is_empty() => Begun::NotYet(several),
@@ -508,16 +505,32 @@ impl Connection {
         }
     }
 
+    /// The weight of a command on one key.
+    pub(super) fn weigh(&self, at: &Address, input_bytes: usize, may_answer_value: bool) -> Weight {
+        Weight::of_row(input_bytes, self.guest.value_bytes(at), may_answer_value.then_some(self.value_bytes_max))
+    }
+
+    /// The client is gone. Its writes that were begun are carried out, also those that wait for their turn.
+    pub(super) async fn finish_writes(&mut self) -> Ended {
+        while self.flight.writes > 0
+            && let Some(finished) = self.running.next().await
+        {
+            self.flight.remove(finished.weight, finished.class);
+        }
+        Ended::Done
+    }
+
     /// Begins what waits, and keeps its reply's place. What names no key runs alone.
     pub(super) fn start(
         &mut self,
         key: Option<Address>,
         class: Class,
-        input_bytes: usize,
+        weight: impl Into<Weight>,
         job: impl Future<Output = Answered> + Send + 'static,
     ) {
         let slot = self.replies.reserve();
-        self.in_flight_bytes += input_bytes;
+        let weight = weight.into();
+        self.flight.add(weight, class);
         match &key {
             Some(key) => {
                 self.busy_keys.insert(key.clone());
@@ -525,7 +538,7 @@ impl Connection {
             None => self.alone = true,
         }
         let started = self.guest.monotonic();
-        let finished = job.map(move |answered| Finished { slot, key, input_bytes, class, started, answered });
+        let finished = job.map(move |answered| Finished { slot, key, weight, class, started, answered });
         self.running.push(finished.boxed());
     }
 
@@ -542,7 +555,7 @@ impl Connection {
             }
             None => self.alone = false,
         }
-        self.in_flight_bytes = self.in_flight_bytes.saturating_sub(finished.input_bytes);
+        self.flight.remove(finished.weight, finished.class);
         self.slice.spend(copy_steps(finished.answered.out.len()));
         finished.answered.share.into_iter().for_each(|share| self.keep_room(share));
         self.replies.fill(finished.slot, finished.answered.out);

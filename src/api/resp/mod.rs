@@ -37,6 +37,7 @@ mod edit;
 mod exec;
 mod expiry;
 mod faulty;
+mod flight;
 mod float;
 mod glob;
 mod inline;

@@ -44,17 +44,19 @@ impl Connection {
                 // Unsettled, or closed this very moment: waiting settles it, or opens it again. The run may have gone
                 // on to another key.
                 Ok(Run::MustWait(key, read_as, bytes)) => {
-                    let at = Address { key, ..at };
-                    let job = self.context().read(at.clone(), read_as);
-                    self.start(Some(at), Class::Read, bytes, job);
-                    return Begun::Yes;
+                    return self.begin_waiting(Address { key, ..at }, read_as, bytes);
                 }
                 Err(StoreError::Closed) => {}
                 Err(error) => return self.fail(&ApiError::from_store(error, Written::No)),
             }
         }
-        let job = self.context().read(at.clone(), read_as);
-        self.start(Some(at), Class::Read, bytes, job);
+        self.begin_waiting(at, read_as, bytes)
+    }
+
+    /// Begins a read that waits for a quorum or a file.
+    fn begin_waiting(&mut self, at: Address, read_as: ReadAs, bytes: usize) -> Begun {
+        let (weight, job) = (self.weigh(&at, bytes, true), self.context().read(at.clone(), read_as));
+        self.start(Some(at), Class::Read, weight, job);
         Begun::Yes
     }
 

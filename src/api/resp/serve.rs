@@ -92,14 +92,14 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             written = push(&mut writer, &mut connection.replies.output, backlog),
                 if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
                 if written.is_err() {
-                    return Ended::Done;
+                    return connection.finish_writes().await;
                 }
                 connection.shrink();
             }
             read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
                 Ok(0) => connection.input_ended = true,
                 Ok(_) => connection.starved = false,
-                Err(_) => return Ended::Done,
+                Err(_) => return connection.finish_writes().await,
             },
             found = found_room(&mut room) => {
                 room = None;

@@ -39,6 +39,10 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
         });
         walk.unwrap();
         assert_eq!(walked, listed);
+        let mut scanned: Vec<_> = shard.walk_keys(0, 10).unwrap().keys.iter().map(Key::to_string).collect();
+        scanned.sort();
+        assert_eq!(scanned, listed);
+        assert_eq!(shard.stats().unwrap().keys, listed.len() as u64);
         for name in ["early", "late", "never"] {
             assert_eq!(value_of(shard, name).is_some(), listed.iter().any(|key| key == name), "{name}");
         }
@@ -76,6 +80,66 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
     shard.overlay().file_changed();
     assert_eq!(shown(&shard).await, ["late", "never"], "it never expires any more");
     assert_eq!(shard.expired(10).unwrap(), []);
+}
+
+/// `SCAN` and `DBSIZE` showed expired values. And after each look, a shard's next value waited for five seconds.
+#[test]
+fn frames_in_memory_decide_what_has_expired() {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
+    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
+    let shard = manager.open(&id("", "a")).unwrap();
+    let put = |name, seconds: i64, upd| {
+        let value = Value::from("v").expiring(Some(Expiry(NOON + seconds * SECOND)));
+        commit(&manager, &frame(shard.id(), name, Op::Put(value), upd, upd));
+    };
+    for (name, seconds) in [("renewed", 1), ("filed", 2), ("shortened", 100)] {
+        put(name, seconds, 1);
+    }
+    shard.wait_applied();
+    let _held = shard.hold_applier();
+    for (name, seconds) in [("renewed", 5), ("shortened", 1), ("new", 3)] {
+        put(name, seconds, 2);
+    }
+    clock.advance(Duration::from_secs(4));
+    for cursor in [0, 100] {
+        assert_eq!(shard.walk_keys(cursor, 10).unwrap().keys, [key("renewed")]);
+    }
+    assert_eq!((shard.stats().unwrap().keys, shard.any_key(7).unwrap()), (1, Some(key("renewed"))));
+    let expired: Vec<_> = shard.expired(10).unwrap().into_iter().map(|value| value.key).collect();
+    assert_eq!(expired, ["shortened", "filed", "new"].map(key));
+    assert!(manager.shards_with_expired().is_empty());
+    clock.advance(Duration::from_secs(1));
+    assert_eq!(manager.shards_with_expired(), [id("", "a")]);
+}
+
+#[tokio::test]
+async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
+    let (dir, clock, a) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON), id("", "a"));
+    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
+    let shard = manager.get(&a).await.unwrap();
+    put_for(&shard, "k", 10).await;
+    manager.close_shard(&shard).await.unwrap();
+    let listed = || (manager.figures(&a).unwrap().unwrap().stats.keys, manager.is_filled(&a));
+    assert_eq!(listed(), (1, true));
+    clock.advance(Duration::from_secs(10));
+    assert_eq!(listed(), (0, false));
+}
+
+/// Rounds go by the row that weighing leaves in the cache.
+#[tokio::test]
+async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let manager = Manager::new(dir.path()).unwrap();
+    let shard = manager.get(&id("", "a")).await.unwrap();
+    let of = |bytes| Op::Put(Value::from(vec![7; bytes]).expiring(Some(Expiry(NOON))));
+    for (name, op, bytes) in [("small", of(4096), 4096), ("large", of(4097), 4097), ("deleted", Op::Del, 0)] {
+        commit(&manager, &frame(shard.id(), name, op, 1, 2));
+        shard.wait_applied();
+        let row = shard.stored(&key(name)).unwrap();
+        shard.overlay().file_changed();
+        assert_eq!(shard.value_bytes(&key(name)), bytes);
+        assert_eq!(shard.overlay().filed(shard.overlay().moment(), &key(name)), (name != "large").then_some(row));
+    }
 }
 
 /// Values live by the time that ballots tell: that may be ahead of the machine's clock, and a value of ten seconds would have

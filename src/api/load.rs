@@ -1,0 +1,200 @@
+//! The bytes that are under way in agreement: one bound for the node, which orgs share as they share [places](super::fair).
+//!
+//! The driver, the journal and the links to peers serve in the order in which they are asked. So heavy commands wait here, where
+//! they hold up nothing. A command weighs what it sends or what its keys hold on this node, whichever is more. A light one passes.
+//!
+//! An org's bound shrinks while heavy commands are slow, and grows back while they are quick. On a slow link or disk the full bound
+//! would make rounds send their values again, and so get slower still.
+//!
+//! A command that needs the [turns](super::turns) of keys takes those first. One that waits here holds no other place here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::budget::Deadline;
+use super::command::Consistency;
+use super::error::{ApiError, Written};
+use super::fair::{Place, Places};
+use crate::clock::Clock;
+use crate::store::Manager;
+use crate::store::update::Writes;
+use crate::types::{Key, Org, ShardId};
+
+/// No command of an org begins while so many of its bytes are under way. All orgs together have twice as many.
+pub(super) const ORG_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// What that bound shrinks to.
+const ORG_BYTES_MIN: usize = 512 * 1024;
+/// A command is slow that takes this part of the default timeout: 400 ms of 2 s, after which a round asks again.
+const SLOW_PART: u32 = 5;
+/// Up to here a command's bytes cost less than its round.
+const LIGHT_BYTES_MAX: usize = 4 * 1024;
+/// What a row is taken to weigh whose size cannot be told.
+pub(super) const GUESSED_BYTES: usize = 64 * 1024;
+/// What several keys hold counts so many times: it travels with the promises, with the bundle, and often with what is made of it.
+const BUNDLED_TIMES: usize = 3;
+/// How many threads weigh rows in slow files. One org gets half of them, which leaves each shard a connection for the driver.
+const WEIGHERS_MAX: usize = 6;
+/// How long a heavy write waits for shard files that fall behind, and how often it looks at them.
+const BRAKE_MAX: Duration = Duration::from_secs(1);
+const BRAKE_STEP: Duration = Duration::from_millis(10);
+
+/// See the [module](self).
+pub(super) struct Load {
+    manager: Arc<Manager>,
+    clock: Arc<dyn Clock>,
+    timeout_default: Duration,
+    timeout_max: Duration,
+    quorum: Places,
+    /// Local writes have a bound of their own: they must not wait for commands that wait for a quorum.
+    local: Places,
+    weighers: Places,
+}
+
+/// What a command is about to ask of the replicator.
+#[derive(Clone, Copy)]
+pub(super) struct Demand<'a> {
+    pub(super) shard: &'a ShardId,
+    pub(super) keys: &'a [Key],
+    /// What it sends, or is known to leave.
+    pub(super) bytes: usize,
+    pub(super) writes: Writes,
+    pub(super) consistency: Consistency,
+    /// The one that its client named.
+    pub(super) timeout: Option<Duration>,
+}
+
+/// Lets a command be under way, and counts its bytes until it is dropped.
+pub(super) struct Pass {
+    /// Of a heavy command, with the time until it is slow.
+    place: Option<(Place, Deadline)>,
+    bytes: usize,
+    /// The time that the command has from here on.
+    pub(super) timeout: Duration,
+}
+
+impl Pass {
+    pub(super) fn is_heavy(&self) -> bool {
+        self.place.is_some()
+    }
+}
+
+impl Drop for Pass {
+    fn drop(&mut self) {
+        let Some((place, quick)) = self.place.take() else { return };
+        let is_slow = quick.left().is_zero();
+        place.leave(|bound| {
+            if is_slow { bound / 2 } else { bound + self.bytes / 8 }.clamp(ORG_BYTES_MIN, ORG_BYTES_MAX)
+        });
+    }
+}
+
+pub(super) fn is_heavy(bytes: usize) -> bool {
+    bytes > LIGHT_BYTES_MAX
+}
+
+impl Load {
+    pub(super) fn new(
+        manager: Arc<Manager>,
+        clock: Arc<dyn Clock>,
+        timeout_default: Duration,
+        timeout_max: Duration,
+    ) -> Self {
+        let [quorum, local, weighers] = [2 * ORG_BYTES_MAX, 2 * ORG_BYTES_MAX, WEIGHERS_MAX].map(Places::new);
+        Self { manager, clock, timeout_default, timeout_max, quorum, local, weighers }
+    }
+
+    /// Waits until the command may begin. A timeout that its client named includes the wait; the default begins after it.
+    pub(super) async fn enter(&self, demand: Demand<'_>) -> Result<Pass, ApiError> {
+        let timeout = demand.timeout.unwrap_or(self.timeout_default).min(self.timeout_max);
+        match self.weigh_at_once(demand) {
+            Some(bytes) if !is_heavy(bytes) => Ok(Pass { place: None, bytes, timeout }),
+            // Boxed, so that the futures of light commands stay small.
+            weight => Box::pin(self.wait(demand, weight, timeout)).await,
+        }
+    }
+
+    /// Has a command wait anew that turns out to send far more than it was let in with.
+    pub(super) async fn grow(&self, pass: &mut Pass, demand: Demand<'_>) -> Result<(), ApiError> {
+        if is_heavy(demand.bytes) && demand.bytes / 2 > pass.bytes {
+            pass.place = None;
+            *pass = self.enter(demand).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether commands of `org` wait.
+    pub(super) fn is_crowded(&self, org: &Org) -> bool {
+        self.quorum.is_waited_for(org) || self.local.is_waited_for(org)
+    }
+
+    /// The command's weight, where that takes no waiting for a file.
+    pub(super) fn weigh_at_once(&self, demand: Demand<'_>) -> Option<usize> {
+        let found: Option<usize> = demand.keys.iter().map(|key| self.manager.value_bytes(demand.shard, key)).sum();
+        Some(self.weight(demand, found?))
+    }
+
+    fn weight(&self, demand: Demand<'_>, found: usize) -> usize {
+        let found = if demand.keys.len() > 1 && is_heavy(found) { found.saturating_mul(BUNDLED_TIMES) } else { found };
+        let lacks_copy = || self.manager.replicator().is_some_and(|replicator| !replicator.has_copy(demand.shard));
+        demand.bytes.max(if found == 0 && lacks_copy() { GUESSED_BYTES * demand.keys.len() } else { found })
+    }
+
+    async fn weigh(&self, demand: Demand<'_>) -> Result<usize, ApiError> {
+        let open =
+            async || self.manager.get(demand.shard).await.map_err(|error| ApiError::from_store(error, Written::No));
+        // Opened without a place, as a locked file takes seconds; and not held meanwhile, as few files may be open.
+        open().await?;
+        if let Some(bytes) = self.weigh_at_once(demand) {
+            return Ok(bytes);
+        }
+        let place = self.weighers.take(Some(&demand.shard.org)).await;
+        let (shard, keys) = (open().await?, demand.keys.to_vec());
+        let found = crate::blocking::spawn(move || {
+            let _place = place;
+            keys.iter().map(|key| shard.value_bytes(key)).sum()
+        });
+        Ok(self.weight(demand, found.await.unwrap_or(0)))
+    }
+
+    async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<Pass, ApiError> {
+        let named = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
+        // With the last moments alone, a healthy cluster would leave the outcome unknown.
+        let patience = Deadline::after(&self.clock, if named.is_some() { timeout / 4 * 3 } else { self.timeout_max });
+        let bytes = match weight {
+            Some(bytes) => bytes,
+            None => {
+                tokio::time::timeout(timeout, self.weigh(demand)).await.map_err(|_| unread(demand.shard, timeout))??
+            }
+        };
+        let place = if is_heavy(bytes) { Some(self.place(demand, bytes, &patience).await?) } else { None };
+        let place = place.map(|place| (place, Deadline::after(&self.clock, self.timeout_default / SLOW_PART)));
+        Ok(Pass { place, bytes, timeout: named.map_or(timeout, |named| named.left()) })
+    }
+
+    async fn place(&self, demand: Demand<'_>, bytes: usize, patience: &Deadline) -> Result<Place, ApiError> {
+        let places = match demand.consistency {
+            Consistency::Quorum => &self.quorum,
+            Consistency::Local => &self.local,
+        };
+        // The heaviest command leaves room for another org.
+        let taken = places.take_many(Some(&demand.shard.org), bytes.min(ORG_BYTES_MAX));
+        let place = tokio::time::timeout(patience.left(), taken).await.map_err(|_| crowded(patience.within))?;
+        // An overloaded store refuses the writes of all orgs.
+        let brake = Deadline::after(&self.clock, BRAKE_MAX.min(patience.left()));
+        while demand.writes == Writes::Values && self.manager.is_falling_behind() && !brake.left().is_zero() {
+            tokio::time::sleep(BRAKE_STEP).await;
+        }
+        Ok(place)
+    }
+}
+
+fn unread(shard: &ShardId, within: Duration) -> ApiError {
+    ApiError::Busy(format!("the file of {shard} was not read within {within:?}; nothing was written, try again"))
+}
+
+fn crowded(waited: Duration) -> ApiError {
+    ApiError::Busy(format!(
+        "waited {waited:?} behind other commands on large values, of which an org has up to {ORG_BYTES_MAX} bytes under way; nothing was \
+         written: send fewer at once, or try again"
+    ))
+}
