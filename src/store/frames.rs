@@ -38,9 +38,6 @@ impl Shared {
         if state.is_given_up.load(Ordering::Acquire) {
             return;
         }
-        for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
-            self.expiries.note(&state.id, expires);
-        }
         let discards = state.discards.load(Ordering::SeqCst);
         let is_told = |(_, frame): &(usize, &Frame)| self.feed.has_to_be_told(frame);
         let told = frames.iter().enumerate().filter(is_told);
@@ -54,6 +51,10 @@ impl Shared {
         };
         if state.overlay.insert(frames, push) {
             self.queue.push(state, self.gathered_at());
+        }
+        // Only now: a look for expired values forgets what was noted, and has to find these frames then.
+        for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
+            self.expiries.note(&state.id, expires);
         }
         self.show_backlog();
     }

@@ -97,7 +97,12 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
                 continue;
             }
             Some(ended) = backlog_turns.next() => ended,
-            Some(ended) = first_turns.next() => ended,
+            Some((left, shard)) = first_turns.next() => {
+                if matches!(left, Ok(Some(_))) {
+                    due.discount(&shard.org);
+                }
+                (left.map(Option::unwrap_or_default), shard)
+            }
         };
         due.end(&shard);
         backlogs.end(&shard);
@@ -114,17 +119,17 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
     }
 }
 
-/// Deletes the expired values of a shard where they are few. Returns what is left for further turns.
-async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Found, Error> {
+/// Deletes the expired values of a shard where they are few. Where it only looks, it returns what it found.
+async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<Found>, Error> {
     let found = look(handles, shard, BACKLOG_MIN).await?;
-    if found.has_more || found.groups.len() > FIRST_GROUPS_MAX {
-        return Ok(found);
+    if found.has_more || !(1..=FIRST_GROUPS_MAX).contains(&found.groups.len()) {
+        return Ok(Some(found));
     }
     for keys in found.groups {
         let Some(took) = delete(handles, shard, keys).await? else { break };
         pause(handles, took.min(FIRST_REST_MAX)).await;
     }
-    Ok(Found::default())
+    Ok(None)
 }
 
 /// Deletes one group of what was `found` before, or of a new look. A shard that gets no further has no turn until it is due again.

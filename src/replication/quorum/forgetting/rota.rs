@@ -60,6 +60,13 @@ impl Rota {
         Some(shard)
     }
 
+    /// A turn of `org` cost next to nothing, so the shard that came last need not let another go first.
+    pub(super) fn discount(&mut self, org: &Org) {
+        if let Some(line) = self.lines.get_mut(org) {
+            line.is_last_next = self.serves_both_ends;
+        }
+    }
+
     pub(super) fn end(&mut self, shard: &ShardId) {
         self.running.retain(|running| running != shard);
     }
