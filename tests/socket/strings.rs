@@ -350,6 +350,7 @@ async fn faults_in_arguments_are_found_in_the_order_of_redis() {
     answers(&[
         (&["GETEX", "k", "EX", "0"], "$-1\r\n"),
         (&["BITPOS", "k", "1", "x"], ":-1\r\n"),
+        (&["SCAN", "0\0x"], "*2\r\n$1\r\n0\r\n*0\r\n"),
         (&["SET", "k", "v", "EX", "x", "NX", "XX"], "-ERR syntax error\r\n"),
         (&["SET", "k", "v", "EX", "x", "EX", "1000"], "+OK\r\n"),
         (&["GETEX", "k", "EX", "0"], "-ERR invalid expire time in 'getex' command\r\n"),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::args::{
     Args, Limits, Refusal, SHOWN_BYTES_MAX, check_database, copy, integer, keys, lowered, shown, syntax, topics,
-    wrong_arity,
+    until_nul, wrong_arity,
 };
 use super::meta::{auth, client_name, flush_scripts, hello, kill, list, meta, on_or_off, ping, set_info, writes};
 use super::missing::explained;
@@ -250,7 +250,7 @@ fn cursor(text: &[u8]) -> Option<u64> {
 }
 
 fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let cursor = cursor(args.at(1)).ok_or_else(|| Refusal::new("ERR invalid cursor"))?;
+    let cursor = cursor(until_nul(args.at(1))).ok_or_else(|| Refusal::new("ERR invalid cursor"))?;
     let mut scan = Scan { cursor, pattern: None, count: 10, strings: true };
     let mut place = 2;
     while place < args.len() {
