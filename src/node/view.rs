@@ -241,6 +241,7 @@ impl Observe for View {
     fn notes(&self) -> Vec<String> {
         let status = self.replicator.status();
         let mut notes = status.notes();
+        notes.extend(self.replicator.lost_note());
         notes.extend(self.short_of_replicas(&status).into_iter().chain(self.replicator.scrub_note()));
         if let Ok(seconds @ 1..) = u64::try_from(self.manager.lead().seconds().saturating_neg()) {
             let behind = humantime::format_duration(std::time::Duration::from_secs(seconds));

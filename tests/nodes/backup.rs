@@ -331,7 +331,7 @@ async fn what_is_no_whole_backup_is_refused_and_changes_nothing() {
     spoilt(&empty, &dir, "astray", edit("\"acme/pay.db\"", "\"../pay.db\""), &["../pay.db"]).await;
     spoilt(&empty, &dir, "upward", edit("\"namespace\": \"pay\"", "\"namespace\": \"..\""), &["_manifest.json"]).await;
     let unfinish = |dir: &Path| {
-        ["_manifest.json", "manifest.json"].iter().for_each(|name| fs::remove_file(dir.join(name)).unwrap())
+        ["_manifest.json", "manifest.json"].iter().for_each(|name| fs::remove_file(dir.join(name)).unwrap());
     };
     spoilt(&empty, &dir, "half", unfinish, &["no _manifest.json", "not finished"]).await;
     let garble = |dir: &Path| fs::write(dir.join("_manifest.json"), "{").unwrap();

@@ -6,5 +6,8 @@
 mod client;
 #[path = "ec689ab/closing.rs"]
 mod closing;
+#[rustfmt::skip]
+#[path = "a84aa74/items.rs"]
+mod items;
 #[path = "a84aa74/store.rs"]
 mod store;

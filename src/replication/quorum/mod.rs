@@ -43,6 +43,7 @@ mod status;
 mod tests;
 mod voters;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,6 +118,7 @@ pub struct QuorumReplicator {
     status: watch::Receiver<QuorumStatus>,
     membership: watch::Receiver<Membership>,
     progress: watch::Receiver<Option<ChangeStatus>>,
+    lost: watch::Receiver<BTreeSet<ShardId>>,
     levels: mpsc::Sender<level::Wanted>,
     orders: mpsc::Sender<changing::Order>,
     copies: Arc<Copies>,
@@ -166,7 +168,7 @@ impl QuorumReplicator {
         let (shown, status) = watch::channel(QuorumStatus::default());
         let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
         let membership = watch::Sender::new(installed.membership.clone());
-        let progress = watch::Sender::new(None);
+        let (progress, lost) = (watch::Sender::new(None), watch::Sender::default());
         let (orders, ordered) = mpsc::channel(changing::ORDERS_MAX);
         let (first_copies, wanted_copies) = mpsc::channel(copying::WANTED_MAX);
         let copies = Arc::<Copies>::default();
@@ -178,6 +180,7 @@ impl QuorumReplicator {
             status,
             membership: membership.subscribe(),
             progress: progress.subscribe(),
+            lost: lost.subscribe(),
             levels,
             orders,
             copies: copies.clone(),
@@ -203,7 +206,7 @@ impl QuorumReplicator {
             progress,
             fetching,
             fetches,
-            lost: watch::Sender::default(),
+            lost,
             suspects: Arc::default(),
             arrivals: Arc::default(),
         };
@@ -296,6 +299,14 @@ impl QuorumReplicator {
     /// What else the last scrub found, in words.
     pub(crate) fn scrub_note(&self) -> Option<String> {
         self.scrub_changed.note()
+    }
+
+    /// On how many shards this node does not vote as their files failed, in words; none where it votes on all.
+    pub(crate) fn lost_note(&self) -> Option<String> {
+        let count = self.lost.borrow().len();
+        (count > 0).then(|| {
+            format!("the files of {count} shards failed here: their rows are fetched from the other replicas; the log names them. If those are lost too, see `outrigger cluster recover --help`")
+        })
     }
 
     /// How it stands, as of a moment ago.

@@ -59,8 +59,6 @@ pub struct QuorumStatus {
     pub not_compared: Option<String>,
     /// Why this node must not vote.
     pub barred: Option<String>,
-    /// Shards on which it does not vote, as their files failed.
-    pub lost_shards: usize,
     /// Why this node takes no values just now.
     pub full: Option<String>,
     /// Accepted records not known to be chosen.
@@ -131,11 +129,7 @@ impl QuorumStatus {
                 whole(corrected)
             )
         });
-        let lost = (self.lost_shards > 0).then(|| {
-            let count = self.lost_shards;
-            format!("the files of {count} shards failed here: their rows are fetched from the other replicas; the log names them. If those are lost too, see `outrigger cluster recover --help`")
-        });
-        ahead.into_iter().chain(overshoot).chain(corrected).chain(lost).collect()
+        ahead.into_iter().chain(overshoot).chain(corrected).collect()
     }
 
     /// `Ok` once this node has what the others have; otherwise what it waits for.

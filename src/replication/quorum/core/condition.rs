@@ -35,7 +35,6 @@ impl Core {
             no_quorum: self.no_quorum(),
             not_compared: self.not_compared(),
             barred: self.barred.clone(),
-            lost_shards: self.lost.len(),
             full: self.full(),
             pending: self.acceptor.pending(),
             unsettled: self.unsettled.len(),

@@ -152,7 +152,7 @@ async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
     std::fs::write(cluster.dirs[2].path().join("acme/orders.db"), "").unwrap();
     for n in [1, 2] {
         cluster.start_off(n, 0).await;
-        cluster.nodes[n].status_is("it is missed", |status| status.lost_shards == 1).await;
+        until("it is missed", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
     }
     let node = &cluster.nodes[1];
     node.status_is("two", |status| status.reachable == 2).await;
@@ -162,7 +162,8 @@ async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
     cluster.start_off(0, 0).await;
     until("recovered", async || cluster.nodes[1].replicator.recover().await.is_ok()).await;
     for node in &cluster.nodes {
-        node.status_is("all vote", |status| status.lost_shards == 0 && status.reachable == 3).await;
+        until("none is lost", async || node.replicator.lost_note().is_none()).await;
+        node.status_is("all vote", |status| status.reachable == 3).await;
         assert_eq!(node.accepted("k", Update::read()).await.after.unwrap().value, Value::from("v"));
     }
 }
