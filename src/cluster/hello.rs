@@ -392,7 +392,7 @@ mod tests {
     #[test]
     fn every_difference_is_refused_with_both_values() {
         let cases: [(String, &[&str]); 7] = [
-            (refused(|h| h.versions = Versions { min: 3, max: 4 }), &["3 to 4", "1 to 2"]),
+            (refused(|h| h.versions = Versions { min: 4, max: 5 }), &["4 to 5", "1 to 3"]),
             (refused(|h| h.cluster = "green".into()), &["\"green\"", "\"blue\""]),
             (refused(|h| h.voters = nodes(&["a", "b", "x"])), &["[a, b, x]", "[a, b, c]"]),
             (refused(|h| h.voters = nodes(&["b"])), &["[b]", "[a, b, c]"]),

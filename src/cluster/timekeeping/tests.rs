@@ -83,9 +83,9 @@ fn time_runs_on_however_clocks_are_set() {
             let mut all = Voters { away, ..Voters::start(&[0, 0, 0]) };
             for &(n, to, restarts) in &story {
                 if restarts {
-                    all.restart(n, to, 0)
+                    all.restart(n, to, 0);
                 } else {
-                    all.set(n, to)
+                    all.set(n, to);
                 }
                 assert_eq!(all.run(1), [0, 0, 0], "{story:?}");
             }
