@@ -24,13 +24,13 @@ dev=$!
 redis-server --port 0 --unixsocket "$dir/redis.sock" --dir "$dir" --save '' >"$dir/redis.log" 2>&1 &
 pids+=($!)
 
-etcd_load=benches/etcd-load/target/release/etcd-load
+etcd_load=benches/etcd-load/target/release/examples/etcd-load
 if ! command -v etcd >/dev/null; then
   say 'etcd is not installed: its rows are left out'; etcd_load=
 elif ! command -v protoc >/dev/null && [ ! -x $etcd_load ]; then
   say 'protoc is not installed, which the load on etcd is built with: its rows are left out'; etcd_load=
 else
-  [ -x $etcd_load ] || cargo build --release --quiet --manifest-path benches/etcd-load/Cargo.toml
+  [ -x $etcd_load ] || cargo build --release --quiet --examples --manifest-path benches/etcd-load/Cargo.toml
   all=e0=http://127.0.0.1:23900,e1=http://127.0.0.1:23910,e2=http://127.0.0.1:23920
   for n in 0 1 2; do
     etcd --name e$n --data-dir "$dir/e$n" --initial-cluster "$all" --initial-cluster-state new \

@@ -123,7 +123,7 @@ pub(crate) fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// How far the cluster's time is ahead of the date: none, unless clocks were set (`cluster/timekeeping.rs`). In whole seconds, so
+/// How far the cluster's time is ahead of the date: none, unless clocks were set (`cluster/timekeeping/mod.rs`). In whole seconds, so
 /// that nodes come to the very same. Values expire by that time, and clients speak of dates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Lead(i64);

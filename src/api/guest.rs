@@ -34,6 +34,9 @@ use crate::store::{ListQuery, Page, PageQuery, Shard, Walked};
 use crate::token::TokenDigest;
 use crate::types::{Key, Org, ShardId, Value};
 
+/// How long a connection that no rule lets in may take to show a token.
+pub(super) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The service, and who asks.
 #[derive(Clone)]
 pub(super) struct Guest {

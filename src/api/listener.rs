@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 use super::access::Peer;
 use super::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, Replies};
 use super::gate::Gate;
-use super::guest::Guest;
+use super::guest::{Guest, STRANGER_TIMEOUT};
 use super::metrics::Dialect;
 use super::place::{Error, Place};
 use super::resp::{self, Shared};
@@ -35,8 +35,6 @@ pub const CONNECTIONS_MAX: usize = 2_048;
 pub const SOCKET_MODE: u32 = 0o660;
 /// Those whom no rule knows by uid or gid, and who have to show a token first, have no more than one place in so many.
 const STRANGERS_ONE_IN: usize = 2;
-/// How long they may take to.
-pub(super) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client is dropped that reads nothing for this long while something waits for it: nor sends anything, or whatever it does.
 const PATIENCE: Patience = Patience { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
 /// How many connections over the bound are told so at once, where nothing else is configured; further ones are closed without a

@@ -18,8 +18,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::placement::{PINS_MAX, Placement};
-use super::quorums::score;
+use super::quorums::{PINS_MAX, Placement, score};
 pub use super::quorums::{Quorums, majority};
 use crate::types::{Key, NodeId, ShardId, Slot, StorageId};
 

@@ -29,7 +29,7 @@ use crate::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, 
 use crate::store::replicator::Replicator;
 use crate::store::{Manager, StoreConfig, make_room_to_start};
 use crate::telemetry;
-use crate::transport::{Inbox, Transport, memory, quic};
+use crate::transport::{Inbox, Transport, alone, memory, quic};
 
 /// The longest time a client may name for one request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -349,14 +349,12 @@ fn gossip_config(config: &Config, view: &View, since_ms: u64) -> gossip::Config 
 
 /// Opens the way to the peers; a node that is the only voter has nobody to talk to, and opens no port.
 fn connect(config: &Config, network: Network, greeter: &Arc<Greeter>) -> Result<(Arc<dyn Transport>, Inbox), Error> {
-    let within = match network {
-        Network::Memory(within) => Some(within),
-        Network::Quic if config.is_alone() => Some(memory::Network::new()),
-        Network::Quic => None,
-    };
-    if let Some(within) = within {
+    if let Network::Memory(within) = network {
         let (transport, inbox) = within.join(config.node.name.clone(), greeter.clone());
         return Ok((transport, inbox));
+    }
+    if config.is_alone() {
+        return Ok(alone::start());
     }
     let identity = config.cluster.identity.clone().ok_or(Error::NoIdentity)?;
     let reset_key = reset_key(&config.node.data_dir)?;

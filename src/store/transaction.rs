@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::replicator::Op;
-use super::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
+use super::update::{Change, Condition, Op, Outcome, Row, Update, Verdict, Writes};
 use crate::messagepack::at_most;
 use crate::types::{Ballot, Key};
 

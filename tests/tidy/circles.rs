@@ -113,6 +113,11 @@ fn home<'a>(modules: &Modules<'a>, from: &[&'a str], path: &[&'a str], depth: us
         }
     }
     while let Some((next, further)) = rest.split_first().filter(|(next, _)| modules.contains_key(&child(&at, next))) {
+        // A face may offer a function under the name of the file that it is in.
+        let is_offered = |face: &Module<'_>| face.imports.iter().any(|import| import.path.ends_with(&[next, next]));
+        if further.is_empty() && modules.get(&at).is_some_and(is_offered) {
+            return Some(child(&at, next));
+        }
         at.push(next);
         rest = further;
     }
@@ -162,7 +167,7 @@ fn imports_between_files_run_one_way() {
 
 #[test]
 fn circles_are_found_however_they_are_closed() {
-    let face = "mod a;\nmod b;\nmod c;\npub use b::B;\nuse a::A;";
+    let face = "mod a;\nmod b;\nmod c;\npub use b::{B, b};\nuse a::A;";
     let b = "use super::{a::{self, A}, c};\npub struct B;";
     for a in [
         "use super::b::B;",
@@ -172,6 +177,7 @@ fn circles_are_found_however_they_are_closed() {
         "use super::b;\nfn f() { b::f() }",
         "use super::{\n    b,\n    c,\n};\nfn f() { b::f() }",
         "use super::c::C;",
+        "fn f() { super::b() }",
     ] {
         let c = if a.ends_with("C;") { "use super::b::B;\npub struct C;" } else { "" };
         let files = [("mod", face), ("a", a), ("b", b), ("c", c)];

@@ -19,8 +19,7 @@ use super::connection::{Connection, Ended};
 use super::pubsub::Subscriptions;
 use crate::api::backlog::Backlog;
 use crate::api::error::ApiError;
-use crate::api::guest::Guest;
-use crate::api::listener::STRANGER_TIMEOUT;
+use crate::api::guest::{Guest, STRANGER_TIMEOUT};
 
 /// How long a client may take to send the rest of a command.
 const HALF_SENT_TIMEOUT: Duration = Duration::from_secs(60);

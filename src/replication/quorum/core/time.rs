@@ -1,4 +1,4 @@
-//! Keeping the cluster's time (rule 11): what is heard of the others' goes to `cluster/timekeeping.rs`, and what that makes of it
+//! Keeping the cluster's time (rule 11): what is heard of the others' goes to `cluster/timekeeping/mod.rs`, and what that makes of it
 //! to the clock of ballots, the store and the peers.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,7 +8,6 @@
     reason = "what a test's helpers cannot read is a failure of the test"
 )]
 
-#[path = "tidy/circles.rs"]
 mod circles;
 
 use std::collections::BTreeSet;
@@ -35,7 +34,7 @@ const PURE: &[&str] = &[
     "src/api/access.rs",
     "src/api/http/conditions.rs",
     "src/api/limits.rs",
-    "src/cluster/timekeeping.rs",
+    "src/cluster/timekeeping/mod.rs",
     "src/api/resp/flight.rs",
     "src/replication/quorum/forgetting/rota.rs",
     "src/replication/register",
@@ -235,7 +234,7 @@ fn storey(room: &str) -> Option<usize> {
 /// The imports of a source that do not run downward.
 fn upward(source: &Source) -> Vec<String> {
     let room = source.room();
-    let own = storey(room).unwrap_or_else(|| panic!("{}: no storey; give {room} its place in tidy.rs", source.path));
+    let own = storey(room).unwrap_or_else(|| panic!("{}: no storey; give {room} its place in tests/tidy", source.path));
     let to_root = "super::".repeat(source.depth());
     let mut named = rooms_after(&source.code, "crate::");
     named.extend(rooms_after(&source.code, &to_root));
@@ -258,7 +257,7 @@ fn what_decides_is_pure() {
     for pure in PURE {
         let is_here = |source: &&Source| source.path == *pure || source.path.starts_with(&format!("{pure}/"));
         let files: Vec<_> = sources.iter().filter(is_here).collect();
-        assert!(!files.is_empty(), "{pure} is gone; correct the list in tidy.rs");
+        assert!(!files.is_empty(), "{pure} is gone; correct the list in tests/tidy");
         for source in files {
             let found: Vec<_> = words(&source.code).filter(|word| IMPURE.contains(word)).collect();
             assert!(found.is_empty(), "{} is to be pure but mentions {found:?}", source.path);
@@ -274,6 +273,14 @@ fn files_stay_small() {
     };
     let long: Vec<String> = sources().iter().filter_map(long).collect();
     assert!(long.is_empty(), "more than {FILE_LINES_MAX}; what are the two rooms called? {long:#?}");
+}
+
+#[test]
+fn a_folder_has_its_face_inside() {
+    let mut paths = Vec::new();
+    ["src", "tests"].iter().for_each(|folder| files_below(&root().join(folder), &mut paths));
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "rs") && path.with_extension("").is_dir());
+    assert!(paths.is_empty(), "these belong into their folders, as mod.rs: {paths:#?}");
 }
 
 #[test]

@@ -50,7 +50,7 @@ const SECONDS_BUCKETS: [f64; 17] =
     [0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
 const COUNT_BUCKETS: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0];
 
-const PAGE: &str = include_str!("admin/status.html");
+const PAGE: &str = include_str!("status.html");
 const TEXT: &str = "text/plain; charset=utf-8";
 /// The page runs its own script and style and talks to this server alone.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; \
@@ -491,7 +491,7 @@ mod tests {
     #[tokio::test]
     async fn nothing_of_the_socket_is_here() {
         let (admin, _) = start().await;
-        let socket = include_str!("api/http/mod.rs");
+        let socket = include_str!("../api/http/mod.rs");
         let paths: Vec<_> = socket.split(".route(\"").skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
         assert!(paths.len() > 10 && paths.iter().all(|path| path.starts_with("/v1/")), "{paths:?}");
         for path in paths {
