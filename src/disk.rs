@@ -34,7 +34,6 @@ pub type Lock = Box<dyn Any + Send + Sync>;
 pub enum Kind {
     /// A file of this many bytes.
     File(u64),
-    /// A directory.
     Directory,
     /// Something else: a socket, a device.
     Other,
@@ -87,7 +86,6 @@ pub trait Disk: Debug + Send + Sync + 'static {
 
 /// An open file.
 pub trait File: Debug + Send + Sync {
-    /// Its size.
     fn bytes(&self) -> io::Result<u64>;
 
     /// Fills `buffer` from `at` on; [`io::ErrorKind::UnexpectedEof`] where the file ends before.

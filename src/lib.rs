@@ -1,17 +1,18 @@
 //! Outrigger: a sidecar that keeps an application's state as local SQLite shards, replicated to a quorum of its peers.
 //!
-//! Most users want the program (`outrigger serve`) and talk to its socket, from Rust through [`client::Client`]. This
-//! library is what the program is made of; each room's first page says what it is for and what is absent from it.
+//! Most users want the program (`outrigger serve`) and talk to its socket. From Rust, the crate `outrigger-client` does that
+//! without the rest of this library.
 //!
-//! | room | what it is |
+//! | the interface | what it is |
 //! | --- | --- |
-//! | [`types`], [`clock`], [`telemetry`], [`token`] | names, keys, values, versions; time; every metric; what clients show to be let in |
-//! | [`store`] | shards: one SQLite file per (org, namespace), and every read |
-//! | [`transport`] | named, mutually authenticated connections that carry opaque bytes |
-//! | [`cluster`] | who votes, gossip, what nodes tell each other first, the shapes of `status` |
-//! | [`replication`] | agreement: per-key Paxos among nodes ([`replication::quorum`]), or of a node with itself ([`replication::local`]) |
-//! | [`api`], [`admin`], [`client`] | the Unix socket (HTTP and RESP), the admin port, the socket's client |
-//! | [`config`], [`node`] | a checked configuration; a whole sidecar, wired, started and drained |
+//! | [`client`], [`token`] | `outrigger-client`; what a client shows to be let in |
+//! | [`types`], [`clock`] | names, keys, values, versions; the time that a store goes by |
+//! | [`store`] | shards: one SQLite file per (org, namespace) |
+//! | [`Replicator`], [`LocalReplicator`] | what decides on the writes of an embedded store |
+//! | [`config`], [`node`] | a checked configuration; a whole sidecar within a program |
+//!
+//! The other modules are the program's parts. They are public for its tests and benchmarks, and left out of these pages.
+//! ARCHITECTURE.md describes them.
 //!
 //! # The store alone
 //!
@@ -42,26 +43,34 @@
 
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
 pub mod admin;
+#[doc(hidden)]
 pub mod api;
+#[doc(hidden)]
 pub mod blocking;
-pub mod client;
 pub mod clock;
+#[doc(hidden)]
 pub mod cluster;
 pub mod config;
+#[doc(hidden)]
 pub mod disk;
-mod messagepack;
 pub mod node;
+#[doc(hidden)]
 pub mod replication;
 pub mod store;
+#[doc(hidden)]
 pub mod telemetry;
-mod text;
-pub mod token;
+#[doc(hidden)]
 pub mod transport;
-pub mod types;
 
-pub use client::Client;
-pub use replication::{LocalReplicator, QuorumReplicator};
+#[doc(inline)]
+pub use outrigger_client::{self as client, Client, token, types};
+use outrigger_client::{messagepack, text};
+#[doc(inline)]
+pub use replication::LocalReplicator;
+#[doc(hidden)]
+pub use replication::QuorumReplicator;
 pub use store::replicator::{Decision, Frame, Replicator};
 pub use store::{
     CROSS_NAMESPACE_KINDS, Error, IDLE_EVICT_AFTER, Manager, Shard, copy_file, is_cross_namespace_prefix, ns_from_key,

@@ -49,7 +49,13 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn run(mut client: Client, get: bool, value: Vec<u8>, keys: u32, until: Instant) -> anyhow::Result<Histogram<u64>> {
+async fn run(
+    mut client: Client,
+    get: bool,
+    value: Vec<u8>,
+    keys: u32,
+    until: Instant,
+) -> anyhow::Result<Histogram<u64>> {
     let mut latencies = Histogram::new(3)?;
     while Instant::now() < until {
         let key = format!("key:{:012}", rand::rng().random_range(0..keys));

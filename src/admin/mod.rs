@@ -64,7 +64,6 @@ pub enum Error {
     Listen {
         /// The configured address.
         listen: SocketAddr,
-        /// Why not.
         source: io::Error,
     },
     /// Another recorder is there already, or the table of metrics is wrong.
@@ -282,8 +281,7 @@ impl Door {
     }
 
     fn status(&self) -> Response<Full<Bytes>> {
-        let cluster =
-            ClusterReport { status: self.observe.cluster().showing(|_| false), versions: self.observe.versions() };
+        let cluster = ClusterReport::new(self.observe.cluster().showing(|_| false), self.observe.versions());
         let status = Status { cluster, waits_for: self.observe.ready().err() };
         match serde_json::to_vec(&status) {
             Ok(json) => reply(StatusCode::OK, "application/json", json),

@@ -96,7 +96,6 @@ pub struct Rule {
     pub token_file: Option<PathBuf>,
     /// The orgs of its shards.
     pub orgs: Vec<Pattern>,
-    /// Their namespaces.
     pub namespaces: Vec<Pattern>,
     /// What may be done there.
     pub allow: Option<Grant>,
@@ -146,7 +145,6 @@ pub struct Peer {
     pub gid: u32,
 }
 
-/// Who asks.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Who {
     /// None where the system did not say.
@@ -208,7 +206,6 @@ impl fmt::Display for Want<'_> {
     }
 }
 
-/// Why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denial {
     /// Nothing is known of who asks, and a token might change that.

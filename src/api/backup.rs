@@ -20,7 +20,6 @@ const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A copy, and its place among those that may be there at once.
 pub struct Copied {
-    /// The copy.
     pub copy: ShardCopy,
     pub(super) flaw: Option<Flaw>,
     _turn: OwnedSemaphorePermit,

@@ -44,9 +44,7 @@ pub struct Address {
 /// Read one key.
 #[derive(Debug, Clone)]
 pub struct Get {
-    /// Which.
     pub at: Address,
-    /// How fresh.
     pub consistency: Consistency,
     /// How long the client waits; the service's default where none is named.
     pub timeout: Option<Duration>,
@@ -55,9 +53,7 @@ pub struct Get {
 /// Change one key, or not, as its conditions say.
 #[derive(Debug, Clone)]
 pub struct Write {
-    /// Which.
     pub at: Address,
-    /// The change.
     pub update: Update,
     /// Who has to have it when it is answered. A local write must be [blind](Update::blind).
     pub consistency: Consistency,
@@ -77,7 +73,6 @@ pub enum Scope {
 /// One page of keys in order.
 #[derive(Debug, Clone)]
 pub struct List {
-    /// Where.
     pub scope: Scope,
     /// What the keys start with.
     pub prefix: String,

@@ -23,7 +23,6 @@ pub(super) const ATTEMPTS_MAX: usize = 1_000;
 pub(super) enum Edited<A> {
     /// These bytes take its place. They expire when it would have.
     To(Value, A),
-    /// It stays.
     Kept(A),
 }
 

@@ -159,7 +159,6 @@ pub enum ApiError {
     /// The store failed.
     #[error("{detail}")]
     Internal {
-        /// What failed.
         detail: String,
         /// A write that fails half-way may still take effect.
         written: Written,

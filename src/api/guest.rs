@@ -152,7 +152,7 @@ impl Guest {
     }
 
     pub(super) fn cluster_report(&self) -> ClusterReport {
-        ClusterReport { status: self.cluster(), versions: self.service.observe().versions() }
+        ClusterReport::new(self.cluster(), self.service.observe().versions())
     }
 
     pub(super) fn health(&self) -> Result<(), ApiError> {

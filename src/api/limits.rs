@@ -22,7 +22,6 @@ const INTEGER_BYTES_MAX: usize = 20;
 /// The limits of each org that `org` means. Of several that mean it the first counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrgLimit {
-    /// Which orgs.
     pub org: Pattern,
     /// What its shards may take up on this node's disk together, in bytes, about.
     pub bytes_max: Option<u64>,

@@ -142,7 +142,6 @@ pub enum Error {
     Io {
         /// What was tried.
         doing: &'static str,
-        /// On what.
         path: PathBuf,
         /// What it said.
         source: io::Error,

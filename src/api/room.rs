@@ -47,7 +47,6 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// For input.
     pub(super) fn new(max: usize) -> Arc<Self> {
         Self::of(max, ALLOWANCE_BYTES, "the requests on their way in")
     }

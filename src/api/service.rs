@@ -160,7 +160,6 @@ impl Service {
         self.draining.load(Ordering::SeqCst)
     }
 
-    /// What changes.
     pub(super) fn feed(&self) -> &Arc<Feed> {
         self.manager.feed()
     }

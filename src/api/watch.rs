@@ -38,18 +38,14 @@ pub enum Told {
     Snapshot,
     /// A key has this value.
     Put {
-        /// Which key.
         key: Key,
-        /// Its value.
         value: Value,
-        /// Its version.
         upd: Ballot,
         /// Where to go on after it; none within a snapshot, of which half is nothing to go on from.
         id: Option<EventId>,
     },
     /// A key has no value any more.
     Del {
-        /// Which key.
         key: Key,
         /// The version of its deletion.
         upd: Ballot,

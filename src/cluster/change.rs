@@ -12,6 +12,8 @@
 
 use std::collections::BTreeSet;
 
+use outrigger_client::status::MOVE;
+
 use super::membership::{MEMBERS_MAX, Member, Membership, VOTERS_MAX};
 use super::placement::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId, Slot, StorageId};
@@ -19,12 +21,6 @@ use crate::types::{NodeId, ShardId, Slot, StorageId};
 /// What epochs leave out when somebody decides alone who votes: whoever still goes by the old ones, and by such as follow from
 /// them, has a lower one.
 const EPOCHS_FORCED: u64 = 1000;
-
-/// What the text of a change begins with that names a shard.
-pub(super) const MOVE: &str = "move ";
-
-/// What a recovery is called where it is shown as a change. Its steps name shards.
-pub(crate) const RECOVER: &str = "recover";
 
 /// A change of who votes, and on what.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +31,6 @@ pub enum VoterChange {
     Remove(NodeId),
     /// In the place of a voter votes the disk that the same node came back with, or another observer.
     Replace {
-        /// The voter.
         node: NodeId,
         /// Who votes in its place; none for the same node on its new disk.
         with: Option<NodeId>,
@@ -43,12 +38,7 @@ pub enum VoterChange {
     /// So many voters replicate each shard; none for all of them.
     Factor(Option<usize>),
     /// These voters replicate this shard before all others; none for those that the hash names.
-    Move {
-        /// It.
-        shard: ShardId,
-        /// Their names.
-        to: Vec<NodeId>,
-    },
+    Move { shard: ShardId, to: Vec<NodeId> },
 }
 
 /// What was given as a replication factor and is none.

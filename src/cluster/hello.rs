@@ -57,7 +57,6 @@ pub struct Hello {
     pub versions: Versions,
     /// Its cluster's id.
     pub cluster: String,
-    /// Its name.
     pub node: NodeId,
     /// How often its data directory was opened.
     pub boot: u64,
@@ -140,9 +139,7 @@ pub struct Local {
     pub versions: Versions,
     /// Its cluster's id.
     pub cluster: String,
-    /// Its name.
     pub node: NodeId,
-    /// Its configuration.
     pub membership: Membership,
 }
 
@@ -156,13 +153,10 @@ pub enum Refusal {
          time"
     )]
     NoCommonVersion {
-        /// The peer.
         node: NodeId,
-        /// This node.
         us: NodeId,
         /// The peer's versions.
         theirs: Versions,
-        /// This node's.
         ours: Versions,
     },
     /// Two clusters.
@@ -171,13 +165,10 @@ pub enum Refusal {
          another cluster"
     )]
     OtherCluster {
-        /// The peer.
         node: NodeId,
-        /// This node.
         us: NodeId,
         /// The peer's cluster.
         theirs: String,
-        /// This node's.
         ours: String,
     },
     /// A node that is not who its certificate says.
@@ -199,12 +190,7 @@ pub enum Refusal {
         "a node called {node} is connected to {us} already, on another disk: give each node its own [node] name, and run it \
          once; where that one was killed just now, its end is noticed within seconds"
     )]
-    Twin {
-        /// The peer.
-        node: NodeId,
-        /// This node.
-        us: NodeId,
-    },
+    Twin { node: NodeId, us: NodeId },
     /// Majorities of different lists need not intersect.
     #[error(
         "the voters of epoch {epoch} differ: {node} has [{}], {us} has [{}]: [cluster] voters must be the same on every \
@@ -212,15 +198,12 @@ pub enum Refusal {
         List(.theirs), List(.ours)
     )]
     VotersDiffer {
-        /// The peer.
         node: NodeId,
-        /// This node.
         us: NodeId,
         /// The epoch of both.
         epoch: u64,
         /// The peer's list.
         theirs: Vec<NodeId>,
-        /// This node's.
         ours: Vec<NodeId>,
     },
     /// Neither need majorities of different replicas.
@@ -231,15 +214,11 @@ pub enum Refusal {
         Factor(*.theirs), Factor(*.ours)
     )]
     FactorsDiffer {
-        /// The peer.
         node: NodeId,
-        /// This node.
         us: NodeId,
         /// The epoch of both.
         epoch: u64,
-        /// The peer's.
         theirs: Option<usize>,
-        /// This node's.
         ours: Option<usize>,
     },
     /// Equal slots at two nodes could issue equal ballots.
@@ -248,7 +227,6 @@ pub enum Refusal {
          never two clusters with one id and key"
     )]
     OtherSlot {
-        /// The peer.
         node: NodeId,
         /// The slot it uses.
         theirs: u16,

@@ -23,7 +23,6 @@ pub const PATIENCE: Duration = Duration::from_secs(15);
 /// What is known of a voter.
 #[derive(Debug, Clone, Copy)]
 pub struct Known {
-    /// Its slot.
     pub slot: usize,
     /// No number above this was promised or accepted by it, as far as is known.
     pub ceiling: Ballot,

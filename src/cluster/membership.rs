@@ -71,7 +71,6 @@ pub enum InvalidMembership {
 /// A node on one disk, and the number it proposes under.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name.
     pub node: NodeId,
     /// Its number among the replicas and in its ballots.
     pub slot: Slot,

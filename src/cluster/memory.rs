@@ -46,7 +46,6 @@ pub struct Remembered {
 /// Whether a node's votes count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
-    /// They do.
     Good,
     /// Its disk has forgotten promises: they must not.
     Forgot {

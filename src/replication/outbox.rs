@@ -75,7 +75,6 @@ struct Waiting {
 /// How a write ended that nothing chosen had ended before.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overtaken {
-    /// Which key.
     pub address: Address,
     /// The version that it had.
     pub upd: Ballot,

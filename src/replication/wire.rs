@@ -54,7 +54,6 @@ pub enum Request {
     /// What may you have promised, who have this slot? Answered by [`Answer::Ceiling`] once this joint epoch is installed and
     /// all that you had voted for before is committed at yours.
     Inherited {
-        /// The epoch.
         epoch: u64,
         /// Whose votes are meant: its node may have come with another disk since.
         slot: usize,
@@ -108,7 +107,6 @@ pub enum Request {
 /// Deletions of one shard that are to be forgotten on all replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
-    /// Which shard.
     #[serde(rename = "s")]
     pub shard: ShardId,
     /// Those up to this ballot, which is no round's.

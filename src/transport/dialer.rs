@@ -32,7 +32,6 @@ pub(super) enum Outcome {
     Failed,
 }
 
-/// What dials.
 pub(super) trait Connector: Send + Sync + 'static {
     type Link: Standing;
     /// Tries once, until the outcome is known.

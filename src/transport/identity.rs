@@ -57,7 +57,6 @@ pub enum Error {
         what: &'static str,
         /// Where it should be.
         path: PathBuf,
-        /// Why not.
         source: io::Error,
     },
     /// A secret that is none.
@@ -71,7 +70,6 @@ pub enum Error {
         what: &'static str,
         /// Where it is.
         path: PathBuf,
-        /// Its permissions.
         mode: u32,
     },
     /// No secret has this size.
@@ -81,7 +79,6 @@ pub enum Error {
         what: &'static str,
         /// Where it is.
         path: PathBuf,
-        /// The limit.
         max: usize,
     },
     /// A secret that could be guessed.
@@ -94,7 +91,6 @@ pub enum Error {
         path: PathBuf,
         /// Its size without white space around it.
         bytes: usize,
-        /// Which one.
         line: Line,
     },
     /// A text that begins with a mark of its encoding, which would count as part of the secret.
@@ -114,7 +110,6 @@ pub enum Error {
     TooManyKeys {
         /// Where they are.
         path: PathBuf,
-        /// How many.
         keys: usize,
     },
     /// A PEM file without what it should hold.
@@ -130,7 +125,6 @@ pub enum Error {
     /// The own certificate is another node's.
     #[error("the certificate is for node {found}, but this is {node}: [node] name and the certificate must agree")]
     OtherName {
-        /// This node.
         node: NodeId,
         /// Whom it is for.
         found: NodeId,

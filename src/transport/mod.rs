@@ -91,10 +91,7 @@ pub enum CallError {
     Broken(NodeId, String),
     /// Larger than [`REQUEST_BYTES_MAX`].
     #[error("a request of {bytes} bytes is too large: at most {REQUEST_BYTES_MAX} are allowed")]
-    TooLarge {
-        /// Its size.
-        bytes: usize,
-    },
+    TooLarge { bytes: usize },
 }
 
 /// What this room tells of a connection's life. Of one peer, `Up` and `Down` alternate and messages come in between,
@@ -110,26 +107,18 @@ pub enum Event {
     },
     /// The connection is gone and messages queued for it are lost.
     Down {
-        /// The peer.
         node: NodeId,
         /// Why, in words for a log.
         reason: String,
     },
     /// A message of the [`Lane::Protocol`] lane.
-    Message {
-        /// The peer.
-        node: NodeId,
-        /// Its bytes.
-        message: Bytes,
-    },
+    Message { node: NodeId, message: Bytes },
 }
 
 /// A request that wants a stream of answers; it has a stream of its own, so that bulk never delays votes.
 #[derive(Debug)]
 pub struct Call {
-    /// Who asks.
     pub node: NodeId,
-    /// What.
     pub request: Bytes,
     /// Takes the answers, bounded: awaiting room is how a slow reader slows the writer. Dropping it ends the call.
     pub answers: mpsc::Sender<Bytes>,
@@ -175,7 +164,6 @@ pub trait Greeter: Send + Sync + 'static {
 /// One connection as `status` shows it.
 #[derive(Debug, Clone)]
 pub struct Link {
-    /// The peer.
     pub node: NodeId,
     /// Where it is.
     pub addr: SocketAddr,

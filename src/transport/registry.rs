@@ -25,7 +25,6 @@ use crate::types::NodeId;
 
 /// One connection, as far as the registry is concerned.
 pub(super) trait Standing: Send + Sync + 'static {
-    /// The peer.
     fn node(&self) -> &NodeId;
     /// Where it is.
     fn addr(&self) -> SocketAddr;

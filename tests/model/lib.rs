@@ -5,13 +5,13 @@
 
 #![cfg(test)]
 // The rest of the program uses what nothing uses here.
-#![allow(dead_code, unreachable_pub, unused_imports)]
+#![allow(dead_code, missing_docs, unreachable_pub, unused_imports)]
 
 #[path = "../../src/clock.rs"]
 pub mod clock;
-#[path = "../../src/messagepack.rs"]
+#[path = "../../client/src/messagepack.rs"]
 mod messagepack;
-#[path = "../../src/types/mod.rs"]
+#[path = "../../client/src/types/mod.rs"]
 pub mod types;
 
 #[path = "../../src/cluster"]

@@ -64,8 +64,7 @@ fn flatten<'a>(tree: &'a str, before: &[&'a str], is_public: bool, into: &mut Ve
 }
 
 fn module(source: &Source) -> (Vec<&str>, Module<'_>) {
-    let inside = source.path.trim_start_matches("src/").trim_end_matches(".rs");
-    let place = inside.split('/').filter(|part| !["mod", "lib", "main"].contains(part)).collect();
+    let place = source.inside().split('/').filter(|part| !["mod", "lib", "main"].contains(part)).collect();
     let (mut imports, mut paths) = (Vec::new(), Vec::new());
     let mut statements = source.code.split_inclusive(['\n', ';']).peekable();
     let mut at = 0;

@@ -24,7 +24,7 @@ const STOREYS: &[&[&str]] = &[
     &["replication"],
     &["cluster"],
     &["store", "transport"],
-    &["allocator", "blocking", "clock", "disk", "messagepack", "telemetry", "token"],
+    &["allocator", "blocking", "clock", "disk", "messagepack", "status", "telemetry", "token"],
     &["text", "types"],
 ];
 /// The map of the house: it names every room.
@@ -52,8 +52,8 @@ const PURE: &[&str] = &[
     "src/store/feed/ring.rs",
     "src/store/digest.rs",
     "src/store/update.rs",
-    "src/text.rs",
-    "src/types",
+    "client/src/text.rs",
+    "client/src/types",
 ];
 /// What no pure file mentions: I/O, the clock, and ambient randomness.
 const IMPURE: &[&str] = &["tokio", "rusqlite", "quinn", "SystemTime", "Instant", "rand"];
@@ -73,16 +73,19 @@ struct Source {
 }
 
 impl Source {
+    /// Its path within its crate's sources.
+    fn inside(&self) -> &str {
+        self.path.trim_start_matches("client/").trim_start_matches("src/").trim_end_matches(".rs")
+    }
+
     /// The room that it belongs to.
     fn room(&self) -> &str {
-        let inside = self.path.trim_start_matches("src/");
-        inside.split('/').next().unwrap().trim_end_matches(".rs")
+        self.inside().split('/').next().unwrap()
     }
 
     /// How many `super::` lead from this file's module to the root of the crate.
     fn depth(&self) -> usize {
-        let inside = self.path.trim_start_matches("src/").trim_end_matches(".rs");
-        inside.split('/').filter(|part| *part != "mod").count()
+        self.inside().split('/').filter(|part| *part != "mod").count()
     }
 }
 
@@ -108,7 +111,7 @@ fn relative(path: &Path) -> String {
 /// Every source file of the program itself: files of tests are apart.
 fn sources() -> Vec<Source> {
     let mut paths = Vec::new();
-    files_below(&root().join("src"), &mut paths);
+    ["client/src", "src"].iter().for_each(|folder| files_below(&root().join(folder), &mut paths));
     let is_source = |path: &&PathBuf| {
         let name = relative(path);
         name.ends_with(".rs") && !name.ends_with("/tests.rs") && !name.contains("/tests/")
@@ -278,8 +281,9 @@ fn files_stay_small() {
 #[test]
 fn a_folder_has_its_face_inside() {
     let mut paths = Vec::new();
-    ["src", "tests"].iter().for_each(|folder| files_below(&root().join(folder), &mut paths));
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "rs") && path.with_extension("").is_dir());
+    ["client", "src", "tests"].iter().for_each(|folder| files_below(&root().join(folder), &mut paths));
+    paths
+        .retain(|path| path.extension().is_some_and(|extension| extension == "rs") && path.with_extension("").is_dir());
     assert!(paths.is_empty(), "these belong into their folders, as mod.rs: {paths:#?}");
 }
 

@@ -21,7 +21,6 @@ pub(super) enum Asked {
     First { is_set: bool, part: Part, has_end: bool },
 }
 
-/// Which bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Part {
     span: Span,

@@ -107,7 +107,6 @@ impl<'a> Reply<'a> {
         self.integer_line(b':', number);
     }
 
-    /// A count.
     pub(super) fn count(&mut self, number: usize) {
         self.length(b':', number);
     }

@@ -106,7 +106,6 @@ pub(super) enum Request {
 pub(super) struct Login {
     /// Where the user's keys live; none for Redis' user `default`, who stays where he is.
     pub(super) keyspace: Option<Keyspace>,
-    /// The password.
     pub(super) token: TokenDigest,
 }
 
@@ -243,7 +242,6 @@ pub(super) enum Unit {
     Millis,
 }
 
-/// From when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Since {
     Now,
@@ -274,9 +272,7 @@ impl Asked {
 /// What to answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// The bytes.
     Text,
-    /// How many.
     Length,
     /// Where they are in both values.
     Places {

@@ -69,7 +69,6 @@ pub enum Error {
     /// chitchat's own.
     #[error("could not start to gossip as {node}: {reason}")]
     Start {
-        /// This node.
         node: NodeId,
         /// What chitchat said.
         reason: String,
@@ -79,7 +78,6 @@ pub enum Error {
 /// What gossip needs to know.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This node.
     pub node: NodeId,
     /// Where others reach it.
     pub advertise: SocketAddr,
@@ -101,7 +99,6 @@ pub struct Config {
 /// Another node, by its latest incarnation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its name.
     pub node: NodeId,
     /// What it said of itself last.
     pub card: Card,

@@ -113,7 +113,6 @@ pub enum JournalError {
     /// The disk is full. Nothing of this batch counts as written, and the same may be tried again.
     #[error("no room for the journal in {path}: {source}")]
     Full {
-        /// Where.
         path: PathBuf,
         /// What the system said.
         source: Arc<std::io::Error>,
@@ -123,7 +122,6 @@ pub enum JournalError {
     Io {
         /// What was tried.
         doing: &'static str,
-        /// On what.
         path: PathBuf,
         /// What the system said.
         source: Arc<std::io::Error>,
@@ -136,12 +134,7 @@ pub enum JournalError {
     HeaderLost(PathBuf),
     /// Intact, and not to be read by this version.
     #[error("{path}: {what} is of a later version; start the version that wrote it")]
-    Newer {
-        /// Where.
-        path: PathBuf,
-        /// What.
-        what: &'static str,
-    },
+    Newer { path: PathBuf, what: &'static str },
     /// Entries could not be encoded.
     #[error("encoding a journal batch: {0}")]
     Encoding(String),

@@ -18,7 +18,6 @@ use crate::telemetry;
 pub enum Submission {
     /// Write entries up to a place and make them durable.
     Append {
-        /// What.
         entries: Vec<Entry>,
         /// The place after them.
         lsn: Lsn,

@@ -8,7 +8,6 @@ use crate::types::NodeId;
 /// How the driver behaves.
 #[derive(Debug, Clone)]
 pub struct QuorumConfig {
-    /// This node.
     pub node: NodeId,
     /// Ballots further ahead of the clock than this are refused.
     pub max_skew: Duration,

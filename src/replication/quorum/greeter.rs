@@ -129,7 +129,6 @@ impl Greeter {
         self.state.lock().slot()
     }
 
-    /// This node.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.state.lock().local.node.clone()

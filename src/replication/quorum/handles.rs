@@ -99,7 +99,6 @@ impl Handles {
 pub(super) struct Scanned {
     /// In this joint epoch.
     pub(super) epoch: u64,
-    /// Their slots.
     pub(super) with: BTreeSet<usize>,
 }
 

@@ -161,7 +161,6 @@ pub(super) struct Voters {
     pub(super) me: Option<usize>,
     /// The peers whose votes can be had.
     pub(super) peers: Vec<(usize, NodeId)>,
-    /// The configuration.
     pub(super) membership: Membership,
 }
 

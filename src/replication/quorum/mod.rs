@@ -91,7 +91,6 @@ const SLOW_TICK: Duration = Duration::from_millis(100);
 
 /// What the driver is built on.
 pub struct Foundations {
-    /// Time.
     pub clock: Arc<dyn Clock>,
     /// The hello's speaker, shared with the transport.
     pub greeter: Arc<Greeter>,

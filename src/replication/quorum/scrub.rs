@@ -85,7 +85,6 @@ impl Changed {
 pub(super) enum Order {
     /// Every shard of this node.
     Everything,
-    /// This one.
     One(ShardId),
 }
 

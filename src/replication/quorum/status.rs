@@ -9,9 +9,7 @@ use crate::types::{Ballot, NodeId, StorageId};
 /// One other member.
 #[derive(Debug, Clone)]
 pub struct PeerStatus {
-    /// Its name.
     pub node: NodeId,
-    /// Its slot.
     pub slot: usize,
     /// Its vote counts.
     pub is_voter: bool,
@@ -42,7 +40,6 @@ pub struct OutboxStatus {
     pub counts: OutboxCounts,
 }
 
-/// The whole.
 #[derive(Debug, Clone, Default)]
 pub struct QuorumStatus {
     /// The other members, by slot.

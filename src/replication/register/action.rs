@@ -20,14 +20,11 @@ pub enum Action {
     Ask {
         /// The ballot that the message carries.
         ballot: Ballot,
-        /// It.
         message: Message,
     },
     /// A record is chosen: commit it here, tell the others if `announce`, and when it is visible, decide.
     Chosen {
-        /// Which key.
         address: Address,
-        /// The record.
         record: Record,
         /// False where another replica knows already.
         announce: bool,
@@ -42,12 +39,10 @@ pub enum Action {
     AskAll {
         /// The ballot that the message carries.
         ballot: Ballot,
-        /// It.
         message: BundleMessage,
     },
     /// A bundle is chosen, and a majority knows: make it visible here, tell the others, and then who waits for it.
     Settled {
-        /// It.
         bundle: Bundle,
         /// Who has it for certain.
         noted: BTreeSet<usize>,

@@ -10,7 +10,6 @@ use crate::types::{Ballot, Key, ShardId};
 /// Which register: one key of one shard.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Address {
-    /// The shard.
     #[serde(rename = "s")]
     pub shard: ShardId,
     /// The key in it.
@@ -38,28 +37,24 @@ pub enum Refusal {
 pub enum Body {
     /// Asks for a promise.
     Prepare {
-        /// The round.
         ballot: Ballot,
         /// The version that the asker holds, so that its value need not be sent.
         holds: Option<Ballot>,
     },
     /// Gives it.
     Promised {
-        /// The round.
         ballot: Ballot,
         /// What the acceptor holds.
         vote: Vote,
     },
     /// Asks for a vote.
     Accept {
-        /// For this.
         record: Record,
         /// Nodes of 0.1.0 would like this one promised along with it, and can do without.
         next: Option<Ballot>,
     },
     /// Gives it: the record is on disk.
     Accepted {
-        /// The round.
         ballot: Ballot,
         /// Whether `next` was promised too, which only nodes of 0.1.0 do.
         granted: bool,
@@ -70,7 +65,6 @@ pub enum Body {
         ballot: Ballot,
         /// The ballot that the next try must exceed.
         above: Ballot,
-        /// Why.
         why: Refusal,
     },
     /// Asks what is held, promising nothing.
@@ -82,38 +76,29 @@ pub enum Body {
     },
     /// Tells what is held, all of it on disk.
     Held {
-        /// The question.
         round: Ballot,
         /// What the acceptor holds.
         vote: Vote,
     },
     /// The record of this round is chosen.
-    Commit {
-        /// The round.
-        ballot: Ballot,
-    },
+    Commit { ballot: Ballot },
     /// Asks for the chosen record: a Commit came for one that is not here.
     Pull {
         /// The round that was committed: an older record is of no use.
         ballot: Ballot,
     },
     /// Hands out a chosen record.
-    Chosen {
-        /// It.
-        record: Record,
-    },
+    Chosen { record: Record },
     /// Asks the key's home to propose this, as too many propose for the key. Delivered at most once, like everything.
     Propose {
         /// Names it in the answer.
         id: u64,
-        /// What.
         update: Update,
         /// How long the asker still waits, in milliseconds.
         within_ms: u32,
     },
     /// What became of it.
     Decided {
-        /// Which.
         id: u64,
         /// How it ended.
         decision: Decision,

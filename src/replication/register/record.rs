@@ -52,7 +52,6 @@ impl Lineage {
 /// A mutation with its round: what an acceptor accepts.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
-    /// The round.
     #[serde(rename = "b")]
     pub ballot: Ballot,
     /// The version that clients see: the ballot of the round that first wrote it.
@@ -95,10 +94,8 @@ pub enum Vote {
     /// A record; its `op` is left out where the asker already holds that version.
     #[serde(rename = "r")]
     Record {
-        /// Its round.
         #[serde(rename = "b")]
         ballot: Ballot,
-        /// Its version.
         #[serde(rename = "u")]
         upd: Ballot,
         /// What it makes of the key.

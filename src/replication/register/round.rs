@@ -322,7 +322,6 @@ pub(super) enum Phase {
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Round {
-    /// Who decides.
     pub(super) electors: Arc<Electors>,
     /// Names it in messages.
     pub(super) ballot: Ballot,

@@ -10,46 +10,27 @@ use crate::types::{Ballot, ShardId};
 pub enum BrokenRule {
     /// Two different records under one ballot (rule 3).
     #[error("two different records claim ballot {ballot}; this node stops rather than vote for both")]
-    TwoRecords {
-        /// Where.
-        address: Address,
-        /// Which ballot.
-        ballot: Ballot,
-    },
+    TwoRecords { address: Address, ballot: Ballot },
     /// Two different bundles under one ballot (rule 14).
     #[error("two different records over several keys claim ballot {ballot}; this node stops rather than vote for both")]
     TwoBundles {
         /// Of which shard.
         shard: ShardId,
-        /// Which ballot.
         ballot: Ballot,
     },
     /// A ballot was about to leave that a restart would not remember (rule 2).
     #[error("ballot {ballot} is above the durable ceiling {ceiling}; this node stops rather than let it out")]
     AboveCeiling {
-        /// Which ballot.
         ballot: Ballot,
         /// How far the ceiling is.
         ceiling: Ballot,
     },
     /// A vote was about to be told that a crash would take back (rules 1, 3 and 6).
     #[error("the vote for ballot {ballot} is not on the disk; this node stops rather than tell of it")]
-    NotDurable {
-        /// Where.
-        address: Address,
-        /// Which ballot.
-        ballot: Ballot,
-    },
+    NotDurable { address: Address, ballot: Ballot },
     /// A promise that an earlier one, forgotten since, forbids (rule 2).
     #[error("ballot {ballot} is not above the floor {floor}; this node stops rather than promise it")]
-    BelowFloor {
-        /// Where.
-        address: Address,
-        /// Which ballot.
-        ballot: Ballot,
-        /// The floor.
-        floor: Ballot,
-    },
+    BelowFloor { address: Address, ballot: Ballot, floor: Ballot },
 }
 
 /// Looks at a message as it leaves a node with this durable ceiling: what it promises, accepts or issues is under that by

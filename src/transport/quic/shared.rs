@@ -59,12 +59,7 @@ pub enum Error {
     Identity(#[from] tls::Error),
     /// The socket cannot be had.
     #[error("cannot listen on {listen} (UDP): {source}; set [peer] listen to a free address of this machine")]
-    Listen {
-        /// Where.
-        listen: SocketAddr,
-        /// Why not.
-        source: io::Error,
-    },
+    Listen { listen: SocketAddr, source: io::Error },
     /// TLS lacks what QUIC needs.
     #[error("cannot set up QUIC: {0}")]
     Setup(String),

@@ -25,9 +25,7 @@ pub(super) enum Reply {
     Several(oneshot::Sender<Decision<Transacted>>),
     /// Another replica, which has a client for this number of its own.
     Peer {
-        /// Which.
         peer: usize,
-        /// Its number.
         number: u64,
         /// The key it is about.
         address: Address,
@@ -48,9 +46,7 @@ pub(super) struct Client {
 /// An update that another replica proposes for this one's client.
 #[derive(Debug)]
 pub(super) struct AtHome {
-    /// Which replica.
     pub(super) home: usize,
-    /// The key.
     pub(super) address: Address,
     /// What was asked for.
     pub(super) update: Update,

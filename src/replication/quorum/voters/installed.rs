@@ -15,7 +15,6 @@ pub(in crate::replication::quorum) fn configuration_address() -> Address {
 /// A configuration, and the row it was read from.
 #[derive(Debug, Clone)]
 pub struct Installed {
-    /// The configuration.
     pub membership: Membership,
     /// None where nobody has written one down yet.
     pub(in crate::replication::quorum) row: Option<StoredRow>,

@@ -49,7 +49,6 @@ impl Default for AcceptorConfig {
 /// What the acceptor writes to the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// A vote.
     #[serde(rename = "a")]
     Accepted(Address, Record),
     /// A record learnt to be chosen, complete.
@@ -84,9 +83,7 @@ pub enum Entry {
 /// A chosen record on its way into its shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Commit {
-    /// Which key.
     pub address: Address,
-    /// The record.
     pub record: Record,
 }
 

@@ -48,7 +48,6 @@ fn address(shard: &ShardId, key: &Key) -> Address {
 /// Records of several keys of one shard that are voted on as one.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Bundle {
-    /// The shard.
     #[serde(rename = "s")]
     pub shard: ShardId,
     /// The round that first proposed it: its name, whichever round it is voted on in.
@@ -88,7 +87,6 @@ impl Bundle {
         self.records.get(place).map(|(_, record)| record)
     }
 
-    /// Its keys.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.records.iter().map(|(key, _)| key)
     }
@@ -111,7 +109,6 @@ pub enum BundleBody {
     },
     /// Tells that, all of the same moment. Nothing lies on them.
     Held {
-        /// The question.
         round: Ballot,
         /// What the acceptor holds of each.
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
@@ -119,7 +116,6 @@ pub enum BundleBody {
     },
     /// Asks for a promise on all of these keys.
     Prepare {
-        /// The round.
         ballot: Ballot,
         /// Which, in order.
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
@@ -127,7 +123,6 @@ pub enum BundleBody {
     },
     /// Gives it.
     Promised {
-        /// The round.
         ballot: Ballot,
         /// What the acceptor holds of each key, beneath whatever lies on it.
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
@@ -150,7 +145,6 @@ pub enum BundleBody {
         ballot: Ballot,
         /// The ballot that the next try must exceed.
         above: Ballot,
-        /// Why.
         why: Refusal,
     },
     /// A majority has noted the bundle of this name: its records are those of their keys now.
@@ -162,7 +156,6 @@ pub enum BundleBody {
 /// One message about several keys of a shard.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct BundleMessage {
-    /// The shard.
     #[serde(rename = "s")]
     pub shard: ShardId,
     /// What it says.

@@ -78,10 +78,8 @@ impl Wanted {
     }
 }
 
-/// Why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
-    /// A client's.
     Client(OpId),
     /// Something lies on these keys.
     Settle {

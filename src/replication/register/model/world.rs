@@ -35,7 +35,6 @@ pub(super) struct Packet {
     pub(super) from: usize,
     pub(super) to: usize,
     pub(super) message: Message,
-    /// The sender's.
     epoch: u8,
     print: u128,
 }

@@ -57,7 +57,6 @@ impl Said {
 pub(super) struct Packet {
     pub(super) from: usize,
     pub(super) to: usize,
-    /// The sender's.
     pub(super) epoch: u8,
     pub(super) said: Said,
 }

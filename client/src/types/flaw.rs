@@ -18,9 +18,11 @@ pub enum Flaw {
 
 impl Flaw {
     /// The HTTP header that carries it.
-    pub(crate) const HEADER: &str = "outrigger-flaw";
+    #[doc(hidden)]
+    pub const HEADER: &str = "outrigger-flaw";
 
-    pub(crate) fn as_str(self) -> &'static str {
+    #[doc(hidden)]
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Behind => "behind",
             Self::Torn => "torn",

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use outrigger::client::Client;
+use outrigger_client::Client;
 
 /// How long until another leads if this machine is lost.
 const TTL: Duration = Duration::from_secs(15);

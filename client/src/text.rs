@@ -10,7 +10,7 @@ const QUOTES: [(char, char); 7] =
 
 /// Why bytes are no text.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("line {0} is not UTF-8, but perhaps Latin-1 or Windows-1252: save it as UTF-8")]
     NotUtf8(usize),
     #[error("it begins as UTF-16 and does not go on so: save it as UTF-8")]
@@ -20,7 +20,7 @@ pub(crate) enum Error {
 }
 
 /// Reads UTF-8, or UTF-16 as Windows PowerShell writes it, without its byte order mark. UTF-16 that has none begins with ASCII.
-pub(crate) fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(Error::Utf32),
         [0xff, 0xfe, rest @ ..] | rest @ [1..0x80, 0, ..] => utf16(rest, u16::from_le_bytes),
@@ -37,25 +37,25 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'static, str>, Er
 }
 
 /// As [`decode`], for a format of lines: where they all end in CR alone, they end in LF.
-pub(crate) fn decode_lines(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
+pub fn decode_lines(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     let text = decode(bytes)?;
     let inner = text.trim_end_matches('\n');
     Ok(if inner.contains('\r') && !inner.contains('\n') { text.replace('\r', "\n").into() } else { text })
 }
 
 /// The number of the line that `offset` is in, from 1.
-pub(crate) fn line_at(bytes: &[u8], offset: usize) -> usize {
+pub fn line_at(bytes: &[u8], offset: usize) -> usize {
     bytes.iter().take(offset).filter(|byte| **byte == b'\n').count() + 1
 }
 
 /// What stands between the quotes, where `text` is in quotes of any kind.
-pub(crate) fn unquoted(text: &str) -> Option<&str> {
+pub fn unquoted(text: &str) -> Option<&str> {
     QUOTES.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close))
 }
 
 /// Something that came along from a web page, a chat or a word processor, and that a parser does not name.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Stray {
+pub enum Stray {
     #[error("a Markdown fence (```): remove that line")]
     Fence,
     #[error("a comment of a kind that this format lacks: remove it")]
@@ -72,12 +72,12 @@ pub(crate) enum Stray {
 
 impl Stray {
     /// The first in `line`.
-    pub(crate) fn within(line: &str) -> Option<Self> {
+    pub fn within(line: &str) -> Option<Self> {
         if line.trim_start().starts_with("```") { Some(Self::Fence) } else { line.chars().find_map(Self::of) }
     }
 
     /// The first in a line of JSON or TOML, outside its strings and its comment: in those any character may be meant.
-    pub(crate) fn in_syntax(line: &str) -> Option<Self> {
+    pub fn in_syntax(line: &str) -> Option<Self> {
         if line.trim_start().starts_with("```") {
             return Some(Self::Fence);
         }
@@ -117,7 +117,7 @@ impl Stray {
 }
 
 /// What to add to a parser's complaint about line `number` of `text`: nothing where no [`Stray`] is in it.
-pub(crate) fn hint(text: &str, number: usize) -> String {
+pub fn hint(text: &str, number: usize) -> String {
     let stray = text.lines().nth(number.saturating_sub(1)).and_then(Stray::in_syntax);
     stray.map_or_else(String::new, |stray| format!("; that line has {stray}"))
 }

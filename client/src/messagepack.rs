@@ -10,21 +10,21 @@ use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, SeqAccess, Vi
 /// How deep what is read may be nested. What this program writes takes less than half of it.
 const DEPTH_MAX: usize = 32;
 /// How the error of [`at_most`] begins. serde has no other way to tell one error from another.
-pub(crate) const TOO_LONG: &str = "a list of more than";
+pub const TOO_LONG: &str = "a list of more than";
 
 /// Reads one value; bytes after it are left alone.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     T::deserialize(&mut reader(bytes))
 }
 
 /// Reads the value behind the first one, if there is one of this type.
-pub(crate) fn decode_second<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+pub fn decode_second<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     let mut reader = reader(bytes);
     IgnoredAny::deserialize(&mut reader).and_then(|_| T::deserialize(&mut reader)).ok()
 }
 
 /// What [`decode`] reads with.
-pub(crate) fn reader(bytes: &[u8]) -> rmp_serde::Deserializer<ReadRefReader<'_, [u8]>> {
+pub fn reader(bytes: &[u8]) -> rmp_serde::Deserializer<ReadRefReader<'_, [u8]>> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
     reader.set_max_depth(DEPTH_MAX);
     reader
@@ -32,7 +32,7 @@ pub(crate) fn reader(bytes: &[u8]) -> rmp_serde::Deserializer<ReadRefReader<'_, 
 
 /// Reads a list of `MAX` entries at most, for `#[serde(deserialize_with)]`: where entries take more room in memory than on
 /// the wire, the size of a message alone does not bound what it becomes.
-pub(crate) fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
     reader: D,
 ) -> Result<Vec<T>, D::Error> {
     struct AtMost<T, const MAX: usize>(PhantomData<T>);

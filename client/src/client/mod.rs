@@ -1,21 +1,4 @@
-//! An async client of a node's Unix socket.
-//!
-//! ```no_run
-//! # async fn example() -> Result<(), outrigger::client::Error> {
-//! use outrigger::client::{Cas, Client, Expect};
-//!
-//! let client = Client::builder("/run/outrigger/outrigger.sock").shard("acme", "payments")?.build();
-//! let upd = client.put("wf/payments/a/1", "started").await?;
-//! match client.cas("wf/payments/a/1", Expect::Upd(upd), "done").await? {
-//!     Cas::Written(upd) => println!("version {upd}"),
-//!     Cas::Mismatch(current) => println!("someone else wrote {current:?}"),
-//! }
-//! # Ok(()) }
-//! ```
-//!
-//! One client keeps one connection and sends one request at a time over it; a program that wants requests side by side
-//! makes several clients. A connection that the node closed is opened again. A request is sent twice only where the
-//! node cannot have seen it the first time, or where it only reads.
+//! [`Client`], with what it sends and gets back.
 
 mod backup;
 mod batch;
@@ -37,7 +20,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 
-use crate::cluster::status::{ClusterReport, ClusterStatus, ScrubStatus, ShardStatus};
+use crate::status::{ClusterReport, ClusterStatus, ScrubStatus, ShardStatus};
 use crate::token::Token;
 use crate::types::{Ballot, Expiry, InvalidInput, Namespace, NodeId, Org, ShardId};
 pub use backup::{COPY_BEGINS_WITHIN, Copy, Copyable};
@@ -338,8 +321,8 @@ impl Client {
     /// knows what happened since, with a snapshot first otherwise. [`Mirror`] keeps what it adds up to.
     ///
     /// ```no_run
-    /// # async fn example(client: outrigger::client::Client) -> Result<(), outrigger::client::Error> {
-    /// use outrigger::client::Mirror;
+    /// # async fn example(client: outrigger_client::Client) -> Result<(), outrigger_client::Error> {
+    /// use outrigger_client::Mirror;
     ///
     /// let (mut watch, mut mirror) = (client.watch("wf/", None).await?, Mirror::default());
     /// loop {

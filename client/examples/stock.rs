@@ -4,7 +4,7 @@
 //! cargo run --example stock -- apples 3
 //! ```
 
-use outrigger::client::{Cas, Client, Consistency, Expect};
+use outrigger_client::{Cas, Client, Consistency, Expect};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use outrigger::client::{Client, Condition, Error, Operation, Versioned};
+use outrigger_client::{Client, Condition, Error, Operation, Versioned};
 
 /// How often it tries while a node or a majority is out of reach.
 const FAILURES_MAX: u32 = 20;

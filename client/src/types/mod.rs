@@ -333,7 +333,8 @@ pub struct Ballot(pub i64);
 
 /// What a round is for. Its ballot tells, so a row or a lineage does too. Agreement does not rest on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RoundKind {
+#[doc(hidden)]
+pub enum RoundKind {
     /// One key: three counts of four.
     Single,
     /// Several keys at once: every fourth count.
@@ -419,7 +420,8 @@ impl Ballot {
         (next.0 / Self::SLOT == self.0 / Self::SLOT).then_some(next)
     }
 
-    pub(crate) fn kind(self) -> RoundKind {
+    #[doc(hidden)]
+    pub fn kind(self) -> RoundKind {
         const FOURTH: i64 = 4 * Ballot::ROUND;
         match (self.0 & (Self::SLOT - 1)) + Self::ROUND {
             Self::SLOT => RoundKind::Claim,

@@ -180,8 +180,8 @@ impl Client {
     /// meanwhile.
     ///
     /// ```no_run
-    /// # async fn example(client: outrigger::client::Client) -> Result<(), outrigger::client::Error> {
-    /// use outrigger::client::{Condition, Operation};
+    /// # async fn example(client: outrigger_client::Client) -> Result<(), outrigger_client::Error> {
+    /// use outrigger_client::{Condition, Operation};
     ///
     /// let found = client.snapshot(["cart/7", "stock/apples"]).await?;
     /// let done = client

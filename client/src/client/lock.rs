@@ -176,7 +176,7 @@ impl Client {
     /// ```no_run
     /// # use std::time::Duration;
     /// # async fn work() {}
-    /// # async fn example(client: outrigger::client::Client) -> Result<(), outrigger::client::Error> {
+    /// # async fn example(client: outrigger_client::Client) -> Result<(), outrigger_client::Error> {
     /// let ttl = Duration::from_secs(15);
     /// if let Some(mut lock) = client.lock("nightly-report", "worker-1", ttl, Duration::from_secs(60)).await? {
     ///     tokio::select! {

@@ -125,7 +125,8 @@ pub fn read_file(path: &Path) -> Result<Vec<Token>, Error> {
 }
 
 /// All that a node takes by this file.
-pub(crate) fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
+#[doc(hidden)]
+pub fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
     let spellings = read_lines(path)?.into_iter().flat_map(|line| [Some(line.token), line.verbatim]).flatten();
     Ok(spellings.map(|token| TokenDigest::of(token.reveal().as_bytes())).collect())
 }

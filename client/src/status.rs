@@ -1,0 +1,276 @@
+//! What a node tells people about itself and its cluster: the shapes behind `/v1/cluster`, `status`, the status page
+//! and `/readyz`. One definition for the server that writes them and the clients that read them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{Ballot, Namespace, NodeId, Org, ShardId, StorageId};
+
+/// What the text of a change begins with that names a shard.
+#[doc(hidden)]
+pub const MOVE: &str = "move ";
+/// What a recovery is called where it is shown as a change. Its steps name shards.
+#[doc(hidden)]
+pub const RECOVER: &str = "recover";
+
+/// What a node does for its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Its vote counts.
+    Voter,
+    /// It has a copy, and no vote.
+    Observer,
+    /// Named a voter, but its vote must not count: it has forgotten promises, or its journal failed.
+    Barred,
+}
+
+/// One node as the answering node sees it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// Its name.
+    pub node: NodeId,
+    /// True for the node that answers.
+    pub me: bool,
+    /// Connected, or the answering node itself.
+    pub live: bool,
+    /// What it does.
+    pub role: Role,
+    /// Its data directory's id, once known.
+    pub storage_id: Option<StorageId>,
+    /// Its peer address, once known.
+    pub address: Option<String>,
+    /// Smoothed round-trip time, in microseconds; absent for the node itself.
+    pub round_trip_us: Option<u64>,
+    /// The epoch it has installed, once known.
+    pub epoch: Option<u64>,
+    /// Shards it holds open, as it gossips them.
+    pub open_shards: Option<u64>,
+    /// Accepted frames it does not yet know to be chosen, as it gossips them.
+    pub pending_frames: Option<u64>,
+    /// How far its clock is ahead of ours, in microseconds, at the last message; negative where it is behind.
+    pub clock_skew_us: Option<i64>,
+    /// True where the last comparison of all rows found the same on this node and that one.
+    pub in_step: bool,
+    /// Committed frames that wait for their shard file, as it gossips them.
+    pub lag_frames: Option<u64>,
+}
+
+/// How proposals ended since the node started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DecisionCounts {
+    /// Accepted.
+    pub accept: u64,
+    /// Rejected: nothing written.
+    pub reject: u64,
+    /// Unknown.
+    pub timeout: u64,
+}
+
+/// How a change of voters stands.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeStatus {
+    /// What was asked for.
+    pub change: String,
+    /// How far it is.
+    pub step: String,
+    /// True where it ended without having changed anything.
+    pub failed: bool,
+}
+
+/// Writes that the answering node accepted with `consistency=local` and that are not agreed on yet.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutboxFigures {
+    /// Keys with such a write.
+    pub entries: u64,
+    /// What they take up in memory, in bytes.
+    pub bytes: u64,
+    /// How long the oldest has waited, in milliseconds; absent where there is none.
+    pub oldest_ms: Option<u64>,
+    /// Since the start: agreed on.
+    pub drained: u64,
+    /// Since the start: lost to a newer version that was agreed on.
+    pub superseded: u64,
+    /// Since the start: lost to a later local write of the same key.
+    pub replaced: u64,
+}
+
+/// How the answering node reads its shards through, for what was changed in their files. Counts begin with its start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubStatus {
+    /// Every how many seconds each shard is; 0 for only when it is asked for.
+    pub every_s: u64,
+    /// Some are being read, or wait for it.
+    pub running: bool,
+    /// How many it is or was about, this time.
+    pub shards: u64,
+    /// How many of them are done.
+    pub done: u64,
+    /// How many could not be compared to the end, and are tried again.
+    pub failed: u64,
+    /// Rows read and compared.
+    pub rows: u64,
+    /// Bytes of their keys and values.
+    pub bytes: u64,
+    /// Rows set right by what a majority of the replicas holds.
+    pub mended: u64,
+    /// Rows that differ between replicas without a majority for one value, as last found.
+    pub unclear: u64,
+    /// Shards whose files are damaged, as last found.
+    pub damaged: u64,
+    /// Since when every shard has been read, in Unix seconds; absent where one never was, or that is not known yet.
+    pub last_pass: Option<i64>,
+}
+
+impl ScrubStatus {
+    /// At the start of a node that does it so often.
+    #[must_use]
+    pub fn every(every: std::time::Duration) -> Self {
+        Self { every_s: every.as_secs(), ..Self::default() }
+    }
+}
+
+/// A shard whose replicas are named.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pin {
+    /// Its org.
+    pub org: Org,
+    /// Its namespace.
+    pub namespace: Namespace,
+    /// Who replicates it before all others, sorted.
+    pub nodes: Vec<NodeId>,
+}
+
+impl Pin {
+    /// Which shard that is.
+    #[must_use]
+    pub fn shard(&self) -> ShardId {
+        ShardId { org: self.org.clone(), namespace: self.namespace.clone() }
+    }
+}
+
+/// The answer to `GET /v1/cluster`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    /// The cluster's id.
+    pub cluster: String,
+    /// Who answers.
+    pub node: NodeId,
+    /// The answering program's version.
+    pub version: String,
+    /// The epoch installed here.
+    pub epoch: u64,
+    /// The voters of that epoch: while a change is under way, those of before and of after.
+    pub voters: Vec<NodeId>,
+    /// How many of them replicate each shard, absent where all do: while a change is under way, what will hold after it.
+    #[serde(default)]
+    pub replication_factor: Option<u64>,
+    /// The shards whose replicas are named, as far as who asks may see them: while a change is under way, those of after.
+    #[serde(default)]
+    pub pins: Vec<Pin>,
+    /// True while a change of voters, or of what they replicate, is under way.
+    #[serde(default)]
+    pub joint: bool,
+    /// How the change stands that this node drives, or drove last.
+    #[serde(default)]
+    pub change: Option<ChangeStatus>,
+    /// Every member, and what this node knows of it.
+    pub nodes: Vec<NodeStatus>,
+    /// Shards open on this node.
+    pub open_shards: u64,
+    /// How proposals of this node ended.
+    pub decisions: DecisionCounts,
+    /// Accepted frames that this node does not yet know to be chosen.
+    pub pending_frames: u64,
+    /// What the answering node accepted on its own and is not yet agreed on.
+    #[serde(default)]
+    pub outbox: OutboxFigures,
+    /// How the answering node scrubs.
+    #[serde(default)]
+    pub scrub: ScrubStatus,
+    /// Why this node cannot serve quorum operations now; absent when it can.
+    pub unready: Option<String>,
+    /// Which voters' votes cannot be had, though there is a quorum: the cluster serves, and can lose fewer nodes than it is made
+    /// for. Absent where all are there, and where there is no quorum.
+    #[serde(default)]
+    pub degraded: Option<String>,
+    /// What is worth knowing of the answering node though it serves, such as clocks that were wrong; empty as a rule.
+    #[serde(default)]
+    pub notes: Vec<String>,
+    /// How far the versions that the voters have come to are ahead of the answering node's clock, in milliseconds; absent where
+    /// versions can be read as times.
+    #[serde(default)]
+    pub ahead_of_time_ms: Option<u64>,
+    /// Connections that did not come about because one side refused the other: an administrator must see to them.
+    #[serde(default)]
+    pub refusals: Vec<String>,
+}
+
+impl ClusterStatus {
+    /// Fills in [`ClusterStatus::degraded`] by what is known of the nodes.
+    #[must_use]
+    pub fn with_missing_votes(mut self) -> Self {
+        let has_vote = |node: &NodeStatus| node.live && node.role == Role::Voter;
+        let is_missing = |voter: &&NodeId| !self.nodes.iter().any(|node| node.node == **voter && has_vote(node));
+        let missing: Vec<_> = self.voters.iter().filter(is_missing).map(NodeId::as_str).collect();
+        let (count, all) = (missing.len(), self.voters.len());
+        self.degraded = (count > 0).then(|| format!("{count} of {all} votes cannot be had: {}", missing.join(", ")));
+        self
+    }
+
+    /// The same for somebody who may know of those shards alone that `shows` lets through: of a change that moves a shard,
+    /// or a recovery, whose texts name shards, nothing.
+    #[must_use]
+    pub fn showing(mut self, shows: impl Fn(&ShardId) -> bool) -> Self {
+        self.pins.retain(|pin| shows(&pin.shard()));
+        self.change = self.change.filter(|change| !change.change.starts_with(MOVE) && change.change != RECOVER);
+        self
+    }
+}
+
+/// All of the answer to `GET /v1/cluster`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ClusterReport {
+    /// The cluster and its nodes.
+    #[serde(flatten)]
+    pub status: ClusterStatus,
+    /// The version of the program on each node that tells it. Nodes of the first release do not.
+    #[serde(default)]
+    pub versions: BTreeMap<NodeId, String>,
+}
+
+impl ClusterReport {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(status: ClusterStatus, versions: BTreeMap<NodeId, String>) -> Self {
+        Self { status, versions }
+    }
+}
+
+/// One shard, as `GET /v1/shards` lists it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ShardStatus {
+    /// Its org.
+    pub org: String,
+    /// Its namespace.
+    pub namespace: String,
+    /// Live keys.
+    pub keys: u64,
+    /// Size of the file and its WAL, in bytes.
+    pub bytes: u64,
+    /// The latest version in it, 0 when empty.
+    pub last_upd: Ballot,
+    /// Deletions that are still remembered.
+    #[serde(default)]
+    pub tombstones: u64,
+    /// When this node last read it through and compared it, values included, in Unix seconds; absent where it never did.
+    #[serde(default)]
+    pub scrubbed: Option<i64>,
+    /// Who votes on its keys, sorted: while a change is under way, those of before and of after.
+    #[serde(default)]
+    pub replicas: Vec<NodeId>,
+    /// The replicas that held the same rows as this node when all were last compared.
+    pub in_step: Vec<NodeId>,
+}
