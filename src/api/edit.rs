@@ -57,7 +57,7 @@ impl Service {
             }
             Err(_) => return Err(given_up(0, &deadline)),
         };
-        let pass = self.load.enter(demand).await?;
+        let pass = self.load.enter(demand).await?.untimed();
         if pass.is_heavy() || deadline.left().is_zero() {
             deadline = self.deadline(pass.timeout);
         }

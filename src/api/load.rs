@@ -65,8 +65,10 @@ pub(super) struct Demand<'a> {
 
 /// Lets a command be under way, and counts its bytes until it is dropped.
 pub(super) struct Pass {
-    /// Of a heavy command, with the time until it is slow.
-    place: Option<(Place, Deadline)>,
+    /// Of a heavy command.
+    place: Option<Place>,
+    /// When its agreement counts as slow. None while it computes, which says nothing of links and disks.
+    quick: Option<Deadline>,
     bytes: usize,
     /// The time that the command has from here on.
     pub(super) timeout: Duration,
@@ -76,11 +78,17 @@ impl Pass {
     pub(super) fn is_heavy(&self) -> bool {
         self.place.is_some()
     }
+
+    /// For a command that computes before it proposes: it is timed from [`Load::grow`] on.
+    pub(super) fn untimed(mut self) -> Self {
+        self.quick = None;
+        self
+    }
 }
 
 impl Drop for Pass {
     fn drop(&mut self) {
-        let Some((place, quick)) = self.place.take() else { return };
+        let Some((place, quick)) = self.place.take().zip(self.quick.take()) else { return };
         let is_slow = quick.left().is_zero();
         place.leave(|bound| {
             if is_slow { bound / 2 } else { bound + self.bytes / 8 }.clamp(ORG_BYTES_MIN, ORG_BYTES_MAX)
@@ -107,7 +115,7 @@ impl Load {
     pub(super) async fn enter(&self, demand: Demand<'_>) -> Result<Pass, ApiError> {
         let timeout = demand.timeout.unwrap_or(self.timeout_default).min(self.timeout_max);
         match self.weigh_at_once(demand) {
-            Some(bytes) if !is_heavy(bytes) => Ok(Pass { place: None, bytes, timeout }),
+            Some(bytes) if !is_heavy(bytes) => Ok(Pass { place: None, quick: None, bytes, timeout }),
             // Boxed, so that the futures of light commands stay small.
             weight => Box::pin(self.wait(demand, weight, timeout)).await,
         }
@@ -119,7 +127,12 @@ impl Load {
             pass.place = None;
             *pass = self.enter(demand).await?;
         }
+        pass.quick = pass.is_heavy().then(|| self.quick());
         Ok(())
+    }
+
+    fn quick(&self) -> Deadline {
+        Deadline::after(&self.clock, self.timeout_default / SLOW_PART)
     }
 
     /// Whether commands of `org` wait.
@@ -136,7 +149,11 @@ impl Load {
     fn weight(&self, demand: Demand<'_>, found: usize) -> usize {
         let found = if demand.keys.len() > 1 && is_heavy(found) { found.saturating_mul(BUNDLED_TIMES) } else { found };
         let lacks_copy = || self.manager.replicator().is_some_and(|replicator| !replicator.has_copy(demand.shard));
-        demand.bytes.max(if found == 0 && lacks_copy() { GUESSED_BYTES * demand.keys.len() } else { found })
+        demand.bytes.max(if found == 0 && lacks_copy() {
+            (GUESSED_BYTES * demand.keys.len()).min(ORG_BYTES_MIN)
+        } else {
+            found
+        })
     }
 
     async fn weigh(&self, demand: Demand<'_>) -> Result<usize, ApiError> {
@@ -163,12 +180,17 @@ impl Load {
         let bytes = match weight {
             Some(bytes) => bytes,
             None => {
-                tokio::time::timeout(timeout, self.weigh(demand)).await.map_err(|_| unread(demand.shard, timeout))??
+                let within = timeout.min(patience.within);
+                tokio::time::timeout(within, self.weigh(demand)).await.map_err(|_| unread(demand.shard, within))??
             }
         };
         let place = if is_heavy(bytes) { Some(self.place(demand, bytes, &patience).await?) } else { None };
-        let place = place.map(|place| (place, Deadline::after(&self.clock, self.timeout_default / SLOW_PART)));
-        Ok(Pass { place, bytes, timeout: named.map_or(timeout, |named| named.left()) })
+        Ok(Pass {
+            quick: place.is_some().then(|| self.quick()),
+            place,
+            bytes,
+            timeout: named.map_or(timeout, |named| named.left()),
+        })
     }
 
     async fn place(&self, demand: Demand<'_>, bytes: usize, patience: &Deadline) -> Result<Place, ApiError> {
