@@ -6,6 +6,7 @@ mod cli;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use outrigger::config::Config;
 use outrigger::node::{Node, Reader};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -58,8 +59,10 @@ fn raise_file_limit() {
 
 async fn serve_until_told(config: Config, reader: Reader, exit_with_parent: bool) -> Result<(), Failure> {
     raise_file_limit();
-    while serve(config.clone(), reader.clone(), exit_with_parent).await? == Ended::StartsOver {
+    let mut start = Node::start(config.clone()).boxed_local();
+    while serve(start, &config, reader.clone(), exit_with_parent).await? == Ended::StartsOver {
         tokio::time::sleep(START_OVER_PAUSE).await;
+        start = Node::start_over(config.clone()).boxed_local();
     }
     Ok(())
 }
@@ -73,14 +76,19 @@ enum Ended {
     StartsOver,
 }
 
-async fn serve(config: Config, reader: Reader, exit_with_parent: bool) -> Result<Ended, Failure> {
+async fn serve(
+    start: LocalBoxFuture<'_, Result<Node, outrigger::node::Error>>,
+    config: &Config,
+    reader: Reader,
+    exit_with_parent: bool,
+) -> Result<Ended, Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::other)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::other)?;
     let parent = cli::parent_gone(exit_with_parent);
 
     let (name, socket) = (config.node.name.clone(), config.socket.path.clone());
     let mut node = tokio::select! {
-        node = Box::pin(Node::start(config)) => node.map_err(|why| Failure::start(&why))?,
+        node = start => node.map_err(|why| Failure::start(&why))?,
         _ = terminate.recv() => return Ok(Ended::Told),
         _ = interrupt.recv() => return Ok(Ended::Told),
     };

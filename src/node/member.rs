@@ -76,6 +76,13 @@ impl Default for Surroundings {
     }
 }
 
+/// Whether this process has run the node before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    First,
+    Over,
+}
+
 /// A voter that runs. Dropping it without [`Member::close`] is as abrupt as a crash, for all but its files.
 pub struct Member {
     view: Arc<View>,
@@ -88,6 +95,10 @@ impl Member {
     /// Opens the data, replays the journal and joins the others. Returns before a quorum answers; see
     /// [`Member::wait_ready`].
     pub async fn start(config: &Config, surroundings: Surroundings) -> Result<Self, Error> {
+        Self::start_as(Start::First, config, surroundings).await
+    }
+
+    pub(super) async fn start_as(start: Start, config: &Config, surroundings: Surroundings) -> Result<Self, Error> {
         let Surroundings { clock, disk, network, segment_bytes, open_files_max } = surroundings;
         let open_shards_max = Offer::within(open_files_max)?.open_shards;
         let (data_dir, node) = (&config.node.data_dir, &config.node.name);
@@ -102,7 +113,7 @@ impl Member {
             }
         };
         make_room_to_start(&*disk, data_dir);
-        let (journal, recovered) = open_journal(config, &disk, segment_bytes).await?;
+        let (journal, recovered) = open_journal(start, config, &disk, segment_bytes).await?;
         let is_marked = is_marked(&*disk, data_dir, node)?;
         let manager = Manager::with_config(store_config(config, &disk, open_shards_max), clock.clone())?;
         let installed = Installed::read(&manager, &recovered, first).await?;
@@ -305,6 +316,7 @@ impl Member {
 }
 
 async fn open_journal(
+    start: Start,
     config: &Config,
     disk: &Arc<dyn Disk>,
     segment_bytes: u64,
@@ -316,7 +328,15 @@ async fn open_journal(
         disk: disk.clone(),
         may_start_over: !config.is_alone(),
     };
-    match blocking::spawn(move || Journal::open(journal, rand::random())).await {
+    let open = move || {
+        let (mut journal, recovered) = Journal::open(journal, rand::random())?;
+        // Nodes whose directories vanish together would take their empty disks for a new cluster's.
+        if start == Start::Over && journal.header().boot() <= 1 && journal.header().displaced().is_none() {
+            journal.header_mut().displace("its data directory was deleted or moved away while it ran")?;
+        }
+        Ok::<_, journal::JournalError>((journal, recovered))
+    };
+    match blocking::spawn(open).await {
         Ok(opened) => Ok(opened?),
         Err(panic) => std::panic::resume_unwind(panic.into_panic()),
     }

@@ -38,6 +38,7 @@ use crate::transport::quic;
 use crate::types::NodeId;
 
 use files::Offer;
+use member::Start;
 
 /// How long connections on the socket may take to end once nothing is in flight.
 const DRAIN_CONNECTIONS: Duration = Duration::from_secs(2);
@@ -144,14 +145,23 @@ impl Node {
         Self::start_in(config, Surroundings::default()).await
     }
 
-    /// Likewise, in surroundings of the caller's.
+    /// Starts in surroundings of the caller's.
     pub async fn start_in(config: Config, surroundings: Surroundings) -> Result<Self, Error> {
+        Self::start_as(Start::First, config, surroundings).await
+    }
+
+    /// Starts again after [`Member::must_start_over`]. Such a node never founds a cluster, even on an empty disk.
+    pub async fn start_over(config: Config) -> Result<Self, Error> {
+        Self::start_as(Start::Over, config, Surroundings::default()).await
+    }
+
+    async fn start_as(start: Start, config: Config, surroundings: Surroundings) -> Result<Self, Error> {
         let metrics = admin::install_metrics()?;
         let gate = Gate::new(config.access.clone(), config.limits.clone())?;
         let offer = Offer::within(surroundings.open_files_max)?;
         offer.tell(surroundings.open_files_max);
         let disk = Arc::clone(&surroundings.disk);
-        let member = Member::start(&config, surroundings).await?;
+        let member = Member::start_as(start, &config, surroundings).await?;
         let socket = api::Config {
             path: config.socket.path.clone(),
             mode: config.socket.mode,

@@ -86,7 +86,9 @@ async fn placed(shards: &[(&str, [usize; 3])]) -> Cluster {
 async fn the_node_that_decides_alone_takes_what_other_survivors_have() {
     let mut cluster = placed(&[("elsewhere", [1, 3, 4])]).await;
     cluster.nodes[2..].iter_mut().for_each(lose_disk);
-    sees_voters(&cluster.nodes[0], 2).await;
+    for node in &cluster.nodes[..2] {
+        sees_voters(node, 2).await;
+    }
     done(&outrigger(&cluster.nodes[0], &["cluster", "recover", "--force"]));
     cluster.nodes[1].kill();
     assert_eq!(kept(&cluster.nodes[0], "elsewhere", 5).await, 5);
@@ -156,11 +158,7 @@ async fn a_survivor_that_lost_its_journal_is_backed_up_and_recovers() {
     let mut cluster = start(3, 3).await;
     cluster.nodes[1..].iter_mut().for_each(lose_disk);
     let node = &mut cluster.nodes[0];
-    node.terminate();
-    let files = fs::read_dir(node.data().join(".outrigger")).unwrap().map(|file| file.unwrap().path());
-    files
-        .filter(|path| path.extension().is_some_and(|end| end == "log"))
-        .for_each(|path| fs::remove_file(path).unwrap());
+    lose_journal(node);
     node.start();
     sees_voters(node, 0).await;
     let mut page = Procedure::of("A majority of the voters is lost");
@@ -170,4 +168,41 @@ async fn a_survivor_that_lost_its_journal_is_backed_up_and_recovers() {
     cluster.nodes[1].start();
     page.next("add").with(1).done(&cluster);
     says(&page.next("restore").done(&cluster), " 0 written");
+}
+
+/// Its rows were left out, as its disk had no vote.
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_takes_the_rows_of_a_survivor_that_lost_its_journal() {
+    let mut cluster = start(3, 3).await;
+    cluster.nodes[0].terminate();
+    fill(&cluster.nodes[1], "later", 5).await;
+    lose_disk(&mut cluster.nodes[2]);
+    lose_journal(&mut cluster.nodes[1]);
+    cluster.nodes[..2].iter_mut().for_each(Node::start);
+    sees(&cluster.nodes[0], "the other disk", |now| now.nodes.iter().filter(|node| node.live).count() == 2).await;
+    done(&outrigger(&cluster.nodes[0], &["cluster", "recover", "--force"]));
+    cluster.nodes[1].kill();
+    assert_eq!(kept(&cluster.nodes[0], "later", 5).await, 5);
+}
+
+/// Each started over on an empty disk, and together they founded a cluster that was healthy and had no data.
+#[tokio::test(flavor = "multi_thread")]
+async fn directories_that_vanish_together_found_no_new_cluster() {
+    let mut cluster = start(3, 3).await;
+    cluster.nodes.iter().for_each(|node| fs::rename(node.data(), node.dir.join("moved")).unwrap());
+    for node in &cluster.nodes {
+        let is_why = |why: &String| why.contains("moved away");
+        sees(node, "why it has no vote", |now| now.unready.as_ref().is_some_and(is_why)).await;
+    }
+    until("one starts over", async || cluster.nodes.iter().any(|node| node.data().join(".outrigger/name").exists()))
+        .await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    sees(&cluster.nodes[0], "all nodes", |now| now.nodes.iter().filter(|node| node.live).count() == 3).await;
+    assert!(client(&cluster.nodes[0], "payments").get("invoice-0").await.is_err());
+
+    cluster.nodes.iter_mut().for_each(lose_disk);
+    cluster.nodes.iter().for_each(|node| fs::rename(node.dir.join("moved"), node.data()).unwrap());
+    cluster.nodes.iter_mut().for_each(Node::start);
+    assert_eq!(kept(&cluster.nodes[0], "payments", ROWS).await, ROWS);
 }

@@ -81,6 +81,14 @@ pub(crate) fn lose_disk(node: &mut Node) {
     fs::remove_dir_all(node.data()).unwrap();
 }
 
+pub(crate) fn lose_journal(node: &mut Node) {
+    node.terminate();
+    let files = fs::read_dir(node.data().join(".outrigger")).unwrap().map(|file| file.unwrap().path());
+    files
+        .filter(|path| path.extension().is_some_and(|end| end == "log"))
+        .for_each(|path| fs::remove_file(path).unwrap());
+}
+
 /// The file of `acme/payments`, once all rows are in it and none in its log.
 pub(crate) async fn file(node: &Node) -> PathBuf {
     let checkpoint = "POST /v1/shards/acme/payments/checkpoint HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n";

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::clock::Lead;
 use crate::cluster::founding::{Founding, founding};
 use crate::cluster::hello::{self, Hello, Local, Refusal};
 use crate::cluster::membership::Membership;
@@ -48,6 +49,8 @@ struct State {
     unregistered: Option<String>,
     /// This node's time, and what the monotonic clock showed then. None before the driver runs.
     reading: Option<(Reading, Duration)>,
+    /// The lead that a peer which goes by the date would take back at once, where that is more than clocks may differ.
+    lead_to_keep: Option<Lead>,
 }
 
 impl State {
@@ -102,6 +105,7 @@ impl Greeter {
             displaced,
             unregistered: None,
             reading: None,
+            lead_to_keep: None,
         };
         let was_level = header.was_level(membership.epoch());
         state.go_by(membership);
@@ -114,8 +118,11 @@ impl Greeter {
         self.state.lock().local.membership.clone()
     }
 
-    pub(super) fn set_reading(&self, reading: Reading, monotonic: Duration) {
-        self.state.lock().reading = Some((reading, monotonic));
+    pub(super) fn set_reading(&self, reading: Reading, monotonic: Duration, max_skew: Duration) {
+        let is_large = Duration::from_secs(reading.lead.seconds().unsigned_abs()) > max_skew;
+        let mut state = self.state.lock();
+        state.reading = Some((reading, monotonic));
+        state.lead_to_keep = (reading.is_agreed && is_large).then_some(reading.lead);
     }
 
     /// Goes by this configuration from now on.
@@ -282,6 +289,13 @@ impl transport::Greeter for Greeter {
         let theirs = Hello::decode(hello).map_err(|bad| bad.to_string())?;
         let mut state = self.state.lock();
         hello::judge(&state.local, &theirs, peer).map_err(|refusal| refusal.to_string())?;
+        if let Some(lead) = state.lead_to_keep.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME) {
+            return Err(format!(
+                "{peer} runs an earlier version, which goes by the date, and the cluster's time is {} s off that since clocks were set: \
+                 values and locks would end at the wrong time; upgrade {peer}, or stop all nodes before you downgrade them",
+                lead.seconds()
+            ));
+        }
         if state.connected.get(peer).is_some_and(|disk| *disk != theirs.storage_id) {
             // Each of two that run under one name would have itself put in the other's place, without end.
             return Err(Refusal::Twin { node: peer.clone(), us: state.local.node.clone() }.to_string());
@@ -353,6 +367,33 @@ mod tests {
         let greeter = Greeter::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared());
         greeter.check(&b, &hello.encode()).unwrap();
         greeter.standing(&b)
+    }
+
+    /// One node that was rolled back made the cluster's time jump: values were deleted, and a lock had two holders.
+    #[test]
+    fn a_peer_that_goes_by_the_date_is_refused_while_the_time_is_far_from_it() {
+        let dirs = NAMES.map(|_| tempfile::tempdir().unwrap());
+        let names = NAMES.map(|name| NodeId::parse(name).unwrap());
+        let greeter = |n: usize, max| {
+            let (journal, _) = Journal::open(JournalConfig::at(dirs[n].path()), n as u64).unwrap();
+            let (versions, membership) =
+                (hello::Versions { min: 1, max }, Membership::epoch_one(names.to_vec()).unwrap());
+            let local = Local { versions, cluster: "x".to_owned(), node: names[n].clone(), membership };
+            Greeter::new(local, journal.header(), Ballot::ZERO, 1, OsClock::shared())
+        };
+        let a = greeter(0, 3);
+        for (version, lead, is_agreed, is_let_in) in [
+            (2, -3600, true, false),
+            (1, 60, true, false),
+            (3, 60, true, true),
+            (2, 1, true, true),
+            (2, 60, false, true),
+        ] {
+            let reading = Reading { time: 0, past: 0, lead: Lead::of_seconds(lead), is_agreed };
+            a.set_reading(reading, Duration::ZERO, Duration::from_secs(1));
+            let checked = a.check(&names[1], &greeter(1, version).hello(&names[0]));
+            assert_eq!(checked.is_ok(), is_let_in, "version {version}, lead {lead}: {checked:?}");
+        }
     }
 
     /// A crash between the configuration that names a peer's new disk and the note of it left a node that held that disk for

@@ -94,7 +94,7 @@ impl Core {
         let now = self.time.keeper.look(date, &seen);
         let reading = self.time.keeper.reading(date);
         self.handles.clock.set(now, reading.lead, !reading.is_agreed && !seen.has_older);
-        self.handles.greeter.set_reading(reading, now.monotonic);
+        self.handles.greeter.set_reading(reading, now.monotonic, self.config.max_skew);
         // Other nodes propose for one whose disk alone is ahead, so its values expire by their ballots.
         let is_ahead = self.proposer.overshoot(now).is_some();
         self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { self.proposer.reached() });

@@ -25,7 +25,7 @@ use crate::replication::quorum::catching_up::rows::With;
 use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
 use crate::replication::quorum::input::{Lost, Voters};
 use crate::store::{self, replicator::Rejection};
-use crate::types::ShardId;
+use crate::types::{NodeId, ShardId};
 
 /// How often a step that is waited for is looked at.
 const LOOK: Duration = Duration::from_millis(100);
@@ -105,7 +105,7 @@ impl Recovery<'_> {
         let is_there = |slot| !away.contains(&slot);
         // New disks do not vote, though they are there.
         if greeter.founding().is_some() || !membership.quorums().is_met(is_there) {
-            return Ok(WayOut::Alone);
+            return self.refuse_if_seen(voters).await.map(|()| WayOut::Alone);
         }
         if !membership.is_enough(is_there) {
             return self.refuse_if_seen(voters).await.map(|()| WayOut::Survivors);
@@ -126,6 +126,12 @@ impl Recovery<'_> {
     async fn voters(&self) -> Result<Voters, ChangeError> {
         let voters = self.handles.ask(|reply| Input::Voters { reply }).await.map_err(unavailable)?;
         voters.ok_or_else(|| unavailable(Error::Stopping))
+    }
+
+    /// The connected nodes with a voter's name. One whose disk has no vote may still have its rows.
+    fn survivors(&self, voters: &Voters) -> BTreeSet<NodeId> {
+        let names = voters.membership.voters().map(|voter| voter.node.clone());
+        names.filter(|node| self.handles.greeter.connected(node).is_some()).collect()
     }
 
     fn step(&self, step: String) {
@@ -159,7 +165,7 @@ impl Recovery<'_> {
         self.renew_lost().await?;
         handles.copies.expect(alone.clone());
         handles.copies.none_given_up().await;
-        for (_, peer) in &voters.peers {
+        for peer in &self.survivors(voters) {
             self.step(format!("fetching what {peer} has"));
             if let Err(error) = With::new(peer, handles).fetch_all(|shard| !shard.is_system()).await {
                 self.give_up(format!("Not all that {peer} has could be fetched ({error}): restore its backup"));
@@ -198,6 +204,11 @@ impl Recovery<'_> {
     /// A node that has just started, or is cut off from some, must not give up disks that run.
     async fn refuse_if_seen(&self, voters: &Voters) -> Result<(), ChangeError> {
         for lost in voters.away().iter().filter_map(|slot| voters.membership.member(*slot)) {
+            let greeter = &self.handles.greeter;
+            if lost.node == greeter.node() || greeter.connected(&lost.node).is_some() {
+                // This node knows for itself that the disk has no vote.
+                continue;
+            }
             for (_, peer) in &voters.peers {
                 let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(peer, self.handles).disk_of(&lost.node)).await;
                 let Ok(Ok(disk)) = asked else {
@@ -262,7 +273,7 @@ impl Recovery<'_> {
         if lost.is_empty() {
             return Ok(());
         }
-        for (_, peer) in &voters.peers {
+        for peer in &self.survivors(voters) {
             With::new(peer, self.handles).fetch_all(|shard| lost.contains(shard)).await.map_err(unavailable)?;
         }
         let taken = self.handles.ask(|done| Input::Lost(Lost::TakenAsIs { done })).await.map_err(unavailable)?;
