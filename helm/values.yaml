@@ -86,6 +86,9 @@ scaling:
 # (docs/operations.md, On how many voters each shard is).
 config: {}
 
+# A TCP port on 127.0.0.1 for the pod's own containers, such as 6379. The application finds it in REDIS_URL. 0: none.
+redisPort: 0
+
 # Where nodes and the admin port listen: "0.0.0.0", or "[::]" for IPv6.
 bindAddress: "0.0.0.0"
 

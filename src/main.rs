@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
-use outrigger::config::Config;
+use outrigger::config::Setup;
 use outrigger::node::{Node, Reader};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     let outcome = match command_line.serve() {
         Some(serve) => {
             let (reader, exit_with_parent) = (serve.reader(), serve.exit_with_parent);
-            serve.configuration().and_then(|config| run(serve_until_told(config, reader, exit_with_parent)))
+            serve.configuration().and_then(|setup| run(serve_until_told(setup, reader, exit_with_parent)))
         }
         None => cli::run(command_line),
     };
@@ -57,12 +57,12 @@ fn raise_file_limit() {
     }
 }
 
-async fn serve_until_told(config: Config, reader: Reader, exit_with_parent: bool) -> Result<(), Failure> {
+async fn serve_until_told(setup: Setup, reader: Reader, exit_with_parent: bool) -> Result<(), Failure> {
     raise_file_limit();
-    let mut start = Node::start(config.clone()).boxed_local();
-    while serve(start, &config, reader.clone(), exit_with_parent).await? == Ended::StartsOver {
+    let mut start = Node::start(setup.config.clone()).boxed_local();
+    while serve(start, &setup, reader.clone(), exit_with_parent).await? == Ended::StartsOver {
         tokio::time::sleep(START_OVER_PAUSE).await;
-        start = Node::start_over(config.clone()).boxed_local();
+        start = Node::start_over(setup.config.clone()).boxed_local();
     }
     Ok(())
 }
@@ -78,7 +78,7 @@ enum Ended {
 
 async fn serve(
     start: LocalBoxFuture<'_, Result<Node, outrigger::node::Error>>,
-    config: &Config,
+    Setup { config, listen, .. }: &Setup,
     reader: Reader,
     exit_with_parent: bool,
 ) -> Result<Ended, Failure> {
@@ -92,9 +92,16 @@ async fn serve(
         _ = terminate.recv() => return Ok(Ended::Told),
         _ = interrupt.recv() => return Ok(Ended::Told),
     };
+    let tcp = match listen.map(|address| node.listen(address)).transpose() {
+        Ok(bound) => bound.map(tracing::field::display),
+        Err(why) => {
+            let _ = tokio::time::timeout(DRAIN_WITHIN, node.drain()).await;
+            return Err(Failure::other(why));
+        }
+    };
     node.follow(reader);
     let peer = node.member().peer_addr().map_or_else(|| "none".to_owned(), |addr| addr.to_string());
-    info!(node = %name, socket = %socket.display(), peer, admin = %node.admin_addr(), "started");
+    info!(node = %name, socket = %socket.display(), tcp, peer, admin = %node.admin_addr(), "started");
 
     let mut ready = false;
     tokio::pin!(parent);

@@ -61,5 +61,8 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
   "peer" (dict "listen" (printf "%s:7117" .Values.bindAddress) "seeds" $seeds)
   "admin" (dict "listen" (printf "%s:9464" .Values.bindAddress))
   "cluster" $cluster -}}
+{{- with .Values.redisPort -}}
+{{- $_ := set $own.socket "listen" (printf "127.0.0.1:%d" (int .)) -}}
+{{- end -}}
 {{- toToml (mergeOverwrite (deepCopy .Values.config) $own) | trim -}}
 {{- end -}}

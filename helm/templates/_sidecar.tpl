@@ -111,6 +111,10 @@ topologySpreadConstraints:
 {{- define "outrigger.applicationEnv" -}}
 - name: OUTRIGGER_SOCKET
   value: /run/outrigger/outrigger.sock
+{{- with .Values.redisPort }}
+- name: REDIS_URL
+  value: redis://127.0.0.1:{{ int . }}
+{{- end }}
 {{- end -}}
 
 {{- define "outrigger.applicationVolumeMounts" -}}

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crate::token::TokenDigest;
@@ -147,7 +148,7 @@ pub struct Peer {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Who {
-    /// None where the system did not say.
+    /// None over TCP, and where the system did not say.
     pub peer: Option<Peer>,
     /// What it showed as a token; it need not be one.
     pub token: Option<TokenDigest>,
@@ -214,6 +215,13 @@ pub enum Denial {
     TokenUnknown,
     /// Who asks is known, and may not.
     Forbidden,
+}
+
+/// Whether these rules make it safe to serve clients at `address`. Rules by uid and gid never hold over TCP.
+pub(crate) fn may_listen(rules: &[Rule], address: SocketAddr) -> bool {
+    let is_by_token = |rule: &Rule| rule.token_file.is_some() && rule.uids.is_empty() && rule.gids.is_empty();
+    address.ip().to_canonical().is_loopback()
+        || (rules.iter().any(is_by_token) && !rules.iter().any(Rule::is_for_anyone))
 }
 
 /// Decides.

@@ -1,6 +1,7 @@
 //! Holds what access is decided by - rules, tokens as their files have them now, what each org has used up - and says what it
 //! refused, now and then.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::access::{self, Denial, Rule, Tokens, Want, Who};
 use super::error::ApiError;
 use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, Usage, limit_of};
+use super::port::PortError;
 use crate::blocking;
 use crate::token::{self, TokenDigest};
 use crate::types::Org;
@@ -26,6 +28,8 @@ pub struct Gate {
     buckets: Mutex<Buckets>,
     usage: Mutex<Usage>,
     log: Mutex<Log>,
+    /// The TCP ports that are open.
+    ports: Mutex<Vec<SocketAddr>>,
 }
 
 /// What is gone by now. It changes as a whole, so that no rule is ever without its tokens.
@@ -73,7 +77,23 @@ impl Gate {
             buckets: Mutex::default(),
             usage: Mutex::default(),
             log: Mutex::default(),
+            ports: Mutex::default(),
         }
+    }
+
+    /// Takes a TCP port under its guard, if the rules are fit for that.
+    pub(super) fn guard(&self, port: SocketAddr) -> Result<(), PortError> {
+        if !access::may_listen(&self.policy.read().rules, port) {
+            return Err(PortError::Unguarded(port));
+        }
+        self.ports.lock().push(port);
+        Ok(())
+    }
+
+    /// Refuses rules that would open a port to other machines. A port stays until the node stops, whatever its configuration says by then.
+    pub(crate) fn check_ports(&self, rules: &[Rule]) -> Result<(), PortError> {
+        let unguarded = self.ports.lock().iter().copied().find(|port| !access::may_listen(rules, *port));
+        unguarded.map_or(Ok(()), |port| Err(PortError::Unguarded(port)))
     }
 
     /// How many rules there are; with none, everything is allowed.
@@ -234,6 +254,16 @@ fn files_of(rules: &[Rule]) -> Vec<PathBuf> {
 mod tests {
     use super::*;
     use crate::api::access::Pattern;
+
+    #[test]
+    fn rules_cannot_be_taken_away_from_a_port_that_other_machines_reach() {
+        let rules = vec![Rule { token_file: Some("tokens".into()), ..Rule::default() }];
+        let gate = Gate::of(rules.clone(), Vec::new(), Tokens::default());
+        gate.guard("[::1]:1".parse().unwrap()).unwrap();
+        assert!(gate.check_ports(&[]).is_ok());
+        gate.guard("0.0.0.0:1".parse().unwrap()).unwrap();
+        assert!(gate.check_ports(&[]).is_err() && gate.check_ports(&rules).is_ok());
+    }
 
     #[test]
     fn refusals_do_not_fill_the_log() {

@@ -69,6 +69,10 @@ impl Guest {
         self.gate.is_stranger(&self.who)
     }
 
+    pub(super) fn has_known_token(&self) -> bool {
+        self.who.token.is_some_and(|token| self.gate.knows(&token))
+    }
+
     pub(super) fn config(&self) -> &ServiceConfig {
         self.service.config()
     }

@@ -1,7 +1,7 @@
 //! Owns the socket file and its connections: who gets in, which dialect each speaks, and how they end.
 
 use std::io;
-use std::net::Shutdown;
+use std::net::{Shutdown, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
@@ -23,8 +23,10 @@ use super::gate::Gate;
 use super::guest::{Guest, STRANGER_TIMEOUT};
 use super::metrics::Dialect;
 use super::place::{Error, Place};
+use super::port::{self, PortError};
 use super::resp::{self, Shared};
 use super::service::Service;
+use super::socket::Stream;
 use super::stream::{Ending, Guarded, Patience};
 use super::{ApiError, dialect, http};
 use crate::telemetry;
@@ -91,9 +93,7 @@ impl Config {
 pub struct Server {
     path: PathBuf,
     obstacle: watch::Receiver<Option<String>>,
-    stop: CancellationToken,
-    abort: CancellationToken,
-    connections: TaskTracker,
+    door: Door,
     accepting: JoinHandle<()>,
 }
 
@@ -116,15 +116,23 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         places: Arc::new(Semaphore::new(config.connections_max)),
         strangers: Arc::new(Semaphore::new(config.connections_max.div_ceil(STRANGERS_ONE_IN))),
         refusals: Arc::new(Semaphore::new(config.refusals_max)),
-        stop: stop.clone(),
-        abort: abort.clone(),
-        connections: connections.clone(),
+        stop,
+        abort,
+        connections,
     };
-    let accepting = tokio::spawn(door.accept(place, listener, blocked));
-    Ok(Server { path: config.path, obstacle, stop, abort, connections, accepting })
+    let accepting = tokio::spawn(door.clone().accept(place, listener, blocked));
+    Ok(Server { path: config.path, obstacle, door, accepting })
 }
 
 impl Server {
+    /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
+    pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
+        self.door.gate.guard(address)?;
+        let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
+        self.door.connections.spawn(self.door.clone().accept_tcp(listener));
+        Ok(bound)
+    }
+
     /// The socket file.
     #[must_use]
     pub fn path(&self) -> &std::path::Path {
@@ -141,15 +149,16 @@ impl Server {
     /// are not done by the deadline. Nothing that was sent is left without an answer: what a client sends later fails
     /// at once, as a broken pipe. Returns how many had to be closed.
     pub async fn shutdown(self, deadline: Duration) -> usize {
-        self.stop.cancel();
+        let Door { stop, abort, connections, .. } = self.door;
+        stop.cancel();
         let _ = self.accepting.await;
-        self.connections.close();
-        if tokio::time::timeout(deadline, self.connections.wait()).await.is_ok() {
+        connections.close();
+        if tokio::time::timeout(deadline, connections.wait()).await.is_ok() {
             return 0;
         }
-        let closed = self.connections.len();
-        self.abort.cancel();
-        self.connections.wait().await;
+        let closed = connections.len();
+        abort.cancel();
+        connections.wait().await;
         closed
     }
 }
@@ -168,6 +177,12 @@ struct Door {
     stop: CancellationToken,
     abort: CancellationToken,
     connections: TaskTracker,
+}
+
+impl std::fmt::Debug for Door {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Door").field("connections", &self.connections).finish_non_exhaustive()
+    }
 }
 
 impl Door {
@@ -192,13 +207,30 @@ impl Door {
                 }
                 accepted = listener.accept() => accepted,
             };
-            match accepted {
-                Ok((stream, _)) => self.admit(stream),
-                Err(error) => {
-                    // Out of file descriptors, mostly: the connections that there are will end.
-                    tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
+            self.admit_or_pause(accepted.map(|(stream, _)| Stream::Left(stream))).await;
+        }
+    }
+
+    async fn accept_tcp(self, listener: TcpListener) {
+        while let Some(accepted) = self.stop.run_until_cancelled(listener.accept()).await {
+            self.admit_or_pause(accepted.map(|(stream, _)| Stream::Right(stream))).await;
+        }
+        // Clients that the system has let in may have sent something.
+        let Ok(listener) = listener.into_std() else { return };
+        for stream in listener.incoming().map_while(Result::ok).take(self.places_max) {
+            if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
+                self.admit(Stream::Right(stream));
+            }
+        }
+    }
+
+    async fn admit_or_pause(&self, accepted: io::Result<Stream>) {
+        match accepted {
+            Ok(stream) => self.admit(stream),
+            Err(error) => {
+                // Out of file descriptors, mostly: the connections that there are will end.
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
     }
@@ -226,12 +258,15 @@ impl Door {
                 accepted => accepted?.0,
             };
             stream.set_nonblocking(true)?;
-            self.admit(UnixStream::from_std(stream)?);
+            self.admit(Stream::Left(UnixStream::from_std(stream)?));
         }
     }
 
-    fn admit(&self, stream: UnixStream) {
-        let peer = stream.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() });
+    fn admit(&self, stream: Stream) {
+        let peer = match &stream {
+            Stream::Left(unix) => unix.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() }),
+            Stream::Right(_) => None,
+        };
         let stream = Ending::new(stream, self.stop.clone());
         let guest = Guest::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());
         if let Some(place) = self.place(&guest) {

@@ -1,4 +1,4 @@
-//! The Unix socket: what applications talk to.
+//! The Unix socket, and the TCP port beside it: what applications talk to.
 //!
 //! ```text
 //!   listener ──► dialect: RESP ──► resp/ ──┐
@@ -32,11 +32,13 @@ mod load;
 mod locks;
 mod metrics;
 mod place;
+mod port;
 mod presence;
 mod resp;
 mod room;
 mod scratch;
 pub mod service;
+mod socket;
 mod stream;
 mod transact;
 mod turns;
@@ -49,6 +51,7 @@ pub use error::ApiError;
 pub use gate::{Gate, TOKENS_REREAD_EVERY};
 pub use listener::{CONNECTIONS_MAX, Config, REFUSALS_MAX, SOCKET_MODE, Server, serve};
 pub use place::Error;
+pub use port::PortError;
 #[doc(hidden)]
 pub use resp::cut;
 pub use room::INPUT_BYTES_MAX;

@@ -2,41 +2,51 @@
 //!
 //! The end of its input does not tell: a client may shut down its sending side and read on. A write of no bytes does. It sends
 //! nothing, and fails with `EPIPE` once the other side receives no more, however much of its input is still unread.
+//!
+//! TCP cannot tell the two apart without sending. There the end of the input counts as leaving, as it does in Redis.
 
 use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use socket2::SockRef;
-use tokio::net::unix::OwnedWriteHalf;
 
 use super::error::ApiError;
+use super::socket::Socket;
 
 /// How often a client that sends no more is looked at. The runtime has no event for its leaving.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a read goes on after a TCP client has ended its input, as `nc` does before it reads the answer.
+const TCP_GRACE: Duration = Duration::from_secs(1);
 
 /// The client of one connection. Costs nothing until it is asked, and does not keep the connection open.
 #[derive(Debug, Clone)]
-pub(super) struct Presence(Weak<OwnedWriteHalf>);
+pub(super) struct Presence(Weak<Socket>);
 
 impl Presence {
-    pub(super) fn of(writer: &Arc<OwnedWriteHalf>) -> Self {
-        Self(Arc::downgrade(writer))
+    pub(super) fn of(socket: &Arc<Socket>) -> Self {
+        Self(Arc::downgrade(socket))
+    }
+
+    pub(super) fn is_over_tcp(&self) -> bool {
+        self.0.upgrade().is_some_and(|socket| socket.is_tcp())
     }
 
     /// True once no answer can reach the client. One system call, from any thread.
     pub(super) fn has_left(&self) -> bool {
-        self.0.upgrade().is_none_or(|writer| {
-            SockRef::from((*writer).as_ref()).send(&[]).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe)
+        self.0.upgrade().is_none_or(|socket| {
+            (socket.is_tcp() && socket.has_client_ended_input())
+                || SockRef::from(&socket).send(&[]).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe)
         })
     }
 
     /// Waits until the client has left. For the connection's own task: the socket stays open while this waits.
     pub(super) async fn left(&self) {
-        #[cfg(target_os = "linux")]
-        if let Some(writer) = self.0.upgrade() {
-            // The socket is not registered for urgent data, so only the end of the client's sending ends this. Input does not.
-            let _ = writer.ready(tokio::io::Interest::PRIORITY).await;
+        if let Some(socket) = self.0.upgrade() {
+            let _ = socket.input_ended().await;
+            if socket.is_tcp() {
+                tokio::time::sleep(TCP_GRACE).await;
+            }
         }
         while !self.has_left() {
             tokio::time::sleep(LOOK_INTERVAL).await;
@@ -67,16 +77,17 @@ mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
+    use crate::api::socket::Stream;
 
     #[tokio::test]
     async fn a_client_has_left_when_it_closes_and_not_when_it_only_sends_no_more() {
         for is_half_closed_first in [false, true] {
             let (ours, mut theirs) = UnixStream::pair().unwrap();
-            let writer = Arc::new(ours.into_split().1);
+            ours.writable().await.unwrap();
+            let writer = Arc::new(Socket::split(Stream::Left(ours)).1);
             let presence = Presence::of(&writer);
             // Neither unread input nor a full socket is taken for it, or hides it.
             theirs.write_all(b"unread").await.unwrap();
-            writer.writable().await.unwrap();
             while writer.try_write(&[0; 4096]).is_ok() {}
             if is_half_closed_first {
                 theirs.shutdown().await.unwrap();

@@ -14,13 +14,12 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
-use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::backlog::{ALLOWANCE_BYTES, Backlog};
 use super::presence::Presence;
+use super::socket::{Reader, Socket, Stream};
 
 /// Replies that wait are put together up to this many bytes, so that memory is given back piece by piece.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
@@ -34,30 +33,26 @@ const DISCARD_PIECE_BYTES: usize = 8 * 1024;
 /// A connection closed while a request is on its way leaves its client to wonder what became of it. So once it is to
 /// stop, the receiving side is shut down first: from then on the client's writes fail, so that it knows of each request
 /// whether it was sent; what had been sent is still read, up to an end like that of a client which sends no more.
+/// Over TCP the client's writes do not fail. It finds the connection closed instead.
 pub(super) struct Ending {
-    reader: OwnedReadHalf,
-    writer: Arc<OwnedWriteHalf>,
+    reader: Reader,
+    socket: Arc<Socket>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
-    is_deaf: bool,
 }
 
 impl Ending {
-    pub(super) fn new(inner: UnixStream, stop: CancellationToken) -> Self {
-        let (reader, writer) = inner.into_split();
-        Self { reader, writer: Arc::new(writer), stop: Box::pin(stop.cancelled_owned()), is_deaf: false }
+    pub(super) fn new(stream: Stream, stop: CancellationToken) -> Self {
+        let (reader, socket) = Socket::split(stream);
+        Self { reader, socket: Arc::new(socket), stop: Box::pin(stop.cancelled_owned()) }
     }
 
     pub(super) fn presence(&self) -> Presence {
-        Presence::of(&self.writer)
-    }
-
-    fn socket(&self) -> &UnixStream {
-        self.reader.as_ref()
+        Presence::of(&self.socket)
     }
 
     fn poll_send(&self, context: &mut Context<'_>, send: impl Fn() -> io::Result<usize>) -> Poll<io::Result<usize>> {
         loop {
-            ready!(self.socket().poll_write_ready(context))?;
+            ready!(self.socket.poll_write_ready(context))?;
             match send() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 sent => return Poll::Ready(sent),
@@ -68,10 +63,8 @@ impl Ending {
 
 impl AsyncRead for Ending {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.is_deaf && self.stop.as_mut().poll(context).is_ready() {
-            self.is_deaf = true;
-            // Fails only where the client has gone.
-            let _ = SockRef::from(self.socket()).shutdown(Shutdown::Read);
+        if !self.socket.is_deaf() && self.stop.as_mut().poll(context).is_ready() {
+            self.socket.end_input();
         }
         Pin::new(&mut self.reader).poll_read(context, buf)
     }
@@ -79,7 +72,7 @@ impl AsyncRead for Ending {
 
 impl AsyncWrite for Ending {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_send(context, || self.writer.try_write(buf))
+        self.poll_send(context, || self.socket.try_write(buf))
     }
 
     fn poll_write_vectored(
@@ -87,7 +80,7 @@ impl AsyncWrite for Ending {
         context: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_send(context, || self.writer.try_write_vectored(bufs))
+        self.poll_send(context, || self.socket.try_write_vectored(bufs))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -99,7 +92,7 @@ impl AsyncWrite for Ending {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(SockRef::from(self.socket()).shutdown(Shutdown::Write))
+        Poll::Ready(SockRef::from(&self.socket).shutdown(Shutdown::Write))
     }
 }
 
@@ -113,15 +106,15 @@ impl Incoming for Ending {
     fn poll_is_sending(&mut self, context: &mut Context<'_>) -> bool {
         // What the runtime knows may be older than what is there: where nothing is, it is told, and asked once more.
         for _ in 0..2 {
-            if self.socket().poll_read_ready(context).is_pending() {
+            if self.socket.poll_read_ready(context).is_pending() {
                 return false;
             }
-            let look = || match rustix::io::ioctl_fionread(self.socket()) {
+            let look = || match rustix::io::ioctl_fionread(&self.socket) {
                 Ok(1..) => Ok(()),
                 Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
                 Err(error) => Err(io::Error::from(error)),
             };
-            if self.socket().try_io(Interest::READABLE, look).is_ok() {
+            if self.socket.try_io(Interest::READABLE, look).is_ok() {
                 return true;
             }
         }

@@ -9,7 +9,7 @@ use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use outrigger::client;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 
 use super::failure::Failure;
 use super::output;
@@ -76,10 +76,10 @@ async fn ask_port(admin: &str, path: &str) -> Result<String, Failure> {
 /// comes without a word where too many ask at once. A process that hangs says nothing.
 async fn is_there(socket: &str) -> Result<String, Failure> {
     let ask = async {
-        let mut stream = UnixStream::connect(socket).await?;
+        let mut stream = client::connect(socket.as_ref()).await?;
         // A node that turns clients away may close before it reads; what it did is seen below.
         let _ =
-            stream.write_all(b"GET /v1/cluster/health HTTP/1.1\r\nhost: outrigger\r\nconnection: close\r\n\r\n").await;
+            stream.write_all(b"GET /v1/cluster/health HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await;
         let _ = stream.read(&mut [0; 16]).await;
         Ok::<_, std::io::Error>(())
     };

@@ -8,7 +8,7 @@ use clap::Args;
 use outrigger::client::Client;
 use outrigger::cluster::membership::majority;
 use outrigger::cluster::status::{ClusterReport, ClusterStatus, NodeStatus, Role, ScrubStatus, ShardStatus};
-use outrigger::config::{Config, Environment, Overrides};
+use outrigger::config::{Environment, Overrides, Setup};
 use outrigger::token;
 use outrigger::types::{NodeId, Org};
 
@@ -261,7 +261,8 @@ fn names(nodes: &[NodeId]) -> String {
 
 impl CheckConfig {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        let config = Config::load(Some(&self.file), &Environment::of_process(), Overrides::default())?;
+        let setup = Setup::load(Some(&self.file), &Environment::of_process(), Overrides::default())?;
+        let config = &setup.config;
         // Alone, a node does not look at them either.
         if let Some(identity) = config.cluster.identity.as_ref().filter(|_| !config.is_alone()) {
             identity.check_permissions().map_err(|error| Failure::identity(&error.to_string()))?;
@@ -275,6 +276,6 @@ impl CheckConfig {
                 Err(error) => return Err(Failure::Configuration(format!("access.rules: {error}"))),
             }
         }
-        Ok(output::print(&config.to_toml())?)
+        Ok(output::print(&setup.to_toml())?)
     }
 }

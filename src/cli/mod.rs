@@ -145,7 +145,7 @@ pub(crate) struct ServeCommand<'a> {
 
 impl ServeCommand<'_> {
     /// Starts logging and reads the configuration.
-    pub(crate) fn configuration(&self) -> Result<outrigger::config::Config, Failure> {
+    pub(crate) fn configuration(&self) -> Result<outrigger::config::Setup, Failure> {
         stderr::detach().map_err(|why| Failure::Other(format!("cannot start the thread that logs: {why}")))?;
         self.global.log.install("info")?;
         variables::warn_of_unknown(&self.global.client);
@@ -155,7 +155,7 @@ impl ServeCommand<'_> {
     /// Reads the configuration again.
     pub(crate) fn reader(&self) -> outrigger::node::Reader {
         let (flags, socket) = (self.flags.clone(), self.global.socket.clone());
-        std::sync::Arc::new(move || flags.configuration(socket.clone()))
+        std::sync::Arc::new(move || Ok(flags.configuration(socket.clone())?.config))
     }
 }
 

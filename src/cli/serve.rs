@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger::config::{Config, ConfigError, Environment, Overrides};
+use outrigger::config::{ConfigError, Environment, Overrides, Setup};
 use tokio::sync::oneshot;
 
 /// Run one node, until SIGTERM or SIGINT
@@ -32,6 +32,9 @@ pub(crate) struct Serve {
     /// Where to keep data [default: ./outrigger-data]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
+    /// A TCP port for clients beside the socket, as in 127.0.0.1:6379 [default: none]
+    #[arg(long, value_name = "IP:PORT")]
+    socket_listen: Option<String>,
     /// Where peers reach this node, UDP [default: 0.0.0.0:7117]
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<String>,
@@ -62,11 +65,12 @@ pub(crate) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn configuration(&self, socket: Option<String>) -> Result<Config, ConfigError> {
+    pub(super) fn configuration(&self, socket: Option<String>) -> Result<Setup, ConfigError> {
         let flags = Overrides::default()
             .text("node.name", self.name.clone())
             .text("node.data_dir", self.data_dir.clone())
             .text("socket.path", socket)
+            .text("socket.listen", self.socket_listen.clone())
             .text("peer.listen", self.listen.clone())
             .text("peer.advertise", self.advertise.clone())
             .list("peer.seeds", self.seed.clone())
@@ -75,7 +79,7 @@ impl Serve {
             .text("cluster.replication_factor", self.replication_factor.clone())
             .text("cluster.key_file", self.key_file.clone())
             .text("admin.listen", self.admin.clone());
-        Config::load(self.config.as_deref(), &Environment::of_process(), flags)
+        Setup::load(self.config.as_deref(), &Environment::of_process(), flags)
     }
 }
 

@@ -50,6 +50,7 @@ pub const KEYS: &[KeySpec] = &[
     text("node.data_dir", Some("--data-dir")),
     text("socket.path", Some("--socket")),
     text("socket.mode", None),
+    text("socket.listen", Some("--socket-listen")),
     text("socket.replies_size_max", None),
     text("socket.replies_total_size_max", None),
     tables("access.rules"),

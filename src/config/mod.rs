@@ -19,6 +19,7 @@ mod settings;
 mod tests;
 mod validate;
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 pub use crate::api::access::Rule;
@@ -35,7 +36,7 @@ pub use settings::{
 /// The largest configuration file, in bytes.
 pub const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Everything one node is told. Plain data; made valid by [`Config::load`].
+/// What a node starts with. Plain data; made valid by [`Config::load`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// `[node]`
@@ -61,13 +62,7 @@ pub struct Config {
 impl Config {
     /// Reads `file` if there is one, lays `environment` and `overrides` over it, and checks the whole.
     pub fn load(file: Option<&Path>, environment: &Environment, overrides: Overrides) -> Result<Self, ConfigError> {
-        let mut layers = layers::Layers::default();
-        if let Some(path) = file {
-            layers.add_file(path)?;
-        }
-        layers.add_environment(environment)?;
-        layers.add_overrides(overrides);
-        validate::validate(&layers, environment.pod_ip())
+        Ok(Setup::load(file, environment, overrides)?.config)
     }
 
     /// True where this node is the only voter and knows of no others: it then needs no peers, and no identity to show them.
@@ -80,6 +75,36 @@ impl Config {
     /// contents never shown.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        render::to_toml(self)
+        render::to_toml(self, None)
+    }
+}
+
+/// All that a configuration says. Programs build a [`Config`] field by field, so further keys stand here.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Setup {
+    /// For `Node::start`.
+    pub config: Config,
+    /// `socket.listen`, the TCP port for clients: for `Node::listen`.
+    pub listen: Option<SocketAddr>,
+}
+
+impl Setup {
+    /// Reads and checks as [`Config::load`] does.
+    pub fn load(file: Option<&Path>, environment: &Environment, overrides: Overrides) -> Result<Self, ConfigError> {
+        let mut layers = layers::Layers::default();
+        if let Some(path) = file {
+            layers.add_file(path)?;
+        }
+        layers.add_environment(environment)?;
+        layers.add_overrides(overrides);
+        let config = validate::validate(&layers, environment.pod_ip())?;
+        Ok(Self { listen: validate::port(&layers, &config.access)?, config })
+    }
+
+    /// A file that [`Setup::load`] reads back.
+    #[must_use]
+    pub fn to_toml(&self) -> String {
+        render::to_toml(&self.config, self.listen)
     }
 }

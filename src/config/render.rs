@@ -1,6 +1,7 @@
 //! A [`Config`] as the file that makes it.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use super::{Config, Durability, Identity};
 use crate::api::access::{Grant, Rule};
 use crate::api::limits::OrgLimit;
 
-pub(super) fn to_toml(config: &Config) -> String {
+pub(super) fn to_toml(config: &Config, listen: Option<SocketAddr>) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
         if !out.is_empty() {
@@ -20,15 +21,14 @@ pub(super) fn to_toml(config: &Config) -> String {
         }
     };
     section("node", &[("name", text(&config.node.name)), ("data_dir", path(&config.node.data_dir))]);
-    section(
-        "socket",
-        &[
-            ("path", path(&config.socket.path)),
-            ("mode", text(format!("{:04o}", config.socket.mode))),
-            ("replies_size_max", text(size(config.socket.replies_size_max))),
-            ("replies_total_size_max", text(size(config.socket.replies_total_size_max))),
-        ],
-    );
+    let mut socket = vec![
+        ("path", path(&config.socket.path)),
+        ("mode", text(format!("{:04o}", config.socket.mode))),
+        ("replies_size_max", text(size(config.socket.replies_size_max))),
+        ("replies_total_size_max", text(size(config.socket.replies_total_size_max))),
+    ];
+    socket.extend(listen.map(|address| ("listen", text(address))));
+    section("socket", &socket);
     if !config.access.is_empty() {
         section("access", &[("rules", tables(config.access.iter().map(show_rule)))]);
     }

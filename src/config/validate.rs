@@ -12,6 +12,7 @@ use super::{
     AdminConfig, ClusterConfig, Config, ConfigError, Durability, Identity, NodeConfig, PeerConfig, REPLIES_BYTES_LIMIT,
     SEEDS_MAX, SOCKET_PATH_BYTES_MAX, SocketConfig, StoreConfig, TimeoutConfig,
 };
+use crate::api::access::{Rule, may_listen};
 use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
 use crate::replication::outbox::{OUTBOX_BYTES_LIMIT, OUTBOX_ENTRIES_LIMIT};
@@ -69,8 +70,25 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, 
     })
 }
 
+pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>, ConfigError> {
+    let fields = Fields(layers);
+    let address =
+        fields.parsed("socket.listen", "", "IP:port, as in \"127.0.0.1:6379\", or \"\" for none", |text| {
+            if text.is_empty() { Some(None) } else { text.parse().ok().map(Some) }
+        })?;
+    if address.is_some_and(|address| !may_listen(rules, address)) {
+        let want =
+            "a loopback address such as 127.0.0.1; any other takes rules of [access] with tokens, and none for anyone";
+        return Err(fields.wrong("socket.listen", want.to_owned()));
+    }
+    Ok(address)
+}
+
 fn socket(fields: &Fields<'_>) -> Result<SocketConfig, ConfigError> {
     let path = fields.path("socket.path", "./outrigger.sock")?;
+    if path.starts_with("tcp:") {
+        return Err(fields.wrong("socket.path", "a file's path; the TCP port is socket.listen".to_owned()));
+    }
     let bytes = path.as_os_str().len();
     if bytes > SOCKET_PATH_BYTES_MAX {
         let want =

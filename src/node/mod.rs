@@ -25,6 +25,9 @@ pub use files::{OPEN_FILES_MIN, OPEN_FILES_WANTED};
 pub use member::{Member, Network, Surroundings};
 pub use rules::Reader;
 
+#[doc(inline)]
+pub use crate::api::PortError;
+
 use crate::admin::{self, Admin};
 use crate::api::{self, Gate, Server};
 use crate::cluster::gossip;
@@ -189,6 +192,11 @@ impl Node {
         let mut following = JoinSet::new();
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
         Ok(Self { member, server, admin, gate, following })
+    }
+
+    /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
+    pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
+        self.server.listen(address)
     }
 
     /// Goes by the rules of access and limits that `read` finds, as they change. All else is as it was at the start.

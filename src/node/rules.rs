@@ -24,6 +24,7 @@ pub(super) async fn follow(gate: Arc<Gate>, read: Reader) {
         let (gate, read) = (Arc::clone(&gate), Arc::clone(&read));
         let renew = move || {
             let config = read().map_err(|why| why.to_string())?;
+            gate.check_ports(&config.access).map_err(|why| why.to_string())?;
             gate.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))
         };
         let Ok(renewed) = blocking::spawn(renew).await else { continue };

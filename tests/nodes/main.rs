@@ -35,6 +35,7 @@ mod outcomes;
 mod placement;
 mod processes;
 mod rolling;
+mod tcp;
 mod telling;
 mod tombstones;
 mod transactions;

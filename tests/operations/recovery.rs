@@ -179,7 +179,11 @@ async fn recovery_takes_the_rows_of_a_survivor_that_lost_its_journal() {
     lose_disk(&mut cluster.nodes[2]);
     lose_journal(&mut cluster.nodes[1]);
     cluster.nodes[..2].iter_mut().for_each(Node::start);
-    sees(&cluster.nodes[0], "the other disk", |now| now.nodes.iter().filter(|node| node.live).count() == 2).await;
+    sees(&cluster.nodes[0], "that a majority is lost", |now| now.unready.is_some()).await;
+    until("they are connected", async || {
+        cluster.nodes[0].admin("/metrics").await.is_some_and(|all| all.contains("round_trip_seconds{peer=\"n1\"}"))
+    })
+    .await;
     done(&outrigger(&cluster.nodes[0], &["cluster", "recover", "--force"]));
     cluster.nodes[1].kill();
     assert_eq!(kept(&cluster.nodes[0], "later", 5).await, 5);

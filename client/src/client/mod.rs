@@ -5,6 +5,7 @@ mod batch;
 mod error;
 mod listing;
 mod lock;
+mod stream;
 mod transaction;
 mod watch;
 mod wire;
@@ -28,6 +29,7 @@ pub use batch::{BATCH_BYTES_SOFT_MAX, BATCH_OPS_MAX, BatchDone, BatchOp};
 pub use error::{Error, Problem, Written};
 pub use listing::{Item, Listing, Page};
 pub use lock::{Holder, Holders, Lock};
+pub use stream::{Stream, connect};
 pub use transaction::{Condition, Operation, Transacted, Transaction};
 pub use watch::{Change, Mirror, WATCH_SILENCE_MAX, Watch};
 use wire::{Answer, Body, Sender};
@@ -184,7 +186,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts with the socket's path; org `_`, namespace `default`.
+    /// Starts with the socket's path, or with `tcp://HOST:PORT`; org `_`, namespace `default`.
     #[must_use]
     pub fn builder(socket: impl Into<PathBuf>) -> Builder {
         let shard = ShardId { org: Org::sentinel(), namespace: Namespace::default_name() };

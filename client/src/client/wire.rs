@@ -1,4 +1,4 @@
-//! One request and its answer over a Unix socket.
+//! One request and its answer.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -11,7 +11,6 @@ use hyper::header::{ETAG, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
 
 use super::{ANSWER_BYTES_MAX, Error, Problem};
 use crate::types::{Ballot, Expiry};
@@ -77,7 +76,7 @@ impl Answer {
 
 pub(super) async fn connect(socket: &Path) -> Result<Sender, Error> {
     let unreachable = |reason| Error::NotReachable { socket: socket.to_owned(), reason };
-    let stream = UnixStream::connect(socket).await.map_err(unreachable)?;
+    let stream = super::stream::connect(socket).await.map_err(unreachable)?;
     let (sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(std::io::Error::other(error)))?;
     // Ends with the sender, or when the node closes; whoever waits for an answer then hears of it.
@@ -135,7 +134,7 @@ pub(super) async fn send(
     sender: &mut Sender,
     mut request: Request<Body>,
 ) -> Result<Response<Incoming>, (hyper::Error, bool)> {
-    request.headers_mut().insert(HOST, HeaderValue::from_static("outrigger"));
+    request.headers_mut().insert(HOST, HeaderValue::from_static("localhost"));
     sender.try_send_request(request).await.map_err(|mut error| {
         let unsent = error.take_message().is_some();
         let error = error.into_error();

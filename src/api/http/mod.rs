@@ -3,6 +3,7 @@
 mod accept;
 mod backup;
 mod batch;
+mod browsers;
 mod conditions;
 mod entries;
 mod format;
@@ -169,6 +170,12 @@ async fn route(guest: &Guest, backlog: Arc<Backlog>, mut request: Request<Incomi
         return Ok(([(CONNECTION, "close")], why).into_response());
     }
     let caller = guest.showing(request.headers().get(AUTHORIZATION).and_then(bearer));
+    if caller.presence().is_over_tcp()
+        && !caller.has_known_token()
+        && let Err(why) = browsers::check(request.headers())
+    {
+        return Ok(why.into_response());
+    }
     request.extensions_mut().insert(caller);
     if !request.method().is_safe() {
         return ROUTER.call(request).await;

@@ -4,10 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf as _, BytesMut};
+use outrigger::client::{Stream, connect};
 use outrigger::token::Token;
 use outrigger::types::{ShardId, VALUE_BYTES_LIMIT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::UnixStream;
 
 use super::failed::{Failed, Kind};
 
@@ -21,7 +21,7 @@ pub(super) struct Resp {
     shard: String,
     token: Option<Token>,
     reads: &'static str,
-    stream: Option<UnixStream>,
+    stream: Option<Stream>,
     out: Vec<u8>,
     unread: BytesMut,
 }
@@ -84,7 +84,7 @@ impl Resp {
     /// Connects where there is no connection.
     async fn exchange(&mut self, request: &[&[u8]]) -> Result<Reply, Failed> {
         if self.stream.is_none() {
-            let stream = UnixStream::connect(&self.socket).await.map_err(|error| self.broken(&error))?;
+            let stream = connect(self.socket.as_ref()).await.map_err(|error| self.broken(&error))?;
             self.stream = Some(stream);
             let (shard, reads) = (self.shard.clone(), self.reads.as_bytes());
             // Without a token something has to be sent all the same.

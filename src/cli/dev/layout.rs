@@ -13,7 +13,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use outrigger::config::{Config, Environment, Overrides};
+use outrigger::config::{Environment, Overrides, Setup};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,8 @@ pub(super) struct Layout {
 pub(super) struct Place {
     pub(super) name: String,
     pub(super) admin: SocketAddr,
+    /// For clients. It has the number of the peers' port, which is one of UDP.
+    pub(super) tcp: SocketAddr,
     pub(super) config: PathBuf,
     pub(super) socket: PathBuf,
     pub(super) log: PathBuf,
@@ -188,9 +190,11 @@ fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
         let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let port = FIRST + u16::from_le_bytes(bytes) % COUNT;
         let (peer, admin) = (at(port), at(port + COUNT));
-        if let (Ok(one), Ok(other)) = (UdpSocket::bind(peer), TcpListener::bind(admin)) {
+        if let bound @ (Ok(_), Ok(_), Ok(_)) =
+            (UdpSocket::bind(peer), TcpListener::bind(peer), TcpListener::bind(admin))
+        {
             nodes.push(Ports { name: name.clone(), peer, admin });
-            held.push((one, other));
+            held.push(bound);
             names.next();
         }
     }
@@ -204,6 +208,7 @@ fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<Place, Failure> {
     let place = Place {
         name: ports.name.clone(),
         admin: ports.admin,
+        tcp: ports.peer,
         config: home.join("node.toml"),
         socket: home.join("outrigger.sock"),
         log: home.join("log"),
@@ -213,13 +218,14 @@ fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<Place, Failure> {
         .text("node.name", Some(ports.name.clone()))
         .text("node.data_dir", Some(utf8(&home.join("data"))?))
         .text("socket.path", Some(utf8(&place.socket)?))
+        .text("socket.listen", Some(place.tcp.to_string()))
         .text("peer.listen", Some(ports.peer.to_string()))
         .list("peer.seeds", seeds.collect())
         .text("cluster.id", Some("dev".to_owned()))
         .list("cluster.voters", roster.node.iter().map(|node| node.name.clone()).collect())
         .text("cluster.key_file", Some(utf8(&dir.join("cluster.key"))?))
         .text("admin.listen", Some(ports.admin.to_string()));
-    let config = Config::load(None, &Environment::default(), settings).map_err(|error| {
+    let config = Setup::load(None, &Environment::default(), settings).map_err(|error| {
         Failure::Configuration(format!("node {} in {}: {error}; choose another --dir", ports.name, dir.display()))
     })?;
     let head = "# Written by `outrigger dev` each time it starts; changes made here are lost.\n\n";
@@ -256,6 +262,8 @@ fn failed(tried: &str, path: &Path, error: &io::Error) -> Failure {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
+
+    use outrigger::config::Config;
 
     use super::*;
 

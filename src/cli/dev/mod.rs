@@ -179,12 +179,17 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
         .enumerate()
         .map(|(index, place)| {
             let pid = children.pid(index).map_or_else(|| "-".to_owned(), |pid| pid.to_string());
-            let cells =
-                vec![place.name.clone(), pid, place.socket.display().to_string(), format!("http://{}/", place.admin)];
+            let cells = vec![
+                place.name.clone(),
+                pid,
+                place.socket.display().to_string(),
+                format!("http://{}/", place.admin),
+                format!("redis://{}", place.tcp),
+            ];
             (cells, Tone::Plain)
         })
         .collect();
-    let mut text = output::table(&["NODE", ">PID", "SOCKET", "ADMIN"], &rows, colours);
+    let mut text = output::table(&["NODE", ">PID", "SOCKET", "ADMIN", "REDIS"], &rows, colours);
     let mut suggest = |comment: String, command: String| {
         text += &format!("\n{}\n{command}\n", output::paint(&format!("# {comment}"), Tone::Good, colours));
     };

@@ -1,0 +1,40 @@
+//! The TCP port beside the socket.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpSocket};
+
+/// How many connections the system lets in before they are accepted: the pools of a pod's workers open at once.
+const BACKLOG: u32 = 4096;
+/// After so long a silence the system asks whether a client's machine is still there. As in Redis.
+const KEEPALIVE: Duration = Duration::from_secs(300);
+
+/// Why the TCP port for clients is not open.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PortError {
+    /// Other machines could come in without a token.
+    #[error(
+        "[socket] listen = \"{0}\" is open to other machines: that takes rules of [access] with tokens, and none for anyone"
+    )]
+    Unguarded(SocketAddr),
+    /// The system refused.
+    #[error(
+        "cannot listen for clients on {0}: {1}; set another [socket] listen, or stop the program that has this port"
+    )]
+    Listen(SocketAddr, io::Error),
+}
+
+/// Returns the address too, with the port that the system chose. Connections inherit the options.
+pub(super) fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.set_nodelay(true)?;
+    SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+    socket.bind(address)?;
+    let bound = socket.local_addr()?;
+    Ok((socket.listen(BACKLOG)?, bound))
+}
