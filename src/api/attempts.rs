@@ -1,4 +1,4 @@
-//! Work on several keys of a shard that takes effect at one moment, or not at all. What `edit.rs` is for one key.
+//! Work on keys of a shard that takes effect at one moment, or not at all.
 //!
 //! ```text
 //!   rows ──► Scratch ──► commands ──► Transaction: still the same rows? ──► done
@@ -7,23 +7,28 @@
 //! ```
 //!
 //! The first attempt is made with what this node knows of the rows. If that is old, the refusal brings what is there now, at one
-//! moment, and the work is done again on that.
+//! moment, and the work is done again on that. So a change needs no [`Change`] of its own, which every node would have to know.
+//!
+//! A write that is not answered in time is not tried again: it may have been made.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::access::Want;
 use super::budget::{Deadline, Slice, Stop};
-use super::command::Address;
-use super::edit::{ATTEMPTS_MAX, given_up};
+use super::command::{Address, Consistency};
 use super::error::ApiError;
 use super::guest::Guest;
-use super::load::Pass;
-use super::scratch::{Scratch, Version, unchanged_since};
+use super::load::{Demand, Pass, is_heavy};
+use super::scratch::{RowVersion, Scratch, unchanged_since};
+use super::service::Service;
 use super::turns::Turn;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX, Transacted, Transaction};
-use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
 use crate::types::{Key, ShardId};
+
+/// How often a change is worked out because others wrote meanwhile.
+const ATTEMPTS_MAX: usize = 1_000;
 
 /// What one attempt came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +41,7 @@ pub(super) enum Settled {
     Again,
 }
 
-type Rows = BTreeMap<Key, Row>;
+type RowsByKey = BTreeMap<Key, Row>;
 
 /// See the [module](self).
 pub(super) struct Attempts<'a> {
@@ -44,14 +49,48 @@ pub(super) struct Attempts<'a> {
     shard: ShardId,
     keys: Vec<Key>,
     /// What must not have changed.
-    pinned: BTreeMap<Key, Version>,
-    rows: Rows,
+    pinned: BTreeMap<Key, RowVersion>,
+    rows: RowsByKey,
     /// The rows are those of one moment, by a quorum.
     is_proved: bool,
+    /// The org's limits have counted the whole work, so its attempts are not counted.
+    is_charged: bool,
     made: usize,
     pub(super) deadline: Deadline,
     pass: Pass,
     _turns: Vec<Turn<'a>>,
+}
+
+impl Service {
+    /// Waits until work on `keys` that leaves about `bytes` may begin, before any value is read or made for it. The time that it
+    /// waits for its weight is not taken from its deadline.
+    async fn begin_work(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        bytes: usize,
+    ) -> Result<(Vec<Turn<'_>>, Pass, Deadline), ApiError> {
+        let demand =
+            Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None };
+        let mut deadline = self.deadline(self.timeout(None));
+        let addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
+        // Changes of the same keys by this node would only come too late for each other.
+        let mut turns = std::pin::pin!(self.turns.of_all(addresses.collect()));
+        let turns = match tokio::time::timeout(deadline.within, &mut turns).await {
+            Ok(turns) => turns,
+            // The command that has the keys may itself wait for its weight.
+            Err(_) if self.load.weigh_at_once(demand).is_none_or(is_heavy) => {
+                let patience = self.config().timeout_max.saturating_sub(deadline.within);
+                tokio::time::timeout(patience, turns).await.map_err(|_| given_up(0, &deadline))?
+            }
+            Err(_) => return Err(given_up(0, &deadline)),
+        };
+        let pass = self.load.enter(demand).await?.untimed();
+        if pass.is_heavy() || deadline.left().is_zero() {
+            deadline = self.deadline(pass.timeout);
+        }
+        Ok((turns, pass, deadline))
+    }
 }
 
 impl Guest {
@@ -60,14 +99,31 @@ impl Guest {
         &self,
         shard: ShardId,
         keys: Vec<Key>,
-        pinned: BTreeMap<Key, Version>,
+        pinned: BTreeMap<Key, RowVersion>,
     ) -> Result<Attempts<'_>, ApiError> {
         if keys.len() > TRANSACTION_KEYS_MAX {
             return Err(InvalidTransaction::TooManyKeys(keys.len()).into());
         }
         self.check(Want::Read(&shard))?;
-        let (_turns, pass, deadline) = self.service().begin_work(&shard, &keys, 0).await?;
-        let (mut rows, mut slice) = (Rows::new(), Slice::default());
+        Ok(Attempts { pinned, ..self.begin_attempts(shard, keys, 0).await? })
+    }
+
+    /// Begins a change of one value. It counts as one write of `growth` bytes, however large the value is.
+    pub(super) async fn attempts_to_edit(&self, at: Address, growth: usize) -> Result<Attempts<'_>, ApiError> {
+        let more = at.key.as_str().len().saturating_add(growth);
+        self.let_through(Want::Write(&at.shard), &at.shard, 1, Some(more as u64)).await?;
+        let bytes = more.min(self.config().value_bytes_max);
+        Ok(Attempts { is_charged: true, ..self.begin_attempts(at.shard, vec![at.key], bytes).await? })
+    }
+
+    pub(super) fn scratch(&self, rows: &RowsByKey) -> Scratch {
+        Scratch::new(rows, self.time(), self.lead(), self.config().value_bytes_max)
+    }
+
+    async fn begin_attempts(&self, shard: ShardId, keys: Vec<Key>, bytes: usize) -> Result<Attempts<'_>, ApiError> {
+        let (_turns, pass, deadline) = self.service().begin_work(&shard, &keys, bytes).await?;
+        // What is not at hand is taken for absent. If it is not, the refusal says so in the time that a read would take.
+        let (mut rows, mut slice) = (RowsByKey::new(), Slice::default());
         if let Some(open) = self.service().open_shard(&shard) {
             for key in &keys {
                 let Ok(Some(row)) = open.read_elsewhere(key).await else { continue };
@@ -75,14 +131,26 @@ impl Guest {
                 rows.insert(key.clone(), row);
             }
         }
-        Ok(Attempts { guest: self, shard, keys, pinned, rows, is_proved: false, made: 0, deadline, pass, _turns })
+        Ok(Attempts {
+            guest: self,
+            shard,
+            keys,
+            pinned: BTreeMap::new(),
+            rows,
+            is_proved: false,
+            is_charged: false,
+            made: 0,
+            deadline,
+            pass,
+            _turns,
+        })
     }
 }
 
 impl Attempts<'_> {
     /// What to work on.
     pub(super) fn scratch(&self) -> Scratch {
-        Scratch::new(&self.rows, self.guest.time(), self.guest.lead(), self.guest.config().value_bytes_max)
+        self.guest.scratch(&self.rows)
     }
 
     /// What to tell the client where the work on the last scratch, which is `what`, was stopped.
@@ -115,7 +183,7 @@ impl Attempts<'_> {
         let changed = if self.is_same() {
             self.propose(transaction, left).await?
         } else {
-            // Somebody has changed a key, or this node lags behind: the replicas know.
+            // Another client has changed a key, or this node lags behind: the replicas know.
             Some(self.read(left).await?)
         };
         let Some(rows) = changed else { return Ok(Settled::Done) };
@@ -129,13 +197,21 @@ impl Attempts<'_> {
     }
 
     /// The rows that there are where some have changed; none where the transaction took effect.
-    async fn propose(&mut self, mut transaction: Transaction, left: Duration) -> Result<Option<Rows>, ApiError> {
+    async fn propose(&mut self, mut transaction: Transaction, left: Duration) -> Result<Option<RowsByKey>, ApiError> {
         if let Some((key, update)) = single(&transaction, &self.keys) {
+            if update.is_read() {
+                let rows = self.read(left).await?;
+                let is_changed = update.condition != unchanged_since(rows.get(&key).map(|row| row.upd));
+                return Ok(is_changed.then_some(rows));
+            }
             let at = Address { shard: self.shard.clone(), key: key.clone() };
-            self.guest.begin_write(&at.shard, &at.key, &update.change).await?;
+            if !self.is_charged {
+                self.guest.begin_write(&at.shard, &at.key, &update.change).await?;
+            }
             let Outcome { verdict, before, .. } =
                 self.guest.service().write_with(&mut self.pass, at, update, left).await?;
-            let is_refused = verdict == Verdict::ConditionFailed;
+            // Deleting a key without a value writes nothing, and is done all the same.
+            let is_refused = verdict != Verdict::Written && (verdict != Verdict::Unchanged || before.is_some());
             return Ok(is_refused.then(|| before.map(|row| (key, row)).into_iter().collect()));
         }
         transaction.otherwise = self.keys.iter().map(|key| (key.clone(), Change::Read)).collect();
@@ -144,11 +220,13 @@ impl Attempts<'_> {
     }
 
     /// The rows that there are.
-    async fn read(&mut self, left: Duration) -> Result<Rows, ApiError> {
+    async fn read(&mut self, left: Duration) -> Result<RowsByKey, ApiError> {
         if let [key] = &*self.keys {
             let at = Address { shard: self.shard.clone(), key: key.clone() };
-            let service = self.guest.let_through(Want::Read(&self.shard), &self.shard, 1, None).await?;
-            let row = service.read_with(&self.pass, at, left).await?;
+            if !self.is_charged {
+                self.guest.let_through(Want::Read(&self.shard), &self.shard, 1, None).await?;
+            }
+            let row = self.guest.service().read_with(&self.pass, at, left).await?;
             return Ok(row.map(|row| (key.clone(), row)).into_iter().collect());
         }
         let read = Transaction::read(self.keys.iter().cloned());
@@ -162,16 +240,24 @@ impl Attempts<'_> {
     }
 
     /// What reads of all keys came to.
-    fn rows_of(&self, transacted: Transacted) -> Rows {
+    fn rows_of(&self, transacted: Transacted) -> RowsByKey {
         let rows = self.keys.iter().zip(transacted.outcomes);
         rows.filter_map(|(key, outcome)| Some((key.clone(), outcome.before?))).collect()
     }
 }
 
-/// The same as an update of one key, where there is no other: that takes no more than any write.
+/// The transaction as an update of one key, where there is no other: that takes no more than any write.
 fn single(transaction: &Transaction, keys: &[Key]) -> Option<(Key, Update)> {
     let ([key], [] | [_], [] | [_]) = (keys, &*transaction.when, &*transaction.then) else { return None };
     let condition = transaction.when.first().map_or(Condition::Always, |(_, condition)| condition.clone());
     let change = transaction.then.first().map_or(Change::Read, |(_, change)| change.clone());
     Some((key.clone(), Update { condition, change }))
+}
+
+/// Why a change is given up after so many attempts. That the first was refused says only that this node did not know the row.
+fn given_up(attempts: usize, deadline: &Deadline) -> ApiError {
+    if attempts < 2 {
+        return Stop::Waited.error("the command", deadline.within);
+    }
+    ApiError::Busy("others change this key all the time; nothing was written, try again".to_owned())
 }

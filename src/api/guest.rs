@@ -13,7 +13,6 @@ use super::backup::Copied;
 use super::batch::Replaced;
 use super::budget::{Budget, Deadline, Stop};
 use super::command::{Address, Batch, BatchOp, Consistency, Get, List, Scope, Write};
-use super::edit::Edited;
 use super::error::{ApiError, Written};
 use super::fair::Place;
 use super::gate::Gate;
@@ -32,7 +31,7 @@ use crate::store::feed::{EventId, Watch};
 use crate::store::update::{Change, Outcome, Row};
 use crate::store::{ListQuery, Page, PageQuery, Shard, Walked};
 use crate::token::TokenDigest;
-use crate::types::{Key, Org, ShardId, Value};
+use crate::types::{Key, Org, ShardId};
 
 /// How long a connection that no rule lets in may take to show a token.
 pub(super) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -253,19 +252,6 @@ impl Guest {
     pub(super) async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
         self.begin_write(&write.at.shard, &write.at.key, &write.update.change).await?;
         self.service.write(write).await
-    }
-
-    /// Replaces the value at `at` by what `edit` makes of it, which is longer by `more` bytes at most: see [`Service::edit`].
-    pub(super) async fn edit<A, F: Future<Output = Result<Edited<A>, ApiError>>>(
-        &self,
-        at: Address,
-        more: usize,
-        edit: impl Fn(Option<Value>, Deadline) -> F,
-    ) -> Result<A, ApiError> {
-        self.begin(Want::Write(&at.shard), &at.shard.org)?;
-        let more = at.key.as_str().len().saturating_add(more);
-        self.let_in(&at.shard, u64::try_from(more).unwrap_or(u64::MAX)).await?;
-        self.service.edit(at, more, edit).await
     }
 
     /// The shard, to be read, if that can be done without waiting for it to be opened. Each read of it is to be

@@ -19,7 +19,6 @@ mod catalog;
 mod clear;
 pub mod command;
 mod dialect;
-mod edit;
 pub mod error;
 mod fair;
 mod gate;

@@ -5,29 +5,29 @@
 
 use std::collections::BTreeMap;
 
-use super::edit::Edited;
-use super::error::ApiError;
 use crate::clock::Lead;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
 
 /// Which version a key had, if it had a value.
-pub(super) type Version = Option<Ballot>;
+pub(super) type RowVersion = Option<Ballot>;
 
 /// The condition that a key has not changed since it had this version.
-pub(super) fn unchanged_since(version: Version) -> Condition {
+pub(super) fn unchanged_since(version: RowVersion) -> Condition {
     version.map_or(Condition::Absent, Condition::UpdIs)
 }
 
 /// One key.
 #[derive(Debug, Clone, Default)]
 struct Cell {
-    before: Version,
+    before: RowVersion,
     now: Option<Row>,
     /// What was there before has made a difference.
     is_read: bool,
     is_written: bool,
+    /// Only its bytes were written.
+    keeps_expiry: bool,
 }
 
 /// See the [module](self).
@@ -43,7 +43,7 @@ pub(super) struct Scratch {
 impl Scratch {
     /// Of these rows, at about `time`, in Unix nanoseconds. What is not among them has no value.
     pub(super) fn new(rows: &BTreeMap<Key, Row>, time: i64, lead: Lead, value_bytes_max: usize) -> Self {
-        // Whoever said what is there may have done so by another clock.
+        // The replicas may have judged these rows by another clock.
         let ends = rows.values().filter_map(|row| row.value.expires()).map(|expires| expires.0 - 1);
         let time = ends.fold(time, i64::min);
         let cell = |row: &Row| Cell { before: Some(row.upd), now: Some(row.clone()), ..Cell::default() };
@@ -75,7 +75,7 @@ impl Scratch {
         self.cell(key, true).now.as_ref().map(|row| row.value.clone())
     }
 
-    /// The same, to reckon what a command will cost: that makes no difference to its result.
+    /// The bytes of a value, to reckon what a command will cost: that makes no difference to its result.
     pub(super) fn peek(&self, key: &Key) -> &[u8] {
         self.cells.get(key).and_then(|cell| cell.now.as_ref()).map_or(&[], |row| row.value.as_bytes())
     }
@@ -84,7 +84,7 @@ impl Scratch {
     pub(super) fn put(&mut self, key: &Key, value: Option<Value>) {
         let (time, upd) = (self.time, Ballot(self.time));
         let cell = self.cell(key, false);
-        cell.is_written = true;
+        (cell.is_written, cell.keeps_expiry) = (true, false);
         cell.now = value.filter(|value| !value.has_expired(time)).map(|value| Row { value, upd });
     }
 
@@ -101,23 +101,16 @@ impl Scratch {
         outcome
     }
 
-    /// Replaces a value by what `edit` makes of it: see [`edit`](super::edit).
-    pub(super) fn edit<A>(
-        &mut self,
-        key: &Key,
-        edit: impl FnOnce(Option<&Value>) -> Result<Edited<A>, ApiError>,
-    ) -> Result<A, ApiError> {
-        let before = self.get(key);
-        match edit(before.as_ref())? {
-            Edited::Kept(answer) => Ok(answer),
-            Edited::To(value, answer) => {
-                self.put(key, Some(value.expiring(before.and_then(|before| before.expires()))));
-                Ok(answer)
-            }
-        }
+    /// Puts a value that expires when the one before would have.
+    pub(super) fn replace(&mut self, key: &Key, value: Value) {
+        let upd = Ballot(self.time);
+        let cell = self.cell(key, true);
+        cell.keeps_expiry |= !cell.is_written;
+        cell.is_written = true;
+        cell.now = Some(Row { value: value.expiring(cell.now.as_ref().and_then(|row| row.value.expires())), upd });
     }
 
-    /// What puts all of it into effect if nobody has changed what made a difference, and otherwise tells what is there.
+    /// What puts all of it into effect if the rows that made a difference are unchanged.
     pub(super) fn transaction(&self) -> Transaction {
         let mut transaction = Transaction::default();
         for (key, cell) in &self.cells {
@@ -125,7 +118,11 @@ impl Scratch {
                 transaction.when.push((key.clone(), unchanged_since(cell.before)));
             }
             if cell.is_written {
-                let change = cell.now.as_ref().map_or(Change::Del, |row| Change::Put(row.value.clone()));
+                let change = match &cell.now {
+                    Some(row) if cell.keeps_expiry => Change::PutKeepingExpiry(row.value.clone().expiring(None)),
+                    Some(row) => Change::Put(row.value.clone()),
+                    None => Change::Del,
+                };
                 transaction.then.push((key.clone(), change));
             }
         }

@@ -6,14 +6,13 @@
 //! - `MULTI`: what comes up to `EXEC` happens as one, or not at all. Each command is looked at and waits in a [`Queue`]. Where one
 //!   cannot be part of it, `EXEC` answers with `EXECABORT`.
 //! - `AUTH`, or `HELLO … AUTH`: it picks the shard. Where a connection's first one failed, its client means another shard than
-//!   `_/default`, where it would go on otherwise; so its keys are nobody's until an `AUTH` succeeds. One that has logged in stays
+//!   `_/default`, where it would go on otherwise; so it is in no shard until an `AUTH` succeeds. One that has logged in stays
 //!   where it was, as in Redis.
 
 use super::args::{Args, Limits, Refusal};
-use super::commands::{check_while_subscribed, parse, spec_of};
+use super::commands::{EXEC, Parsed, Spec, parse, spec_of};
 use super::inline::Words;
-use super::request::Queue;
-use super::request::{Meta, Request};
+use super::request::{Alone, Queue, Request};
 
 /// The most commands between `MULTI` and `EXEC`.
 const QUEUE_MAX: usize = 4_096;
@@ -30,11 +29,15 @@ pub(super) struct Admission {
 }
 
 impl Queue {
-    fn add(&mut self, args: Args<'_>, limits: Limits<'_>) -> Result<&'static str, Refusal> {
+    fn add(&mut self, args: Args<'_>, limits: Limits<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args)?;
         // A fault in its arguments is told by EXEC, in its place.
-        if let Ok((_, request)) = parse(args, limits) {
-            request.check_in_transaction(spec.name)?;
+        if (spec.parse)(args, limits).is_ok_and(|request| !request.fits_transaction()) {
+            let name = spec.name.replace('|', " ").to_uppercase();
+            return Err(Refusal::new(format!(
+                "ERR {name} cannot be part of a transaction: only commands on keys that they name can, scripts, and questions \
+             about the connection or the server"
+            )));
         }
         let words = Words::copy(args);
         self.bytes += words.weight();
@@ -44,7 +47,7 @@ impl Queue {
             )));
         }
         self.commands.push(words);
-        Ok(spec.name)
+        Ok(spec)
     }
 
     /// None of it will be carried out.
@@ -60,13 +63,8 @@ impl Admission {
         args.is(0, "post") || args.is(0, "host:")
     }
 
-    /// What a command asks for, and its name, if it may be carried out just now.
-    pub(super) fn understand(
-        &mut self,
-        args: Args<'_>,
-        is_subscribed: bool,
-        limits: Limits<'_>,
-    ) -> Result<(&'static str, Request), Refusal> {
+    /// What a command asks for, if it may be carried out just now.
+    pub(super) fn understand(&mut self, args: Args<'_>, is_subscribed: bool, limits: Limits<'_>) -> Parsed {
         let allowed = if is_subscribed { check_while_subscribed(args) } else { Ok(()) };
         let parsed = allowed.and_then(|()| self.admit(args, limits));
         if parsed.is_err() && self.queue.is_none() && is_login(args) {
@@ -76,7 +74,7 @@ impl Admission {
     }
 
     /// Lets a command through, has it wait for `EXEC`, or says why neither.
-    fn admit(&mut self, args: Args<'_>, limits: Limits<'_>) -> Result<(&'static str, Request), Refusal> {
+    fn admit(&mut self, args: Args<'_>, limits: Limits<'_>) -> Parsed {
         let is = |names: &[&str]| names.iter().any(|name| args.is(0, name));
         if self.is_locked_out && !is(&["auth", "hello", "quit", "reset"]) {
             return Err(Refusal {
@@ -87,12 +85,11 @@ impl Admission {
         }
         if args.len() > 1 && is(&["exec"]) {
             self.queue = None;
-            return Ok(("exec", Request::ExecWithArguments));
+            return Ok((&EXEC, Request::Alone(Alone::ExecWithArguments)));
         }
         let Some(queue) = &mut self.queue else {
             match args.len() {
                 1 if is(&["multi"]) => self.queue = Some(Queue::default()),
-                1 if is(&["exec"]) => return Err(Refusal::new("ERR EXEC without MULTI")),
                 1 if is(&["discard"]) => return Err(Refusal::new("ERR DISCARD without MULTI")),
                 _ => {}
             }
@@ -102,7 +99,9 @@ impl Admission {
             _ if is(&["quit", "reset"]) => return parse(args, limits),
             1 if is(&["multi"]) => return Err(Refusal::new("ERR MULTI calls can not be nested")),
             2.. if is(&["watch"]) => return Err(Refusal::new("ERR WATCH inside MULTI is not allowed")),
-            1 if is(&["exec"]) => return Ok(("exec", Request::Exec(self.queue.take().unwrap_or_default()))),
+            1 if is(&["exec"]) => {
+                return Ok((&EXEC, Request::Alone(Alone::Exec(self.queue.take().unwrap_or_default()))));
+            }
             1 if is(&["discard"]) => {
                 self.queue = None;
                 return parse(args, limits);
@@ -113,7 +112,7 @@ impl Admission {
         if queued.is_err() {
             queue.spoil();
         }
-        Ok((queued?, Request::Meta(Meta::Queued)))
+        Ok((queued?, Request::constant(|reply| reply.simple("QUEUED"))))
     }
 
     pub(super) fn is_in_multi(&self) -> bool {
@@ -139,6 +138,18 @@ impl Admission {
     }
 }
 
+/// Refuses what RESP2 has no words for between messages of subscriptions.
+fn check_while_subscribed(args: Args<'_>) -> Result<(), Refusal> {
+    const ALLOWED: [&str; 7] = ["subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset"];
+    let name = spec_of(args)?.name;
+    if ALLOWED.contains(&name) {
+        return Ok(());
+    }
+    Err(Refusal::new(format!(
+        "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+    )))
+}
+
 /// True for a command that logs in, whether or not it can be parsed.
 fn is_login(args: Args<'_>) -> bool {
     args.is(0, "auth") || args.is(0, "hello") && (2..args.len()).any(|place| args.is(place, "auth"))
@@ -147,13 +158,18 @@ fn is_login(args: Args<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::resp::context::Answered;
+    use crate::api::resp::reply::Version;
+    use crate::api::resp::request::AtOnce;
 
     /// Sends these commands, one after the other; what became of each: `ok`, `queued`, or the first word of the error.
     fn told(admission: &mut Admission, commands: &[&str]) -> Vec<String> {
         let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
         let tell = |command: &&str| match admission.admit(Words::of(command.as_bytes()).unwrap().args(), limits) {
-            Ok((_, Request::Meta(Meta::Queued))) => "queued".to_owned(),
-            Ok((_, Request::Exec(queue))) => format!("{} {}", queue.commands.len(), queue.is_spoilt),
+            Ok((_, Request::AtOnce(AtOnce::Constant(answer)))) => {
+                String::from_utf8_lossy(&Answered::new(Version::Resp2, answer).out[1..]).trim().to_lowercase()
+            }
+            Ok((_, Request::Alone(Alone::Exec(queue)))) => format!("{} {}", queue.commands.len(), queue.is_spoilt),
             Ok(_) => "ok".to_owned(),
             Err(refusal) => refusal.line.split(' ').next().unwrap().to_owned(),
         };

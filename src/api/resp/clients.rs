@@ -1,8 +1,8 @@
 //! The connections that speak RESP, for `CLIENT LIST` and `CLIENT KILL`.
 //!
-//! Who asks sees those whose shard it may read, and ends those whose shard it may write; its own it always sees.
+//! A caller sees those whose shard it may read, and ends those whose shard it may write; its own it always sees.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,21 +10,39 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::request::{Kind, Which};
 use super::session::Session;
 use crate::api::access::Want;
 use crate::api::guest::Guest;
+
+/// Redis' types of clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClientKind {
+    Normal,
+    Pubsub,
+    /// A master or a replica: other nodes do not come by the socket.
+    Peer,
+}
+
+/// Which connections are meant: those that meet every condition.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct ClientFilter {
+    pub(super) ids: Option<BTreeSet<i64>>,
+    pub(super) kind: Option<ClientKind>,
+    pub(super) address: Option<Bytes>,
+    pub(super) user: Option<Bytes>,
+    pub(super) but_me: bool,
+}
 
 /// All of them, by number. No more than the socket has places for.
 #[derive(Debug)]
 pub(super) struct Clients {
     /// Where they all are connected to, as Redis shows a Unix socket.
     address: String,
-    known: Mutex<Known>,
+    known: Mutex<ClientTable>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ClientTable {
     last_id: i64,
     clients: BTreeMap<i64, Arc<Client>>,
 }
@@ -80,7 +98,7 @@ impl Clients {
     }
 
     /// Those that are meant, and that `me` may see or end.
-    fn find(&self, which: &Which, me: &Client, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
+    fn find(&self, which: &ClientFilter, me: &Client, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
         let is_meant = |client: &&Arc<Client>| {
             let (session, activity) = &*client.shown.lock();
             let is = |wanted: Option<&Bytes>, value: &str| wanted.is_none_or(|wanted| *wanted == value.as_bytes());
@@ -95,13 +113,13 @@ impl Clients {
     }
 
     /// A line for each.
-    pub(super) fn list(&self, which: &Which, me: &Client, guest: &Guest) -> String {
+    pub(super) fn list(&self, which: &ClientFilter, me: &Client, guest: &Guest) -> String {
         let found = self.find(which, me, |session| guest.may(Want::Read(&session.keyspace.shard)));
         found.iter().map(|client| self.line(client, guest.monotonic())).collect()
     }
 
     /// Ends them at once, whatever they were doing, and returns how many. `me` is left to end by itself: whether it is to.
-    pub(super) fn kill(&self, which: &Which, me: &Client, guest: &Guest) -> (usize, bool) {
+    pub(super) fn kill(&self, which: &ClientFilter, me: &Client, guest: &Guest) -> (usize, bool) {
         let found = self.find(which, me, |session| guest.may(Want::Write(&session.keyspace.shard)));
         let others = found.iter().filter(|client| client.id != me.id);
         others.clone().for_each(|client| client.killed.cancel());
@@ -113,7 +131,7 @@ impl Clients {
         let (session, activity) = &*client.shown.lock();
         let address = &self.address;
         let mut flags = String::new();
-        [(activity.kind() == Kind::Pubsub, 'P'), (activity.is_in_multi, 'x'), (true, 'U')]
+        [(activity.kind() == ClientKind::Pubsub, 'P'), (activity.is_in_multi, 'x'), (true, 'U')]
             .iter()
             .filter(|(is_so, _)| *is_so)
             .for_each(|(_, flag)| flags.push(*flag));
@@ -155,14 +173,14 @@ impl Client {
         shown.1 = activity;
     }
 
-    /// Done once somebody has killed it.
+    /// Done once another connection has killed it.
     pub(super) fn killed(&self) -> &CancellationToken {
         &self.killed
     }
 }
 
 impl Activity {
-    fn kind(&self) -> Kind {
-        if self.channels + self.patterns > 0 { Kind::Pubsub } else { Kind::Normal }
+    fn kind(&self) -> ClientKind {
+        if self.channels + self.patterns > 0 { ClientKind::Pubsub } else { ClientKind::Normal }
     }
 }

@@ -14,22 +14,22 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
+use super::Shared;
 use super::admission::Admission;
 use super::args::{Args, Limits, Refusal};
-use super::atomic::{SharedWatched, Watched};
 use super::clients::{Activity, Client};
-use super::exec::{Answered, Context};
+use super::commands::parse_steps;
+use super::context::{Answered, Context};
 use super::flight::{Flight, Weight};
 use super::inline::Words;
 use super::input::{Input, READ_BYTES};
-use super::keyspace::Keyspace;
 use super::parse::{ARGS_MANY, Parser, Step};
 use super::pubsub::{Pubsub, Subscriptions};
 use super::replies::Replies;
 use super::reply::{Reply, Version};
-use super::request::{Answer, Meta, Request};
+use super::request::Request;
 use super::session::Session;
-use super::{Shared, cost};
+use super::watched::SharedWatched;
 use crate::api::backlog::Backlog;
 use crate::api::budget::{ITEM_STEPS, Slice, copy_steps};
 use crate::api::command::Address;
@@ -37,7 +37,6 @@ use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::metrics::{Class, DialectMetrics};
 use crate::api::room::Share;
-use crate::store::update::Update;
 use crate::types::Key;
 
 /// No further command is begun while this many bytes of replies wait for one before them, or to be handed to the stream.
@@ -68,7 +67,7 @@ pub(super) struct Finished {
 pub(in crate::api) enum Ended {
     /// Both sides are done, or the client is gone.
     Done,
-    /// What came was no RESP, or too much for who does not read; there may be more of it to read.
+    /// What came was no RESP, or too much for a client that does not read; there may be more of it to read.
     Unread,
     /// Another connection's `CLIENT KILL` was for this one.
     Killed,
@@ -99,10 +98,10 @@ pub(super) struct Connection {
     turned_away: Option<ApiError>,
     pub(super) busy_keys: HashSet<Address>,
     pub(super) subscriptions: Subscriptions,
-    admission: Admission,
+    pub(super) admission: Admission,
     pub(super) watched: SharedWatched,
     /// A command that runs alone is running.
-    alone: bool,
+    pub(super) alone: bool,
     /// A command that must wait for others, and the bytes it took.
     pub(super) held_back: Option<(Request, usize)>,
     /// The input holds no further whole command.
@@ -335,12 +334,12 @@ impl Connection {
             let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (self.guest.time(), self.guest.lead()) };
             let parsed = self.admission.understand(args, is_subscribed, limits);
             let weight = bytes + args.len() * ARG_BYTES;
-            self.slice.spend(cost::of_command(parsed.as_ref().ok().map(|(name, _)| *name), bytes));
+            self.slice.spend(parse_steps(&parsed, bytes));
             self.consume(bytes);
             self.session.commands += 1;
             match parsed {
-                Ok((name, request)) => {
-                    self.session.command = name;
+                Ok((spec, request)) => {
+                    self.session.command = spec.name;
                     let weight = weight.max(request.value_bytes());
                     return Some((request, weight));
                 }
@@ -357,7 +356,7 @@ impl Connection {
         })
     }
 
-    /// Nobody knows where the next command would begin, or nobody should look.
+    /// Where the next command begins is unknown, or it must not be carried out.
     fn end_as_garbage(&mut self, why: &str) {
         self.refuse(&Refusal::new(why));
         self.garbage = true;
@@ -369,98 +368,12 @@ impl Connection {
         self.parser.reset();
     }
 
-    fn begin(&mut self, request: Request, bytes: usize) -> Begun {
-        if self.alone {
-            return Begun::NotYet(request);
-        }
-        match request {
-            Request::Meta(Meta::Ping(text)) if self.is_subscribed() => {
-                self.answer(|reply| {
-                    reply.push(2);
-                    reply.bulk(b"pong");
-                    reply.bulk(&text.unwrap_or_default());
-                });
-                Begun::Yes
-            }
-            Request::Meta(meta) => {
-                if let Some(login) = meta.login() {
-                    let logged_in = self.guest.log_in(login.keyspace.as_ref().and_then(Keyspace::only), login.token);
-                    self.admission.on_login(logged_in.is_ok());
-                    match logged_in {
-                        Ok(guest) => self.guest = guest,
-                        Err(error) => return self.fail(&error),
-                    }
-                }
-                self.session.apply(&meta);
-                if matches!(meta, Meta::Unwatch | Meta::Reset) {
-                    *self.watched.lock() = Watched::default();
-                }
-                if matches!(meta, Meta::Reset) {
-                    self.subscriptions.clear();
-                    self.admission = Admission::default();
-                    self.guest = self.guest.showing(None);
-                }
-                if !matches!(meta, Meta::Ping(_) | Meta::Echo(_) | Meta::Queued) {
-                    self.client.choose(&self.session);
-                    self.show(true);
-                }
-                let (guest, shared, client) = (self.guest.clone(), Arc::clone(&self.shared), Arc::clone(&self.client));
-                let mut session = self.session.clone();
-                self.answer(|reply| session.answer(&meta, &guest, &shared, &client, reply));
-                self.session.ended = session.ended;
-                Begun::Yes
-            }
-            Request::Read(key, read_as) => self.begin_read(key, read_as, bytes),
-            Request::Write(key, update, answer) => {
-                let at = match self.place(&key) {
-                    Ok(Some(at)) => at,
-                    Ok(None) => return Begun::NotYet(Request::Write(key, update, answer)),
-                    Err(error) => return self.fail(&error),
-                };
-                // A linearizable read is a read to those who look at times.
-                let class = if Update::is_read(&update) { Class::Read } else { Class::Write };
-                let weight = self.weigh(&at, bytes, matches!(answer, Answer::Before));
-                let job = self.context().write(at.clone(), update, answer);
-                self.start(Some(at), class, weight, job);
-                Begun::Yes
-            }
-            Request::Edit(key, edit) => {
-                let at = match self.place(&key) {
-                    Ok(Some(at)) => at,
-                    Ok(None) => return Begun::NotYet(Request::Edit(key, edit)),
-                    Err(error) => return self.fail(&error),
-                };
-                // A few bytes may ask for a large value.
-                let weight = self.weigh(&at, bytes, false).at_least(edit.growth().min(self.value_bytes_max));
-                let job = self.context().edit(at.clone(), edit);
-                self.start(Some(at), Class::Write, weight, job);
-                Begun::Yes
-            }
-            several if !self.running.is_empty() => Begun::NotYet(several),
-            Request::Pubsub(pubsub) => {
-                self.pubsub(pubsub);
-                Begun::Yes
-            }
-            several => {
-                self.begin_alone(several, bytes);
-                Begun::Yes
-            }
-        }
-    }
-
-    /// Where a key lives; none while a command on it is under way.
-    pub(super) fn place(&self, key: &Key) -> Result<Option<Address>, ApiError> {
-        let shard = self.session.keyspace.shard_of(key.as_str())?.into_owned();
-        let at = Address { shard, key: key.clone() };
-        Ok((self.busy_keys.is_empty() || !self.busy_keys.contains(&at)).then_some(at))
-    }
-
     /// True where RESP2 has no way to tell a reply from a message.
-    fn is_subscribed(&self) -> bool {
+    pub(super) fn is_subscribed(&self) -> bool {
         self.session.version == Version::Resp2 && !self.subscriptions.is_empty()
     }
 
-    fn pubsub(&mut self, pubsub: Pubsub) {
+    pub(super) fn pubsub(&mut self, pubsub: Pubsub) {
         let (guest, keyspace) = (self.guest.clone(), self.session.keyspace.clone());
         let mut subscriptions = std::mem::take(&mut self.subscriptions);
         let (mut refused, room) = (Ok(()), Arc::clone(&self.shared.subscriptions));
@@ -501,7 +414,7 @@ impl Connection {
             consistency: self.session.consistency,
             writes: self.session.writes,
             version: self.session.version,
-            scripts: Arc::clone(&self.shared.scripts),
+            shared: Arc::clone(&self.shared),
         }
     }
 
@@ -526,7 +439,7 @@ impl Connection {
         key: Option<Address>,
         class: Class,
         weight: impl Into<Weight>,
-        job: impl Future<Output = Answered> + Send + 'static,
+        job: impl Future<Output = Result<Answered, ApiError>> + Send + 'static,
     ) {
         let slot = self.replies.reserve();
         let weight = weight.into();
@@ -537,8 +450,11 @@ impl Connection {
             }
             None => self.alone = true,
         }
-        let started = self.guest.monotonic();
-        let finished = job.map(move |answered| Finished { slot, key, weight, class, started, answered });
+        let (started, version) = (self.guest.monotonic(), self.session.version);
+        let finished = job.map(move |ended| {
+            let answered = ended.unwrap_or_else(|why| Answered::new(version, |reply| reply.failure(&why)));
+            Finished { slot, key, weight, class, started, answered }
+        });
         self.running.push(finished.boxed());
     }
 
@@ -578,10 +494,9 @@ impl Connection {
         self.replies.write(self.session.version, write);
     }
 
-    pub(super) fn fail(&mut self, error: &ApiError) -> Begun {
+    pub(super) fn fail(&mut self, error: &ApiError) {
         self.metrics().count_error(error.row().label);
         self.answer(|reply| reply.failure(error));
-        Begun::Yes
     }
 
     pub(super) fn refuse(&mut self, refusal: &Refusal) {

@@ -22,17 +22,12 @@ pub(super) enum Unless {
 }
 
 impl Faulty {
-    /// Answers, and tells the label of the refusal where that was the answer.
-    pub(super) fn answer(&self, has_value: bool, reply: &mut Reply<'_>) -> Option<&'static str> {
+    pub(super) fn answer(&self, has_value: bool, reply: &mut Reply<'_>) {
         match (self.unless, has_value) {
             (Unless::Absent(Some(number)), false) => reply.integer(number),
             (Unless::Absent(None), false) => reply.nil(),
             (Unless::Present, true) => reply.error(BUSY_KEY),
-            _ => {
-                reply.error(&self.refusal.line);
-                return Some(self.refusal.label);
-            }
+            _ => reply.refusal(&self.refusal),
         }
-        None
     }
 }

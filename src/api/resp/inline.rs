@@ -1,4 +1,4 @@
-//! Inline commands: a line of words, as somebody types it into telnet. Pure.
+//! Inline commands: a line of words, as a user types it into telnet. Pure.
 //!
 //! The words are told apart, and quoted, as Redis does: `"…"` with `\n`, `\r`, `\t`, `\b`, `\a`, `\xHH` and `\` before any other
 //! character; `'…'` with `\'` alone. A quote may begin within a word, and ends it.

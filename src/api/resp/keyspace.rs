@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 
 use super::args::Refusal;
-use crate::api::command::named_org;
+use crate::api::command::{Address, named_org};
 use crate::api::error::ApiError;
 use crate::store::{CANONICAL_KINDS, ns_from_key};
-use crate::types::{Namespace, Org, ShardId};
+use crate::types::{Key, Namespace, Org, ShardId};
 
 /// In place of a namespace: whichever the key names.
 const ANY_NAMESPACE: &str = "*";
@@ -29,7 +29,7 @@ impl Keyspace {
         Self { shard: ShardId { org: Org::sentinel(), namespace: Namespace::default_name() }, is_org_wide: false }
     }
 
-    /// What a user name stands for: `<org>/<namespace>` or `<org>/*`; none for Redis' user `default`, who stays where he is.
+    /// What a user name stands for: `<org>/<namespace>` or `<org>/*`; none for Redis' user `default`, which changes nothing.
     pub(super) fn of_user(name: &[u8]) -> Result<Option<Self>, Refusal> {
         if name == b"default" {
             return Ok(None);
@@ -51,6 +51,10 @@ impl Keyspace {
     /// The one shard in which all keys live, if there is one. Where there is not, each command is judged by where its keys go.
     pub(super) fn only(&self) -> Option<&ShardId> {
         (!self.is_org_wide).then_some(&self.shard)
+    }
+
+    pub(super) fn address(&self, key: Key) -> Result<Address, ApiError> {
+        Ok(Address { shard: self.shard_of(key.as_str())?.into_owned(), key })
     }
 
     /// Where `key` lives.

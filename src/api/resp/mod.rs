@@ -1,67 +1,50 @@
 //! The Redis dialect: RESP2 and, after `HELLO 3`, RESP3.
 //!
 //! ```text
-//!   bytes ──► parse ──► commands ──► connection ──► exec ──► service
-//!             cuts      check        orders         waits
-//!   bytes ◄──────────── reply ◄──────┴── session: what the connection has chosen
+//!   bytes ─► parse ─► admission ─► commands ─► request ─► dispatch ─┬─► reads, shortcuts ──┬─► service
+//!                                                                   └─► atomic: operation ─┘
+//!   bytes ◄─ replies ◄─ reply
 //! ```
 //!
-//! `commands` is the table of them all; `expiry`, `strings`, `several` and the like read their arguments (`args`), and what they
-//! ask for is a `request`. Commands about the connection or the server are parsed in `meta` and answered in `answers`, from
-//! `clients`, `server` and `describe`.
+//! `commands` has all that is particular to a command. The other files know only kinds of `request`, and shapes of `operation`.
 //!
 //! Order: replies come in the order of commands. Commands of one connection that touch the same key take effect in
 //! their order, reads included; those on different keys run at the same time. A command of several keys or of the
 //! whole keyspace runs alone, and so does one that changes subscriptions; messages come between replies.
 //!
-//! At one moment: what comes between `MULTI` and `EXEC` waits in `admission`. It runs on a copy of the rows (`atomic`, `interpret`),
-//! and so do scripts and commands that write several keys. `DEL` of several keys is an update of each.
+//! At one moment: what comes between `MULTI` and `EXEC` waits in `admission`. It runs on a copy of the rows (`transaction`, `atomic`),
+//! and so do scripts, edits and commands that write several keys. `DEL` of several keys is an update of each.
 //!
-//! Long work: `cost` says what a command takes. A connection lets other tasks run after each slice of that. What is too much for one
+//! Long work: each command says what it takes. A connection lets other tasks run after each slice of that. What is too much for one
 //! slice, and cannot pause, runs beside the threads that serve, on a [`budget`](super::budget).
 
 mod admission;
-mod alone;
-mod answers;
 mod args;
 mod atomic;
-mod bitfield;
-mod bits;
 mod clients;
 mod commands;
 mod connection;
-mod cost;
-mod describe;
-mod dump;
-mod edit;
-mod exec;
-mod expiry;
+mod context;
+mod dispatch;
 mod faulty;
 mod flight;
-mod float;
 mod glob;
 mod inline;
 mod input;
-mod interpret;
 mod keyspace;
-mod lcs;
-mod meta;
-mod missing;
-mod object;
+mod operation;
 mod parse;
 mod pubsub;
-mod reading;
+mod reads;
 mod replies;
 mod reply;
 mod request;
 mod script;
 mod serve;
-mod server;
 mod session;
-mod set;
-mod several;
-mod span;
-mod strings;
+mod shortcuts;
+mod transaction;
+mod watched;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -74,6 +57,9 @@ use super::room::Room;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
 
+/// The Redis version whose commands these are; clients look at it to decide what they may send.
+const REDIS_VERSION: &str = "7.2.0";
+
 /// What all RESP connections of a node share.
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -85,7 +71,7 @@ pub(super) struct Shared {
     /// Commands that were begun.
     commands: AtomicU64,
     clients: Clients,
-    scripts: Arc<Scripts>,
+    scripts: Scripts,
     /// The memory for the channels and patterns of all connections.
     subscriptions: Arc<Room>,
 }
@@ -96,7 +82,7 @@ impl Shared {
         let path = path.display().to_string();
         let clients = Clients::at(&path);
         let (connections, commands) = (AtomicUsize::new(0), AtomicU64::new(0));
-        let scripts = Arc::default();
+        let scripts = Scripts::default();
         let subscriptions = Room::new(pubsub::ROOM_BYTES_MAX);
         Self { connections, connections_max, path, started, commands, clients, scripts, subscriptions }
     }

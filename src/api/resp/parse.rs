@@ -25,7 +25,7 @@ const BULK_BYTES_LIMIT: usize = 512 * 1024 * 1024;
 /// By how much the answer of `DUMP` is longer than the value.
 pub(super) const DUMP_FRAME_BYTES_MAX: usize = 16;
 
-/// Bytes that are no RESP command. The connection cannot go on, as nobody knows where the next command would begin.
+/// Bytes that are no RESP command. The connection cannot go on, as it is unknown where the next command would begin.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Protocol error: {0}")]
 pub(super) struct ProtocolError(String);

@@ -5,6 +5,7 @@ use std::io::Write as _;
 
 use bytes::{BufMut, BytesMut};
 
+use super::args::Refusal;
 use crate::api::error::ApiError;
 
 /// The largest reply of a command of many keys, of a transaction and of a script, in bytes.
@@ -41,11 +42,31 @@ pub(super) enum Line {
 pub(super) struct Reply<'a> {
     out: &'a mut BytesMut,
     version: Version,
+    error_label: Option<&'static str>,
 }
 
 impl<'a> Reply<'a> {
     pub(super) fn new(out: &'a mut BytesMut, version: Version) -> Self {
-        Self { out, version }
+        Self { out, version, error_label: None }
+    }
+
+    pub(super) fn switch_to(&mut self, version: Version) {
+        self.version = version;
+    }
+
+    /// How many bytes the buffer holds.
+    pub(super) fn bytes(&self) -> usize {
+        self.out.len()
+    }
+
+    /// By which the last failure or refusal is counted.
+    pub(super) fn error_label(&self) -> Option<&'static str> {
+        self.error_label
+    }
+
+    /// A reply that was written before.
+    pub(super) fn encoded(&mut self, reply: &[u8]) {
+        self.out.put_slice(reply);
     }
 
     fn line(&mut self, kind: u8, rest: impl Display) {
@@ -100,7 +121,20 @@ impl<'a> Reply<'a> {
 
     /// What the table says of `error`.
     pub(super) fn failure(&mut self, error: &ApiError) {
+        self.error_label = Some(error.row().label);
         self.line(b'-', error.resp_line());
+    }
+
+    pub(super) fn refusal(&mut self, refusal: &Refusal) {
+        self.error_label = Some(refusal.label);
+        self.error(&refusal.line);
+    }
+
+    pub(super) fn pong(&mut self, text: Option<&[u8]>) {
+        match text {
+            Some(text) => self.bulk(text),
+            None => self.simple("PONG"),
+        }
     }
 
     pub(super) fn integer(&mut self, number: i64) {
@@ -147,7 +181,7 @@ impl<'a> Reply<'a> {
         self.verbatim_as(b"txt", text.as_bytes());
     }
 
-    /// The same in any format, whose name is cut or filled up to three bytes.
+    /// Text in any format, whose name is cut or filled up to three bytes.
     pub(super) fn verbatim_as(&mut self, format: &[u8], text: &[u8]) {
         match self.version {
             Version::Resp2 => self.bulk(text),
@@ -194,7 +228,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The head of something that nobody asked for, or not just now; its `length` elements follow. An array in RESP2.
+    /// The head of a message that answers no command; its `length` elements follow. An array in RESP2.
     pub(super) fn push(&mut self, length: usize) {
         match self.version {
             Version::Resp2 => self.length(b'*', length),

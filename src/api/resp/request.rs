@@ -1,294 +1,206 @@
-//! What a RESP command asks for, parsed and checked: all that there is to ask.
-
-use std::collections::BTreeSet;
+//! What a command asks for, parsed and checked. The kinds differ in how they are run, and know nothing of single commands.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
-use super::bits::Combination;
-use super::edit::Edit;
-use super::faulty::Faulty;
+use super::Shared;
+use super::args::Refusal;
+use super::clients::Client;
+use super::context::{Answered, Context};
+use super::faulty::{Faulty, Unless};
 use super::inline::Words;
 use super::keyspace::Keyspace;
+use super::operation::{Answer, Several, Single, View, Workspace};
 use super::pubsub::Pubsub;
-use super::reply::Version;
+use super::reply::Reply;
 use super::script::Call;
-use super::span::Span;
-use super::{bitfield, bits, object};
-use crate::api::command::Consistency;
+use super::session::Session;
+use crate::api::budget::Stop;
+use crate::api::error::ApiError;
+use crate::api::guest::Guest;
 use crate::store::update::Update;
 use crate::token::TokenDigest;
-use crate::types::{Expiry, Key, Value};
+use crate::types::{Key, Value};
 
-/// What to answer of a row that was read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadAs {
-    Value,
-    Length,
-    Type,
-    Existence,
-    Expiry(Asked),
-    Range(Span),
-    Bits(bits::Asked),
-    Object(object::Asked),
-    Dump,
-}
-
-/// What to answer of an outcome.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Answer {
-    /// `+OK`, or nil where the condition did not hold.
-    OkOrNil,
-    /// `+OK`, or an error where there was a value already.
-    OkOrBusyKey,
-    /// The value before, or nil.
-    Before,
-    /// 1 where something was written, else 0.
-    OneIfWritten,
-    /// 1 where there was a value and the condition held, whether or not anything had to be written; else 0.
-    OneIfMet,
-    /// The value after, which is an integer.
-    IntegerAfter,
-    /// The length of the value after.
-    LengthAfter,
-}
-
-/// `SCAN`'s arguments.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Scan {
-    pub(super) cursor: u64,
-    pub(super) pattern: Option<Bytes>,
-    pub(super) count: usize,
-    /// False where `TYPE` asks for something that no key here is.
-    pub(super) strings: bool,
-}
-
-/// A whole command.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A whole command, by the order that it keeps with the others of its connection.
 pub(super) enum Request {
-    Meta(Meta),
-    Read(Key, ReadAs),
-    Write(Key, Update, Answer),
-    Edit(Key, Edit),
-    Faulty(Key, Faulty),
-    MGet(Vec<Key>),
-    MSet(Vec<(Key, Value)>),
-    /// The same where none of the keys has a value.
-    MSetNx(Vec<(Key, Value)>),
-    Rename(Move),
-    Copy(Move),
-    DelMany(Vec<Key>),
-    ExistsMany(Vec<Key>),
-    Combine(Combination),
-    Lcs(Key, Key, Form),
-    /// `BITFIELD` that only reads.
-    GetFields(Key, Vec<bitfield::Field>),
-    RandomKey,
-    DbSize,
-    /// `INFO` with these sections, where the keyspace is one of them, which has to be counted.
-    InfoOfKeyspace(Vec<Bytes>),
-    /// `FLUSHDB`, and `FLUSHALL`: there is one database.
-    Flush,
-    Keys(Bytes),
-    Scan(Scan),
+    /// Waits for earlier commands on this key.
+    OnKey(Key, Single),
+    /// Waits for nothing but a command that runs alone.
+    AtOnce(AtOnce),
+    /// Waits for all earlier commands, and all later ones wait for it.
+    Alone(Alone),
+}
+
+/// Commands about the connection or the server.
+pub(super) enum AtOnce {
+    /// The reply follows from the arguments.
+    Constant(Box<dyn FnOnce(&mut Reply<'_>) + Send>),
+    /// Changes nothing, so it may be part of a transaction.
+    Question(Handler),
+    /// Changes the connection or the server, once the login has succeeded, if there is one.
+    Action(Option<Box<Login>>, Handler),
+    /// Its reply has another form between messages.
+    Ping(Option<Bytes>),
+    Unwatch,
+    Reset,
+}
+
+pub(super) enum Alone {
+    Keys(Several),
+    Script(Call),
+    Job(Job),
     Pubsub(Pubsub),
     Watch(Vec<Key>),
     /// What came since `MULTI`.
     Exec(Queue),
     /// It is refused, and ends the transaction and its watches all the same.
     ExecWithArguments,
-    Eval(Call),
-    /// `SCRIPT LOAD`
-    LoadScript(Bytes),
+}
+
+pub(super) type Handler = Box<dyn FnOnce(&mut Caller<'_>, &mut Reply<'_>) + Send>;
+
+/// All that a [`Handler`] may touch.
+pub(super) struct Caller<'a> {
+    pub(super) session: &'a mut Session,
+    pub(super) guest: &'a Guest,
+    pub(super) shared: &'a Shared,
+    pub(super) client: &'a Client,
+}
+
+/// Commands on keys.
+impl Request {
+    /// Answers from one value, at no more cost than a copy of it.
+    pub(super) fn read(key: Key, answer: impl Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync + 'static) -> Self {
+        Self::view(key, answer)
+    }
+
+    pub(super) fn view(key: Key, view: impl View + 'static) -> Self {
+        Self::OnKey(key, Single::Read(Box::new(view)))
+    }
+
+    pub(super) fn write(key: Key, update: Update, answer: &'static Answer) -> Self {
+        Self::OnKey(key, Single::Write(update, answer))
+    }
+
+    pub(super) fn edit(
+        key: Key,
+        growth: usize,
+        edit: impl Fn(&Key, &mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
+    ) -> Self {
+        Self::OnKey(key.clone(), Single::Edit { growth, program: Box::new(move |work, reply| edit(&key, work, reply)) })
+    }
+
+    pub(super) fn atomic(
+        keys: Vec<Key>,
+        program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
+    ) -> Self {
+        Several::Atomic(keys, Box::new(program)).into()
+    }
+
+    /// The number of keys is fixed, as all of their values are in memory at once.
+    pub(super) fn query<const N: usize>(
+        keys: [Key; N],
+        program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
+    ) -> Self {
+        Several::Query(keys.into(), Box::new(program)).into()
+    }
+
+    pub(super) fn faulty(key: Key, refusal: Refusal, unless: Unless) -> Self {
+        Several::Faulty(key, Faulty { refusal, unless }).into()
+    }
+
+    /// The length of the value that a write of one key brings along: of `RESTORE`, more than was sent.
+    pub(super) fn value_bytes(&self) -> usize {
+        if let Self::OnKey(_, Single::Write(update, _)) = self { update.change.weight() } else { 0 }
+    }
+}
+
+/// Commands about the connection or the server.
+impl Request {
+    pub(super) fn ok() -> Self {
+        Self::constant(|reply| reply.ok())
+    }
+
+    pub(super) fn constant(answer: impl FnOnce(&mut Reply<'_>) + Send + 'static) -> Self {
+        Self::AtOnce(AtOnce::Constant(Box::new(answer)))
+    }
+
+    pub(super) fn question(answer: impl FnOnce(&Caller<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
+        Self::AtOnce(AtOnce::Question(Box::new(|caller, reply| answer(caller, reply))))
+    }
+
+    pub(super) fn action(act: impl FnOnce(&mut Caller<'_>, &mut Reply<'_>) + Send + 'static) -> Self {
+        Self::after_login(None, act)
+    }
+
+    pub(super) fn after_login(
+        login: Option<Login>,
+        act: impl FnOnce(&mut Caller<'_>, &mut Reply<'_>) + Send + 'static,
+    ) -> Self {
+        Self::AtOnce(AtOnce::Action(login.map(Box::new), Box::new(act)))
+    }
+
+    /// Changes the session, and answers `OK`.
+    pub(super) fn setting(change: impl FnOnce(&mut Session) + Send + 'static) -> Self {
+        Self::action(|caller, reply| {
+            change(caller.session);
+            reply.ok();
+        })
+    }
+
+    /// Whether it can be carried out with others at one moment.
+    pub(super) fn fits_transaction(&self) -> bool {
+        match self {
+            Self::OnKey(..) => true,
+            Self::AtOnce(at_once) => !matches!(at_once, AtOnce::Action(..) | AtOnce::Reset),
+            Self::Alone(alone) => matches!(alone, Alone::Keys(_) | Alone::Script(_)),
+        }
+    }
+}
+
+impl From<Several> for Request {
+    fn from(several: Several) -> Self {
+        Self::Alone(Alone::Keys(several))
+    }
+}
+
+impl From<Job> for Request {
+    fn from(job: Job) -> Self {
+        Self::Alone(Alone::Job(job))
+    }
+}
+
+type Running = BoxFuture<'static, Result<Answered, ApiError>>;
+
+/// A command that names no key and waits for the service.
+pub(super) struct Job {
+    pub(super) run: Box<dyn FnOnce(Context) -> Running + Send>,
+    pub(super) may_write: bool,
+}
+
+impl Job {
+    pub(super) fn reading<F>(run: impl FnOnce(Context) -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = Result<Answered, ApiError>> + Send + 'static,
+    {
+        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false }
+    }
+
+    pub(super) fn writing<F>(run: impl FnOnce(Context) -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = Result<Answered, ApiError>> + Send + 'static,
+    {
+        Self { may_write: true, ..Self::reading(run) }
+    }
 }
 
 /// What `AUTH` says, or `HELLO … AUTH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Login {
-    /// Where the user's keys live; none for Redis' user `default`, who stays where he is.
+    /// Where the user's keys live; none for Redis' user `default`, which changes nothing.
     pub(super) keyspace: Option<Keyspace>,
     pub(super) token: TokenDigest,
-}
-
-/// Commands about the connection or the server, answered at once.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Meta {
-    Ping(Option<Bytes>),
-    Echo(Bytes),
-    Hello {
-        version: Option<Version>,
-        login: Option<Login>,
-        name: Option<Bytes>,
-    },
-    Auth(Login),
-    Select,
-    ClientSetName(Bytes),
-    ClientGetName,
-    ClientId,
-    ClientInfo,
-    ClientList(Which),
-    /// `by_address`: in the old form, which has another answer.
-    ClientKill {
-        which: Which,
-        by_address: bool,
-    },
-    ClientLibraryName(Bytes),
-    ClientLibraryVersion(Bytes),
-    /// `CLIENT WRITES LOCAL|QUORUM`: who has to have the writes of this connection when they are answered. Redis has nothing
-    /// like it.
-    ClientWrites(Consistency),
-    /// `CLIENT NO-EVICT` and the like, which ask for what is so anyway.
-    ClientOther,
-    CommandList,
-    CommandNames,
-    CommandCount,
-    CommandDocs(Vec<Bytes>),
-    CommandInfo(Vec<Bytes>),
-    Help(&'static str),
-    /// The sections asked for, in lower case.
-    Info(Vec<Bytes>),
-    ConfigGet(Vec<Bytes>),
-    /// See `admission.rs`.
-    Multi,
-    /// A command that waits for `EXEC`.
-    Queued,
-    /// `UNWATCH`, and `DISCARD`, which does the same after its transaction is forgotten.
-    Unwatch,
-    /// In Unix nanoseconds.
-    Time(i64),
-    /// `SCRIPT EXISTS`
-    HasScripts(Vec<Bytes>),
-    /// `SCRIPT FLUSH`
-    ForgetScripts,
-    Reset,
-    Quit,
-    ReadOnly,
-    ReadWrite,
-}
-
-impl Meta {
-    /// What it says of who is asking.
-    pub(super) fn login(&self) -> Option<&Login> {
-        match self {
-            Self::Hello { login, .. } => login.as_ref(),
-            Self::Auth(login) => Some(login),
-            _ => None,
-        }
-    }
-
-    /// True where it changes nothing, so that it may be answered within a transaction.
-    pub(super) fn is_a_question(&self) -> bool {
-        match self {
-            Self::Ping(_)
-            | Self::Echo(_)
-            | Self::Hello { version: None, .. }
-            | Self::Select
-            | Self::ClientGetName
-            | Self::ClientId
-            | Self::ClientInfo
-            | Self::ClientList(_)
-            | Self::ClientOther
-            | Self::CommandList
-            | Self::CommandNames
-            | Self::CommandCount
-            | Self::CommandDocs(_)
-            | Self::CommandInfo(_)
-            | Self::Help(_)
-            | Self::Info(_)
-            | Self::ConfigGet(_)
-            | Self::Unwatch
-            | Self::Time(_)
-            | Self::HasScripts(_) => true,
-            Self::Hello { .. }
-            | Self::Auth(_)
-            | Self::ClientSetName(_)
-            | Self::ClientKill { .. }
-            | Self::ClientLibraryName(_)
-            | Self::ClientLibraryVersion(_)
-            | Self::ClientWrites(_)
-            | Self::Multi
-            | Self::Queued
-            | Self::ForgetScripts
-            | Self::Reset
-            | Self::Quit
-            | Self::ReadOnly
-            | Self::ReadWrite => false,
-        }
-    }
-}
-
-/// Redis' types of clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    Normal,
-    Pubsub,
-    /// A master or a replica: other nodes do not come by the socket.
-    Peer,
-}
-
-/// Which connections are meant: those of whom all holds that is asked for.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Which {
-    pub(super) ids: Option<BTreeSet<i64>>,
-    pub(super) kind: Option<Kind>,
-    pub(super) address: Option<Bytes>,
-    pub(super) user: Option<Bytes>,
-    pub(super) but_me: bool,
-}
-
-/// In what a command counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unit {
-    Seconds,
-    Millis,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Since {
-    Now,
-    Epoch,
-}
-
-/// What is asked of a value's expiry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Asked {
-    pub(super) unit: Unit,
-    /// The cluster's time from which the answer counts, in nanoseconds.
-    pub(super) since: i64,
-}
-
-impl Asked {
-    /// -2 where there is no value, -1 where it never expires.
-    pub(super) fn answer(self, value: Option<&Value>) -> i64 {
-        let Some(value) = value else { return -2 };
-        let Some(expires) = value.expires() else { return -1 };
-        let millis = Expiry(expires.0.saturating_sub(self.since)).millis().max(0);
-        match self.unit {
-            Unit::Millis => millis,
-            Unit::Seconds => millis.saturating_add(500) / 1_000,
-        }
-    }
-}
-
-/// What to answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
-    Text,
-    Length,
-    /// Where they are in both values.
-    Places {
-        /// Leaves out shorter runs.
-        run_min: usize,
-        with_lengths: bool,
-    },
-}
-
-/// A value that goes, or is copied, from one key to another.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Move {
-    pub(super) from: Key,
-    pub(super) to: Key,
-    /// Whether it may take the place of another value.
-    pub(super) replaces: bool,
 }
 
 /// The commands behind `MULTI`, as they were sent: what they mean may depend on when they are carried out.

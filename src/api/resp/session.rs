@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use super::keyspace::Keyspace;
 use super::reply::Version;
-use super::request::{Login, Meta};
 use crate::api::command::Consistency;
 
 /// The state that a connection's own commands change.
@@ -45,34 +44,12 @@ impl Session {
         }
     }
 
-    /// Makes the change that `meta` asks for; comes before [`Session::answer`], which is in the new version's words.
-    pub(super) fn apply(&mut self, meta: &Meta) {
-        match meta {
-            Meta::Hello { version, login, name } => {
-                self.version = version.unwrap_or(self.version);
-                if let Some(Login { keyspace: Some(keyspace), .. }) = login {
-                    self.keyspace = keyspace.clone();
-                }
-                if let Some(name) = name {
-                    self.name = name.clone();
-                }
-            }
-            Meta::Auth(Login { keyspace: Some(keyspace), .. }) => self.keyspace = keyspace.clone(),
-            Meta::ClientSetName(name) => self.name = name.clone(),
-            Meta::ClientLibraryName(name) => self.library_name = name.clone(),
-            Meta::ClientLibraryVersion(version) => self.library_version = version.clone(),
-            Meta::ClientWrites(consistency) => self.writes = *consistency,
-            Meta::ReadOnly => self.consistency = Consistency::Local,
-            Meta::ReadWrite => self.consistency = Consistency::Quorum,
-            Meta::Reset => {
-                let library_name = std::mem::take(&mut self.library_name);
-                let library_version = std::mem::take(&mut self.library_version);
-                let (commands, command) = (self.commands, self.command);
-                *self = Self { commands, command, library_name, library_version, ..Self::new(self.id) };
-            }
-            Meta::Quit => self.ended = true,
-            _ => {}
-        }
+    /// Forgets what was chosen. What the client said of its library stays.
+    pub(super) fn reset(&mut self) {
+        let library_name = std::mem::take(&mut self.library_name);
+        let library_version = std::mem::take(&mut self.library_version);
+        let (commands, command) = (self.commands, self.command);
+        *self = Self { commands, command, library_name, library_version, ..Self::new(self.id) };
     }
 
     pub(super) fn proto(&self) -> i64 {
@@ -82,7 +59,7 @@ impl Session {
         }
     }
 
-    /// Who this is, as far as `CLIENT LIST` is concerned: the shard.
+    /// The user that `CLIENT LIST` shows: the shard.
     pub(super) fn user(&self) -> String {
         self.keyspace.shard.to_string()
     }

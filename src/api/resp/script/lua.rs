@@ -8,26 +8,21 @@ use bytes::BytesMut;
 use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
 
 use super::super::inline::Words;
-use super::super::interpret::carry_out;
+use super::super::operation::{Operation, Workspace};
 use super::super::reply::{Reply, Version};
-use super::super::request::Request;
+use super::super::request::{Alone, AtOnce, Request};
 use super::cache::sha1hex;
 use super::call::{Call, Source};
-use super::meter::{INSTRUCTIONS_CHECKED_MIN, Meter, NAME, exceeded};
+use super::meter::{INSTRUCTIONS_CHECKED_MIN, Meter, NAME};
+use super::source::{MEMORY_BYTES_MAX, failed, not_compiled, out_of_memory, without_shebang};
 use super::{compile, tools, values};
-use crate::api::budget::{Budget, Stop};
-use crate::api::error::{ApiError, Written};
+use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, Limits, Refusal, shown};
-use crate::api::resp::commands::{parse, spec_of};
-use crate::api::resp::missing::explained;
+use crate::api::resp::commands::{Spec, explained, spec_of};
 use crate::api::scratch::Scratch;
 use crate::types::Key;
 
-/// The most memory that a script may use, in bytes.
-const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// What a script may say of itself. All but the first ask for what is so anyway, or cannot be.
-const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 
 /// What a script may do with keys.
@@ -44,19 +39,19 @@ impl Desk<'_> {
     /// `redis.call`: the reply, as a client would get it.
     fn serve(&mut self, arguments: &[Value], budget: &Budget) -> Result<BytesMut, Stop> {
         // One text may be given many times, and each is copied.
-        let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
+        let bytes: usize = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
         if bytes > MEMORY_BYTES_MAX {
             return Err(out_of_memory());
         }
-        budget.pay(bytes)?;
+        budget.pay(ITEM_STEPS + bytes)?;
         let mut out = BytesMut::new();
         let mut reply = Reply::new(&mut out, self.version);
         match self.understand(arguments) {
-            Ok(request) => {
-                if !carry_out(&request, self.scratch, budget, &mut reply)? {
-                    reply.error(NOT_ALLOWED);
-                }
-            }
+            Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
+            Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
+            Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
+            Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
+            Ok(_) => reply.error(NOT_ALLOWED),
             Err(refusal) => reply.error(&refusal.line),
         }
         Ok(out)
@@ -72,42 +67,45 @@ impl Desk<'_> {
             let not_text = || Refusal::new("ERR Lua redis lib command arguments must be strings or integers");
             words.push(&word.ok_or_else(not_text)?);
         }
-        self.check(words.args())?;
+        let spec = self.check(words.args())?;
         let (time, value_bytes_max) = (self.scratch.time(), self.scratch.value_bytes_max());
         let limits =
             Limits { key_bytes_max: self.key_bytes_max, value_bytes_max, clock: &|| (time, self.scratch.lead()) };
-        let (_, request) = parse(words.args(), limits)?;
-        match request.keys().into_iter().find(|key| !self.keys.contains(key)) {
-            None => Ok(request),
-            Some(key) => Err(Refusal::new(format!(
-                "ERR Script attempted to access the key '{key}', which is not among its KEYS: name all of them in the call"
-            ))),
-        }
+        (spec.parse)(words.args(), limits)
     }
 
-    fn check(&self, args: Args<'_>) -> Result<(), Refusal> {
+    fn apply(&mut self, operation: &Operation, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        if let Some(key) = operation.keys().into_iter().find(|key| !self.keys.contains(key)) {
+            reply.error(&format!(
+                "ERR Script attempted to access the key '{key}', which is not among its KEYS: name all of them in the call"
+            ));
+            return Ok(());
+        }
+        operation.apply(&mut Workspace { scratch: self.scratch, budget }, reply)
+    }
+
+    fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
         let spec = spec_of(args).map_err(|refusal| {
             if refusal.line.starts_with("ERR wrong number") {
                 return Refusal::new("ERR Wrong number of args calling Redis command from script");
             }
             Refusal::new(explained("ERR Unknown Redis command called from script".to_owned(), &shown(args.at(0))))
         })?;
-        if !spec.is_for_scripts() {
+        if !spec.is_for_scripts {
             return Err(Refusal::new(NOT_ALLOWED));
         }
         if self.is_read_only && spec.flag == "write" {
             return Err(Refusal::new("ERR Write commands are not allowed from read-only scripts."));
         }
-        Ok(())
+        Ok(spec)
     }
 }
 
 /// Runs a script on the scratch, and answers. An error where it was stopped: then nothing of it may take effect.
 pub(in super::super) fn run(
     call: &Call,
-    scratch: &mut Scratch,
+    Workspace { scratch, budget }: &mut Workspace<'_>,
     guest: &Guest,
-    budget: &Budget,
     reply: &mut Reply<'_>,
 ) -> Result<(), Stop> {
     if !budget.has_time() {
@@ -133,23 +131,6 @@ pub(in super::super) fn run(
         Some(stop) => Err(stop.clone()),
         None => ended.map_err(|why| failed(&why)),
     }
-}
-
-fn out_of_memory() -> Stop {
-    exceeded(&format!("{MEMORY_BYTES_MAX} bytes of memory"))
-}
-
-fn failed(why: &mlua::Error) -> Stop {
-    match why {
-        mlua::Error::MemoryError(_) => out_of_memory(),
-        why => {
-            ApiError::Internal { detail: format!("the script could not be run: {why}"), written: Written::No }.into()
-        }
-    }
-}
-
-fn not_compiled(why: &str) -> Refusal {
-    Refusal::new(format!("ERR Error compiling script (new function): {why}"))
 }
 
 fn perform(call: &Call, text: &[u8], desk: Desk<'_>, meter: &Rc<Meter>, reply: &mut Reply<'_>) -> mlua::Result<()> {
@@ -206,41 +187,4 @@ fn told(why: &Table, script: &str) -> mlua::Result<String> {
         Some(line) => format!("{text} script: {script}, on {NAME}:{line}."),
         None => format!("{text} script: {script}."),
     })
-}
-
-/// What `#!lua flags=…` in the first line says: whether the script only reads. Lua is given an empty line there.
-fn without_shebang(text: &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
-    let Some(rest) = text.strip_prefix(b"#!") else { return Ok((text.to_vec(), false)) };
-    let end = rest.iter().position(|byte| *byte == b'\n').ok_or_else(|| Refusal::new("ERR Invalid script shebang"))?;
-    let (line, behind) = rest.split_at(end);
-    let line = String::from_utf8_lossy(line);
-    let mut words = line.split_whitespace();
-    let engine = words.next().unwrap_or_default();
-    if engine != "lua" {
-        return Err(Refusal::new(format!("ERR Unexpected engine in script shebang: #!{engine}")));
-    }
-    let mut only_reads = false;
-    for word in words {
-        let Some(flags) = word.strip_prefix("flags=") else {
-            return Err(Refusal::new(format!("ERR Unknown lua shebang option: {word}")));
-        };
-        if let Some(unknown) = flags.split(',').find(|flag| !flags.is_empty() && !FLAGS.contains(flag)) {
-            return Err(Refusal::new(format!("ERR Unexpected flag in script shebang: {unknown}")));
-        }
-        only_reads |= flags.split(',').any(|flag| flag == "no-writes");
-    }
-    Ok((behind.to_vec(), only_reads))
-}
-
-/// Whether a script can be compiled; the error otherwise.
-pub(in super::super) fn check(text: &[u8], budget: &Budget) -> Result<Result<(), Refusal>, Stop> {
-    let text = match without_shebang(text) {
-        Ok((text, _)) => text,
-        Err(refusal) => return Ok(Err(refusal)),
-    };
-    let compiled = Lua::new_with(StdLib::NONE, LuaOptions::new()).and_then(|lua| {
-        lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        Ok(compile::text(&lua, &text, NAME, lua.create_table()?, budget)?.map(drop).map_err(|why| not_compiled(&why)))
-    });
-    compiled.map_err(|why| if budget.has_time() { failed(&why) } else { Stop::Spent })
 }

@@ -16,7 +16,7 @@ const INSTRUCTIONS_MAX: usize = 500_000_000;
 
 /// The most instructions between two looks at the time.
 const INSTRUCTIONS_CHECKED: u32 = 512;
-/// The same at first, and where they are slow: on a long text one may take many milliseconds.
+/// The instructions between two looks at first, and where they are slow: on a long text one may take many milliseconds.
 pub(super) const INSTRUCTIONS_CHECKED_MIN: u32 = 8;
 /// Instructions are slow where more than this passed between two looks.
 const QUICK_MAX: Duration = Duration::from_millis(1);
@@ -63,7 +63,7 @@ impl Meter {
         self.met.get().is_none()
     }
 
-    /// The same as an error.
+    /// Pays for instructions, and fails where the script has to stop.
     pub(super) fn charge(&self, instructions: usize) -> mlua::Result<()> {
         if self.pay(instructions) { Ok(()) } else { Err(stopped()) }
     }

@@ -4,7 +4,7 @@
 //!   EVAL ──► call: keys, arguments ──► lua: a state of its own ──► values ──► reply
 //!   EVALSHA ─► cache ─┘                 │ redis.call      ▲
 //!                                       ▼                 │
-//!                               request ──► interpret ──► values
+//!                               request ──► operation ──► values
 //! ```
 //!
 //! A script works on a [`Scratch`](crate::api::scratch::Scratch) of the keys that it was given, and on nothing else. What it writes
@@ -21,7 +21,7 @@
 
 mod bit;
 mod cache;
-pub(super) mod call;
+mod call;
 mod cjson;
 mod cmsgpack;
 mod compile;
@@ -30,10 +30,12 @@ mod meter;
 mod native;
 mod numbers;
 mod patterns;
+mod source;
 mod structs;
 mod tools;
 mod values;
 
 pub(super) use cache::Scripts;
-pub(super) use call::Call;
-pub(super) use lua::{check, run};
+pub(super) use call::{Call, Source, no_script};
+pub(super) use lua::run;
+pub(super) use source::check;

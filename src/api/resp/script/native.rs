@@ -69,7 +69,7 @@ impl<'a> Given<'a> {
         self.lua.coerce_number(value)?.ok_or_else(|| self.expected(place, "number"))
     }
 
-    /// The same without its fraction.
+    /// A number without its fraction.
     pub(super) fn integer(self, place: usize) -> mlua::Result<i64> {
         self.number(place).map(|number| number as i64)
     }

@@ -92,7 +92,7 @@ pub(super) fn unsigned(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// The same in two's complement.
+/// A big-endian number in two's complement.
 pub(super) fn signed(bytes: &[u8]) -> i64 {
     let sign = -i64::from(matches!(bytes, [0x80..=0xff, ..]));
     bytes.iter().fold(sign, |number, byte| number << 8 | i64::from(*byte))

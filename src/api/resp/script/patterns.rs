@@ -1,6 +1,6 @@
 //! Lua's patterns, matched a step at a time. Pure.
 //!
-//! Lua's own matcher is one instruction to whoever counts those, and may take years, or more stack than there is. This one follows it
+//! Lua's own matcher is one instruction to the meter, and may take years, or more stack than there is. This one follows it
 //! (`match` in `lstrlib.c` of Lua 5.1), pays for each step, and goes no deeper than it may.
 
 /// How deep choices within a pattern may be nested.

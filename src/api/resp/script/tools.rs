@@ -11,8 +11,8 @@ use super::meter::{Meter, NAME, line};
 use super::native::{Given, Library};
 use super::patterns::{Capture, Found, find, find_plain};
 use super::{bit, cjson, cmsgpack, compile, structs, values};
+use crate::api::resp::REDIS_VERSION;
 use crate::api::resp::reply::Version;
-use crate::api::resp::server::REDIS_VERSION;
 
 /// Where a line of `redis.log` is cut.
 const LOG_BYTES_MAX: usize = 16 * 1024;
@@ -107,7 +107,7 @@ fn load(
     }))
 }
 
-/// `redis.log`: for who looks at the node's own log closely.
+/// `redis.log`: writes to the node's own log.
 fn log(_: &Lua, words: Variadic<Value>) -> mlua::Result<()> {
     if words.len() < 2 {
         return Err(refused("ERR redis.log() requires two arguments or more."));

@@ -4,13 +4,54 @@ use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 
-use super::args::{Args, Refusal, integer, syntax};
 use super::bits::{bit, place, put_bit};
-use super::reply::Reply;
+use super::spec::{O_1, ONE_KEY, Spec};
+use crate::api::budget::ITEM_STEPS;
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::request::Request;
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("bitfield", -2, "write", ONE_KEY, |a, l| bit_field(a, l, false))
+        .about("bitmap", "3.2.0", O_1, "Reads and changes numbers of any width among the bits of a value"),
+    Spec::new("bitfield_ro", -2, "readonly", ONE_KEY, |a, l| bit_field(a, l, true))
+        .about("bitmap", "6.0.0", O_1, "Reads numbers of any width among the bits of a value"),
+];
+
+/// `BITFIELD`, and `BITFIELD_RO`, which `only_reads`
+fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    let steps = parse(args)?;
+    if let Some(fields) = only_read(&steps) {
+        return Ok(Request::query([key.clone()], move |work, reply| {
+            work.budget.pay(fields.len() * ITEM_STEPS)?;
+            let value = work.scratch.get(&key).unwrap_or_default();
+            reply.array(fields.len());
+            fields.iter().for_each(|field| reply.integer(answer(field.get(value.as_bytes()))));
+            Ok(())
+        }));
+    }
+    if only_reads {
+        return Err(Refusal::new("ERR BITFIELD_RO only supports the GET subcommand"));
+    }
+    let length = length(&steps);
+    Ok(Request::edit(key, length, move |key, work, reply| {
+        work.budget.pay(steps.len() * ITEM_STEPS)?;
+        work.patch(key, length, reply, |value, reply| {
+            reply.array(steps.len());
+            for step in &steps {
+                match step.run(value) {
+                    Some(number) => reply.integer(number),
+                    None => reply.nil(),
+                }
+            }
+        })
+    }))
+}
 
 /// A number's type, and the place of its first bit, which is its highest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Field {
+struct Field {
     is_signed: bool,
     width: usize,
     place: usize,
@@ -35,7 +76,7 @@ enum Overflow {
 
 /// What to do with one field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Step {
+struct FieldStep {
     field: Field,
     does: Does,
     overflow: Overflow,
@@ -97,7 +138,7 @@ impl Field {
     }
 }
 
-impl Step {
+impl FieldStep {
     /// The answer; none where the number did not fit.
     fn run(self, bytes: &mut BytesMut) -> Option<i64> {
         let Self { field, does, overflow } = self;
@@ -118,23 +159,12 @@ fn answer(number: i128) -> i64 {
 }
 
 /// How long a value becomes at least.
-pub(super) fn length(steps: &[Step]) -> usize {
+fn length(steps: &[FieldStep]) -> usize {
     steps.iter().filter(|step| step.does != Does::Get).map(|step| step.field.end()).max().unwrap_or_default()
 }
 
-/// Does one after the other with a value that is long enough.
-pub(super) fn run(steps: &[Step], bytes: &mut BytesMut) -> Vec<Option<i64>> {
-    steps.iter().map(|step| step.run(bytes)).collect()
-}
-
-/// Answers what the fields hold.
-pub(super) fn write_fields(fields: &[Field], value: Option<&[u8]>, reply: &mut Reply<'_>) {
-    reply.array(fields.len());
-    fields.iter().for_each(|field| reply.integer(answer(field.get(value.unwrap_or_default()))));
-}
-
 /// What the arguments of `BITFIELD` behind the key ask for.
-pub(super) fn parse(args: Args<'_>) -> Result<Vec<Step>, Refusal> {
+fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
     let (mut steps, mut overflow, mut place) = (Vec::new(), Overflow::Wrap, 2);
     while place < args.len() {
         let behind = args.len() - place - 1;
@@ -161,13 +191,13 @@ pub(super) fn parse(args: Args<'_>) -> Result<Vec<Step>, Refusal> {
             *number = integer(args.at(place))?;
             place += 1;
         }
-        steps.push(Step { field, does, overflow });
+        steps.push(FieldStep { field, does, overflow });
     }
     Ok(steps)
 }
 
 /// The fields, where nothing is done but to read them.
-pub(super) fn only_read(steps: &[Step]) -> Option<Vec<Field>> {
+fn only_read(steps: &[FieldStep]) -> Option<Vec<Field>> {
     steps.iter().map(|step| (step.does == Does::Get).then_some(step.field)).collect()
 }
 

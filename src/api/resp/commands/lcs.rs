@@ -4,18 +4,38 @@
 
 use std::ops::RangeInclusive;
 
-use super::args::{Args, Limits, Refusal, integer, syntax};
-use super::reply::Reply;
-use super::request::{Form, Request};
+use super::spec::{Spec, TWO_KEYS};
 use crate::api::budget::{Budget, Stop};
 use crate::api::error::ApiError;
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("lcs", -3, "readonly", TWO_KEYS, parse)
+        .about("string", "7.0.0", "O(N*M) where N and M are the lengths of the values", "What two values have in common"),
+];
+
+/// What to answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Text,
+    Length,
+    /// Where they are in both values.
+    Places {
+        /// Leaves out shorter runs.
+        run_min: usize,
+        with_lengths: bool,
+    },
+}
 
 /// The most pairs of bytes that are compared: half a second's work. Redis stops there, too, as it takes 512 MiB for them.
 const PAIRS_MAX: usize = 512 * 1024 * 1024 / 4;
 
 /// The longest common subsequence.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Common {
+struct Common {
     length: usize,
     /// None where only the length was asked for.
     text: Vec<u8>,
@@ -23,9 +43,8 @@ pub(super) struct Common {
     runs: Vec<(RangeInclusive<usize>, RangeInclusive<usize>)>,
 }
 
-/// `LCS`
-pub(super) fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let keys = (limits.key(args.at(1))?, limits.key(args.at(2))?);
+fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let keys = [limits.key(args.at(1))?, limits.key(args.at(2))?];
     let (mut is_length, mut are_places, mut run_min, mut with_lengths) = (false, false, 0, false);
     let mut place = 3;
     while place < args.len() {
@@ -52,11 +71,18 @@ pub(super) fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refus
         (_, true) => Form::Places { run_min, with_lengths },
         _ => Form::Text,
     };
-    Ok(Request::Lcs(keys.0, keys.1, form))
+    Ok(Request::query(keys.clone(), move |work, reply| {
+        let [one, other] = keys.each_ref().map(|key| work.scratch.get(key).unwrap_or_default());
+        match check(one.as_bytes(), other.as_bytes()) {
+            Ok(()) => Common::of(one.as_bytes(), other.as_bytes(), form, work.budget)?.answer(form, reply),
+            Err(why) => reply.failure(&why),
+        }
+        Ok(())
+    }))
 }
 
 /// Refuses values that are too long together.
-pub(super) fn check(one: &[u8], other: &[u8]) -> Result<(), ApiError> {
+fn check(one: &[u8], other: &[u8]) -> Result<(), ApiError> {
     if (one.len() + 1).saturating_mul(other.len() + 1) > PAIRS_MAX {
         let why = "Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len";
         return Err(ApiError::TooLarge(why.to_owned()));
@@ -65,13 +91,13 @@ pub(super) fn check(one: &[u8], other: &[u8]) -> Result<(), ApiError> {
 }
 
 /// What it takes to compare two values.
-pub(super) fn steps(one: &[u8], other: &[u8]) -> usize {
+fn steps(one: &[u8], other: &[u8]) -> usize {
     (one.len() + 1).saturating_mul(other.len() + 1).saturating_mul(4)
 }
 
 impl Common {
     /// Takes as long as `one` and `other` have pairs of bytes, and one bit of memory for each.
-    pub(super) fn of(one: &[u8], other: &[u8], form: Form, budget: &Budget) -> Result<Self, Stop> {
+    fn of(one: &[u8], other: &[u8], form: Form, budget: &Budget) -> Result<Self, Stop> {
         budget.pay(steps(one, other))?;
         // Of each pair of beginnings: whether dropping the last byte of the first leaves more in common than dropping that of
         // the second.
@@ -123,7 +149,7 @@ impl Common {
         }
     }
 
-    pub(super) fn answer(&self, form: Form, reply: &mut Reply<'_>) {
+    fn answer(&self, form: Form, reply: &mut Reply<'_>) {
         let (run_min, with_lengths) = match form {
             Form::Text => return reply.bulk(&self.text),
             Form::Length => return reply.count(self.length),

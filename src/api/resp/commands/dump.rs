@@ -8,14 +8,27 @@ use std::borrow::Cow;
 
 use crc::{CRC_64_REDIS, Crc};
 
-use super::args::{Args, Limits, Refusal, integer, syntax};
-use super::expiry::expiry;
-use super::faulty::{Faulty, Unless};
-use super::parse::DUMP_FRAME_BYTES_MAX;
-use super::request::{Answer, Request, Since, Unit};
+use super::expiry::{Since, Unit, expiry};
+use super::spec::{O_LENGTH, ONE_KEY, Spec};
+use crate::api::budget::ITEM_STEPS;
 use crate::api::error::ApiError;
-use crate::store::update::{Change, Condition, Update};
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::faulty::{BUSY_KEY, Unless};
+use crate::api::resp::operation::{Answer, View};
+use crate::api::resp::parse::DUMP_FRAME_BYTES_MAX;
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{InvalidInput, Value};
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("dump", 2, "readonly", ONE_KEY, |a, l| Ok(Request::view(l.key(a.at(1))?, Dump)))
+        .about("generic", "2.6.0", O_LENGTH, "A value as RESTORE takes it, here or in Redis"),
+    Spec::new("restore", -4, "write", ONE_KEY, restore)
+        .about("generic", "2.6.0", O_LENGTH, "Sets a key to what DUMP returned, here or in Redis")
+        .costs(restore_steps),
+];
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
@@ -23,8 +36,30 @@ static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 const VERSION: u16 = 6;
 const STRING: u8 = 0;
 
+const OK_OR_BUSY_KEY: &Answer = &Answer::of(|outcome, reply| match outcome.verdict {
+    Verdict::ConditionFailed => reply.error(BUSY_KEY),
+    _ => reply.ok(),
+});
+
+/// A value is unpacked to 88 times its length at most.
+pub(super) fn restore_steps(bytes: usize) -> usize {
+    ITEM_STEPS + 128 * bytes
+}
+
+struct Dump;
+
+impl View for Dump {
+    fn steps(&self, length: usize) -> usize {
+        3 * length
+    }
+
+    fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
+        reply.bulk_or_nil(value.map(|value| dump(value.as_bytes())).as_deref());
+    }
+}
+
 /// What `DUMP` answers for a value.
-pub(super) fn dump(value: &[u8]) -> Vec<u8> {
+fn dump(value: &[u8]) -> Vec<u8> {
     let mut dumped = Vec::with_capacity(value.len() + DUMP_FRAME_BYTES_MAX);
     dumped.push(STRING);
     match (u8::try_from(value.len()), u16::try_from(value.len())) {
@@ -42,16 +77,15 @@ pub(super) fn dump(value: &[u8]) -> Vec<u8> {
     dumped
 }
 
-/// `RESTORE`
-pub(super) fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
-    let (mut condition, mut answer, mut since) = (Condition::Absent, Answer::OkOrBusyKey, Since::Now);
+    let (mut condition, mut answer, mut since) = (Condition::Absent, OK_OR_BUSY_KEY, Since::Now);
     let mut place = 4;
     // How often a value is used is told of those from Redis, and of no use here.
     let mut is_frequency = None;
     while place < args.len() {
         if args.is(place, "REPLACE") {
-            (condition, answer) = (Condition::Always, Answer::OkOrNil);
+            (condition, answer) = (Condition::Always, Answer::OK_OR_NIL);
         } else if args.is(place, "ABSTTL") {
             since = Since::Epoch;
         } else if (args.is(place, "IDLETIME") || args.is(place, "FREQ")) && place + 1 < args.len() {
@@ -67,9 +101,9 @@ pub(super) fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Ref
         place += 1;
     }
     match restored(args, since, limits) {
-        Ok(value) => Ok(Request::Write(key, Update { condition, change: Change::Put(value) }, answer)),
+        Ok(value) => Ok(Request::write(key, Update { condition, change: Change::Put(value) }, answer)),
         Err(refusal) if condition == Condition::Always => Err(refusal),
-        Err(refusal) => Ok(Request::Faulty(key, Faulty { refusal, unless: Unless::Present })),
+        Err(refusal) => Ok(Request::faulty(key, refusal, Unless::Present)),
     }
 }
 
@@ -225,7 +259,7 @@ mod tests {
             prop_assert_eq!(&*undump(&dumped, MAX).unwrap(), &value[..]);
         }
 
-        /// Whoever knows the checksum can send anything.
+        /// A client can put a right checksum on anything.
         #[test]
         fn nonsense_does_no_harm(object in proptest::collection::vec(any::<u8>(), 0..40), is_packed: bool) {
             let head: &[u8] = if is_packed { b"\x00\xc3" } else { b"\x00" };

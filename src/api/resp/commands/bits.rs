@@ -1,18 +1,118 @@
-//! Values as rows of bits, the highest of each byte first.
+//! Commands on values as rows of bits, the highest of each byte first. Pure.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 
-use super::args::{Args, Refusal, integer, syntax};
 use super::span::Span;
+use super::spec::{O_1, O_LENGTH, ONE_KEY, Spec};
+use super::strings::STRING_BYTES_MAX;
 use crate::api::budget::{Budget, Stop, copy_steps};
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::faulty::Unless;
+use crate::api::resp::operation::View;
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
 use crate::types::{Key, Value};
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("getbit", 3, "readonly", ONE_KEY, get_bit)
+        .about("bitmap", "2.2.0", O_1, "One bit of the value of a key"),
+    Spec::new("setbit", 4, "write", ONE_KEY, set_bit)
+        .about("bitmap", "2.2.0", O_LENGTH, "Sets or clears one bit of the value of a key"),
+    Spec::new("bitcount", -2, "readonly", ONE_KEY, count_bits)
+        .about("bitmap", "2.6.0", O_LENGTH, "How many bits of a value are set"),
+    Spec::new("bitpos", -3, "readonly", ONE_KEY, find_bit)
+        .about("bitmap", "2.8.7", O_LENGTH, "Where the first bit is that is set, or clear"),
+    Spec::new("bitop", -4, "write", (2, -1, 1), combine)
+        .about("bitmap", "2.6.0", O_LENGTH, "Sets a value to others' bits, combined by AND, OR, XOR or NOT"),
+];
+
+fn get_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    Ok(Request::view(limits.key(args.at(1))?, BitQuery::At(place(args.at(2), 1)?)))
+}
+
+fn set_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let place = place(args.at(2), 1)?;
+    let is_set = match args.at(3) {
+        b"0" => false,
+        b"1" => true,
+        _ => return Err(Refusal::new("ERR bit is not an integer or out of range")),
+    };
+    let length = place / 8 + 1;
+    Ok(Request::edit(limits.key(args.at(1))?, length, move |key, work, reply| {
+        work.patch(key, length, reply, |value, reply| {
+            reply.count(usize::from(bit(value, place)));
+            put_bit(value, place, is_set);
+        })
+    }))
+}
+
+fn count_bits(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    Ok(match counted_part(args) {
+        Ok(part) => Request::view(key, BitQuery::Count(part)),
+        Err(refusal) => Request::faulty(key, refusal, Unless::Absent(Some(0))),
+    })
+}
+
+fn counted_part(args: Args<'_>) -> Result<Part, Refusal> {
+    match args.len() {
+        2 => Ok(Part::ALL),
+        4 | 5 => {
+            // Unlike `BITPOS`, it looks at the word behind the numbers last, and only where that could matter.
+            let span = Span { first: integer(args.at(2))?, last: integer(args.at(3))? };
+            if span.is_backward() { Ok(Part::NONE) } else { part(args, 2) }
+        }
+        _ => Err(syntax()),
+    }
+}
+
+fn find_bit(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    let is_set = match integer(args.at(2))? {
+        0 => false,
+        1 => true,
+        _ => return Err(Refusal::new("ERR The bit argument must be 1 or 0.")),
+    };
+    let part = match args.len() {
+        3 => Ok(Part::ALL),
+        4..=6 => part(args, 3),
+        _ => Err(syntax()),
+    };
+    Ok(match part {
+        Ok(part) => Request::view(key, BitQuery::First { is_set, part, has_end: args.len() > 4 }),
+        Err(refusal) => Request::faulty(key, refusal, Unless::Absent(Some(-i64::from(is_set)))),
+    })
+}
+
+fn combine(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let operator = match &*args.at(1).to_ascii_lowercase() {
+        b"and" => Operator::And,
+        b"or" => Operator::Or,
+        b"xor" => Operator::Xor,
+        b"not" if args.len() != 4 => {
+            return Err(Refusal::new("ERR BITOP NOT must be called with a single source key."));
+        }
+        b"not" => Operator::Not,
+        _ => return Err(syntax()),
+    };
+    let from: Vec<_> = args.from(3).map(|key| limits.key(key)).collect::<Result<_, _>>()?;
+    let to = limits.key(args.at(2))?;
+    Ok(Request::atomic(from.iter().chain([&to]).cloned().collect(), move |work, reply| {
+        let combined = operator.combine(&from, |key| work.scratch.get(key).unwrap_or_default(), work.budget)?;
+        let length = combined.as_bytes().len();
+        work.scratch.put(&to, Some(combined).filter(|_| length > 0));
+        reply.count(length);
+        Ok(())
+    }))
+}
 
 /// What is asked of a value's bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asked {
+enum BitQuery {
     /// The one at this place.
     At(usize),
     /// How many are set.
@@ -22,15 +122,15 @@ pub(super) enum Asked {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Part {
+struct Part {
     span: Span,
     /// It counts in bytes otherwise.
     is_in_bits: bool,
 }
 
 impl Part {
-    pub(super) const ALL: Self = Self { span: Span { first: 0, last: -1 }, is_in_bits: false };
-    pub(super) const NONE: Self = Self { span: Span { first: 1, last: 0 }, is_in_bits: false };
+    const ALL: Self = Self { span: Span { first: 0, last: -1 }, is_in_bits: false };
+    const NONE: Self = Self { span: Span { first: 1, last: 0 }, is_in_bits: false };
 
     /// The places of the first and the last bit in so many bytes, where `cut` tells which places a span has.
     fn of(
@@ -45,21 +145,20 @@ impl Part {
     }
 }
 
-impl Asked {
-    /// How many bytes of a value of this length it looks at.
-    pub(super) fn bytes(self, length: usize) -> usize {
-        match self {
+impl View for BitQuery {
+    /// Two for each byte that it looks at.
+    fn steps(&self, length: usize) -> usize {
+        match *self {
             Self::At(_) => 0,
             Self::Count(part) | Self::First { part, .. } => {
-                part.of(length, Span::cut).map_or(0, |places| places.end().saturating_sub(*places.start()) / 8)
+                part.of(length, Span::cut).map_or(0, |places| places.end().saturating_sub(*places.start()) / 8 * 2)
             }
         }
     }
 
-    /// Of a value, or none.
-    pub(super) fn answer(self, value: Option<&[u8]>) -> i64 {
-        let bytes = value.unwrap_or_default();
-        let answer = match self {
+    fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
+        let bytes = value.map(Value::as_bytes).unwrap_or_default();
+        let answer = match *self {
             Self::At(place) => Some(usize::from(bit(bytes, place))),
             Self::Count(part) => Some(part.of(bytes.len(), Span::of).map_or(0, |places| count(bytes, places))),
             // What is not there is all zeros, without an end.
@@ -69,7 +168,7 @@ impl Asked {
                 found.or_else(|| (!is_set && !has_end).then_some(bytes.len() * 8))
             }),
         };
-        answer.map_or(-1, |answer| i64::try_from(answer).unwrap_or(i64::MAX))
+        reply.integer(answer.map_or(-1, |answer| i64::try_from(answer).unwrap_or(i64::MAX)));
     }
 }
 
@@ -120,7 +219,7 @@ pub(super) fn place(argument: &[u8], step: usize) -> Result<usize, Refusal> {
 }
 
 /// The part that the arguments from `place` on name: both ends, and in what they count.
-pub(super) fn part(args: Args<'_>, place: usize) -> Result<Part, Refusal> {
+fn part(args: Args<'_>, place: usize) -> Result<Part, Refusal> {
     let first = integer(args.at(place))?;
     // In Redis' order, which says what a command with two faults is told.
     let is_in_bits = match args.len() - place {
@@ -133,42 +232,31 @@ pub(super) fn part(args: Args<'_>, place: usize) -> Result<Part, Refusal> {
     Ok(Part { span: Span { first, last }, is_in_bits })
 }
 
-/// Where strings end in Redis. What ends before that and is too long here is told so when it is made.
-pub(super) const STRING_BYTES_MAX: usize = 512 * 1024 * 1024;
-
 /// What `BITOP` makes of the bits of several values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Operator {
+enum Operator {
     And,
     Or,
     Xor,
     Not,
 }
 
-/// A value that is made of others, bit by bit.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Combination {
-    pub(super) operator: Operator,
-    pub(super) to: Key,
-    pub(super) from: Vec<Key>,
-}
-
-impl Combination {
+impl Operator {
     /// As long as the longest of the values: the others end in zeros. Each value is gone through once, however often it is named.
-    pub(super) fn of(&self, mut get: impl FnMut(&Key) -> Value, budget: &Budget) -> Result<Value, Stop> {
+    fn combine(self, from: &[Key], mut get: impl FnMut(&Key) -> Value, budget: &Budget) -> Result<Value, Stop> {
         let mut named = BTreeMap::new();
-        for key in &self.from {
+        for key in from {
             named.entry(key).or_insert_with(|| (get(key), 0_usize)).1 += 1;
         }
         let length = named.values().map(|(value, _)| value.as_bytes().len()).max().unwrap_or_default();
         budget.pay(copy_steps(length))?;
-        let neutral = if matches!(self.operator, Operator::And | Operator::Not) { 0xff } else { 0 };
+        let neutral = if matches!(self, Operator::And | Operator::Not) { 0xff } else { 0 };
         let mut combined = vec![neutral; length];
         for (value, times) in named.values() {
             budget.pay(copy_steps(length))?;
             let (shared, beyond) = combined.split_at_mut(value.as_bytes().len());
             let pairs = shared.iter_mut().zip(value.as_bytes());
-            match self.operator {
+            match self {
                 Operator::And => {
                     pairs.for_each(|(byte, other)| *byte &= other);
                     beyond.fill(0);

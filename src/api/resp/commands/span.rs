@@ -20,7 +20,7 @@ impl Span {
         if self.is_backward() { None } else { self.cut(length) }
     }
 
-    /// The same, but that what ends before it begins, and both before the first place, is the first place: so `BITPOS` has it.
+    /// As [`Span::of`], but what ends before it begins, and both before the first place, is the first place: so `BITPOS` has it.
     pub(super) fn cut(self, length: usize) -> Option<RangeInclusive<usize>> {
         let Self { first, last } = self;
         let count = i64::try_from(length).unwrap_or(i64::MAX);

@@ -40,7 +40,7 @@ impl Float {
         self.0.ilogb() < 128
     }
 
-    /// The same of a text that has not been read yet.
+    /// Whether a text that has not been read yet is such a number.
     pub(super) fn looks_modest(text: &[u8]) -> bool {
         text.len() <= 40 && !text.iter().any(u8::is_ascii_alphabetic)
     }

@@ -4,17 +4,56 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::Shared;
-use super::glob::Glob;
-use super::reply::Reply;
+use super::introspection::help;
+use super::spec::look_up_steps;
+use super::spec::{NO_KEY, O_1, O_NAMES, Spec};
 use crate::api::budget::Budget;
 use crate::api::guest::Guest;
+use crate::api::resp::args::{Args, Limits, Refusal, syntax, topics};
+use crate::api::resp::glob::Glob;
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::{Job, Request};
+use crate::api::resp::{REDIS_VERSION, Shared};
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("info", -1, "", NO_KEY, info)
+        .about("server", "1.0.0", O_1, "What the node tells of itself, by section")
+        .costs(look_up_steps),
+    Spec::new("config", -2, "", NO_KEY, |_, _| Err(syntax()))
+        .about("server", "2.0.0", "Depends on the subcommand", "Commands about settings"),
+    Spec::new("config|get", -3, "admin", NO_KEY, config_get)
+        .about("server", "2.0.0", O_NAMES, "Settings, by Redis' names")
+        .costs(look_up_steps),
+    Spec::new("config|help", 2, "", NO_KEY, |_, _| Ok(help("config")))
+        .about("server", "5.0.0", O_1, "The subcommands of CONFIG"),
+    Spec::new("time", 1, "fast", NO_KEY, |_, l| Ok(time(l.lead().date_at(l.time()))))
+        .about("server", "2.6.0", O_1, "The time by which values expire, in seconds and microseconds")
+        .in_scripts(true),
+];
+
+fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let sections = topics(args, 1)?;
+    let counts = |section: &Bytes| [&b"keyspace"[..], b"all", b"everything"].contains(&&**section);
+    if !sections.iter().any(counts) {
+        return Ok(Request::question(move |caller, reply| {
+            reply.verbatim(&report(&sections, caller.guest, caller.shared));
+        }));
+    }
+    let job = Job::reading(|context| async move {
+        let others = report(&sections, &context.guest, &context.shared);
+        let keyspace = keyspace(context.guest.count(&context.keyspace.shard).await?);
+        let gap = if others.is_empty() { "" } else { "\r\n" };
+        Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{keyspace}"))))
+    });
+    Ok(job.into())
+}
 
 /// Each of these words asks `INFO` for all sections.
 const ALL: [&[u8]; 3] = [b"default", b"all", b"everything"];
 
 /// What `INFO` answers to these sections, or to none: all but the keyspace, whose keys have to be counted.
-pub(super) fn info(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
+fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
     let is_asked = |name: &str| {
         let is = |section: &Bytes| ALL.contains(&&**section) || name.as_bytes().eq_ignore_ascii_case(section);
         sections.is_empty() || sections.iter().any(is)
@@ -26,7 +65,7 @@ pub(super) fn info(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String
 }
 
 /// The section of the keyspace.
-pub(super) fn keyspace(keys: u64) -> String {
+fn keyspace(keys: u64) -> String {
     let line = (keys > 0).then(|| format!("db0:keys={keys},expires=0,avg_ttl=0"));
     section("Keyspace", &Vec::from_iter(line))
 }
@@ -104,8 +143,12 @@ fn cluster(guest: &Guest) -> Section {
     ("Cluster", lines)
 }
 
-/// `CONFIG GET`
-pub(super) fn config_get(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Reply<'_>) {
+fn config_get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let patterns = topics(args, 2)?;
+    Ok(Request::question(move |caller, reply| settings(&patterns, caller.guest, caller.shared, reply)))
+}
+
+fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Reply<'_>) {
     let bulk_bytes_max = guest.config().value_bytes_max.to_string();
     let connections_max = shared.connections_max.to_string();
     let settings = [
@@ -134,5 +177,12 @@ pub(super) fn config_get(patterns: &[Bytes], guest: &Guest, shared: &Shared, rep
     }
 }
 
-/// The Redis version whose commands these are; clients look at it to decide what they may send.
-pub(super) const REDIS_VERSION: &str = "7.2.0";
+/// `TIME`: seconds, and microseconds beyond them.
+fn time(nanos: i64) -> Request {
+    let micros = nanos.div_euclid(1_000);
+    Request::constant(move |reply| {
+        reply.array(2);
+        reply.bulk(micros.div_euclid(1_000_000).to_string().as_bytes());
+        reply.bulk(micros.rem_euclid(1_000_000).to_string().as_bytes());
+    })
+}

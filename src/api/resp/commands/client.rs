@@ -1,0 +1,167 @@
+//! `CLIENT`: names and settings of this connection, and the list of all.
+
+use bytes::Bytes;
+
+use super::introspection::help;
+use super::spec::{NO_KEY, O_1, Spec, TABLE_STEPS};
+use crate::api::command::Consistency;
+use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, shown, syntax};
+use crate::api::resp::clients::{ClientFilter, ClientKind};
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::{Caller, Request};
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("client", -2, "", NO_KEY, |_, _| Err(syntax()))
+        .about("connection", "2.4.0", "Depends on the subcommand", "Commands about connections"),
+    Spec::new("client|getname", 2, "", NO_KEY, |_, _| Ok(Request::question(name)))
+        .about("connection", "2.6.9", O_1, "This connection's name"),
+    Spec::new("client|help", 2, "", NO_KEY, |_, _| Ok(help("client")))
+        .about("connection", "5.0.0", O_1, "The subcommands of CLIENT"),
+    Spec::new("client|id", 2, "", NO_KEY, |_, _| Ok(Request::question(|caller, reply| reply.integer(caller.session.id))))
+        .about("connection", "5.0.0", O_1, "This connection's number"),
+    Spec::new("client|info", 2, "", NO_KEY, |_, _| Ok(Request::question(info)))
+        .about("connection", "6.2.0", O_1, "What CLIENT LIST tells, of this connection alone"),
+    Spec::new("client|kill", -3, "admin", NO_KEY, kill)
+        .about("connection", "2.4.0", O_CLIENTS, "Ends connections")
+        .costs(|_| TABLE_STEPS),
+    Spec::new("client|list", -2, "admin", NO_KEY, list)
+        .about("connection", "2.4.0", O_CLIENTS, "The connections that speak RESP, as far as you may see them")
+        .costs(|_| TABLE_STEPS),
+    Spec::new("client|no-evict", 3, "admin", NO_KEY, on_or_off)
+        .about("connection", "7.0.0", O_1, "Nothing: no connection is evicted"),
+    Spec::new("client|no-touch", 3, "", NO_KEY, on_or_off)
+        .about("connection", "7.2.0", O_1, "Nothing: reads leave no trace on keys"),
+    Spec::new("client|reply", 3, "", NO_KEY, |a, _| a.is(2, "ON").then(Request::ok).ok_or_else(syntax))
+        .about("connection", "3.2.0", O_1, "Takes ON, which is how it is"),
+    Spec::new("client|setinfo", 4, "", NO_KEY, set_info)
+        .about("connection", "7.2.0", O_1, "Names the client's library, or its version"),
+    Spec::new("client|setname", 3, "", NO_KEY, set_name)
+        .about("connection", "2.6.9", O_1, "Names this connection"),
+    Spec::new("client|writes", 3, "", NO_KEY, writes)
+        .about("connection", "7.2.0", O_1, "Who must have this connection's writes: LOCAL or QUORUM"),
+];
+
+const O_CLIENTS: &str = "O(N) where N is the number of connections";
+
+/// The longest name that a connection may give itself, or its library, in bytes.
+const CLIENT_NAME_BYTES_MAX: usize = 256;
+
+/// Refuses one that is too long.
+fn is_name(name: &[u8]) -> Result<bool, Refusal> {
+    if name.len() > CLIENT_NAME_BYTES_MAX {
+        return Err(Refusal::new(format!(
+            "ERR a name has at most {CLIENT_NAME_BYTES_MAX} bytes; this one has {}",
+            name.len()
+        )));
+    }
+    Ok(name.iter().all(u8::is_ascii_graphic))
+}
+
+pub(super) fn client_name(name: &[u8]) -> Result<Bytes, Refusal> {
+    let refusal = || Refusal::new("ERR Client names cannot contain spaces, newlines or special characters.");
+    is_name(name)?.then(|| copy(name)).ok_or_else(refusal)
+}
+
+fn name(caller: &Caller<'_>, reply: &mut Reply<'_>) {
+    reply.bulk_or_nil(Some(&*caller.session.name).filter(|name| !name.is_empty()));
+}
+
+fn set_name(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let name = client_name(args.at(2))?;
+    Ok(Request::setting(|session| session.name = name))
+}
+
+fn info(caller: &Caller<'_>, reply: &mut Reply<'_>) {
+    reply.verbatim(&caller.shared.clients.line(caller.client, caller.guest.monotonic()));
+}
+
+fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let is_version = args.is(2, "lib-ver");
+    if !is_version && !args.is(2, "lib-name") {
+        return Err(Refusal::new(format!("ERR Unrecognized option '{}'", shown(args.at(2)))));
+    }
+    if !is_name(args.at(3))? {
+        let what = shown(args.at(2));
+        return Err(Refusal::new(format!("ERR {what} cannot contain spaces, newlines or special characters.")));
+    }
+    let value = copy(args.at(3));
+    Ok(Request::setting(
+        move |session| if is_version { session.library_version = value } else { session.library_name = value },
+    ))
+}
+
+fn on_or_off(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    if args.is(2, "ON") || args.is(2, "OFF") { Ok(Request::ok()) } else { Err(syntax()) }
+}
+
+fn writes(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let text = args.at(2).to_ascii_lowercase();
+    let consistency = std::str::from_utf8(&text).ok().and_then(Consistency::parse);
+    let unknown = || Refusal::new("ERR CLIENT WRITES: want LOCAL or QUORUM".to_owned());
+    let writes = consistency.ok_or_else(unknown)?;
+    Ok(Request::setting(move |session| session.writes = writes))
+}
+
+fn kind(name: &[u8]) -> Result<ClientKind, Refusal> {
+    match &*name.to_ascii_lowercase() {
+        b"normal" => Ok(ClientKind::Normal),
+        b"pubsub" => Ok(ClientKind::Pubsub),
+        b"master" | b"replica" | b"slave" => Ok(ClientKind::Peer),
+        _ => Err(Refusal::new(format!("ERR Unknown client type '{}'", shown(name)))),
+    }
+}
+
+fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let mut which = ClientFilter::default();
+    if args.len() == 4 && args.is(2, "TYPE") {
+        which.kind = Some(kind(args.at(3))?);
+    } else if args.len() > 3 && args.is(2, "ID") {
+        let id = |id| integer(id).map_err(|_| Refusal::new("ERR Invalid client ID"));
+        which.ids = Some(args.from(3).map(id).collect::<Result<_, _>>()?);
+    } else if args.len() > 2 {
+        return Err(syntax());
+    }
+    Ok(Request::question(move |caller, reply| {
+        reply.verbatim(&caller.shared.clients.list(&which, caller.client, caller.guest));
+    }))
+}
+
+fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    if args.len() == 3 {
+        let which = ClientFilter { address: Some(copy(args.at(2))), ..ClientFilter::default() };
+        return Ok(Request::action(move |caller, reply| match end(&which, caller) {
+            0 => reply.error("ERR No such client"),
+            _ => reply.ok(),
+        }));
+    }
+    let mut which = ClientFilter { but_me: true, ..ClientFilter::default() };
+    for place in (2..args.len()).step_by(2) {
+        let value = args.at(place + 1);
+        if place + 1 == args.len() {
+            return Err(syntax());
+        } else if args.is(place, "ID") {
+            let id = integer(value).ok().filter(|id| *id > 0);
+            which.ids = Some([id.ok_or_else(|| Refusal::new("ERR client-id should be greater than 0"))?].into());
+        } else if args.is(place, "TYPE") {
+            which.kind = Some(kind(value)?);
+        } else if args.is(place, "ADDR") || args.is(place, "LADDR") {
+            // Both ends of a Unix socket have its path.
+            which.address = Some(copy(value));
+        } else if args.is(place, "USER") {
+            which.user = Some(copy(value));
+        } else if args.is(place, "SKIPME") && (args.is(place + 1, "yes") || args.is(place + 1, "no")) {
+            which.but_me = args.is(place + 1, "yes");
+        } else {
+            return Err(syntax());
+        }
+    }
+    Ok(Request::action(move |caller, reply| reply.count(end(&which, caller))))
+}
+
+/// Ends connections, and counts them.
+fn end(which: &ClientFilter, caller: &mut Caller<'_>) -> usize {
+    let (count, is_me) = caller.shared.clients.kill(which, caller.client, caller.guest);
+    caller.session.ended |= is_me;
+    count
+}

@@ -1,0 +1,116 @@
+//! Commands by which a connection logs in, chooses for itself, and ends.
+
+use super::client::client_name;
+use super::spec::{NO_KEY, O_1, Spec};
+use crate::api::command::Consistency;
+use crate::api::resp::REDIS_VERSION;
+use crate::api::resp::args::{Args, Limits, Refusal, check_database, copy, integer, shown, syntax, wrong_arity};
+use crate::api::resp::keyspace::Keyspace;
+use crate::api::resp::reply::{Reply, Version};
+use crate::api::resp::request::{AtOnce, Login, Request};
+use crate::api::resp::session::Session;
+use crate::token::TokenDigest;
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("ping", -1, "fast", NO_KEY, ping)
+        .about("connection", "1.0.0", O_1, "Answers")
+        .in_scripts(true),
+    Spec::new("echo", 2, "fast", NO_KEY, echo)
+        .about("connection", "1.0.0", O_1, "Answers with the argument")
+        .in_scripts(true),
+    Spec::new("hello", -1, "fast", NO_KEY, hello)
+        .about("connection", "6.0.0", O_1, "Picks the protocol's version; logs in"),
+    Spec::new("auth", -2, "fast", NO_KEY, auth)
+        .about("connection", "1.0.0", O_1, "Logs in, and picks the shard: <org>/<namespace>, or <org>/*"),
+    Spec::new("select", 2, "fast", NO_KEY, |a, _| check_database(a.at(1)).map(|()| Request::ok()))
+        .about("connection", "1.0.0", O_1, "Picks database 0, which is the only one")
+        .in_scripts(true),
+    Spec::new("reset", 1, "fast", NO_KEY, |_, _| Ok(Request::AtOnce(AtOnce::Reset)))
+        .about("connection", "6.2.0", O_1, "Makes the connection as it was at its beginning"),
+    Spec::new("quit", -1, "fast", NO_KEY, |_, _| Ok(Request::setting(|session| session.ended = true)))
+        .about("connection", "1.0.0", O_1, "Ends the connection"),
+    Spec::new("readonly", 1, "fast", NO_KEY, |_, _| Ok(read_from(Consistency::Local)))
+        .about("cluster", "3.0.0", O_1, "Reads are of this node's copy, as they are by default"),
+    Spec::new("readwrite", 1, "fast", NO_KEY, |_, _| Ok(read_from(Consistency::Quorum)))
+        .about("cluster", "3.0.0", O_1, "Reads are linearizable, through a quorum"),
+];
+
+fn ping(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    if args.len() > 2 {
+        return Err(wrong_arity("ping"));
+    }
+    Ok(Request::AtOnce(AtOnce::Ping(args.from(1).next().map(copy))))
+}
+
+fn echo(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let text = copy(args.at(1));
+    Ok(Request::constant(move |reply| reply.bulk(&text)))
+}
+
+fn read_from(consistency: Consistency) -> Request {
+    Request::setting(move |session| session.consistency = consistency)
+}
+
+fn login(name: &[u8], password: &[u8]) -> Result<Login, Refusal> {
+    Ok(Login { keyspace: Keyspace::of_user(name)?, token: TokenDigest::of(password) })
+}
+
+fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let login = match args.len() {
+        2 => login(b"default", args.at(1))?,
+        3 => login(args.at(1), args.at(2))?,
+        _ => return Err(syntax()),
+    };
+    Ok(Request::after_login(Some(login), |_, reply| reply.ok()))
+}
+
+fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let not_a_number = |_| Refusal::new("ERR Protocol version is not an integer or out of range");
+    let version = match args.len() {
+        1 => return Ok(Request::question(|caller, reply| greet(caller.session, reply))),
+        _ => match integer(args.at(1)).map_err(not_a_number)? {
+            2 => Version::Resp2,
+            3 => Version::Resp3,
+            _ => return Err(Refusal::new("NOPROTO unsupported protocol version")),
+        },
+    };
+    let (mut login, mut name, mut place) = (None, None, 2);
+    while place < args.len() {
+        if args.is(place, "AUTH") && place + 2 < args.len() {
+            login = Some(self::login(args.at(place + 1), args.at(place + 2))?);
+            place += 3;
+        } else if args.is(place, "SETNAME") && place + 1 < args.len() {
+            name = Some(client_name(args.at(place + 1))?);
+            place += 2;
+        } else {
+            return Err(Refusal::new(format!("ERR Syntax error in HELLO option '{}'", shown(args.at(place)))));
+        }
+    }
+    Ok(Request::after_login(login, move |caller, reply| {
+        caller.session.version = version;
+        if let Some(name) = name {
+            caller.session.name = name;
+        }
+        reply.switch_to(version);
+        greet(caller.session, reply);
+    }))
+}
+
+fn greet(session: &Session, reply: &mut Reply<'_>) {
+    reply.map(7);
+    reply.bulk(b"server");
+    reply.bulk(b"redis");
+    reply.bulk(b"version");
+    reply.bulk(REDIS_VERSION.as_bytes());
+    reply.bulk(b"proto");
+    reply.integer(session.proto());
+    reply.bulk(b"id");
+    reply.integer(session.id);
+    reply.bulk(b"mode");
+    reply.bulk(b"standalone");
+    reply.bulk(b"role");
+    reply.bulk(b"master");
+    reply.bulk(b"modules");
+    reply.array(0);
+}

@@ -1,0 +1,77 @@
+//! Commands on values as numbers. Pure.
+
+use bytes::Bytes;
+
+use super::float::Float;
+use super::spec::{O_1, ONE_KEY, Spec};
+use crate::api::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
+use crate::api::error::ApiError;
+use crate::api::resp::args::{Args, Limits, Refusal, integer};
+use crate::api::resp::operation::{Answer, Workspace};
+use crate::api::resp::parse::parse_i64;
+use crate::api::resp::request::Request;
+use crate::store::update::{Change, Update};
+use crate::types::{Key, Value};
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("incr", 2, "write", ONE_KEY, |a, l| add(a, l, 1))
+        .about("string", "1.0.0", O_1, "Adds one to the integer of a key"),
+    Spec::new("decr", 2, "write", ONE_KEY, |a, l| add(a, l, -1))
+        .about("string", "1.0.0", O_1, "Takes one from the integer of a key"),
+    Spec::new("incrby", 3, "write", ONE_KEY, |a, l| add(a, l, integer(a.at(2))?))
+        .about("string", "1.0.0", O_1, "Adds to the integer of a key"),
+    Spec::new("decrby", 3, "write", ONE_KEY, decrby)
+        .about("string", "1.0.0", O_1, "Takes from the integer of a key"),
+    Spec::new("incrbyfloat", 3, "write", ONE_KEY, add_float)
+        .about("string", "2.6.0", O_1, "Adds to the number of a key, which may have a fraction")
+        // Even a short number is read with thousands of digits where its exponent is large.
+        .costs(|bytes| LARGE_ITEM_STEPS + 128 * bytes),
+];
+
+/// What a sum with a fraction is taken to add to the stored bytes.
+const FLOAT_BYTES: usize = 40;
+
+const INTEGER_AFTER: &Answer =
+    &Answer::of(|outcome, reply| match outcome.after.as_ref().and_then(|row| parse_i64(row.value.as_bytes())) {
+        Some(number) => reply.integer(number),
+        None => reply.error("ERR the replicas answered with something that is not an integer"),
+    });
+
+fn add(args: Args<'_>, limits: Limits<'_>, by: i64) -> Result<Request, Refusal> {
+    Ok(Request::write(limits.key(args.at(1))?, Update::always(Change::Add(by)), INTEGER_AFTER))
+}
+
+fn decrby(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let by = integer(args.at(2))?.checked_neg().ok_or_else(|| Refusal::new("ERR decrement would overflow"))?;
+    add(args, limits, by)
+}
+
+fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let more = Float::parse(args.at(2)).ok_or_else(not_a_float)?;
+    Ok(Request::edit(limits.key(args.at(1))?, FLOAT_BYTES, move |key, work, reply| {
+        // Any other sum may have thousands of digits.
+        let is_modest = more.is_modest() && Float::looks_modest(work.scratch.peek(key));
+        work.budget.pay(if is_modest { 8 * ITEM_STEPS } else { 16 * SLICE_STEPS })?;
+        match float_sum(key, more, work) {
+            Ok(sum) => {
+                reply.bulk(&sum);
+                work.scratch.replace(key, Value::from(sum));
+            }
+            Err(why) => reply.failure(&why),
+        }
+        Ok(())
+    }))
+}
+
+fn float_sum(key: &Key, more: Float, work: &mut Workspace<'_>) -> Result<Bytes, ApiError> {
+    let number = work.scratch.get(key).map_or(Some(Float::ZERO), |value| Float::parse(value.as_bytes()));
+    let sum = number.ok_or_else(not_a_float)?.plus(more);
+    let sum = sum.ok_or_else(|| ApiError::Invalid("increment would produce NaN or Infinity".to_owned()))?.to_string();
+    work.check_length(sum.len())?;
+    Ok(sum.into())
+}
+
+fn not_a_float() -> ApiError {
+    ApiError::Invalid("value is not a valid float".to_owned())
+}

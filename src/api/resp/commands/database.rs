@@ -1,0 +1,139 @@
+//! Commands on all keys of a database. They are jobs: each runs alone, and waits for the service.
+
+use bytes::{Bytes, BytesMut};
+
+use super::spec::{NO_KEY, O_1, O_KEYS, Spec};
+use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, Stop};
+use crate::api::error::ApiError;
+use crate::api::list::PAGE_KEYS_MAX;
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
+use crate::api::resp::context::{Answered, Context};
+use crate::api::resp::glob::{Glob, literal_prefix};
+use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
+use crate::api::resp::request::{Job, Request};
+use crate::types::Key;
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("dbsize", 1, "readonly", NO_KEY, |_, _| Ok(Job::reading(size).into()))
+        .about("server", "1.0.0", O_KEYS, "How many keys the connection's shard has"),
+    Spec::new("flushdb", -1, "write", NO_KEY, flush)
+        .about("server", "1.0.0", O_KEYS, "Deletes all keys of the connection's shard"),
+    Spec::new("flushall", -1, "write", NO_KEY, flush)
+        .about("server", "1.0.0", O_KEYS, "The same as FLUSHDB: there is one database"),
+    Spec::new("randomkey", 1, "readonly", NO_KEY, |_, _| Ok(Job::reading(random_key).into()))
+        .about("generic", "1.0.0", O_1, "Some key"),
+    Spec::new("keys", 2, "readonly", NO_KEY, keys)
+        .about("generic", "1.0.0", O_KEYS, "The keys that match a pattern"),
+    Spec::new("scan", -2, "readonly", NO_KEY, scan)
+        .about("generic", "2.8.0", "O(1) for each call", "The keys, some at a time"),
+];
+
+async fn size(context: Context) -> Result<Answered, ApiError> {
+    let count = context.guest.count(&context.keyspace.shard).await?;
+    Ok(context.answer(|reply| reply.count(usize::try_from(count).unwrap_or(usize::MAX))))
+}
+
+/// It is answered when all is deleted, whether `SYNC` or `ASYNC` is asked for.
+fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    if args.len() > 1 + usize::from(args.is(1, "SYNC") || args.is(1, "ASYNC")) {
+        return Err(syntax());
+    }
+    let job = Job::writing(|context| async move {
+        context.guest.clear(&context.keyspace.shard, context.writes).await?;
+        Ok(context.answer(|reply| reply.ok()))
+    });
+    Ok(job.into())
+}
+
+async fn random_key(context: Context) -> Result<Answered, ApiError> {
+    let key = context.guest.any_key(&context.keyspace.shard).await?;
+    Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(|key| key.as_str().as_bytes()))))
+}
+
+fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let pattern = limits.pattern(args.at(1))?;
+    let job = Job::reading(|context| async move {
+        let ((shard, prefix), glob) = (context.keyspace.of_pattern(&literal_prefix(&pattern))?, Glob::new(&pattern));
+        let is_wanted = move |key: &Key, budget: &Budget| glob.matches(key.as_str().as_bytes(), budget);
+        let keys = context.guest.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
+        answer_keys(&context, BytesMut::new(), keys).await
+    });
+    Ok(job.into())
+}
+
+/// `SCAN`'s arguments.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Scan {
+    cursor: u64,
+    pattern: Option<Bytes>,
+    count: usize,
+    /// False where `TYPE` asks for something that no key here is.
+    strings: bool,
+}
+
+fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let cursor = cursor(until_nul(args.at(1))).ok_or_else(|| Refusal::new("ERR invalid cursor"))?;
+    let mut scan = Scan { cursor, pattern: None, count: 10, strings: true };
+    let mut place = 2;
+    while place < args.len() {
+        if place + 1 >= args.len() {
+            return Err(syntax());
+        }
+        let argument = args.at(place + 1);
+        if args.is(place, "MATCH") {
+            scan.pattern = Some(limits.pattern(argument)?);
+        } else if args.is(place, "COUNT") {
+            scan.count = usize::try_from(integer(argument)?).ok().filter(|count| *count > 0).ok_or_else(syntax)?;
+        } else if args.is(place, "TYPE") {
+            scan.strings = argument.eq_ignore_ascii_case(b"string");
+        } else {
+            return Err(syntax());
+        }
+        place += 2;
+    }
+    Ok(Job::reading(|context| scan_page(context, scan)).into())
+}
+
+/// A cursor as Redis reads one: nothing is 0, and there may be a sign.
+fn cursor(text: &[u8]) -> Option<u64> {
+    let (is_negative, digits) = match text {
+        [b'-', digits @ ..] => (true, digits),
+        [b'+', digits @ ..] => (false, digits),
+        [] => return Some(0),
+        digits => (false, digits),
+    };
+    let digits = std::str::from_utf8(digits).ok().filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
+    let cursor: u64 = digits?.parse().ok()?;
+    Some(if is_negative { cursor.wrapping_neg() } else { cursor })
+}
+
+async fn scan_page(context: Context, scan: Scan) -> Result<Answered, ApiError> {
+    let pattern = scan.pattern.as_deref().unwrap_or(b"*");
+    let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
+    let walked = context.guest.walk_keys(&shard, scan.cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
+    let keys = if scan.strings { walked.keys } else { Vec::new() };
+    let keys = context.compute_read(SLICE_STEPS, move |budget| matching(&keys, &glob, budget)).await?;
+    let head = context.answer(|reply| {
+        reply.array(2);
+        reply.bulk(walked.cursor.to_string().as_bytes());
+    });
+    answer_keys(&context, head.out, keys).await
+}
+
+fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop> {
+    let kept = |key: &Key| glob.matches(key.as_str().as_bytes(), budget).map(|is| is.then(|| key.clone()));
+    keys.iter().filter_map(|key| kept(key).transpose()).collect()
+}
+
+async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Result<Answered, ApiError> {
+    let mut share = context.guest.answer_share(&context.keyspace.shard.org);
+    share.resize(keys.iter().map(|key| key.as_str().len()).sum())?;
+    let (mut reply, mut slice) = (Reply::new(&mut out, context.version), Slice::default());
+    reply.array(keys.len());
+    for key in keys {
+        reply.bulk(key.as_str().as_bytes());
+        slice.pause(ITEM_STEPS).await;
+    }
+    Ok(Answered { out, error: None, share: Some(share) })
+}

@@ -1,0 +1,148 @@
+//! Commands about when values expire, with Redis' own bounds and words. Pure.
+
+use super::spec::{O_1, ONE_KEY, Spec};
+use crate::api::resp::args::{Args, Limits, Refusal, integer, shown, syntax};
+use crate::api::resp::operation::Answer;
+use crate::api::resp::request::Request;
+use crate::store::update::{Change, Condition, ExpiryIs, Update, Verdict};
+use crate::types::Expiry;
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("expire", -3, "write", ONE_KEY, |a, l| expire("expire", a, l, Unit::Seconds, Since::Now))
+        .about("generic", "1.0.0", O_1, "Has a value expire, in seconds"),
+    Spec::new("pexpire", -3, "write", ONE_KEY, |a, l| expire("pexpire", a, l, Unit::Millis, Since::Now))
+        .about("generic", "2.6.0", O_1, "Has a value expire, in milliseconds"),
+    Spec::new("expireat", -3, "write", ONE_KEY, |a, l| expire("expireat", a, l, Unit::Seconds, Since::Epoch))
+        .about("generic", "1.2.0", O_1, "Has a value expire at a Unix time in seconds"),
+    Spec::new("pexpireat", -3, "write", ONE_KEY, |a, l| expire("pexpireat", a, l, Unit::Millis, Since::Epoch))
+        .about("generic", "2.6.0", O_1, "Has a value expire at a Unix time in milliseconds"),
+    Spec::new("persist", 2, "write", ONE_KEY, persist)
+        .about("generic", "2.2.0", O_1, "Has a value never expire"),
+    Spec::new("ttl", 2, "readonly", ONE_KEY, |a, l| ask(a, l, Unit::Seconds, Since::Now))
+        .about("generic", "1.0.0", O_1, "How long a value has left, in seconds"),
+    Spec::new("pttl", 2, "readonly", ONE_KEY, |a, l| ask(a, l, Unit::Millis, Since::Now))
+        .about("generic", "2.6.0", O_1, "How long a value has left, in milliseconds"),
+    Spec::new("expiretime", 2, "readonly", ONE_KEY, |a, l| ask(a, l, Unit::Seconds, Since::Epoch))
+        .about("generic", "7.0.0", O_1, "When a value expires, as a Unix time in seconds"),
+    Spec::new("pexpiretime", 2, "readonly", ONE_KEY, |a, l| ask(a, l, Unit::Millis, Since::Epoch))
+        .about("generic", "7.0.0", O_1, "When a value expires, as a Unix time in milliseconds"),
+];
+
+/// In what a command counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unit {
+    Seconds,
+    Millis,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Since {
+    Now,
+    Epoch,
+}
+
+/// 1 where there was a value and the condition held, whether or not anything had to be written.
+const ONE_IF_MET: &Answer = &Answer::of(|outcome, reply| {
+    reply.count(usize::from(outcome.verdict != Verdict::ConditionFailed && outcome.before.is_some()));
+});
+
+/// The options of `SET` and `GETEX` that tell when to expire.
+const OPTIONS: [(&str, Unit, Since); 4] = [
+    ("EX", Unit::Seconds, Since::Now),
+    ("PX", Unit::Millis, Since::Now),
+    ("EXAT", Unit::Seconds, Since::Epoch),
+    ("PXAT", Unit::Millis, Since::Epoch),
+];
+
+/// When the option at `place` has the value of `command` expire; none where there is no such option with an argument.
+pub(super) fn option(
+    command: &str,
+    args: Args<'_>,
+    place: usize,
+    limits: Limits<'_>,
+) -> Result<Option<Expiry>, Refusal> {
+    let Some((_, unit, since)) = OPTIONS.iter().find(|(name, ..)| args.is(place, name)) else { return Ok(None) };
+    if place + 1 >= args.len() {
+        return Err(syntax());
+    }
+    positive(command, integer(args.at(place + 1))?, *unit, *since, limits).map(Some)
+}
+
+pub(super) fn positive(
+    command: &str,
+    count: i64,
+    unit: Unit,
+    since: Since,
+    limits: Limits<'_>,
+) -> Result<Expiry, Refusal> {
+    if count <= 0 { Err(invalid(command)) } else { expiry(command, count, unit, since, limits) }
+}
+
+/// Redis counts in milliseconds, and refuses what those cannot hold.
+pub(super) fn expiry(
+    command: &str,
+    count: i64,
+    unit: Unit,
+    since: Since,
+    limits: Limits<'_>,
+) -> Result<Expiry, Refusal> {
+    let millis = if unit == Unit::Seconds { count.checked_mul(1_000) } else { Some(count) };
+    let millis = millis.ok_or_else(|| invalid(command))?;
+    if since == Since::Epoch {
+        return Ok(Expiry(limits.lead().time_at(Expiry::at_millis(millis).0)));
+    }
+    let now = limits.time();
+    Expiry(now).millis().checked_add(millis).ok_or_else(|| invalid(command))?;
+    Ok(Expiry(millis.saturating_mul(1_000_000).saturating_add(now)))
+}
+
+fn invalid(command: &str) -> Refusal {
+    Refusal::new(format!("ERR invalid expire time in '{command}' command"))
+}
+
+fn persist(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let update = Update { condition: Condition::Expires(ExpiryIs::Ever), change: Change::Expire(None) };
+    Ok(Request::write(limits.key(args.at(1))?, update, ONE_IF_MET))
+}
+
+fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    let (mut nx, mut xx, mut gt, mut lt) = (false, false, false, false);
+    for place in 3..args.len() {
+        let options = [("NX", &mut nx), ("XX", &mut xx), ("GT", &mut gt), ("LT", &mut lt)];
+        let Some((_, given)) = options.into_iter().find(|(name, _)| args.is(place, name)) else {
+            return Err(Refusal::new(format!("ERR Unsupported option {}", shown(args.at(place)))));
+        };
+        *given = true;
+    }
+    if nx && (xx || gt || lt) {
+        return Err(Refusal::new("ERR NX and XX, GT or LT options at the same time are not compatible"));
+    }
+    if gt && lt {
+        return Err(Refusal::new("ERR GT and LT options at the same time are not compatible"));
+    }
+    let expires = expiry(command, integer(args.at(2))?, unit, since, limits)?;
+    let condition = match (nx, xx, gt, lt) {
+        (true, ..) => Condition::Expires(ExpiryIs::Never),
+        (_, _, true, _) => Condition::Expires(ExpiryIs::Before(expires)),
+        (_, true, _, true) => Condition::Expires(ExpiryIs::After(expires)),
+        (_, _, _, true) => Condition::Expires(ExpiryIs::AfterOrNever(expires)),
+        (_, true, ..) => Condition::Expires(ExpiryIs::Ever),
+        _ => Condition::Present,
+    };
+    Ok(Request::write(key, Update { condition, change: Change::Expire(Some(expires)) }, ONE_IF_MET))
+}
+
+fn ask(args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
+    let since = if since == Since::Now { limits.time() } else { limits.lead().time_at(0) };
+    Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {
+        let Some(value) = value else { return reply.integer(-2) };
+        let Some(expires) = value.expires() else { return reply.integer(-1) };
+        let millis = Expiry(expires.0.saturating_sub(since)).millis().max(0);
+        reply.integer(match unit {
+            Unit::Millis => millis,
+            Unit::Seconds => millis.saturating_add(500) / 1_000,
+        });
+    }))
+}

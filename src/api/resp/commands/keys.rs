@@ -1,0 +1,132 @@
+//! Commands on keys, whatever their values are. Pure.
+
+use super::introspection::help;
+use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::args::{Args, Limits, Refusal, check_database, keys, syntax};
+use crate::api::resp::operation::{Answer, Several, Tally};
+use crate::api::resp::parse::parse_i64;
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::store::update::Update;
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("del", -2, "write", ALL_KEYS, del)
+        .about("generic", "1.0.0", O_KEYS, "Deletes keys"),
+    Spec::new("unlink", -2, "write", ALL_KEYS, del)
+        .about("generic", "4.0.0", O_KEYS, "Deletes keys, as DEL does"),
+    Spec::new("exists", -2, "readonly", ALL_KEYS, exists)
+        .about("generic", "1.0.0", O_KEYS, "How many of the keys there are"),
+    Spec::new("touch", -2, "readonly", ALL_KEYS, exists)
+        .about("generic", "3.2.1", O_KEYS, "How many of the keys there are, as EXISTS does"),
+    Spec::new("type", 2, "readonly", ONE_KEY, type_of)
+        .about("generic", "1.0.0", O_1, "The type of a key: string or none"),
+    Spec::new("rename", 3, "write", TWO_KEYS, |a, l| rename(a, l, true))
+        .about("generic", "1.0.0", O_1, "Gives a key another name, whatever had it"),
+    Spec::new("renamenx", 3, "write", TWO_KEYS, |a, l| rename(a, l, false))
+        .about("generic", "1.0.0", O_1, "Gives a key another name, unless there is such a key"),
+    Spec::new("copy", -3, "write", TWO_KEYS, copy)
+        .about("generic", "6.2.0", O_1, "Copies a value to another key"),
+    Spec::new("object", -2, "", NO_KEY, |_, _| Err(syntax()))
+        .about("generic", "2.2.3", "Depends on the subcommand", "Commands about how a value is kept"),
+    Spec::new("object|encoding", 3, "readonly", SECOND, |a, l| object(a, l, encoding))
+        .about("generic", "2.2.3", O_1, "How Redis would keep the value: int, embstr or raw"),
+    Spec::new("object|freq", 3, "readonly", SECOND, |a, l| object(a, l, |_, reply| reply.error(NO_FREQUENCY)))
+        .about("generic", "4.0.0", O_1, "An error: nobody counts reads"),
+    Spec::new("object|help", 2, "", NO_KEY, |_, _| Ok(help("object")))
+        .about("generic", "6.2.0", O_1, "The subcommands of OBJECT"),
+    Spec::new("object|idletime", 3, "readonly", SECOND, |a, l| object(a, l, |_, reply| reply.error(NO_IDLE_TIME)))
+        .about("generic", "2.2.3", O_1, "An error: reads leave no trace on keys"),
+    Spec::new("object|refcount", 3, "readonly", SECOND, |a, l| object(a, l, |_, reply| reply.integer(1)))
+        .about("generic", "2.2.3", O_1, "1 for every value"),
+];
+
+/// The key behind a subcommand.
+const SECOND: (i64, i64, i64) = (2, 2, 1);
+
+/// The longest value that Redis keeps in one piece with its header, in bytes.
+const EMBEDDED_BYTES_MAX: usize = 44;
+
+const NO_FREQUENCY: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked";
+const NO_IDLE_TIME: &str = "ERR idle time not tracked: reads leave no trace on keys";
+
+fn del(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    if args.len() == 2 {
+        return Ok(Request::write(limits.key(args.at(1))?, Update::del(), Answer::ONE_IF_WRITTEN));
+    }
+    Ok(Several::DeleteEach(keys(args, limits)?).into())
+}
+
+fn exists(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    if args.len() == 2 {
+        return Ok(Request::read(limits.key(args.at(1))?, |value, reply| reply.count(usize::from(value.is_some()))));
+    }
+    Ok(Several::ReadEach(keys(args, limits)?, Tally::Count).into())
+}
+
+fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    Ok(Request::read(limits.key(args.at(1))?, |value, reply| reply.simple(value.map_or("none", |_| "string"))))
+}
+
+fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request, Refusal> {
+    let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
+    Ok(Request::atomic(vec![from.clone(), to.clone()], move |work, reply| {
+        let Some(value) = work.scratch.get(&from) else {
+            reply.error("ERR no such key");
+            return Ok(());
+        };
+        let is_free = from != to && work.scratch.get(&to).is_none();
+        if from != to && (replaces || is_free) {
+            work.scratch.put(&from, None);
+            work.scratch.put(&to, Some(value));
+        }
+        if replaces {
+            reply.ok();
+        } else {
+            reply.count(usize::from(is_free));
+        }
+        Ok(())
+    }))
+}
+
+fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let (mut replaces, mut place) = (false, 3);
+    while place < args.len() {
+        if args.is(place, "REPLACE") {
+            replaces = true;
+        } else if args.is(place, "DB") && place + 1 < args.len() {
+            place += 1;
+            check_database(args.at(place))?;
+        } else {
+            return Err(syntax());
+        }
+        place += 1;
+    }
+    let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
+    if from == to {
+        return Err(Refusal::new("ERR source and destination objects are the same"));
+    }
+    Ok(Request::atomic(vec![from.clone(), to.clone()], move |work, reply| {
+        let value = work.scratch.get(&from).filter(|_| replaces || work.scratch.get(&to).is_none());
+        reply.count(usize::from(value.is_some()));
+        if value.is_some() {
+            work.scratch.put(&to, value);
+        }
+        Ok(())
+    }))
+}
+
+fn object(args: Args<'_>, limits: Limits<'_>, answer: fn(&[u8], &mut Reply<'_>)) -> Result<Request, Refusal> {
+    Ok(Request::read(limits.key(args.at(2))?, move |value, reply| match value {
+        Some(value) => answer(value.as_bytes(), reply),
+        None => reply.nil(),
+    }))
+}
+
+fn encoding(value: &[u8], reply: &mut Reply<'_>) {
+    reply.bulk(match value.len() {
+        _ if parse_i64(value).is_some() => b"int",
+        ..=EMBEDDED_BYTES_MAX => b"embstr",
+        _ => b"raw",
+    });
+}

@@ -1,0 +1,146 @@
+//! Every command, in a file per family: its syntax, its description, its cost and what it does.
+//!
+//! A family begins with its table of [`Spec`]s. A row's function reads the arguments and returns a [`Request`], which carries the
+//! command's meaning as an update or a closure. Nothing outside this folder knows a command on keys by name.
+//!
+//! Families of commands on keys are pure. `database` and `scripting` also have jobs, which wait for the service.
+
+mod bitfield;
+mod bits;
+mod channels;
+mod client;
+mod connection;
+mod counters;
+mod database;
+mod dump;
+mod expiry;
+mod float;
+mod introspection;
+mod keys;
+mod lcs;
+mod missing;
+mod scripting;
+mod server;
+mod span;
+mod spec;
+mod strings;
+mod transactions;
+
+use std::sync::LazyLock;
+
+use crate::api::resp::args::{Args, Limits, Refusal, SHOWN_BYTES_MAX, shown, wrong_arity};
+use crate::api::resp::request::Request;
+
+pub(super) use self::missing::explained;
+pub(super) use self::spec::Spec;
+pub(super) use self::transactions::EXEC;
+
+/// The most used come first.
+static FAMILIES: &[&[Spec]] = &[
+    strings::COMMANDS,
+    counters::COMMANDS,
+    keys::COMMANDS,
+    expiry::COMMANDS,
+    bits::COMMANDS,
+    bitfield::COMMANDS,
+    lcs::COMMANDS,
+    dump::COMMANDS,
+    database::COMMANDS,
+    connection::COMMANDS,
+    client::COMMANDS,
+    server::COMMANDS,
+    introspection::COMMANDS,
+    transactions::COMMANDS,
+    scripting::COMMANDS,
+    channels::COMMANDS,
+];
+
+/// The commands by their first letter, and whether each has subcommands.
+static INDEX: LazyLock<[Vec<(&Spec, bool)>; LETTERS]> = LazyLock::new(|| {
+    std::array::from_fn(|letter| {
+        let specs = commands().filter(|spec| first_letter(spec.name.as_bytes()) == letter);
+        specs.map(|spec| (spec, subcommands(spec.name).next().is_some())).collect()
+    })
+});
+
+/// The distance between upper and lower case in ASCII.
+const LETTERS: usize = 32;
+
+fn first_letter(name: &[u8]) -> usize {
+    name.first().map_or(0, |letter| usize::from(*letter) % LETTERS)
+}
+
+/// Commands and subcommands.
+fn specs() -> impl Iterator<Item = &'static Spec> + Clone {
+    FAMILIES.iter().copied().flatten()
+}
+
+fn commands() -> impl Iterator<Item = &'static Spec> + Clone {
+    specs().filter(|spec| !spec.name.contains('|'))
+}
+
+fn subcommands(command: &'static str) -> impl Iterator<Item = &'static Spec> + Clone {
+    specs().filter(move |spec| spec.word_after(command).is_some())
+}
+
+/// Which command it is, and what it asks for.
+pub(super) type Parsed = Result<(&'static Spec, Request), Refusal>;
+
+pub(super) fn parse(args: Args<'_>, limits: Limits<'_>) -> Parsed {
+    let spec = spec_of(args)?;
+    Ok((spec, (spec.parse)(args, limits)?))
+}
+
+/// What it took to parse a command of so many bytes. One that was refused may have been of the costliest kind.
+pub(super) fn parse_steps(parsed: &Parsed, bytes: usize) -> usize {
+    parsed.as_ref().map_or_else(|_| dump::restore_steps(bytes), |(spec, _)| (spec.steps)(bytes))
+}
+
+/// Which command it is, if there is such a one that takes so many arguments.
+pub(super) fn spec_of(args: Args<'_>) -> Result<&'static Spec, Refusal> {
+    let name = args.at(0);
+    let candidates = INDEX.get(first_letter(name)).map(Vec::as_slice).unwrap_or_default();
+    let Some(&(spec, has_subcommands)) =
+        candidates.iter().find(|(spec, _)| spec.name.as_bytes().eq_ignore_ascii_case(name))
+    else {
+        return Err(unknown(args));
+    };
+    let spec = if has_subcommands && args.len() > 1 { subcommand(spec, args)? } else { spec };
+    let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
+    if (spec.arity >= 0 && count != spec.arity) || count < -spec.arity {
+        return Err(wrong_arity(spec.name));
+    }
+    Ok(spec)
+}
+
+fn subcommand(spec: &Spec, args: Args<'_>) -> Result<&'static Spec, Refusal> {
+    specs().find(|sub| sub.word_after(spec.name).is_some_and(|word| args.is(1, word))).ok_or_else(|| {
+        let what = shown(args.at(1));
+        let line = format!("ERR unknown subcommand '{what}'. Try {} HELP.", spec.name.to_uppercase());
+        Refusal::new(explained(line, &format!("{}|{what}", spec.name)))
+    })
+}
+
+fn unknown(args: Args<'_>) -> Refusal {
+    let mut beginning = String::new();
+    for argument in args.from(1) {
+        let Some(room) = SHOWN_BYTES_MAX.checked_sub(beginning.len()).filter(|room| *room > 0) else { break };
+        let argument = shown(argument.get(..room).unwrap_or(argument));
+        beginning.extend(["'", &*argument, "' "]);
+    }
+    let name = shown(args.at(0));
+    Refusal::new(explained(format!("ERR unknown command '{name}', with args beginning with: {beginning}"), &name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_described() {
+        for spec in specs() {
+            assert!(!spec.about.summary.is_empty(), "{}", spec.name);
+            assert_eq!(specs().filter(|other| other.name == spec.name).count(), 1, "{}", spec.name);
+        }
+    }
+}

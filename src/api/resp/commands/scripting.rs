@@ -1,0 +1,95 @@
+//! `EVAL` and `SCRIPT`. Lua itself is in [`script`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::introspection::help;
+use super::spec::{NO_KEY, O_1, O_LENGTH, O_NAMES, Spec, TABLE_STEPS};
+use crate::api::access::Want;
+use crate::api::budget::Budget;
+use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowered, syntax};
+use crate::api::resp::request::{Alone, Job, Request};
+use crate::api::resp::script::{self, Call, Source, no_script};
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("eval", -3, "", NO_KEY, |a, l| eval(a, l, Source::Text))
+        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script in Lua on the keys that it is given"),
+    Spec::new("eval_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, Source::Text))
+        .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that writes nothing"),
+    Spec::new("evalsha", -3, "", NO_KEY, |a, l| eval(a, l, Source::Digest))
+        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script that the node knows, by its SHA-1"),
+    Spec::new("evalsha_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, Source::Digest))
+        .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that the node knows and that writes nothing"),
+    Spec::new("script", -2, "", NO_KEY, |_, _| Err(syntax()))
+        .about("scripting", "2.6.0", "Depends on the subcommand", "Commands about scripts that the node knows"),
+    Spec::new("script|exists", -3, "", NO_KEY, |a, _| Ok(exist(lowered(a, 2))))
+        .about("scripting", "2.6.0", O_NAMES, "Which of these scripts the node knows"),
+    Spec::new("script|flush", -2, "", NO_KEY, flush)
+        .about("scripting", "2.6.0", O_NAMES, "Forgets all scripts of the connection's org")
+        .costs(|_| TABLE_STEPS),
+    Spec::new("script|help", 2, "", NO_KEY, |_, _| Ok(help("script")))
+        .about("scripting", "5.0.0", O_1, "The subcommands of SCRIPT"),
+    Spec::new("script|load", 3, "", NO_KEY, |a, _| Ok(load(copy(a.at(2)))))
+        .about("scripting", "2.6.0", O_LENGTH, "Keeps a script for EVALSHA, and returns its SHA-1"),
+];
+
+const O_SCRIPT: &str = "Depends on the script";
+const DIGEST_BYTES: usize = 40;
+
+fn eval(args: Args<'_>, limits: Limits<'_>, source: fn(Bytes) -> Source) -> Result<Request, Refusal> {
+    let source = source(copy(args.at(1)));
+    if matches!(&source, Source::Digest(digest) if digest.len() != DIGEST_BYTES) {
+        return Err(no_script());
+    }
+    let count = integer(args.at(2))?;
+    let Ok(count) = usize::try_from(count) else {
+        return Err(Refusal::new("ERR Number of keys can't be negative"));
+    };
+    if count > args.len() - 3 {
+        return Err(Refusal::new("ERR Number of keys can't be greater than number of args"));
+    }
+    let keys = args.from(3).take(count).map(|key| limits.key(key)).collect::<Result<_, _>>()?;
+    let arguments = args.from(3 + count).map(copy).collect();
+    let is_read_only = args.at(0).to_ascii_lowercase().ends_with(b"_ro");
+    Ok(Request::Alone(Alone::Script(Call { source, keys, arguments, is_read_only })))
+}
+
+fn exist(digests: Vec<Bytes>) -> Request {
+    Request::question(move |caller, reply| {
+        reply.array(digests.len());
+        let has = |digest: &Bytes| caller.shared.scripts.find(&caller.session.keyspace.shard.org, digest).is_some();
+        digests.iter().for_each(|digest| reply.count(usize::from(has(digest))));
+    })
+}
+
+fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    if args.len() > 2 + usize::from(args.is(2, "SYNC") || args.is(2, "ASYNC")) {
+        return Err(Refusal::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
+    }
+    Ok(Request::action(|caller, reply| {
+        let shard = &caller.session.keyspace.shard;
+        if let Err(why) = caller.guest.check(Want::Write(shard)) {
+            return reply.failure(&why);
+        }
+        caller.shared.scripts.forget(&shard.org);
+        reply.ok();
+    }))
+}
+
+fn load(text: Bytes) -> Request {
+    Request::from(Job::writing(|context| async move {
+        let (guest, org) = (&context.guest, &context.keyspace.shard.org);
+        guest.check(Want::Anything)?;
+        let (shared, owner, deadline) = (Arc::clone(&context.shared), org.clone(), guest.deadline(guest.timeout(None)));
+        let load =
+            move |budget: &Budget| Ok(script::check(&text, budget)?.and_then(|()| shared.scripts.keep(&owner, text)));
+        let loaded =
+            guest.compute(org, &deadline, load).await.map_err(|stop| stop.error("the command", deadline.within))?;
+        Ok(context.answer(|reply| match loaded {
+            Ok(digest) => reply.bulk(digest.as_bytes()),
+            Err(refusal) => reply.error(&refusal.line),
+        }))
+    }))
+}

@@ -1,0 +1,85 @@
+//! A row of the table of commands: syntax, description and cost. Pure.
+
+use crate::api::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
+use crate::api::resp::args::{Args, Limits, Refusal};
+use crate::api::resp::request::Request;
+
+/// Places of the first and the last key (-1: the last argument), and the step between keys.
+pub(super) type KeyPlaces = (i64, i64, i64);
+
+pub(super) const NO_KEY: KeyPlaces = (0, 0, 0);
+pub(super) const ONE_KEY: KeyPlaces = (1, 1, 1);
+pub(super) const TWO_KEYS: KeyPlaces = (1, 2, 1);
+pub(super) const ALL_KEYS: KeyPlaces = (1, -1, 1);
+
+/// Redis calls these commands fast.
+pub(super) const O_1: &str = "O(1)";
+pub(super) const O_KEYS: &str = "O(N) where N is the number of keys";
+pub(super) const O_LENGTH: &str = "O(N) where N is the length of the value";
+pub(super) const O_NAMES: &str = "O(N) where N is the number of names";
+
+/// What it takes to go through all connections, scripts or commands.
+pub(super) const TABLE_STEPS: usize = SLICE_STEPS / 2;
+
+type Parse = fn(Args<'_>, Limits<'_>) -> Result<Request, Refusal>;
+
+pub(in crate::api::resp) struct Spec {
+    /// In lower case. A subcommand is named as `client|id`.
+    pub(in crate::api::resp) name: &'static str,
+    /// How many arguments, the name included; at least so many where negative.
+    pub(super) arity: i64,
+    /// `write`, `readonly`, `pubsub`, `admin`, or `fast` for those that touch no key.
+    pub(in crate::api::resp) flag: &'static str,
+    pub(super) keys: KeyPlaces,
+    /// Reads arguments whose number is right.
+    pub(in crate::api::resp) parse: Parse,
+    pub(super) about: About,
+    /// The [steps](crate::api::budget) to parse a command of so many bytes, and to answer it where it concerns no key.
+    pub(in crate::api::resp) steps: fn(usize) -> usize,
+    pub(in crate::api::resp) is_for_scripts: bool,
+}
+
+/// What `COMMAND DOCS` tells.
+pub(super) struct About {
+    pub(super) group: &'static str,
+    /// The Redis version that had it first.
+    pub(super) since: &'static str,
+    pub(super) complexity: &'static str,
+    pub(super) summary: &'static str,
+}
+
+impl Spec {
+    /// A command that costs a step for each byte, and that scripts may call if it names keys.
+    pub(super) const fn new(name: &'static str, arity: i64, flag: &'static str, keys: KeyPlaces, parse: Parse) -> Self {
+        let about = About { group: "", since: "", complexity: "", summary: "" };
+        Self { name, arity, flag, keys, parse, about, steps: |bytes| ITEM_STEPS + bytes, is_for_scripts: keys.0 > 0 }
+    }
+
+    pub(super) const fn about(
+        self,
+        group: &'static str,
+        since: &'static str,
+        complexity: &'static str,
+        summary: &'static str,
+    ) -> Self {
+        Self { about: About { group, since, complexity, summary }, ..self }
+    }
+
+    pub(super) const fn costs(self, steps: fn(usize) -> usize) -> Self {
+        Self { steps, ..self }
+    }
+
+    pub(super) const fn in_scripts(self, is_for_scripts: bool) -> Self {
+        Self { is_for_scripts, ..self }
+    }
+
+    /// The second word of a subcommand of `command`.
+    pub(super) fn word_after(&self, command: &str) -> Option<&'static str> {
+        self.name.strip_prefix(command)?.strip_prefix('|')
+    }
+}
+
+/// The cost of a command that looks up each name that it is given in a table of the node.
+pub(super) fn look_up_steps(bytes: usize) -> usize {
+    LARGE_ITEM_STEPS + 16 * bytes
+}

@@ -1,0 +1,205 @@
+//! Commands on values as strings of bytes. Pure.
+
+use super::expiry::{self, Since, Unit};
+use super::span::Span;
+use super::spec::{ALL_KEYS, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
+use crate::api::budget::{ITEM_STEPS, copy_steps};
+use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, keys, syntax, wrong_arity};
+use crate::api::resp::faulty::Unless;
+use crate::api::resp::operation::{Answer, Several, Tally, WholeValue};
+use crate::api::resp::request::Request;
+use crate::store::update::{Change, Condition, Update};
+use crate::types::{Key, Value};
+
+#[rustfmt::skip]
+pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("get", 2, "readonly", ONE_KEY, |a, l| Ok(Request::view(l.key(a.at(1))?, WholeValue)))
+        .about("string", "1.0.0", O_1, "The value of a key")
+        .costs(|bytes| ITEM_STEPS + copy_steps(bytes)),
+    Spec::new("set", -3, "write", ONE_KEY, set)
+        .about("string", "1.0.0", O_1, "Sets the value of a key")
+        .costs(|bytes| ITEM_STEPS + copy_steps(bytes)),
+    Spec::new("setnx", 3, "write", ONE_KEY, |a, l| put(a, l, Condition::Absent, Answer::ONE_IF_WRITTEN))
+        .about("string", "1.0.0", O_1, "Sets the value of a key that there is not"),
+    Spec::new("getset", 3, "write", ONE_KEY, |a, l| put(a, l, Condition::Always, Answer::BEFORE))
+        .about("string", "1.0.0", O_1, "Sets the value of a key, and returns the one before"),
+    Spec::new("setex", 4, "write", ONE_KEY, |a, l| set_expiring("setex", a, l, Unit::Seconds))
+        .about("string", "2.0.0", O_1, "Sets a value that expires, in seconds"),
+    Spec::new("psetex", 4, "write", ONE_KEY, |a, l| set_expiring("psetex", a, l, Unit::Millis))
+        .about("string", "2.6.0", O_1, "Sets a value that expires, in milliseconds"),
+    Spec::new("getex", -2, "write", ONE_KEY, get_expiring)
+        .about("string", "6.2.0", O_1, "The value of a key, and sets when it expires"),
+    Spec::new("getdel", 2, "write", ONE_KEY, get_and_delete)
+        .about("string", "6.2.0", O_1, "Deletes a key, and returns its value"),
+    Spec::new("strlen", 2, "readonly", ONE_KEY, length)
+        .about("string", "2.2.0", O_1, "The length of a value"),
+    Spec::new("append", 3, "write", ONE_KEY, append)
+        .about("string", "2.0.0", O_1, "Appends to the value of a key"),
+    Spec::new("getrange", 4, "readonly", ONE_KEY, get_range)
+        .about("string", "2.4.0", O_LENGTH, "Part of the value of a key"),
+    Spec::new("substr", 4, "readonly", ONE_KEY, get_range)
+        .about("string", "1.0.0", O_LENGTH, "Part of the value of a key, as GETRANGE tells it"),
+    Spec::new("setrange", 4, "write", ONE_KEY, set_range)
+        .about("string", "2.2.0", O_LENGTH, "Replaces part of the value of a key"),
+    Spec::new("mget", -2, "readonly", ALL_KEYS, |a, l| Ok(Several::ReadEach(keys(a, l)?, Tally::Values).into()))
+        .about("string", "1.0.0", O_KEYS, "The values of keys"),
+    Spec::new("mset", -3, "write", (1, -1, 2), |a, l| Ok(Several::PutEach(pairs("mset", a, l)?).into()))
+        .about("string", "1.0.1", O_KEYS, "Sets the values of keys: at once, if they are no more than a transaction has"),
+    Spec::new("msetnx", -3, "write", (1, -1, 2), set_all_if_absent)
+        .about("string", "1.0.1", O_KEYS, "Sets the values of keys at once, where none of them has one"),
+];
+
+/// Where strings end in Redis. What ends before that and is too long here is told so when it is made.
+pub(super) const STRING_BYTES_MAX: usize = 512 * 1024 * 1024;
+
+/// Where the option stands that says how long a value lives. It may be repeated, and then the last one counts.
+#[derive(Default)]
+struct Life(Option<usize>);
+
+impl Life {
+    /// Takes the option at `place`, which is a time or the `word` for none, and tells how many arguments that were.
+    fn take(&mut self, args: Args<'_>, place: usize, word: &str) -> Result<usize, Refusal> {
+        let is_time = ["EX", "PX", "EXAT", "PXAT"].iter().any(|name| args.is(place, name)) && place + 1 < args.len();
+        let is_alone = self.0.replace(place).is_none_or(|before| args.at(before).eq_ignore_ascii_case(args.at(place)));
+        if is_alone && (is_time || args.is(place, word)) { Ok(1 + usize::from(is_time)) } else { Err(syntax()) }
+    }
+}
+
+/// The options come in any order.
+fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    let value = limits.value(args.at(2))?;
+    let (mut condition, mut answer, mut life) = (Condition::Always, Answer::OK_OR_NIL, Life::default());
+    let mut place = 3;
+    while place < args.len() {
+        place += if let Some((asked, taken)) = condition_at(args, place, limits)? {
+            // The same again is no other condition.
+            if condition != Condition::Always && condition != asked {
+                return Err(syntax());
+            }
+            condition = asked;
+            taken
+        } else if args.is(place, "GET") {
+            answer = Answer::BEFORE;
+            1
+        } else {
+            life.take(args, place, "KEEPTTL")?
+        };
+    }
+    let change = match life.0 {
+        None => Change::Put(value),
+        Some(place) if args.is(place, "KEEPTTL") => Change::PutKeepingExpiry(value),
+        Some(place) => Change::Put(value.expiring(expiry::option("set", args, place, limits)?)),
+    };
+    Ok(Request::write(key, Update { condition, change }, answer))
+}
+
+/// The condition at `place`, if there is one, and how many arguments it has.
+fn condition_at(args: Args<'_>, place: usize, limits: Limits<'_>) -> Result<Option<(Condition, usize)>, Refusal> {
+    let has_value = place + 1 < args.len();
+    Ok(if args.is(place, "NX") {
+        Some((Condition::Absent, 1))
+    } else if args.is(place, "XX") {
+        Some((Condition::Present, 1))
+    } else if args.is(place, "IFEQ") && has_value {
+        Some((Condition::ValueIs(limits.value(args.at(place + 1))?), 2))
+    } else if args.is(place, "IFNE") && has_value {
+        Some((Condition::ValueIsNot(limits.value(args.at(place + 1))?), 2))
+    } else {
+        None
+    })
+}
+
+fn get_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    let (mut life, mut place) = (Life::default(), 2);
+    while place < args.len() {
+        place += life.take(args, place, "PERSIST")?;
+    }
+    Ok(match life.0.map(|place| expiry::option("getex", args, place, limits)) {
+        None => Request::view(key, WholeValue),
+        Some(Ok(to)) => Request::write(key, Update::always(Change::Expire(to)), Answer::BEFORE),
+        Some(Err(refusal)) => Request::faulty(key, refusal, Unless::Absent(None)),
+    })
+}
+
+fn set_expiring(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit) -> Result<Request, Refusal> {
+    let expires = expiry::positive(command, integer(args.at(2))?, unit, Since::Now, limits)?;
+    let value = limits.value(args.at(3))?.expiring(Some(expires));
+    Ok(Request::write(limits.key(args.at(1))?, Update::put(value), Answer::OK_OR_NIL))
+}
+
+fn put(args: Args<'_>, limits: Limits<'_>, condition: Condition, answer: &'static Answer) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    Ok(Request::write(key, Update { condition, change: Change::Put(limits.value(args.at(2))?) }, answer))
+}
+
+fn get_and_delete(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    Ok(Request::write(limits.key(args.at(1))?, Update::del(), Answer::BEFORE))
+}
+
+fn length(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    Ok(Request::read(limits.key(args.at(1))?, |value, reply| {
+        reply.count(value.map_or(0, |value| value.as_bytes().len()));
+    }))
+}
+
+fn append(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    const LENGTH_AFTER: &Answer = &Answer::of(|outcome, reply| {
+        reply.count(outcome.after.as_ref().map_or(0, |row| row.value.as_bytes().len()));
+    });
+    let key = limits.key(args.at(1))?;
+    Ok(Request::write(key, Update::always(Change::Append(limits.value(args.at(2))?)), LENGTH_AFTER))
+}
+
+/// `GETRANGE`, and `SUBSTR`, its older name
+fn get_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let span = Span { first: integer(args.at(2))?, last: integer(args.at(3))? };
+    Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {
+        let bytes = value.map(Value::as_bytes).unwrap_or_default();
+        reply.bulk(span.of(bytes.len()).and_then(|span| bytes.get(span)).unwrap_or_default());
+    }))
+}
+
+fn set_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let offset = usize::try_from(integer(args.at(2))?).map_err(|_| Refusal::new("ERR offset is out of range"))?;
+    let bytes = copy(args.at(3));
+    if !bytes.is_empty() && offset.saturating_add(bytes.len()) > STRING_BYTES_MAX {
+        return Err(Refusal::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)"));
+    }
+    let end = if bytes.is_empty() { 0 } else { offset + bytes.len() };
+    Ok(Request::edit(limits.key(args.at(1))?, end, move |key, work, reply| {
+        if bytes.is_empty() {
+            reply.count(work.scratch.get(key).map_or(0, |value| value.as_bytes().len()));
+            return Ok(());
+        }
+        work.patch(key, end, reply, |value, reply| {
+            if let Some(part) = value.get_mut(offset..end) {
+                part.copy_from_slice(&bytes);
+            }
+            reply.count(value.len());
+        })
+    }))
+}
+
+/// The keys and values of `MSET` and `MSETNX`.
+fn pairs(command: &str, args: Args<'_>, limits: Limits<'_>) -> Result<Vec<(Key, Value)>, Refusal> {
+    if args.len().is_multiple_of(2) {
+        return Err(wrong_arity(command));
+    }
+    let pair = |place| Ok((limits.key(args.at(place))?, limits.value(args.at(place + 1))?));
+    (1..args.len()).step_by(2).map(pair).collect()
+}
+
+fn set_all_if_absent(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let pairs = pairs("msetnx", args, limits)?;
+    Ok(Request::atomic(pairs.iter().map(|(key, _)| key.clone()).collect(), move |work, reply| {
+        // All are looked at, as the answer depends on each.
+        let is_free = pairs.iter().filter(|(key, _)| work.scratch.get(key).is_some()).count() == 0;
+        if is_free {
+            pairs.iter().for_each(|(key, value)| work.scratch.put(key, Some(value.clone())));
+        }
+        reply.count(usize::from(is_free));
+        Ok(())
+    }))
+}

@@ -1,0 +1,170 @@
+//! When a connection's next request may begin, and which way it takes.
+
+use std::sync::Arc;
+
+use super::admission::Admission;
+use super::args::Refusal;
+use super::atomic::{BatchItem, CommandBatch};
+use super::connection::{Begun, Connection};
+use super::context::{Answered, Context};
+use super::keyspace::Keyspace;
+use super::operation::{Needs, Several, Single};
+use super::reply::Reply;
+use super::request::{Alone, AtOnce, Caller, Login, Queue, Request};
+use super::watched::Watched;
+use crate::api::budget::LARGE_ITEM_STEPS;
+use crate::api::command::Address;
+use crate::api::error::ApiError;
+use crate::api::metrics::Class;
+
+impl Connection {
+    /// Begins a request whose command took so many `bytes`, unless its order has it wait.
+    pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
+        if self.alone {
+            return Begun::NotYet(request);
+        }
+        match request {
+            Request::OnKey(key, single) => match self.session.keyspace.address(key) {
+                Ok(at) if self.is_busy(&at) => return Begun::NotYet(Request::OnKey(at.key, single)),
+                Ok(at) => self.begin_on_key(at, single, bytes),
+                Err(error) => self.fail(&error),
+            },
+            Request::AtOnce(at_once) => self.answer_at_once(at_once),
+            Request::Alone(_) if !self.running.is_empty() => return Begun::NotYet(request),
+            Request::Alone(alone) => self.begin_alone(alone, bytes),
+        }
+        Begun::Yes
+    }
+
+    fn is_busy(&self, at: &Address) -> bool {
+        !self.busy_keys.is_empty() && self.busy_keys.contains(at)
+    }
+
+    fn begin_on_key(&mut self, at: Address, single: Single, bytes: usize) {
+        match single {
+            Single::Read(view) => self.begin_read(at, view, bytes),
+            Single::Write(update, answer) => {
+                let weight = self.weigh(&at, bytes, answer.needs == Needs::ValueBefore);
+                let job = self.context().write(at.clone(), update, answer);
+                self.start(Some(at), Class::Write, weight, job);
+            }
+            Single::Edit { growth, .. } => {
+                // A few bytes may ask for a large value.
+                let weight = self.weigh(&at, bytes, false).at_least(growth.min(self.value_bytes_max));
+                let job = self.context().edit(at.clone(), growth, single);
+                self.start(Some(at), Class::Write, weight, job);
+            }
+        }
+    }
+
+    fn answer_at_once(&mut self, at_once: AtOnce) {
+        match at_once {
+            AtOnce::Constant(answer) => self.answer(answer),
+            AtOnce::Question(handler) | AtOnce::Action(None, handler) => self.handle(handler),
+            AtOnce::Action(Some(login), handler) => match self.log_in(*login) {
+                Ok(()) => self.handle(handler),
+                Err(error) => self.fail(&error),
+            },
+            AtOnce::Ping(text) if self.is_subscribed() => self.answer(|reply| {
+                reply.push(2);
+                reply.bulk(b"pong");
+                reply.bulk(&text.unwrap_or_default());
+            }),
+            AtOnce::Ping(text) => self.answer(|reply| reply.pong(text.as_deref())),
+            AtOnce::Unwatch => {
+                *self.watched.lock() = Watched::default();
+                self.answer(|reply| reply.ok());
+            }
+            AtOnce::Reset => {
+                *self.watched.lock() = Watched::default();
+                self.subscriptions.clear();
+                self.admission = Admission::default();
+                self.guest = self.guest.showing(None);
+                self.session.reset();
+                self.handle(|_, reply| reply.simple("RESET"));
+            }
+        }
+    }
+
+    /// Runs a handler. `CLIENT LIST` is up to date for it, and with what it changed.
+    fn handle(&mut self, handler: impl FnOnce(&mut Caller<'_>, &mut Reply<'_>)) {
+        self.show(true);
+        let Self { session, guest, shared, client, replies, .. } = self;
+        replies.write(session.version, |reply| handler(&mut Caller { session, guest, shared, client }, reply));
+        client.choose(session);
+    }
+
+    fn log_in(&mut self, login: Login) -> Result<(), ApiError> {
+        let logged_in = self.guest.log_in(login.keyspace.as_ref().and_then(Keyspace::only), login.token);
+        self.admission.on_login(logged_in.is_ok());
+        self.guest = logged_in?;
+        if let Some(keyspace) = login.keyspace {
+            self.session.keyspace = keyspace;
+        }
+        Ok(())
+    }
+
+    fn begin_alone(&mut self, alone: Alone, bytes: usize) {
+        self.slice.spend(LARGE_ITEM_STEPS);
+        let context = self.context();
+        match alone {
+            Alone::Keys(several) => self.begin_on_keys(context, several, bytes),
+            Alone::Script(call) => match context.find_script(call) {
+                Ok(call) => {
+                    let may_write = call.may_write();
+                    let job = context.atomically(CommandBatch::of(BatchItem::Script(call)));
+                    if may_write {
+                        self.start(None, Class::Write, bytes, job);
+                    } else {
+                        self.start_read(Class::Write, bytes, job);
+                    }
+                }
+                Err(refusal) => self.refuse(&refusal),
+            },
+            Alone::Job(job) if job.may_write => self.start(None, Class::Other, bytes, (job.run)(context)),
+            Alone::Job(job) => self.start_read(Class::Other, bytes, (job.run)(context)),
+            Alone::Pubsub(pubsub) => self.pubsub(pubsub),
+            Alone::Watch(keys) => {
+                let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
+                self.start(None, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
+            }
+            Alone::Exec(queue) => self.begin_exec(context, queue, bytes),
+            Alone::ExecWithArguments => {
+                *self.watched.lock() = Watched::default();
+                let why = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
+                self.refuse(&Refusal::new(why));
+            }
+        }
+    }
+
+    fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize) {
+        match several {
+            Several::Atomic(..) => self.start(None, Class::Write, bytes, context.atomically(CommandBatch::of(several))),
+            Several::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
+            Several::ReadEach(keys, tally) => self.start_read(Class::Read, bytes, context.read_each(keys, tally)),
+            Several::DeleteEach(keys) => self.start(None, Class::Write, bytes, context.delete_each(keys)),
+            Several::PutEach(pairs) => self.start(None, Class::Write, bytes, context.put_each(pairs)),
+            Several::Faulty(key, faulty) => self.start_read(Class::Read, bytes, context.faulty(key, faulty)),
+        }
+    }
+
+    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize) {
+        let watched = std::mem::take(&mut *self.watched.lock());
+        if queue.is_spoilt {
+            return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
+        }
+        let job = context.exec(queue.commands, watched, self.session.clone(), Arc::clone(&self.client));
+        self.start(None, Class::Write, bytes + queue.bytes, job);
+    }
+
+    /// Begins a job that ends when its client leaves. One that may write does not: a client need not wait for its answer.
+    fn start_read(
+        &mut self,
+        class: Class,
+        bytes: usize,
+        job: impl Future<Output = Result<Answered, ApiError>> + Send + 'static,
+    ) {
+        let (presence, job) = (self.guest.presence().clone(), Box::pin(job));
+        self.start(None, class, bytes, async move { presence.unless_left(job).await? });
+    }
+}

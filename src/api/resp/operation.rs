@@ -1,0 +1,238 @@
+//! The shapes of commands on keys, and the one machine that carries them out: on a [`Scratch`]. Pure.
+//!
+//! [`Operation::apply`] says what each shape means, in a transaction, in a script and alone. `shortcuts.rs` has faster ways to the
+//! same result for shapes that need no copy of the rows.
+
+use bytes::BytesMut;
+
+use super::args::Refusal;
+use super::faulty::Faulty;
+use super::reply::{Reply, check_reply_bytes};
+use crate::api::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
+use crate::api::error::ApiError;
+use crate::api::scratch::Scratch;
+use crate::store::update::{InvalidChange, Outcome, Update, Verdict};
+use crate::types::{Key, Value};
+
+pub(super) enum Operation {
+    Single(Key, Single),
+    Several(Several),
+}
+
+/// A command on one key. It runs beside those on other keys.
+pub(super) enum Single {
+    Read(Box<dyn View>),
+    /// What the replicas work out themselves, in one round.
+    Write(Update, &'static Answer),
+    /// Any other change. It makes the value longer by `growth` bytes at most.
+    Edit {
+        growth: usize,
+        program: Program,
+    },
+}
+
+/// A command on keys that runs alone.
+pub(super) enum Several {
+    /// Reads and writes its keys at one moment.
+    Atomic(Vec<Key>, Program),
+    /// Only reads: outside a transaction, as fresh as the connection's other reads.
+    Query(Vec<Key>, Program),
+    ReadEach(Vec<Key>, Tally),
+    /// Answers how many of the keys had a value.
+    DeleteEach(Vec<Key>),
+    PutEach(Vec<(Key, Value)>),
+    Faulty(Key, Faulty),
+}
+
+/// What to answer of many keys.
+#[derive(Clone, Copy)]
+pub(super) enum Tally {
+    Values,
+    /// How many have a value.
+    Count,
+}
+
+/// What a command does. It may run many times, and pays for long work before it does it. An error of the command goes into the
+/// reply; a [`Stop`] ends the whole transaction.
+pub(super) type Program = Box<dyn Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync>;
+
+/// What to answer of one value. A view without fields takes no allocation.
+pub(super) trait View: Send + Sync {
+    fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>);
+
+    /// What the answer takes for a value of this length, beside copying it.
+    fn steps(&self, _length: usize) -> usize {
+        0
+    }
+
+    /// Whether the reply has to find room for all of the value.
+    fn sends_value(&self) -> bool {
+        false
+    }
+}
+
+impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> View for F {
+    fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
+        self(value, reply);
+    }
+}
+
+/// The value, or nil.
+pub(super) struct WholeValue;
+
+impl View for WholeValue {
+    fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
+        reply.bulk_or_nil(value.map(Value::as_bytes));
+    }
+
+    fn sends_value(&self) -> bool {
+        true
+    }
+}
+
+/// What to answer of an update's outcome.
+pub(super) struct Answer {
+    pub(super) needs: Needs,
+    write: fn(&Outcome, &mut Reply<'_>),
+}
+
+/// How much an [`Answer`] tells of the row before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Needs {
+    /// Only whether the update's condition held.
+    Condition,
+    Outcome,
+    ValueBefore,
+}
+
+impl Answer {
+    pub(super) const OK_OR_NIL: &Self = &Self {
+        needs: Needs::Condition,
+        write: |outcome, reply| if outcome.verdict == Verdict::ConditionFailed { reply.nil() } else { reply.ok() },
+    };
+    pub(super) const BEFORE: &Self = &Self {
+        needs: Needs::ValueBefore,
+        write: |outcome, reply| reply.bulk_or_nil(outcome.before.as_ref().map(|row| row.value.as_bytes())),
+    };
+    pub(super) const ONE_IF_WRITTEN: &Self =
+        &Self::of(|outcome, reply| reply.count(usize::from(outcome.verdict == Verdict::Written)));
+
+    pub(super) const fn of(write: fn(&Outcome, &mut Reply<'_>)) -> Self {
+        Self { needs: Needs::Outcome, write }
+    }
+
+    pub(super) fn write(&self, outcome: &Outcome, reply: &mut Reply<'_>) {
+        match outcome.verdict {
+            Verdict::Invalid(why) => reply.refusal(&Refusal::new(format!("ERR {why}"))),
+            _ => (self.write)(outcome, reply),
+        }
+    }
+}
+
+/// All that a [`Program`] may touch.
+pub(super) struct Workspace<'a> {
+    pub(super) scratch: &'a mut Scratch,
+    pub(super) budget: &'a Budget,
+}
+
+impl Workspace<'_> {
+    /// Changes the bytes of a value, which zeros first fill up to `length`. It expires when it would have.
+    pub(super) fn patch(
+        &mut self,
+        key: &Key,
+        length: usize,
+        reply: &mut Reply<'_>,
+        change: impl FnOnce(&mut BytesMut, &mut Reply<'_>),
+    ) -> Result<(), Stop> {
+        let before = self.scratch.get(key).unwrap_or_default();
+        let length = length.max(before.as_bytes().len());
+        if let Err(why) = self.check_length(length) {
+            reply.failure(&why);
+            return Ok(());
+        }
+        self.budget.pay(copy_steps(length))?;
+        let mut bytes = BytesMut::with_capacity(length);
+        bytes.extend_from_slice(before.as_bytes());
+        bytes.resize(length, 0);
+        change(&mut bytes, reply);
+        self.scratch.replace(key, Value::from(bytes.freeze()));
+        Ok(())
+    }
+
+    pub(super) fn check_length(&self, length: usize) -> Result<(), ApiError> {
+        let max = self.scratch.value_bytes_max();
+        if length > max { Err(ApiError::TooLarge(InvalidChange::TooLarge { max }.to_string())) } else { Ok(()) }
+    }
+}
+
+impl Operation {
+    /// The keys that it names.
+    pub(super) fn keys(&self) -> Vec<&Key> {
+        match self {
+            Self::Single(key, _) | Self::Several(Several::Faulty(key, _)) => vec![key],
+            Self::Several(Several::PutEach(pairs)) => pairs.iter().map(|(key, _)| key).collect(),
+            Self::Several(
+                Several::Atomic(keys, _)
+                | Several::Query(keys, _)
+                | Several::ReadEach(keys, _)
+                | Several::DeleteEach(keys),
+            ) => keys.iter().collect(),
+        }
+    }
+
+    /// Carries it out and answers it.
+    pub(super) fn apply(&self, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        work.budget.pay(ITEM_STEPS)?;
+        match self {
+            Self::Single(key, single) => single.apply(key, work, reply),
+            Self::Several(several) => {
+                work.budget.pay(self.keys().len() * ITEM_STEPS)?;
+                several.apply(work, reply)
+            }
+        }
+    }
+}
+
+impl Single {
+    fn apply(&self, key: &Key, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        let length = work.scratch.peek(key).len();
+        match self {
+            Self::Read(view) => {
+                work.budget.pay(copy_steps(length) + view.steps(length))?;
+                view.answer(work.scratch.get(key).as_ref(), reply);
+            }
+            Self::Write(update, answer) => {
+                work.budget.pay(copy_steps(length + update.change.weight()))?;
+                answer.write(&work.scratch.update(key, update, answer.needs != Needs::Condition), reply);
+            }
+            Self::Edit { program, .. } => program(work, reply)?,
+        }
+        Ok(())
+    }
+}
+
+impl Several {
+    fn apply(&self, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        let scratch = &mut *work.scratch;
+        match self {
+            Self::Atomic(_, program) | Self::Query(_, program) => program(work, reply)?,
+            Self::ReadEach(keys, Tally::Values) => {
+                let bytes = keys.iter().map(|key| scratch.peek(key).len()).sum();
+                check_reply_bytes(bytes)?;
+                work.budget.pay(copy_steps(bytes))?;
+                reply.array(keys.len());
+                keys.iter().for_each(|key| WholeValue.answer(scratch.get(key).as_ref(), reply));
+            }
+            Self::ReadEach(keys, Tally::Count) => reply.count(keys.iter().filter_map(|key| scratch.get(key)).count()),
+            Self::DeleteEach(keys) => {
+                reply.count(keys.iter().filter_map(|key| scratch.get(key).map(|_| scratch.put(key, None))).count());
+            }
+            Self::PutEach(pairs) => {
+                pairs.iter().for_each(|(key, value)| scratch.put(key, Some(value.clone())));
+                reply.ok();
+            }
+            Self::Faulty(key, faulty) => faulty.answer(scratch.get(key).is_some(), reply),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,122 @@
+//! Reads of this node's copy, answered on the connection's own task: whole runs of them at a time.
+
+use super::connection::Connection;
+use super::operation::{Single, View};
+use super::request::Request;
+use crate::api::budget::{SMALL_STEPS_MAX, copy_steps};
+use crate::api::command::{Address, Consistency};
+use crate::api::error::{ApiError, Written};
+use crate::api::metrics::Class;
+use crate::api::room::ANSWER_ALLOWANCE_BYTES;
+use crate::store::Reads;
+use crate::store::error::Error as StoreError;
+use crate::types::{Key, ShardId, Value};
+
+/// A read, and the bytes that its command took.
+struct PendingRead {
+    key: Key,
+    view: Box<dyn View>,
+    bytes: usize,
+}
+
+/// Why a value that was read is not answered at once.
+enum Deferred {
+    MuchWork(Value),
+    /// The reply has to wait for room for so many bytes.
+    NoRoom(usize),
+}
+
+impl Connection {
+    pub(super) fn begin_read(&mut self, Address { shard, key }: Address, view: Box<dyn View>, bytes: usize) {
+        let mut next = Some(PendingRead { key, view, bytes });
+        if self.session.consistency == Consistency::Local
+            && let Err(error) = self.read_here(&shard, &mut next)
+        {
+            return self.fail(&error);
+        }
+        // It waits for a quorum or a file. The run may have gone on to another key.
+        if let Some(PendingRead { key, view, bytes }) = next {
+            let at = Address { shard, key };
+            let (weight, job) = (self.weigh(&at, bytes, true), self.context().read(at.clone(), view));
+            self.start(Some(at), Class::Read, weight, job);
+        }
+    }
+
+    /// Answers `next`, and the reads of the same shard right behind it. Leaves the first one that has to wait in `next`.
+    fn read_here(&mut self, shard: &ShardId, next: &mut Option<PendingRead>) -> Result<(), ApiError> {
+        let Some(open) = self.guest.open_shard(shard)? else { return Ok(()) };
+        let started = self.guest.monotonic();
+        let ended = open.reading(|reads| self.read_run(reads, shard, next)).flatten();
+        self.metrics().seconds(Class::Read).record(self.guest.monotonic().saturating_sub(started));
+        match ended {
+            // Waiting settles the key, or opens the file again.
+            Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
+            Err(error) => Err(ApiError::from_store(error, Written::No)),
+        }
+    }
+
+    fn read_run(
+        &mut self,
+        reads: &mut Reads<'_>,
+        shard: &ShardId,
+        next: &mut Option<PendingRead>,
+    ) -> Result<(), StoreError> {
+        while let Some(read) = next.as_ref().filter(|read| !reads.would_wait(&read.key)) {
+            // One that has to wait is counted again where it does.
+            if let Err(refused) = self.guest.spend(&shard.org) {
+                self.fail(&refused);
+            } else if let Some(deferred) =
+                reads.get(&read.key, |row| self.answer_read(shard, row.map(|(value, _)| value), &*read.view))?
+                && let Some(read) = next.take()
+            {
+                self.defer(Address { shard: shard.clone(), key: read.key }, read.view, deferred);
+            }
+            *next = match self.next_request() {
+                Some((Request::OnKey(key, Single::Read(view)), bytes)) if self.is_free(shard, &key) => {
+                    Some(PendingRead { key, view, bytes })
+                }
+                other => {
+                    self.held_back = other;
+                    None
+                }
+            };
+        }
+        Ok(())
+    }
+
+    fn answer_read(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
+        let length = value.map_or(0, |value| value.as_bytes().len());
+        let steps = view.steps(length);
+        self.slice.spend(copy_steps(length) + steps.min(SMALL_STEPS_MAX));
+        if let Some(value) = value.filter(|_| steps > SMALL_STEPS_MAX) {
+            return Some(Deferred::MuchWork(value.clone()));
+        }
+        if length > ANSWER_ALLOWANCE_BYTES && view.sends_value() && !self.finds_room(shard, length) {
+            return Some(Deferred::NoRoom(length));
+        }
+        self.answer(|reply| view.answer(value, reply));
+        None
+    }
+
+    fn defer(&mut self, at: Address, view: Box<dyn View>, deferred: Deferred) {
+        let context = self.context();
+        match deferred {
+            Deferred::MuchWork(value) => {
+                self.start(Some(at), Class::Read, value.as_bytes().len(), context.view_large(value, view));
+            }
+            Deferred::NoRoom(length) => self.start(Some(at.clone()), Class::Read, length, context.read(at, view)),
+        }
+    }
+
+    fn finds_room(&mut self, shard: &ShardId, bytes: usize) -> bool {
+        let mut share = self.guest.answer_share(&shard.org);
+        share.resize(bytes).map(|()| self.keep_room(share)).is_ok()
+    }
+
+    /// True where `key` lives in `shard`, and no command on it is under way.
+    fn is_free(&self, shard: &ShardId, key: &Key) -> bool {
+        self.session.keyspace.shard_of(key.as_str()).is_ok_and(|at| *at == *shard)
+            && (self.busy_keys.is_empty()
+                || !self.busy_keys.contains(&Address { shard: shard.clone(), key: key.clone() }))
+    }
+}

@@ -1,0 +1,201 @@
+//! Operations that need no transaction: reads, updates that the replicas work out, and many keys each by itself.
+//!
+//! They save rounds or have no bound on their keys. `operation.rs` says what each means.
+
+use std::collections::BTreeMap;
+
+use bytes::BytesMut;
+use futures_util::future::try_join_all;
+use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
+
+use super::atomic::CommandBatch;
+use super::context::{Answered, Context};
+use super::faulty::{Faulty, Unless};
+use super::operation::{Answer, Needs, Program, Several, Tally, View, WholeValue, Workspace};
+use super::reply::{Reply, check_reply_bytes};
+use crate::api::budget::{Budget, ITEM_STEPS, SMALL_STEPS_MAX, Slice};
+use crate::api::command::{Address, Consistency, Get, Write};
+use crate::api::error::ApiError;
+use crate::api::service::not_blind;
+use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
+use crate::store::update::{Change, Outcome, Row, Update};
+use crate::types::{Key, Value};
+
+/// The most keys of one command under way at once.
+const FAN_OUT_MAX: usize = 64;
+
+/// What it takes to read or write one key of many.
+const KEY_STEPS: usize = 8 * ITEM_STEPS;
+
+/// One key.
+impl Context {
+    pub(super) async fn read(self, at: Address, view: Box<dyn View>) -> Result<Answered, ApiError> {
+        let get = Get { at, consistency: self.consistency, timeout: None };
+        if view.sends_value() {
+            let (row, share) = self.guest.get_to_send(get).await?;
+            return Ok(Answered {
+                share: Some(share),
+                ..self.answer(|reply| view.answer(value_of(row.as_ref()), reply))
+            });
+        }
+        match self.guest.get(get).await? {
+            Some(row) if view.steps(row.value.as_bytes().len()) > SMALL_STEPS_MAX => {
+                Box::pin(self.view_large(row.value, view)).await
+            }
+            row => Ok(self.answer(|reply| view.answer(value_of(row.as_ref()), reply))),
+        }
+    }
+
+    /// Answers from a value that has been read, where that is much work.
+    pub(super) async fn view_large(self, value: Value, view: Box<dyn View>) -> Result<Answered, ApiError> {
+        let version = self.version;
+        let work = move |budget: &Budget| {
+            budget.pay(view.steps(value.as_bytes().len()))?;
+            Ok(Answered::new(version, |reply| view.answer(Some(&value), reply)))
+        };
+        self.compute_read(SMALL_STEPS_MAX, work).await
+    }
+
+    pub(super) async fn write(self, at: Address, update: Update, answer: &Answer) -> Result<Answered, ApiError> {
+        // What was there before is for a quorum to say.
+        if self.writes == Consistency::Local && answer.needs == Needs::ValueBefore {
+            return Err(not_blind());
+        }
+        let outcome = self.guest.write(Write { at, update, consistency: self.writes, timeout: None }).await?;
+        Ok(self.answer(|reply| answer.write(&outcome, reply)))
+    }
+
+    pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Result<Answered, ApiError> {
+        // Where the key cannot be read, the fault is the more useful answer.
+        let has_value = self.get(key).await.map_or(faulty.unless != Unless::Present, |row| row.is_some());
+        Ok(self.answer(|reply| faulty.answer(has_value, reply)))
+    }
+}
+
+/// Reads of several keys.
+impl Context {
+    pub(super) async fn query(self, keys: Vec<Key>, program: Program) -> Result<Answered, ApiError> {
+        let rows = try_join_all(keys.iter().map(|key| self.get(key.clone()))).await?;
+        let rows = keys.into_iter().zip(rows).filter_map(|(key, row)| Some((key, row?))).collect();
+        let (scratch, version) = (self.guest.scratch(&rows), self.version);
+        let work = move |budget: &Budget| {
+            let mut work = Workspace { scratch: &mut scratch.clone(), budget };
+            Answered::unless_stopped(version, |reply| program(&mut work, reply))
+        };
+        self.compute_read(SMALL_STEPS_MAX, work).await
+    }
+
+    pub(super) async fn read_each(mut self, keys: Vec<Key>, tally: Tally) -> Result<Answered, ApiError> {
+        self.guest.prepay(&self.keyspace.shard, keys.len())?;
+        match tally {
+            Tally::Values => self.values(keys).await,
+            Tally::Count => {
+                let mut count = 0;
+                self.read_all(keys, |row| Ok(usize::from(row.is_some())), |found| count += found).await?;
+                Ok(self.answer(|reply| reply.count(count)))
+            }
+        }
+    }
+
+    async fn values(&self, keys: Vec<Key>) -> Result<Answered, ApiError> {
+        let mut out = BytesMut::new();
+        let mut reply = Reply::new(&mut out, self.version);
+        reply.array(keys.len());
+        // A row that waits for an earlier one counts too.
+        let held = parking_lot::Mutex::new((0, self.guest.answer_share(&self.keyspace.shard.org)));
+        let keep = |row: Option<Row>| {
+            let (bytes, share) = &mut *held.lock();
+            *bytes += length_of(row.as_ref());
+            check_reply_bytes(*bytes)?;
+            share.resize(*bytes).map(|()| row)
+        };
+        self.read_all(keys, keep, |row| WholeValue.answer(value_of(row.as_ref()), &mut reply)).await?;
+        Ok(Answered { out, error: None, share: Some(held.into_inner().1) })
+    }
+
+    /// Reads keys. Each row goes to `keep` as soon as it is read, and what that makes of it to `each` in the order of the keys.
+    async fn read_all<T>(
+        &self,
+        keys: Vec<Key>,
+        keep: impl Fn(Option<Row>) -> Result<T, ApiError>,
+        mut each: impl FnMut(T),
+    ) -> Result<(), ApiError> {
+        let keep = &keep;
+        let read = |key| async move {
+            let row = self.get(key).await?;
+            Ok::<_, ApiError>((length_of(row.as_ref()), keep(row)?))
+        };
+        let mut reads = stream::iter(keys).map(read).buffered(FAN_OUT_MAX);
+        let mut slice = Slice::default();
+        while let Some((bytes, kept)) = reads.try_next().await? {
+            each(kept);
+            slice.pause(KEY_STEPS + bytes).await;
+        }
+        Ok(())
+    }
+}
+
+/// Writes of several keys.
+impl Context {
+    /// All at once where they fit into a transaction, and otherwise each by itself.
+    pub(super) async fn put_each(mut self, pairs: Vec<(Key, Value)>) -> Result<Answered, ApiError> {
+        self.guest.prepay(&self.keyspace.shard, pairs.len())?;
+        let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
+        let fits = pairs.len() <= TRANSACTION_KEYS_MAX && bytes <= TRANSACTION_BYTES_MAX;
+        let is_one = self.writes == Consistency::Quorum
+            && fits
+            && self.gather(pairs.iter().map(|(key, _)| key).collect(), false).await.is_ok();
+        if is_one {
+            return self.atomically(CommandBatch::of(Several::PutEach(pairs))).await;
+        }
+        // Of a key given twice the last value stays, as if they were set one after the other.
+        let (mut last, mut slice) = (BTreeMap::new(), Slice::default());
+        for (key, value) in pairs {
+            last.insert(key, value);
+            slice.pause(ITEM_STEPS).await;
+        }
+        self.change_all(last.into_iter().map(|(key, value)| (key, Change::Put(value)))).await?;
+        Ok(self.answer(|reply| reply.ok()))
+    }
+
+    pub(super) async fn delete_each(mut self, keys: Vec<Key>) -> Result<Answered, ApiError> {
+        self.guest.prepay(&self.keyspace.shard, keys.len())?;
+        let count = self.change_all(keys.into_iter().map(|key| (key, Change::Del))).await?;
+        Ok(self.answer(|reply| reply.count(count)))
+    }
+
+    /// How many of the keys had a value before. Once one has failed and a request's time is over, no more are begun: without a
+    /// quorum each would wait for its own time. The first failure is the answer, and the other writes stand.
+    async fn change_all(&self, changes: impl Iterator<Item = (Key, Change)>) -> Result<usize, ApiError> {
+        let write = |(key, change)| self.write_to(key, Update::always(change));
+        let mut waiting = changes.map(write);
+        let mut writes: FuturesUnordered<_> = waiting.by_ref().take(FAN_OUT_MAX).collect();
+        let deadline = self.guest.deadline(self.guest.timeout(None));
+        let (mut had, mut first_error, mut slice) = (0, None, Slice::default());
+        while let Some(ended) = writes.next().await {
+            match ended {
+                Ok(outcome) => had += usize::from(outcome.before.is_some()),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+            if first_error.is_none() || !deadline.left().is_zero() {
+                writes.extend(waiting.next());
+            }
+            slice.pause(KEY_STEPS).await;
+        }
+        first_error.map_or(Ok(had), Err)
+    }
+
+    async fn write_to(&self, key: Key, update: Update) -> Result<Outcome, ApiError> {
+        self.guest
+            .write(Write { at: self.keyspace.address(key)?, update, consistency: self.writes, timeout: None })
+            .await
+    }
+}
+
+fn value_of(row: Option<&Row>) -> Option<&Value> {
+    row.map(|row| &row.value)
+}
+
+fn length_of(row: Option<&Row>) -> usize {
+    row.map_or(0, |row| row.value.as_bytes().len())
+}

@@ -1,0 +1,86 @@
+//! `EXEC`: the commands that waited since `MULTI` are parsed for the time of now, and become one batch.
+
+use std::sync::Arc;
+
+use super::args::{Limits, Refusal};
+use super::atomic::{BatchItem, CommandBatch};
+use super::clients::Client;
+use super::commands::{parse, parse_steps};
+use super::connection::COMMAND_BYTES_MAX;
+use super::context::{Answered, Context};
+use super::inline::Words;
+use super::operation::Operation;
+use super::parse::ARGS_MANY;
+use super::reply::check_reply_bytes;
+use super::request::{Alone, AtOnce, Caller, Request};
+use super::session::Session;
+use super::watched::Watched;
+use crate::api::budget::Slice;
+use crate::api::error::ApiError;
+use crate::blocking;
+
+impl Context {
+    /// `session` and `client` are for the questions among the commands.
+    pub(super) async fn exec(
+        self,
+        commands: Vec<Words>,
+        watched: Watched,
+        mut session: Session,
+        client: Arc<Client>,
+    ) -> Result<Answered, ApiError> {
+        let mut caller = Caller { session: &mut session, guest: &self.guest, shared: &self.shared, client: &client };
+        let items = self.items(commands, &mut caller).await?;
+        self.atomically(CommandBatch { items, watched, is_multi: true }).await
+    }
+
+    async fn items(&self, commands: Vec<Words>, caller: &mut Caller<'_>) -> Result<Vec<BatchItem>, ApiError> {
+        let (time, config, mut slice) = (self.guest.time(), self.guest.config(), Slice::default());
+        let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
+        let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
+        let mut share = self.guest.answer_share(&self.keyspace.shard.org);
+        for words in commands {
+            let mut understand = || {
+                let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (time, self.guest.lead()) };
+                let parsed = parse(words.args(), limits);
+                slice.spend(parse_steps(&parsed, words.weight()));
+                let (_, request) = parsed?;
+                value_bytes += request.value_bytes();
+                self.item(request, caller)
+            };
+            let item = if words.args().len() >= ARGS_MANY { blocking::in_place(understand) } else { understand() };
+            let item =
+                item.unwrap_or_else(|refusal| BatchItem::Answered(self.answer(|reply| reply.refusal(&refusal)).out));
+            if let BatchItem::Answered(out) = &item {
+                reply_bytes += out.len();
+            }
+            check_reply_bytes(reply_bytes)?;
+            share.resize(reply_bytes)?;
+            if value_bytes > COMMAND_BYTES_MAX {
+                let why = format!(
+                    "the values of a transaction unpack to at most {COMMAND_BYTES_MAX} bytes; nothing was written"
+                );
+                return Err(ApiError::TooLarge(why));
+            }
+            items.push(item);
+            slice.pause(0).await;
+        }
+        Ok(items)
+    }
+
+    fn item(&self, request: Request, caller: &mut Caller<'_>) -> Result<BatchItem, Refusal> {
+        let answered = match request {
+            Request::OnKey(key, single) => return Ok(BatchItem::Operation(Operation::Single(key, single))),
+            Request::Alone(Alone::Keys(several)) => return Ok(several.into()),
+            Request::Alone(Alone::Script(call)) => return self.find_script(call).map(BatchItem::Script),
+            Request::AtOnce(AtOnce::Constant(answer)) => self.answer(answer),
+            Request::AtOnce(AtOnce::Question(answer)) => self.answer(|reply| answer(caller, reply)),
+            Request::AtOnce(AtOnce::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
+            Request::AtOnce(AtOnce::Unwatch) => self.answer(|reply| reply.ok()),
+            // `admission.rs` has kept these out of the queue.
+            Request::AtOnce(_) | Request::Alone(_) => {
+                return Err(Refusal::new("ERR Command not allowed inside a transaction"));
+            }
+        };
+        Ok(BatchItem::Answered(answered.out))
+    }
+}
