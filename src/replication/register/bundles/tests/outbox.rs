@@ -1,4 +1,4 @@
-//! Writes that need one node alone (rule 9) in these worlds: accepted, and handed on, as `quorum/core/outbox.rs` does it.
+//! Writes that need one node alone (rule 9) in these worlds: accepted, and handed on, as `quorum/core/requests/outbox.rs` does it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Who waits for which decision.
+//! The client of each update that is under way.
 
 use std::time::Duration;
 
@@ -16,9 +16,8 @@ const GRACE: Duration = Duration::from_millis(100);
 /// Updates under way at once, peers' included.
 pub(super) const CLIENTS_MAX: usize = 65_536;
 
-/// Who is told.
 #[derive(Debug)]
-pub(super) enum Reply {
+pub(super) enum ReplyTo {
     /// A client of this node.
     Here(oneshot::Sender<Decision>),
     /// One that asked for several keys at once.
@@ -34,8 +33,8 @@ pub(super) enum Reply {
 
 /// One update's client.
 #[derive(Debug)]
-pub(super) struct Client {
-    pub(super) reply: Reply,
+pub(super) struct Asker {
+    pub(super) reply: ReplyTo,
     pub(super) started: Duration,
     pub(super) is_read: bool,
     pub(super) deadline: Duration,
@@ -48,30 +47,28 @@ pub(super) struct Client {
 pub(super) struct AtHome {
     pub(super) home: usize,
     pub(super) address: Address,
-    /// What was asked for.
     pub(super) update: Update,
 }
 
-/// All of them.
 #[derive(Debug, Default)]
-pub(super) struct Clients(KeyMap<OpId, Client>);
+pub(super) struct Askers(KeyMap<OpId, Asker>);
 
-impl Clients {
-    pub(super) fn insert(&mut self, id: OpId, reply: Reply, started: Duration, deadline: Duration, is_read: bool) {
-        self.0.insert(id, Client { reply, started, is_read, deadline, at_home: None });
+impl Askers {
+    pub(super) fn insert(&mut self, id: OpId, reply: ReplyTo, started: Duration, deadline: Duration, is_read: bool) {
+        self.0.insert(id, Asker { reply, started, is_read, deadline, at_home: None });
     }
 
-    pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut Client> {
+    pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut Asker> {
         self.0.get_mut(&id)
     }
 
-    /// Those whose updates are at `home`, as far as is known.
+    /// The updates that are at `home`, as far as is known.
     pub(super) fn at_home(&self, home: usize) -> Vec<OpId> {
-        let is_there = |client: &Client| client.at_home.as_ref().is_some_and(|at| at.home == home);
+        let is_there = |client: &Asker| client.at_home.as_ref().is_some_and(|at| at.home == home);
         self.0.iter().filter(|(_, client)| is_there(client)).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn remove(&mut self, id: OpId) -> Option<Client> {
+    pub(super) fn remove(&mut self, id: OpId) -> Option<Asker> {
         self.0.remove(&id)
     }
 
@@ -87,7 +84,7 @@ impl Clients {
         self.0.is_empty()
     }
 
-    /// Those whose record is chosen but not yet visible here, or whose shard file takes too long to open: the
+    /// Late updates whose record is chosen but not yet visible here, or whose shard file takes too long to open: the
     /// proposer's own deadlines do not reach them.
     pub(super) fn overdue(&self, now: Duration) -> Vec<OpId> {
         self.0.iter().filter(|(_, client)| client.deadline + GRACE <= now).map(|(id, _)| *id).collect()

@@ -1,4 +1,4 @@
-//! The other replicas, as the core sees them: who can be asked now, and what waits to be sent to whom.
+//! One other member: whether it can be asked now, and what waits to be sent to it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,19 +31,15 @@ const COMMITS_HELD_MAX: Duration = Duration::from_millis(2);
 /// How long it counts what a peer's clock showed. It may have been set since.
 pub(super) const TIME_IS_GOOD_FOR: Duration = Duration::from_secs(5);
 
-/// One other replica.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) node: NodeId,
     pub(super) link: Link,
-    /// All rows that it had were fetched where they were missing here, since it last connected.
-    pub(super) caught_up: bool,
+    pub(super) level: Level,
     /// The last comparison found the same rows on both.
     pub(super) in_step: bool,
     /// The epoch that it was last heard to go by.
     pub(super) epoch: u64,
-    /// Rows were compared with it since this node came to replicate what it does.
-    pub(super) is_levelled: bool,
     /// What its root and ours say since.
     pub(super) doubt: Doubt,
     pub(super) storage_id: Option<StorageId>,
@@ -53,10 +49,10 @@ pub(super) struct Peer {
     pub(super) comparing: Option<AbortHandle>,
     /// How far its clock is ahead of ours, in nanoseconds, corrections of both included.
     pub(super) skew: Option<i64>,
-    /// The same of its system's clock, without the correction of its own.
+    /// How far its system's clock is ahead, without its own correction.
     pub(super) system_skew: Option<i64>,
     /// When it last told its time, on this node's monotonic clock.
-    told_time: Duration,
+    heard_date_at: Duration,
     /// It leaves, or is silent in the gossip: nothing is forwarded to it, which it might not come to.
     pub(super) is_leaving: bool,
     /// Until when its disk counts as full.
@@ -69,12 +65,21 @@ pub(super) struct Peer {
     unsent: Vec<u64>,
     /// Since when what waits has been held back, if it is.
     held_since: Option<Duration>,
-    /// Its queue was full: until somebody looks again, only what must not be lost is kept for it.
+    /// Its queue was full: until the next slow tick, only what must not be lost is kept for it.
     is_blocked: bool,
     outbox_bytes: usize,
     batch_messages: Histogram,
     skew_seconds: Gauge,
     dropped: Counter,
+}
+
+/// Whether this node has fetched all that a peer had, since the peer last connected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Level {
+    No,
+    /// It has, but may have come to replicate more shards since.
+    BeforeGain,
+    Yes,
 }
 
 /// How a peer stands towards us.
@@ -95,17 +100,16 @@ impl Peer {
         let label = node.as_str().to_owned();
         Self {
             link: Link::Down,
-            caught_up: false,
+            level: Level::No,
             in_step: false,
             doubt: Doubt::default(),
             storage_id: None,
             epoch: 0,
-            is_levelled: false,
             voted: None,
             comparing: None,
             skew: None,
             system_skew: None,
-            told_time: Duration::ZERO,
+            heard_date_at: Duration::ZERO,
             is_leaving: false,
             full_until: None,
             outbox: Vec::new(),
@@ -139,13 +143,13 @@ impl Peer {
 
     /// Learns what its clock shows at this moment; as for [`Peer::set_skew`].
     pub(super) fn hear_date(&mut self, now: Now, wall: i64, correction: i64) {
-        self.told_time = now.monotonic;
+        self.heard_date_at = now.monotonic;
         self.set_skew(wall.saturating_sub(now.wall), correction);
     }
 
     /// How far its system's clock is ahead of ours, if it said so lately.
     pub(super) fn system_skew_now(&self, now: Duration) -> Option<i64> {
-        self.system_skew.filter(|_| now.saturating_sub(self.told_time) <= TIME_IS_GOOD_FOR)
+        self.system_skew.filter(|_| now.saturating_sub(self.heard_date_at) <= TIME_IS_GOOD_FOR)
     }
 
     pub(super) fn down(&mut self) {
@@ -170,7 +174,7 @@ impl Peer {
 
     /// Forgets what was found out about its rows.
     pub(super) fn not_compared(&mut self) {
-        (self.caught_up, self.in_step, self.doubt) = (false, false, Doubt::default());
+        (self.level, self.in_step, self.doubt) = (Level::No, false, Doubt::default());
     }
 
     /// Puts a message into the next batch; a full batch leaves at once.
@@ -189,7 +193,7 @@ impl Peer {
         }
     }
 
-    /// The same for one about several keys.
+    /// Puts a message about several keys into the next batch; a large one leaves as a parcel.
     pub(super) fn queue_bundle(&mut self, message: BundleMessage, stamp: Stamp, transport: &Arc<dyn Transport>) {
         if self.link == Link::Down {
             return;
@@ -260,7 +264,7 @@ impl Peer {
                 note_unsent(&batch.messages, &mut self.unsent);
                 let all = batch.messages.len();
                 // Rounds that needed the others begin again by their own deadline. Commits wait for a queue with room;
-                // who hears of one pulls what it has not.
+                // a peer that hears of one pulls the record if it lacks it.
                 batch.messages.retain(is_told_once);
                 batch.messages.truncate(UNTOLD_COMMITS_MAX);
                 let dropped = all - batch.messages.len();

@@ -82,7 +82,7 @@ impl Disk {
         self.full.as_ref().map(|(why, _)| why.as_str())
     }
 
-    /// The same, where that has lasted: not even deletions are taken.
+    /// Why nothing can be stored, where that has lasted: not even deletions are taken.
     pub(super) fn blocked(&self) -> Option<&str> {
         self.full().filter(|_| self.is_blocked)
     }
@@ -219,17 +219,9 @@ impl Disk {
         self.memories_durable
     }
 
-    pub(super) fn displace(&self, why: String) {
-        self.journal.submit(Submission::Displace(why));
-    }
-
-    /// Has it written down that this disk has, as of this epoch, all that its node replicates.
-    pub(super) fn note_level(&self, epoch: u64) {
-        self.journal.submit(Submission::Level(epoch));
-    }
-
-    pub(super) fn bar(&self, why: &str) {
-        self.journal.submit(Submission::Bar(why.to_owned()));
+    /// Submits a change of the node header that nothing waits for.
+    pub(super) fn note(&mut self, change: Submission) {
+        self.journal.submit(change);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Chosen records become visible here, and the store is told while they leave a part of a transaction in a copy (rule 17).
+//! The store is told while chosen records leave a part of a transaction in a copy (rule 17).
 //!
 //! A record is looked at twice. When it goes to the journal: if it may leave a gap, that is written down with it, for a restart. And
 //! when it becomes visible: mostly what it builds on has done so meanwhile.
@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::{Core, Effect};
+use super::Rounds;
 use crate::clock::Now;
 use crate::cluster::hello::{VERSION_WITH_GAPS, Versions};
 use crate::replication::quorum::catching_up::mending::mend;
+use crate::replication::quorum::core::effect::{Effect, Group};
+use crate::replication::quorum::core::files::Files;
+use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::input::Mending;
-use crate::replication::register::{Commit, Entry, Gap, Gaps, Lsn, Sealed};
+use crate::replication::register::{Bundle, Commit, Entry, Gap, Gaps, Lsn, Sealed};
 use crate::store::{Stored, Tear};
 use crate::types::{Ballot, NodeId, ShardId};
 
@@ -25,18 +28,8 @@ const RETRY_MAX: Duration = Duration::from_secs(3);
 /// Shards that are fetched at once, and as many again that a reader waits for.
 const FETCHES_MAX: usize = 2;
 
-/// The same with those that are mended, and whose ballots are still being compared.
+/// Those fetches, and the mended shards whose ballots are still being compared.
 const TASKS_MAX: usize = 8;
-
-/// Chosen records of one shard that become visible at one moment.
-#[derive(Debug)]
-pub(super) struct Group {
-    pub(super) shard: ShardId,
-    pub(super) commits: Vec<Commit>,
-    /// The rounds of the bundle that is whole here with them.
-    pub(super) whole: Vec<Ballot>,
-    pub(super) may_leave_gap: bool,
-}
 
 /// The copies of which the journal says that they may be torn: at most one for each shard.
 #[derive(Debug, Default)]
@@ -63,22 +56,9 @@ struct TornCopy {
 }
 
 impl TornCopies {
-    pub(super) fn meet(&mut self, node: &NodeId, speaks: Versions) {
-        self.lose(node);
-        self.older.extend((speaks.max < VERSION_WITH_GAPS).then(|| node.clone()));
-    }
-
-    pub(super) fn lose(&mut self, node: &NodeId) {
-        self.older.remove(node);
-    }
-
     /// For a journal that gives up its old segments.
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry> {
         self.by_shard.keys().map(Entry::torn)
-    }
-
-    pub(super) fn has(&self, shard: &ShardId) -> bool {
-        self.by_shard.contains_key(shard)
     }
 }
 
@@ -103,14 +83,23 @@ impl TornCopy {
     }
 }
 
-impl Core {
+impl Rounds {
+    pub(crate) fn on_peer_up(&mut self, node: &NodeId, speaks: Versions) {
+        self.on_peer_down(node);
+        self.torn.older.extend((speaks.max < VERSION_WITH_GAPS).then(|| node.clone()));
+    }
+
+    pub(crate) fn on_peer_down(&mut self, node: &NodeId) {
+        self.torn.older.remove(node);
+    }
+
     /// The cluster's own shard has no transactions. Beside an older node, copies would be torn all the time.
-    pub(super) fn minds_gaps(&self, shard: &ShardId) -> bool {
+    fn minds_gaps(&self, shard: &ShardId) -> bool {
         !shard.is_system() && self.torn.older.is_empty()
     }
 
     /// Has a chosen record take the place of `stored`, once it is on the disk.
-    pub(super) fn take_commit(&mut self, now: Now, commit: Sealed<Commit>, stored: &Stored) {
+    pub(crate) fn seal_commit(&mut self, commit: Sealed<Commit>, stored: &Stored, files: &Files) -> Sealed<Effect> {
         let mut torn = None;
         let effect = commit.map(|commit| {
             if Gap::left_by(&commit.record, stored, &[]).is_empty() || !self.minds_gaps(&commit.address.shard) {
@@ -119,23 +108,48 @@ impl Core {
             let shard = torn.insert(commit.address.shard.clone()).clone();
             Effect::Together(Group { shard, commits: vec![commit], whole: Vec::new(), may_leave_gap: true })
         });
-        let noted = torn.map(|shard| self.expect_gap(&shard));
-        self.take(now, effect.not_before(noted.unwrap_or_default()));
+        let noted = torn.map(|shard| self.expect_gap(&shard, files));
+        effect.not_before(noted.unwrap_or_default())
+    }
+
+    /// Has the records of a settled bundle take the places of `stored`, once they are on the disk.
+    pub(crate) fn seal_bundle(
+        &mut self,
+        now: Now,
+        bundle: Bundle,
+        stored: &[Stored],
+        files: &Files,
+    ) -> Option<Sealed<Effect>> {
+        let shard = bundle.shard.clone();
+        let again = self.acceptor.lying(&shard, bundle.id).filter(|lying| lying.ballot > bundle.ballot);
+        let whole: Vec<Ballot> = again.into_iter().chain([&bundle]).flat_map(Bundle::rounds).collect();
+        let mut parts = bundle.records.iter().zip(stored);
+        let may_leave_gap = self.minds_gaps(&shard)
+            && parts.any(|((_, record), stored)| !Gap::left_by(record, stored, &whole).is_empty());
+        let commits = match self.acceptor.settle(now, bundle, stored) {
+            Some(commits) => commits,
+            // Its records have come one by one, each with a gap that names it.
+            None if self.torn.by_shard.contains_key(&shard) => self.acceptor.after_all(Vec::new()),
+            None => return None,
+        };
+        let noted = may_leave_gap.then(|| self.expect_gap(&shard, files));
+        let group = commits.map(|commits| Effect::Together(Group { shard, commits, whole, may_leave_gap }));
+        Some(group.not_before(noted.unwrap_or_default()))
     }
 
     /// A group that may leave a gap is about to be sealed: it has to wait for the returned place of the journal.
-    pub(super) fn expect_gap(&mut self, shard: &ShardId) -> Lsn {
-        let copy = self.torn_copy(shard);
+    fn expect_gap(&mut self, shard: &ShardId, files: &Files) -> Lsn {
+        let copy = self.torn_copy(shard, files);
         copy.sealed += 1;
         copy.noted
     }
 
-    fn torn_copy(&mut self, shard: &ShardId) -> &mut TornCopy {
+    fn torn_copy(&mut self, shard: &ShardId, files: &Files) -> &mut TornCopy {
         self.torn.by_shard.entry(shard.clone()).or_insert_with(|| TornCopy {
             noted: self.acceptor.note_torn(shard),
             sealed: 0,
             gaps: Gaps::default(),
-            tear: self.handles.manager.tear(shard),
+            tear: files.tear(shard),
             is_fetching: false,
             fetch_after: Duration::ZERO,
             retry: Duration::ZERO,
@@ -143,36 +157,40 @@ impl Core {
     }
 
     /// The process before this one left the copy torn.
-    pub(in crate::replication::quorum) fn recover_torn(&mut self, now: Now, shard: &ShardId) {
-        self.torn_copy(shard).open(now, Gap::unknown());
+    pub(crate) fn recover_torn(&mut self, now: Now, shard: &ShardId, files: &Files) {
+        self.torn_copy(shard, files).open(now, Gap::unknown());
     }
 
-    /// The group is on this disk: makes it visible, and tells who waits.
-    pub(super) fn commit_together(&mut self, now: Now, group: &Group) {
+    /// The group is about to become visible: notes the gaps that it leaves.
+    pub(crate) fn open_gaps(&mut self, now: Now, group: &Group, me: Option<usize>, files: &Files) {
         if group.may_leave_gap {
             for Commit { address, record } in &group.commits {
-                let mut stored = self.stored(address).ok().flatten().unwrap_or_default();
+                let mut stored = files.stored(address).ok().flatten().unwrap_or_default();
                 let named =
-                    self.acceptor.floor_named_by(&group.shard, record).filter(|_| self.decides_on(&group.shard));
+                    self.acceptor.floor_named_by(&group.shard, record).filter(|_| self.is_replica(me, &group.shard));
                 stored.floor = named.unwrap_or(stored.floor);
-                self.torn_copy(&group.shard).open(now, Gap::left_by(record, &stored, &group.whole));
+                self.torn_copy(&group.shard, files).open(now, Gap::left_by(record, &stored, &group.whole));
             }
         }
-        let frames: Vec<_> = group.commits.iter().map(|commit| self.frame(commit)).collect();
-        for subscriber in self.handles.subscribers.read().iter().filter(|_| !frames.is_empty()) {
-            subscriber.on_commit_together(&frames);
-        }
+    }
+
+    /// The group has become visible: closes the gaps that waited for it.
+    pub(crate) fn close_gaps(&mut self, group: &Group) {
         if let Some(copy) = self.torn.by_shard.get_mut(&group.shard) {
             copy.sealed -= usize::from(group.may_leave_gap);
             copy.gaps.close(&group.whole);
             copy.tell_store();
         }
-        for commit in &group.commits {
-            self.committed(now, commit);
-        }
     }
 
-    pub(super) fn on_mending(&mut self, now: Now, shard: &ShardId, step: Mending) {
+    pub(crate) fn on_mending(
+        &mut self,
+        now: Now,
+        shard: &ShardId,
+        step: Mending,
+        reachable: &BTreeSet<usize>,
+        handles: &Handles,
+    ) {
         let Some(copy) = self.torn.by_shard.get_mut(shard) else { return };
         match step {
             Mending::Begins => return copy.gaps.begin_fetch(),
@@ -187,11 +205,11 @@ impl Core {
             _ => now.monotonic + COMES_WITHIN,
         };
         self.torn.fetching -= 1;
-        self.begin_fetches(now, FETCHES_MAX, |_| true);
+        self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);
     }
 
     /// Has it written down which copies are mended.
-    pub(super) fn note_mended(&mut self) {
+    pub(crate) fn note_mended(&mut self) {
         let is_mended =
             |_: &ShardId, copy: &mut TornCopy| !copy.gaps.is_torn() && copy.sealed == 0 && !copy.is_fetching;
         for (shard, _) in self.torn.by_shard.extract_if(.., is_mended) {
@@ -201,13 +219,19 @@ impl Core {
     }
 
     /// Has what a majority holds fetched for copies whose gaps do not close by themselves.
-    pub(super) fn mend_torn(&mut self, now: Now) {
-        self.begin_fetches(now, 2 * FETCHES_MAX, Tear::is_waited_for);
-        self.begin_fetches(now, FETCHES_MAX, |_| true);
+    pub(crate) fn mend_torn(&mut self, now: Now, reachable: &BTreeSet<usize>, handles: &Handles) {
+        self.begin_fetches(now, 2 * FETCHES_MAX, Tear::is_waited_for, reachable, handles);
+        self.begin_fetches(now, FETCHES_MAX, |_| true, reachable, handles);
     }
 
-    fn begin_fetches(&mut self, now: Now, fetches_max: usize, is_meant: impl Fn(&Tear) -> bool) {
-        let reachable = self.reachable();
+    fn begin_fetches(
+        &mut self,
+        now: Now,
+        fetches_max: usize,
+        is_meant: impl Fn(&Tear) -> bool,
+        reachable: &BTreeSet<usize>,
+        handles: &Handles,
+    ) {
         let TornCopies { by_shard, fetches, fetching, .. } = &mut self.torn;
         while fetches.try_join_next().is_some() {}
         let has_quorum = |shard| self.proposer.electors(shard).quorums.is_met(|slot| reachable.contains(&slot));
@@ -217,7 +241,7 @@ impl Core {
             due.take(fetches_max.saturating_sub(*fetching).min(TASKS_MAX.saturating_sub(fetches.len())))
         {
             (copy.is_fetching, *fetching) = (true, *fetching + 1);
-            fetches.spawn(mend(shard.clone(), self.handles.clone()));
+            fetches.spawn(mend(shard.clone(), handles.clone()));
         }
     }
 }

@@ -1,19 +1,16 @@
 //! Keys that many nodes write at once (the end of rule 4): their updates go to one home proposer, where they queue and
-//! fold instead of colliding. A hint: safety never depends on who proposes.
+//! fold instead of colliding. A hint: safety never depends on which node proposes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::{Core, Reply, Waiting};
+use super::clients::{AtHome, ReplyTo};
+use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
-use crate::cluster::membership::Member;
-use crate::replication::quorum::core::clients::AtHome;
-use crate::replication::quorum::core::peers::Peer;
 use crate::replication::register::{Address, Body, Message, OpId};
-use crate::store::Stored;
 use crate::store::replicator::{Decision, Rejection};
 use crate::store::update::Update;
-use crate::types::{Ballot, NodeId};
+use crate::types::Ballot;
 
 /// How long a key counts as contended after a round for it lost, at first. Each time that it is contended again soon after
 /// that, it counts as such for twice as long: every end of it is a moment at which all collide anew.
@@ -45,7 +42,7 @@ impl Mark {
 }
 
 impl Contended {
-    pub(super) fn mark(&mut self, now: Duration, address: Address) {
+    fn mark(&mut self, now: Duration, address: Address) {
         if self.0.len() >= CONTENDED_KEYS_MAX {
             self.0.retain(|_, mark| mark.forgotten() > now);
         }
@@ -73,7 +70,7 @@ impl Forwarded {
     fn is_new(&mut self, from: usize, number: u64) -> bool {
         let seen = self.0.entry(from).or_default();
         if seen.len() >= FORWARDED_MAX && seen.first().is_some_and(|oldest| number < *oldest) {
-            // Older than all that is remembered: nobody waits for it any more.
+            // Older than all that is remembered: no client waits for it any more.
             return false;
         }
         let is_new = seen.insert(number);
@@ -84,133 +81,132 @@ impl Forwarded {
     }
 }
 
-impl Core {
+impl Requests {
+    /// A round for this key lost to another node's.
+    pub(crate) fn on_contended(&mut self, now: Now, address: Address) {
+        self.contended.mark(now.monotonic, address);
+    }
+
     /// The replica that an update of this key had better go to, where that is another one and in reach: because the key is
     /// contended, or because this node's own numbers are refused as too far ahead.
-    pub(super) fn better_home(&self, now: Now, address: &Address, is_read: bool) -> Option<usize> {
-        let is_ahead = self.proposer.overshoot(now).is_some();
+    pub(super) fn better_home(
+        &self,
+        now: Now,
+        address: &Address,
+        is_read: bool,
+        members: &Members,
+        rounds: &Rounds,
+    ) -> Option<usize> {
+        let is_ahead = rounds.proposer().overshoot(now).is_some();
         let is_contended = !is_read && self.contended.is_marked(now.monotonic, address);
         if !is_ahead && !is_contended {
             return None;
         }
-        // Where the home cannot be had, or will not for long, all go to the next best: they would collide here.
-        let is_fit = |member: &Member| match self.peers.get(&member.replica()) {
-            Some(peer) => peer.votes() && !peer.is_leaving,
-            None => self.me == Some(member.replica()) && !is_ahead,
-        };
-        let home = self.membership().home(&address.shard, &address.key, is_fit)?.replica();
-        Some(home).filter(|home| self.me != Some(*home))
+        members.other_home(address, is_ahead)
     }
 
-    /// Takes note of the peers to which nothing had better be forwarded.
-    pub(super) fn avoid(&mut self, nodes: &[NodeId]) {
-        for peer in self.peers.values_mut() {
-            peer.is_leaving = nodes.contains(&peer.node);
-        }
-    }
-
+    /// Notes that the update is at `home` from now on, and returns the message that takes it there.
     pub(super) fn forward(
         &mut self,
-        now: Now,
+
         home: usize,
         address: Address,
         id: OpId,
         update: Update,
         within: Duration,
-    ) {
+    ) -> Message {
         self.metrics.forwarded += 1;
         if let Some(client) = self.clients.get_mut(id) {
             client.at_home = Some(AtHome { home, address: address.clone(), update: update.clone() });
         }
         let within_ms = u32::try_from(within.as_millis()).unwrap_or(u32::MAX);
-        self.send(now, home, Message { address, body: Body::Propose { id: id.0, update, within_ms } });
+        Message { address, body: Body::Propose { id: id.0, update, within_ms } }
     }
 
     /// Proposes a forwarded update here after all: its home has done nothing of it and will not.
-    fn take_back(&mut self, id: OpId) {
+    fn take_back(&mut self, id: OpId, rounds: &mut Rounds) {
         let Some(client) = self.clients.get_mut(id) else { return };
         let deadline = client.deadline;
         if let Some(AtHome { address, update, .. }) = client.at_home.take() {
-            self.proposer.propose(address, id, update, deadline);
+            rounds.propose(address, id, update, deadline);
         }
     }
 
     /// Proposes here what was to be forwarded and never left this node.
-    pub(super) fn take_back_unsent(&mut self) -> bool {
-        let unsent: Vec<u64> = self.peers.values_mut().flat_map(Peer::take_unsent).collect();
-        unsent.iter().for_each(|id| self.take_back(OpId(*id)));
+    pub(crate) fn take_back_unsent(&mut self, members: &mut Members, rounds: &mut Rounds) -> bool {
+        let unsent = members.take_unsent();
+        unsent.iter().for_each(|id| self.take_back(OpId(*id), rounds));
         !unsent.is_empty()
     }
 
     /// Ends what was forwarded to a home whose connection is lost: no answer will come, and what became of it is unknown.
-    pub(super) fn home_lost(&mut self, now: Now, home: usize) {
-        self.take_back_unsent();
+    pub(crate) fn home_lost(
+        &mut self,
+        now: Now,
+        home: usize,
+        members: &mut Members,
+        rounds: &mut Rounds,
+        files: &mut Files,
+    ) {
+        self.take_back_unsent(members, rounds);
         for id in self.clients.at_home(home) {
-            self.decide(now, id, Decision::Timeout, Ballot::ZERO);
+            self.decide(now, id, Decision::Timeout, Ballot::ZERO, members, files);
         }
     }
 
-    /// Proposes an update for another replica's client.
-    pub(super) fn propose_for(
+    /// Takes in a `Propose`: an update of another replica's client.
+    pub(crate) fn propose_for(
         &mut self,
         now: Now,
         from: usize,
-        number: u64,
-        address: Address,
-        update: Update,
-        within_ms: u32,
+        message: Message,
+        members: &mut Members,
+        rounds: &mut Rounds,
+        files: &Files,
     ) {
+        let Message { address, body: Body::Propose { id: number, update, within_ms } } = message else { return };
         if !self.forwarded.is_new(from, number) {
             return;
         }
-        if let Some(rejection) = self.unfit(&address.shard, update.change.may_write()) {
-            return self.decide_for(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO);
+        if let Some(rejection) = self.unfit(&address.shard, update.change.may_write(), members, rounds, files) {
+            return answer_peer(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO, members);
         }
         let within = Duration::from_millis(u64::from(within_ms));
-        let reply = Reply::Peer { peer: from, number, address: address.clone() };
+        let reply = ReplyTo::Peer { peer: from, number, address: address.clone() };
         let (id, deadline) = self.admit(now, reply, within, update.is_read());
-        self.proposer.propose(address, id, update, deadline);
+        rounds.propose(address, id, update, deadline);
     }
 
-    /// Tells another replica what became of an update that it had forwarded here.
-    pub(super) fn decide_for(
-        &mut self,
-        now: Now,
-        to: usize,
-        id: u64,
-        address: Address,
-        decision: Decision,
-        ballot: Ballot,
-    ) {
-        if ballot > Ballot::ZERO {
-            // Whatever the answer stands on must be visible there before its client is told.
-            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
-        }
-        self.send(now, to, Message { address, body: Body::Decided { id, decision, ballot } });
-    }
-
-    /// What became of an update that this node had forwarded.
-    pub(super) fn decided_at_home(
-        &mut self,
-        now: Now,
-        id: OpId,
-        address: Address,
-        decision: Decision,
-        ballot: Ballot,
-        stored: &Stored,
-    ) {
+    /// A home has answered a forwarded update. Returns the decision where it holds for the client; otherwise the update is
+    /// proposed here.
+    pub(crate) fn decided_at_home(&mut self, id: OpId, decision: Decision, rounds: &mut Rounds) -> Option<Decision> {
         if matches!(decision, Decision::Reject(Rejection::Busy(_) | Rejection::NoQuorum(_) | Rejection::DiskFull(_))) {
             // That is how things are there, not here: it may be leaving, or cut off from the others.
-            return self.take_back(id);
+            self.take_back(id, rounds);
+            return None;
         }
         if let Some(client) = self.clients.get_mut(id) {
             client.at_home = None;
         }
-        if stored.ballot() >= ballot {
-            return self.decide(now, id, decision, ballot);
-        }
-        self.waiting.entry(address).or_default().push(Waiting { ballot, decisions: vec![(id, decision)] });
+        Some(decision)
     }
+}
+
+/// Tells another replica what became of an update that it had forwarded here.
+pub(super) fn answer_peer(
+    now: Now,
+    to: usize,
+    id: u64,
+    address: Address,
+    decision: Decision,
+    ballot: Ballot,
+    members: &mut Members,
+) {
+    if ballot > Ballot::ZERO {
+        // Whatever the answer stands on must be visible there before its client is told.
+        members.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
+    }
+    members.send(now, to, Message { address, body: Body::Decided { id, decision, ballot } });
 }
 
 #[cfg(test)]
@@ -226,7 +222,7 @@ mod tests {
         let seconds = Duration::from_secs;
         let mut now = seconds(100);
         for period in [1, 2, 4, 8, 16, 32, 60, 60] {
-            // Those who lose in the same moment count once.
+            // Rounds that lose in the same moment count once.
             contended.mark(now, address.clone());
             contended.mark(now, address.clone());
             assert!(contended.is_marked(now + seconds(period) - Duration::from_millis(1), &address), "{period}");

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Core;
+use super::{Members, Rounds};
 use crate::clock::{Clock, CorrectedClock, Now, correction, is_correction_obsolete, is_system_clock_right, nanos};
 use crate::cluster::membership::majority;
 use crate::replication::quorum::QuorumConfig;
@@ -18,7 +18,7 @@ pub(super) struct Date {
     clock: Arc<CorrectedClock>,
     /// The date less the monotonic clock at the last look, in nanoseconds.
     origin: i64,
-    /// The same when the date was last set.
+    /// `origin` when the date was last set.
     set_origin: i64,
 }
 
@@ -52,9 +52,14 @@ fn origin(now: Now) -> i64 {
     now.wall.saturating_sub(nanos(now.monotonic))
 }
 
-impl Core {
+impl Members {
+    /// What is added to this machine's clock, in nanoseconds.
+    pub(crate) fn clock_correction(&self) -> i64 {
+        self.time.date.correction()
+    }
+
     /// Returns the cluster's time, and notices where the system's clock was set. Cheap: called before everything.
-    pub(in crate::replication::quorum) fn now(&mut self) -> Now {
+    pub(crate) fn now(&mut self, rounds: &mut Rounds) -> Now {
         let date = &mut self.time.date;
         let read = date.clock.now();
         let moved = origin(read).saturating_sub(date.set_origin);
@@ -66,7 +71,7 @@ impl Core {
             date.clock.correct(moved.saturating_neg());
             date.origin = date.set_origin;
             if self.peers.is_empty() {
-                self.shift_date(moved);
+                self.shift_date(moved, rounds);
             }
             self.tell_time();
         }
@@ -75,7 +80,7 @@ impl Core {
 
     /// Believes a majority rather than its own clock, and its own clock again where others agree with it. Others are judged by
     /// their systems' clocks, not by what they correct them to: else nodes that were wrong together would stay so together.
-    pub(super) fn correct_date(&mut self, now: Now) {
+    pub(super) fn correct_date(&mut self, now: Now, rounds: &mut Rounds) {
         let QuorumConfig { max_skew, .. } = self.config;
         let voters = self.peers.iter().filter(|(slot, _)| self.membership().is_voter(**slot));
         let skews: Vec<i64> = voters.filter_map(|(_, peer)| peer.system_skew_now(now.monotonic)).collect();
@@ -83,37 +88,40 @@ impl Core {
         let is_voter = self.me.is_some_and(|me| self.membership().is_voter(me));
         let corrected = self.time.date.correction();
         if is_system_clock_right(&skews, corrected, is_voter, quorum, max_skew) {
-            self.believe_own_clock("a majority agrees with this machine's clock as it is now; it is believed again");
+            self.believe_own_clock(
+                "a majority agrees with this machine's clock as it is now; it is believed again",
+                rounds,
+            );
         } else if let Some(by) = correction(&skews, quorum, max_skew) {
-            self.shift_date(by);
+            self.shift_date(by, rounds);
             let seconds = self.time.date.correction() / 1_000_000_000;
             tracing::warn!(
                 seconds,
                 "this machine's clock is wrong by what a majority says; it is corrected here meanwhile"
             );
         } else if is_correction_obsolete(&skews, corrected, max_skew) {
-            self.believe_own_clock("others agree with this machine's clock as it is now; it is believed again");
+            self.believe_own_clock("others agree with this machine's clock as it is now; it is believed again", rounds);
         }
     }
 
-    fn believe_own_clock(&mut self, why: &'static str) {
+    fn believe_own_clock(&mut self, why: &'static str, rounds: &mut Rounds) {
         let corrected = self.time.date.correction();
         if corrected != 0 {
-            self.shift_date(corrected.saturating_neg());
+            self.shift_date(corrected.saturating_neg(), rounds);
             tracing::warn!("{why}");
         }
     }
 
     /// Goes on by a clock that is ahead by so many nanoseconds, on purpose.
-    fn shift_date(&mut self, by: i64) {
+    fn shift_date(&mut self, by: i64, rounds: &mut Rounds) {
         self.time.date.clock.correct(by);
         self.time.date.move_on(by);
-        // This node's clock went ahead: everybody's is that much less ahead of it.
+        // This node's clock went ahead: each peer's is that much less ahead of it.
         for peer in self.peers.values_mut() {
             if let (Some(skew), Some(system)) = (peer.skew, peer.system_skew) {
                 peer.set_skew(skew.saturating_sub(by), skew.saturating_sub(system));
             }
         }
-        self.on_date_set(by);
+        self.on_date_set(by, rounds);
     }
 }

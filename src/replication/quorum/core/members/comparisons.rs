@@ -1,19 +1,19 @@
-//! Whose rows are compared with ours, and what came of it.
+//! Comparisons of rows with each peer, and what came of them: whether this node is level with it, and in step.
 
 use tokio::task::Id;
 
-use super::Core;
+use super::peer::{Level, Link, Peer};
+use super::{Files, Members};
 use crate::clock::Now;
 use crate::replication::quorum::catching_up::rows::catch_up;
-use crate::replication::quorum::core::peers::{Link, Peer};
 use crate::replication::repair::Seen;
 use crate::store::digest::Root;
 use crate::types::NodeId;
 
-impl Core {
+impl Members {
     /// Compares rows with a peer's from now on, in place of what was under way with it.
-    pub(super) fn catch_up(&mut self, index: usize, node: NodeId) {
-        let is_level = self.status().level().is_ok();
+    pub(super) fn catch_up(&mut self, index: usize, node: NodeId, files: &Files) {
+        let is_level = self.is_serving_and_level(files);
         let Some(peer) = self.peers.get_mut(&index).filter(|peer| peer.is_live() && peer.link != Link::Forgot) else {
             return;
         };
@@ -21,59 +21,77 @@ impl Core {
         peer.comparing = Some(tokio::spawn(catch_up(index, node, self.handles.clone(), is_level)).abort_handle());
     }
 
-    /// Compares rows with everybody again, as some may have been missed while connected.
-    pub(super) fn compare_anew(&mut self) {
+    /// What `QuorumStatus::level` would say now.
+    fn is_serving_and_level(&self, files: &Files) -> bool {
+        let has_quorum = self.barred.is_none() && self.not_joined().is_none() && self.missing_voters().is_none();
+        has_quorum && !files.is_full() && files.unsettled() == 0 && self.not_compared().is_none()
+    }
+
+    /// Compares rows with every peer again, as some may have been missed while connected.
+    pub(crate) fn compare_anew(&mut self, files: &Files) {
         let there = self.peers.iter_mut().filter(|(_, peer)| peer.is_live() && peer.link != Link::Forgot);
-        // With none of them, before the first is asked: who is level with some lets others go first.
+        // All are reset before the first is asked: a node that is level with some lets others go first.
         let compared = there.map(|(index, peer)| {
             peer.not_compared();
             (*index, peer.node.clone())
         });
         for (index, node) in compared.collect::<Vec<_>>() {
-            self.catch_up(index, node);
+            self.catch_up(index, node, files);
         }
+    }
+
+    pub(crate) fn stop_comparing(&mut self) {
+        self.peers.values_mut().for_each(Peer::stop_comparing);
     }
 
     /// What a peer had and this node had missed is here.
-    pub(super) fn caught_up(&mut self, peer: usize, task: Id, rows: u64) {
+    pub(crate) fn on_level(&mut self, peer: usize, task: Id, rows: u64, files: &mut Files) {
         let Some(peer) = self.compared_by(peer, task) else { return };
-        if !peer.caught_up || rows > 0 {
+        if peer.level == Level::No || rows > 0 {
             tracing::info!(peer = %peer.node, rows, "caught up");
         }
-        peer.caught_up = true;
-        peer.is_levelled = true;
+        peer.level = Level::Yes;
         self.has_news = true;
-        self.see_whether_level();
+        self.see_whether_level(files);
     }
 
     /// Looks whether nothing is missing any more of what this node replicates.
-    pub(super) fn see_whether_level(&mut self) {
+    pub(super) fn see_whether_level(&mut self, files: &mut Files) {
         if self.is_level_since_it_gained() {
             self.handles.copies.set_level(true);
         }
-        self.note_level();
+        self.note_level(files);
     }
 
     /// Has it written down that this node has all that it replicates, where that is so and not known to be written: a restart
     /// relies on it.
-    fn note_level(&mut self) {
+    fn note_level(&mut self, files: &mut Files) {
         let epoch = self.membership().epoch();
         let votes = self.me.is_some_and(|me| self.membership().is_voter(me));
-        if votes && !self.handles.copies.is_filling() && self.noted_level.replace(epoch) != Some(epoch) {
-            self.disk.note_level(epoch);
+        if votes && !self.handles.copies.is_filling() && self.level_epoch.replace(epoch) != Some(epoch) {
+            files.note_level(epoch);
         }
     }
 
     /// True where rows have been compared, since this node came to replicate what it does, with so many voters that they include
     /// a majority of the replicas of any shard.
     fn is_level_since_it_gained(&self) -> bool {
-        let is_level = |peer: &Peer| peer.caught_up && peer.is_levelled;
+        let is_level = |peer: &Peer| peer.level == Level::Yes;
         let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
         self.membership().placement().is_enough(has)
     }
 
+    /// What is missing until this node is level with a quorum, if anything is.
+    pub(crate) fn not_compared(&self) -> Option<String> {
+        let (quorums, is_everywhere) = (self.membership().quorums(), self.membership().is_everywhere());
+        // Where not every voter has everything, any change may give all of them something, and none waits for that but its reads.
+        let is_level = |peer: &Peer| peer.level == Level::Yes || (peer.level == Level::BeforeGain && !is_everywhere);
+        let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
+        (!quorums.is_met(has)).then(|| format!("comparing rows with the other replicas: {}", quorums.tell(has)))
+    }
+
     /// All rows were compared: both have the same, or the peer has missed some.
-    pub(super) fn compared(&mut self, peer: usize, task: Id, same: bool) {
+    pub(crate) fn on_compared(&mut self, peer: usize, task: Id, same: bool) {
         let Some(peer) = self.compared_by(peer, task) else { return };
         tracing::debug!(peer = %peer.node, same, "all rows were compared");
         peer.in_step = same;
@@ -88,23 +106,23 @@ impl Core {
     }
 
     /// Looks at the roots of all rows here, and on those peers that hold the same shards.
-    pub(super) fn look(&mut self, now: Now, mine: Option<Root>, theirs: &[(NodeId, Option<Root>)]) {
+    pub(crate) fn look(&mut self, now: Now, mine: Option<Root>, theirs: &[(NodeId, Option<Root>)], files: &Files) {
         let even: Vec<NodeId> = {
             let holding = self.handles.holding();
             self.peers.values().map(|peer| peer.node.clone()).filter(|node| holding.is_even(node)).collect()
         };
         for node in even {
             let theirs = theirs.iter().find(|(of, _)| *of == node).and_then(|(_, root)| *root);
-            self.look_at(now, &node, mine, theirs);
+            self.look_at(now, &node, mine, theirs, files);
         }
     }
 
     /// Looks at the roots of what both this node and that peer hold.
-    pub(super) fn look_at(&mut self, now: Now, node: &NodeId, mine: Option<Root>, theirs: Option<Root>) {
-        let Some(index) = self.index(node) else { return };
+    pub(crate) fn look_at(&mut self, now: Now, node: &NodeId, mine: Option<Root>, theirs: Option<Root>, files: &Files) {
+        let Some(index) = self.slot_of(node) else { return };
         let Some(peer) = self.peers.get_mut(&index) else { return };
         let is_comparing = peer.comparing.as_ref().is_some_and(|task| !task.is_finished());
-        if is_comparing || !peer.caught_up {
+        if is_comparing || peer.level == Level::No {
             return;
         }
         match peer.doubt.look(now.monotonic, peer.in_step, mine, theirs) {
@@ -113,7 +131,7 @@ impl Core {
                 peer.in_step = true;
             }
             Seen::Unsure => {}
-            Seen::Compare => self.catch_up(index, node.clone()),
+            Seen::Compare => self.catch_up(index, node.clone(), files),
         }
     }
 }

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use metrics::Gauge;
 use tokio::sync::watch;
 
-use super::Core;
 use super::date::Date;
-use super::peers::{Peer, TIME_IS_GOOD_FOR};
+use super::peer::{Peer, TIME_IS_GOOD_FOR};
+use super::{Members, Rounds};
 use crate::clock::{Clock, Lead, Now, nanos};
 use crate::cluster::hello::{VERSION_WITH_STEADY_TIME, Versions};
 use crate::cluster::horizon::{Horizon, Known};
@@ -17,6 +18,7 @@ use crate::cluster::membership::{Member, majority};
 use crate::cluster::timekeeping::{Reading, Seen, Timekeeper};
 use crate::messagepack;
 use crate::replication::wire;
+use crate::telemetry;
 use crate::types::{Ballot, NodeId};
 
 /// How often each peer is told the time, however idle the cluster is.
@@ -36,6 +38,8 @@ pub(in crate::replication::quorum) struct Time {
     /// For the task that writes it down.
     lead: watch::Sender<Lead>,
     ahead_of_date: Option<Duration>,
+    ahead_seconds: Gauge,
+    lead_seconds: Gauge,
 }
 
 impl Time {
@@ -47,7 +51,18 @@ impl Time {
         let date = Date::new(system);
         let keeper = Timekeeper::new(date.now(), *lead.borrow(), max_skew);
         let (horizon, heard, older) = Default::default();
-        Self { date, keeper, horizon, heard, older, told: None, lead, ahead_of_date: None }
+        Self {
+            date,
+            keeper,
+            horizon,
+            heard,
+            older,
+            told: None,
+            lead,
+            ahead_of_date: None,
+            ahead_seconds: metrics::gauge!(telemetry::AHEAD_OF_TIME),
+            lead_seconds: metrics::gauge!(telemetry::TIME_LEAD),
+        }
     }
 
     pub(super) fn meet(&mut self, node: &NodeId, versions: Versions) {
@@ -63,41 +78,41 @@ impl Time {
         self.heard.remove(node);
         self.older.remove(node);
     }
-
-    /// How far new versions are ahead of the date, where that is more than clocks may differ.
-    pub(super) fn ahead_of_date(&self) -> Option<Duration> {
-        self.ahead_of_date
-    }
 }
 
-impl Core {
+impl Members {
+    /// How far new versions are ahead of the date, where that is more than clocks may differ.
+    pub(crate) fn ahead_of_date(&self) -> Option<Duration> {
+        self.time.ahead_of_date
+    }
+
     /// Takes the reading that follows a hello or an empty batch.
-    pub(super) fn hear_reading(&mut self, node: &NodeId, said: &[u8]) {
+    pub(crate) fn hear_reading(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds) {
         let Some(reading) = messagepack::decode_second::<Reading>(said) else { return };
         // Read after it came: by an earlier look the sender would seem ahead.
         let before = self.time.heard.insert(node.clone(), (reading, self.time.date.now().monotonic));
         if before.is_none_or(|(before, _)| is_news(before, reading)) {
-            self.keep_time();
+            self.keep_time(rounds);
         }
     }
 
-    pub(super) fn on_date_set(&mut self, by: i64) {
+    pub(super) fn on_date_set(&mut self, by: i64, rounds: &mut Rounds) {
         self.time.keeper.on_date_set(by);
-        self.keep_time();
+        self.keep_time(rounds);
     }
 
     /// Finds the cluster's time anew, and has everything go by it.
-    pub(super) fn keep_time(&mut self) {
+    pub(super) fn keep_time(&mut self, rounds: &mut Rounds) {
         let date = self.time.date.now();
-        let horizon = self.look_at_horizon(date);
+        let horizon = self.look_at_horizon(date, rounds);
         let seen = self.seen(date, horizon);
         let now = self.time.keeper.look(date, &seen);
         let reading = self.time.keeper.reading(date);
         self.handles.clock.set(now, reading.lead, !reading.is_agreed && !seen.has_older);
         self.handles.greeter.set_reading(reading, now.monotonic, self.config.max_skew);
         // Other nodes propose for one whose disk alone is ahead, so its values expire by their ballots.
-        let is_ahead = self.proposer.overshoot(now).is_some();
-        self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { self.proposer.reached() });
+        let is_ahead = rounds.proposer().overshoot(now).is_some();
+        self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
         self.show_lead(reading.lead, seen.horizon.saturating_sub(date.wall));
         if self.time.told.is_none_or(|(told, at)| is_news(told, reading) || now.monotonic >= at + TELL_EVERY) {
             self.tell_time();
@@ -116,7 +131,7 @@ impl Core {
         };
         for (node, (reading, at)) in &self.time.heard {
             let passed = now.monotonic.saturating_sub(*at);
-            let list = if is_voter(self.index(node)) { &mut seen.voters } else { &mut seen.observers };
+            let list = if is_voter(self.slot_of(node)) { &mut seen.voters } else { &mut seen.observers };
             list.extend((passed <= TIME_IS_GOOD_FOR).then(|| reading.after(passed)));
         }
         seen
@@ -135,7 +150,7 @@ impl Core {
     }
 
     /// Learns how far the voters' numbers have come, which is what ballots are judged by where it is ahead of the clock.
-    fn look_at_horizon(&mut self, now: Now) -> Ballot {
+    fn look_at_horizon(&mut self, now: Now, rounds: &mut Rounds) -> Ballot {
         let limit = nanos(self.config.max_skew);
         let known = |member: &Member| {
             let slot = member.replica();
@@ -144,17 +159,15 @@ impl Core {
             let is_me = self.me == Some(slot);
             Known {
                 slot,
-                ceiling: if is_me { self.acceptor.ceiling() } else { of_peer() },
+                ceiling: if is_me { rounds.acceptor().ceiling() } else { of_peer() },
                 in_reach: is_me || peer.is_some_and(Peer::votes),
                 is_off: peer.and_then(|peer| peer.skew).is_some_and(|nanos| nanos.saturating_abs() > limit),
             }
         };
         let voters: Vec<Known> = self.membership().voters().map(known).collect();
-        let mut looking = std::mem::take(&mut self.time.horizon);
-        let horizon = looking.look(now.monotonic, &voters, |has| self.membership().is_enough(has));
-        self.time.horizon = looking;
-        self.acceptor.set_horizon(horizon);
-        self.proposer.set_horizon(horizon);
+        let membership = &self.configuration.membership;
+        let horizon = self.time.horizon.look(now.monotonic, &voters, |has| membership.is_enough(has));
+        rounds.set_horizon(horizon);
         horizon
     }
 
@@ -167,8 +180,8 @@ impl Core {
         let ahead = (ahead > self.config.max_skew).then_some(ahead);
         self.has_news |= ahead.is_some() != self.time.ahead_of_date.is_some();
         self.time.ahead_of_date = ahead;
-        self.metrics.ahead_of_time.set(ahead.unwrap_or_default().as_secs_f64());
-        self.metrics.time_lead.set(lead.seconds() as f64);
+        self.time.ahead_seconds.set(ahead.unwrap_or_default().as_secs_f64());
+        self.time.lead_seconds.set(lead.seconds() as f64);
     }
 }
 

@@ -1,0 +1,186 @@
+//! Routes the messages about several keys of one shard, and the bundles that they settle (rule 14).
+
+use std::collections::BTreeSet;
+
+use super::{Core, Effect, Task};
+use crate::clock::Now;
+use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal};
+use crate::replication::wire::Batch;
+use crate::store::replicator::Op;
+use crate::store::transaction::Transacted;
+use crate::types::{Ballot, Key, NodeId};
+
+impl Core {
+    /// Asks every replica of the shard, this node's own included.
+    pub(super) fn ask_all(&mut self, now: Now, ballot: Ballot, message: &BundleMessage) {
+        // A question promises nothing: it need not wait for the disk.
+        if matches!(message.body, BundleBody::Read { .. }) {
+            for &to in &self.rounds.proposer().electors(&message.shard).replicas {
+                self.members.send_bundle(now, to, message.clone());
+            }
+            return;
+        }
+        let epoch = self.members.epoch();
+        for &to in &self.rounds.proposer().electors(&message.shard).replicas {
+            let effect = Effect::SendBundle { epoch, to, message: message.clone() };
+            let sealed = self.rounds.after_ceiling(now, ballot, effect);
+            self.take(now, sealed);
+        }
+    }
+
+    /// A majority knows that the bundle is chosen: tells the peers that hold the shard, and makes it visible here.
+    pub(super) fn settled_bundle(
+        &mut self,
+        now: Now,
+        bundle: Bundle,
+        noted: &BTreeSet<usize>,
+        ended: Option<(OpId, Transacted)>,
+    ) {
+        for to in self.members.told_of(&bundle.shard, &self.rounds) {
+            let body = match noted.contains(&to) {
+                true => BundleBody::Settled(bundle.id),
+                false => BundleBody::Chosen(bundle.clone()),
+            };
+            self.members.send_bundle(now, to, BundleMessage { shard: bundle.shard.clone(), body });
+        }
+        self.settle_bundle(now, bundle, ended);
+    }
+
+    fn settle_bundle(&mut self, now: Now, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
+        if let Some(task) = settling(bundle, ended) {
+            self.run(now, task);
+        }
+    }
+
+    /// Takes in a large message. It was under way for too long to tell the time.
+    pub(super) fn on_parcel(&mut self, now: Now, from: &NodeId, batch: Batch) {
+        let Some(from) = self.members.slot_of(from) else { return };
+        let is_same_epoch = batch.epoch == self.members.epoch();
+        for message in batch.bundles.into_iter().filter(|message| is_same_epoch || !message.is_of_epoch()) {
+            self.receive_bundle(now, from, message);
+        }
+    }
+
+    /// Takes in a message about several keys.
+    pub(super) fn receive_bundle(&mut self, now: Now, from: usize, message: BundleMessage) {
+        if !message.is_sound() {
+            return;
+        }
+        let BundleMessage { shard, body } = &message;
+        let key = match body {
+            BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.first(),
+            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) => bundle.keys().next(),
+            BundleBody::Chosen(bundle) => return self.told_of_bundle(now, from, bundle.clone()),
+            BundleBody::Settled(id) => {
+                // A node that has it no more has something newer, or gets it when rows are compared.
+                let Some(bundle) = self.rounds.acceptor().lying(shard, *id).cloned() else { return };
+                return self.told_of_bundle(now, from, bundle);
+            }
+            _ => return self.on_bundle_answer(now, from, message),
+        };
+        let Some(address) = key.map(|key| Address { shard: shard.clone(), key: key.clone() }) else { return };
+        if !matches!(message.body, BundleBody::Read { .. }) {
+            self.rounds.observe(now, message.ballot());
+        }
+        self.run(now, Task::Bundle { from, epoch: self.members.epoch(), address, message });
+    }
+
+    fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
+        if matches!(message.body, BundleBody::Refused { ballot, .. } if ballot.slot().replica() == from) {
+            self.rounds.release_claim(message.ballot());
+        }
+        let voted = match message.body {
+            BundleBody::Promised { ballot, .. } | BundleBody::Accepted(ballot) => Some(ballot),
+            _ => None,
+        };
+        if self.members.admit_answer(from, voted) {
+            self.rounds.on_bundle_answer(now, from, message);
+        }
+    }
+
+    /// A majority has noted it, says another node.
+    fn told_of_bundle(&mut self, now: Now, from: usize, bundle: Bundle) {
+        for to in self.members.not_told_by(from, &bundle.shard) {
+            let body = BundleBody::Chosen(bundle.clone());
+            self.members.send_bundle(now, to, BundleMessage { shard: bundle.shard.clone(), body });
+        }
+        self.settle_bundle(now, bundle, None);
+    }
+
+    /// Has the acceptor answer, unless a part has a reason to refuse.
+    pub(super) fn on_bundle(&mut self, now: Now, from: usize, address: Address, message: BundleMessage) {
+        let Self { files, rounds, members, .. } = self;
+        let (ballot, keys, me) = (message.ballot(), message.keys(), members.active_slot());
+        let BundleMessage { shard, body } = &message;
+        let refusal = match body {
+            // It takes no room.
+            BundleBody::Read { .. } => (me.is_none() || rounds.acceptor().has_lost(shard)).then_some(Refusal::Barred),
+            BundleBody::Accept(bundle) if !members.may_vote_for(shard, ops(bundle), rounds, files) => {
+                Some(Refusal::Full)
+            }
+            BundleBody::Prepare { .. } if rounds.is_claimed(shard, &keys, ballot) => Some(Refusal::Bundled),
+            _ => rounds.refusal(me, shard, files),
+        };
+        if let Some(why) = refusal {
+            let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why };
+            return members.send_bundle(now, from, BundleMessage { shard: message.shard, body });
+        }
+        if let BundleBody::Learn(bundle) = body {
+            self.settle_beneath(now, bundle);
+        }
+        let epoch = self.members.epoch();
+        let stored = match self.rounds.stored_all(shard, &keys, &mut self.files) {
+            Ok(Some(stored)) => stored,
+            // Memory knows its first key, and only the closed file another.
+            Ok(None) => return self.park(now, Task::Bundle { from, epoch, address, message }),
+            // As good as lost, and asked again.
+            Err(_) => return,
+        };
+        match self.rounds.vote_on_bundle(now, message, keys, &stored) {
+            Ok(answer) => self.take(now, answer.map(|message| Effect::SendBundle { epoch, to: from, message })),
+            Err(broken) => self.broken(&broken),
+        }
+    }
+
+    /// A bundle that is settled becomes the rows of its keys, and then its client is told.
+    pub(super) fn on_settled(&mut self, now: Now, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
+        self.rounds.release_claim(bundle.ballot);
+        self.settle_beneath(now, &bundle);
+        let keys: Vec<Key> = bundle.keys().cloned().collect();
+        let fits = self.files.fits(&bundle.shard, ops(&bundle))
+            || self.rounds.acceptor().lying(&bundle.shard, bundle.id).is_some();
+        match self.rounds.stored_all(&bundle.shard, &keys, &mut self.files) {
+            // Memory knows its first key, and only the closed file another.
+            Ok(None) => return settling(bundle, ended).into_iter().for_each(|task| self.park(now, task)),
+            // A client waits until it can see its own here.
+            Ok(Some(stored)) if ended.is_some() || (fits && self.rounds.has_room(&self.files)) => {
+                if let Some(group) = self.rounds.seal_bundle(now, bundle, &stored, &self.files) {
+                    self.take(now, group);
+                }
+            }
+            // What is not taken in now comes when rows are compared.
+            _ => self.files.note_missed(),
+        }
+        if let Some((id, transacted)) = ended {
+            // After all that was just committed.
+            let sealed = self.rounds.after_all(Effect::Answer(id, transacted));
+            self.take(now, sealed);
+        }
+    }
+
+    /// Settles what a chosen bundle was built on, where word of that is still on its way. So it leaves no gap.
+    fn settle_beneath(&mut self, now: Now, chosen: &Bundle) {
+        for beneath in self.rounds.acceptor().known_beneath_all(chosen) {
+            self.on_settled(now, beneath, None);
+        }
+    }
+}
+
+fn ops(bundle: &Bundle) -> impl Iterator<Item = &Op> {
+    bundle.records.iter().map(|(_, record)| &record.op)
+}
+
+fn settling(bundle: Bundle, ended: Option<(OpId, Transacted)>) -> Option<Task> {
+    let address = Address { shard: bundle.shard.clone(), key: bundle.keys().next()?.clone() };
+    Some(Task::Settle { address, bundle, ended })
+}

@@ -1,0 +1,120 @@
+//! The way of a chosen record through the parts, and of every other effect that waits for the journal.
+//!
+//! ```text
+//!   learn, install ─► take ─► (fsync) ─► effect ─► publish ─► committed: configuration, helpers, pulls, clients
+//! ```
+
+use super::effect::Group;
+use super::{Core, Effect};
+use crate::clock::Now;
+use crate::cluster::membership::Membership;
+use crate::replication::register::{Address, Body, Commit, Learned, Message, Record, Sealed};
+use crate::store::Stored;
+use crate::store::replicator::Decision;
+
+impl Core {
+    /// Commits a record that is chosen, from this node's own vote or from what the round brought.
+    pub(super) fn learn(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) {
+        match self.rounds.on_commit(address, record.ballot, stored) {
+            Learned::Commit(commit) => self.take_commit(now, commit, stored),
+            Learned::Known | Learned::Missing => {
+                self.install(now, address, record, stored);
+            }
+        }
+    }
+
+    /// Takes in a record that others know to be chosen; false where it is here already.
+    pub(super) fn install(&mut self, now: Now, address: &Address, record: Record, stored: &Stored) -> bool {
+        let settled = self.rounds.acceptor().known_beneath(address, record.ballot).cloned().and_then(|bundle| {
+            // So that this leaves no gap.
+            self.on_settled(now, bundle, None);
+            self.files.stored(address).ok()?
+        });
+        let stored = settled.as_ref().unwrap_or(stored);
+        let commit = self.rounds.install(now, address, record, stored, &self.files);
+        commit.map(|commit| self.take(now, commit)).is_some()
+    }
+
+    pub(super) fn take_commit(&mut self, now: Now, commit: Sealed<Commit>, stored: &Stored) {
+        let sealed = self.rounds.seal_commit(commit, stored, &self.files);
+        self.take(now, sealed);
+    }
+
+    /// Carries an effect out now, or once the journal has come far enough.
+    pub(super) fn take(&mut self, now: Now, sealed: Sealed<Effect>) {
+        if let Some(effect) = self.rounds.hold(sealed) {
+            self.effect(now, effect);
+        }
+    }
+
+    pub(super) fn effect(&mut self, now: Now, effect: Effect) {
+        if effect.is_stale(self.members.epoch()) {
+            return;
+        }
+        match effect {
+            Effect::Send { to, message, .. } => match self.rounds.acceptor().check_leaving(&message) {
+                Ok(()) => self.members.send(now, to, message),
+                Err(broken) => self.broken(&broken),
+            },
+            Effect::SendBundle { to, message, .. } => match self.rounds.acceptor().check_bundle_leaving(&message) {
+                Ok(()) => self.members.send_bundle(now, to, message),
+                Err(broken) => self.broken(&broken),
+            },
+            Effect::Commit(commit) => {
+                self.publish(&commit);
+                self.committed(now, &commit);
+            }
+            Effect::Together(group) => self.commit_together(now, &group),
+            Effect::Answer(id, transacted) => self.requests.answer(now, id, Decision::Accept(transacted)),
+            Effect::Accepted(accepted) => self.requests.accepted(now, accepted, &mut self.members, &mut self.files),
+            Effect::Done(done) => {
+                // A helper that has gone needs no answer.
+                let _ = done.send(());
+            }
+        }
+    }
+
+    pub(super) fn publish(&mut self, commit: &Commit) {
+        self.requests.on_chosen(commit);
+        self.files.publish(commit);
+    }
+
+    fn commit_together(&mut self, now: Now, group: &Group) {
+        self.rounds.open_gaps(now, group, self.members.me(), &self.files);
+        group.commits.iter().for_each(|commit| self.requests.on_chosen(commit));
+        self.files.publish_together(&group.commits);
+        self.rounds.close_gaps(group);
+        group.commits.iter().for_each(|commit| self.committed(now, commit));
+    }
+
+    /// A record has become visible: tells all that waited for it.
+    fn committed(&mut self, now: Now, commit: &Commit) {
+        let Commit { address, record } = commit;
+        self.rounds.on_visible(commit);
+        if let Some(membership) = self.members.see_configuration(address, record) {
+            self.install_configuration(now, membership);
+        }
+        let Self { files, rounds, members, requests, .. } = self;
+        rounds.settled(address, record.ballot, files);
+        for to in rounds.take_pulls(address, record.ballot) {
+            members.send(now, to, Message { address: address.clone(), body: Body::Chosen { record: record.clone() } });
+        }
+        requests.on_visible(now, address, record.ballot, members, files);
+    }
+
+    /// The configuration is the value of a register like any other: a node goes by a newer one once that is chosen and on its disk.
+    fn install_configuration(&mut self, now: Now, membership: Membership) {
+        let Self { files, rounds, members, requests, .. } = self;
+        let former = members.begin_install(now, membership, rounds);
+        for gone in members.meet_members(now, rounds, files) {
+            requests.home_lost(now, gone, members, rounds, files);
+        }
+        for (node, batch) in members.end_install(now, &former, rounds, files) {
+            // The sender may have got its slot with this configuration.
+            if let Some(from) = self.members.slot_of(&node) {
+                self.on_batch(now, from, batch);
+            }
+        }
+        self.members.spread_configuration(now);
+    }
+}

@@ -1,0 +1,57 @@
+//! All that may have to wait for the journal. A part returns it sealed; `Core` carries it out once the seal opens.
+
+use tokio::sync::oneshot;
+
+use crate::replication::register::{Address, BundleMessage, Commit, LocalWrite, Message, OpId};
+use crate::store::transaction::Transacted;
+use crate::store::update::Row;
+use crate::types::{Ballot, ShardId};
+
+#[derive(Debug)]
+pub(super) enum Effect {
+    /// Sends a message about one key, made in this epoch.
+    Send { epoch: u64, to: usize, message: Message },
+    /// Sends a message about several keys, made in this epoch.
+    SendBundle { epoch: u64, to: usize, message: BundleMessage },
+    /// Makes a chosen record visible.
+    Commit(Commit),
+    /// Makes several visible at one moment.
+    Together(Group),
+    /// Answers the client of a transaction.
+    Answer(OpId, Transacted),
+    /// Shows a local write, and answers its client.
+    Accepted(AcceptedWrite),
+    /// Tells a helper of the driver that all before it is durable and visible.
+    Done(oneshot::Sender<()>),
+}
+
+impl Effect {
+    /// True for a vote, or a request for one, of another epoch than `current`: it is not sent.
+    pub(super) fn is_stale(&self, current: u64) -> bool {
+        match self {
+            Self::Send { epoch, message, .. } => message.body.is_of_epoch() && *epoch != current,
+            Self::SendBundle { epoch, message, .. } => message.is_of_epoch() && *epoch != current,
+            _ => false,
+        }
+    }
+}
+
+/// Chosen records of one shard that become visible at one moment.
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) shard: ShardId,
+    pub(super) commits: Vec<Commit>,
+    /// The rounds of the bundle that is whole here with them.
+    pub(super) whole: Vec<Ballot>,
+    pub(super) may_leave_gap: bool,
+}
+
+/// A local write that waits for the journal.
+#[derive(Debug)]
+pub(super) struct AcceptedWrite {
+    pub(super) address: Address,
+    pub(super) write: LocalWrite,
+    /// What the key showed before.
+    pub(super) before: Option<Row>,
+    pub(super) id: OpId,
+}

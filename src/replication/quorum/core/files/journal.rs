@@ -1,0 +1,106 @@
+//! What goes to the journal, and what its thread answers. Before old segments are given up, all shard files are synced. One that
+//! is stalled or lost cannot take its frames, so these are carried into the new segment.
+
+use std::collections::BTreeSet;
+
+use super::Files;
+use crate::clock::Now;
+use crate::cluster::memory::PeerMemory;
+use crate::replication::journal::{JournalError, Submission};
+use crate::replication::quorum::input::Input;
+use crate::replication::register::{Acceptor, Address, Entry, Lineage, Record};
+use crate::store::{self, StoredRow};
+use crate::types::ShardId;
+
+impl Files {
+    /// Hands the journal the acceptor's entries. `to_keep` yields what the other parts need of old segments; `now` is none while
+    /// the time is in doubt.
+    pub(crate) fn append(&mut self, now: Option<Now>, acceptor: &mut Acceptor, to_keep: impl FnOnce() -> Vec<Entry>) {
+        let mut kept = Vec::new();
+        if self.disk.is_about_to_rotate() {
+            self.disk.carried = self.to_carry();
+            kept = to_keep();
+            for shard in &self.disk.carried {
+                for (key, StoredRow { op, upd, ballot }) in self.manager.unapplied(shard) {
+                    let record = Record { ballot, upd, op, lineage: Lineage::default() };
+                    kept.push(Entry::Chosen(Address { shard: shard.clone(), key }, record));
+                }
+            }
+        }
+        self.disk.needs_mark = self.manager.has_met_expiring();
+        self.disk.append(acceptor, kept, now);
+    }
+
+    /// Submits all that is left, before the journal is closed.
+    pub(crate) fn append_last(&mut self, acceptor: &mut Acceptor) {
+        self.disk.append_last(acceptor);
+    }
+
+    fn to_carry(&self) -> BTreeSet<ShardId> {
+        self.manager.stalled().into_iter().chain(self.lost.keys().cloned()).collect()
+    }
+
+    /// A batch is durable. Returns the batch to call [`Files::sync`] with, where that is due.
+    pub(crate) fn on_durable(&mut self, now: Now, rotated_at: Option<u64>, closed_segments: usize) -> Option<u64> {
+        self.disk.on_durable(now, rotated_at, closed_segments)
+    }
+
+    /// Syncs the shard files, so that the journal can give up what is before that batch.
+    pub(crate) fn sync(&self, before: u64) {
+        let (manager, inputs) = (self.manager.clone(), self.inputs.clone());
+        let carried = self.disk.carried.clone();
+        tokio::spawn(async move {
+            let synced = crate::blocking::spawn(move || manager.sync_all_but(&carried)).await;
+            // Nobody listens any more only while the node stops.
+            let _ = inputs.send(Input::Synced { before, result: synced.unwrap_or(Err(store::Error::Closed)) }).await;
+        });
+    }
+
+    pub(crate) fn on_synced(&mut self, now: Now, before: u64, result: Result<(), store::Error>) {
+        if result.is_err() && !self.to_carry().is_subset(&self.disk.carried) {
+            return self.disk.rotate_again();
+        }
+        self.disk.on_synced(now, before, result);
+    }
+
+    pub(crate) fn on_journal_full(&mut self, now: Now, error: &JournalError) {
+        self.disk.on_full(now, error);
+        self.has_news = true;
+    }
+
+    pub(crate) fn on_journal_room(&mut self) {
+        self.disk.on_room();
+        self.has_news = true;
+    }
+
+    pub(crate) fn on_journal_failed(&mut self) {
+        self.disk.on_failed();
+    }
+
+    /// True once nothing will be durable any more.
+    pub(crate) fn is_journal_dead(&self) -> bool {
+        self.disk.is_dead()
+    }
+
+    /// See [`Disk::remember`](super::Disk::remember).
+    pub(crate) fn remember(&mut self, memory: Option<PeerMemory>) -> Option<u64> {
+        self.disk.remember(memory)
+    }
+
+    /// One more memory of the peers' disks is durable; returns how many are.
+    pub(crate) fn on_remembered(&mut self) -> u64 {
+        self.disk.on_remembered()
+    }
+
+    pub(crate) fn note_displaced(&mut self, why: String) {
+        self.disk.note(Submission::Displace(why));
+    }
+
+    pub(crate) fn note_level(&mut self, epoch: u64) {
+        self.disk.note(Submission::Level(epoch));
+    }
+
+    pub(crate) fn note_barred(&mut self, why: &str) {
+        self.disk.note(Submission::Bar(why.to_owned()));
+    }
+}

@@ -1,0 +1,146 @@
+//! Tasks that wait while other threads open a shard's file, or read a slow one.
+
+use std::time::Duration;
+
+use super::Files;
+use crate::replication::quorum::input::Input;
+use crate::replication::register::{Address, Body, Bundle, BundleMessage, Message, OpId, Record};
+use crate::store;
+use crate::store::replicator::{Decision, Op, Rejection};
+use crate::store::transaction::Transacted;
+use crate::types::{Key, ShardId};
+
+/// Tasks that wait for shard files.
+const PARKED_TASKS_MAX: usize = 65_536;
+/// How long a shard file that cannot be used is left alone before the next try.
+const OPEN_RETRY: Duration = Duration::from_millis(200);
+
+/// What needs to know the row that its shard file holds.
+#[derive(Debug)]
+pub(crate) enum Task {
+    /// A message to this node's acceptor or learner, from that replica, as of that epoch.
+    Message { from: usize, epoch: u64, message: Message },
+    /// A round to begin.
+    Start(Address),
+    /// A record that this node's proposer had chosen.
+    Chosen { address: Address, record: Record, decisions: Vec<(OpId, Decision)> },
+    /// A row from a peer that this node had missed.
+    Install(Address, Record),
+    /// A message to this node's acceptor about several keys; the address is that of the first.
+    Bundle { from: usize, epoch: u64, address: Address, message: BundleMessage },
+    /// A bundle that is settled, and the transaction of this node that ends with it.
+    Settle { address: Address, bundle: Bundle, ended: Option<(OpId, Transacted)> },
+    /// A write for this node alone.
+    Accept { address: Address, op: Op, id: OpId },
+}
+
+impl Task {
+    pub(crate) fn address(&self) -> &Address {
+        match self {
+            Self::Message { message, .. } => &message.address,
+            Self::Start(address)
+            | Self::Chosen { address, .. }
+            | Self::Accept { address, .. }
+            | Self::Bundle { address, .. }
+            | Self::Settle { address, .. }
+            | Self::Install(address, _) => address,
+        }
+    }
+
+    /// The keys whose rows it needs.
+    fn keys(&self) -> Vec<Key> {
+        match self {
+            Self::Bundle { message, .. } => message.keys(),
+            Self::Settle { bundle, .. } => bundle.keys().cloned().collect(),
+            _ => vec![self.address().key.clone()],
+        }
+    }
+
+    /// True where it tells of a chosen record, which is told only once.
+    pub(crate) fn is_chosen(&self) -> bool {
+        match self {
+            Self::Message { message, .. } => matches!(message.body, Body::Commit { .. } | Body::Chosen { .. }),
+            Self::Chosen { .. } | Self::Install(..) | Self::Settle { .. } => true,
+            Self::Start(_) | Self::Accept { .. } | Self::Bundle { .. } => false,
+        }
+    }
+}
+
+/// The tasks that wait for one shard's file.
+#[derive(Debug, Default)]
+pub(super) struct Parked {
+    tasks: Vec<Task>,
+    /// The first so many of them are being read for.
+    asked: usize,
+}
+
+impl Files {
+    /// Whether reading the task's rows here would hold the driver up.
+    pub(crate) fn has_to_wait(&self, task: &Task) -> bool {
+        self.manager.has_to_wait(&task.address().shard, || task.keys())
+    }
+
+    pub(crate) fn parked_tasks(&self) -> usize {
+        self.parked_tasks
+    }
+
+    /// Keeps the task until its rows are read, or hands it back with the reason.
+    #[must_use]
+    pub(crate) fn park(&mut self, task: Task) -> Option<(Task, Rejection)> {
+        if self.parked_tasks >= PARKED_TASKS_MAX {
+            let why = Rejection::Busy(format!("{PARKED_TASKS_MAX} operations wait for shard files; try again soon"));
+            return Some((task, why));
+        }
+        self.wait_for_file(task, Duration::ZERO);
+        None
+    }
+
+    /// The task's file cannot be used just now: a chosen record waits for it, and a question is handed back with the reason.
+    #[must_use]
+    pub(crate) fn put_off(&mut self, task: Task, error: &store::Error) -> Option<(Task, Rejection)> {
+        tracing::debug!(shard = %task.address().shard, %error, "a shard file cannot be used now");
+        if !task.is_chosen() || self.parked_tasks >= PARKED_TASKS_MAX {
+            let why = match error {
+                store::Error::Rejected(why) => why.clone(),
+                error => Rejection::Busy(error.to_string()),
+            };
+            return Some((task, why));
+        }
+        self.wait_for_file(task, OPEN_RETRY);
+        None
+    }
+
+    /// Keeps the task until the file is open and was read for it, which is tried after so long.
+    fn wait_for_file(&mut self, task: Task, after: Duration) {
+        let shard = task.address().shard.clone();
+        self.parked_tasks += 1;
+        self.parked.entry(shard.clone()).or_default().tasks.push(task);
+        self.read_ahead(shard, after);
+    }
+
+    /// Has the file read for all tasks that wait for it, unless it is being read for some: then that comes first.
+    fn read_ahead(&mut self, shard: ShardId, after: Duration) {
+        let Some(parked) = self.parked.get_mut(&shard).filter(|parked| parked.asked == 0) else { return };
+        parked.asked = parked.tasks.len();
+        let keys = parked.tasks.iter().flat_map(Task::keys).collect();
+        let (manager, inputs) = (self.manager.clone(), self.inputs.clone());
+        tokio::spawn(async move {
+            tokio::time::sleep(after).await;
+            let result = manager.read_ahead(&shard, keys).await;
+            // Nobody listens any more only while the node stops.
+            let _ = inputs.send(Input::ReadAhead { shard, result }).await;
+        });
+    }
+
+    /// A read of the shard's file has ended: returns the tasks that it was for, or all of the shard where it failed.
+    pub(crate) fn unpark(&mut self, shard: &ShardId, was_read: bool) -> Option<Vec<Task>> {
+        let Parked { mut tasks, asked } = self.parked.remove(shard)?;
+        let later = if was_read { tasks.split_off(asked) } else { Vec::new() };
+        self.parked_tasks -= tasks.len();
+        if !later.is_empty() {
+            self.parked.insert(shard.clone(), Parked { tasks: later, asked: 0 });
+            self.read_ahead(shard.clone(), Duration::ZERO);
+        }
+        Some(tasks)
+    }
+}

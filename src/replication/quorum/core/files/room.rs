@@ -1,0 +1,78 @@
+//! What this node's disk has room for. A full one still takes deletions, and the cluster's own shard.
+
+use super::Files;
+use crate::clock::Now;
+use crate::replication::journal::SEGMENT_BYTES_MIN;
+use crate::store::replicator::Op;
+use crate::store::{NO_ROOM, Room};
+use crate::types::ShardId;
+
+impl Files {
+    /// Has store and journal give room back where it is tight.
+    pub(crate) fn on_slow_tick(&mut self, now: Now) {
+        let manager = &self.manager;
+        if self.disk.full().is_some() {
+            manager.on_no_room();
+        }
+        // Old segments go only after a new one is begun, and once all frames are in their files.
+        let may_compact = match manager.room() {
+            Room::Plenty => false,
+            Room::Tight | Room::Short => true,
+            Room::Exhausted => manager.apply_backlog() == 0 && manager.free_bytes() >= 2 * SEGMENT_BYTES_MIN,
+        };
+        if let Some(before) = self.disk.on_slow_tick(now, may_compact) {
+            self.sync(before);
+        }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.disk.full().is_some() || self.manager.room() >= Room::Short
+    }
+
+    /// Why this node takes no values from its clients.
+    pub(crate) fn full(&self) -> Option<String> {
+        self.is_full().then(|| self.disk.blocked().unwrap_or(NO_ROOM).to_owned())
+    }
+
+    /// True while a batch of the journal waits for room.
+    pub(crate) fn is_journal_full(&self) -> bool {
+        self.disk.full().is_some()
+    }
+
+    /// Why not even deletions are taken.
+    pub(crate) fn blocked(&self) -> Option<&str> {
+        self.disk.blocked()
+    }
+
+    /// True while too many frames wait for the shard files.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.manager.is_overloaded()
+    }
+
+    /// True while too many frames wait for this shard's file.
+    pub(crate) fn is_clogged(&self, shard: &ShardId) -> bool {
+        self.manager.is_clogged(shard)
+    }
+
+    /// Whether values of this shard would take the room that is left to deletions.
+    pub(crate) fn is_exhausted(&self, shard: &ShardId) -> bool {
+        (self.disk.full().is_some() || self.manager.room() == Room::Exhausted) && !shard.is_system()
+    }
+
+    /// Whether there is room for these, where others chose them.
+    pub(crate) fn fits<'a>(&self, shard: &ShardId, ops: impl IntoIterator<Item = &'a Op>) -> bool {
+        (!self.is_exhausted(shard) || ops.into_iter().all(|op| *op == Op::Del)) && !self.is_clogged(shard)
+    }
+
+    /// A chosen record was let go.
+    pub(crate) fn note_missed(&mut self) {
+        self.missed = true;
+    }
+
+    /// True, once, where chosen records were let go and the files have room for them now.
+    pub(crate) fn take_missed(&mut self) -> bool {
+        let is_due = self.missed && !self.is_full() && !self.manager.is_any_clogged();
+        self.missed &= !is_due;
+        is_due
+    }
+}

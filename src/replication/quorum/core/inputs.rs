@@ -1,0 +1,136 @@
+//! Routes what this node's clients and the driver's helpers ask. A question that cannot be answered now is dropped, which its
+//! asker notices; an asker that has gone needs no answer.
+
+use tokio::sync::oneshot;
+
+use super::{Core, Task};
+use crate::clock::Now;
+use crate::replication::quorum::input::{Floors, Input, Lost};
+use crate::replication::register::{Address, Record};
+use crate::store::replicator::Decision;
+use crate::types::Ballot;
+
+impl Core {
+    pub(crate) fn on_input(&mut self, now: Now, input: Input) {
+        let Self { files, rounds, members, requests, handles, .. } = self;
+        match input {
+            Input::Propose { proposal, reply } => requests.propose(now, proposal, reply, members, rounds, files),
+            Input::Transact { shard, transaction, timeout, reply } => {
+                match requests.unfit_to_transact(&shard, &transaction, members, rounds, files) {
+                    Some(rejection) => requests.tell(reply, Decision::Reject(rejection)),
+                    None => requests.transact(now, shard, transaction, timeout, reply, rounds),
+                }
+            }
+            Input::Accept { proposal, reply } => {
+                if let Some(task) = requests.accept(now, proposal, reply, members, rounds, files) {
+                    self.run(now, task);
+                }
+            }
+            Input::ReadAhead { shard, result } => self.was_read(now, &shard, result),
+            Input::Install { rows, done } => self.on_fetched(now, rows, done),
+            Input::Parcel { from, batch } => self.on_parcel(now, &from, batch),
+            Input::CaughtUp { peer, task, rows } => members.on_level(peer, task, rows, files),
+            Input::Compared { peer, task, same } => members.on_compared(peer, task, same),
+            Input::Look { mine, theirs } => members.look(now, mine, &theirs, files),
+            Input::LookAt { peer, mine, theirs } => members.look_at(now, &peer, Some(mine), Some(theirs), files),
+            Input::Epochs { reply } => drop(reply.send(members.epochs())),
+            Input::Meet { peer, met } => members.meet(&peer, met, rounds, files),
+            // The asker wants all that was chosen with this node's vote.
+            Input::Settle { shard, .. } if rounds.acceptor().has_lost(&shard) => {}
+            Input::Inherited { .. } if files.has_lost_any() => {}
+            Input::Settle { shard, done } => rounds.settle_upto(&shard, Ballot(i64::MAX), done),
+            Input::Inherited { epoch, slot, done } => {
+                if members.active_slot() == Some(slot) && members.epoch() == epoch && members.membership().is_joint() {
+                    rounds.settle_inherited(done);
+                }
+            }
+            Input::Lost(asked) => self.on_lost(asked),
+            Input::Records { shard, rows, reply } => drop(reply.send(rounds.records(&shard, rows, files))),
+            Input::Mending(shard, step) => rounds.on_mending(now, &shard, step, &members.reachable(), handles),
+            Input::Floors(asked) => self.on_floors(now, asked),
+            Input::PromiseAbove { ballot, done } => {
+                if let Some(sealed) = rounds.promise_above(now, ballot, self.ceiling_lead, done) {
+                    self.take(now, sealed);
+                }
+            }
+            Input::Voters { reply } => drop(reply.send(members.voters())),
+            // A directory's, which is no one shard's failure. It is not tried again either.
+            Input::Synced { result: Err(error), .. } if error.is_of_disk() => self.bar(error.without_path()),
+            Input::Synced { before, result } => files.on_synced(now, before, result),
+            Input::Connected { reply } => drop(reply.send(members.live().chain(members.me()).collect())),
+            Input::Avoid(nodes) => members.avoid(&nodes),
+            Input::Retire(done) => requests.retire(done),
+            Input::Close(done) => requests.close(done),
+        }
+    }
+
+    /// Takes in rows that this node had missed. Unless all are taken in at once, `done` is dropped and the helper compares again.
+    fn on_fetched(&mut self, now: Now, mut rows: Vec<(Address, Record)>, done: oneshot::Sender<()>) {
+        let fetched = rows.len();
+        rows.retain(|(address, record)| self.files.fits(&address.shard, [&record.op]));
+        let is_all = rows.len() == fetched;
+        let parked = self.files.parked_tasks();
+        for (address, record) in rows {
+            self.run_at_once(now, Task::Install(address, record));
+        }
+        if is_all && self.files.parked_tasks() <= parked {
+            self.rounds.confirm(done);
+        }
+    }
+
+    /// This replica's part in forgetting deletions (rule 10): it refuses, settles, and vouches for that.
+    fn on_floors(&mut self, now: Now, asked: Floors) {
+        let Self { files, rounds, members, requests, .. } = self;
+        match asked {
+            // What was chosen up to the floor is not all here.
+            Floors::Refuse { shard, epoch: Some(_), .. } | Floors::Vouch { shard, .. }
+                if rounds.acceptor().has_lost(&shard) => {}
+            Floors::Replicas { shard, reply } => {
+                drop(reply.send(members.all_replicas(&shard, rounds).filter(|_| !requests.is_leaving())));
+            }
+            Floors::Refuse { shard, floor, epoch, done } => {
+                let is_known = epoch.is_none_or(|epoch| epoch == members.epoch());
+                // A local write that has yet to be handed on would be lost to a deletion that no replica remembers.
+                let is_handed_on = epoch.is_none() || requests.outbox().oldest().is_none_or(|oldest| oldest > floor);
+                if is_known && is_handed_on && !files.is_journal_dead() {
+                    rounds.refuse_upto(now, &shard, floor, done);
+                }
+            }
+            Floors::Vouch { shard, floor, epoch, done } => {
+                let is_same = epoch == members.epoch() && members.barred().is_none();
+                if is_same && rounds.acceptor().is_settled(&shard, floor) {
+                    rounds.confirm(done);
+                }
+            }
+            Floors::Refusals { reply } => drop(reply.send(rounds.acceptor().refusing())),
+            Floors::Raised { shard, floor } => rounds.on_floor(&shard, floor),
+        }
+    }
+
+    /// News of files and disks that are lost (rule 13).
+    fn on_lost(&mut self, asked: Lost) {
+        let Self { files, rounds, members, .. } = self;
+        match asked {
+            Lost::Noted { done } => rounds.confirm(done),
+            Lost::Regained { shard, epoch, told, done } => {
+                if epoch == members.epoch() && told.iter().all(|slot| members.peer_votes(*slot)) {
+                    rounds.vote_again(&shard, files);
+                    rounds.confirm(done);
+                }
+            }
+            Lost::Journal { why } => members.stop_voting(why, rounds),
+            Lost::Voters { epoch, slots } => {
+                if epoch == members.epoch() {
+                    rounds.give_up_inherited(|address| members.membership().has_lost_majority(&address.shard, &slots));
+                }
+            }
+            Lost::TakenAsIs { done } => {
+                for shard in rounds.acceptor().lost() {
+                    tracing::warn!(%shard, "what is here of this shard counts as all there is, as it was told to");
+                    rounds.vote_again(&shard, files);
+                }
+                rounds.confirm(done);
+            }
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Connections that come and go, and whether the votes count that arrive over them.
+
+use tokio::sync::oneshot;
+
+use super::peer::Link;
+use super::{Files, Members, Rounds};
+use crate::clock::Now;
+use crate::cluster::hello::Hello;
+use crate::cluster::memory::Standing;
+use crate::replication::wire::Batch;
+use crate::types::{Ballot, NodeId, StorageId};
+
+impl Members {
+    pub(crate) fn on_up(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds, files: &mut Files) {
+        if let Some(accused) = self.handles.greeter.accused() {
+            self.bar(accused, rounds, files);
+        }
+        if self.me.is_some() && self.handles.greeter.slot().is_none() {
+            self.displaced(rounds, files);
+        }
+        // Of the disk that was there, if another is now.
+        self.note_votes();
+        // The transport has decoded it before it said that the peer is there.
+        let Ok(hello) = Hello::decode(said) else { return };
+        self.connected.insert(node.clone(), hello.storage_id);
+        self.handles.greeter.met(node, hello.storage_id, hello.is_new);
+        rounds.on_peer_up(node, hello.versions);
+        self.time.meet(node, hello.versions);
+        self.hear_reading(node, said, rounds);
+        let now = self.now(rounds);
+        self.configuration.reconnected(node);
+        self.see_epoch(now, node, hello.epoch);
+        if hello.slot.is_none() {
+            // It may have one by what is known here.
+            self.tell_configuration(now, node);
+        }
+        self.connect(now, node, hello.storage_id, Some(hello.wall), rounds, files);
+        let known: Vec<_> = self.unmet.extract_if(.., |(unmet, _)| unmet == node).collect();
+        for (_, met) in known {
+            self.meet(node, met, rounds, files);
+        }
+    }
+
+    /// What is connected, with this disk, may be a member: then it is met in its place.
+    pub(super) fn connect(
+        &mut self,
+        now: Now,
+        node: &NodeId,
+        disk: StorageId,
+        wall: Option<i64>,
+        rounds: &mut Rounds,
+        files: &mut Files,
+    ) {
+        let memories = files.remember(self.handles.greeter.take_unsaved());
+        let Some(index) = self.slot_of(node) else { return };
+        let standing = self.handles.greeter.standing(node);
+        let Some(peer) = self.peers.get_mut(&index) else { return };
+        peer.storage_id = Some(disk);
+        if let Some(wall) = wall {
+            peer.hear_date(self.time.date.at(now.monotonic), wall, 0);
+        }
+        peer.not_compared();
+        peer.link = match (standing, memories) {
+            (Standing::Forgot { reason }, _) => {
+                tracing::error!(peer = %node, reason, "the votes of this peer do not count: its disk has forgotten");
+                Link::Forgot
+            }
+            (Standing::Good, Some(needed)) => Link::Meeting(needed),
+            (Standing::Good, None) => Link::Up,
+        };
+        tracing::debug!(peer = %node, "peer found");
+        if peer.link != Link::Forgot {
+            self.catch_up(index, node.clone(), files);
+        }
+        self.correct_date(now, rounds);
+        self.keep_time(rounds);
+        self.update_reachable(rounds);
+    }
+
+    /// A connection has ended. Returns the node's slot where it is a member: [`Members::update_reachable`] is due then.
+    pub(crate) fn on_down(&mut self, node: &NodeId) -> Option<usize> {
+        let slot = self.slot_of(node);
+        self.connected.remove(node);
+        self.handles.greeter.lost(node);
+        self.handles.arrivals.forget(node);
+        self.time.lose(node);
+        let slot = slot?;
+        self.note_votes();
+        if let Some(peer) = self.peers.get_mut(&slot) {
+            peer.down();
+        }
+        Some(slot)
+    }
+
+    /// So many memories of the peers' disks are durable: the votes count that waited for them.
+    pub(crate) fn on_remembered(&mut self, durable: u64, rounds: &mut Rounds) {
+        for peer in self.peers.values_mut() {
+            if matches!(peer.link, Link::Meeting(needed) if needed <= durable) {
+                peer.link = Link::Up;
+            }
+        }
+        self.update_reachable(rounds);
+    }
+
+    /// Learns a peer's date and epoch from its batch.
+    pub(crate) fn hear_stamp(&mut self, now: Now, from: usize, batch: &Batch, rounds: &mut Rounds) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.hear_date(self.time.date.at(now.monotonic), batch.wall, batch.correction);
+            peer.epoch = batch.epoch;
+        }
+        self.correct_date(now, rounds);
+    }
+
+    /// Whether an answer of this member counts. If so, the ballot at which it `voted` is kept for [`Members::note_votes`].
+    pub(crate) fn admit_answer(&mut self, from: usize, voted: Option<Ballot>) -> bool {
+        let Some(peer) = self.peers.get_mut(&from).filter(|peer| peer.votes()) else { return self.me == Some(from) };
+        peer.voted = peer.voted.max(voted);
+        true
+    }
+
+    /// Remembers how far the disk of each peer that has voted must be.
+    pub(super) fn note_votes(&mut self) {
+        for peer in self.peers.values_mut() {
+            if let (Some(at), Some(disk)) = (peer.voted.take(), peer.storage_id) {
+                self.handles.greeter.voted(&peer.node, disk, at);
+            }
+        }
+    }
+
+    /// This disk is not the one that its node's name stands for: it votes for nothing and proposes nothing until it has got
+    /// a slot of its own.
+    fn displaced(&mut self, rounds: &mut Rounds, files: &mut Files) {
+        let Some(why) = self.handles.greeter.displaced() else { return };
+        tracing::error!(why, "this node came back on another disk");
+        files.note_displaced(why);
+        self.find_own_slot(rounds);
+        self.handles.copies.set_holds_all(&self.handles.holding());
+        self.update_reachable(rounds);
+    }
+
+    /// Says so once everything chosen before this moment is visible, to a peer that is told what is chosen from now on.
+    pub(crate) fn meet(&mut self, node: &NodeId, met: oneshot::Sender<()>, rounds: &mut Rounds, files: &Files) {
+        if files.is_journal_dead() {
+            return;
+        }
+        if self.connected.contains_key(node) {
+            rounds.confirm(met);
+        } else {
+            self.unmet.retain(|(_, met)| !met.is_closed());
+            self.unmet.push((node.clone(), met));
+        }
+    }
+}

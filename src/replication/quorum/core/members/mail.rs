@@ -1,0 +1,107 @@
+//! Messages on their way to the members, this node included, and which members are told of a chosen record.
+
+use super::peer::{Peer, Stamp};
+use super::{Members, Rounds};
+use crate::clock::Now;
+use crate::replication::register::{Address, Body, BundleMessage, Message};
+use crate::types::{Ballot, NodeId, ShardId};
+
+impl Members {
+    pub(crate) fn send(&mut self, now: Now, to: usize, message: Message) {
+        let stamp = self.stamp(now);
+        match self.peers.get_mut(&to) {
+            Some(peer) => peer.queue(message, stamp, &*self.handles.transport),
+            None if self.me == Some(to) => self.local.push_back(message),
+            // Struck off the list meanwhile.
+            None => {}
+        }
+    }
+
+    pub(crate) fn send_bundle(&mut self, now: Now, to: usize, message: BundleMessage) {
+        let stamp = self.stamp(now);
+        match self.peers.get_mut(&to) {
+            Some(peer) => peer.queue_bundle(message, stamp, &self.handles.transport),
+            None if self.me == Some(to) => self.local_bundles.push_back(message),
+            // Struck off the list meanwhile.
+            None => {}
+        }
+    }
+
+    pub(super) fn stamp(&self, now: Now) -> Stamp {
+        let date = &self.time.date;
+        Stamp { epoch: self.membership().epoch(), wall: date.at(now.monotonic).wall, correction: date.correction() }
+    }
+
+    /// Whether messages of this node to itself can be taken.
+    pub(crate) fn has_local(&self) -> bool {
+        self.me.is_some() && !(self.local.is_empty() && self.local_bundles.is_empty())
+    }
+
+    /// This node's slot, and its next message to itself.
+    pub(crate) fn take_local(&mut self) -> Option<(usize, Message)> {
+        Some((self.me?, self.local.pop_front()?))
+    }
+
+    pub(crate) fn take_local_bundle(&mut self) -> Option<(usize, BundleMessage)> {
+        Some((self.me?, self.local_bundles.pop_front()?))
+    }
+
+    /// Sends each peer all that waits for it.
+    pub(crate) fn flush(&mut self, now: Now) {
+        let stamp = self.stamp(now);
+        self.peers.values_mut().for_each(|peer| peer.flush(stamp, &*self.handles.transport));
+    }
+
+    /// Sends each peer its batch, but holds one of mere commits back for a moment.
+    pub(crate) fn flush_due(&mut self, now: Now) {
+        let stamp = self.stamp(now);
+        self.peers.values_mut().for_each(|peer| peer.flush_due(now.monotonic, stamp, &*self.handles.transport));
+    }
+
+    /// True while something is held back that has to leave soon.
+    pub(crate) fn holds_back(&self) -> bool {
+        self.peers.values().any(Peer::holds_back)
+    }
+
+    /// The numbers of forwarded updates that never left.
+    pub(crate) fn take_unsent(&mut self) -> Vec<u64> {
+        self.peers.values_mut().flat_map(Peer::take_unsent).collect()
+    }
+
+    /// Tells the peers that hold the shard of what this node had chosen.
+    pub(crate) fn announce(&mut self, now: Now, address: &Address, ballot: Ballot, rounds: &Rounds) {
+        for to in self.told_of(&address.shard, rounds) {
+            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
+        }
+    }
+
+    /// The peers that are told of all that is chosen in the shard.
+    pub(crate) fn told_of(&self, shard: &ShardId, rounds: &Rounds) -> Vec<usize> {
+        let (electors, copies) = (rounds.proposer().electors(shard), &self.handles.copies);
+        let holds = |(slot, peer): (&usize, &Peer)| {
+            let holds =
+                shard.is_system() || electors.replicas.contains(slot) || copies.is_followed_by(&peer.node, shard);
+            holds.then_some(*slot)
+        };
+        self.peers.iter().filter_map(holds).collect()
+    }
+
+    /// Tells observers of what another observer had chosen.
+    pub(crate) fn pass_on(&mut self, now: Now, from: usize, address: &Address, ballot: Ballot) {
+        for to in self.not_told_by(from, &address.shard) {
+            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
+        }
+    }
+
+    /// The observers that this node tells of what `from` had chosen: they are not connected with each other.
+    pub(crate) fn not_told_by(&self, from: usize, shard: &ShardId) -> Vec<usize> {
+        let membership = self.membership();
+        let observes = |slot: &usize| !membership.is_voter(*slot);
+        if !observes(&from) || !self.is_home(shard, |peer| peer.votes()) {
+            return Vec::new();
+        }
+        let follows = |node: &NodeId| self.handles.copies.is_followed_by(node, shard);
+        let others = self.peers.iter().filter(|(slot, peer)| **slot != from && observes(slot) && follows(&peer.node));
+        others.map(|(slot, _)| *slot).collect()
+    }
+}

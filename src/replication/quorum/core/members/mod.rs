@@ -1,0 +1,142 @@
+//! The cluster as this node sees it: the configuration, its own place in it, each peer's link, rows and clock, and the messages
+//! that wait for each member. It tells [`Rounds`] whom to ask, and has [`Files`] write down what a restart must know.
+
+mod comparisons;
+mod configuration;
+mod date;
+mod links;
+mod mail;
+mod peer;
+mod reach;
+mod room;
+mod time;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use metrics::Gauge;
+use tokio::sync::oneshot;
+
+use self::configuration::Configuration;
+use self::peer::Peer;
+pub(super) use self::room::IS_FULL;
+pub(in crate::replication::quorum) use self::time::Time;
+use super::files::Files;
+use super::rounds::Rounds;
+use crate::clock::Now;
+use crate::cluster::membership::Membership;
+use crate::replication::quorum::handles::Handles;
+use crate::replication::quorum::{Installed, QuorumConfig};
+use crate::replication::register::{BundleMessage, Message};
+use crate::telemetry;
+use crate::types::{NodeId, Slot, StorageId};
+
+pub(super) struct Members {
+    config: QuorumConfig,
+    handles: Handles,
+    configuration: Configuration,
+    /// This node's own slot; none as long as it is no member.
+    me: Option<usize>,
+    /// Why this node must not vote.
+    barred: Option<String>,
+    /// The other members, by their slots.
+    peers: BTreeMap<usize, Peer>,
+    /// The connected nodes, members or not, and their disks.
+    connected: BTreeMap<NodeId, StorageId>,
+    /// Nodes that compare rows with this one before the driver has heard of their connection; bounded by the calls served at once.
+    unmet: Vec<(NodeId, oneshot::Sender<()>)>,
+    /// Messages of this node to itself.
+    local: VecDeque<Message>,
+    local_bundles: VecDeque<BundleMessage>,
+    /// The epoch as of which the node header says that this node is level.
+    level_epoch: Option<u64>,
+    time: Time,
+    peers_live: Gauge,
+    has_news: bool,
+}
+
+impl Members {
+    pub(crate) fn new(config: QuorumConfig, installed: Installed, time: Time, handles: Handles) -> Self {
+        let Installed { membership, row } = installed;
+        let others = membership.members().iter().filter(|member| member.node != config.node);
+        Self {
+            me: handles.me(),
+            barred: None,
+            peers: others.map(|member| (member.replica(), Peer::new(member.node.clone()))).collect(),
+            configuration: Configuration::new(membership, row),
+            connected: BTreeMap::new(),
+            unmet: Vec::new(),
+            local: VecDeque::new(),
+            local_bundles: VecDeque::new(),
+            level_epoch: handles.greeter.noted_level(),
+            time,
+            peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
+            has_news: false,
+            config,
+            handles,
+        }
+    }
+
+    /// Finds the time, and whether this node is level and a quorum all by itself.
+    pub(crate) fn start(&mut self, rounds: &mut Rounds, files: &mut Files) {
+        self.keep_time(rounds);
+        self.see_whether_level(files);
+        self.update_reachable(rounds);
+    }
+
+    pub(crate) fn membership(&self) -> &Membership {
+        &self.configuration.membership
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.membership().epoch()
+    }
+
+    pub(crate) fn me(&self) -> Option<usize> {
+        self.me
+    }
+
+    /// This node's slot, unless it is barred.
+    pub(crate) fn active_slot(&self) -> Option<usize> {
+        self.me.filter(|_| self.barred.is_none())
+    }
+
+    pub(crate) fn barred(&self) -> Option<&str> {
+        self.barred.as_deref()
+    }
+
+    /// The slot of the member that is connected as `node`.
+    pub(crate) fn slot_of(&self, node: &NodeId) -> Option<usize> {
+        self.membership().slot_of(node, *self.connected.get(node)?).map(Slot::replica)
+    }
+
+    /// Rule 12: stops voting for good, and says so.
+    pub(crate) fn bar(&mut self, why: String, rounds: &mut Rounds, files: &mut Files) {
+        if self.barred.is_none() {
+            files.note_barred(&why);
+        }
+        self.stop_voting(why, rounds);
+    }
+
+    /// Stops voting until the next start, which finds out what the disk still knows.
+    pub(crate) fn stop_voting(&mut self, why: String, rounds: &mut Rounds) {
+        if self.barred.is_some() {
+            return;
+        }
+        tracing::error!(why, "this node stops voting");
+        self.barred = Some(why);
+        self.update_reachable(rounds);
+    }
+
+    pub(crate) fn on_slow_tick(&mut self, now: Now, rounds: &mut Rounds) {
+        self.peers.values_mut().for_each(Peer::unblock);
+        self.note_votes();
+        self.correct_date(now, rounds);
+        self.keep_time(rounds);
+        self.peers_live.set(self.live().count() as f64);
+    }
+
+    /// True where the node's readiness may have changed since the last call.
+    pub(crate) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
+    }
+}

@@ -1,0 +1,176 @@
+//! Which votes can be had now, which member is a key's home, and in words what keeps this node from serving.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::peer::{Level, Link, Peer};
+use super::{Members, Rounds};
+use crate::cluster::membership::{Member, NO_EPOCH};
+use crate::replication::quorum::input::{Replicas, Voters};
+use crate::replication::quorum::status::PeerStatus;
+use crate::replication::register::Address;
+use crate::store::replicator::Rejection;
+use crate::types::{Key, NodeId, ShardId, StorageId};
+
+/// Stands for a whole shard where its home is looked for.
+const ALL_KEYS: &str = "tombstones";
+
+impl Members {
+    /// Tells the proposer which replicas it can ask.
+    pub(crate) fn update_reachable(&mut self, rounds: &mut Rounds) {
+        self.has_news = true;
+        let may_ask = self.barred.is_none() && self.me.is_some();
+        rounds.set_reachable(if may_ask { self.reachable() } else { BTreeSet::new() });
+    }
+
+    /// The replicas whose votes can be had now.
+    pub(crate) fn reachable(&self) -> BTreeSet<usize> {
+        let peers = self.peers.iter().filter(|(_, peer)| peer.votes()).map(|(slot, _)| *slot);
+        peers.chain(self.active_slot()).collect()
+    }
+
+    /// Whether this is a peer whose votes can be had now.
+    pub(crate) fn peer_votes(&self, slot: usize) -> bool {
+        self.peers.get(&slot).is_some_and(Peer::votes)
+    }
+
+    /// The slots of the connected peers.
+    pub(crate) fn live(&self) -> impl Iterator<Item = usize> {
+        self.peers.iter().filter(|(_, peer)| peer.is_live()).map(|(slot, _)| *slot)
+    }
+
+    /// The epoch that each peer was last heard to go by.
+    pub(crate) fn epochs(&self) -> BTreeMap<usize, u64> {
+        self.peers.iter().map(|(slot, peer)| (*slot, peer.epoch)).collect()
+    }
+
+    /// The voters of which a majority can be made now.
+    pub(crate) fn voters(&self) -> Voters {
+        let peers = self.peers.iter().filter(|(slot, peer)| peer.votes() && self.membership().is_voter(**slot));
+        let peers = peers.map(|(slot, peer)| (*slot, peer.node.clone())).collect();
+        Voters { me: self.active_slot(), peers, membership: self.membership().clone() }
+    }
+
+    /// All other replicas of a shard, where this one is its home, and all can be asked.
+    pub(crate) fn all_replicas(&self, shard: &ShardId, rounds: &Rounds) -> Option<Replicas> {
+        let membership = self.membership();
+        let is_home = self.is_home(shard, |_| true);
+        // Observers take the floor over when they compare rows.
+        let electors = rounds.proposer().electors(shard);
+        let others = electors.replicas.iter().filter(|slot| Some(**slot) != self.me);
+        let peers: Option<Vec<&Peer>> = others.map(|slot| self.peers.get(slot).filter(|peer| peer.votes())).collect();
+        let is_settled = self.barred.is_none() && !membership.is_joint();
+        let peers = peers.filter(|_| is_home && is_settled)?;
+        Some(Replicas { peers: peers.into_iter().map(|peer| peer.node.clone()).collect(), epoch: membership.epoch() })
+    }
+
+    /// True where this node, of the replicas of a shard, is the one that does once what all of them could; a hint. `is_fit` says
+    /// which others could.
+    pub(super) fn is_home(&self, shard: &ShardId, is_fit: impl Fn(&Peer) -> bool) -> bool {
+        let is_fit = |member: &Member| self.peers.get(&member.replica()).is_none_or(&is_fit);
+        let home = Key::parse(ALL_KEYS).ok().and_then(|key| self.membership().home(shard, &key, is_fit));
+        home.is_some_and(|home| self.me == Some(home.replica()))
+    }
+
+    /// The key's home proposer, unless that is this node. A node whose own ballots are too far ahead passes itself over.
+    pub(crate) fn other_home(&self, address: &Address, is_ahead: bool) -> Option<usize> {
+        // Where the home cannot be had, or will not for long, all go to the next best: they would collide here.
+        let is_fit = |member: &Member| match self.peers.get(&member.replica()) {
+            Some(peer) => peer.votes() && !peer.is_leaving,
+            None => self.me == Some(member.replica()) && !is_ahead,
+        };
+        let home = self.membership().home(&address.shard, &address.key, is_fit)?.replica();
+        Some(home).filter(|home| self.me != Some(*home))
+    }
+
+    /// Takes note of the peers to which nothing had better be forwarded.
+    pub(crate) fn avoid(&mut self, nodes: &[NodeId]) {
+        for peer in self.peers.values_mut() {
+            peer.is_leaving = nodes.contains(&peer.node);
+        }
+    }
+
+    /// Whether too few others are in reach to decide on a shard without this node's vote.
+    pub(crate) fn no_quorum_without_file(&self, shard: &ShardId, rounds: &Rounds) -> Option<Rejection> {
+        if !rounds.acceptor().has_lost(shard) {
+            return None;
+        }
+        let reachable = self.reachable();
+        let votes = |slot| Some(slot) != self.me && reachable.contains(&slot);
+        let why = "this node's file of the shard failed, and too few others that have it are in reach";
+        (!rounds.proposer().electors(shard).quorums.is_met(votes)).then(|| Rejection::NoQuorum(why.to_owned()))
+    }
+
+    /// What is missing of a quorum, if anything is.
+    pub(crate) fn missing_voters(&self) -> Option<String> {
+        let (quorums, reachable) = (self.membership().quorums(), self.reachable());
+        let lacks = !quorums.is_met(|slot| reachable.contains(&slot));
+        let forgot = |voter: &&Member| {
+            let has_another = |disk: &StorageId| !voter.is(&voter.node, *disk);
+            self.peers.get(&voter.replica()).is_some_and(|peer| peer.link == Link::Forgot)
+                || self.connected.get(&voter.node).is_some_and(has_another)
+        };
+        let forgot: Vec<&str> = self.membership().voters().filter(forgot).map(|voter| voter.node.as_str()).collect();
+        lacks.then(|| {
+            let mut why = format!("in reach: {}", quorums.tell(|slot| reachable.contains(&slot)));
+            if !forgot.is_empty() {
+                why.push_str("; forgotten by their disks: ");
+                why.push_str(&forgot.join(", "));
+                why.push_str(". Bring the old disks back, or see `outrigger cluster recover --help`");
+            }
+            why
+        })
+    }
+
+    /// Why no voter can be asked, for as long as this node has not heard of any configuration or is in none.
+    pub(crate) fn not_joined(&self) -> Option<String> {
+        if self.membership().epoch() == NO_EPOCH {
+            return Some(
+                "this node has not heard of the cluster's configuration yet: are its seeds right, and up?".to_owned(),
+            );
+        }
+        if self.me.is_some() {
+            return None;
+        }
+        if let Some(founding) = self.handles.greeter.founding() {
+            return Some(format!("this node's disk is new and knows of no cluster yet: {founding}"));
+        }
+        let why = self.handles.greeter.displaced().map(|why| format!(" ({why})")).unwrap_or_default();
+        Some(format!("this node is no member yet: it registers as soon as a majority of the voters is in reach{why}"))
+    }
+
+    /// [`Members::not_joined`], with what came of asking for a slot: for this node's users alone, as peers pass on what they are told.
+    pub(crate) fn not_registered(&self) -> Option<String> {
+        let why = self.not_joined()?;
+        Some(match self.handles.greeter.unregistered() {
+            Some(told) => format!("{why}; {told}"),
+            None => why,
+        })
+    }
+
+    /// Why this node is not ready yet, though a member: as long as the vote of its name is another disk's, the cluster is one
+    /// voter short, and a rolling restart must not go on to the next node.
+    pub(crate) fn not_replaced(&self) -> Option<String> {
+        let me = self.me?;
+        let lost = self.membership().voters().find(|voter| voter.node == self.config.node && voter.replica() != me)?;
+        let disk = lost.storage_id.map_or_else(String::new, |disk| format!(" ({disk})"));
+        Some(format!(
+            "the vote of this node is that of the disk it had before{disk}; the voters put this one in its place"
+        ))
+    }
+
+    pub(crate) fn peer_statuses(&self) -> Vec<PeerStatus> {
+        let peer = |(slot, peer): (&usize, &Peer)| PeerStatus {
+            node: peer.node.clone(),
+            slot: *slot,
+            is_voter: self.membership().is_voter(*slot),
+            live: peer.is_live(),
+            forgot: peer.link == Link::Forgot,
+            caught_up: peer.level != Level::No,
+            in_step: peer.in_step,
+            storage_id: peer.storage_id,
+            clock_skew_us: peer.skew.map(|nanos| nanos / 1_000),
+        };
+
+        self.peers.iter().map(peer).collect()
+    }
+}

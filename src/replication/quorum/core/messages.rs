@@ -1,0 +1,194 @@
+//! Routes what the transport brings, and each message about one key: answers to the proposer, questions to the acceptor, chosen
+//! records to the learner, forwarded updates to the requests.
+
+use super::members::IS_FULL;
+use super::{Core, Effect, Task};
+use crate::clock::Now;
+use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
+use crate::replication::wire::{self, Batch};
+use crate::store::Stored;
+use crate::transport::Event;
+use crate::types::{Ballot, NodeId, ShardId};
+
+impl Core {
+    pub(crate) fn on_event(&mut self, now: Now, event: Event) {
+        match event {
+            Event::Up { node, hello } => self.members.on_up(&node, &hello, &mut self.rounds, &mut self.files),
+            Event::Down { node, reason } => {
+                tracing::debug!(peer = %node, reason, "peer lost");
+                self.rounds.on_peer_down(&node);
+                let Some(slot) = self.members.on_down(&node) else { return };
+                self.requests.home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
+                self.members.update_reachable(&mut self.rounds);
+            }
+            Event::Message { node, message } => match wire::decode::<Batch>(&message) {
+                Ok(batch) => {
+                    let is_empty = batch.messages.is_empty() && batch.bundles.is_empty();
+                    match self.members.slot_of(&node) {
+                        Some(from) => self.on_batch(now, from, batch),
+                        None => self.on_guest(now, &node, batch),
+                    }
+                    if is_empty {
+                        self.members.hear_reading(&node, &message, &mut self.rounds);
+                    }
+                }
+                Err(malformed) => {
+                    self.metrics.malformed.increment(1);
+                    tracing::warn!(peer = %node, %malformed, "a batch was dropped");
+                }
+            },
+        }
+    }
+
+    pub(super) fn on_batch(&mut self, now: Now, from: usize, mut batch: Batch) {
+        self.members.hear_stamp(now, from, &batch, &mut self.rounds);
+        if batch.epoch != self.members.epoch() {
+            let Some(rest) = self.members.on_other_epoch(now, from, batch) else { return };
+            batch = rest;
+        }
+        for message in batch.messages {
+            self.receive(now, from, message);
+        }
+        for message in batch.bundles {
+            self.receive_bundle(now, from, message);
+        }
+    }
+
+    /// A batch from a node that is no member as far as is known here: it may bring the configuration that says otherwise.
+    fn on_guest(&mut self, now: Now, node: &NodeId, batch: Batch) {
+        self.members.see_epoch(now, node, batch.epoch);
+        for Message { address, body } in batch.messages {
+            if let Body::Chosen { record } = body
+                && self.members.is_configuration(&address)
+            {
+                self.run(now, Task::Install(address, record));
+            }
+        }
+    }
+
+    /// Asks every replica of the shard, this node's own included.
+    pub(super) fn ask(&mut self, now: Now, ballot: Ballot, message: &Message) {
+        let electors = self.rounds.proposer().electors(&message.address.shard);
+        // A question promises nothing and its number never becomes a ballot: it need not wait for the disk.
+        if matches!(message.body, Body::Read { .. }) {
+            return electors.replicas.iter().for_each(|&to| self.members.send(now, to, message.clone()));
+        }
+        // This node has lost its slot: what was begun under it is not gone on with.
+        if self.members.me().is_none() {
+            return;
+        }
+        let epoch = self.members.epoch();
+        for &to in &electors.replicas {
+            let sealed = self.rounds.after_ceiling(now, ballot, Effect::Send { epoch, to, message: message.clone() });
+            self.take(now, sealed);
+        }
+    }
+
+    pub(super) fn receive(&mut self, now: Now, from: usize, message: Message) {
+        if let Body::Prepare { ballot, .. }
+        | Body::Accept { record: Record { ballot, .. }, .. }
+        | Body::Commit { ballot } = message.body
+        {
+            self.rounds.observe(now, ballot);
+        }
+        let voted = match message.body {
+            Body::Refused { .. } if message.body == IS_FULL => return self.members.on_peer_full(now, from),
+            Body::Promised { ballot, .. } | Body::Accepted { ballot, .. } => Some(ballot),
+            Body::Held { .. } | Body::Refused { .. } => None,
+            _ => return self.run(now, Task::Message { from, epoch: self.members.epoch(), message }),
+        };
+        if self.members.admit_answer(from, voted) {
+            self.rounds.on_answer(now, from, message);
+        }
+    }
+
+    /// Goes on with a message that is no answer, now that its key's row is known.
+    pub(super) fn on_message(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
+        match message.body {
+            Body::Prepare { .. } | Body::Accept { .. } | Body::Read { .. } => self.vote(now, from, message, stored),
+            Body::Commit { ballot } => self.on_commit(now, from, message.address, ballot, stored),
+            Body::Pull { ballot } => {
+                if let Some(answer) = self.rounds.on_pull(from, message.address, ballot, stored) {
+                    self.members.send(now, from, answer);
+                }
+            }
+            Body::Chosen { record } => {
+                if self.rounds.has_room(&self.files) && self.files.fits(&message.address.shard, [&record.op]) {
+                    self.install(now, &message.address, record, stored);
+                } else {
+                    self.files.note_missed();
+                }
+            }
+            Body::Propose { .. } => {
+                self.requests.propose_for(now, from, message, &mut self.members, &mut self.rounds, &self.files);
+            }
+            Body::Decided { id, decision, ballot } => {
+                let (id, address, is_visible) = (OpId(id), message.address, stored.ballot() >= ballot);
+                if !is_visible && !self.is_told_of(&address.shard) {
+                    // The home may not have heard yet that this node is to be told of the shard.
+                    self.members.send(now, from, Message { address: address.clone(), body: Body::Pull { ballot } });
+                }
+                match self.requests.decided_at_home(id, decision, &mut self.rounds) {
+                    Some(decision) if is_visible => self.decide(now, id, decision, ballot),
+                    Some(decision) => self.requests.withhold(address, ballot, vec![(id, decision)]),
+                    None => {}
+                }
+            }
+            Body::Promised { .. } | Body::Held { .. } | Body::Accepted { .. } | Body::Refused { .. } => {}
+        }
+    }
+
+    /// Has the acceptor answer, unless a part has a reason to refuse.
+    fn vote(&mut self, now: Now, from: usize, message: Message, stored: &Stored) {
+        let Self { files, rounds, members, .. } = self;
+        let Address { shard, key } = &message.address;
+        let refused = match &message.body {
+            Body::Accept { record, .. } if !members.may_vote_for(shard, [&record.op], rounds, files) => {
+                Some((record.ballot, Refusal::Full))
+            }
+            Body::Prepare { ballot, .. } if rounds.is_claimed(shard, std::slice::from_ref(key), *ballot) => {
+                Some((*ballot, Refusal::Bundled))
+            }
+            Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => {
+                rounds.refusal(members.active_slot(), shard, files).map(|why| (*ballot, why))
+            }
+            Body::Read { round, .. } if rounds.acceptor().has_lost(shard) => Some((*round, Refusal::Barred)),
+            Body::Read { .. } if members.active_slot().is_none() => return,
+            _ => None,
+        };
+        if let Some((ballot, why)) = refused {
+            let body = Body::Refused { ballot, above: Ballot::ZERO, why };
+            return members.send(now, from, Message { address: message.address, body });
+        }
+        let epoch = members.epoch();
+        match rounds.vote(now, message, stored) {
+            Ok(Some(answer)) => self.take(now, answer.map(|message| Effect::Send { epoch, to: from, message })),
+            Ok(None) => {}
+            Err(broken) => self.broken(&broken),
+        }
+    }
+
+    fn on_commit(&mut self, now: Now, from: usize, address: Address, ballot: Ballot, stored: &Stored) {
+        // The sender has not heard yet that the shard is not used here any more.
+        if !self.is_told_of(&address.shard) && !self.handles.copies.is_used(&address.shard) {
+            return;
+        }
+        self.members.pass_on(now, from, &address, ballot);
+        match self.rounds.on_commit(&address, ballot, stored) {
+            Learned::Known => {}
+            Learned::Commit(commit) => self.take_commit(now, commit, stored),
+            // What cannot be stored must not be heaped up in memory either.
+            Learned::Missing if !self.rounds.has_room(&self.files) => self.files.note_missed(),
+            // It may be a deletion, but none that would free anything.
+            Learned::Missing if stored.row.is_none() && self.files.is_exhausted(&address.shard) => {
+                self.files.note_missed();
+            }
+            Learned::Missing => self.members.send(now, from, Message { address, body: Body::Pull { ballot } }),
+        }
+    }
+
+    /// Whether this node is told of all that is chosen in the shard, used here or not.
+    fn is_told_of(&self, shard: &ShardId) -> bool {
+        shard.is_system() || self.rounds.is_replica(self.members.me(), shard)
+    }
+}

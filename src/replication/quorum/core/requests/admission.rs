@@ -1,0 +1,123 @@
+//! Whether this node takes a client's update just now, and where the update goes then.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::clients::{CLIENTS_MAX, ReplyTo};
+use super::{Files, Members, Requests, Rounds};
+use crate::clock::Now;
+use crate::replication::register::{Address, OpId, weigh};
+use crate::store::replicator::{Decision, Proposal, Rejection};
+use crate::store::transaction::{Transacted, Transaction};
+use crate::store::update::Writes;
+use crate::types::{Key, ShardId};
+
+impl Requests {
+    pub(crate) fn propose(
+        &mut self,
+        now: Now,
+        proposal: Proposal,
+        reply: oneshot::Sender<Decision>,
+        members: &mut Members,
+        rounds: &mut Rounds,
+        files: &Files,
+    ) {
+        let Proposal { shard, key, update, timeout } = proposal;
+        if let Some(rejection) = self.unfit_to_propose(&shard, update.change.may_write(), members, rounds, files) {
+            return self.tell(reply, Decision::Reject(rejection));
+        }
+        let within = timeout.unwrap_or(self.propose_timeout);
+        let (id, deadline) = self.admit(now, ReplyTo::Here(reply), within, update.is_read());
+        let address = Address { shard, key };
+        // A home does not know what was accepted here alone, and might number this below it.
+        let is_free = self.outbox.get(&address).is_none();
+        match self.better_home(now, &address, update.is_read(), members, rounds).filter(|_| is_free) {
+            Some(home) => members.send(now, home, self.forward(home, address, id, update, within)),
+            None => rounds.propose(address, id, update, deadline),
+        }
+    }
+
+    /// Takes in a transaction that [`Requests::unfit_to_transact`] has passed.
+    pub(crate) fn transact(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+        reply: oneshot::Sender<Decision<Transacted>>,
+        rounds: &mut Rounds,
+    ) {
+        let within = timeout.unwrap_or(self.propose_timeout);
+        let (id, deadline) = self.admit(now, ReplyTo::Several(reply), within, transaction.is_read());
+        rounds.transact(now, shard, id, transaction, deadline);
+    }
+
+    /// Names an update, and remembers its client and its deadline.
+    pub(super) fn admit(&mut self, now: Now, reply: ReplyTo, within: Duration, is_read: bool) -> (OpId, Duration) {
+        let id = self.next_op();
+        let deadline = now.monotonic + within;
+        self.clients.insert(id, reply, now.monotonic, deadline, is_read);
+        (id, deadline)
+    }
+
+    /// Why this node can take no update just now.
+    pub(super) fn unfit(
+        &self,
+        shard: &ShardId,
+        writes: Writes,
+        members: &Members,
+        rounds: &Rounds,
+        files: &Files,
+    ) -> Option<Rejection> {
+        if self.is_leaving {
+            return Some(Rejection::Busy("this node is shutting down".to_owned()));
+        }
+        if let Some(why) = members.barred() {
+            return Some(Rejection::NoQuorum(format!("this node must not vote: {why}")));
+        }
+        if let Some(why) = members.not_joined() {
+            return Some(Rejection::NoQuorum(why));
+        }
+        if self.clients.is_full() {
+            return Some(Rejection::Busy(format!("{CLIENTS_MAX} updates are under way already; try again soon")));
+        }
+        let full = match writes {
+            Writes::Nothing => return None,
+            Writes::Values if !shard.is_system() => files.full(),
+            Writes::Values | Writes::Deletions => files.blocked().map(str::to_owned),
+        };
+        let busy = || Rejection::Busy("committed frames wait for the disk; try again soon".to_owned());
+        full.map(Rejection::DiskFull).or_else(|| rounds.is_overloaded(files).then(busy))
+    }
+
+    /// Why this node can take no update that needs a quorum.
+    fn unfit_to_propose(
+        &self,
+        shard: &ShardId,
+        writes: Writes,
+        members: &Members,
+        rounds: &Rounds,
+        files: &Files,
+    ) -> Option<Rejection> {
+        let elsewhere = || if writes == Writes::Values { members.full_elsewhere(shard, rounds, files) } else { None };
+        self.unfit(shard, writes, members, rounds, files)
+            .or_else(|| members.no_quorum_without_file(shard, rounds))
+            .or_else(elsewhere)
+    }
+
+    /// Why this node cannot take this transaction.
+    pub(crate) fn unfit_to_transact(
+        &self,
+        shard: &ShardId,
+        transaction: &Transaction,
+        members: &Members,
+        rounds: &Rounds,
+        files: &Files,
+    ) -> Option<Rejection> {
+        let refused = || Rejection::Refused("the cluster's own shard takes no transactions".to_owned());
+        self.unfit_to_propose(shard, transaction.may_write(), members, rounds, files)
+            .or_else(|| weigh(transaction, self.value_bytes_max, |key: &Key| files.weight_of(shard, key)).err())
+            .or_else(|| shard.is_system().then(refused))
+    }
+}

@@ -1,0 +1,211 @@
+//! What this node was asked to do and has not answered yet: its clients' updates, those that peers forwarded, and local writes
+//! that wait for a quorum. It admits them, hands them to [`Rounds`] or to another member, and answers.
+
+mod admission;
+mod clients;
+mod homes;
+mod metrics;
+mod outbox;
+mod stale;
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use self::clients::{Asker, Askers, ReplyTo};
+use self::homes::{Contended, Forwarded};
+use self::metrics::RequestMetrics;
+use super::files::Files;
+use super::members::Members;
+use super::rounds::Rounds;
+use crate::clock::Now;
+use crate::cluster::status::DecisionCounts;
+use crate::replication::outbox::Outbox;
+use crate::replication::quorum::QuorumConfig;
+use crate::replication::register::{Address, OpId};
+use crate::store::replicator::Decision;
+use crate::store::transaction::Transacted;
+use crate::types::{Ballot, KeyMap};
+
+/// Updates under way at once from which on it pays to wait a moment for more.
+const CROWD: usize = 8;
+
+/// Decisions whose record is chosen, at this ballot, and not visible here yet.
+#[derive(Debug)]
+struct Withheld {
+    ballot: Ballot,
+    decisions: Vec<(OpId, Decision)>,
+}
+
+pub(super) struct Requests {
+    propose_timeout: Duration,
+    value_bytes_max: usize,
+    last_op: u64,
+    clients: Askers,
+    outbox: Outbox,
+    withheld: KeyMap<Address, Vec<Withheld>>,
+    contended: Contended,
+    forwarded: Forwarded,
+    /// Takes no more updates.
+    is_leaving: bool,
+    /// Signalled once no update is under way.
+    retired: Vec<oneshot::Sender<()>>,
+    /// Signalled once the driver has ended.
+    closing: Option<oneshot::Sender<()>>,
+    metrics: RequestMetrics,
+}
+
+impl Requests {
+    pub(crate) fn new(config: &QuorumConfig, boot: u64) -> Self {
+        Self {
+            propose_timeout: config.propose_timeout,
+            value_bytes_max: config.value_bytes_max,
+            // Boots in the high bits: an answer to a former self must not be taken for one's own.
+            last_op: boot << 40,
+            clients: Askers::default(),
+            outbox: Outbox::new(config.outbox),
+            withheld: KeyMap::default(),
+            contended: Contended::default(),
+            forwarded: Forwarded::default(),
+            is_leaving: false,
+            retired: Vec::new(),
+            closing: None,
+            metrics: RequestMetrics::default(),
+        }
+    }
+
+    /// True while many updates are under way here.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.clients.len() >= CROWD
+    }
+
+    fn next_op(&mut self) -> OpId {
+        self.last_op += 1;
+        OpId(self.last_op)
+    }
+
+    /// Tells an update's client how it ended; `on` is the ballot of the record that the answer stands on, zero where there is none.
+    pub(crate) fn decide(
+        &mut self,
+        now: Now,
+        id: OpId,
+        decision: Decision,
+        on: Ballot,
+        members: &mut Members,
+        files: &mut Files,
+    ) {
+        // Neither background completions nor what comes out of the outbox have a client.
+        let Some(client) = self.clients.remove(id) else { return self.drained(now, id, &decision, files) };
+        match client.reply {
+            ReplyTo::Here(reply) => {
+                self.metrics.took(client.is_read, now.monotonic.saturating_sub(client.started));
+                self.tell(reply, decision);
+            }
+            // Of several keys nothing is decided here but that their time is over.
+            ReplyTo::Several(reply) => {
+                self.metrics.took(client.is_read, now.monotonic.saturating_sub(client.started));
+                self.tell(reply, Decision::Timeout);
+            }
+            ReplyTo::Peer { peer, number, address } => {
+                homes::answer_peer(now, peer, number, address, decision, on, members);
+            }
+        }
+    }
+
+    /// Tells a transaction's client how it ended.
+    pub(crate) fn answer(&mut self, now: Now, id: OpId, decision: Decision<Transacted>) {
+        let Some(Asker { reply: ReplyTo::Several(reply), started, is_read, .. }) = self.clients.remove(id) else {
+            return;
+        };
+        self.metrics.took(is_read, now.monotonic.saturating_sub(started));
+        self.tell(reply, decision);
+    }
+
+    /// Tells a client of this node how what it asked for ended, or that it was not even begun.
+    pub(crate) fn tell<T>(&mut self, reply: oneshot::Sender<Decision<T>>, decision: Decision<T>) {
+        self.metrics.count(&decision);
+        // A client that has gone needs no answer.
+        let _ = reply.send(decision);
+    }
+
+    /// Keeps decisions from their clients until the key's record of this ballot is visible here.
+    pub(crate) fn withhold(&mut self, address: Address, ballot: Ballot, decisions: Vec<(OpId, Decision)>) {
+        self.withheld.entry(address).or_default().push(Withheld { ballot, decisions });
+    }
+
+    /// The key's record of this ballot is visible: answers the clients that waited for it.
+    pub(crate) fn on_visible(
+        &mut self,
+        now: Now,
+        address: &Address,
+        ballot: Ballot,
+        members: &mut Members,
+        files: &mut Files,
+    ) {
+        let Some(withheld) = self.withheld.get_mut(address) else { return };
+        let ready: Vec<_> = withheld.extract_if(.., |withheld| withheld.ballot <= ballot).collect();
+        if withheld.is_empty() {
+            self.withheld.remove(address);
+        }
+        for (id, decision) in ready.into_iter().flat_map(|ready| ready.decisions) {
+            self.decide(now, id, decision, ballot, members, files);
+        }
+    }
+
+    pub(crate) fn end_overdue(&mut self, now: Now, members: &mut Members, files: &mut Files) {
+        for id in self.clients.overdue(now.monotonic) {
+            self.decide(now, id, Decision::Timeout, Ballot::ZERO, members, files);
+        }
+    }
+
+    pub(crate) fn retire(&mut self, done: oneshot::Sender<()>) {
+        self.is_leaving = true;
+        self.retired.push(done);
+    }
+
+    pub(crate) fn close(&mut self, done: oneshot::Sender<()>) {
+        self.is_leaving = true;
+        self.closing = Some(done);
+    }
+
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    /// Ends the waits of [`Requests::retire`] once no update is under way, and no local write could be handed on.
+    pub(crate) fn see_whether_retired(&mut self, members: &Members, rounds: &Rounds, files: &Files) {
+        if self.clients.is_empty() && (!self.can_drain(members, rounds, files) || files.is_full()) {
+            for done in self.retired.drain(..) {
+                // A caller that has gone needs no answer.
+                let _ = done.send(());
+            }
+        }
+    }
+
+    /// True once everything that was asked of it before it was closed has ended.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.closing.is_some() && self.clients.is_empty()
+    }
+
+    /// Logs what stays on the disk, and returns the sender that [`Requests::close`] was given.
+    pub(crate) fn finish(&mut self) -> Option<oneshot::Sender<()>> {
+        if !self.outbox.is_empty() {
+            let (writes, bytes) = (self.outbox.len(), self.outbox.bytes());
+            tracing::warn!(writes, bytes, "local writes stay on this disk, and are proposed after the next start");
+        }
+        self.closing.take()
+    }
+
+    pub(crate) fn decisions(&self) -> DecisionCounts {
+        self.metrics.decisions
+    }
+
+    /// How many updates were handed to another replica.
+    pub(crate) fn forwarded(&self) -> u64 {
+        self.metrics.forwarded
+    }
+
+    pub(crate) fn show_metrics(&self, now: Now) {
+        self.metrics.show(&self.outbox_status(now));
+    }
+}

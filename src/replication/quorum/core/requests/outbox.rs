@@ -1,0 +1,177 @@
+//! Writes that need this node alone (rule 9): accepted, shown, and handed on to the quorum once there is one.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::clients::ReplyTo;
+use super::{Files, Members, Requests, Rounds};
+use crate::clock::Now;
+use crate::replication::outbox::{Outbox, Overtaken};
+use crate::replication::quorum::core::effect::{AcceptedWrite, Effect};
+use crate::replication::quorum::core::files::Task;
+use crate::replication::quorum::status::OutboxStatus;
+use crate::replication::register::{Address, Commit, LocalWrite, OpId, Sealed};
+use crate::store::replicator::{Decision, Op, Proposal, Rejection};
+use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::store::{Stored, StoredRow};
+use crate::types::Ballot;
+
+/// How long one proposal of such a write may take.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Requests {
+    /// Takes in a write for this node alone: the task that goes on with it, unless it is rejected.
+    pub(crate) fn accept(
+        &mut self,
+        now: Now,
+        proposal: Proposal,
+        reply: oneshot::Sender<Decision>,
+        members: &Members,
+        rounds: &Rounds,
+        files: &Files,
+    ) -> Option<Task> {
+        let Proposal { shard, key, update, timeout } = proposal;
+        let address = Address { shard, key };
+        let fit = match (self.unfit(&address.shard, update.change.may_write(), members, rounds, files), update.blind())
+        {
+            (Some(rejection), _) => Err(rejection),
+            (None, None) => Err(Rejection::Refused("a condition on what is there needs a quorum".to_owned())),
+            (None, Some(op)) => self.outbox.check_room(&address, op.weight()).map(|()| op),
+        };
+        match fit {
+            Ok(op) => {
+                let within = timeout.unwrap_or(self.propose_timeout);
+                let (id, _) = self.admit(now, ReplyTo::Here(reply), within, false);
+                Some(Task::Accept { address, op, id })
+            }
+            Err(rejection) => {
+                self.tell(reply, Decision::Reject(rejection));
+                None
+            }
+        }
+    }
+
+    /// Numbers a local write above what its key shows, and has it written down.
+    pub(crate) fn write_down(
+        &mut self,
+        now: Now,
+        address: &Address,
+        op: Op,
+        id: OpId,
+        known: &Stored,
+        rounds: &mut Rounds,
+    ) -> Result<Sealed<Effect>, Rejection> {
+        // Others may have come before it while its shard file was being opened.
+        self.outbox.check_room(address, op.weight())?;
+        let (shown, stored) = (known.ballot(), known.row.as_ref());
+        let upd = rounds.issue(now, shown).map_err(|ahead| {
+            Rejection::Refused(format!("this node's clock is too far behind the version that is there: {ahead}"))
+        })?;
+        let earlier = self.outbox.get(address).filter(|earlier| stored.is_none_or(|row| row.upd < earlier.upd));
+        let before = match earlier {
+            Some(earlier) => earlier.op.value().map(|value| Row { value: value.clone(), upd: earlier.upd }),
+            None => stored.cloned().and_then(StoredRow::into_row),
+        };
+        let before = before.filter(|row| !row.value.has_expired(upd.nanos()));
+        let write = LocalWrite { upd, op };
+        let chosen = stored.map_or(Ballot::ZERO, |row| row.upd);
+        self.outbox.put(address.clone(), write.clone(), chosen);
+        Ok(rounds.note_local(now, address, AcceptedWrite { address: address.clone(), write, before, id }))
+    }
+
+    /// A local write is on the disk: shows it, and answers its client.
+    pub(crate) fn accepted(&mut self, now: Now, accepted: AcceptedWrite, members: &mut Members, files: &mut Files) {
+        let AcceptedWrite { address, write, before, id } = accepted;
+        if self.outbox.on_durable(&address, write.upd) {
+            // Whatever a restart left undecided of the key is older: this was numbered since.
+            files.show_local(&address, &write, true);
+        }
+        let after = write.op.value().map(|value| Row { value: value.clone(), upd: write.upd });
+        let outcome = Outcome { verdict: Verdict::Written, before, after };
+        self.decide(now, id, Decision::Accept(outcome), Ballot::ZERO, members, files);
+    }
+
+    /// Takes in what a restart found on the disk, and shows it, unless the key's row is as new.
+    pub(crate) fn restore(
+        &mut self,
+        address: &Address,
+        write: LocalWrite,
+        stored: Ballot,
+        rounds: &Rounds,
+        files: &mut Files,
+    ) {
+        if stored < write.upd {
+            let undecided = rounds.acceptor().peek(address, &Stored::default());
+            files.show_local(address, &write, undecided.is_none_or(|record| record.upd <= write.upd));
+            self.outbox.restore(address, write);
+        }
+    }
+
+    /// Proposes what is due, as long as a quorum is in reach and this node may take part in it.
+    pub(crate) fn drain(&mut self, now: Now, members: &Members, rounds: &mut Rounds, files: &mut Files) {
+        if !self.can_drain(members, rounds, files) || rounds.is_overloaded(files) {
+            return;
+        }
+        for (address, write) in self.outbox.next(now.monotonic) {
+            let id = self.next_op();
+            self.outbox.propose(&address, id);
+            if rounds.issue(now, write.upd).is_err() {
+                // A round has to be above it, and there is none yet: this node's clock was ahead when it took the write, and the
+                // disk that knew is given up since.
+                self.drained(now, id, &Decision::Timeout, files);
+                continue;
+            }
+            if write.op != Op::Del
+                && (files.is_full() || members.full_elsewhere(&address.shard, rounds, files).is_some())
+            {
+                // It waits for room, and deletions pass it.
+                self.drained(now, id, &Decision::Timeout, files);
+                continue;
+            }
+            let change = match write.op {
+                Op::Put(value) => Change::Put(value),
+                Op::Del => Change::Del,
+            };
+            let update = Update { condition: Condition::Below(write.upd), change };
+            rounds.propose(address, id, update, now.monotonic + DRAIN_TIMEOUT);
+        }
+    }
+
+    /// Whether there is a local write whose quorum can be asked now.
+    pub(super) fn can_drain(&self, members: &Members, rounds: &Rounds, files: &Files) -> bool {
+        if self.outbox.is_empty() || members.barred().is_some() || files.is_journal_full() {
+            return false;
+        }
+        let has_quorum = |address: &Address| rounds.proposer().find_quorum(&address.shard).is_ok();
+        // Where all shards have the same replicas, one look tells.
+        let looks = if members.membership().is_everywhere() { 1 } else { usize::MAX };
+        self.outbox.addresses().take(looks).any(has_quorum)
+    }
+
+    /// Learns how one of these proposals ended.
+    pub(super) fn drained(&mut self, now: Now, id: OpId, decision: &Decision, files: &mut Files) {
+        if let Some(Overtaken { address, upd }) = self.outbox.decided(now.monotonic, id, decision) {
+            files.hide_local(&address, upd);
+        }
+    }
+
+    /// A chosen record is about to become visible, and may end the local write of its key.
+    pub(crate) fn on_chosen(&mut self, commit: &Commit) {
+        self.outbox.on_chosen(&commit.address, commit.record.upd);
+    }
+
+    pub(crate) fn outbox(&self) -> &Outbox {
+        &self.outbox
+    }
+
+    pub(crate) fn outbox_status(&self, now: Now) -> OutboxStatus {
+        let age = self.outbox.oldest().map(|upd| now.wall.saturating_sub(upd.nanos()));
+        OutboxStatus {
+            entries: self.outbox.len(),
+            bytes: self.outbox.bytes(),
+            oldest_age: age.map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))),
+            counts: self.outbox.counts(),
+        }
+    }
+}

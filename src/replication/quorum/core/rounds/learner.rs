@@ -1,0 +1,116 @@
+//! The learner: chosen records on their way to the journal, and to the peers that ask for them.
+
+use super::Rounds;
+use crate::clock::Now;
+use crate::replication::quorum::core::effect::Effect;
+use crate::replication::quorum::core::files::Files;
+use crate::replication::register::{Address, Body, Commit, Learned, Message, Record, Sealed};
+use crate::replication::wire::ROWS_BYTES_PER_ANSWER;
+use crate::store::{self, Stored, StoredRow};
+use crate::types::{Ballot, Key, ShardId};
+
+/// Keys for which peers wait while their record is not committed here yet.
+const PULLS_MAX: usize = 65_536;
+
+impl Rounds {
+    /// The key's record of this ballot is chosen. A commit goes on through [`Rounds::seal_commit`].
+    pub(crate) fn on_commit(&mut self, address: &Address, ballot: Ballot, stored: &Stored) -> Learned {
+        self.acceptor.on_commit(address, ballot, stored)
+    }
+
+    /// Takes in a chosen record without a vote for it; none where it is here already.
+    pub(crate) fn install(
+        &mut self,
+        now: Now,
+        address: &Address,
+        record: Record,
+        stored: &Stored,
+        files: &Files,
+    ) -> Option<Sealed<Effect>> {
+        let commit = self.acceptor.install(now, address, record, stored)?;
+        Some(self.seal_commit(commit, stored, files))
+    }
+
+    /// A chosen record has become visible.
+    pub(crate) fn on_visible(&mut self, commit: &Commit) {
+        self.acceptor.on_applied(commit);
+        self.proposer.on_chosen(&commit.address, &commit.record);
+        self.inherited_settled(&commit.address, commit.record.ballot);
+    }
+
+    /// The record chosen at this ballot, or a later one, was visible before.
+    pub(crate) fn on_stored(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
+        self.acceptor.on_stored(address, ballot);
+        self.settled(address, ballot, files);
+    }
+
+    /// What the shard file holds of each key. That is settled, even where the journal of the time before a restart left it open.
+    pub(crate) fn stored_all(
+        &mut self,
+        shard: &ShardId,
+        keys: &[Key],
+        files: &mut Files,
+    ) -> Result<Option<Vec<Stored>>, store::Error> {
+        let mut all = Vec::with_capacity(keys.len());
+        for key in keys {
+            let address = Address { shard: shard.clone(), key: key.clone() };
+            let Some(stored) = files.stored(&address)? else { return Ok(None) };
+            self.settled(&address, stored.ballot(), files);
+            all.push(stored);
+        }
+        Ok(Some(all))
+    }
+
+    /// A peer asks for the record chosen at this ballot: the answer, where there is one already.
+    pub(crate) fn on_pull(
+        &mut self,
+        from: usize,
+        address: Address,
+        ballot: Ballot,
+        stored: &Stored,
+    ) -> Option<Message> {
+        match stored.row.as_ref().filter(|row| row.ballot >= ballot) {
+            Some(row) => {
+                let body = Body::Chosen { record: self.acceptor.record_of(&address, row.clone()) };
+                return Some(Message { address, body });
+            }
+            // Deleted since, and forgotten: that is for the next comparison to tell.
+            None if stored.ballot() >= ballot => {}
+            // Chosen, but not on this disk yet: answered when it is.
+            None if self.pulls.len() < PULLS_MAX => {
+                let pulled = self.pulls.entry(address).or_default().entry(from).or_default();
+                *pulled = ballot.max(*pulled);
+            }
+            None => {}
+        }
+        None
+    }
+
+    /// The peers whose pulls a record of this ballot answers.
+    pub(crate) fn take_pulls(&mut self, address: &Address, ballot: Ballot) -> Vec<usize> {
+        let Some(pulling) = self.pulls.get_mut(address) else { return Vec::new() };
+        let answered = pulling.extract_if(.., |_, pulled| *pulled <= ballot).map(|(to, _)| to).collect();
+        if pulling.is_empty() {
+            self.pulls.remove(address);
+        }
+        answered
+    }
+
+    /// Rows for a peer, with the lineages that tell it whether they leave a gap. Of a row that was written over since it was read,
+    /// only the newer one's is known.
+    pub(crate) fn records(&self, shard: &ShardId, rows: Vec<(Key, StoredRow)>, files: &Files) -> Vec<(Key, Record)> {
+        let mut room = ROWS_BYTES_PER_ANSWER;
+        let record = |(key, mut row): (Key, StoredRow)| {
+            let address = Address { shard: shard.clone(), key };
+            if self.acceptor.is_superseded(&address, row.ballot)
+                && let Ok(Some(Stored { row: Some(newer), .. })) = files.stored(&address)
+                && let Some(left) = (room + row.op.weight()).checked_sub(newer.op.weight())
+            {
+                (row, room) = (newer, left);
+            }
+            let record = self.acceptor.record_of(&address, row);
+            (address.key, record)
+        };
+        rows.into_iter().map(record).collect()
+    }
+}

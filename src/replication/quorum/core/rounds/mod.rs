@@ -1,0 +1,158 @@
+//! This node's roles in Paxos: proposer, acceptor and learner, and the effects of theirs that wait for the journal. It knows
+//! [`Files`], and nothing of peers or clients: what it has to say is returned.
+
+mod gaps;
+mod learner;
+mod open;
+mod proposals;
+mod votes;
+
+use std::collections::BTreeMap;
+
+use metrics::{Counter, Gauge};
+use tokio::sync::oneshot;
+
+use self::gaps::TornCopies;
+use self::open::Waiters;
+use super::effect::Effect;
+use super::files::Files;
+use crate::clock::Now;
+use crate::replication::register::{Acceptor, Address, Claims, Durable, Entry, Proposer, Sealed, SealedQueue};
+use crate::telemetry;
+use crate::types::{Ballot, KeyMap, ShardId};
+
+/// Accepted frames not known to be chosen, beyond which this node takes no more.
+const PENDING_FRAMES_MAX: usize = 65_536;
+/// Bytes of values in those frames.
+const PENDING_BYTES_MAX: usize = 512 << 20;
+
+pub(super) struct Rounds {
+    acceptor: Acceptor,
+    proposer: Proposer,
+    sealed: SealedQueue<Effect>,
+    claims: Claims,
+    /// The peers that wait for a record that is chosen but not on this disk yet, and from which ballot on.
+    pulls: KeyMap<Address, BTreeMap<usize, Ballot>>,
+    torn: TornCopies,
+    /// What was voted for when the joint epoch was installed and is open still.
+    inherited: BTreeMap<Address, Ballot>,
+    waiters: Waiters,
+    metrics: RoundMetrics,
+}
+
+struct RoundMetrics {
+    prepared: Counter,
+    direct: Counter,
+    refused: Counter,
+    clock_refused: Counter,
+    pending: Gauge,
+    torn_shards: Gauge,
+}
+
+impl Rounds {
+    pub(crate) fn new(acceptor: Acceptor, proposer: Proposer) -> Self {
+        Self {
+            acceptor,
+            proposer,
+            sealed: SealedQueue::default(),
+            claims: Claims::default(),
+            pulls: KeyMap::default(),
+            torn: TornCopies::default(),
+            inherited: BTreeMap::new(),
+            waiters: Waiters::default(),
+            metrics: RoundMetrics {
+                prepared: metrics::counter!(telemetry::ROUNDS, "kind" => "prepared"),
+                direct: metrics::counter!(telemetry::ROUNDS, "kind" => "direct"),
+                refused: metrics::counter!(telemetry::ROUNDS_REFUSED),
+                clock_refused: metrics::counter!(telemetry::CLOCK_REFUSED),
+                pending: metrics::gauge!(telemetry::PENDING_FRAMES),
+                torn_shards: metrics::gauge!(telemetry::TORN_SHARDS),
+            },
+        }
+    }
+
+    pub(crate) fn acceptor(&self) -> &Acceptor {
+        &self.acceptor
+    }
+
+    pub(crate) fn proposer(&self) -> &Proposer {
+        &self.proposer
+    }
+
+    pub(crate) fn is_replica(&self, slot: Option<usize>, shard: &ShardId) -> bool {
+        slot.is_some_and(|slot| self.proposer.electors(shard).replicas.contains(&slot))
+    }
+
+    /// Whether a record chosen by others can be taken in, and will be on this disk before long, if it [fits](Files::fits).
+    pub(crate) fn has_room(&self, files: &Files) -> bool {
+        !files.is_journal_dead() && files.blocked().is_none() && !self.is_overloaded(files)
+    }
+
+    pub(crate) fn is_overloaded(&self, files: &Files) -> bool {
+        self.acceptor.pending() >= PENDING_FRAMES_MAX
+            || self.acceptor.pending_bytes() >= PENDING_BYTES_MAX
+            || files.is_overloaded()
+    }
+
+    /// Keeps an effect until the journal has come far enough; returns it where the journal has already.
+    #[must_use]
+    pub(crate) fn hold(&mut self, sealed: Sealed<Effect>) -> Option<Effect> {
+        self.sealed.push(sealed)
+    }
+
+    /// Seals an effect until a ballot that was issued here is under the durable ceiling: no replica may hear of it before.
+    pub(crate) fn after_ceiling(&mut self, now: Now, ballot: Ballot, effect: Effect) -> Sealed<Effect> {
+        self.acceptor.seal(ballot, now, effect)
+    }
+
+    /// Seals an effect until all that is on its way to the journal now is durable, and so visible.
+    pub(crate) fn after_all(&mut self, effect: Effect) -> Sealed<Effect> {
+        self.acceptor.after_all(effect)
+    }
+
+    /// Signals `done` [after all](Rounds::after_all).
+    pub(crate) fn confirm(&mut self, done: oneshot::Sender<()>) {
+        let sealed = self.after_all(Effect::Done(done));
+        if let Some(Effect::Done(done)) = self.hold(sealed) {
+            // A helper that has gone needs no answer.
+            let _ = done.send(());
+        }
+    }
+
+    /// Hands the journal what waits for it. `outbox` is called where a new segment has to repeat the local writes.
+    pub(crate) fn append(&mut self, now: Option<Now>, outbox: impl FnOnce() -> Vec<Entry>, files: &mut Files) {
+        files.append(now, &mut self.acceptor, || self.torn.entries().chain(outbox()).collect());
+    }
+
+    /// Returns the effects that waited for this much of the journal.
+    pub(crate) fn on_durable(&mut self, durable: Durable) -> impl Iterator<Item = Effect> + use<> {
+        self.acceptor.on_durable(durable);
+        self.sealed.release(durable)
+    }
+
+    /// Ballots are judged by how far the voters' numbers have come, where that is ahead of the clock.
+    pub(crate) fn set_horizon(&mut self, horizon: Ballot) {
+        self.acceptor.set_horizon(horizon);
+        self.proposer.set_horizon(horizon);
+    }
+
+    pub(crate) fn on_slow_tick(&mut self, now: Now) {
+        self.acceptor.hasten();
+        self.acceptor.on_slow_tick(now);
+    }
+
+    pub(crate) fn show_metrics(&self) {
+        let counts = self.proposer.counts();
+        self.metrics.prepared.absolute(counts.prepared);
+        self.metrics.direct.absolute(counts.direct);
+        self.metrics.refused.absolute(counts.refused);
+        self.metrics.pending.set(self.acceptor.pending() as f64);
+    }
+
+    /// Ends the fetches for torn copies, and hands the journal its last entries.
+    pub(crate) fn finish(&mut self, files: &mut Files) {
+        self.note_mended();
+        self.torn = TornCopies::default();
+        files.append_last(&mut self.acceptor);
+    }
+}

@@ -1,0 +1,130 @@
+//! Votes of this node that are open, and the helpers that wait until they are committed here. Nothing is hurried for them: a
+//! record's own proposer commits it, and where that has gone it is completed as any stale one.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::Rounds;
+use crate::cluster::membership::Membership;
+use crate::replication::quorum::core::files::Files;
+use crate::replication::register::Address;
+use crate::types::{Ballot, ShardId};
+
+/// How many may wait at once; further ones are turned away.
+const WAITERS_MAX: usize = 64;
+
+#[derive(Debug, Default)]
+pub(super) struct Waiters(Vec<OpenVotes>);
+
+/// The records that one helper waits for. What commits a key at the ballot or above settles it: a later record builds
+/// on what was chosen before.
+#[derive(Debug)]
+struct OpenVotes {
+    records: HashMap<Address, Ballot>,
+    done: oneshot::Sender<()>,
+}
+
+impl Waiters {
+    /// Ends each wait for such a record, without saying that it is settled.
+    fn turn_away(&mut self, is_stuck: impl Fn(&Address) -> bool) {
+        self.0.retain(|open| !open.records.keys().any(&is_stuck));
+    }
+
+    /// Takes note of a commit; returns the waiters that have nothing left to wait for.
+    fn settled(&mut self, address: &Address, ballot: Ballot) -> Vec<oneshot::Sender<()>> {
+        for open in &mut self.0 {
+            if open.records.get(address).is_some_and(|record| *record <= ballot) {
+                open.records.remove(address);
+            }
+        }
+        let is_over = |open: &mut OpenVotes| open.records.is_empty() || open.done.is_closed();
+        self.0.extract_if(.., is_over).map(|open| open.done).collect()
+    }
+}
+
+impl Rounds {
+    /// Says so once everything of `shard` that was accepted here up to that ballot, and before this moment, is visible.
+    pub(crate) fn settle_upto(&mut self, shard: &ShardId, upto: Ballot, done: oneshot::Sender<()>) {
+        let records = self.acceptor.pending_of(shard).filter(|(_, ballot)| *ballot <= upto).collect();
+        self.settle_records(records, done);
+    }
+
+    /// Says so once each of these records, or a later one of its key, is visible.
+    fn settle_records(&mut self, records: HashMap<Address, Ballot>, done: oneshot::Sender<()>) {
+        self.waiters.0.retain(|open| !open.done.is_closed());
+        if records.is_empty() {
+            self.confirm(done);
+        } else if self.waiters.0.len() < WAITERS_MAX {
+            self.waiters.0.push(OpenVotes { records, done });
+        }
+    }
+
+    /// Some open votes that were given `before` that moment.
+    pub(crate) fn stale(&mut self, before: Duration, limit: usize) -> Vec<(Address, Ballot)> {
+        self.acceptor.stale(before, limit)
+    }
+
+    /// No vote on the key up to this ballot is open any more.
+    pub(crate) fn settled(&mut self, address: &Address, ballot: Ballot, files: &mut Files) {
+        for done in self.waiters.settled(address, ballot) {
+            self.confirm(done);
+        }
+        files.settle(address, ballot);
+    }
+
+    /// This node begins to go by an epoch. A joint one waits for the votes that are open now.
+    pub(crate) fn inherit_votes(&mut self, membership: &Membership) {
+        self.inherited = if membership.is_joint() { self.acceptor.all_pending().collect() } else { BTreeMap::new() };
+    }
+
+    /// Says so once nothing is open here that was voted for before the joint epoch was installed.
+    pub(crate) fn settle_inherited(&mut self, done: oneshot::Sender<()>) {
+        let open = self.inherited.iter().map(|(address, ballot)| (address.clone(), *ballot)).collect();
+        self.settle_records(open, done);
+    }
+
+    /// Removes what is settled from what the joint epoch waits for.
+    pub(super) fn inherited_settled(&mut self, address: &Address, ballot: Ballot) {
+        if self.inherited.get(address).is_some_and(|open| *open <= ballot) {
+            self.inherited.remove(address);
+        }
+    }
+
+    /// The joint epoch no longer waits for votes that are stuck. They stay open, and the new replicas settle them (rule 7).
+    pub(crate) fn give_up_inherited(&mut self, is_stuck: impl Fn(&Address) -> bool) {
+        self.inherited.retain(|address, _| !is_stuck(address));
+        self.waiters.turn_away(is_stuck);
+    }
+
+    /// Votes of this node on shards that it replicates no more are worth nothing: the new replicas know what became of them.
+    pub(crate) fn let_votes_go(&mut self, me: Option<usize>, membership: &Membership, files: &mut Files) {
+        let Some(me) = me else { return };
+        let gone = self.acceptor.let_go(|shard| membership.is_replica(shard, me));
+        for (address, ballot) in gone {
+            self.inherited_settled(&address, ballot);
+            self.settled(&address, ballot, files);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Key;
+
+    #[test]
+    fn a_commit_at_or_above_the_record_settles_it_and_one_below_does_not() {
+        let address = |key: &str| Address { shard: ShardId::parse("", "a").unwrap(), key: Key::parse(key).unwrap() };
+        let (done, mut waits) = oneshot::channel();
+        let records = HashMap::from([(address("k"), Ballot(5)), (address("l"), Ballot(7))]);
+        let mut waiters = Waiters(vec![OpenVotes { records, done }]);
+        assert!(waiters.settled(&address("k"), Ballot(4)).is_empty());
+        assert!(waiters.settled(&address("l"), Ballot(9)).is_empty());
+        assert!(waiters.settled(&address("l"), Ballot(9)).is_empty(), "a key counts once");
+        assert!(waits.try_recv().is_err());
+        let over = waiters.settled(&address("k"), Ballot(5));
+        assert_eq!((over.len(), waiters.0.len()), (1, 0));
+    }
+}

@@ -1,0 +1,97 @@
+//! All that the other parts may have the proposer do. What follows from it comes out of [`Rounds::take_actions`].
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Rounds;
+use crate::clock::{Now, TooFarAhead};
+use crate::cluster::membership::Membership;
+use crate::cluster::placement::Electorate;
+use crate::replication::register::{Action, Address, BundleMessage, Message, OpId};
+use crate::store::Stored;
+use crate::store::replicator::Rejection;
+use crate::store::transaction::Transaction;
+use crate::store::update::Update;
+use crate::types::{Ballot, ShardId, Slot};
+
+/// Bundles completed in the background at once.
+const BUNDLES_AT_ONCE: usize = 64;
+
+impl Rounds {
+    pub(crate) fn take_actions(&mut self) -> Vec<Action> {
+        self.proposer.take_actions()
+    }
+
+    pub(crate) fn propose(&mut self, address: Address, id: OpId, update: Update, deadline: Duration) {
+        self.proposer.propose(address, id, update, deadline);
+    }
+
+    pub(crate) fn transact(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        id: OpId,
+        transaction: Transaction,
+        deadline: Duration,
+    ) {
+        self.proposer.transact(now, shard, id, transaction, deadline);
+    }
+
+    /// Completes this node's open vote on a key (rule 7).
+    pub(crate) fn complete(&mut self, address: Address, id: OpId, deadline: Duration) {
+        self.proposer.settle(address, id, deadline);
+    }
+
+    /// Completes bundles that this node voted for `before` that moment.
+    pub(crate) fn complete_bundles(&mut self, now: Now, before: Duration, deadline: Duration) {
+        for (shard, keys) in self.acceptor.stale_bundles(before, BUNDLES_AT_ONCE) {
+            if !self.acceptor.has_lost(&shard) {
+                self.proposer.settle_bundles(now, &shard, keys, true, deadline);
+            }
+        }
+    }
+
+    /// Begins the key's next round, above its row and above `local`, the version of its local write.
+    pub(crate) fn start(&mut self, now: Now, address: &Address, stored: &Stored, local: Ballot) {
+        self.proposer.start(now, address, &mut self.acceptor, stored, local);
+    }
+
+    /// Rejects the updates that wait for the key's next round.
+    pub(crate) fn not_begun(&mut self, address: &Address, why: &Rejection) {
+        self.proposer.not_begun(address, why);
+    }
+
+    pub(crate) fn issue(&mut self, now: Now, above: Ballot) -> Result<Ballot, TooFarAhead> {
+        self.proposer.issue(now, above)
+    }
+
+    /// Later ballots of this node are above this one.
+    pub(crate) fn observe(&mut self, now: Now, ballot: Ballot) {
+        self.proposer.observe(now, ballot);
+    }
+
+    pub(crate) fn on_answer(&mut self, now: Now, from: usize, message: Message) {
+        self.proposer.on_message(now, from, message);
+    }
+
+    pub(crate) fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
+        self.proposer.on_bundle_message(now, from, message);
+    }
+
+    pub(crate) fn on_tick(&mut self, now: Now) {
+        self.proposer.on_tick(now);
+    }
+
+    pub(crate) fn set_slot(&mut self, slot: Slot) {
+        self.proposer.set_slot(slot);
+    }
+
+    pub(crate) fn set_reachable(&mut self, replicas: BTreeSet<usize>) {
+        self.proposer.set_reachable(replicas);
+    }
+
+    /// Rounds in flight begin anew, among the replicas of this configuration.
+    pub(crate) fn set_electorate(&mut self, now: Now, membership: &Membership) {
+        self.proposer.set_electorate(now, Electorate::of(membership));
+    }
+}

@@ -1,0 +1,144 @@
+//! The acceptor: the votes that it gives, and what keeps it from voting: claims (rule 14), floors (rule 10), lost files (rule 13).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::Rounds;
+use crate::clock::Now;
+use crate::replication::quorum::core::effect::{AcceptedWrite, Effect};
+use crate::replication::quorum::core::files::Files;
+use crate::replication::register::{Address, Body, BrokenRule, BundleBody, BundleMessage, Message, Refusal, Sealed};
+use crate::store::Stored;
+use crate::types::{Ballot, Key, ShardId};
+
+/// Files that fail one after the other, beyond which it is the disk.
+const LOST_MAX: usize = 256;
+
+impl Rounds {
+    /// Why this node does not vote on the shard just now. `me` is its slot, unless it is barred.
+    pub(crate) fn refusal(&self, me: Option<usize>, shard: &ShardId, files: &Files) -> Option<Refusal> {
+        if !self.is_replica(me, shard) || self.acceptor.has_lost(shard) {
+            return Some(Refusal::Barred);
+        }
+        (files.blocked().is_some() || self.is_overloaded(files) || files.is_clogged(shard)).then_some(Refusal::Full)
+    }
+
+    /// Answers a `Prepare`, an `Accept` or a `Read`; no other message has an answer.
+    pub(crate) fn vote(
+        &mut self,
+        now: Now,
+        message: Message,
+        stored: &Stored,
+    ) -> Result<Option<Sealed<Message>>, BrokenRule> {
+        let Message { address, body } = message;
+        let answer = match body {
+            Body::Prepare { ballot, holds } => self.acceptor.on_prepare(now, &address, ballot, holds, stored)?,
+            Body::Accept { record, .. } => self.acceptor.on_accept(now, &address, record, stored)?,
+            Body::Read { round, holds } => self.acceptor.on_read(&address, round, holds, stored),
+            _ => return Ok(None),
+        };
+        Ok(Some(answer.map(|body| {
+            if matches!(body, Body::Refused { why: Refusal::ClockAhead, .. }) {
+                self.metrics.clock_refused.increment(1);
+            }
+            Message { address, body }
+        })))
+    }
+
+    /// Answers a question about several keys; `keys` are the message's, and `stored` has the row of each.
+    pub(crate) fn vote_on_bundle(
+        &mut self,
+        now: Now,
+        message: BundleMessage,
+        keys: Vec<Key>,
+        stored: &[Stored],
+    ) -> Result<Sealed<BundleMessage>, BrokenRule> {
+        let (ballot, asked_bytes) = (message.ballot(), message.weight());
+        let BundleMessage { shard, body } = message;
+        let answer = match body {
+            BundleBody::Accept(bundle) => self.acceptor.on_accept_all(now, bundle, stored)?,
+            BundleBody::Learn(bundle) => self.acceptor.on_learn(now, &bundle, stored)?,
+            BundleBody::Read { round, .. } => self.acceptor.on_read_all(&shard, round, &keys, stored),
+            _ => self.acceptor.on_prepare_all(now, &shard, ballot, &keys, stored)?,
+        };
+        Ok(answer.map(|body| {
+            let message = BundleMessage { shard, body };
+            if matches!(message.body, BundleBody::Promised { .. }) || self.claims.is_held_by(ballot) {
+                let bytes = asked_bytes + message.weight();
+                self.claims.on_step(now.monotonic, &message.shard, keys, ballot, bytes);
+            }
+            message
+        }))
+    }
+
+    /// Whether another round's claim on one of these keys keeps this ballot out.
+    pub(crate) fn is_claimed(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
+        self.claims.refuse(shard, keys, ballot)
+    }
+
+    pub(crate) fn release_claim(&mut self, ballot: Ballot) {
+        self.claims.release(ballot);
+    }
+
+    pub(crate) fn expire_claims(&mut self, now: Now, reachable: &BTreeSet<usize>) {
+        self.claims.expire(now.monotonic, |slot| reachable.contains(&slot));
+    }
+
+    /// Has a local write journalled (rule 9).
+    pub(crate) fn note_local(&mut self, now: Now, address: &Address, accepted: AcceptedWrite) -> Sealed<Effect> {
+        self.acceptor.note(now, address, accepted.write.clone(), Effect::Accepted(accepted))
+    }
+
+    /// Promises nothing up to this ballot any more, and signals `done` once that is durable. A ballot further ahead than any ceiling
+    /// may be is of a wrong clock, and `done` is dropped: nothing would be promised here for long.
+    pub(crate) fn promise_above(
+        &mut self,
+        now: Now,
+        ballot: Ballot,
+        ceiling_lead: Duration,
+        done: oneshot::Sender<()>,
+    ) -> Option<Sealed<Effect>> {
+        let lead = i64::try_from(ceiling_lead.as_nanos()).unwrap_or(i64::MAX);
+        let is_ahead = self.acceptor.is_ahead(Ballot(ballot.0.saturating_sub(lead)), now);
+        (!is_ahead).then(|| self.acceptor.raise_floor(ballot, now, Effect::Done(done)))
+    }
+
+    /// Refuses all of the shard up to `floor`, and signals `done` once that is durable and nothing up to there is open.
+    pub(crate) fn refuse_upto(&mut self, now: Now, shard: &ShardId, floor: Ballot, done: oneshot::Sender<()>) {
+        // A floor from the time to come would keep every proposer out until then.
+        if self.acceptor.is_past(floor, now) && self.acceptor.refuse_upto(shard, floor) {
+            self.settle_upto(shard, floor, done);
+        }
+    }
+
+    /// The shard's file has this floor now.
+    pub(crate) fn on_floor(&mut self, shard: &ShardId, floor: Ballot) {
+        self.acceptor.on_floor(shard, floor);
+    }
+
+    /// Stops voting on a shard whose file failed. An error says why the node has to stop voting altogether.
+    pub(crate) fn lose_shard(&mut self, shard: &ShardId, files: &mut Files) -> Result<(), String> {
+        let lost = self.acceptor.lost().len();
+        let Some(upto) = self.acceptor.lose(shard).filter(|_| lost < LOST_MAX) else {
+            return Err(format!("the files of more than {lost} shards cannot be used"));
+        };
+        files.note_lost(shard, upto);
+        Ok(())
+    }
+
+    /// Tells `files` which shards a restart finds lost.
+    pub(crate) fn recover_lost(&self, files: &mut Files) {
+        let ceiling = self.acceptor.ceiling();
+        self.acceptor.lost().iter().for_each(|shard| files.note_lost(shard, ceiling));
+        files.show_lost();
+    }
+
+    pub(crate) fn vote_again(&mut self, shard: &ShardId, files: &mut Files) {
+        if let Some(upto) = files.lost_upto(shard) {
+            self.acceptor.regain(shard, upto);
+            files.note_regained(shard);
+        }
+    }
+}
