@@ -16,28 +16,28 @@
 //!
 //! # The store alone
 //!
-//! Embedded, without peers: [`Manager`] opens a [`Shard`] per tenant, and a [`LocalReplicator`] accepts what is written.
+//! Embedded, without peers: a [`Store`] (also named [`Manager`]) opens a [`Shard`] per tenant, and a [`LocalReplicator`] accepts what is written.
 //! A write is in its file, synced, when it returns.
 //!
 //! ```
 //! use outrigger::clock::OsClock;
 //! use outrigger::types::ShardId;
-//! use outrigger::{LocalReplicator, Manager};
+//! use outrigger::{LocalReplicator, Store};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
-//! let manager = Manager::new(dir.path())?;
-//! manager.with_replicator(LocalReplicator::new(&manager, OsClock::shared()));
+//! let store = Store::new(dir.path())?;
+//! store.with_replicator(LocalReplicator::new(&store, OsClock::shared()));
 //!
-//! let shard = manager.get(&ShardId::parse("acme", "payments")?).await?;
+//! let shard = store.get(&ShardId::parse("acme", "payments")?).await?;
 //! let version = shard.put("wf/payments/a/1", "started").await?;
 //! let row = shard.get("wf/payments/a/1").await?.ok_or("just written")?;
 //! assert_eq!((row.value.as_bytes(), row.upd), ("started".as_bytes(), version));
 //!
 //! // An ordinary database, which `sqlite3` opens: <root>/acme/payments.db.
-//! assert!(manager.shard_path(&ShardId::parse("acme", "payments")?).is_file());
-//! manager.close().await?;
+//! assert!(store.shard_path(&ShardId::parse("acme", "payments")?).is_file());
+//! store.close().await?;
 //! # Ok(()) }
 //! ```
 
@@ -55,6 +55,7 @@ pub mod cluster;
 pub mod config;
 #[doc(hidden)]
 pub mod disk;
+mod embedded;
 pub mod node;
 #[doc(hidden)]
 pub mod replication;
@@ -67,13 +68,23 @@ pub mod transport;
 #[doc(inline)]
 pub use outrigger_client::{self as client, Client, token, types};
 use outrigger_client::{messagepack, text};
-#[doc(inline)]
-pub use replication::LocalReplicator;
 #[doc(hidden)]
 pub use replication::QuorumReplicator;
-pub use store::replicator::{Decision, Frame, Replicator};
+#[doc(inline)]
+pub use replication::{Decision, LocalReplicator, Replicator};
 pub use store::{
-    CROSS_NAMESPACE_KINDS, Error, IDLE_EVICT_AFTER, Manager, Shard, copy_file, is_cross_namespace_prefix, ns_from_key,
-    split_prefix,
+    CROSS_NAMESPACE_KINDS, Error, Frame, IDLE_EVICT_AFTER, Manager, Shard, Store, copy_file, is_cross_namespace_prefix,
+    ns_from_key, split_prefix,
 };
 pub use types::SENTINEL_ORG;
+
+/// Public paths that span layers. The library itself imports each item from its home.
+mod released {
+    /// All that a [`Replicator`](crate::Replicator) of a program's own has to name.
+    pub mod replicator {
+        #[doc(inline)]
+        pub use crate::replication::{Decision, Proposal, Replicator};
+        pub use crate::store::update::Op;
+        pub use crate::store::{Frame, Rejection, Subscriber};
+    }
+}

@@ -29,12 +29,7 @@ impl Service {
     /// The shards to back up, sorted: those of `org`, or of all orgs. With [`Consistency::Quorum`] all to which any node
     /// acknowledged a write before the call; with [`Consistency::Local`] those stored here.
     pub async fn shards_to_copy(&self, org: Option<Org>, consistency: Consistency) -> Result<Vec<ShardId>, ApiError> {
-        let mut shards = Vec::new();
-        if consistency == Consistency::Quorum
-            && let Some(replicator) = self.manager().replicator()
-        {
-            shards = replicator.shards().await?;
-        }
+        let mut shards = if consistency == Consistency::Quorum { self.replicator.shards().await? } else { Vec::new() };
         // They look empty here, and a backup must not pass over them in silence.
         shards.extend(self.manager().lacking());
         shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
@@ -46,10 +41,7 @@ impl Service {
 
     /// With [`Consistency::Quorum`]: waits until this node's copy has every write that any node acknowledged before the call.
     pub(super) async fn catch_up(&self, shard: &ShardId, consistency: Consistency) -> Result<(), ApiError> {
-        match self.manager().replicator() {
-            Some(replicator) if consistency == Consistency::Quorum => Ok(replicator.catch_up(shard).await?),
-            _ => Ok(()),
-        }
+        if consistency == Consistency::Quorum { Ok(self.replicator.catch_up(shard).await?) } else { Ok(()) }
     }
 
     /// A copy of a shard with every write that was acknowledged before the call: by any node with
@@ -76,7 +68,7 @@ impl Service {
         }
         let can_mend = self.has_majority(shard) && manager.mended(shard, MENDED_TIMEOUT).await.is_ok();
         let salvaged =
-            self.blocking(Some(&shard.org), move |wanted| manager.salvage(&id, can_mend, &|| wanted.still()));
+            self.blocking(Some(&shard.org), move |wanted| manager.shard(&id).salvage(can_mend, &|| wanted.still()));
         let (copy, flaw) = salvaged.await.map_err(unwritten)?;
         Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _turn: turn }))
     }

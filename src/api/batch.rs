@@ -37,7 +37,7 @@ impl Service {
         self.batch_within(batch, &mut self.answers.share(), Replaced::Values).await
     }
 
-    /// The same, with `share` grown by the values that are read.
+    /// Carries out a batch, with `share` grown by the values that are read.
     pub(super) async fn batch_within(
         &self,
         mut batch: Batch,
@@ -49,7 +49,12 @@ impl Service {
         for (place, op) in std::mem::take(&mut batch.ops).into_iter().enumerate() {
             by_key.entry(op.key().clone()).or_default().push((place, op));
         }
-        let run = &Run { service: self, batch, replaced, reads: Mutex::new(Reads { bytes: 0, share, refusal: None }) };
+        let run = &BatchRun {
+            service: self,
+            batch,
+            replaced,
+            reads: Mutex::new(BatchReads { bytes: 0, share, refusal: None }),
+        };
         let next_of = |mut ops: std::vec::IntoIter<(usize, BatchOp)>| {
             ops.next().map(|(place, op)| async move { (place, run.carry_out(op).await, ops) })
         };
@@ -71,14 +76,14 @@ impl Service {
 }
 
 /// What the operations of one batch share.
-struct Run<'a> {
+struct BatchRun<'a> {
     service: &'a Service,
     batch: Batch,
     replaced: Replaced,
-    reads: Mutex<Reads<'a>>,
+    reads: Mutex<BatchReads<'a>>,
 }
 
-impl Run<'_> {
+impl BatchRun<'_> {
     async fn carry_out(&self, op: BatchOp) -> Result<Outcome, ApiError> {
         let Batch { ref shard, reads, writes, timeout, .. } = self.batch;
         let at = |key| Address { shard: shard.clone(), key };
@@ -103,13 +108,13 @@ impl Run<'_> {
 }
 
 /// The values that a batch has read. Once one is refused, no further one is read.
-struct Reads<'a> {
+struct BatchReads<'a> {
     bytes: usize,
     share: &'a mut Share,
     refusal: Option<ApiError>,
 }
 
-impl Reads<'_> {
+impl BatchReads<'_> {
     fn check(&self) -> Result<(), ApiError> {
         self.refusal.clone().map_or(Ok(()), Err)
     }

@@ -39,7 +39,7 @@ impl Service {
         self.filled_shards(Some(org)).await
     }
 
-    /// The same, or those of all orgs.
+    /// The shards of one org, or of all, that have a key with a value here.
     pub(super) async fn filled_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
         let (manager, only) = (Arc::clone(self.manager()), org.clone());
         let filled = move |wanted: &Wanted| {
@@ -53,8 +53,8 @@ impl Service {
     /// The shards of `org` stored anywhere, sorted. Where this node does not hold every shard it takes a majority to tell.
     pub(super) async fn every_shard_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
         let mut shards = self.shards_of(org.clone()).await?;
-        if let Some(replicator) = self.manager().replicator().filter(|replicator| !replicator.holds_every_shard()) {
-            shards.extend(replicator.shards().await?.into_iter().filter(|shard| shard.org == org));
+        if !self.replicator.holds_every_shard() {
+            shards.extend(self.replicator.shards().await?.into_iter().filter(|shard| shard.org == org));
             shards.sort();
             shards.dedup();
         }

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each deletion is a write like any other: asked of the rules and limits, agreed on by itself, remembered as a tombstone. So
-//! whoever breaks off, or is broken off, has deleted some keys, and goes on by asking again. Keys are walked in order, so that it
+//! a client that breaks off, or is broken off, has deleted some keys, and goes on by asking again. Keys are walked in order, so that it
 //! ends however fast others write; what they write meanwhile may stay or go.
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::types::{Key, ShardId};
 
 /// Keys that are listed and deleted before the next are.
 const PORTION_KEYS: usize = 1_024;
-/// The same, in bytes of keys.
+/// The size of such a portion, in bytes of keys.
 const PORTION_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long nothing may be deleted because the node is busy, or the org at its limit, before the caller is told.
 const STALL_MAX: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ impl Guest {
     }
 
     async fn clear_counting(&self, shard: &ShardId, writes: Consistency, deleted: &mut u64) -> Result<(), ApiError> {
-        let patience = Patience::of(self);
+        let patience = Retries::of(self);
         while let Err(why) = self.catch_up(shard, writes).await {
             patience.wait(why).await?;
         }
@@ -51,7 +51,7 @@ impl Guest {
                 keys_only: true,
                 bytes_max: PORTION_BYTES_MAX,
             };
-            let patience = Patience::of(self);
+            let patience = Retries::of(self);
             let portion = loop {
                 match self.page_to_clear(shard, portion.clone()).await {
                     Ok(portion) => break portion,
@@ -73,7 +73,7 @@ impl Guest {
         mut keys: Vec<Key>,
         deleted: &mut u64,
     ) -> Result<(), ApiError> {
-        let mut patience = Patience::of(self);
+        let mut patience = Retries::of(self);
         while !keys.is_empty() {
             let ops = keys.iter().map(|key| BatchOp::Write(key.clone(), Update::del())).collect();
             let batch = Batch { shard: shard.clone(), ops, reads: Consistency::Local, writes, timeout: None };
@@ -90,7 +90,7 @@ impl Guest {
             }
             keys = left;
             if *deleted > before {
-                patience = Patience::of(self);
+                patience = Retries::of(self);
             }
             if let Some(why) = failed {
                 patience.wait(why).await?;
@@ -105,12 +105,12 @@ fn is_passing(why: &ApiError) -> bool {
 }
 
 /// Waits while things are refused that may be granted soon.
-struct Patience<'a> {
+struct Retries<'a> {
     guest: &'a Guest,
     since: Duration,
 }
 
-impl<'a> Patience<'a> {
+impl<'a> Retries<'a> {
     fn of(guest: &'a Guest) -> Self {
         Self { guest, since: guest.monotonic() }
     }

@@ -127,13 +127,13 @@ pub enum ApiError {
     /// This node cannot serve quorum operations now.
     #[error("{0}")]
     Unhealthy(String),
-    /// Who asks is not known, and did not show a token.
+    /// The caller is not known, and did not show a token.
     #[error("{0}")]
     TokenNeeded(String),
     /// What was shown as a token is none.
     #[error("{0}")]
     TokenUnknown(String),
-    /// Who asks is known, and may not.
+    /// The caller is known, and may not.
     #[error("{0}")]
     Forbidden(String),
     /// The org has stored all that it may.
@@ -165,7 +165,7 @@ pub enum ApiError {
     },
 }
 
-/// Who has a lock, if anybody.
+/// The holder of a lock, if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     /// The lock's name.
@@ -374,7 +374,7 @@ pub struct Problem {
     pub detail: String,
     /// Whether something may have been written.
     pub written: Written,
-    /// Who has the lock.
+    /// The holder of the lock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
     /// When another may have it, in Unix nanoseconds.

@@ -16,9 +16,9 @@ use tokio::sync::oneshot;
 use crate::types::Org;
 
 /// See the [module](self).
-pub(super) struct Places(Arc<Mutex<State>>);
+pub(super) struct Places(Arc<Mutex<Occupancy>>);
 
-struct State {
+struct Occupancy {
     count: usize,
     taken: usize,
     /// An org that holds so many gets no more, however many are free.
@@ -26,11 +26,11 @@ struct State {
     /// Counts up, to tell what came first.
     ticks: u64,
     /// Of the orgs that hold a place or wait for one. The node's own work counts as that of one more org.
-    lines: BTreeMap<Option<Org>, Line>,
+    lines: BTreeMap<Option<Org>, OrgLine>,
 }
 
 #[derive(Default)]
-struct Line {
+struct OrgLine {
     held: usize,
     /// The tick at which the org came, or last got a place.
     served: u64,
@@ -40,7 +40,7 @@ struct Line {
 
 /// A place, or the claim to one. Dropping it gives it up.
 pub(super) struct Place {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<Occupancy>>,
     org: Option<Org>,
     ticket: u64,
     count: usize,
@@ -48,7 +48,7 @@ pub(super) struct Place {
 
 impl Places {
     pub(super) fn new(count: usize) -> Self {
-        Self(Arc::new(Mutex::new(State {
+        Self(Arc::new(Mutex::new(Occupancy {
             count,
             taken: 0,
             org_max: count.div_ceil(2),
@@ -77,11 +77,11 @@ impl Places {
     }
 }
 
-impl State {
+impl Occupancy {
     fn join(&mut self, org: Option<Org>, count: usize, grant: oneshot::Sender<()>) -> u64 {
         self.ticks += 1;
         let ticket = self.ticks;
-        let line = self.lines.entry(org).or_insert_with(|| Line { served: ticket, ..Line::default() });
+        let line = self.lines.entry(org).or_insert_with(|| OrgLine { served: ticket, ..OrgLine::default() });
         line.waiting.insert(ticket, (count, grant));
         self.hand_out();
         ticket

@@ -36,7 +36,7 @@ use crate::types::{Key, Org, ShardId};
 /// How long a connection that no rule lets in may take to show a token.
 pub(super) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The service, and who asks.
+/// The service, and its caller.
 #[derive(Clone)]
 pub(super) struct Guest {
     service: Arc<Service>,
@@ -63,7 +63,7 @@ impl Guest {
         Self { who: Who { token, ..self.who }, ..self.clone() }
     }
 
-    /// True where nothing is known of who asks that any rule cares for.
+    /// True where nothing is known of the caller that any rule cares for.
     pub(super) fn is_stranger(&self) -> bool {
         self.gate.is_stranger(&self.who)
     }
@@ -148,7 +148,7 @@ impl Guest {
         self.service.parsers.take(Some(org)).await
     }
 
-    /// Nodes and figures, as the admin port shows them to whoever reaches it; and what names shards, to whom it may be shown.
+    /// Nodes and figures, as the admin port shows them to all; and the shards that this caller may see.
     pub(super) fn cluster(&self) -> ClusterStatus {
         let cluster = self.service.observe().cluster();
         if self.gate.shows(&self.who, Want::Govern) { cluster } else { cluster.showing(|shard| self.sees(shard)) }
@@ -163,9 +163,9 @@ impl Guest {
     }
 }
 
-/// Asking.
+/// Rights and rates.
 impl Guest {
-    /// Refuses what this caller may not do. Every command asks by itself; this is for who wants to know before it takes more
+    /// Refuses what this caller may not do. Every command asks by itself; this is for a dialect that wants to know before it takes more
     /// trouble, such as reading a body.
     pub(super) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.gate.check(&self.who, want, || self.monotonic())
@@ -195,7 +195,7 @@ impl Guest {
         self.spend(org)
     }
 
-    /// Whether this caller may, for who leaves out what it may not.
+    /// Whether this caller may, without counting a refusal.
     pub(super) fn may(&self, want: Want<'_>) -> bool {
         self.gate.shows(&self.who, want)
     }
@@ -205,7 +205,7 @@ impl Guest {
         self.may(Want::Read(shard))
     }
 
-    /// Whoever shows `token`, and wants to use `shard` if one is named. One that nobody knows is no token, which is refused
+    /// This caller as it shows `token`, and wants to use `shard` if one is named. One that nobody knows is no token, which is refused
     /// unless the caller may do as it likes without: clients have to send something.
     pub(super) fn log_in(&self, shard: Option<&ShardId>, token: TokenDigest) -> Result<Self, ApiError> {
         let is_known = self.gate.knows(&token);
@@ -234,7 +234,7 @@ impl Guest {
         self.service.get(get).await
     }
 
-    /// The same with the room that the value takes until it is sent. Where there is none, it waits without the value.
+    /// Reads a key, and reserves the room that the value takes until it is sent. Where there is none, it waits without the value.
     pub(super) async fn get_to_send(&self, get: Get) -> Result<(Option<Row>, Share), ApiError> {
         self.begin(Want::Read(&get.at.shard), &get.at.shard.org)?;
         let (mut share, mut deadline) = (self.answer_share(&get.at.shard.org), None);
@@ -407,7 +407,7 @@ impl Guest {
         self.service.watch(shard, prefix, since).await
     }
 
-    /// Likewise, for who is told of what there is by a bell.
+    /// A watch that rings `bell` when it has news. Its rights are to be checked again, too.
     pub(super) fn subscribe(
         &self,
         shard: &ShardId,
@@ -418,7 +418,7 @@ impl Guest {
         self.service.check_not_draining()?;
         let watch = self.service.feed().watch(shard, prefixes, None, Arc::clone(bell));
         let watch = watch.map_err(|error| ApiError::from_store(error, Written::No))?;
-        self.service.want_copy(shard);
+        self.service.replicator.want_copy(shard);
         Ok(watch)
     }
 

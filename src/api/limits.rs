@@ -93,17 +93,17 @@ impl Buckets {
 
 /// What orgs have stored, as of a moment ago, and what was let in since.
 #[derive(Debug, Default)]
-pub struct Usage(HashMap<Org, Stored>);
+pub struct Usage(HashMap<Org, StoredBytes>);
 
 #[derive(Debug)]
-struct Stored {
+struct StoredBytes {
     bytes: u64,
     let_in: u64,
     at: Duration,
 }
 
 impl Usage {
-    /// What `org` has stored; none where somebody should look: the caller, while others go by the old figure.
+    /// What `org` has stored; none where the caller should measure it, while others go by the old figure.
     pub fn of(&mut self, org: &Org, now: Duration) -> Option<u64> {
         let stored = self.0.get_mut(org)?;
         if now.saturating_sub(stored.at) > STORED_AGE_MAX {
@@ -113,12 +113,12 @@ impl Usage {
         Some(stored.bytes.saturating_add(stored.let_in))
     }
 
-    /// Somebody looked, and began to at `now`.
+    /// Takes in a measurement that began at `now`.
     pub fn found(&mut self, org: &Org, bytes: u64, now: Duration) {
         if self.0.len() >= ORGS_MAX && !self.0.contains_key(org) {
             self.0.clear();
         }
-        self.0.insert(org.clone(), Stored { bytes, let_in: 0, at: now });
+        self.0.insert(org.clone(), StoredBytes { bytes, let_in: 0, at: now });
     }
 
     /// A write of so many bytes was let in.

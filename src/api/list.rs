@@ -55,12 +55,12 @@ impl Listing {
 }
 
 /// A shard that is kept open for a snapshot, which is read at its client's pace.
-pub(super) struct Held {
+pub(super) struct HeldShard {
     pub(super) shard: Arc<Shard>,
     _place: Place,
 }
 
-impl std::fmt::Debug for Held {
+impl std::fmt::Debug for HeldShard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.shard.fmt(f)
     }
@@ -75,7 +75,7 @@ pub(super) enum Whole {
     Shard {
         /// Taken as they are read.
         rows: Rows,
-        _shard: Held,
+        _shard: HeldShard,
     },
     /// Of an org.
     Org {
@@ -113,7 +113,7 @@ impl Whole {
 impl Service {
     /// The shard if anything is stored in it. Orgs share the places for that, or the slow readers of one would leave no shard that
     /// can be closed, and so none that others can open.
-    pub(super) async fn hold(&self, shard: &ShardId) -> Result<Option<Held>, ApiError> {
+    pub(super) async fn hold(&self, shard: &ShardId) -> Result<Option<HeldShard>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         let place = tokio::time::timeout(SNAPSHOT_TURN_TIMEOUT, self.snapshots.take(Some(&shard.org))).await;
         let _place = place.map_err(|_| {
@@ -122,7 +122,7 @@ impl Service {
                 "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
             ))
         })?;
-        Ok(self.find_untorn(shard).await?.map(|shard| Held { shard, _place }))
+        Ok(self.find_untorn(shard).await?.map(|shard| HeldShard { shard, _place }))
     }
 
     /// Begins a whole list: of an org, of the shards that `shows` lets through. `rows_max` is how many rows its client wants:
@@ -205,7 +205,7 @@ impl Service {
         Ok(keys)
     }
 
-    /// Some keys of a shard from a cursor on, for who walks through all of them: see [`Shard::walk_keys`](crate::store::Shard::walk_keys).
+    /// Some keys of a shard from a cursor on, for a walk through all of them: see [`Shard::walk_keys`](crate::store::Shard::walk_keys).
     /// A shard that is not stored here has none.
     pub(super) async fn walk_keys(&self, shard: &ShardId, cursor: u64, limit: usize) -> Result<Walked, ApiError> {
         let Some(found) = self.find(shard).await? else { return Ok(Walked::default()) };
@@ -224,7 +224,7 @@ impl Service {
         self.list_of(list, &|_| true).await
     }
 
-    /// The same; of an org, of the shards that `shows` lets through.
+    /// One page; of an org, of the shards that `shows` lets through.
     pub(super) async fn list_of(
         &self,
         list: List,

@@ -16,6 +16,7 @@ use super::command::Consistency;
 use super::error::{ApiError, Written};
 use super::fair::{Place, Places};
 use crate::clock::Clock;
+use crate::replication::Replicator;
 use crate::store::Manager;
 use crate::store::update::Writes;
 use crate::types::{Key, Org, ShardId};
@@ -41,6 +42,7 @@ const BRAKE_STEP: Duration = Duration::from_millis(10);
 /// See the [module](self).
 pub(super) struct Load {
     manager: Arc<Manager>,
+    replicator: Arc<dyn Replicator>,
     clock: Arc<dyn Clock>,
     timeout_default: Duration,
     timeout_max: Duration,
@@ -103,12 +105,13 @@ pub(super) fn is_heavy(bytes: usize) -> bool {
 impl Load {
     pub(super) fn new(
         manager: Arc<Manager>,
+        replicator: Arc<dyn Replicator>,
         clock: Arc<dyn Clock>,
         timeout_default: Duration,
         timeout_max: Duration,
     ) -> Self {
         let [quorum, local, weighers] = [2 * ORG_BYTES_MAX, 2 * ORG_BYTES_MAX, WEIGHERS_MAX].map(Places::new);
-        Self { manager, clock, timeout_default, timeout_max, quorum, local, weighers }
+        Self { manager, replicator, clock, timeout_default, timeout_max, quorum, local, weighers }
     }
 
     /// Waits until the command may begin. A timeout that its client named includes the wait; the default begins after it.
@@ -148,8 +151,7 @@ impl Load {
 
     fn weight(&self, demand: Demand<'_>, found: usize) -> usize {
         let found = if demand.keys.len() > 1 && is_heavy(found) { found.saturating_mul(BUNDLED_TIMES) } else { found };
-        let lacks_copy = || self.manager.replicator().is_some_and(|replicator| !replicator.has_copy(demand.shard));
-        demand.bytes.max(if found == 0 && lacks_copy() {
+        demand.bytes.max(if found == 0 && !self.replicator.has_copy(demand.shard) {
             (GUESSED_BYTES * demand.keys.len()).min(ORG_BYTES_MIN)
         } else {
             found

@@ -1,10 +1,10 @@
 //! Locks: a key `lock/<name>` that its holder writes while it is absent, and that expires.
 //!
 //! ```text
-//!   absent ─► taken: its version is the token ─► renewed by who shows the token: a new token ─► released, or expired
+//!   absent ─► taken: its version is the token ─► renewed with the token: a new token ─► released, or expired
 //! ```
 //!
-//! Whoever waits is told by the feed when the key is deleted, and tries again. On one node one of those who wait for a lock tries at a
+//! The feed tells a waiter when the key is deleted, and it tries again. On one node one waiter for a lock tries at a
 //! time, in the order in which they came; between nodes chance decides. A client that has left does not get the lock.
 
 use std::sync::Arc;
@@ -54,7 +54,7 @@ struct Lease {
 }
 
 impl Guest {
-    /// Takes a lock, as soon as it is free, or says who has it.
+    /// Takes a lock, as soon as it is free, or names its holder.
     pub(super) async fn take_lock(
         &self,
         at: &Address,
@@ -65,7 +65,7 @@ impl Guest {
         let began = self.monotonic();
         let left = || (began + wait).saturating_sub(self.monotonic());
         let place = self.lock_queues().join(at);
-        // Who may not wait has no turn either: it learns who has the lock.
+        // A caller that may not wait takes no turn either: it learns the lock's holder.
         let _turn = self.presence().unless_left(tokio::time::timeout(left(), place.queue.lock())).await?;
         // A lock whose token reaches no client could be neither renewed nor released.
         let has_given_up = || self.presence().has_left();
@@ -122,7 +122,7 @@ impl Guest {
         Ok(())
     }
 
-    /// Has a lock expire later, for whoever shows its latest token.
+    /// Has a lock expire later, for a caller that shows its latest token.
     pub(super) async fn renew_lock(&self, at: &Address, token: Ballot, ttl: Duration) -> Result<Taken, ApiError> {
         let lease = self.lease(at, ttl)?;
         let renewed = self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await?;
@@ -131,7 +131,7 @@ impl Guest {
             .map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))
     }
 
-    /// Lets others have a lock, for whoever shows its latest token.
+    /// Lets others have a lock, for a caller that shows its latest token.
     pub(super) async fn release_lock(&self, at: &Address, token: Ballot) -> Result<(), ApiError> {
         let released = self.write_lock(at, Condition::UpdIs(token), Change::Del).await?;
         released.map(drop).map_err(|now| ApiError::LockLost(self.holder(at, now.as_ref())))

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   listener ──► dialect: RESP ──► resp/ ──┐
-//!                         HTTP ──► http/ ──┼──► command ──► guest ──► service ──► store::Manager
+//!                         HTTP ──► http/ ──┼──► command ──► guest ──► service ──► replication ──► store
 //!                                          └◄── error       └► gate: access (rules), limits
 //! ```
 //!

@@ -2,7 +2,7 @@
 //!
 //! Every connection has bounds of its own, but a thousand of them multiply. So whatever is buffered beyond a small
 //! allowance per connection, while it arrives and for as long as its command waits, is taken from here, and a request
-//! for which there is no room left is read to its end, thrown away, and answered as busy. Likewise the values that
+//! for which there is no room left is read to its end, thrown away, and answered as busy. So it is with the values that
 //! a page, a batch or a transaction of HTTP has read count until they are encoded for their client, and a large value or Redis reply
 //! until it is sent.
 
@@ -24,7 +24,7 @@ pub const INPUT_BYTES_MAX: usize = 256 * 1024 * 1024;
 pub(super) const ALLOWANCE_BYTES: usize = 32 * 1024;
 /// How many bytes of values all answers may hold together, beyond their allowances.
 const ANSWERS_BYTES_MAX: usize = 320 * 1024 * 1024;
-/// The same for one org. It leaves room for the largest answer to another.
+/// One org's part of the room for answers. It leaves room for the largest answer to another.
 const ORG_ANSWERS_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What each answer may hold without asking, in bytes.
 pub(super) const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
@@ -64,7 +64,7 @@ impl Room {
         Share { room: Arc::clone(self), taken: 0, org: None, part: None }
     }
 
-    /// The same for an answer to a client of `org`.
+    /// An empty share for an answer to a client of `org`.
     pub(super) fn share_for(self: &Arc<Self>, org: &Org) -> Share {
         Share { room: Arc::clone(self), taken: 0, org: Some(org.clone()), part: None }
     }
@@ -125,7 +125,7 @@ impl Share {
         Ok(())
     }
 
-    /// The same, but waits for room until the deadline.
+    /// Resizes the share, and waits for room until the deadline.
     pub(super) async fn resize_by(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
         loop {
             match self.resize(bytes) {
@@ -135,7 +135,7 @@ impl Share {
         }
     }
 
-    /// The same bytes, which keep this share until the last of them is sent.
+    /// Wraps `bytes` so that they keep this share until the last of them is sent.
     pub(super) fn kept_by(self, bytes: Bytes) -> Bytes {
         struct Keeping {
             bytes: Bytes,

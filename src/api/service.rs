@@ -1,4 +1,4 @@
-//! Carries commands out against the store: the one place where both dialects meet it.
+//! Carries out the commands of both dialects: writes go to the replicator, local reads to the store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +17,8 @@ use super::room::Room;
 use super::turns::Queues;
 use crate::clock::{Clock, OsClock};
 use crate::cluster::status::{Govern, Observe};
+use crate::replication::writes::{self, AckBy};
+use crate::replication::{LocalReplicator, Proposal, Replicator};
 use crate::store::error::Error as StoreError;
 use crate::store::feed::Feed;
 use crate::store::replicator::Rejection;
@@ -32,8 +34,7 @@ const COMPUTATIONS_MAX: usize = 8;
 pub(super) const COPIES_MAX: usize = 2;
 /// How many large bodies are parsed at once. One org gets half of them.
 const PARSERS_MAX: usize = 4;
-/// How often a shard is opened again that was closed as idle between its opening and its use.
-pub(super) const REOPEN_ATTEMPTS_MAX: usize = 3;
+
 /// How many whole lists of orgs are in memory at once; further ones wait, and are refused as busy then.
 const ORG_LISTS_MAX: usize = 4;
 /// How much longer than the client's timeout a proposal is waited for: the replicator's own timer should win, as it
@@ -65,6 +66,7 @@ pub struct Service {
     pub(super) load: Load,
     pub(super) parsers: Places,
     pub(super) snapshots: Places,
+    pub(super) replicator: Arc<dyn Replicator>,
     manager: Arc<Manager>,
     observe: Arc<dyn Observe>,
     govern: Option<Arc<dyn Govern>>,
@@ -94,13 +96,21 @@ impl Service {
     ) -> Arc<Self> {
         let room = Room::new(config.input_bytes_max);
         let clock = OsClock::shared();
+        let replicator = manager.replicator().unwrap_or_else(|| LocalReplicator::new(&manager, manager.clock()));
         Arc::new(Self {
-            load: Load::new(Arc::clone(&manager), Arc::clone(&clock), config.timeout_default, config.timeout_max),
+            load: Load::new(
+                Arc::clone(&manager),
+                Arc::clone(&replicator),
+                Arc::clone(&clock),
+                config.timeout_default,
+                config.timeout_max,
+            ),
             config,
             room,
             answers: Room::for_answers(),
             parsers: Places::new(PARSERS_MAX),
             snapshots: Places::new(manager.open_shards_max()),
+            replicator,
             manager,
             observe,
             govern,
@@ -146,7 +156,7 @@ impl Service {
         &self.manager
     }
 
-    /// Who changes the cluster.
+    /// The way to change the cluster.
     pub(super) fn govern(&self) -> Result<&dyn Govern, ApiError> {
         if self.is_draining() {
             return Err(ApiError::Busy("this node is shutting down; ask another".to_owned()));
@@ -194,15 +204,6 @@ impl Service {
         Ok(())
     }
 
-    pub(super) fn begin_write(&self) -> Result<TaskTrackerToken, ApiError> {
-        let token = self.begin_unless_draining()?;
-        if self.manager.is_overloaded() {
-            let backlog = self.manager.apply_backlog();
-            return Err(ApiError::Busy(format!("{backlog} committed frames wait for their shard files")));
-        }
-        Ok(token)
-    }
-
     /// The timeout to use where a client asked for `wanted`.
     pub(super) fn timeout(&self, wanted: Option<Duration>) -> Duration {
         wanted.unwrap_or(self.config.timeout_default).min(self.config.timeout_max)
@@ -210,7 +211,7 @@ impl Service {
 
     /// The shard, if it can be read without waiting for it to be opened.
     pub(super) fn open_shard(&self, shard: &ShardId) -> Option<Arc<Shard>> {
-        if self.has_copy(shard) { self.manager.cached(shard) } else { None }
+        if self.replicator.has_copy(shard) { self.manager.cached(shard) } else { None }
     }
 
     /// Reads one key. A local read of a shard that is not stored here finds nothing and creates nothing.
@@ -231,23 +232,14 @@ impl Service {
     }
 
     async fn read_local(&self, at: &Address, within: Duration) -> Result<Option<Row>, StoreError> {
-        let mut attempts = 0;
-        loop {
-            if !self.has_copy(&at.shard) && !self.has_own(at).await? {
-                let fetched = tokio::time::timeout(within, self.fetch_copy(&at.shard)).await;
-                fetched.map_err(|_| Rejection::no_copy_within(&at.shard, within))??;
-            }
-            let Some(shard) = self.manager.find(&at.shard).await? else { return Ok(None) };
-            match shard.read_elsewhere(&at.key).await {
-                Err(StoreError::Closed) if attempts < REOPEN_ATTEMPTS_MAX => attempts += 1,
-                read => return read,
-            }
+        // A local write of this node is what it shows of the key, whatever else of the shard is here.
+        let has_own = || self.manager.resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key));
+        if !self.replicator.has_copy(&at.shard) && !has_own() {
+            let fetched = tokio::time::timeout(within, self.fetch_copy(&at.shard)).await;
+            fetched.map_err(|_| Rejection::no_copy_within(&at.shard, within))??;
         }
-    }
-
-    /// Whether a local write of this node is what it shows of the key, whatever else of the shard is here.
-    async fn has_own(&self, at: &Address) -> Result<bool, StoreError> {
-        Ok(self.manager.find(&at.shard).await?.is_some_and(|shard| shard.has_own(&at.key)))
+        let Some(shard) = self.manager.find(&at.shard).await? else { return Ok(None) };
+        shard.read_elsewhere(&at.key).await
     }
 
     async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
@@ -269,7 +261,7 @@ impl Service {
         self.check_not_draining()?;
         let pass = self.load.enter(demand(&at, &update, consistency, timeout)).await?;
         // After the wait, so that a drain refuses what has not begun.
-        let _token = self.begin_write()?;
+        let _token = self.begin_unless_draining()?;
         self.update(at, update, consistency, pass.timeout, Written::Unknown).await
     }
 
@@ -282,7 +274,7 @@ impl Service {
         timeout: Duration,
     ) -> Result<Outcome, ApiError> {
         self.load.grow(pass, demand(&at, &update, Consistency::Quorum, None)).await?;
-        let _token = self.begin_write()?;
+        let _token = self.begin_unless_draining()?;
         self.update(at, update, Consistency::Quorum, timeout, Written::Unknown).await
     }
 
@@ -294,21 +286,10 @@ impl Service {
         timeout: Duration,
         on_failure: Written,
     ) -> Result<Outcome, ApiError> {
-        let run = async {
-            let mut attempts = 0;
-            loop {
-                let (update, within) = (update.clone(), Some(timeout));
-                let ended = match consistency {
-                    Consistency::Quorum => self.manager.update(&at.shard, &at.key, update, within).await,
-                    Consistency::Local => self.manager.get(&at.shard).await?.write_local(&at.key, update, within).await,
-                };
-                match ended {
-                    // Said before anything is proposed.
-                    Err(StoreError::Closed) if attempts < REOPEN_ATTEMPTS_MAX => attempts += 1,
-                    ended => return ended,
-                }
-            }
-        };
+        let by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
+        let shard = self.manager.shard(&at.shard);
+        let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
+        let run = writes::update(&*self.replicator, &shard, proposal, by);
         match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
             Ok(ended) => ended.map_err(|error| ApiError::from_store(error, on_failure)),
             Err(_) => Err(ApiError::Timeout(on_failure)),
@@ -321,7 +302,7 @@ impl Service {
         self.find_here(shard).await
     }
 
-    /// The same for a look at many keys: waits, as long as a request may, while the copy holds a part of a transaction.
+    /// [`Service::find`] for a look at many keys: waits, as long as a request may, while the copy holds a part of a transaction.
     pub(super) async fn find_untorn(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         let found = self.find(shard).await?;
         self.manager.mended(shard, self.timeout(None)).await?;
@@ -336,28 +317,14 @@ impl Service {
     /// Why a list came to nothing in time.
     pub(super) fn late(&self, scope: &Scope, within: Duration) -> ApiError {
         match scope {
-            Scope::Shard(shard) if !self.has_copy(shard) => Rejection::no_copy_within(shard, within).into(),
+            Scope::Shard(shard) if !self.replicator.has_copy(shard) => Rejection::no_copy_within(shard, within).into(),
             Scope::Shard(shard) if self.manager.is_torn(shard) => Rejection::torn(shard).into(),
             _ => ApiError::Timeout(Written::No),
         }
     }
 
-    fn has_copy(&self, shard: &ShardId) -> bool {
-        self.manager.replicator().is_none_or(|replicator| replicator.has_copy(shard))
-    }
-
-    /// Has a copy of the shard fetched where there is none; nobody waits for it.
-    pub(super) fn want_copy(&self, shard: &ShardId) {
-        if let Some(replicator) = self.manager.replicator() {
-            replicator.want_copy(shard);
-        }
-    }
-
     pub(super) async fn fetch_copy(&self, shard: &ShardId) -> Result<(), StoreError> {
-        match self.manager.replicator().filter(|replicator| !replicator.has_copy(shard)) {
-            Some(replicator) => Ok(replicator.fetch_copy(shard).await?),
-            None => Ok(()),
-        }
+        if self.replicator.has_copy(shard) { Ok(()) } else { Ok(self.replicator.fetch_copy(shard).await?) }
     }
 
     /// Waits for the turn to have a whole list of an org in memory.

@@ -8,8 +8,8 @@ use super::error::{ApiError, Written};
 use super::guest::Guest;
 use super::limits::growth;
 use super::load::{Demand, Pass};
-use super::service::{REOPEN_ATTEMPTS_MAX, REPLICATOR_SLACK, Service};
-use crate::store::error::Error as StoreError;
+use super::service::{REPLICATOR_SLACK, Service};
+use crate::replication::writes;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_PARTS_MAX, Transacted, Transaction};
 use crate::types::{Key, ShardId};
 
@@ -28,7 +28,7 @@ impl Service {
         self.transact_with(&mut pass, shard, transaction, timeout).await
     }
 
-    /// The same as part of a command that was let in with what these keys hold.
+    /// A transaction as part of a command that was let in with what these keys hold.
     pub(super) async fn transact_with(
         &self,
         pass: &mut Pass,
@@ -39,19 +39,10 @@ impl Service {
         self.load.grow(pass, demand(shard, &[], &transaction, None)).await?;
         // Reads go on while the node drains, as those of one key do.
         let is_read = transaction.is_read();
-        let _token = if is_read { None } else { Some(self.begin_write()?) };
+        let _token = if is_read { None } else { Some(self.begin_unless_draining()?) };
         let on_failure = if is_read { Written::No } else { Written::Unknown };
-        let run = async {
-            let mut attempts = 0;
-            loop {
-                let open = self.manager().get(shard).await?;
-                match open.transact(transaction.clone(), Some(timeout)).await {
-                    // Said before anything is proposed.
-                    Err(StoreError::Closed) if attempts < REOPEN_ATTEMPTS_MAX => attempts += 1,
-                    ended => return ended,
-                }
-            }
-        };
+        let shard = self.manager().shard(shard);
+        let run = writes::transact(&*self.replicator, &shard, transaction, Some(timeout));
         match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
             Ok(ended) => ended.map_err(|error| ApiError::from_store(error, on_failure)),
             Err(_) => Err(ApiError::Timeout(on_failure)),
@@ -60,7 +51,7 @@ impl Service {
 }
 
 impl Guest {
-    /// The same for this caller. Each key counts as an operation, as it would alone.
+    /// A transaction of this caller. Each key counts as an operation, as it would alone.
     pub(super) async fn transact(
         &self,
         shard: &ShardId,

@@ -1,4 +1,4 @@
-//! Who waits for whom on this node: for a lock, and to change a value that others change. Each key has a queue of its own, for as
+//! Queues of requests on this node: for a lock, and to change a value that others change. Each key has a queue of its own, for as
 //! long as it is in use.
 
 use std::collections::HashMap;
@@ -10,15 +10,15 @@ use super::command::Address;
 
 /// The queues, and how many places each has.
 #[derive(Debug, Default)]
-pub(super) struct Queues(parking_lot::Mutex<HashMap<Address, (Queue, usize)>>);
+pub(super) struct Queues(parking_lot::Mutex<HashMap<Address, (KeyQueue, usize)>>);
 
-type Queue = Arc<Mutex<()>>;
+type KeyQueue = Arc<Mutex<()>>;
 
 /// A place in the queue for one key. Dropping it leaves the queue.
 pub(super) struct Place<'a> {
     queues: &'a Queues,
     at: Address,
-    pub(super) queue: Queue,
+    pub(super) queue: KeyQueue,
 }
 
 /// The first place in a queue.

@@ -15,9 +15,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::error::{ApiError, Written};
-use super::list::Held;
-use super::service::{REOPEN_ATTEMPTS_MAX, Service};
-use crate::store::error::Error as StoreError;
+use super::list::HeldShard;
+use super::service::Service;
 use crate::store::feed::{Cut, Event, EventId, Watch};
 use crate::store::replicator::Op;
 use crate::store::{Item, ListQuery, Rows};
@@ -64,11 +63,11 @@ pub enum Told {
 #[derive(Debug)]
 pub struct Watching {
     watch: Arc<Watch>,
-    stage: Stage,
+    stage: WatchStage,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum WatchStage {
     /// Rows are still to come: the first are here, and the others where there are any.
     Snapshot {
         first: Option<Vec<Item>>,
@@ -83,7 +82,7 @@ enum Stage {
 #[derive(Debug)]
 struct Rest {
     rows: Rows,
-    _shard: Held,
+    _shard: HeldShard,
 }
 
 impl Service {
@@ -97,37 +96,20 @@ impl Service {
         let watch = self.feed().watch(shard, vec![prefix.to_owned()], since, bell);
         let watch = Arc::new(watch.map_err(|error| ApiError::from_store(error, Written::No))?);
         if watch.is_resumed() {
-            return Ok(Watching { watch, stage: Stage::Live });
+            return Ok(Watching { watch, stage: WatchStage::Live });
         }
         // Where there is no shard, this is the moment: whatever comes into being is told from here on.
         let began = Arc::new(Mutex::new(watch.begin_now()));
         let (mut first, mut rest) = (None, None);
-        if let Some((shard, mut rows)) = self.snapshot(shard, prefix, &watch, &began).await? {
+        if let Some(held) = self.hold(shard).await? {
+            let (watch, began) = (Arc::clone(&watch), Arc::clone(&began));
+            let rows = held.shard.rows_as_of(ListQuery::prefix(prefix), move || *began.lock() = watch.begin_now());
+            let mut rows = rows.await.map_err(|error| ApiError::from_store(error, Written::No))?;
             // The first rows decide whether there is a snapshot at all.
             first = rows.next().await.map_err(|error| ApiError::from_store(error, Written::No))?;
-            rest = Some(Rest { rows, _shard: shard });
+            rest = Some(Rest { rows, _shard: held });
         }
-        Ok(Watching { watch, stage: Stage::Snapshot { first: Some(first.unwrap_or_default()), rest, began } })
-    }
-
-    async fn snapshot(
-        &self,
-        shard: &ShardId,
-        prefix: &str,
-        watch: &Arc<Watch>,
-        began: &Arc<Mutex<EventId>>,
-    ) -> Result<Option<(Held, Rows)>, ApiError> {
-        let mut attempts = 0;
-        loop {
-            let Some(open) = self.hold(shard).await? else { return Ok(None) };
-            let (watch, began) = (Arc::clone(watch), Arc::clone(began));
-            let mark = move || *began.lock() = watch.begin_now();
-            match open.shard.rows_as_of(ListQuery::prefix(prefix), mark).await {
-                Ok(rows) => return Ok(Some((open, rows))),
-                Err(StoreError::Closed) if attempts < REOPEN_ATTEMPTS_MAX => attempts += 1,
-                Err(error) => return Err(ApiError::from_store(error, Written::No)),
-            }
-        }
+        Ok(Watching { watch, stage: WatchStage::Snapshot { first: Some(first.unwrap_or_default()), rest, began } })
     }
 }
 
@@ -141,18 +123,18 @@ impl Watching {
     /// Waits for what is to be told next, at least one thing. None after an error, which is the last.
     pub async fn next(&mut self) -> Option<Result<Vec<Told>, ApiError>> {
         let told = match &mut self.stage {
-            Stage::Over => return None,
-            Stage::Live => self.live().await,
-            Stage::Snapshot { .. } => self.of_snapshot().await,
+            WatchStage::Over => return None,
+            WatchStage::Live => self.live().await,
+            WatchStage::Snapshot { .. } => self.of_snapshot().await,
         };
         if told.is_err() {
-            self.stage = Stage::Over;
+            self.stage = WatchStage::Over;
         }
         Some(told)
     }
 
     async fn of_snapshot(&mut self) -> Result<Vec<Told>, ApiError> {
-        let Stage::Snapshot { first, rest, began } = &mut self.stage else { return Ok(Vec::new()) };
+        let WatchStage::Snapshot { first, rest, began } = &mut self.stage else { return Ok(Vec::new()) };
         self.watch.check_open()?;
         let (mut told, rows) = match (first.take(), rest.as_mut()) {
             (Some(rows), _) => (vec![Told::Snapshot], Some(rows).filter(|rows| !rows.is_empty())),
@@ -169,7 +151,7 @@ impl Watching {
             })),
             None => {
                 told.push(Told::SnapshotEnd(*began.lock()));
-                self.stage = Stage::Live;
+                self.stage = WatchStage::Live;
             }
         }
         Ok(told)

@@ -1,5 +1,6 @@
 //! Agreement of one node with itself: what a store without peers uses.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -7,16 +8,21 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::RwLock;
 
-use crate::clock::Clock;
-use crate::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
+use super::attached::{Attached, Counters};
+use super::replicator::{Decision, Proposal, Replicator};
+use crate::clock::{Clock, HybridClock};
 use crate::store::transaction::{Transacted, Transaction};
-use crate::store::{Error, Manager, Shard};
-use crate::types::ShardId;
+use crate::store::update::{Op, Outcome, Row, Verdict};
+use crate::store::{Error, Frame, Rejection, Shard, Store, StoredRow, Subscriber};
+use crate::types::{Ballot, Key, ShardId, Slot};
+
+/// No local write takes a version closer to the end of numbers than this.
+const BALLOT_LOCAL_MAX: Ballot = Ballot(i64::MAX - (1 << 32));
 
 /// Accepts every proposal at once, in order. Keeps nothing of its own: a write is durable once the store's file is,
 /// which [`crate::store::Shard::update`] waits for.
 pub struct LocalReplicator {
-    manager: Weak<Manager>,
+    store: Weak<Store>,
     clock: Arc<dyn Clock>,
     subscribers: RwLock<Vec<Arc<dyn Subscriber>>>,
     is_closed: AtomicBool,
@@ -29,11 +35,11 @@ impl std::fmt::Debug for LocalReplicator {
 }
 
 impl LocalReplicator {
-    /// A driver for `manager`'s shards; install it with [`Manager::with_replicator`].
+    /// A driver for `store`'s shards; install it with [`Store::with_replicator`].
     #[must_use]
-    pub fn new(manager: &Arc<Manager>, clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub fn new(store: &Arc<Store>, clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
-            manager: Arc::downgrade(manager),
+            store: Arc::downgrade(store),
             clock,
             subscribers: RwLock::default(),
             is_closed: AtomicBool::new(false),
@@ -47,9 +53,9 @@ fn closed<T>() -> Decision<T> {
 
 impl LocalReplicator {
     async fn open<T>(&self, shard: &ShardId) -> Result<Arc<Shard>, Decision<T>> {
-        let open = self.manager.upgrade().filter(|_| !self.is_closed.load(Ordering::Acquire));
-        let manager = open.ok_or_else(closed)?;
-        match manager.get(shard).await {
+        let open = self.store.upgrade().filter(|_| !self.is_closed.load(Ordering::Acquire));
+        let store = open.ok_or_else(closed)?;
+        match store.get(shard).await {
             Ok(shard) => Ok(shard),
             Err(Error::Closed) => Err(closed()),
             Err(Error::Rejected(rejection)) => Err(Decision::Reject(rejection)),
@@ -65,7 +71,7 @@ impl Replicator for LocalReplicator {
             Ok(open) => open,
             Err(ended) => return ended,
         };
-        shard.decide_locally(&proposal, self.clock.now().wall, |frame| {
+        update(&shard, &proposal, self.clock.now().wall, |frame| {
             for subscriber in self.subscribers.read().iter() {
                 subscriber.on_commit(frame);
             }
@@ -82,7 +88,7 @@ impl Replicator for LocalReplicator {
             Ok(open) => open,
             Err(ended) => return ended,
         };
-        shard.transact_locally(&transaction, self.clock.now().wall, |frames| {
+        transact(&shard, &transaction, self.clock.now().wall, |frames| {
             for subscriber in self.subscribers.read().iter() {
                 subscriber.on_commit_together(frames);
             }
@@ -102,6 +108,102 @@ impl Replicator for LocalReplicator {
     }
 }
 
+/// Decides the writes to one shard of a store that has no replicator.
+pub(crate) struct Unreplicated(pub(crate) Shard);
+
+#[async_trait]
+impl Replicator for Unreplicated {
+    async fn propose(&self, proposal: Proposal) -> Decision {
+        update(&self.0, &proposal, self.0.clock().now().wall, |_| ())
+    }
+
+    async fn transact(&self, _: &ShardId, transaction: Transaction, _: Option<Duration>) -> Decision<Transacted> {
+        transact(&self.0, &transaction, self.0.clock().now().wall, |_| ())
+    }
+
+    fn subscribe(&self, _: Arc<dyn Subscriber>) {}
+
+    fn is_durable(&self) -> bool {
+        false
+    }
+
+    async fn close(&self) {}
+}
+
+/// Evaluates a proposal at Unix time `wall` in nanoseconds, and commits what it writes: to the shard, then to `also`.
+fn update(shard: &Shard, proposal: &Proposal, wall: i64, also: impl FnOnce(&Frame)) -> Decision<Outcome> {
+    decide(shard, |counters| {
+        let (before, below) = row(shard, &proposal.key)?;
+        let upd = counters.version_above(below, wall)?;
+        let has_expired = before.as_ref().is_some_and(|row| row.value.has_expired(upd.nanos()));
+        let outcome = proposal.update.evaluate(before, below, upd, shard.config().value_bytes_max);
+        if outcome.verdict == Verdict::Written || has_expired {
+            let op = outcome.after.as_ref().map_or(Op::Del, |row| Op::Put(row.value.clone()));
+            let frame = counters.frame(shard, &proposal.key, op, upd);
+            shard.commit(std::slice::from_ref(&frame));
+            also(&frame);
+        }
+        Ok(outcome)
+    })
+}
+
+/// Evaluates and commits a transaction, as [`update`] does a proposal.
+fn transact(shard: &Shard, transaction: &Transaction, wall: i64, also: impl FnOnce(&[Frame])) -> Decision<Transacted> {
+    decide(shard, |counters| {
+        let mut rows = BTreeMap::new();
+        for key in transaction.keys() {
+            rows.insert(key.clone(), row(shard, key)?);
+        }
+        let below = rows.values().map(|(_, version)| *version).max().unwrap_or_default();
+        let upd = counters.version_above(below, wall)?;
+        let transacted = transaction.evaluate(&rows, upd, shard.config().value_bytes_max);
+        let frames: Vec<_> =
+            transaction.writes(&transacted).map(|(key, op)| counters.frame(shard, key, op, upd)).collect();
+        if !frames.is_empty() {
+            shard.commit(&frames);
+            also(&frames);
+        }
+        Ok(transacted)
+    })
+}
+
+/// Runs `evaluate` while no other write to the store is decided: it takes microseconds. Its error is the reason for a refusal.
+fn decide<T>(shard: &Shard, evaluate: impl FnOnce(&mut Counters) -> Result<T, String>) -> Decision<T> {
+    let attached = shard.attachment().get::<Attached>();
+    let mut counters = attached.counters.lock();
+    let first = || Counters {
+        clock: HybridClock::new(Slot::default(), Duration::MAX, Ballot::ZERO),
+        // From the clock on, so that a restart goes on above.
+        seq: u64::try_from(shard.clock().now().wall).unwrap_or(0),
+    };
+    match evaluate(counters.get_or_insert_with(first)) {
+        Ok(outcome) => Decision::Accept(outcome),
+        Err(why) => Decision::Reject(Rejection::Refused(why)),
+    }
+}
+
+/// The row of a key, and the ballot that its next version has to exceed.
+fn row(shard: &Shard, key: &Key) -> Result<(Option<Row>, Ballot), String> {
+    let stored = shard.stored(key).map_err(|error| error.to_string())?;
+    let below = stored.as_ref().map_or(Ballot::ZERO, |row| row.ballot).max(shard.gc_floor());
+    Ok((stored.and_then(StoredRow::into_row), below))
+}
+
+impl Counters {
+    fn version_above(&mut self, below: Ballot, wall: i64) -> Result<Ballot, String> {
+        if below > BALLOT_LOCAL_MAX {
+            return Err(format!("the row's version {below} leaves no room for another; delete it by hand"));
+        }
+        self.clock.merge(below, wall).map_err(|error| error.to_string())?;
+        Ok(self.clock.issue(wall))
+    }
+
+    fn frame(&mut self, shard: &Shard, key: &Key, op: Op, upd: Ballot) -> Frame {
+        self.seq += 1;
+        Frame { shard: shard.id().clone(), seq: self.seq, key: key.clone(), op, upd, ballot: upd }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -110,9 +212,8 @@ mod tests {
 
     use super::*;
     use crate::clock::ManualClock;
-    use crate::store::StoreConfig;
-    use crate::store::replicator::{Frame, Op};
-    use crate::store::update::{Change, Update, Verdict};
+    use crate::store::update::{Change, Op, Update, Verdict};
+    use crate::store::{Frame, StoreConfig};
     use crate::types::{Ballot, Key, ShardId, Value};
 
     const WALL: i64 = 1_700_000_000_000_000_000;
@@ -129,14 +230,14 @@ mod tests {
     fn installed(
         root: &std::path::Path,
         clock: &Arc<ManualClock>,
-    ) -> (Arc<Manager>, Arc<LocalReplicator>, Arc<Recorder>) {
+    ) -> (Arc<Store>, Arc<LocalReplicator>, Arc<Recorder>) {
         let clock: Arc<dyn Clock> = clock.clone();
-        let manager = Manager::with_config(StoreConfig::at(root), Arc::clone(&clock)).unwrap();
-        let local = LocalReplicator::new(&manager, clock);
+        let store = Store::with_config(StoreConfig::at(root), Arc::clone(&clock)).unwrap();
+        let local = LocalReplicator::new(&store, clock);
         let recorder = Arc::new(Recorder::default());
         local.subscribe(recorder.clone());
-        manager.with_replicator(local.clone());
-        (manager, local, recorder)
+        store.with_replicator(local.clone());
+        (store, local, recorder)
     }
 
     fn id() -> ShardId {
@@ -149,8 +250,8 @@ mod tests {
         let clock = ManualClock::new(WALL);
         let mut last = None;
         for run in 0..3 {
-            let (manager, _local, recorder) = installed(dir.path(), &clock);
-            let shard = manager.get(&id()).await.unwrap();
+            let (store, _local, recorder) = installed(dir.path(), &clock);
+            let shard = store.get(&id()).await.unwrap();
             for n in 0..3 {
                 shard.put("k", format!("{run} {n}")).await.unwrap();
             }
@@ -164,7 +265,7 @@ mod tests {
                 assert_eq!(frame.upd, frame.ballot);
                 last = Some((frame.seq, frame.upd));
             }
-            manager.close().await.unwrap();
+            store.close().await.unwrap();
             clock.advance(Duration::from_millis(1));
         }
     }
@@ -174,15 +275,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let clock = ManualClock::new(WALL);
         let first = {
-            let (manager, ..) = installed(dir.path(), &clock);
-            let upd = manager.get(&id()).await.unwrap().put("k", "v").await.unwrap();
-            manager.close().await.unwrap();
+            let (store, ..) = installed(dir.path(), &clock);
+            let upd = store.get(&id()).await.unwrap().put("k", "v").await.unwrap();
+            store.close().await.unwrap();
             upd
         };
         assert!(first >= Ballot(Ballot(WALL).nanos()));
         clock.jump(-3_600_000_000_000);
-        let (manager, ..) = installed(dir.path(), &clock);
-        let shard = manager.get(&id()).await.unwrap();
+        let (store, ..) = installed(dir.path(), &clock);
+        let shard = store.get(&id()).await.unwrap();
         assert!(shard.put("k", "w").await.unwrap() > first);
         assert_eq!(shard.get("k").await.unwrap().unwrap().value, Value::from("w"));
     }
@@ -191,15 +292,15 @@ mod tests {
     async fn a_write_reaches_the_store_without_being_installed() {
         let dir = tempfile::tempdir().unwrap();
         let clock = ManualClock::new(WALL);
-        let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
-        let local = LocalReplicator::new(&manager, clock);
+        let store = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+        let local = LocalReplicator::new(&store, clock);
         let key = Key::parse("n").unwrap();
         for sum in 1..=3 {
             let update = Update::always(Change::Add(1));
             let proposal = Proposal { shard: id(), key: key.clone(), update, timeout: None };
             let Decision::Accept(outcome) = local.propose(proposal).await else { panic!("not accepted") };
             assert_eq!(outcome.verdict, Verdict::Written);
-            let value = manager.open(&id()).unwrap().read(&key).unwrap().unwrap().value;
+            let value = store.open(&id()).unwrap().read(&key).unwrap().unwrap().value;
             assert_eq!(value, Value::from(sum.to_string().into_bytes()));
         }
     }
@@ -208,14 +309,14 @@ mod tests {
     async fn once_closed_it_rejects_and_keeps_no_manager_alive() {
         let dir = tempfile::tempdir().unwrap();
         let clock = ManualClock::new(WALL);
-        let (manager, local, _) = installed(dir.path(), &clock);
-        let shard = manager.get(&id()).await.unwrap();
+        let (store, local, _) = installed(dir.path(), &clock);
+        let shard = store.get(&id()).await.unwrap();
         local.close().await;
         local.close().await;
         assert!(matches!(shard.put("k", "v").await, Err(Error::Rejected(Rejection::Busy(_)))));
         assert!(shard.get("k").await.unwrap().is_none());
-        let weak = Arc::downgrade(&manager);
-        drop((manager, shard));
+        let weak = Arc::downgrade(&store);
+        drop((store, shard));
         assert!(weak.upgrade().is_none());
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::cache::CACHE_BYTES_MAX;
+use super::memory::cache::CACHE_BYTES_MAX;
 use crate::disk::{Disk, OsDisk};
 
 /// How long a shard may sit unused before it is closed, by default.
@@ -21,7 +21,7 @@ pub const OPEN_SHARDS_MAX: usize = 128;
 pub struct StoreConfig {
     /// Where the shard files are.
     pub root_dir: PathBuf,
-    /// How long a shard may sit unused before [`Manager::evict_idle`](super::Manager::evict_idle) closes it.
+    /// How long a shard may sit unused before [`Store::evict_idle`](super::Store::evict_idle) closes it.
     pub idle_evict_after: Duration,
     /// The longest key, in bytes.
     pub key_bytes_max: usize,

@@ -23,8 +23,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::replicator::Op;
 use super::rows::StoredRow;
+use super::update::Op;
 use crate::types::{Ballot, Key, ShardId, Value};
 
 /// Parts into which the keys of a shard are spread. One differing key among a million costs all of these sums, and the
@@ -70,7 +70,7 @@ impl Sum {
         stored.map_or_else(Self::default, |row| Self::above(floor, key, row.upd, row.op != Op::Del))
     }
 
-    /// Both together.
+    /// The sum of the rows of both.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self { live: self.live.wrapping_add(other.live), dead: self.dead.wrapping_add(other.dead) }
@@ -95,7 +95,7 @@ fn sha256(parts: &[&[u8]]) -> ring::digest::Digest {
 
 /// What a live row holds, its value too, in 128 bits of SHA-256: what a scrub compares, where a [`Sum`] says nothing of values.
 /// Nobody finds two values with one fingerprint by chance, nor by trying. Those of some rows are summed like [`Sum`]s: a sum
-/// finds every accident, and is no match for whoever may choose many rows.
+/// finds every accident, and is no match for an attacker that may choose many rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Fingerprint(u64, u64);
 
@@ -114,7 +114,7 @@ impl Fingerprint {
         Self(number(0), number(8))
     }
 
-    /// Both together.
+    /// The sum of the rows of both.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         let wide = |Self(high, low): Self| (u128::from(high) << 64) | u128::from(low);
@@ -283,7 +283,7 @@ pub struct NoSuchBucket(u16);
 
 const WORD_BITS: usize = u64::BITS as usize;
 
-/// Some buckets.
+/// A set of buckets.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u16>", into = "Vec<u16>")]
 pub struct Buckets([u64; BUCKETS / WORD_BITS]);
@@ -302,7 +302,7 @@ impl Buckets {
         self.0.iter().all(|word| *word == 0)
     }
 
-    /// How many.
+    /// The number of buckets in the set.
     #[must_use]
     pub fn len(&self) -> usize {
         self.iter().count()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rusqlite::ffi;
 
-use super::replicator::Rejection;
+use super::Rejection;
 use crate::types::InvalidInput;
 
 /// What failed of a disk that can be relied on no more.
@@ -35,7 +35,7 @@ pub enum Error {
     Io {
         /// What was tried.
         doing: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
         /// What it said.
         source: Arc<std::io::Error>,
@@ -45,7 +45,7 @@ pub enum Error {
     Sqlite {
         /// What was tried.
         doing: &'static str,
-        /// On what.
+        /// The database file.
         path: PathBuf,
         /// What it said.
         source: Arc<rusqlite::Error>,
@@ -98,7 +98,7 @@ impl Error {
         }
     }
 
-    /// What happened, without the file that it happened to: for those who are told how a node is, but not whose data it has.
+    /// What happened, without the file that it happened to: for callers that are told how a node is, but not whose data it has.
     #[must_use]
     pub fn without_path(&self) -> String {
         let (what, path) = match self {

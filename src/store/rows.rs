@@ -1,7 +1,6 @@
 //! The shapes in which rows leave the store, and the rules by which one replaces another.
 
-use super::replicator::Op;
-use super::update::Row;
+use super::update::{Op, Row};
 use crate::types::{Ballot, Key, Value};
 
 /// The most items one [`Page`] may hold.
@@ -64,7 +63,7 @@ pub fn is_missed(theirs: Ballot, mine: Option<Ballot>, gc_floor: Ballot) -> bool
     mine.map_or(theirs > gc_floor, |mine| mine < theirs)
 }
 
-/// Whether a row that is here in the round `mine` was deleted and forgotten by a peer whose GC floor is above ours, and who
+/// Whether a row that is here in the round `mine` was deleted and forgotten by a peer whose GC floor is above ours, and which
 /// has the key in version `theirs`: up to its floor it has everything that was chosen, or what came after that.
 #[must_use]
 pub fn is_forgotten(mine: Ballot, theirs: Option<Ballot>, floor: Ballot) -> bool {

@@ -1,6 +1,6 @@
 //! Several keys of one shard, all or nothing, as a pure function from the rows before to the rows after.
 //!
-//! A [`Transaction`] is to a few keys what an [`Update`] is to one: whoever has it agreed on evaluates it on rows that are
+//! A [`Transaction`] is to a few keys what an [`Update`] is to one: its proposer evaluates it on rows that are
 //! proved, all of the same moment.
 
 use std::collections::{BTreeMap, BTreeSet};

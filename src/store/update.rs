@@ -26,7 +26,7 @@ pub struct Row {
 /// What must hold of the row before for a change to be made.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Condition {
-    /// Nothing.
+    /// Holds whatever the key has.
     Always,
     /// The key has no value.
     Absent,
@@ -36,7 +36,7 @@ pub enum Condition {
     UpdIs(Ballot),
     /// The key has a value whose version is one of these.
     UpdAmong {
-        /// Which.
+        /// The versions to compare with.
         #[serde(deserialize_with = "at_most::<_, _, VERSIONS_MAX>")]
         upds: Vec<Ballot>,
         /// Its version is none of these instead.

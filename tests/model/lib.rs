@@ -28,11 +28,19 @@ pub mod cluster {
 pub mod store {
     //! What a mutation is, and what is known of a row.
     pub mod digest;
-    pub mod replicator;
+    mod frame;
+    mod rejection;
     mod rows;
     pub mod transaction;
     pub mod update;
 
+    pub mod replicator {
+        pub use super::{Frame, Rejection, update::Op};
+        pub use crate::replication::Decision;
+    }
+
+    pub use frame::{Frame, Subscriber};
+    pub use rejection::Rejection;
     pub use rows::{Stored, StoredRow, Tombstones, is_forgotten, is_missed};
 }
 
@@ -43,6 +51,9 @@ pub mod replication {
     pub mod outbox;
     #[path = "register/mod.rs"]
     pub mod register;
+    mod replicator;
+
+    pub use replicator::{Decision, Proposal};
 
     pub mod journal {
         //! What the entries of a journal come to.

@@ -20,7 +20,7 @@ const STOREYS: &[&[&str]] = &[
     &["cli"],
     &["node"],
     &["config"],
-    &["api", "admin", "client"],
+    &["api", "admin", "client", "embedded"],
     &["replication"],
     &["cluster"],
     &["store", "transport"],

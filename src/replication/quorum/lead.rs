@@ -1,4 +1,4 @@
-//! Writes down the lead of the cluster's time whenever it changes, beside the driver: see `store/lead.rs`.
+//! Writes down the lead of the cluster's time whenever it changes, beside the driver: see `store/manager/time.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -405,6 +405,10 @@ impl Replicator for QuorumReplicator {
         true
     }
 
+    fn checks_overload(&self) -> bool {
+        true
+    }
+
     fn has_copy(&self, shard: &ShardId) -> bool {
         self.copies.is_at_hand(shard)
     }

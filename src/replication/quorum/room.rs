@@ -1,4 +1,4 @@
-//! Has the store look after the disk's room, beside the driver: see `store/room.rs`.
+//! Has the store look after the disk's room, beside the driver: see `store/directory/room.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What changed, for those who watch: the latest changes of the shards that are watched, in memory, and every watcher's
+//! What changed, for watchers: the latest changes of the shards that are watched, in memory, and every watcher's
 //! place among them.
 //!
 //! ```text
@@ -30,11 +30,12 @@ use metrics::{Counter, Gauge, counter, gauge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub(in crate::store) use self::ring::Before;
+pub(in crate::store) use self::ring::Previous;
 use self::ring::{Bounds, Full, Ring, WatcherId};
 pub use self::ring::{Cut, Event, Taken};
 use super::error::Error;
-use super::replicator::{Frame, Op, Rejection};
+use super::update::Op;
+use super::{Frame, Rejection};
 use crate::clock::Clock;
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, StorageId};
@@ -172,7 +173,7 @@ impl Feed {
 
     /// Takes in frames that were committed together, under the lock of their shard's overlay. No watcher gets the first before
     /// what is returned is dropped.
-    pub(super) fn push(&self) -> impl FnMut(&Frame, Before) {
+    pub(super) fn push(&self) -> impl FnMut(&Frame, Previous) {
         let mut ring = None;
         move |frame, before| {
             if self.is_recording.load(Ordering::Acquire) {
@@ -196,7 +197,7 @@ impl Feed {
         }
     }
 
-    /// Those who watch the key begin again: it shows something else, and what is not known. Under the same lock.
+    /// Watchers of the key begin again: it shows something else, and what is not known. Under the same lock.
     pub(super) fn lose_track(&self, shard: &ShardId, key: &Key) {
         if self.is_recording.load(Ordering::Acquire) {
             let bells = self.ring.lock().lose_track(shard, key);
@@ -204,13 +205,13 @@ impl Feed {
         }
     }
 
-    /// Whether anybody watches the shard.
+    /// Whether the shard has a watcher.
     #[must_use]
     pub fn is_watched(&self, shard: &ShardId) -> bool {
         self.ring.lock().is_watched(shard)
     }
 
-    /// The shards that somebody watches.
+    /// The shards that have a watcher.
     #[must_use]
     pub fn watched(&self) -> Vec<ShardId> {
         self.ring.lock().watched()

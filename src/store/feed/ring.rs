@@ -1,4 +1,4 @@
-//! The latest changes of the shards that are watched, and who has read how far: pure.
+//! The latest changes of the shards that are watched, and how far each watcher has read: pure.
 //!
 //! ```text
 //!   push ──► order (all shards, oldest first: what goes first when room is short)
@@ -10,13 +10,14 @@
 //! changes under other prefixes cost it nothing, and cannot overrun it.
 //!
 //! Whether a frame is a change is decided here: a version above the one that its key showed before. The channel knows that
-//! of every key it holds an event of; of any other it is told ([`Before`]). Where nobody can tell, what the channel holds
+//! of every key it holds an event of; of any other it is told ([`Previous`]). Where nobody can tell, what the channel holds
 //! is no whole story any more, and its watchers begin again with a snapshot.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
-use crate::store::replicator::{Frame, Op};
+use crate::store::Frame;
+use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
 
 /// What an event costs in memory beside its key and value, roughly, in bytes.
@@ -69,7 +70,7 @@ impl Event {
 
 /// The version that a key showed before a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Before {
+pub(in crate::store) enum Previous {
     /// This one, zero where it had none; and when its value expires.
     Shown { ballot: Ballot, upd: Ballot, expires: Option<Expiry> },
     /// Nobody could tell.
@@ -121,7 +122,7 @@ struct Latest {
     expires: Option<Expiry>,
 }
 
-/// One shard.
+/// The events and watchers of one shard.
 #[derive(Debug, Default)]
 struct Channel {
     events: VecDeque<Event>,
@@ -134,7 +135,7 @@ struct Channel {
     idle_since: Duration,
 }
 
-/// Who has to be told of a change: watchers by prefix, prefixes by their length.
+/// Which watchers have to be told of a change: watchers by prefix, prefixes by their length.
 #[derive(Debug, Default)]
 struct Index(BTreeMap<usize, HashMap<String, Vec<WatcherId>>>);
 
@@ -239,13 +240,13 @@ impl<B: Clone> Ring<B> {
         self.channels.get(&frame.shard).is_some_and(|channel| !channel.latest.contains_key(&frame.key))
     }
 
-    /// Takes in a committed frame; hands back the bells of those whom it concerns and who were waiting.
-    pub(super) fn push(&mut self, frame: &Frame, before: Before) -> Vec<B> {
+    /// Takes in a committed frame; hands back the bells of the waiting watchers that it concerns.
+    pub(super) fn push(&mut self, frame: &Frame, before: Previous) -> Vec<B> {
         let Some(channel) = self.channels.get_mut(&frame.shard) else { return Vec::new() };
         let known = channel.latest.get_mut(&frame.key);
-        let shown = |l: &&mut Latest| Before::Shown { ballot: l.ballot, upd: l.upd, expires: l.expires };
+        let shown = |l: &&mut Latest| Previous::Shown { ballot: l.ballot, upd: l.upd, expires: l.expires };
         let before = known.as_ref().map_or(before, shown);
-        let Before::Shown { ballot, upd, expires } = before else { return self.lose_track(&frame.shard, &frame.key) };
+        let Previous::Shown { ballot, upd, expires } = before else { return self.lose_track(&frame.shard, &frame.key) };
         if frame.ballot <= ballot || frame.upd <= upd {
             // Late, or chosen again: nothing that a client would see.
             if let Some(latest) = known.filter(|_| frame.upd == upd) {
@@ -298,7 +299,7 @@ impl<B: Clone> Ring<B> {
         bells
     }
 
-    /// Holds back the shard's events from now on, or gives them out; hands back the bells of those who may have waited for that.
+    /// Holds back the shard's events from now on, or gives them out; hands back the bells of the watchers that may have waited for that.
     pub(super) fn hold(&mut self, shard: &ShardId, is_held: bool) -> Vec<B> {
         match is_held {
             true => self.held_after.insert(shard.clone(), self.last),
@@ -321,7 +322,7 @@ impl<B: Clone> Ring<B> {
         }
     }
 
-    /// What may be a change or not: whoever it concerns begins again, and so does who had unread events here.
+    /// What may be a change or not: the watchers of its key begin again, and so do those with unread events here.
     pub(super) fn lose_track(&mut self, shard: &ShardId, key: &Key) -> Vec<B> {
         self.forget_story(shard);
         let Some(channel) = self.channels.get(shard) else { return Vec::new() };

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::ring::{Before, Bounds, Cut, Ring, WatcherId};
+use super::ring::{Bounds, Cut, Previous, Ring, WatcherId};
 use super::{EventId, InvalidEventId};
-use crate::store::replicator::{Frame, Op};
+use crate::store::Frame;
+use crate::store::update::Op;
 use crate::types::{Ballot, Key, ShardId, StorageId, Value};
 
 const SHARDS: [&str; 2] = ["one", "two"];
@@ -28,7 +29,7 @@ fn put(at: (usize, usize), upd: i64) -> Frame {
     frame(at, Op::Put(Value::from(upd.to_string().into_bytes())), upd, upd)
 }
 
-const NOTHING: Before = Before::Shown { ballot: Ballot::ZERO, upd: Ballot::ZERO, expires: None };
+const NOTHING: Previous = Previous::Shown { ballot: Ballot::ZERO, upd: Ballot::ZERO, expires: None };
 
 fn bounds() -> Bounds {
     Bounds { events_max: 8, bytes_max: 1 << 20, shards_max: 2, watchers_max: 4, prefixes_max: 6, kept_for: KEPT_FOR }
@@ -46,16 +47,16 @@ fn watch(ring: &mut Ring<u32>, on: usize, prefix: &str) -> WatcherId {
 fn what_is_chosen_again_or_late_is_no_change() {
     let mut ring = Ring::new(bounds(), 100);
     let id = watch(&mut ring, 0, "");
-    let shown = |ballot, upd| Before::Shown { ballot: Ballot(ballot), upd: Ballot(upd), expires: None };
+    let shown = |ballot, upd| Previous::Shown { ballot: Ballot(ballot), upd: Ballot(upd), expires: None };
     // The first are told what the key showed; the ring knows it of the others.
     ring.push(&frame((0, 0), Op::Del, 5, 9), shown(5, 5));
     ring.push(&put((0, 0), 4), shown(9, 5));
     assert_eq!(versions(&mut ring, id), Ok(vec![]));
     ring.push(&put((0, 0), 10), shown(9, 5));
-    ring.push(&put((0, 0), 10), Before::Unknown);
-    ring.push(&frame((0, 0), Op::Del, 10, 12), Before::Unknown);
-    ring.push(&put((0, 0), 11), Before::Unknown);
-    ring.push(&put((0, 0), 13), Before::Unknown);
+    ring.push(&put((0, 0), 10), Previous::Unknown);
+    ring.push(&frame((0, 0), Op::Del, 10, 12), Previous::Unknown);
+    ring.push(&put((0, 0), 11), Previous::Unknown);
+    ring.push(&put((0, 0), 13), Previous::Unknown);
     assert_eq!(versions(&mut ring, id), Ok(vec![10, 13]));
     // A row whose first round this node missed is news, whatever its ballot.
     ring.push(&frame((0, 1), Op::Del, 3, 20), NOTHING);
@@ -100,7 +101,7 @@ fn who_cannot_be_told_in_full_begins_again() {
     let (there, elsewhere) = (watch(&mut ring, 0, "a"), watch(&mut ring, 0, "b"));
     ring.push(&put((0, 0), 1), NOTHING);
     let since = ring.take(there, 10, 1000).unwrap().upto;
-    ring.push(&put((0, 1), 2), Before::Unknown);
+    ring.push(&put((0, 1), 2), Previous::Unknown);
     assert_eq!(versions(&mut ring, there), Err(Cut::Lost));
     assert_eq!(versions(&mut ring, elsewhere), Ok(vec![]));
     let (again, resumed) = ring.watch(&shard(0), vec!["a".to_owned()], Some(since), 0).unwrap();
@@ -256,12 +257,12 @@ impl Model {
         let before = self.before(at);
         self.shown.insert(at, (self.clock, self.clock));
         self.changes.push((at.0, at.1, self.clock));
-        self.ring.push(&put(at, self.clock), if unknown { Before::Unknown } else { before });
+        self.ring.push(&put(at, self.clock), if unknown { Previous::Unknown } else { before });
     }
 
-    fn before(&self, at: (usize, usize)) -> Before {
+    fn before(&self, at: (usize, usize)) -> Previous {
         let (ballot, upd) = self.shown.get(&at).copied().unwrap_or_default();
-        Before::Shown { ballot: Ballot(ballot), upd: Ballot(upd), expires: None }
+        Previous::Shown { ballot: Ballot(ballot), upd: Ballot(upd), expires: None }
     }
 
     fn again(&mut self, at: (usize, usize)) {

@@ -5,22 +5,21 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use super::*;
-use crate::store::replicator::Rejection;
 use crate::store::update::{Change, Condition, Update, Verdict};
-use crate::store::{Error, ListQuery, PageQuery};
+use crate::store::{Error, ListQuery, PageQuery, Rejection};
 use crate::types::{InvalidInput, Org};
 
 #[tokio::test]
 async fn a_write_is_read_back_and_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let upd = shard.put("k", "v").await.unwrap();
     assert_eq!(shard.get("k").await.unwrap().unwrap().upd, upd);
     assert!(shard.path().ends_with("_/a.db"));
     manager.close().await.unwrap();
 
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("_", "a")).await.unwrap();
     let row = shard.get("k").await.unwrap().unwrap();
     assert_eq!((row.value.as_bytes(), row.upd), (&b"v"[..], upd));
@@ -30,7 +29,7 @@ async fn a_write_is_read_back_and_survives_a_restart() {
 #[tokio::test]
 async fn an_answered_write_is_in_the_file_for_another_program() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("acme", "a")).await.unwrap();
     shard.put("k", "v").await.unwrap();
     shard.put("gone", "v").await.unwrap();
@@ -55,12 +54,12 @@ async fn an_answered_write_is_in_the_file_for_another_program() {
 async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_be_one() {
     use std::os::unix::fs::symlink;
     let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let theirs = Manager::new(elsewhere.path()).unwrap();
+    let theirs = Store::new(elsewhere.path()).unwrap();
     theirs.get(&id("acme", "a")).await.unwrap().put("k", "theirs").await.unwrap();
     theirs.close().await.unwrap();
     std::fs::create_dir(dir.path().join("data")).unwrap();
     symlink(dir.path().join("data"), dir.path().join("volume")).unwrap();
-    let manager = Manager::new(dir.path().join("volume")).unwrap();
+    let manager = Store::new(dir.path().join("volume")).unwrap();
     manager.get(&id("own", "a")).await.unwrap().put("k", "v").await.unwrap();
     let root = dir.path().join("data");
     symlink(elsewhere.path().join("acme"), root.join("acme")).unwrap();
@@ -84,7 +83,7 @@ async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_
 #[tokio::test]
 async fn orgs_and_namespaces_are_apart() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     for (org, namespace) in [("", "a"), ("acme", "a"), ("acme", "b"), ("zeta", "a")] {
         let shard = manager.get(&id(org, namespace)).await.unwrap();
         shard.put("k", format!("{org}/{namespace}")).await.unwrap();
@@ -111,7 +110,7 @@ async fn orgs_and_namespaces_are_apart() {
 #[tokio::test]
 async fn finding_creates_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     assert!(manager.find(&id("", "a")).await.unwrap().is_none());
     assert!(!manager.shard_path(&id("", "a")).exists() && !manager.exists(&id("", "a")));
     // A frame for a shard that has no file yet makes it exist at once.
@@ -123,7 +122,7 @@ async fn finding_creates_nothing() {
 #[tokio::test]
 async fn what_is_too_large_or_malformed_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let invalid = |result: Result<Ballot, Error>| match result {
         Err(Error::Invalid(why)) => why,
@@ -141,7 +140,7 @@ async fn what_is_too_large_or_malformed_is_refused() {
 #[tokio::test]
 async fn conditional_writes_see_the_row() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let upd = shard.put("k", "1").await.unwrap();
     let cas = |condition| Update { condition, change: Change::Put(Value::from("2")) };
@@ -155,7 +154,7 @@ async fn conditional_writes_see_the_row() {
 #[tokio::test(flavor = "multi_thread")]
 async fn increments_from_many_tasks_all_count() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let tasks: Vec<_> = (0..50)
         .map(|_| {
             let manager = Arc::clone(&manager);
@@ -174,7 +173,7 @@ async fn increments_from_many_tasks_all_count() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     // Several portions: what is written while the first is looked at must not show in the last.
     for n in 0..1_000_i64 {
@@ -204,7 +203,7 @@ async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
 #[tokio::test]
 async fn reads_in_a_row_are_never_older_than_their_call() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let write = |name, ballot| frame(&id("", "a"), name, Op::Put(Value::from(vec![b'v'; 9])), ballot, ballot);
     commit(&manager, &write("other", 1));
@@ -236,7 +235,7 @@ async fn reads_in_a_row_are_never_older_than_their_call() {
 #[tokio::test]
 async fn what_is_written_under_a_walk_does_not_show_in_it() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let old = |n: i64| put(&id("", "a"), &format!("k{n:03}"), "old", n + 1);
     (0..300).for_each(|n| commit(&manager, &old(n)));
@@ -267,7 +266,7 @@ async fn what_is_written_under_a_walk_does_not_show_in_it() {
 #[tokio::test]
 async fn a_list_ends_with_its_callbacks_error() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     shard.put("a", "1").await.unwrap();
     shard.put("b", "1").await.unwrap();
@@ -299,7 +298,7 @@ async fn a_file_of_another_program_opens_and_keeps_its_tables() {
         .unwrap();
     drop(theirs);
 
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.find(&id("acme", "legacy")).await.unwrap().unwrap();
     assert_eq!(value_of(&shard, "text").unwrap(), b"as text");
     assert_eq!(value_of(&shard, "number").unwrap(), b"12");
@@ -336,7 +335,7 @@ fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
         }
         drop(theirs);
 
-        let manager = Manager::new(dir.path()).unwrap();
+        let manager = Store::new(dir.path()).unwrap();
         let shard = manager.open(&id("acme", "a")).unwrap();
         let hold = shard.hold_applier();
         commit(&manager, &frame(&id("acme", "a"), "k1", Op::Del, 2, 2));
@@ -359,7 +358,7 @@ fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
 #[tokio::test]
 async fn a_key_that_is_not_text_is_told_and_spoils_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     shard.put("a", "1").await.unwrap();
     let theirs = Connection::open(shard.path()).unwrap();
@@ -372,7 +371,7 @@ async fn a_key_that_is_not_text_is_told_and_spoils_nothing() {
 #[tokio::test]
 async fn a_file_that_is_no_database_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let path = manager.shard_path(&id("", "a"));
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::write(&path, vec![7; 8192]).unwrap();
@@ -383,7 +382,7 @@ async fn a_file_that_is_no_database_is_refused() {
 #[tokio::test]
 async fn unsettled_keys_are_not_read_locally() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     for name in ["a", "m", "z"] {
         shard.put(name, "1").await.unwrap();
@@ -405,7 +404,7 @@ async fn unsettled_keys_are_not_read_locally() {
 #[tokio::test]
 async fn a_version_without_room_above_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     commit(&manager, &put(&id("", "a"), "k", "v", i64::MAX));
     assert!(matches!(shard.put("k", "w").await, Err(Error::Rejected(Rejection::Refused(_)))));

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::store::digest::{Root, Summary};
-use crate::store::summaries::{Summaries, Tracked};
+use crate::store::memory::summaries::{Summaries, Tracked};
 
-fn close(manager: &Manager) {
+fn close(manager: &Store) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(manager.close()).unwrap();
 }
 
@@ -17,7 +17,7 @@ fn saved(shard: &Shard) -> Option<Digest> {
 #[test]
 fn a_digest_is_kept_through_a_good_end() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     for (n, name) in (1..).zip(["a", "b", "c"]) {
         commit(&manager, &put(&id("", "a"), name, "v", n));
@@ -26,7 +26,7 @@ fn a_digest_is_kept_through_a_good_end() {
     let digest = shard.digest().unwrap();
     assert_eq!(digest, digest_of_rows(&shard));
     close(&manager);
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     assert_eq!(saved(&shard), Some(digest), "not built anew");
 }
@@ -37,7 +37,7 @@ fn a_digest_that_is_in_the_file_is_not_written_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut bytes = Vec::new();
     for life in 0..3 {
-        let manager = Manager::new(dir.path()).unwrap();
+        let manager = Store::new(dir.path()).unwrap();
         if life == 0 {
             commit(&manager, &put(&id("", "a"), "k", "v", 1));
         }
@@ -57,7 +57,7 @@ fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
     let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     std::fs::create_dir(copy.path().join("_")).unwrap();
     for life in 1..4 {
-        let manager = Manager::new(dir.path()).unwrap();
+        let manager = Store::new(dir.path()).unwrap();
         // As a journal does that is replayed, while the file is not open.
         commit_many(&manager, &id("", "a"));
         commit(&manager, &put(&id("", "a"), "k", "v", life));
@@ -67,7 +67,7 @@ fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
         }
         close(&manager);
     }
-    let crashed = Manager::new(copy.path()).unwrap();
+    let crashed = Store::new(copy.path()).unwrap();
     let shard = crashed.open(&id("", "a")).unwrap();
     assert_eq!(saved(&shard), None);
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
@@ -77,7 +77,7 @@ fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
 #[test]
 fn a_digest_of_earlier_rows_is_not_trusted() {
     let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     commit_many(&manager, &id("", "a"));
     commit(&manager, &put(&id("", "a"), "k", "v", 1));
@@ -88,7 +88,7 @@ fn a_digest_of_earlier_rows_is_not_trusted() {
     for name in ["_/a.db", "_/a.db-wal"] {
         std::fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
     }
-    let crashed = Manager::new(copy.path()).unwrap();
+    let crashed = Store::new(copy.path()).unwrap();
     let crashed_shard = crashed.open(&id("", "a")).unwrap();
     assert_eq!(saved(&crashed_shard), None);
     assert_eq!(crashed_shard.digest().unwrap(), shard.digest().unwrap());
@@ -112,7 +112,7 @@ fn rows_of_another_program_are_summed_as_they_are_read() {
     )
     .unwrap();
     drop(file);
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let before = shard.digest().unwrap();
     for (n, name) in (100..).zip(["both", "odd", "gone", "plain"]) {
@@ -126,7 +126,7 @@ fn rows_of_another_program_are_summed_as_they_are_read() {
 #[test]
 fn a_digest_is_built_while_writes_go_on() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -143,7 +143,7 @@ fn a_digest_is_built_while_writes_go_on() {
             }
         });
         for _ in 0..50 {
-            shard.with_writer(|writer| *writer.digest() = Default::default());
+            shard.with_writer(|writer| *writer.digest() = Default::default()).unwrap();
             shard.digest().unwrap();
         }
         stop.store(true, Ordering::Relaxed);
@@ -157,7 +157,7 @@ fn a_digest_is_built_while_writes_go_on() {
 #[test]
 fn nodes_with_the_same_rows_agree() {
     let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (one, other) = (Manager::new(dir.path()).unwrap(), Manager::new(other_dir.path()).unwrap());
+    let (one, other) = (Store::new(dir.path()).unwrap(), Store::new(other_dir.path()).unwrap());
     assert_eq!(one.root(), None, "not looked for yet");
     let shards = ["a", "b", "c"].map(|name| id("acme", name));
     let frame = |n: i64| {
@@ -184,7 +184,7 @@ fn nodes_with_the_same_rows_agree() {
     // Closed and opened, it is the same.
     let root = one.root();
     close(&one);
-    let again = Manager::new(dir.path()).unwrap();
+    let again = Store::new(dir.path()).unwrap();
     again.summaries().unwrap();
     assert_eq!(again.root(), root);
 }
@@ -194,7 +194,7 @@ fn nodes_with_the_same_rows_agree() {
 #[test]
 fn more_shards_than_may_be_open_are_summed_while_frames_wait_for_them() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shards: Vec<_> = (0..4 * crate::store::OPEN_SHARDS_MAX).map(|n| id("", &format!("s{n:04}"))).collect();
     // The applier begins at the other end.
     for (n, shard) in (1..).zip(shards.iter().rev()) {
@@ -209,11 +209,11 @@ fn more_shards_than_may_be_open_are_summed_while_frames_wait_for_them() {
 #[test]
 fn a_file_that_cannot_be_read_does_not_stand_in_the_others_way() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     commit(&manager, &put(&id("acme", "a"), "k", "v", 1));
     close(&manager);
     std::fs::write(manager.shard_path(&id("acme", "junk")), [0x5a; 9000]).unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let summaries = manager.summaries().unwrap();
     assert_eq!(summaries.keys().collect::<Vec<_>>(), [&id("acme", "a")]);
     assert!(manager.open(&id("acme", "junk")).is_err(), "who asks for it is told");
@@ -267,27 +267,27 @@ fn a_digest_that_is_being_built_takes_in_what_comes_meanwhile() {
 #[test]
 fn a_summary_is_of_what_reads_see_and_is_kept() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     for n in 1..50 {
         commit(&manager, &put(&id("", "a"), "k", "v", n));
         assert_eq!(manager.summaries().unwrap()[&id("", "a")], shard.digest().unwrap().summary());
     }
-    shard.with_writer(|writer| *writer.digest() = Tracked::Unknown);
+    shard.with_writer(|writer| *writer.digest() = Tracked::Unknown).unwrap();
     commit(&manager, &put(&id("", "a"), "k", "v", 99));
     shard.wait_applied();
     assert_eq!(manager.root(), None);
     let summaries = manager.summaries().unwrap();
     assert_eq!(manager.root(), Some(summaries.iter().collect()));
     // One that was given up since it was listed came back empty.
-    let gone = manager.core.summarize_all(vec![id("", "gone")], |shard| manager.open(shard)).unwrap();
+    let gone = manager.summarize_all(vec![id("", "gone")]).unwrap();
     assert!(gone.is_empty() && !manager.exists(&id("", "gone")));
 }
 
 #[test]
 fn a_shard_is_filled_where_clients_see_a_row_be_it_in_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("acme", "a")).unwrap();
     commit(&manager, &frame(&id("acme", "a"), "k", Op::Del, 1, 1));
     manager.sync_all().unwrap();
@@ -304,7 +304,7 @@ fn a_shard_is_filled_where_clients_see_a_row_be_it_in_memory() {
 #[test]
 fn pairs_are_found_behind_many_that_are_not_asked_for() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let names: Vec<String> = (0..200).map(|n| format!("k{n:03}")).collect();
     let hold = shard.hold_applier();

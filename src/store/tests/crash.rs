@@ -32,7 +32,7 @@ pub(super) fn fast_dir() -> tempfile::TempDir {
 /// A store and the ballot of its last commit. Each commit writes `ballot` under one of a few keys.
 struct Run {
     dir: tempfile::TempDir,
-    manager: Arc<Manager>,
+    manager: Arc<Store>,
     last: i64,
 }
 
@@ -40,7 +40,7 @@ impl Run {
     fn start() -> Self {
         let dir = fast_dir();
         let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
-        let manager = Manager::with_config(config, OsClock::shared()).unwrap();
+        let manager = Store::with_config(config, OsClock::shared()).unwrap();
         // Something else carries durability, so that commits are not synced one by one.
         manager.with_replicator(Arc::new(Durable));
         Self { dir, manager, last: 0 }
@@ -141,7 +141,7 @@ fn check(image: &Image, synced: i64, last: i64) {
     if let Some(deed) = DEEDS.get(chance % (2 * DEEDS.len())) {
         visit(&dir.path().join("_/a.db"), deed);
     }
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let held = |n: i64| {
         let value = value_of(&shard, &format!("k{n}"))?;

@@ -13,8 +13,7 @@ use super::*;
 use crate::clock::{ManualClock, OsClock};
 use crate::disk::{Disk, File, Kind, Lock, OsDisk};
 use crate::store::digest::Root;
-use crate::store::replicator::Rejection;
-use crate::store::{Error, ListQuery, StoreConfig};
+use crate::store::{Error, ListQuery, Rejection, StoreConfig};
 use crate::types::StorageId;
 
 /// Whose files these are.
@@ -26,14 +25,14 @@ fn a() -> ShardId {
     id("", "a")
 }
 
-fn store() -> (tempfile::TempDir, Arc<Manager>) {
+fn store() -> (tempfile::TempDir, Arc<Store>) {
     let dir = fast_dir();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     (dir, manager)
 }
 
 /// Commits `k` and has it in the file, which stays closed.
-fn fill(manager: &Arc<Manager>, shard: &ShardId) {
+fn fill(manager: &Arc<Store>, shard: &ShardId) {
     commit(manager, &put(shard, "k", "v", 5));
     manager.sync_all().unwrap();
 }
@@ -89,7 +88,7 @@ async fn what_is_in_use_stays() {
     // list ended as too slow wherever its thread had to wait again.
     let idle_evict_after = Duration::from_secs(1);
     let config = StoreConfig { idle_evict_after, ..StoreConfig::at(dir.path()) };
-    let manager = Manager::with_config(config, clock.clone()).unwrap();
+    let manager = Store::with_config(config, clock.clone()).unwrap();
     fill(&manager, &a());
     let stays = |why: &str| {
         assert!(!manager.discard(&a(), || true).unwrap(), "{why}");
@@ -137,6 +136,7 @@ async fn what_is_in_use_stays() {
     assert!(!manager.discard(&a(), || true).unwrap(), "listed");
     clock.advance(idle_evict_after);
     manager.evict_idle();
+    manager.cached(&a()).expect("the list holds the file").close().await.unwrap();
     assert_eq!(manager.open_shard_count(), 0);
     assert!(!manager.discard(&a(), || true).unwrap(), "listed, and closed");
     while let Some(portion) = rows.next().await.unwrap() {
@@ -161,7 +161,7 @@ async fn what_is_in_use_stays() {
 fn frames_on_their_way_keep_a_shard() {
     let dir = fast_dir();
     let disk = Arc::new(Stepped::default());
-    let manager = Manager::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
     disk.is_full.store(1, Ordering::SeqCst);
     commit(&manager, &put(&id("other", "a"), "k", "v", 5));
     assert!(matches!(manager.sync_all(), Err(Error::Rejected(Rejection::DiskFull(_)))));
@@ -177,7 +177,7 @@ struct Stepped {
     watched: Mutex<Option<PathBuf>>,
     steps: Mutex<Vec<Step>>,
     /// A frame is committed here at each step.
-    busy: Mutex<Option<Arc<Manager>>>,
+    busy: Mutex<Option<Arc<Store>>>,
     is_full: AtomicU64,
     logs_synced: AtomicU64,
 }
@@ -288,7 +288,7 @@ fn check(image: &Image) -> bool {
     }
     let is_there = image.contains_key(Path::new("a.db"));
     assert!(is_there || image.is_empty(), "a log without its file would be the next file's: {:?}", image.keys());
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     assert_eq!((manager.exists(&a()), manager.is_whole(&a(), DISK).unwrap()), (is_there, is_there));
     assert_eq!(manager.exists(&a()), is_there, "asking makes no file");
     commit(&manager, &put(&a(), "later", "w", ROWS + 1));
@@ -302,7 +302,7 @@ fn check(image: &Image) -> bool {
     is_there
 }
 
-fn fill_and_mark(manager: &Arc<Manager>) {
+fn fill_and_mark(manager: &Arc<Store>) {
     for n in 1..=ROWS {
         commit(manager, &put(&a(), &format!("k{n}"), "v", n));
     }
@@ -313,7 +313,7 @@ fn fill_and_mark(manager: &Arc<Manager>) {
 /// Discards at `dir`, of which every crash on the way is tried.
 fn crash_at_each_step(dir: &Path, open: bool) {
     let disk = Arc::new(Stepped::default());
-    let manager = Manager::with_config(config(dir, &disk), OsClock::shared()).unwrap();
+    let manager = Store::with_config(config(dir, &disk), OsClock::shared()).unwrap();
     if open {
         manager.open(&a()).unwrap();
     }
@@ -363,11 +363,11 @@ fn a_file_that_another_program_reads_stays_whole() {
 fn frames_committed_at_every_step_begin_the_next_file() {
     let dir = fast_dir();
     let disk = Arc::new(Stepped::default());
-    let manager = Manager::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
     fill(&manager, &a());
     // Closed first: what comes as long as it is being closed keeps it.
     drop(manager);
-    let manager = Manager::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
     *disk.watched.lock() = Some(dir.path().join("_"));
     *disk.busy.lock() = Some(Arc::clone(&manager));
     assert!(manager.discard(&a(), || true).unwrap());
@@ -457,7 +457,7 @@ fn no_frame_is_lost_to_a_discard_beside_it() {
 #[test]
 fn a_floor_and_a_mark_are_synced_when_it_is_said_that_they_are_there() {
     let (dir, disk) = (fast_dir(), Arc::new(Stepped::default()));
-    let manager = Manager::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
     fill(&manager, &a());
     let shard = manager.open(&a()).unwrap();
     let synced = || disk.logs_synced.swap(0, Ordering::SeqCst) > 0;
@@ -472,7 +472,7 @@ fn a_floor_and_a_mark_are_synced_when_it_is_said_that_they_are_there() {
 #[tokio::test]
 async fn a_write_that_its_file_alone_keeps_is_in_a_directory_that_was_synced() {
     let (dir, disk) = (fast_dir(), Arc::new(Stepped::default()));
-    let manager = Manager::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
     let shard = manager.get(&a()).await.unwrap();
     *disk.watched.lock() = Some(dir.path().join("_"));
     shard.put("k", "v").await.unwrap();
@@ -500,7 +500,7 @@ fn the_mark_is_of_one_file_and_goes_with_it() {
     assert_eq!(value_of(&manager.open(&id("restored", "a")).unwrap(), "k").unwrap(), b"v");
     drop(manager);
 
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     assert!(manager.is_whole(&a(), DISK).unwrap() && manager.open_shard_count() == 0);
     assert!(manager.discard(&a(), || true).unwrap());
     assert!(!manager.is_whole(&a(), DISK).unwrap());

@@ -20,7 +20,7 @@ async fn put_for(shard: &Shard, name: &str, seconds: i64) {
 #[tokio::test]
 async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
-    let open = || Manager::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
+    let open = || Store::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
     let manager = open();
     let shard = manager.get(&id("", "a")).await.unwrap();
     for (name, seconds) in [("early", 10), ("late", 20)] {
@@ -86,7 +86,7 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
 #[test]
 fn frames_in_memory_decide_what_has_expired() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let put = |name, seconds: i64, upd| {
         let value = Value::from("v").expiring(Some(Expiry(NOON + seconds * SECOND)));
@@ -115,7 +115,7 @@ fn frames_in_memory_decide_what_has_expired() {
 #[tokio::test]
 async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
     let (dir, clock, a) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON), id("", "a"));
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
     let shard = manager.get(&a).await.unwrap();
     put_for(&shard, "k", 10).await;
     manager.close_shard(&shard).await.unwrap();
@@ -129,7 +129,7 @@ async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
 #[tokio::test]
 async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let of = |bytes| Op::Put(Value::from(vec![7; bytes]).expiring(Some(Expiry(NOON))));
     for (name, op, bytes) in [("small", of(4096), 4096), ("large", of(4097), 4097), ("deleted", Op::Del, 0)] {
@@ -138,7 +138,10 @@ async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
         let row = shard.stored(&key(name)).unwrap();
         shard.overlay().file_changed();
         assert_eq!(shard.value_bytes(&key(name)), bytes);
-        assert_eq!(shard.overlay().filed(shard.overlay().moment(), &key(name)), (name != "large").then_some(row));
+        assert_eq!(
+            shard.overlay().in_file(shard.overlay().moment(), &key(name)).known(),
+            (name != "large").then_some(row)
+        );
     }
 }
 
@@ -147,7 +150,7 @@ async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
 #[tokio::test]
 async fn time_follows_the_cluster() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
     assert_eq!(manager.time(), NOON);
     manager.set_time(-5 * SECOND, Ballot::ZERO);
     assert_eq!(manager.time(), NOON - 5 * SECOND, "the clock is five seconds ahead of the others'");

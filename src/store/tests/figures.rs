@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use super::{commit, id, put};
 use crate::clock::{Clock as _, ManualClock};
-use crate::store::readers::{READERS_MAX, SCAN_READERS_MAX};
-use crate::store::{ListQuery, Manager, StoreConfig};
+use crate::store::sqlite::readers::{READERS_MAX, SCAN_READERS_MAX};
+use crate::store::{ListQuery, Store, StoreConfig};
 
 /// Every list of shards opened each closed one, and closed those in use for that.
 #[tokio::test]
 async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(0));
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
     let shard = id("acme", "a");
     assert!(manager.figures(&shard).unwrap().is_none());
     let figures = || manager.figures(&shard).unwrap().unwrap();
@@ -23,7 +23,7 @@ async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
         assert_eq!((figures().stats.keys, manager.open_shard_count()), (keys, 0));
         clock.advance(Duration::from_secs(1));
         assert_eq!(figures().stats.keys, keys);
-        assert!(manager.core.state(&shard).last_used() < clock.now().monotonic, "it was opened again");
+        assert!(manager.shard(&shard).last_used() < clock.now().monotonic, "it was opened again");
     }
     let open = manager.open(&shard).unwrap();
     assert_eq!(figures().scrubbed, 0);
@@ -36,7 +36,7 @@ async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
 #[test]
 fn scans_leave_a_reader_for_single_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     commit(&manager, &put(&id("acme", "a"), "k", "v", 1));
     let shard = manager.open(&id("acme", "a")).unwrap();
     let (gate, (begun, scanning)) = (parking_lot::RwLock::new(()), std::sync::mpsc::channel());
@@ -52,7 +52,7 @@ fn scans_leave_a_reader_for_single_keys() {
         }
         assert_eq!(scanning.iter().take(SCAN_READERS_MAX).count(), SCAN_READERS_MAX);
         assert!(scanning.recv_timeout(Duration::from_millis(200)).is_err(), "a scan has the last reader");
-        assert!(shard.inner.readers.lend().is_ok());
+        assert!(shard.file().unwrap().reader().is_ok());
     });
 }
 
@@ -60,7 +60,7 @@ fn scans_leave_a_reader_for_single_keys() {
 #[test]
 fn a_file_that_cannot_be_read_has_no_figures() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     manager.open(&id("acme", "sound")).unwrap();
     std::fs::write(manager.shard_path(&id("acme", "broken")), [0x5a; 9_000]).unwrap();
     assert!(manager.figures(&id("acme", "broken")).unwrap().is_none());

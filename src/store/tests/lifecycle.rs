@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use super::*;
 use crate::clock::ManualClock;
-use crate::store::replicator::Rejection;
-use crate::store::{Error, IDLE_EVICT_AFTER, OPEN_SHARDS_MAX, PageQuery, StoreConfig};
+use crate::store::{Error, IDLE_EVICT_AFTER, OPEN_SHARDS_MAX, PageQuery, Rejection, StoreConfig};
 
 const WALL: i64 = 1_700_000_000_000_000_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_opens_get_one_object() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let opens: Vec<_> = (0..32)
         .map(|n| {
             let manager = Arc::clone(&manager);
@@ -32,7 +31,7 @@ async fn concurrent_opens_get_one_object() {
 #[tokio::test]
 async fn everything_is_closed_after_close() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     shard.put("k", "v").await.unwrap();
     manager.close().await.unwrap();
@@ -55,7 +54,7 @@ async fn everything_is_closed_after_close() {
 #[tokio::test]
 async fn a_closed_shard_opens_anew() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let old = manager.get(&id("", "a")).await.unwrap();
     commit(&manager, &put(&id("", "a"), "k", "v", 5));
     manager.close_shard(&old).await.unwrap();
@@ -73,7 +72,7 @@ async fn a_closed_shard_opens_anew() {
 async fn idle_shards_are_closed_and_others_are_not() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new(WALL);
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
     for namespace in ["idle", "used", "held"] {
         manager.get(&id("", namespace)).await.unwrap().put("k", "v").await.unwrap();
     }
@@ -103,7 +102,7 @@ async fn idle_shards_are_closed_and_others_are_not() {
 async fn a_shard_with_frames_to_apply_is_not_evicted() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new(WALL);
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let hold = shard.hold_applier();
     commit(&manager, &put(&id("", "a"), "k", "v", 5));
@@ -120,7 +119,7 @@ async fn a_shard_with_frames_to_apply_is_not_evicted() {
 #[tokio::test]
 async fn open_files_are_bounded() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let name = |n: usize| id("", &format!("n{n}"));
     for n in 0..OPEN_SHARDS_MAX + 3 {
         manager.get(&name(n)).await.unwrap();
@@ -151,7 +150,7 @@ async fn a_shard_whose_frames_gather_gives_up_its_place() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { open_shards_max: 4, ..StoreConfig::at(dir.path()) };
     // Its clock stands still: nothing is applied before somebody waits for it.
-    let manager = Manager::with_config(config, ManualClock::new(WALL)).unwrap();
+    let manager = Store::with_config(config, ManualClock::new(WALL)).unwrap();
     manager.with_replicator(Arc::new(super::Durable));
     for n in 0..16 {
         let name = id("", &format!("n{n}"));
@@ -167,7 +166,7 @@ async fn a_shard_whose_frames_gather_gives_up_its_place() {
 async fn frames_do_not_gather_once_there_are_many() {
     let dir = tempfile::tempdir().unwrap();
     // Its clock stands still: nothing is applied because its time has come.
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), ManualClock::new(WALL)).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), ManualClock::new(WALL)).unwrap();
     manager.with_replicator(Arc::new(super::Durable));
     let write = |names: std::ops::Range<u64>, bytes| {
         for n in names {
@@ -196,7 +195,7 @@ async fn the_metrics_count_frames_as_they_come() {
     let _recording = metrics::set_default_local_recorder(&recorder);
     let dir = tempfile::tempdir().unwrap();
     // Its clock stands still: nothing is applied.
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), ManualClock::new(WALL)).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), ManualClock::new(WALL)).unwrap();
     manager.with_replicator(Arc::new(super::Durable));
     for waiting in 1..4 {
         commit(&manager, &put(&id("", "a"), &format!("k{waiting}"), "v", 5));
@@ -210,7 +209,7 @@ async fn the_metrics_count_frames_as_they_come() {
 async fn frames_gather_for_five_seconds() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new(WALL);
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
     manager.with_replicator(Arc::new(super::Durable));
     let (early, late) = (id("", "early"), id("", "late"));
     // Each frame has the appliers look at the time.
@@ -232,7 +231,7 @@ async fn frames_gather_for_five_seconds() {
 }
 
 /// Opens as many other shards as may be open.
-fn open_others(manager: &Arc<Manager>) {
+fn open_others(manager: &Arc<Store>) {
     (0..OPEN_SHARDS_MAX).for_each(|n| drop(manager.open(&id("other", &format!("n{n}"))).unwrap()));
 }
 
@@ -241,7 +240,7 @@ fn open_others(manager: &Arc<Manager>) {
 #[test]
 fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let known = |name| manager.known(&id("", "a"), &key(name)).unwrap();
     let ballot = |name| known(name).map(|known| known.ballot().0);
     assert_eq!(ballot("k"), Some(0), "there is no file");
@@ -261,12 +260,52 @@ fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
     assert_eq!(ballot("k"), Some(0));
 }
 
+#[test]
+fn a_shard_opens_its_evicted_file_on_use_and_then_holds_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
+    let store = Store::with_config(config, ManualClock::new(WALL)).unwrap();
+    let shard = store.shard(&id("", "a"));
+    commit(&store, &put(shard.id(), "k", "v", 5));
+    store.sync_all().unwrap();
+    store.open(&id("", "b")).unwrap();
+    assert_eq!(value_of(&shard, "k").unwrap(), b"v");
+    assert!(!shard.is_open(), "memory knew the key");
+    assert_eq!(shard.page(&PageQuery::prefix("")).unwrap().items.len(), 1);
+    assert!(matches!(store.open(&id("", "b")), Err(Error::Rejected(Rejection::Busy(_)))));
+    drop(shard);
+    store.open(&id("", "b")).unwrap();
+}
+
+#[test]
+fn the_holder_of_a_file_that_is_replaced_is_told_to_try_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path()).unwrap();
+    let held = store.open(&id("", "a")).unwrap();
+    store.give_up(held.id(), "damaged".to_owned());
+    store.renew(held.id()).unwrap_err();
+    assert!(matches!(held.read(&key("k")), Err(Error::Rejected(Rejection::Busy(_)))));
+    drop(held);
+    assert!(store.renew(&id("", "a")).unwrap());
+}
+
+#[tokio::test]
+async fn a_dropped_store_leaves_no_shard_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::new(dir.path()).unwrap();
+    let state = Arc::downgrade(&store.open(&id("", "a")).unwrap().state);
+    store.close().await.unwrap();
+    commit(&store, &put(&id("", "a"), "late", "v", 5));
+    drop(store);
+    assert!(state.upgrade().is_none());
+}
+
 /// To close a file whole takes several syncs, for which the next one to be opened waited.
 #[test]
 fn a_file_that_others_need_the_room_of_leaves_its_log_until_it_is_idle() {
     let dir = tempfile::tempdir().unwrap();
     let clock = ManualClock::new(WALL);
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
     let log = dir.path().join("_/a.db-wal");
     let has_log = || std::fs::metadata(&log).is_ok_and(|log| log.len() > 0);
     commit(&manager, &put(&id("", "a"), "k", "v", 5));
@@ -289,7 +328,7 @@ fn a_file_that_others_need_the_room_of_leaves_its_log_until_it_is_idle() {
 #[tokio::test]
 async fn a_checkpoint_leaves_all_in_the_one_file() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     commit(&manager, &put(&id("", "a"), "k", "v", 5));
     shard.checkpoint().await.unwrap();
@@ -305,7 +344,7 @@ async fn a_checkpoint_leaves_all_in_the_one_file() {
 #[tokio::test]
 async fn after_sync_all_the_files_alone_hold_everything() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     for n in 0..3_000_i64 {
         commit(&manager, &put(&id("", ["a", "b", "c"][usize::try_from(n % 3).unwrap()]), &format!("k{n}"), "v", n + 1));
     }
@@ -315,7 +354,7 @@ async fn after_sync_all_the_files_alone_hold_everything() {
     let image = tempfile::tempdir().unwrap();
     let copied = std::process::Command::new("cp").arg("-r").arg(dir.path().join("_")).arg(image.path()).status();
     assert!(copied.unwrap().success());
-    let after_crash = Manager::new(image.path()).unwrap();
+    let after_crash = Store::new(image.path()).unwrap();
     for namespace in ["a", "b", "c"] {
         let shard = after_crash.get(&id("", namespace)).await.unwrap();
         assert_eq!(shard.stats().unwrap().keys, 1_000, "{namespace}");
@@ -326,7 +365,7 @@ async fn after_sync_all_the_files_alone_hold_everything() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sync_all_ends_while_keys_are_rewritten() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let writer = {
         let (manager, stop) = (Arc::clone(&manager), Arc::clone(&stop));
@@ -347,7 +386,7 @@ async fn sync_all_ends_while_keys_are_rewritten() {
 #[test]
 fn the_log_is_used_anew_instead_of_growing() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     for n in 1..=48 {
         commit(&manager, &frame(&id("", "a"), "k", Op::Put(Value::from(vec![0; 1024 * 1024])), n, n));
@@ -364,9 +403,9 @@ async fn a_file_that_was_closed_is_known_to_be_synced_and_one_left_by_a_crash_is
     let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let is_synced = |root: &std::path::Path| {
         let path = root.join("_/a.db");
-        crate::store::schema::open_writer(&*crate::disk::OsDisk::shared(), root, &path).unwrap().1.is_synced
+        crate::store::sqlite::schema::open_writer(&*crate::disk::OsDisk::shared(), root, &path).unwrap().1.is_synced
     };
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     commit(&manager, &put(&id("", "a"), "k", "v", 1));
     shard.wait_applied();

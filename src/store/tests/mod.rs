@@ -18,8 +18,9 @@ mod trouble;
 use std::sync::Arc;
 
 use super::digest::{Buckets, Digest, Sum, bucket_of};
-use super::replicator::{Decision, Frame, Op, Proposal, Replicator, Subscriber};
-use super::{Manager, Shard};
+use super::update::Op;
+use super::{Frame, Shard, Store, Subscriber};
+use crate::replication::{Decision, Proposal, Replicator};
 use crate::types::{Ballot, Key, ShardId, Value};
 
 fn id(org: &str, namespace: &str) -> ShardId {
@@ -39,12 +40,12 @@ fn frame(shard: &ShardId, name: &str, op: Op, upd: i64, ballot: i64) -> Frame {
     Frame { shard: shard.clone(), seq: 0, key: key(name), op, upd, ballot }
 }
 
-fn commit(manager: &Arc<Manager>, frame: &Frame) {
+fn commit(manager: &Arc<Store>, frame: &Frame) {
     Subscriber::on_commit(&**manager, frame);
 }
 
 /// Commits so many rows that their digest is written only as the file is closed or synced.
-fn commit_many(manager: &Arc<Manager>, shard: &ShardId) {
+fn commit_many(manager: &Arc<Store>, shard: &ShardId) {
     (0..64).for_each(|n| commit(manager, &put(shard, &format!("one of many {n}"), "v", 1)));
 }
 
@@ -71,6 +72,22 @@ async fn listed(shard: &Shard, prefix: &str) -> Vec<(String, Vec<u8>)> {
     };
     shard.list(prefix, each).await.unwrap();
     rows
+}
+
+impl Shard {
+    /// Keeps frames in memory for as long as the guard lives.
+    fn hold_applier(&self) -> impl Sized {
+        self.file().unwrap().writer().unwrap()
+    }
+
+    /// Waits until everything committed before the call is in the file, whatever stands in the way meanwhile.
+    fn wait_applied(&self) {
+        let _: Result<(), ()> = self.overlay().wait_past(self.overlay().last(), || Ok(()));
+    }
+
+    fn overlay(&self) -> &super::memory::overlay::Overlay {
+        &self.state.overlay
+    }
 }
 
 /// Says that it keeps what it accepted; never asked here.

@@ -7,9 +7,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::clock::OsClock;
 use crate::store::compare::Place;
-use crate::store::overlay::Eyes;
-use crate::store::queries::{Range, Snapshot, Want};
-use crate::store::{PageQuery, StoreConfig, StoredRow, schema};
+use crate::store::memory::overlay::Eyes;
+use crate::store::sqlite::queries::{KeyRange, ScanFor, Snapshot};
+use crate::store::sqlite::schema;
+use crate::store::{PageQuery, StoreConfig, StoredRow};
 
 /// Keys that touch every edge of the order: one byte, the ends of UTF-8's lengths, its gap and its last character.
 const PIECES: [&str; 12] = [
@@ -151,7 +152,7 @@ proptest! {
         let _entered = runtime.enter();
         let begin = || {
             let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
-            Manager::with_config(config, OsClock::shared()).unwrap()
+            Store::with_config(config, OsClock::shared()).unwrap()
         };
         let mut manager = begin();
         let mut shard = manager.open(&id("", "a")).unwrap();
@@ -217,7 +218,7 @@ proptest! {
 #[test]
 fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let [first, second] = ["z-first", "a-second"];
     let write = |name: &str, n: i64| {
@@ -252,7 +253,7 @@ fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
 #[test]
 fn a_revote_keeps_its_version_and_raises_its_ballot() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let row = |value, upd, ballot| {
         Some(StoredRow { op: Op::Put(Value::from(value)), upd: Ballot(upd), ballot: Ballot(ballot) })
@@ -287,7 +288,7 @@ fn a_revote_keeps_its_version_and_raises_its_ballot() {
 #[test]
 fn pages_are_bounded_in_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     for (n, name) in ["a", "b", "c"].into_iter().enumerate() {
         let n = i64::try_from(n).unwrap() + 1;
@@ -304,12 +305,12 @@ fn pages_are_bounded_in_bytes() {
 #[test]
 fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     commit(&manager, &put(&id("", "a"), "k", "v", 1));
     shard.wait_applied();
     let conn = schema::open_reader(&crate::disk::OsDisk, shard.path()).unwrap();
-    let range = Range::new("", None);
+    let range = KeyRange::new("", None);
     let mut tries = 0;
     let snapshot = Snapshot::open(&conn, shard.path(), i64::MIN, || {
         tries += 1;
@@ -325,7 +326,7 @@ fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
         upds.push(item.upd);
         std::ops::ControlFlow::Continue(())
     };
-    snapshot.unwrap().scan(&range, Want::Rows, emit).unwrap();
+    snapshot.unwrap().scan(&range, ScanFor::Rows, emit).unwrap();
     assert_eq!((tries, upds), (3, vec![Ballot(3)]));
 }
 
@@ -333,7 +334,7 @@ fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
 #[test]
 fn frames_below_the_gc_floor_do_not_bring_a_row_back() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     commit(&manager, &put(&id("", "a"), "old", "v", 50));
     shard.wait_applied();

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 
 use super::*;
-use crate::store::{Error, ListQuery, OPEN_SHARDS_MAX, files};
+use crate::store::directory::files;
+use crate::store::{Error, ListQuery, OPEN_SHARDS_MAX};
 
 /// What an operator does with `sqlite3`, and what tools do that show databases.
 pub(super) const DEEDS: [&str; 6] = [
@@ -29,17 +30,17 @@ pub(super) fn visit(file: &Path, deed: &str) {
 }
 
 /// A store whose files a journal makes durable, and a shard in it.
-struct Store {
+struct Visited {
     _dir: tempfile::TempDir,
-    manager: Arc<Manager>,
+    manager: Arc<Store>,
     file: PathBuf,
     count: i64,
 }
 
-impl Store {
+impl Visited {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let manager = Manager::new(dir.path()).unwrap();
+        let manager = Store::new(dir.path()).unwrap();
         manager.with_replicator(Arc::new(Durable));
         let file = manager.shard_path(&id("", "a"));
         Self { _dir: dir, manager, file, count: 0 }
@@ -51,7 +52,7 @@ impl Store {
             self.count += 1;
             commit(&self.manager, &put(&id("", "a"), &format!("k{}", self.count % 50), "v", self.count));
         }
-        self.manager.open(&id("", "a")).unwrap().inner.flush().unwrap();
+        self.manager.open(&id("", "a")).unwrap().flush().unwrap();
     }
 
     /// Closes the file to make room for others, its log beside it.
@@ -77,7 +78,7 @@ impl Store {
 /// cluster.
 #[test]
 fn closed_files_may_be_opened_by_anybody() {
-    let mut store = Store::new();
+    let mut store = Visited::new();
     for deed in DEEDS {
         store.write();
         store.close();
@@ -95,7 +96,7 @@ fn closed_files_may_be_opened_by_anybody() {
 
 #[test]
 fn so_may_open_ones() {
-    let mut store = Store::new();
+    let mut store = Visited::new();
     let _held = store.manager.open(&id("", "a")).unwrap();
     for deed in &DEEDS[..5] {
         store.write();
@@ -108,13 +109,13 @@ fn so_may_open_ones() {
 /// A client broke off a list, the shard was closed for another one, and the thread that still read removed the log as it ended.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_that_ends_last_leaves_the_log() {
-    let mut store = Store::new();
+    let mut store = Visited::new();
     let large = Op::Put(Value::from(vec![b'x'; 400_000]));
     (0..20).for_each(|n| commit(&store.manager, &frame(&id("", "a"), &format!("large {n}"), large.clone(), 1, 1)));
     store.manager.sync_all().unwrap();
     let shard = store.manager.get(&id("", "a")).await.unwrap();
     let (reads, ends) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
-    let reader = Arc::clone(&shard.inner);
+    let reader = shard.share();
     let list = std::thread::spawn(move || {
         let mut is_first = true;
         let send = &mut |_: Vec<_>| {
@@ -128,8 +129,9 @@ async fn a_reader_that_ends_last_leaves_the_log() {
     });
     reads.1.recv().unwrap();
     store.write();
+    shard.flush().unwrap();
+    shard.close_file(true, |_| true).unwrap();
     drop(shard);
-    store.close();
     let log = files::wal_path(&store.file);
     assert!(files::bytes(&crate::disk::OsDisk, &log) > 0);
     ends.0.send(()).unwrap();
@@ -141,7 +143,7 @@ async fn a_reader_that_ends_last_leaves_the_log() {
 /// A log that is not brought in but removed takes rows along. That is this shard's loss, and no other's.
 #[test]
 fn a_log_that_was_removed_is_missed() {
-    let mut store = Store::new();
+    let mut store = Visited::new();
     store.write();
     store.close();
     std::fs::remove_file(files::wal_path(&store.file)).unwrap();
@@ -154,7 +156,7 @@ fn a_log_that_was_removed_is_missed() {
 /// What failed is set aside with its log, and the shard goes on with a new file, to which comes what waited in memory.
 #[test]
 fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
-    let mut store = Store::new();
+    let mut store = Visited::new();
     store.write();
     store.close();
     std::fs::write(&store.file, [0x5a; 9_000]).unwrap();
@@ -176,13 +178,13 @@ fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
 /// The first batch after a start was numbered 1, below the file's last: the loss of its log went unseen.
 #[test]
 fn so_is_the_first_log_after_a_start_missed() {
-    let mut store = Store::new();
+    let mut store = Visited::new();
     (0..3).for_each(|_| store.write());
     let root = store.manager.root_dir().to_owned();
-    store.manager = Manager::new(root).unwrap();
+    store.manager = Store::new(root).unwrap();
     store.manager.with_replicator(Arc::new(Durable));
     commit(&store.manager, &put(&id("", "a"), "new", "v", 1_000));
-    store.manager.core.state(&id("", "a")).flush().unwrap();
+    store.manager.shard(&id("", "a")).flush().unwrap();
     store.close();
     std::fs::remove_file(files::wal_path(&store.file)).unwrap();
     assert!(store.manager.sync_all().unwrap_err().to_string().contains("is gone"));
@@ -192,13 +194,13 @@ fn so_is_the_first_log_after_a_start_missed() {
 #[tokio::test]
 async fn a_locked_file_leaves_memory_to_the_others() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let locked = manager.open(&id("", "a")).unwrap();
     let theirs = Connection::open(locked.path()).unwrap();
     theirs.execute_batch("BEGIN EXCLUSIVE").unwrap();
     let large = Op::Put(Value::from(vec![0; 1 << 20]));
     (0..32).for_each(|n| commit(&manager, &frame(locked.id(), &format!("k{n}"), large.clone(), 1, 1)));
-    locked.inner.flush().unwrap_err();
+    locked.flush().unwrap_err();
     assert!(locked.put("more", "v").await.unwrap_err().to_string().contains("wait for this shard's file"));
     assert!(manager.is_clogged(locked.id()) && !manager.is_clogged(&id("", "b")) && !manager.is_overloaded());
     (0..32).for_each(|n| commit(&manager, &put(locked.id(), &format!("k{n}"), "small", 2)));
@@ -207,9 +209,9 @@ async fn a_locked_file_leaves_memory_to_the_others() {
 /// After a restart `recover` kept a damaged file whose first pages were sound, and the shard was lost again at once.
 #[test]
 fn a_file_that_opens_may_be_damaged_all_the_same() {
-    let mut store = Store::new();
+    let mut store = Visited::new();
     commit_many(&store.manager, &id("", "a"));
-    store.manager = Manager::new(store.manager.root_dir()).unwrap();
+    store.manager = Store::new(store.manager.root_dir()).unwrap();
     let root = "SELECT rootpage FROM sqlite_schema WHERE name = 'kv'";
     let page: u32 = Connection::open(&store.file).unwrap().query_row(root, [], |row| row.get(0)).unwrap();
     let mut bytes = std::fs::read(&store.file).unwrap();

@@ -4,14 +4,14 @@ use super::*;
 use crate::store::PageQuery;
 use crate::store::feed::{Cut, Watch};
 
-fn opened(dir: &std::path::Path) -> (Arc<Manager>, Arc<Shard>, Watch) {
-    let manager = Manager::new(dir).unwrap();
+fn opened(dir: &std::path::Path) -> (Arc<Store>, Arc<Shard>, Watch) {
+    let manager = Store::new(dir).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     let watch = manager.feed().watch(&id("", "a"), vec![String::new()], None, Arc::default()).unwrap();
     (manager, shard, watch)
 }
 
-fn show(manager: &Manager, value: &'static str, upd: i64) {
+fn show(manager: &Store, value: &'static str, upd: i64) {
     manager.show(&id("", "a"), &key("k"), &Op::Put(Value::from(value)), Ballot(upd));
 }
 

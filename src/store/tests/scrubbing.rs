@@ -24,7 +24,7 @@ fn row(value: &'static str, upd: i64) -> StoredRow {
 #[test]
 fn a_digest_that_is_not_of_the_rows_is_corrected_while_the_shard_goes_on() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     for (n, name) in (1..).zip(["a", "b", "c"]) {
         commit(&manager, &put(&id("", "a"), name, "v", n));
@@ -45,7 +45,7 @@ fn a_digest_that_is_not_of_the_rows_is_corrected_while_the_shard_goes_on() {
     tamper(&shard, "DELETE FROM kv WHERE key = 'a'");
     assert_eq!(shard.verify_digest().unwrap().len(), 1);
     drop((shard, manager));
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
@@ -53,7 +53,7 @@ fn a_digest_that_is_not_of_the_rows_is_corrected_while_the_shard_goes_on() {
 #[test]
 fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     commit(&manager, &put(&id("", "a"), "k", "bad", 5));
     shard.wait_applied();
@@ -90,7 +90,7 @@ fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
 #[test]
 fn below_the_floor_rows_are_brought_back_and_taken_away() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     commit(&manager, &put(&id("", "a"), "added", "v", 5));
     shard.raise_floor(Ballot(100), &[]).unwrap();
@@ -108,7 +108,7 @@ fn below_the_floor_rows_are_brought_back_and_taken_away() {
     for name in ["_/a.db", "_/a.db-wal"] {
         std::fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
     }
-    let crashed = Manager::new(copy.path()).unwrap();
+    let crashed = Store::new(copy.path()).unwrap();
     let shard = crashed.open(&id("", "a")).unwrap();
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
@@ -116,7 +116,7 @@ fn below_the_floor_rows_are_brought_back_and_taken_away() {
 #[test]
 fn rows_come_by_portions_with_what_waits_in_memory_and_only_what_was_agreed_on() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     for n in 0..10 {
         commit(&manager, &put(&id("", "a"), &format!("k{n}"), "v", n + 1));
@@ -145,7 +145,7 @@ fn rows_come_by_portions_with_what_waits_in_memory_and_only_what_was_agreed_on()
 fn a_damaged_page_is_found() {
     let dir = tempfile::tempdir().unwrap();
     let path = {
-        let manager = Manager::new(dir.path()).unwrap();
+        let manager = Store::new(dir.path()).unwrap();
         let shard = manager.open(&id("", "a")).unwrap();
         for n in 0..2_000 {
             let value = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
@@ -162,7 +162,7 @@ fn a_damaged_page_is_found() {
     let at = row / 4096 * 4096;
     bytes[at..at + 64].fill(0xff);
     std::fs::write(&path, bytes).unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     assert!(shard.damage().unwrap().is_some());
     assert!(manager.failure().is_none(), "it is said, and not the end of the shard");
@@ -172,11 +172,11 @@ fn a_damaged_page_is_found() {
 fn when_it_was_scrubbed_outlives_the_process() {
     let dir = tempfile::tempdir().unwrap();
     {
-        let manager = Manager::new(dir.path()).unwrap();
+        let manager = Store::new(dir.path()).unwrap();
         let shard = manager.open(&id("", "a")).unwrap();
         assert_eq!(shard.scrubbed().unwrap(), 0);
         shard.set_scrubbed(1_700_000_000).unwrap();
     }
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     assert_eq!(manager.open(&id("", "a")).unwrap().scrubbed().unwrap(), 1_700_000_000);
 }

@@ -9,8 +9,8 @@ fn del(name: &str, upd: i64, ballot: i64) -> Frame {
     frame(&id("", "a"), name, Op::Del, upd, ballot)
 }
 
-fn opened(dir: &std::path::Path) -> (Arc<Manager>, Arc<Shard>) {
-    let manager = Manager::new(dir).unwrap();
+fn opened(dir: &std::path::Path) -> (Arc<Store>, Arc<Shard>) {
+    let manager = Store::new(dir).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     (manager, shard)
 }
@@ -23,7 +23,7 @@ fn rows_in_file(shard: &Shard, table: &str) -> Vec<String> {
 }
 
 /// One whose deletion is at the floor, one above it, one that was chosen again above it, and rows of both ages.
-fn fill(manager: &Arc<Manager>) {
+fn fill(manager: &Arc<Store>) {
     let shard = id("", "a");
     for frame in [put(&shard, "old", "v", 5), put(&shard, "new", "v", 500), put(&shard, "gone", "v", 6)] {
         commit(manager, &frame);

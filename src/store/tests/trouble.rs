@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::clock::OsClock;
-use crate::store::replicator::Rejection;
-use crate::store::{Error, StoreConfig};
+use crate::store::{Error, Rejection, StoreConfig};
 
 /// A file system of a given size; gone when dropped.
 struct SmallDisk(tempfile::TempDir);
@@ -46,7 +45,7 @@ fn fill(path: &Path) {
 #[test]
 fn a_full_disk_loses_nothing_and_is_retried() {
     let Some(disk) = SmallDisk::mount("4m") else { return };
-    let manager = Manager::new(disk.path().join("data")).unwrap();
+    let manager = Store::new(disk.path().join("data")).unwrap();
     let shard = manager.open(&id("", "a")).unwrap();
     commit(&manager, &put(&id("", "a"), "before", "v", 1));
     manager.sync_all().unwrap();
@@ -76,7 +75,7 @@ fn a_full_disk_loses_nothing_and_is_retried() {
     assert_eq!(manager.trouble(), None);
     runtime.block_on(shard.put("new", "v")).unwrap();
     runtime.block_on(manager.close()).unwrap();
-    let manager = Manager::new(disk.path().join("data")).unwrap();
+    let manager = Store::new(disk.path().join("data")).unwrap();
     assert_eq!(manager.open(&id("", "a")).unwrap().stats().unwrap().keys, 302);
     assert_eq!(value_of(&manager.open(&id("other", "b")).unwrap(), "k").unwrap(), b"v");
 }
@@ -84,7 +83,7 @@ fn a_full_disk_loses_nothing_and_is_retried() {
 #[tokio::test]
 async fn a_failed_write_spoils_the_shard_with_its_first_error() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let sound = manager.get(&id("", "b")).await.unwrap();
     let theirs = rusqlite::Connection::open(shard.path()).unwrap();
@@ -109,7 +108,7 @@ async fn a_failed_write_spoils_the_shard_with_its_first_error() {
 #[tokio::test]
 async fn a_full_memory_refuses_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("", "a")).await.unwrap();
     let hold = shard.hold_applier();
     let mib = Value::from(vec![0; 1024 * 1024]);
@@ -136,7 +135,7 @@ async fn a_full_memory_refuses_writes() {
 async fn the_log_of_a_file_that_is_gone_is_not_the_next_one_s() {
     let dir = tempfile::tempdir().unwrap();
     let (db, log) = (dir.path().join("acme/a.db"), dir.path().join("acme/a.db-wal"));
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
     let shard = manager.get(&id("acme", "a")).await.unwrap();
     for n in 0..50 {
         shard.put(&format!("k{n}"), vec![b'v'; 1_000]).await.unwrap();
@@ -146,7 +145,7 @@ async fn the_log_of_a_file_that_is_gone_is_not_the_next_one_s() {
     manager.close().await.unwrap();
     std::fs::remove_file(&db).unwrap();
     std::fs::write(&log, left).unwrap();
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
     let shard = manager.get(&id("acme", "a")).await.unwrap();
     assert_eq!(shard.get("k7").await.unwrap(), None);
     shard.put("k7", "new").await.unwrap();
@@ -159,10 +158,10 @@ async fn the_log_of_a_file_that_is_gone_is_not_the_next_one_s() {
 async fn a_failed_sync_spoils_the_shard() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { idle_evict_after: Duration::ZERO, ..StoreConfig::at(dir.path()) };
-    let manager = Manager::with_config(config, OsClock::shared()).unwrap();
+    let manager = Store::with_config(config, OsClock::shared()).unwrap();
     let shard = manager.get(&id("acme", "a")).await.unwrap();
     shard.put("k", "v").await.unwrap();
-    let is_queued = || manager.core.known(shard.id()).unwrap().is_queued.load(Ordering::Acquire);
+    let is_queued = || manager.resident(shard.id()).unwrap().state.is_queued.load(Ordering::Acquire);
     let served = async {
         while is_queued() {
             tokio::task::yield_now().await;
@@ -188,7 +187,7 @@ async fn a_failed_sync_spoils_the_shard() {
 #[test]
 fn a_sync_that_found_no_room_is_not_tried_again() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let full = |doing| Error::io(doing, dir.path(), std::io::ErrorKind::StorageFull.into());
     assert!(manager.is_passing(&full("creating")) && !manager.is_passing(&full(crate::store::error::SYNCING)));
 }
@@ -197,7 +196,7 @@ fn a_sync_that_found_no_room_is_not_tried_again() {
 #[test]
 fn errno_tells_a_full_disk_from_a_broken_one() {
     let dir = tempfile::tempdir().unwrap();
-    let manager = Manager::new(dir.path()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     for (written, is_full) in [(Path::new("/dev/full"), true), (dir.path(), false)] {
         let failure =
             rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_IOERR_WRITE), None);
@@ -210,7 +209,7 @@ fn errno_tells_a_full_disk_from_a_broken_one() {
 #[test]
 fn a_file_shrinks_with_next_to_no_room() {
     let Some(disk) = SmallDisk::mount("16m") else { return };
-    let manager = Manager::new(disk.path()).unwrap();
+    let manager = Store::new(disk.path()).unwrap();
     manager.with_replicator(Arc::new(Durable));
     let (shard, large) = (id("", "a"), Op::Put(Value::from(vec![b'x'; 1 << 20])));
     for (n, (name, op)) in (1..).zip([("first", large.clone()), ("last", large), ("first", Op::Del)]) {

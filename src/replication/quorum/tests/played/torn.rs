@@ -58,7 +58,7 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
     real.node.has("m", "v").await;
     assert_eq!(real.listed().await, None);
     assert!(real.node.manager.get(&shard()).await.unwrap().copy(&|| true).is_err());
-    assert_eq!(real.node.manager.salvage(&shard(), false, &|| true).unwrap().1, Some(Flaw::Torn));
+    assert_eq!(real.node.manager.shard(&shard()).salvage(false, &|| true).unwrap().1, Some(Flaw::Torn));
     assert_eq!(watch.take(9, 999).unwrap().events, []);
     b.tells_of(&one);
     tokio::time::timeout(PATIENCE, watch.changed()).await.unwrap();

@@ -1,0 +1,113 @@
+//! What can be asked of agreement, and nothing of how it is done.
+//!
+//! A mutation is *proposed*; when the replicator's nodes have agreed on it, it is *committed*: handed as a frame
+//! to the subscribers of every node, the proposer's included.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+
+use crate::store::transaction::{Transacted, Transaction};
+use crate::store::update::{Outcome, Update};
+use crate::store::{Rejection, Subscriber};
+use crate::types::{Key, ShardId};
+
+/// A request to replicate one update.
+#[derive(Debug, Clone)]
+pub struct Proposal {
+    /// The shard of the key.
+    pub shard: ShardId,
+    /// The key to update.
+    pub key: Key,
+    /// The condition and the change.
+    pub update: Update,
+    /// How long the caller waits; the replicator's own default where it names none.
+    pub timeout: Option<Duration>,
+}
+
+/// How a proposal ended.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Decision<T = Outcome> {
+    /// Agreed on: the outcome is linearizable; what was written is on the disks of a majority and visible on this node.
+    Accept(T),
+    /// Nothing was written anywhere, and nothing will be.
+    Reject(Rejection),
+    /// Unknown: it may yet be accepted, or already be.
+    Timeout,
+}
+
+/// A driver of agreement.
+#[async_trait]
+pub trait Replicator: Send + Sync + 'static {
+    /// Proposes one update and waits for its end. Dropping the future does not take the proposal back.
+    async fn propose(&self, proposal: Proposal) -> Decision;
+
+    /// Has a transaction over keys of one shard agreed on, and waits for its end, as [`Replicator::propose`] does.
+    async fn transact(
+        &self,
+        _shard: &ShardId,
+        _transaction: Transaction,
+        _timeout: Option<Duration>,
+    ) -> Decision<Transacted> {
+        Decision::Reject(Rejection::Refused("transactions over several keys are not supported here".to_owned()))
+    }
+
+    /// Accepts an update that needs not know what is there ([`Update::blind`]) on this node alone: it is durable and visible
+    /// here when this says so, and proposed as soon as there is a quorum, where what has a higher version wins. Where there
+    /// is no other node this is [`Replicator::propose`].
+    async fn accept(&self, proposal: Proposal) -> Decision {
+        self.propose(proposal).await
+    }
+
+    /// True where [`Replicator::accept`] keeps what it accepts apart until it is agreed on.
+    fn has_outbox(&self) -> bool {
+        false
+    }
+
+    /// Adds a receiver of committed frames, from the next commit on.
+    fn subscribe(&self, subscriber: Arc<dyn Subscriber>);
+
+    /// True where an accepted frame is on stable storage before [`Replicator::propose`] says so; otherwise the store
+    /// makes its own file durable before it answers.
+    fn is_durable(&self) -> bool;
+
+    /// True where it rejects writes while the store is overloaded; otherwise that is checked before it is asked.
+    fn checks_overload(&self) -> bool {
+        false
+    }
+
+    /// Whether this node's copy of `shard` can be read as it is; counts as a use of it.
+    fn has_copy(&self, _shard: &ShardId) -> bool {
+        true
+    }
+
+    /// Whether what is stored on this node is all there is: no shard is stored on others alone.
+    fn holds_every_shard(&self) -> bool {
+        true
+    }
+
+    /// Waits until this node has a copy of `shard` to read. A rejection says why there is none.
+    async fn fetch_copy(&self, _shard: &ShardId) -> Result<(), Rejection> {
+        Ok(())
+    }
+
+    /// Has this node get a copy of `shard`; nobody waits for it.
+    fn want_copy(&self, _shard: &ShardId) {}
+
+    /// Waits until this node's copy of `shard` has every write that any node acknowledged before the call. At once
+    /// where there is no other node.
+    async fn catch_up(&self, _shard: &ShardId) -> Result<(), Rejection> {
+        Ok(())
+    }
+
+    /// The shards that have a key with a value on some node: by all writes that any node acknowledged before the call, where they
+    /// are not stored on this node.
+    async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {
+        Ok(Vec::new())
+    }
+
+    /// Ends it: later proposals are rejected as busy. Safe to call twice.
+    async fn close(&self);
+}

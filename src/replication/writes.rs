@@ -1,0 +1,73 @@
+//! The way of a client's write, from the socket or from an embedding program.
+//!
+//! ```text
+//!   sizes, room on the disk ─► the replicator decides, and commits to the store ─► without a journal: wait for the file
+//! ```
+
+use std::time::Duration;
+
+use super::replicator::{Decision, Proposal, Replicator};
+use crate::store::transaction::{Transacted, Transaction};
+use crate::store::update::{Outcome, Verdict, Writes};
+use crate::store::{Error, Rejection, Shard};
+
+/// Which nodes have a write when it is answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AckBy {
+    Quorum,
+    /// See [`Replicator::accept`].
+    ThisNode,
+}
+
+/// Has one update of a key of `shard` agreed on. What it wrote is durable on return.
+pub(crate) async fn update(
+    replicator: &dyn Replicator,
+    shard: &Shard,
+    proposal: Proposal,
+    by: AckBy,
+) -> Result<Outcome, Error> {
+    let _room = shard.admit_update(&proposal.key, &proposal.update.change)?;
+    check_overload(replicator, shard, proposal.update.change.may_write())?;
+    // Where only the file keeps the write, one that cannot be opened fails it before its outcome is unknown.
+    let _held_open = if replicator.is_durable() { None } else { Some(shard.opened().await?) };
+    if by == AckBy::ThisNode && replicator.has_outbox() {
+        return result(replicator.accept(proposal).await);
+    }
+    let timeout = proposal.timeout;
+    let outcome = result(replicator.propose(proposal).await)?;
+    if !replicator.is_durable() && outcome.verdict == Verdict::Written {
+        shard.applied(timeout).await?;
+    }
+    Ok(outcome)
+}
+
+/// Has a transaction over keys of `shard` agreed on. What it wrote is durable on return.
+pub(crate) async fn transact(
+    replicator: &dyn Replicator,
+    shard: &Shard,
+    transaction: Transaction,
+    timeout: Option<Duration>,
+) -> Result<Transacted, Error> {
+    let _room = shard.admit_transaction(&transaction)?;
+    check_overload(replicator, shard, transaction.may_write())?;
+    // The driver weighs what the keys hold before it takes the transaction, and opens no file for that.
+    let _held_open = shard.opened().await?;
+    let is_read = transaction.is_read();
+    let transacted = result(replicator.transact(shard.id(), transaction, timeout).await)?;
+    if !replicator.is_durable() && !is_read {
+        shard.applied(timeout).await?;
+    }
+    Ok(transacted)
+}
+
+fn check_overload(replicator: &dyn Replicator, shard: &Shard, writes: Writes) -> Result<(), Rejection> {
+    if writes == Writes::Nothing || replicator.checks_overload() { Ok(()) } else { shard.check_backlog() }
+}
+
+fn result<T>(decision: Decision<T>) -> Result<T, Error> {
+    match decision {
+        Decision::Accept(outcome) => Ok(outcome),
+        Decision::Reject(rejection) => Err(rejection.into()),
+        Decision::Timeout => Err(Error::Timeout),
+    }
+}

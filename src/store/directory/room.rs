@@ -1,0 +1,242 @@
+//! How much room the disk has left, and which writes may use it.
+//!
+//! A value is refused while there is still room for all that was acknowledged, and a *margin* for deletions. As much again is held
+//! back in a file (`spare.rs`), for what no count foresees: another program that fills the disk, or a quota.
+//!
+//! | [`Room`] | free, less what frames in memory will take | from here on |
+//! | --- | --- | --- |
+//! | `Plenty` | | |
+//! | `Tight` | below 5 margins | frames are applied at once, logs are kept short, files give back free pages (`free_space.rs`) |
+//! | `Short` | about 1 margin | clients' values are refused |
+//! | `Exhausted` | next to nothing, or a write failed | the spare file is given back; no values are taken from peers |
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+
+use super::spare;
+use crate::disk::{self, Disk};
+use crate::store::Rejection;
+use crate::store::config::StoreConfig;
+use crate::store::memory::overlay::ApplyBacklog;
+
+/// What clients are told.
+pub(crate) const NO_ROOM: &str = "disk full: no room for more values. Deletions still work, and what they free can be used \
+    within seconds; or enlarge the volume";
+
+/// The margin is at most this share of the disk.
+const MARGINS_PER_DISK: u64 = 16;
+/// A value is in the journal, in its shard's log and in its shard's file at once.
+const COPIES: u64 = 3;
+/// What a row takes beside its value, roughly.
+const ROW_BYTES: u64 = 256;
+/// Before a write that takes so much the disk is always asked: that costs little beside it.
+const LARGE_BYTES: u64 = 256 * 1024;
+
+/// The spare file goes after so many looks, or so many where a request waits for its room. A program that fills the disk quickly
+/// has failed by then, and does not take that room too.
+const SPARE_KEPT_LOOKS: u64 = 10;
+const SPARE_KEPT_LOOKS_MIN: u64 = 2;
+
+/// See the [module](self).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Room {
+    Plenty,
+    Tight,
+    Short,
+    Exhausted,
+}
+
+/// Keeps the count. Until [`DiskBudget::begin`] there is always plenty.
+#[derive(Debug)]
+pub(crate) struct DiskBudget {
+    disk: Arc<dyn Disk>,
+    root: PathBuf,
+    backlog: Arc<ApplyBacklog>,
+    margin_bytes: AtomicU64,
+    room: AtomicU8,
+    /// As of the last look.
+    free_bytes: AtomicU64,
+    /// What may be admitted before the disk is asked again.
+    unasked_bytes: AtomicU64,
+    /// Of writes that were admitted and have not ended.
+    admitted_bytes: AtomicU64,
+    has_spare: AtomicBool,
+    /// A write found no room since the last look.
+    has_failed: AtomicBool,
+    /// A client or a peer waits for that write.
+    is_waited_for: AtomicBool,
+    /// Looks in a row that found the room exhausted.
+    exhausted_looks: AtomicU64,
+}
+
+/// Room for one write, for as long as it is under way.
+pub(crate) struct Admitted<'a> {
+    budget: &'a DiskBudget,
+    bytes: u64,
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        self.budget.admitted_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl DiskBudget {
+    pub(crate) fn new(config: &StoreConfig, backlog: Arc<ApplyBacklog>) -> Self {
+        Self {
+            disk: Arc::clone(&config.disk),
+            root: config.root_dir.clone(),
+            backlog,
+            margin_bytes: AtomicU64::new(0),
+            room: AtomicU8::new(Room::Plenty as u8),
+            free_bytes: AtomicU64::new(u64::MAX),
+            unasked_bytes: AtomicU64::new(0),
+            admitted_bytes: AtomicU64::new(0),
+            has_spare: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+            is_waited_for: AtomicBool::new(false),
+            exhausted_looks: AtomicU64::new(0),
+        }
+    }
+
+    /// Keeps a margin from now on. Blocking.
+    pub(crate) fn begin(&self, margin_bytes_max: u64) {
+        let total = self.disk.total_bytes(&self.root).unwrap_or(u64::MAX);
+        let margin = margin_bytes_max.min(total / MARGINS_PER_DISK);
+        self.has_spare.store(spare::is_held(&*self.disk, &self.root, margin), Ordering::Relaxed);
+        self.margin_bytes.store(margin, Ordering::Relaxed);
+        self.look(false, 0);
+    }
+
+    pub(crate) fn margin_bytes(&self) -> u64 {
+        self.margin_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn room(&self) -> Room {
+        let room = usize::from(self.room.load(Ordering::Relaxed));
+        [Room::Plenty, Room::Tight, Room::Short].get(room).copied().unwrap_or(Room::Exhausted)
+    }
+
+    pub(crate) fn on_no_room(&self, is_waited_for: bool) {
+        self.is_waited_for.fetch_or(is_waited_for, Ordering::Relaxed);
+        self.has_failed.store(true, Ordering::Relaxed);
+    }
+
+    /// Counts in a client's write of values of `bytes`, to a file with free pages of `reusable_bytes`.
+    pub(crate) fn admit(&self, bytes: usize, reusable_bytes: u64) -> Result<Admitted<'_>, Rejection> {
+        let bytes = (bytes as u64 + ROW_BYTES) * COPIES;
+        let all = self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let admitted = Admitted { budget: self, bytes };
+        let take = |left: u64| left.checked_sub(bytes).filter(|_| bytes < LARGE_BYTES);
+        if self.margin_bytes() == 0
+            || self.unasked_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        {
+            return Ok(admitted);
+        }
+        let fits = self.measure() >= all + self.kept_free(reusable_bytes);
+        if fits { Ok(admitted) } else { Err(Rejection::DiskFull(NO_ROOM.to_owned())) }
+    }
+
+    /// What goes into a file's free pages only passes through the margin, so it may use most of it.
+    fn kept_free(&self, reusable_bytes: u64) -> u64 {
+        self.margin_bytes().saturating_sub(reusable_bytes).max(self.margin_bytes() / 4)
+    }
+
+    /// Asks the disk; returns what is free once the frames in memory are in their files.
+    fn measure(&self) -> u64 {
+        // In this order: a frame that is applied in between counts twice, rather than not at all.
+        let owed = self.backlog.bytes.load(Ordering::Relaxed);
+        let free = self.disk.free_bytes(&self.root).unwrap_or(u64::MAX);
+        self.free_bytes.store(free, Ordering::Relaxed);
+        let left = free.saturating_sub(owed);
+        let taken = self.margin_bytes() + self.admitted_bytes.load(Ordering::Relaxed);
+        self.unasked_bytes.store(left.saturating_sub(taken), Ordering::Relaxed);
+        left
+    }
+
+    /// Whether committed values of `bytes` may go into a log and its file, and leave to deletions what these need. Blocking.
+    pub(crate) fn may_apply(&self, bytes: u64) -> bool {
+        self.room() != Room::Exhausted || self.fits(2 * bytes + self.margin_bytes() / 2)
+    }
+
+    /// Whether next to nothing is free beyond the margin, which the short logs of many shards would use up together.
+    pub(crate) fn is_near_margin(&self) -> bool {
+        self.room() >= Room::Short || self.free_bytes() < 2 * self.margin_bytes()
+    }
+
+    /// Whether so much fits on the disk now. Blocking.
+    pub(crate) fn fits(&self, bytes: u64) -> bool {
+        spare::fits(&*self.disk, &self.root, bytes)
+    }
+
+    /// Finds out how much room there is, and gives the spare file back or makes it anew. `is_stuck`: frames wait for room.
+    /// `reusable_bytes`: the most free pages that one file has. Blocking, and for one caller at a time.
+    pub(crate) fn look(&self, is_stuck: bool, reusable_bytes: u64) {
+        let (margin, left, before) = (self.margin_bytes(), self.measure(), self.room());
+        let is_out = self.has_failed.swap(false, Ordering::Relaxed) || is_stuck || left < margin / 8;
+        // Later on the way out than on the way in: each time that room gets tight, all files are looked at.
+        let tight_below = margin * if before == Room::Plenty { 5 } else { 8 };
+        let room = if is_out || !self.hold_spare(left) {
+            Room::Exhausted
+        } else if left < self.kept_free(reusable_bytes) + margin / 64 {
+            Room::Short
+        } else if left < tight_below {
+            Room::Tight
+        } else {
+            Room::Plenty
+        };
+        // Before the spare file goes, so that no applier takes its room for values.
+        self.room.store(room as u8, Ordering::Relaxed);
+        if room == Room::Exhausted {
+            let looks = self.exhausted_looks.fetch_add(1, Ordering::Relaxed);
+            let is_wanted = looks >= SPARE_KEPT_LOOKS_MIN && self.is_waited_for.swap(false, Ordering::Relaxed);
+            if is_wanted || looks == SPARE_KEPT_LOOKS {
+                self.has_spare.store(false, Ordering::Relaxed);
+                spare::release(&*self.disk, &self.root);
+            }
+        } else {
+            self.exhausted_looks.store(0, Ordering::Relaxed);
+        }
+        self.on_change(before, room);
+    }
+
+    /// False where there is no room for it.
+    fn hold_spare(&self, left: u64) -> bool {
+        if self.has_spare.load(Ordering::Relaxed) {
+            return true;
+        }
+        let wanted = self.margin_bytes() * 3 / 2;
+        if left < wanted || !self.fits(wanted) {
+            return false;
+        }
+        match spare::hold(&*self.disk, &self.root, self.margin_bytes()) {
+            Err(error) if disk::is_full(&error) => return false,
+            // A precaution is no reason to refuse writes.
+            Err(error) => tracing::warn!(%error, "no room is held back for deletions on a full disk"),
+            Ok(()) => {}
+        }
+        self.has_spare.store(true, Ordering::Relaxed);
+        true
+    }
+
+    fn on_change(&self, before: Room, room: Room) {
+        // What waits in memory frees nothing, and what it will take is only estimated.
+        if before == Room::Plenty && room != Room::Plenty {
+            self.backlog.waited_for.fetch_add(1, Ordering::SeqCst);
+            self.backlog.hurried.notify_waiters();
+        } else if before != Room::Plenty && room == Room::Plenty {
+            self.backlog.waited_for.fetch_sub(1, Ordering::SeqCst);
+        }
+        let free_bytes = self.free_bytes();
+        if before < Room::Short && room >= Room::Short {
+            tracing::error!(free_bytes, "the disk is full: only deletions are accepted until there is room");
+        } else if before >= Room::Short && room < Room::Short {
+            tracing::info!(free_bytes, "the disk has room again");
+        }
+    }
+}

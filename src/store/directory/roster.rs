@@ -1,0 +1,114 @@
+//! Which shards have a file, so that one that was deleted or emptied is missed. To SQLite that is a new database, and its node
+//! would vote as if it had never accepted anything (rule 13).
+//!
+//! Each is an empty file, `.outrigger/shards/<org>/<namespace>.db.kept`. It is made before the journal forgets anything of the shard,
+//! and removed before the shard's file is given up.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::files;
+use crate::disk::Disk;
+use crate::store::config::StoreConfig;
+use crate::store::error::Error;
+use crate::types::ShardId;
+
+const DIRECTORY: &str = "shards";
+const EXTENSION: &str = ".db.kept";
+
+#[derive(Debug)]
+pub(crate) struct FileRoster {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    /// With whether it is on the disk. None until it is read: a store without a journal keeps no roster.
+    shards: Mutex<Option<BTreeMap<ShardId, bool>>>,
+    /// Held while its files change.
+    writing: Mutex<()>,
+}
+
+impl FileRoster {
+    pub(crate) fn new(config: &StoreConfig) -> Self {
+        let directory = config.root_dir.join(files::OWN_DIRECTORY).join(DIRECTORY);
+        Self { disk: Arc::clone(&config.disk), directory, shards: Mutex::default(), writing: Mutex::default() }
+    }
+
+    /// Reads it from the disk, and keeps it from now on. Returns the shards on it.
+    pub(crate) fn read(&self) -> Result<Vec<ShardId>, Error> {
+        let mut shards = Vec::new();
+        for org in files::names_in(&*self.disk, &self.directory)? {
+            let names = files::names_in(&*self.disk, &self.directory.join(&org))?;
+            shards.extend(names.iter().filter_map(|name| ShardId::parse(&org, name.strip_suffix(EXTENSION)?).ok()));
+        }
+        *self.shards.lock() = Some(shards.iter().map(|shard| (shard.clone(), true)).collect());
+        Ok(shards)
+    }
+
+    pub(crate) fn has(&self, shard: &ShardId) -> bool {
+        self.shards.lock().as_ref().is_some_and(|shards| shards.contains_key(shard))
+    }
+
+    /// An error where the shard is on it, and its file `db` is gone.
+    pub(crate) fn check(&self, shard: &ShardId, db: &Path) -> Result<(), Error> {
+        if self.has(shard) { files::check_is_there(&*self.disk, db) } else { Ok(()) }
+    }
+
+    /// Notes that the shard has a file. The cluster's own is left out: rule 13 does not bring that one back.
+    pub(crate) fn add(&self, shard: &ShardId) {
+        if let Some(shards) = self.shards.lock().as_mut().filter(|_| !shard.is_system()) {
+            shards.entry(shard.clone()).or_insert(false);
+        }
+    }
+
+    /// Makes durable what was added.
+    pub(crate) fn sync(&self) -> Result<(), Error> {
+        let _writing = self.writing.lock();
+        let is_new = |(shard, is_written): (&ShardId, &bool)| (!is_written).then(|| shard.clone());
+        let new: Vec<_> = self.shards.lock().iter().flatten().filter_map(is_new).collect();
+        for of_org in new.chunk_by(|one, other| one.org == other.org) {
+            let Some(first) = of_org.first() else { continue };
+            let directory = self.directory.join(first.org.as_str());
+            files::refuse_links(&*self.disk, &directory)?;
+            let create = |shard| self.disk.create(&self.path(shard)).map(drop);
+            let created = self.disk.create_directories(&directory).and_then(|()| of_org.iter().try_for_each(create));
+            match created {
+                // What the journal gives up makes room for the next try.
+                Err(error) if crate::disk::is_full(&error) => return Ok(()),
+                created => created.map_err(|source| Error::io("noting shards in", &directory, source))?,
+            }
+            files::sync_directory(&*self.disk, &directory)?;
+        }
+        if !new.is_empty() {
+            self.directory.ancestors().take(2).try_for_each(|above| files::sync_directory(&*self.disk, above))?;
+        }
+        if let Some(shards) = self.shards.lock().as_mut() {
+            shards.extend(new.into_iter().map(|shard| (shard, true)));
+        }
+        Ok(())
+    }
+
+    /// Takes the shard off, durably.
+    pub(crate) fn remove(&self, shard: &ShardId) -> Result<(), Error> {
+        let _writing = self.writing.lock();
+        if !self.has(shard) {
+            return Ok(());
+        }
+        let path = self.path(shard);
+        match self.disk.remove(&path) {
+            Ok(()) => files::sync_directory(&*self.disk, path.parent().unwrap_or(&path))?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(source) => return Err(Error::io("removing", &path, source)),
+        }
+        if let Some(shards) = self.shards.lock().as_mut() {
+            shards.remove(shard);
+        }
+        Ok(())
+    }
+
+    fn path(&self, shard: &ShardId) -> PathBuf {
+        self.directory.join(shard.org.as_str()).join(format!("{}{EXTENSION}", shard.namespace))
+    }
+}

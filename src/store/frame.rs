@@ -1,0 +1,33 @@
+//! Committed mutations, as they reach the store. A row changes in no other way.
+
+use super::update::Op;
+use crate::types::{Ballot, Key, ShardId};
+
+/// One committed mutation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Frame {
+    /// Org and namespace.
+    pub shard: ShardId,
+    /// This node's count of committed frames: rises by at least one with every frame, also across restarts.
+    pub seq: u64,
+    /// Which key.
+    pub key: Key,
+    /// What happens to it.
+    pub op: Op,
+    /// The version that clients see.
+    pub upd: Ballot,
+    /// The ballot of the round that chose it: `upd`, unless a later round chose the same mutation again.
+    pub ballot: Ballot,
+}
+
+/// Receives every committed frame of a node, in the order of commit, per key in the order of versions.
+pub trait Subscriber: Send + Sync + 'static {
+    /// Takes one frame; called from the replicator's own task, so it must not block. When it returns, reads on this
+    /// node must see the frame.
+    fn on_commit(&self, frame: &Frame);
+
+    /// Takes frames of one shard that were agreed on together: no read on this node may see some of them and not the others.
+    fn on_commit_together(&self, frames: &[Frame]) {
+        frames.iter().for_each(|frame| self.on_commit(frame));
+    }
+}

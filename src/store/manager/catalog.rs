@@ -1,0 +1,141 @@
+//! Which orgs and shards there are, and their figures. A closed file is counted once, unless its values expire.
+
+use std::sync::Arc;
+
+use super::Store;
+use crate::store::Error;
+use crate::store::directory::files;
+use crate::store::rows::{Figures, Page, PageQuery, ShardStats};
+use crate::store::shard::Shard;
+use crate::types::{Org, ShardId};
+
+impl Store {
+    /// The orgs that have a shard, sorted.
+    pub fn orgs(&self) -> Result<Vec<Org>, Error> {
+        self.context.check_open()?;
+        let mut orgs = files::orgs(&*self.context.config.disk, self.root_dir())?;
+        orgs.extend(self.in_memory().into_iter().map(|id| id.org));
+        orgs.sort();
+        orgs.dedup();
+        Ok(orgs)
+    }
+
+    /// The shards of an org, sorted.
+    pub fn shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
+        self.context.check_open()?;
+        let mut shards = files::shards_of(&*self.context.config.disk, self.root_dir(), org)?;
+        shards.extend(self.in_memory().into_iter().filter(|id| id.org == *org));
+        shards.sort();
+        shards.dedup();
+        Ok(shards)
+    }
+
+    /// The shards of all orgs, sorted. Memory is looked through once, not for each org.
+    pub(crate) fn all_shards(&self) -> Result<Vec<ShardId>, Error> {
+        self.context.check_open()?;
+        let (disk, mut shards) = (&*self.context.config.disk, self.in_memory());
+        for org in files::orgs(disk, self.root_dir())? {
+            shards.extend(files::shards_of(disk, self.root_dir(), &org)?);
+        }
+        shards.sort();
+        shards.dedup();
+        Ok(shards)
+    }
+
+    /// The shards that are open, and those with frames on their way into a file.
+    fn in_memory(&self) -> Vec<ShardId> {
+        let is_stored = |shard: &&Shard| shard.is_owed() || shard.is_open();
+        self.residents().iter().filter(is_stored).map(|shard| shard.id().clone()).collect()
+    }
+
+    /// Opens every shard of an org, in the order of namespaces. All are held open together, so an org of more than
+    /// [`open_shards_max`](crate::store::StoreConfig::open_shards_max) is [busy](crate::store::Rejection::Busy): go through [`Store::shards_of`] one by
+    /// one instead.
+    pub async fn list_shards(&self, org: &Org) -> Result<Vec<Arc<Shard>>, Error> {
+        let mut shards = Vec::new();
+        for id in self.shards_of(org)? {
+            shards.push(self.get(&id).await?);
+        }
+        Ok(shards)
+    }
+
+    /// Whether a shard has a key with a value. Blocking.
+    pub(crate) fn is_filled(&self, id: &ShardId) -> bool {
+        let is_in_memory = self.resident(id).is_some_and(|shard| shard.has_pending());
+        match self.context.summaries.get(id).filter(|_| !is_in_memory && !self.context.may_hold_expired(id)) {
+            Some(summary) => summary.sum.live != 0,
+            None if self.resident(id).is_some_and(|shard| shard.state.torn.is_set()) => self.exists(id),
+            None => {
+                let first = PageQuery { limit: 1, keys_only: true, ..PageQuery::prefix("") };
+                let is_empty = |page: Page| page.items.is_empty();
+                self.exists(id) && !self.shard(id).page(&first).is_ok_and(is_empty)
+            }
+        }
+    }
+
+    /// The shards of an org that have a key with a value, sorted. Of others their files stay, as these remember as of when nothing
+    /// is there. What cannot be read counts as there. Blocking: it opens those of which nothing is known since the start.
+    pub fn filled_shards_of(&self, org: &Org) -> Result<Vec<ShardId>, Error> {
+        let mut shards = self.shards_of(org)?;
+        shards.retain(|id| self.is_filled(id));
+        Ok(shards)
+    }
+
+    /// Whether there are any.
+    pub fn has_filled_shards(&self, org: &Org) -> Result<bool, Error> {
+        Ok(self.shards_of(org)?.iter().any(|id| self.is_filled(id)))
+    }
+
+    /// What the shards of an org take up on disk, in bytes, about. Blocking, and cheap: of an open shard the pages in use are
+    /// counted, of another its file. Logs that are not yet written back are left out.
+    pub fn stored_bytes(&self, org: &Org) -> Result<u64, Error> {
+        let disk = &*self.context.config.disk;
+        let bytes_of = |id: &ShardId| {
+            let used = self.context.open.get(id).and_then(|open| Some(open.used_bytes()).filter(|_| !open.is_closed()));
+            used.unwrap_or_else(|| Ok(files::bytes_on_disk(disk, &self.shard_path(id))))
+        };
+        files::shards_of(disk, self.root_dir(), org)?.iter().map(bytes_of).sum()
+    }
+
+    /// None where the shard is not stored here, or its file cannot be read: that must not cost the list of all others. Blocking.
+    pub(crate) fn figures(&self, id: &ShardId) -> Result<Option<Figures>, Error> {
+        match self.count(id) {
+            Err(error @ (Error::Sqlite { .. } | Error::Io { .. } | Error::UnusableFile { .. })) => {
+                tracing::warn!(shard = %id, %error, "this shard is left out of the list of shards");
+                Ok(None)
+            }
+            counted => counted,
+        }
+    }
+
+    /// One that was closed is left closed, so that a list of many shards does not take the places of those in use.
+    fn count(&self, id: &ShardId) -> Result<Option<Figures>, Error> {
+        self.context.check_open()?;
+        let summaries = &self.context.summaries;
+        let is_all_filed = || self.resident(id).is_none_or(|shard| !shard.has_pending() && shard.poisoned().is_ok());
+        let (was_open, was_all_filed) = (self.context.open.has(id), is_all_filed());
+        if let Some(kept) =
+            summaries.figures(id).filter(|_| !was_open && was_all_filed && !self.context.may_hold_expired(id))
+        {
+            // The log of a closed file may have been brought in since.
+            let bytes = files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
+            return Ok(Some(Figures { stats: ShardStats { bytes, ..kept.stats }, ..kept }));
+        }
+        if !self.exists(id) {
+            return Ok(None);
+        }
+        let shard = self.open(id)?;
+        let slot = summaries.slot_for_figures(id);
+        let figures = Figures { stats: shard.stats()?, scrubbed: shard.scrubbed()? };
+        if was_all_filed && is_all_filed() {
+            *slot.lock() = Some(figures);
+        }
+        drop(shard);
+        if !was_open {
+            let shard = self.shard(id);
+            let _changing = shard.state.changing.lock();
+            shard.close_if_idle(true);
+        }
+        Ok(Some(figures))
+    }
+}

@@ -1,0 +1,143 @@
+//! Syncs all files: before a journal forgets their frames, and as the store closes.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Store;
+use crate::blocking;
+use crate::store::Error;
+use crate::store::directory::files;
+use crate::store::shard::Shard;
+use crate::store::sqlite::writer::LeftLog;
+use crate::types::ShardId;
+
+impl Store {
+    /// Blocks until every frame committed before the call is in its shard file, and synced. After that a journal may
+    /// forget them. An error says that it may not: the disk is full, or a shard was spoilt by a failed write or sync.
+    pub fn sync_all(&self) -> Result<(), Error> {
+        self.sync_all_but(&BTreeSet::new())
+    }
+
+    /// [`Store::sync_all`] for a journal that has `carried` along what waits for the files of these shards.
+    pub(crate) fn sync_all_but(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
+        self.context.check_open()?;
+        self.apply_inline();
+        let number = self.context.backlog.arrived.load(Ordering::SeqCst);
+        // What a file that failed should have held is fetched from others.
+        let is_kept =
+            |shard: &&Shard| !shard.state.is_given_up.load(Ordering::Acquire) && !carried.contains(shard.id());
+        for shard in self.residents().iter().filter(is_kept) {
+            shard.state.overlay.wait_past(number, || {
+                shard.poisoned()?;
+                match shard.stuck() {
+                    Some(stuck) => Err(stuck.into()),
+                    None => self.context.check_open(),
+                }
+            })?;
+        }
+        self.sync_files(carried)
+    }
+
+    /// Makes all files durable as they are, open or closed; but none of `carried` that is lost. Blocking.
+    fn sync_files(&self, carried: &BTreeSet<ShardId>) -> Result<(), Error> {
+        let _syncing = self.syncing.lock();
+        let mut left = Vec::new();
+        let is_lost = |shard: &Shard| {
+            carried.contains(shard.id())
+                && shard.is_lacking()
+                && shard.poisoned().is_err_and(|error| !error.is_of_disk())
+        };
+        let synced = self
+            .residents()
+            .iter()
+            .filter(|shard| !is_lost(shard))
+            .try_for_each(|shard| self.sync_file(shard, &mut left));
+        synced.and_then(|()| self.sync_entries(&left)).and_then(|()| self.context.roster.sync()).inspect_err(|_| {
+            for shard in left {
+                let _changing = shard.state.changing.lock();
+                let mut log = shard.state.log.lock();
+                if let LeftLog::Synced(batch) = *log {
+                    *log = LeftLog::Unsynced(batch);
+                }
+            }
+        })
+    }
+
+    /// Makes one durable; but where it is closed and has `left` a log, that log's entry.
+    fn sync_file(&self, shard: &Shard, left: &mut Vec<Shard>) -> Result<(), Error> {
+        // A shard on its way out is synced as it is closed, or leaves its log: wait for that.
+        let changing = shard.state.changing.lock();
+        if shard.state.is_given_up.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let open = shard.if_open();
+        let log = *shard.state.log.lock();
+        if let (None, LeftLog::Unsynced(batch)) = (&open, log) {
+            let synced = files::sync_wal(&*self.context.config.disk, shard.path());
+            match synced {
+                Err(error) if error.is_not_found() => shard.sync_without_log()?,
+                synced => {
+                    synced.inspect_err(|error| shard.spoil(error))?;
+                    *shard.state.log.lock() = LeftLog::Synced(batch);
+                    left.push(shard.handle());
+                }
+            }
+        }
+        drop(changing);
+        // Nobody closes it while it is held here.
+        open.map_or(Ok(()), |open| open.sync())?;
+        shard.poisoned()
+    }
+
+    /// Makes the entries of these shards' files durable.
+    fn sync_entries(&self, shards: &[Shard]) -> Result<(), Error> {
+        let paths = shards.iter().map(|shard| shard.path());
+        let directories: BTreeSet<_> =
+            paths.flat_map(|path| path.ancestors().skip(1).take(2).map(PathBuf::from).collect::<Vec<_>>()).collect();
+        directories.iter().try_for_each(|directory| files::sync_directory(&*self.context.config.disk, directory))
+    }
+
+    /// Calls [`Shard::close`].
+    pub async fn close_shard(&self, shard: &Arc<Shard>) -> Result<(), Error> {
+        shard.close().await
+    }
+
+    /// Applies what waits, syncs and closes every shard. Safe to call twice; everything else returns
+    /// [`Error::Closed`] from then on.
+    pub async fn close(&self) -> Result<(), Error> {
+        let _closing = self.closing.lock().await;
+        let Some(store) = self.itself.upgrade().filter(|_| self.context.set_closed()) else { return Ok(()) };
+        blocking::spawn(move || store.close_all()).await.unwrap_or(Err(Error::Closed))
+    }
+
+    fn close_all(&self) -> Result<(), Error> {
+        self.context.queue.stop();
+        // Each ends once it has nothing left to apply.
+        self.appliers.lock().clear();
+        self.apply_inline();
+        let mut first = Ok(());
+        for shard in self.residents() {
+            let _changing = shard.state.changing.lock();
+            let closed = shard.close_file(false, |_| true).and_then(|()| shard.poisoned());
+            let stuck = shard.stuck().filter(|_| !shard.state.overlay.is_empty());
+            let unapplied = stuck.map_or(Ok(()), |stuck| Err(stuck.into()));
+            first = first.and(closed).and(unapplied);
+        }
+        first.and(self.sync_files(&BTreeSet::new()))
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        if self.context.set_closed()
+            && let Err(error) = self.close_all()
+        {
+            tracing::warn!(%error, "a store that was dropped without being closed did not write everything out");
+        }
+        // A shard that was left in either would keep it alive, and be kept alive by it.
+        self.context.queue.clear();
+        self.context.open.clear();
+    }
+}

@@ -1,0 +1,81 @@
+//! Idle shards give up their files, then their memory.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Store;
+use crate::store::directory::room::Room;
+use crate::store::shard::Shard;
+use crate::store::sqlite::writer::LeftLog;
+
+/// Above so many, shards that are closed are forgotten though they were used lately.
+const CLOSED_SHARDS_KNOWN_MAX: usize = 32_768;
+
+/// How many logs of closed shards are brought into their files by one look for idle ones.
+const LOGS_BROUGHT_IN_AT_ONCE: usize = 32;
+
+impl Store {
+    /// Closes the shards that are not held, and were not used for [`idle_evict_after`](crate::store::StoreConfig::idle_evict_after).
+    /// Blocking: it syncs what it closes.
+    pub fn evict_idle(&self) {
+        self.context.feed.expire();
+        let now = self.context.clock.now().monotonic;
+        let is_unused = |shard: &Shard| now.saturating_sub(shard.last_used()) >= self.context.config.idle_evict_after;
+        let shards = self.residents();
+        // The cluster's configuration is looked at all the time.
+        if shards.iter().all(|shard| shard.id().is_system() || is_unused(shard)) {
+            self.context.cache.clear();
+        }
+        let mut logs_left = LOGS_BROUGHT_IN_AT_ONCE;
+        for shard in &shards {
+            if is_unused(shard) {
+                let _changing = shard.state.changing.lock();
+                if shard.is_open() {
+                    shard.close_if_idle(false);
+                }
+                if logs_left > 0 && !shard.is_open() && *shard.state.log.lock() != LeftLog::None {
+                    logs_left -= 1;
+                    shard.bring_in_left_log();
+                }
+            }
+        }
+        let are_many = shards.len() > CLOSED_SHARDS_KNOWN_MAX;
+        drop(shards);
+        self.context.open.trim();
+        // What is known of a closed shard saves a look into its file.
+        let is_worth_it = |shard: &Shard| {
+            let has_room =
+                self.context.budget.room() != Room::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
+            !shard.is_idle() || !(are_many || (is_unused(shard) && !has_room))
+        };
+        self.shards.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || is_worth_it(shard));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::ManualClock;
+    use crate::store::update::Op;
+    use crate::store::{StoreConfig, StoredRow};
+    use crate::types::{Ballot, Key, ShardId, Value};
+
+    /// A node kept the rows of a burst for ever, as its own background work reads the cluster's configuration.
+    #[test]
+    fn rows_that_nobody_used_for_long_leave_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = ManualClock::new(0);
+        let store = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+        let (edition, key) = (store.context.cache.new_edition(), Key::parse("k").unwrap());
+        let [used, system] = [ShardId::parse("acme", "a").unwrap(), ShardId::system()].map(|id| store.shard(&id));
+        used.touch();
+        let op = Op::Put(Value::from(vec![0; 1 << 20]));
+        store.context.cache.insert(edition, &key, Some(StoredRow { ballot: Ballot(1), upd: Ballot(1), op }));
+        for is_kept in [true, false] {
+            system.touch();
+            store.evict_idle();
+            assert_eq!(store.context.cache.get(edition, &key).known().is_some(), is_kept);
+            clock.advance(store.context.config.idle_evict_after);
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Files that cannot be used any more, and the new ones that take their place.
+//!
+//! ```text
+//!   a file fails ─► nothing is read from it or written to it ─► set aside as <namespace>.db.lost ─► a new one begins, empty
+//! ```
+//!
+//! Replication has to get back from the other replicas what the file held (rule 13). Until then the shard is
+//! *lacking*: local reads of it are [`Error::Unsettled`].
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Store;
+use crate::store::directory::files;
+use crate::store::shard::Shard;
+use crate::store::sqlite::writer::FileFault;
+use crate::store::{Error, Rejection};
+use crate::types::ShardId;
+
+impl Store {
+    /// From now on a file that is deleted or emptied has failed, and so has each that was before this start.
+    pub(crate) async fn keep_roster(self: &Arc<Self>) -> Result<(), Error> {
+        let this = Arc::clone(self);
+        let read = move || {
+            let roster = &this.context.roster;
+            for id in roster.read()? {
+                if let Err(error) = roster.check(&id, &this.shard_path(&id)) {
+                    this.shard(&id).poison(&error);
+                }
+            }
+            // Those of an earlier version. What cannot be listed now is added when it is opened.
+            this.all_shards().iter().flatten().filter(|id| this.has_file(id)).for_each(|id| roster.add(id));
+            Ok(())
+        };
+        crate::blocking::spawn(read).await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// The shards whose files cannot be used any more, with the first error of each.
+    #[must_use]
+    pub fn failures(&self) -> Vec<(ShardId, Error)> {
+        let failed = |shard: &Shard| Some((shard.id().clone(), shard.poisoned().err()?));
+        self.residents().iter().filter_map(failed).collect()
+    }
+
+    /// Nothing is read from the file of a shard any more, nor written to it: it is damaged.
+    pub fn give_up(&self, id: &ShardId, damage: String) {
+        let source = io::Error::new(io::ErrorKind::InvalidData, damage);
+        self.shard(id).poison(&Error::io("checking", &self.shard_path(id), source));
+    }
+
+    /// From now on local reads of this shard are [`Error::Unsettled`], until [`Store::has_all_again`].
+    pub fn lacks(&self, id: &ShardId) {
+        self.shard(id).set_lacking(true);
+    }
+
+    /// All that the file held is here again.
+    pub fn has_all_again(&self, id: &ShardId) {
+        if let Some(shard) = self.resident(id) {
+            shard.set_lacking(false);
+        }
+    }
+
+    /// Sets the file of a shard aside if it cannot be used, so that a new one begins: true where that was so. What it should have
+    /// held counts as lost from now on: [`Store::sync_all`] waits for none of it, be there room for a new file or not. Blocking.
+    ///
+    /// Busy where the old one is still read.
+    pub fn renew(&self, id: &ShardId) -> Result<bool, Error> {
+        self.context.check_open()?;
+        let shard = self.shard(id);
+        let _changing = shard.state.changing.lock();
+        if shard.poisoned().is_ok() && self.is_usable(&shard)? {
+            return Ok(false);
+        }
+        shard.state.is_given_up.store(true, Ordering::Release);
+        shard.abandon_file();
+        if shard.has_open_file() || shard.state.overlay.is_being_written() {
+            let why = "the file of a shard that failed is still in use; it is set aside soon";
+            return Err(Rejection::Busy(why.to_owned()).into());
+        }
+        self.context.roster.remove(id)?;
+        files::set_aside(&*self.context.config.disk, &self.context.shard_path(id))?;
+        shard.state.discards.fetch_add(1, Ordering::SeqCst);
+        shard.file_gone();
+        self.context.summaries.forget(id);
+        self.context.expiries.forget(id);
+        // Its watchers begin again, once all of it is here.
+        self.context.feed.lose_shard(id);
+        shard.begin_anew();
+        if !shard.state.overlay.is_empty() {
+            self.context.queue.push(&shard, self.context.gathered_at());
+        }
+        Ok(true)
+    }
+
+    /// Whether the file is open, can be opened, or is not there. One that cannot is spoilt from then on. The caller holds the state's
+    /// `changing` lock.
+    fn is_usable(&self, shard: &Shard) -> Result<bool, Error> {
+        if shard.is_open() || !self.has_file(shard.id()) {
+            return Ok(true);
+        }
+        match shard.at_closed(|_| Ok(())) {
+            Err(error) if FileFault::of(&*self.context.config.disk, &error) == FileFault::Fatal => {
+                shard.poison(&error);
+                Ok(false)
+            }
+            opened => opened.map(|()| true),
+        }
+    }
+
+    /// [`Store::renew`] after a look at all its pages: a file that failed before a restart may well open again.
+    pub(crate) fn renew_if_damaged(&self, id: &ShardId) -> Result<bool, Error> {
+        self.give_up_if_damaged(id);
+        self.renew(id)
+    }
+
+    /// Reads all pages of all clients' shards, and gives up the files that are damaged. Blocking.
+    pub(crate) fn give_up_damaged(&self) -> Result<(), Error> {
+        self.all_shards()?.iter().filter(|id| !id.is_system()).for_each(|id| self.give_up_if_damaged(id));
+        Ok(())
+    }
+
+    fn give_up_if_damaged(&self, id: &ShardId) {
+        // An error has either spoilt the shard by now, or says nothing of the file.
+        let checked = self.shard(id).damage_on_disk();
+        if let Ok(Some(damage)) = checked {
+            self.give_up(id, damage);
+        }
+    }
+
+    /// The shards whose files have failed, and whose rows are not all here again.
+    pub(crate) fn lacking(&self) -> Vec<ShardId> {
+        let shards = self.residents();
+        shards
+            .iter()
+            .filter(|shard| shard.is_lacking() || shard.poisoned().is_err())
+            .map(|shard| shard.id().clone())
+            .collect()
+    }
+}

@@ -1,0 +1,181 @@
+//! The store: all shards under one directory.
+//!
+//! | the way to a shard | its file |
+//! | --- | --- |
+//! | `shard`; `resident` for one that is in memory | is opened when a method needs it, on the caller's thread |
+//! | `get`; `find` creates none; `open` blocks; `cached` waits for none | is open on return, so that a task can read it |
+
+mod catalog;
+mod copies;
+mod digests;
+mod durability;
+mod eviction;
+mod free_space;
+mod health;
+mod lost_files;
+mod replica;
+pub(super) mod tear;
+mod time;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, RwLock};
+
+use super::Error;
+use super::attachment::Attachment;
+use super::config::StoreConfig;
+use super::feed::Feed;
+use super::shard::context::StoreContext;
+use super::shard::open_files::OpenedBy;
+use super::shard::{Shard, applier, backup};
+use crate::blocking::Worker;
+use crate::clock::{Clock, OsClock};
+use crate::disk;
+use crate::types::{KeyMap, ShardId};
+
+/// Owns the shard files under one directory: opens them on demand, closes them when idle, and takes in every
+/// committed frame. `Manager` is another name for it.
+pub struct Store {
+    context: Arc<StoreContext>,
+    /// The shards in memory. These handles never use a file, or it could not be closed.
+    shards: RwLock<KeyMap<ShardId, Shard>>,
+    itself: Weak<Self>,
+    appliers: Mutex<Vec<Worker>>,
+    /// Held while closed files are made durable.
+    syncing: Mutex<()>,
+    closing: tokio::sync::Mutex<()>,
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").field("root_dir", &self.root_dir()).finish_non_exhaustive()
+    }
+}
+
+impl Store {
+    /// Opens the store at `root_dir` with defaults, creating the directory if need be.
+    pub fn new(root_dir: impl AsRef<Path>) -> Result<Arc<Self>, Error> {
+        Self::with_config(StoreConfig::at(root_dir), OsClock::shared())
+    }
+
+    /// Opens a store.
+    pub fn with_config(config: StoreConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
+        let root = &config.root_dir;
+        disk::create_directory(&*config.disk, root).map_err(|source| Error::io("creating", root, source))?;
+        backup::clear(&*config.disk, root);
+        let context = Arc::new(StoreContext::new(config, clock));
+        let appliers = Mutex::new(applier::start(&context)?);
+        Ok(Arc::new_cyclic(|itself| Self {
+            context,
+            shards: RwLock::default(),
+            itself: itself.clone(),
+            appliers,
+            syncing: Mutex::default(),
+            closing: tokio::sync::Mutex::default(),
+        }))
+    }
+
+    /// The shard, whether it has a file or not. Opens none.
+    pub(crate) fn shard(&self, id: &ShardId) -> Shard {
+        self.resident(id).unwrap_or_else(|| {
+            let new = || Shard::new(id.clone(), Arc::clone(&self.context), self.has_file(id));
+            self.shards.write().entry(id.clone()).or_insert_with(new).handle()
+        })
+    }
+
+    /// The shard, if memory holds anything of it.
+    pub(crate) fn resident(&self, id: &ShardId) -> Option<Shard> {
+        self.shards.read().get(id).map(Shard::handle)
+    }
+
+    fn residents(&self) -> Vec<Shard> {
+        self.shards.read().values().map(Shard::handle).collect()
+    }
+
+    /// The open shard, created on disk if need be. All callers get the same one.
+    pub async fn get(&self, id: &ShardId) -> Result<Arc<Shard>, Error> {
+        self.context.check_open()?;
+        match self.cached(id) {
+            Some(open) => Ok(open),
+            None => self.shard(id).opened().await,
+        }
+    }
+
+    /// Like [`Store::get`], but creates nothing: for reads.
+    pub async fn find(&self, id: &ShardId) -> Result<Option<Arc<Shard>>, Error> {
+        self.context.check_open()?;
+        if self.exists(id) { self.get(id).await.map(Some) } else { Ok(None) }
+    }
+
+    /// The blocking twin of [`Store::get`].
+    pub fn open(&self, id: &ShardId) -> Result<Arc<Shard>, Error> {
+        self.shard(id).open(OpenedBy::Client)
+    }
+
+    /// The shard if it is open now. Cheap, and counts as a use.
+    #[must_use]
+    pub fn cached(&self, id: &ShardId) -> Option<Arc<Shard>> {
+        self.context.open.get(id).filter(|_| !self.context.is_closed()).inspect(|open| open.touch())
+    }
+
+    /// Whether anything was ever stored for this shard: a file, or frames on their way into one.
+    #[must_use]
+    pub fn exists(&self, id: &ShardId) -> bool {
+        // What cannot be told counts as there: opening it then says what is wrong, where "absent" would be a lie.
+        self.context.open.has(id) || self.resident(id).is_some_and(|shard| shard.is_owed()) || self.has_file(id)
+    }
+
+    /// Whether the shard has a file, or ought to have one.
+    fn has_file(&self, id: &ShardId) -> bool {
+        self.context.roster.has(id) || !matches!(self.context.config.disk.kind(&self.context.shard_path(id)), Ok(None))
+    }
+
+    /// How many shards may be open.
+    pub(crate) fn open_shards_max(&self) -> usize {
+        self.context.config.open_shards_max
+    }
+
+    /// How many shards are open.
+    #[must_use]
+    pub fn open_shard_count(&self) -> usize {
+        self.context.open.count()
+    }
+
+    /// What changes, for watchers.
+    #[must_use]
+    pub fn feed(&self) -> &Arc<Feed> {
+        &self.context.feed
+    }
+
+    /// The directory of the store.
+    #[must_use]
+    pub fn root_dir(&self) -> &Path {
+        &self.context.config.root_dir
+    }
+
+    /// Where a shard's file is, or would be.
+    #[must_use]
+    pub fn shard_path(&self, id: &ShardId) -> PathBuf {
+        self.context.shard_path(id)
+    }
+
+    pub(crate) fn clock(&self) -> Arc<dyn Clock> {
+        Arc::clone(&self.context.clock)
+    }
+
+    pub(crate) fn attachment(&self) -> &Attachment {
+        &self.context.attachment
+    }
+
+    /// Says whether frames are durable by the time they are committed. Otherwise files are written at once, and synced.
+    pub(crate) fn set_journalled(&self, is_journalled: bool) {
+        self.context.is_journalled.store(is_journalled, Ordering::Release);
+    }
+
+    fn apply_inline(&self) {
+        applier::run_inline(&self.context, || self.residents());
+    }
+}

@@ -1,0 +1,117 @@
+//! The store as the driver of agreement uses it: looks rows up, and takes frames in. No file is opened on the caller's thread.
+
+use std::sync::{Arc, Weak};
+
+use super::Store;
+use crate::blocking;
+use crate::store::rows::Stored;
+use crate::store::update::Op;
+use crate::store::{Error, Frame, Subscriber};
+use crate::types::{Ballot, Key, ShardId};
+
+impl Store {
+    /// All that this node knows of a key, deletions included, where that takes no file to be opened; none where it does.
+    pub fn known(&self, id: &ShardId, key: &Key) -> Result<Option<Stored>, Error> {
+        if self.context.is_closed() {
+            return Ok(None);
+        }
+        let Some(shard) = self.resident(id) else {
+            // What cannot be told counts as there: opening it then says what is wrong.
+            return Ok((!self.has_file(id)).then(Stored::default));
+        };
+        shard.poisoned()?;
+        shard.touch();
+        shard.known_at_once(key)
+    }
+
+    /// The bytes of the committed value, expired or not; 0 without one. None where only a closed or a slow file can tell.
+    pub(crate) fn value_bytes(&self, id: &ShardId, key: &Key) -> Option<usize> {
+        self.resident(id).map_or_else(|| (!self.has_file(id)).then_some(0), |shard| shard.value_bytes_at_once(key))
+    }
+
+    /// Whether files are slow just now, and only the shard's can tell what it holds of one of the keys.
+    pub fn has_to_wait(&self, id: &ShardId, keys: impl FnOnce() -> Vec<Key>) -> bool {
+        self.context.pace.is_slow()
+            && self.resident(id).is_some_and(|shard| keys().iter().any(|key| shard.recall(key).is_none()))
+    }
+
+    /// Opens the shard if need be, and reads into memory what its file holds of these keys, so that [`Store::known`] finds it there.
+    pub async fn read_ahead(&self, id: &ShardId, keys: Vec<Key>) -> Result<(), Error> {
+        let shard = self.shard(id);
+        let read = move || {
+            shard.file()?;
+            keys.iter().try_for_each(|key| shard.known_at_once(key).map(drop))
+        };
+        blocking::spawn(read).await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// Marks a key whose last write before a restart may or may not have been acknowledged: local reads of it fail
+    /// with [`Error::Unsettled`] until [`Store::settle`]. Opens no file.
+    pub fn unsettle(&self, id: &ShardId, key: &Key) {
+        self.shard(id).unsettle([key.clone()]);
+    }
+
+    /// Lets local reads of a key through again.
+    pub fn settle(&self, id: &ShardId, key: &Key) {
+        if let Some(shard) = self.resident(id) {
+            shard.settle(key);
+        }
+    }
+
+    /// Shows clients and watchers what this node accepted on its own with this version: until that or a higher one is
+    /// committed. The file must hold nothing as new. Opens no file.
+    pub fn show(&self, id: &ShardId, key: &Key, op: &Op, upd: Ballot) {
+        let shard = self.shard(id);
+        shard.state.overlay.show(key, op.clone(), upd, || self.context.feed.push_own(id, key, op, upd));
+    }
+
+    /// Shows it no more, as it was overtaken by something that is no row here.
+    pub fn hide(&self, id: &ShardId, key: &Key, upd: Ballot) {
+        if let Some(shard) = self.resident(id) {
+            shard.state.overlay.hide(key, upd, || self.context.feed.lose_track(id, key));
+        }
+    }
+
+    /// Takes frames into this store, and does not keep it alive.
+    pub(crate) fn subscription(&self) -> Arc<dyn Subscriber> {
+        Arc::new(Subscription(self.itself.clone()))
+    }
+
+    /// Has the rows of a shard read from its file again, as after other rows have taken their room in memory.
+    #[cfg(test)]
+    pub(crate) fn forget_cached(&self, id: &ShardId) {
+        self.shard(id).state.overlay.file_changed();
+    }
+
+    /// Has files count as slow, until as many quick reads say otherwise.
+    #[cfg(test)]
+    pub(crate) fn slow_down(&self) {
+        self.context.pace.slow_down();
+    }
+}
+
+impl Subscriber for Store {
+    fn on_commit(&self, frame: &Frame) {
+        self.on_commit_together(std::slice::from_ref(frame));
+    }
+
+    fn on_commit_together(&self, frames: &[Frame]) {
+        if let Some(first) = frames.first() {
+            self.shard(&first.shard).commit(frames);
+        }
+    }
+}
+
+struct Subscription(Weak<Store>);
+
+impl Subscriber for Subscription {
+    fn on_commit(&self, frame: &Frame) {
+        self.on_commit_together(std::slice::from_ref(frame));
+    }
+
+    fn on_commit_together(&self, frames: &[Frame]) {
+        if let Some(store) = self.0.upgrade() {
+            store.on_commit_together(frames);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The time by which values expire.
+//!
+//! `.outrigger/lead`: by how many seconds the times in the shards' files are ahead of dates. A number as text. The file is there only
+//! once clocks were set.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Store;
+use crate::clock::{Lead, SteadyClock};
+use crate::disk;
+use crate::store::Error;
+use crate::store::directory::files::OWN_DIRECTORY;
+use crate::types::{Ballot, ShardId};
+
+/// No clock is wrong by more: 150 years.
+const LEAD_SECONDS_MAX: u64 = 150 * 365 * 24 * 3600;
+
+impl Store {
+    /// The time by which values expire on this node, in Unix nanoseconds. In a cluster it runs on steadily when clocks are set,
+    /// and differs from the date from then on. It never lags behind the ballots that this node knows.
+    #[must_use]
+    pub fn time(&self) -> i64 {
+        self.context.time()
+    }
+
+    /// How far that time is ahead of the date.
+    pub(crate) fn lead(&self) -> Lead {
+        self.context.lead()
+    }
+
+    /// Whether that time may still turn out to be far from the cluster's.
+    pub(crate) fn is_time_in_doubt(&self) -> bool {
+        self.context.expiries.clock.read().as_ref().is_some_and(|clock| clock.is_in_doubt())
+    }
+
+    /// Values expire by this clock from now on.
+    pub(crate) fn expire_by(&self, clock: Arc<SteadyClock>) {
+        *self.context.expiries.clock.write() = Some(clock);
+    }
+
+    /// Learns what sets the system's clock right, in nanoseconds, and how far ballots have come.
+    pub fn set_time(&self, correction: i64, reached: Ballot) {
+        self.context.expiries.correction.store(correction, Ordering::Relaxed);
+        self.context.expiries.reached.store(reached.nanos(), Ordering::Relaxed);
+    }
+
+    /// The shards that hold expired values, or may.
+    #[must_use]
+    pub fn shards_with_expired(&self) -> Vec<ShardId> {
+        let time = self.context.time();
+        let first = self.context.expiries.first.lock();
+        let mut shards: Vec<_> =
+            first.iter().filter(|(_, e)| e.is_past(time)).map(|(shard, _)| shard.clone()).collect();
+        // In an order that is the same each time, as a simulated world has to be.
+        shards.sort_unstable();
+        shards
+    }
+
+    /// Whether a value that expires was committed since the start, or found in a file that was opened.
+    pub(crate) fn has_met_expiring(&self) -> bool {
+        self.context.expiries.has_met_any.load(Ordering::Relaxed)
+    }
+
+    /// What was saved last. Without it a node still starts: it learns the lead from its peers, or from its journal. Blocking.
+    pub(crate) fn saved_lead(&self) -> Lead {
+        let path = self.lead_path();
+        let read = || {
+            let bytes = disk::read(&*self.context.config.disk.open(&path)?)?;
+            let seconds = String::from_utf8_lossy(&bytes).trim().parse::<i64>().ok();
+            let seconds = seconds.filter(|seconds| seconds.unsigned_abs() <= LEAD_SECONDS_MAX);
+            seconds.map(Lead::of_seconds).ok_or_else(|| io::Error::other("want a number of seconds"))
+        };
+        read().unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, path = %path.display(), "the lead of the cluster's time counts as 0");
+            }
+            Lead::NONE
+        })
+    }
+
+    /// Replaces the file, durably. Blocking.
+    pub(crate) fn save_lead(&self, lead: Lead) -> Result<(), Error> {
+        let (config, path) = (&self.context.config, self.lead_path());
+        let draft = path.with_extension("new");
+        let write = || {
+            let file = config.disk.create(&draft)?;
+            file.write_at(format!("{}\n", lead.seconds()).as_bytes(), 0)?;
+            file.sync()?;
+            config.disk.rename(&draft, &path)?;
+            config.disk.sync_directory(&config.root_dir.join(OWN_DIRECTORY))
+        };
+        write().map_err(|source| Error::io("writing", &path, source))
+    }
+
+    fn lead_path(&self) -> PathBuf {
+        self.context.config.root_dir.join(OWN_DIRECTORY).join("lead")
+    }
+}

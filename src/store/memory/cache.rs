@@ -1,0 +1,251 @@
+//! What shard files are known to hold of the keys that were used lately: votes and reads need not ask SQLite again.
+//!
+//! ```text
+//!   read ─► overlay ─► cache ─► file          a batch gets into the file ─► cache ─► its frames leave the overlay
+//!                        ▲        │
+//!                        └────────┘ unless a batch has left for the file meanwhile
+//! ```
+//!
+//! One cache serves all shards, so one bound covers all of them. Absence is remembered too: a key that was never written is
+//! asked for by each step of its first write.
+//!
+//! Each shard has an *edition*, which is part of every place in the cache. Whatever changes a file other than by applying frames
+//! takes a new edition, and leaves the entries of the old one to be evicted.
+
+use std::hash::{Hash, Hasher};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{Equivalent, OptionsBuilder, Weighter};
+
+use crate::store::rows::StoredRow;
+use crate::store::update::Op;
+use crate::types::{Key, Seeded, Value};
+
+/// How much of the latest rows is kept in memory, by default.
+pub(crate) const CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// What an entry costs beside its key and value, roughly.
+const ENTRY_OVERHEAD_BYTES: usize = 192;
+/// Sizes the tables; only an estimate.
+const ENTRY_BYTES_USUAL: usize = 512;
+/// So a row of a quarter of the cache is never kept: it would push out too many others.
+const PARTS_MIN: usize = 4;
+
+/// So little stays when the cache is cleared: an idle node looks at a few rows of its own all the time.
+const WEIGHT_KEPT: u64 = 64 * 1024;
+
+/// What memory knows of a key's row in a file.
+#[derive(Debug)]
+pub(crate) enum InFile {
+    /// Only the file can tell.
+    Unknown,
+    Absent,
+    Row(StoredRow),
+}
+
+impl InFile {
+    /// The row, which `read` gets from the file where it is unknown.
+    pub(crate) fn or_read<E>(
+        self,
+        read: impl FnOnce() -> Result<Option<StoredRow>, E>,
+    ) -> Result<Option<StoredRow>, E> {
+        match self {
+            Self::Unknown => read(),
+            Self::Absent => Ok(None),
+            Self::Row(row) => Ok(Some(row)),
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn known(self) -> Option<Option<StoredRow>> {
+        self.or_read(|| Err(())).ok()
+    }
+}
+
+/// Names the state of a file's rows between two changes that did not come through the overlay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Edition(u64);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct CacheKey(Edition, Key);
+
+impl Hash for CacheKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        CacheKeyRef(self.0, &self.1).hash(state);
+    }
+}
+
+/// A [`CacheKey`] without a key of its own.
+#[derive(Hash)]
+struct CacheKeyRef<'a>(Edition, &'a Key);
+
+impl Equivalent<CacheKey> for CacheKeyRef<'_> {
+    fn equivalent(&self, place: &CacheKey) -> bool {
+        self.0 == place.0 && *self.1 == place.1
+    }
+}
+
+#[derive(Debug, Clone)]
+struct RowWeigher;
+
+impl Weighter<CacheKey, Option<StoredRow>> for RowWeigher {
+    fn weight(&self, CacheKey(_, key): &CacheKey, row: &Option<StoredRow>) -> u64 {
+        let value = row.as_ref().and_then(|row| row.op.value()).map_or(0, |value| value.as_bytes().len());
+        u64::try_from(ENTRY_OVERHEAD_BYTES + key.as_str().len() + value).unwrap_or(u64::MAX)
+    }
+}
+
+/// The cache of all shards of a store.
+#[derive(Debug)]
+pub(crate) struct RowCache {
+    /// Changed only to put an empty one in its place: it keeps its tables when it is cleared, and they are nearly half of it.
+    rows: RwLock<Entries>,
+    bytes_max: usize,
+    parts: usize,
+    editions: AtomicU64,
+}
+
+type Entries = Cache<CacheKey, Option<StoredRow>, RowWeigher, Seeded, DefaultLifecycle<CacheKey, Option<StoredRow>>>;
+
+impl RowCache {
+    /// One that holds about so many bytes, of rows whose key and value have up to `row_bytes_max`.
+    pub(crate) fn new(bytes_max: usize, row_bytes_max: usize) -> Self {
+        let parts = parts(bytes_max, row_bytes_max, std::thread::available_parallelism().map_or(1, usize::from));
+        Self { rows: RwLock::new(empty(bytes_max, parts)), bytes_max, parts, editions: AtomicU64::new(0) }
+    }
+
+    /// One that no entry has yet.
+    pub(crate) fn new_edition(&self) -> Edition {
+        Edition(self.editions.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// What the file of this edition holds of the key.
+    pub(crate) fn get(&self, edition: Edition, key: &Key) -> InFile {
+        self.rows
+            .read()
+            .get(&CacheKeyRef(edition, key))
+            .map_or(InFile::Unknown, |row| row.map_or(InFile::Absent, InFile::Row))
+    }
+
+    pub(crate) fn insert(&self, edition: Edition, key: &Key, row: Option<StoredRow>) {
+        self.rows.read().insert(CacheKey(edition, key.clone()), row.map(on_its_own));
+    }
+
+    pub(crate) fn remove(&self, edition: Edition, key: &Key) {
+        self.rows.read().remove(&CacheKeyRef(edition, key));
+    }
+
+    /// Gives its memory back, where that is worth it.
+    pub(crate) fn clear(&self) {
+        if self.rows.read().weight() < WEIGHT_KEPT {
+            return;
+        }
+        let new = empty(self.bytes_max, self.parts);
+        let old = std::mem::replace(&mut *self.rows.write(), new);
+        // Takes its time: nobody waits for it.
+        drop(old);
+    }
+}
+
+/// Into how many parts the cache is cut, each with a lock of its own: a power of two. A part takes no row that would fill more than
+/// 97 % of it, so there are four for each core only where that leaves room for the largest.
+fn parts(bytes_max: usize, row_bytes_max: usize, cores: usize) -> usize {
+    let fitting = bytes_max / 100 * 96 / row_bytes_max.saturating_add(ENTRY_OVERHEAD_BYTES);
+    (4 * cores).next_power_of_two().min(1 << fitting.max(PARTS_MIN).ilog2())
+}
+
+fn empty(bytes_max: usize, parts: usize) -> Entries {
+    let weight = u64::try_from(bytes_max).unwrap_or(u64::MAX);
+    let items = (bytes_max / ENTRY_BYTES_USUAL).max(1);
+    match OptionsBuilder::new().shards(parts).estimated_items_capacity(items).weight_capacity(weight).build() {
+        Ok(options) => Cache::with_options(options, RowWeigher, Seeded::default(), DefaultLifecycle::default()),
+        // Only options without a weight are refused.
+        Err(_) => Cache::with(items, weight, RowWeigher, Seeded::default(), DefaultLifecycle::default()),
+    }
+}
+
+/// A value that came over a socket may be a part of what was read there, and would keep all of it.
+fn on_its_own(row: StoredRow) -> StoredRow {
+    match row.op {
+        Op::Put(value) => {
+            let alone = Value::from(copy(value.as_bytes())).expiring(value.expires());
+            StoredRow { op: Op::Put(alone), ..row }
+        }
+        Op::Del => row,
+    }
+}
+
+/// A copy of a value. A short one lies in one piece of memory with the count of its users, so that a read looks at one place
+/// less: sixteen reads in a pipeline take a seventh less time.
+fn copy(value: &[u8]) -> Bytes {
+    let short = || inline::<32>(value).or_else(|| inline::<96>(value)).or_else(|| inline::<160>(value));
+    let longer = || inline::<288>(value).or_else(|| inline::<480>(value));
+    short().or_else(longer).unwrap_or_else(|| Bytes::copy_from_slice(value))
+}
+
+/// None where the value has more than `N` bytes.
+fn inline<const N: usize>(value: &[u8]) -> Option<Bytes> {
+    let mut bytes = [0; N];
+    bytes.get_mut(..value.len())?.copy_from_slice(value);
+    Some(Bytes::from_owner(Inline { length: value.len(), bytes }))
+}
+
+struct Inline<const N: usize> {
+    length: usize,
+    bytes: [u8; N],
+}
+
+impl<const N: usize> AsRef<[u8]> for Inline<N> {
+    fn as_ref(&self) -> &[u8] {
+        self.bytes.get(..self.length).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Ballot;
+
+    /// An idle node kept the tables of a full cache, some 20 MiB.
+    #[test]
+    fn a_cache_that_was_cleared_is_as_small_as_a_new_one() {
+        let cache = RowCache::new(1 << 20, 1 << 10);
+        let table_bytes = || cache.rows.read().memory_used().total();
+        let (new, edition) = (table_bytes(), cache.new_edition());
+        for n in 0..20_000 {
+            cache.insert(edition, &Key::parse(&format!("key-{n}")).unwrap(), None);
+        }
+        assert!(table_bytes() > new);
+        cache.clear();
+        assert_eq!(table_bytes(), new);
+        // An idle node made a new cache at each look for idle shards, and read its own few rows from the file again.
+        let key = Key::parse("own").unwrap();
+        cache.insert(edition, &key, None);
+        cache.clear();
+        assert!(cache.get(edition, &key).known().is_some());
+    }
+
+    #[test]
+    fn a_copy_is_the_same_whatever_its_length() {
+        for length in 0..600 {
+            let value: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
+            assert_eq!(copy(&value), value);
+        }
+    }
+
+    /// With 64 cores, values above 124 KiB were read from SQLite each time.
+    #[test]
+    fn the_largest_row_is_kept_however_many_cores_there_are() {
+        let place = CacheKey(Edition(0), Key::parse("k").unwrap());
+        for (cores, bytes) in [(1, 1 << 20), (16, 1 << 20), (192, 1 << 20), (2, 6 << 20)] {
+            let rows = empty(CACHE_BYTES_MAX, parts(CACHE_BYTES_MAX, bytes + 1, cores));
+            rows.insert(
+                place.clone(),
+                Some(StoredRow { op: Op::Put(vec![0; bytes].into()), upd: Ballot(1), ballot: Ballot(1) }),
+            );
+            assert!(rows.get(&place).is_some(), "{cores} cores");
+        }
+    }
+}

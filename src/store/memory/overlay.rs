@@ -1,0 +1,697 @@
+//! Committed frames on their way into a shard file: one overlay per shard, read before the file by every read.
+//!
+//! ```text
+//!  on_commit --insert--> slots (by key, newest frame) --take, first come first served--> applier --COMMIT--> file
+//!                          ^ reads                                                          |
+//!                          +------------------- finish: removed unless replaced since ------+
+//! ```
+//!
+//! Every frame gets a number as it arrives. A slot remembers the number of its *first* frame that is not in the file
+//! yet, so that "everything committed up to number n is in the file" is one comparison, however often keys are
+//! rewritten meanwhile.
+//!
+//! What leaves for the file is remembered in the [`RowCache`], which reads ask before the file.
+//!
+//! Beside them are the mutations that this node accepted on its own: shown to its clients above everything committed until
+//! their version or a higher one is committed, never applied, and unknown to the protocol.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::Notify;
+
+use super::cache::{Edition, InFile, RowCache};
+use crate::store::Frame;
+use crate::store::digest::Sum;
+use crate::store::rows::StoredRow;
+use crate::store::update::Op;
+use crate::types::{Ballot, Key};
+
+/// What a frame costs in memory beside its key and value, roughly.
+const FRAME_OVERHEAD_BYTES: u64 = 160;
+
+/// Frames gather no longer once they are so many, or of so many bytes.
+pub const GATHERED_FRAMES_MAX: u64 = 32_768;
+const GATHERED_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+/// What all overlays of a manager hold together.
+#[derive(Debug, Default)]
+pub(crate) struct ApplyBacklog {
+    /// Frames that ever arrived; the number of the latest.
+    pub(crate) arrived: AtomicU64,
+    /// Frames waiting for their file.
+    pub(crate) frames: AtomicU64,
+    /// Their size in memory, in bytes.
+    pub(crate) bytes: AtomicU64,
+    /// How many wait at this moment until frames are in their file.
+    pub(crate) waited_for: AtomicUsize,
+    /// Tells when they are to be applied at once.
+    pub(crate) hurried: Notify,
+}
+
+impl ApplyBacklog {
+    /// Whether frames are to be applied at once: a caller waits for that, or there are many.
+    pub(crate) fn is_urgent(&self) -> bool {
+        self.waited_for.load(Ordering::SeqCst) > 0
+            || self.frames.load(Ordering::Relaxed) >= GATHERED_FRAMES_MAX
+            || self.bytes.load(Ordering::Relaxed) >= GATHERED_BYTES_MAX
+    }
+
+    fn add(&self, frames: u64, bytes: u64) {
+        let reaches = |max, count: &AtomicU64, more| {
+            let before = count.fetch_add(more, Ordering::Relaxed);
+            before < max && before + more >= max
+        };
+        let are_many = reaches(GATHERED_FRAMES_MAX, &self.frames, frames);
+        if reaches(GATHERED_BYTES_MAX, &self.bytes, bytes) || are_many {
+            self.hurried.notify_waiters();
+        }
+    }
+}
+
+/// Has frames applied at once for as long as this lives.
+struct Hurry<'a>(&'a ApplyBacklog);
+
+impl<'a> Hurry<'a> {
+    fn new(backlog: &'a ApplyBacklog) -> Self {
+        backlog.waited_for.fetch_add(1, Ordering::SeqCst);
+        backlog.hurried.notify_waiters();
+        Self(backlog)
+    }
+}
+
+impl Drop for Hurry<'_> {
+    fn drop(&mut self) {
+        self.0.waited_for.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// One frame that waits for its file.
+#[derive(Debug)]
+pub(crate) struct PendingFrame {
+    pub(crate) op: Op,
+    pub(crate) upd: Ballot,
+    pub(crate) ballot: Ballot,
+    /// Set once it is known that the file holds nothing newer, which stays true for as long as this is in its slot.
+    pub(crate) tops_file: AtomicBool,
+}
+
+impl PendingFrame {
+    pub(crate) fn to_stored(&self) -> StoredRow {
+        StoredRow { op: self.op.clone(), upd: self.upd, ballot: self.ballot }
+    }
+
+    /// What it adds to the digest where the file, of this GC floor, holds nothing of `key`.
+    pub(crate) fn sum(&self, floor: Ballot, key: &Key) -> Sum {
+        Sum::above(floor, key.as_str(), self.upd, self.op != Op::Del)
+    }
+
+    pub(crate) fn is_above_file(&self) -> bool {
+        self.tops_file.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_above_file(&self, is_above: bool) {
+        self.tops_file.store(is_above, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug)]
+struct KeySlot {
+    pending: Arc<PendingFrame>,
+    /// Number of the first frame of this key that is not in the file.
+    since: u64,
+    in_flight: bool,
+}
+
+#[derive(Debug)]
+struct Slots {
+    by_key: BTreeMap<Key, KeySlot>,
+    /// Slots not in flight by `since`; an entry whose number is no longer its slot's is void.
+    waiting: VecDeque<(u64, Key)>,
+    /// The lowest `since` of the batch in flight.
+    in_flight: Option<u64>,
+    /// Number of the last batch taken.
+    batch: u64,
+    /// Number of the last frame that arrived here.
+    last: u64,
+    moment: Moment,
+    /// Accepted here and not committed, each of a version above everything committed of its key.
+    own: BTreeMap<Key, Arc<PendingFrame>>,
+}
+
+/// Of what state of the file a look at the overlay was.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Moment {
+    /// Batches that have left for the file. What was in the overlay when this was the same is in the file, or in the overlay still.
+    departed: u64,
+    edition: Edition,
+    /// The file held no rows, or there was none.
+    is_empty: bool,
+}
+
+impl Slots {
+    fn new(edition: Edition, is_empty: bool) -> Self {
+        Self {
+            by_key: BTreeMap::new(),
+            waiting: VecDeque::new(),
+            in_flight: None,
+            batch: 0,
+            last: 0,
+            moment: Moment { departed: 0, edition, is_empty },
+            own: BTreeMap::new(),
+        }
+    }
+
+    /// What is remembered of the file may not be so any more.
+    fn forget_file(&mut self, cache: &RowCache) {
+        (self.moment.edition, self.moment.is_empty) = (cache.new_edition(), false);
+    }
+
+    fn skip_void(&mut self) {
+        while let Some((since, key)) = self.waiting.front() {
+            if self.by_key.get(key).is_some_and(|slot| slot.since == *since && !slot.in_flight) {
+                return;
+            }
+            self.waiting.pop_front();
+        }
+    }
+
+    /// The lowest number of a frame that is not in the file.
+    fn floor(&mut self) -> u64 {
+        self.skip_void();
+        let waiting = self.waiting.front().map_or(u64::MAX, |(since, _)| *since);
+        waiting.min(self.in_flight.unwrap_or(u64::MAX))
+    }
+}
+
+/// Frames taken for one transaction.
+#[derive(Debug)]
+pub(crate) struct FrameBatch {
+    /// Rises from batch to batch of a shard, across restarts too.
+    pub(crate) number: u64,
+    pub(crate) frames: Vec<(Key, Arc<PendingFrame>)>,
+    since: Vec<u64>,
+    edition: Edition,
+}
+
+/// Whose view of the rows a read takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Eyes {
+    /// A client: sees what this node accepted on its own, too.
+    Client,
+    /// The protocol: sees what is committed.
+    Protocol,
+}
+
+/// Part of an overlay as it was at one moment.
+#[derive(Debug)]
+pub(crate) struct Excerpt {
+    pub(crate) frames: Vec<(Key, Arc<PendingFrame>)>,
+    /// False where the range goes on after the last frame.
+    pub(crate) complete: bool,
+    /// No batch after this one had been taken: a file snapshot that holds none either is of the same moment.
+    pub(crate) batch: u64,
+}
+
+/// The overlay of one shard.
+#[derive(Debug)]
+pub(crate) struct Overlay {
+    slots: Mutex<Slots>,
+    moved: Condvar,
+    moved_async: Notify,
+    backlog: Arc<ApplyBacklog>,
+    cache: Arc<RowCache>,
+}
+
+fn weight(key: &Key, op: &Op) -> u64 {
+    let value = op.value().map_or(0, |value| value.as_bytes().len());
+    FRAME_OVERHEAD_BYTES + u64::try_from(key.as_str().len() + value).unwrap_or(u64::MAX / 2)
+}
+
+impl Overlay {
+    /// The overlay of a file that `is_empty`, as far as is known.
+    pub(crate) fn new(backlog: Arc<ApplyBacklog>, cache: Arc<RowCache>, is_empty: bool) -> Self {
+        let slots = Mutex::new(Slots::new(cache.new_edition(), is_empty));
+        Self { slots, moved: Condvar::new(), moved_async: Notify::new(), backlog, cache }
+    }
+
+    /// Takes frames that were committed together, each unless one as new is here. Reads see all of them from one moment on; that
+    /// is when `also` is done for each that was taken, with its place among them. True where the applier has something new to do.
+    pub(crate) fn insert(&self, frames: &[Frame], mut also: impl FnMut(usize, &Frame)) -> bool {
+        let mut slots = self.slots.lock();
+        let mut has_taken = false;
+        for (place, frame) in frames.iter().enumerate() {
+            if self.insert_one(&mut slots, frame) {
+                also(place, frame);
+                has_taken = true;
+            }
+        }
+        has_taken
+    }
+
+    fn insert_one(&self, slots: &mut Slots, frame: &Frame) -> bool {
+        let pending = |above| PendingFrame {
+            op: frame.op.clone(),
+            upd: frame.upd,
+            ballot: frame.ballot,
+            tops_file: AtomicBool::new(above),
+        };
+        let number = self.backlog.arrived.fetch_add(1, Ordering::SeqCst) + 1;
+        if slots.own.get(&frame.key).is_some_and(|own| own.upd <= frame.upd) {
+            slots.own.remove(&frame.key);
+        }
+        let frames = if let Some(slot) = slots.by_key.get_mut(&frame.key) {
+            if frame.ballot <= slot.pending.ballot {
+                return false;
+            }
+            if frame.upd < slot.pending.upd {
+                tracing::warn!(shard = %frame.shard, "a later round carries an earlier version: left out");
+                return false;
+            }
+            self.backlog.bytes.fetch_sub(weight(&frame.key, &slot.pending.op), Ordering::Relaxed);
+            slot.pending = Arc::new(pending(slot.pending.is_above_file()));
+            if slot.in_flight {
+                slot.in_flight = false;
+                slot.since = number;
+                slots.waiting.push_back((number, frame.key.clone()));
+            }
+            0
+        } else {
+            let slot = KeySlot { pending: Arc::new(pending(false)), since: number, in_flight: false };
+            slots.by_key.insert(frame.key.clone(), slot);
+            slots.waiting.push_back((number, frame.key.clone()));
+            1
+        };
+        slots.last = number;
+        self.backlog.add(frames, weight(&frame.key, &frame.op));
+        true
+    }
+
+    /// Shows clients a mutation that this node accepted on its own, which is above everything committed in the file, and does
+    /// `also` at that very moment. False where something as new is here.
+    pub(crate) fn show(&self, key: &Key, op: Op, upd: Ballot, also: impl FnOnce()) -> bool {
+        let mut slots = self.slots.lock();
+        let committed = slots.by_key.get(key).map(|slot| slot.pending.upd);
+        if committed.max(slots.own.get(key).map(|own| own.upd)).is_some_and(|newest| newest >= upd) {
+            return false;
+        }
+        let pending = PendingFrame { op, upd, ballot: upd, tops_file: AtomicBool::new(true) };
+        slots.own.insert(key.clone(), Arc::new(pending));
+        also();
+        true
+    }
+
+    /// Shows it no more, where it is still the one of `upd`, and does `also` at that very moment.
+    pub(crate) fn hide(&self, key: &Key, upd: Ballot, also: impl FnOnce()) {
+        let mut slots = self.slots.lock();
+        if slots.own.get(key).is_some_and(|own| own.upd == upd) {
+            slots.own.remove(key);
+            also();
+        }
+    }
+
+    /// The version of what this node accepted on its own, where that is shown.
+    pub(crate) fn own_version(&self, key: &Key) -> Option<Ballot> {
+        self.slots.lock().own.get(key).map(|own| own.upd)
+    }
+
+    /// Whether something accepted here is shown.
+    pub(crate) fn has_own(&self) -> bool {
+        !self.slots.lock().own.is_empty()
+    }
+
+    pub(crate) fn get(&self, eyes: Eyes, key: &Key) -> Option<Arc<PendingFrame>> {
+        self.look(eyes, key).0
+    }
+
+    pub(crate) fn moment(&self) -> Moment {
+        self.slots.lock().moment
+    }
+
+    /// The key's frame, and the moment of this look.
+    pub(crate) fn look(&self, eyes: Eyes, key: &Key) -> (Option<Arc<PendingFrame>>, Moment) {
+        let slots = self.slots.lock();
+        let own = slots.own.get(key).filter(|_| eyes == Eyes::Client);
+        let shown = own.or_else(|| slots.by_key.get(key).map(|slot| &slot.pending));
+        (shown.map(Arc::clone), slots.moment)
+    }
+
+    /// What the file held of the key at this moment or later. Needs no lock.
+    pub(crate) fn in_file(&self, moment: Moment, key: &Key) -> InFile {
+        if moment.is_empty { InFile::Absent } else { self.cache.get(moment.edition, key) }
+    }
+
+    /// What the file holds before `batch`. The caller applies that batch, and holds the writer.
+    pub(crate) fn in_file_before(&self, batch: &FrameBatch) -> impl Fn(&Key) -> InFile {
+        let moment = self.slots.lock().moment;
+        let is_same_file = moment.edition == batch.edition;
+        move |key| if is_same_file { self.in_file(moment, key) } else { InFile::Unknown }
+    }
+
+    /// What the file holds now. The caller holds the writer. Between the moment that a batch is in the file and the moment that this is
+    /// known here, only the file can tell.
+    pub(crate) fn in_file_under_writer(&self) -> impl Fn(&Key) -> InFile {
+        let slots = self.slots.lock();
+        let moment = slots.in_flight.is_none().then_some(slots.moment);
+        move |key| moment.map_or(InFile::Unknown, |moment| self.in_file(moment, key))
+    }
+
+    /// Remembers what the file was found to hold of the key after this moment.
+    pub(crate) fn remember(&self, moment: Moment, key: &Key, row: &Option<StoredRow>) {
+        let slots = self.slots.lock();
+        // A batch that has left since may have changed it.
+        if slots.moment == moment {
+            self.cache.insert(moment.edition, key, row.clone());
+        }
+    }
+
+    /// Learns that rows of the file were changed, or may have been, other than by a batch.
+    pub(crate) fn file_changed(&self) {
+        self.slots.lock().forget_file(&self.cache);
+    }
+
+    /// Learns whether the file has any rows, as it is opened.
+    pub(crate) fn file_opened(&self, is_empty: bool) {
+        self.slots.lock().moment.is_empty = is_empty;
+    }
+
+    /// Learns that there is no file any more.
+    pub(crate) fn file_gone(&self) {
+        let mut slots = self.slots.lock();
+        slots.forget_file(&self.cache);
+        slots.moment.is_empty = true;
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slots.lock().by_key.is_empty()
+    }
+
+    /// Whether a batch is on its way into the file.
+    pub(crate) fn is_being_written(&self) -> bool {
+        self.slots.lock().in_flight.is_some()
+    }
+
+    /// At most `limit` frames from `start` on and before `end`, in key order; does `also` at the moment that they are of.
+    pub(crate) fn excerpt(
+        &self,
+        eyes: Eyes,
+        start: &str,
+        end: Option<&str>,
+        limit: usize,
+        also: impl FnOnce(),
+    ) -> Excerpt {
+        let slots = self.slots.lock();
+        also();
+        let nothing = end.is_some_and(|end| end <= start);
+        let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
+        let range = (!nothing).then(|| slots.by_key.range::<str, _>(bounds)).into_iter().flatten();
+        let own = (!nothing && eyes == Eyes::Client).then(|| slots.own.range::<str, _>(bounds)).into_iter().flatten();
+        let (mut range, mut own) = (range.map(|(key, slot)| (key, &slot.pending)).peekable(), own.peekable());
+        let mut next = || match (range.peek(), own.peek()) {
+            (Some((key, _)), Some((above, _))) if key < above => range.next(),
+            (Some((key, _)), Some((above, _))) if key == above => range.next().and(own.next()),
+            (Some(_), None) => range.next(),
+            (_, _) => own.next(),
+        };
+        let mut frames = Vec::new();
+        while frames.len() < limit
+            && let Some((key, pending)) = next()
+        {
+            frames.push((key.clone(), Arc::clone(pending)));
+        }
+        Excerpt { frames, complete: next().is_none(), batch: slots.batch }
+    }
+
+    /// Learns the number of the last batch in the file.
+    pub(crate) fn resume_batches(&self, batch: u64) {
+        let mut slots = self.slots.lock();
+        slots.batch = slots.batch.max(batch);
+    }
+
+    /// Takes the oldest frames for one transaction; none where nothing waits. One batch is in flight at a time.
+    pub(crate) fn take(&self, frames_max: usize, bytes_max: u64) -> Option<FrameBatch> {
+        let mut slots = self.slots.lock();
+        let slots = &mut *slots;
+        debug_assert!(slots.in_flight.is_none(), "one batch at a time");
+        let edition = slots.moment.edition;
+        let mut batch = FrameBatch { number: slots.batch + 1, frames: Vec::new(), since: Vec::new(), edition };
+        let mut bytes = 0;
+        while batch.frames.len() < frames_max && bytes < bytes_max {
+            slots.skip_void();
+            let Some((since, key)) = slots.waiting.pop_front() else { break };
+            let Some(slot) = slots.by_key.get_mut(&key) else { continue };
+            slot.in_flight = true;
+            bytes += weight(&key, &slot.pending.op);
+            batch.frames.push((key, Arc::clone(&slot.pending)));
+            batch.since.push(since);
+        }
+        slots.in_flight = Some(*batch.since.first()?);
+        slots.batch = batch.number;
+        Some(batch)
+    }
+
+    /// The batch is in the file: its frames leave, except those replaced by a newer one meanwhile.
+    pub(crate) fn finish(&self, batch: &FrameBatch) {
+        // From here on nobody remembers what the file held before. The frames are still seen above what is remembered.
+        let mut slots = self.slots.lock();
+        slots.moment.departed += 1;
+        slots.moment.is_empty = false;
+        let is_same_file = slots.moment.edition == batch.edition;
+        if !is_same_file {
+            // Opened anew for this batch, say: what was read of it meanwhile may be from before the batch.
+            slots.moment.edition = self.cache.new_edition();
+        }
+        drop(slots);
+        for (key, pending) in batch.frames.iter().filter(|_| is_same_file) {
+            if pending.is_above_file() {
+                self.cache.insert(batch.edition, key, Some(pending.to_stored()));
+            } else {
+                self.cache.remove(batch.edition, key);
+            }
+        }
+        let mut slots = self.slots.lock();
+        for (key, pending) in &batch.frames {
+            if slots.by_key.get(key).is_some_and(|slot| slot.in_flight && slot.pending.ballot == pending.ballot) {
+                slots.by_key.remove(key);
+                self.backlog.frames.fetch_sub(1, Ordering::Relaxed);
+                self.backlog.bytes.fetch_sub(weight(key, &pending.op), Ordering::Relaxed);
+            }
+        }
+        slots.in_flight = None;
+        drop(slots);
+        self.wake();
+    }
+
+    /// The batch did not get into the file, or perhaps it did: its frames wait again, before all others.
+    pub(crate) fn put_back(&self, batch: &FrameBatch) {
+        let mut slots = self.slots.lock();
+        let slots = &mut *slots;
+        slots.forget_file(&self.cache);
+        for ((key, _), since) in batch.frames.iter().zip(&batch.since).rev() {
+            if let Some(slot) = slots.by_key.get_mut(key) {
+                slot.in_flight = false;
+                slot.since = *since;
+                slots.waiting.push_front((*since, key.clone()));
+            }
+        }
+        slots.in_flight = None;
+    }
+
+    /// Makes waiting threads and tasks look at the shard's state again.
+    pub(crate) fn wake(&self) {
+        drop(self.slots.lock());
+        self.moved.notify_all();
+        self.moved_async.notify_waiters();
+    }
+
+    /// Number of the last frame that arrived here.
+    pub(crate) fn last(&self) -> u64 {
+        self.slots.lock().last
+    }
+
+    /// Whether every frame up to `number` is in the file.
+    pub(crate) fn is_past(&self, number: u64) -> bool {
+        self.slots.lock().floor() > number
+    }
+
+    /// Blocks until every frame up to `number` is in the file, or `give_up` says why not to wait.
+    pub(crate) fn wait_past<E>(&self, number: u64, give_up: impl Fn() -> Result<(), E>) -> Result<(), E> {
+        /// How often to ask `give_up` when nobody wakes us.
+        const LOOK_AGAIN: Duration = Duration::from_secs(1);
+        let _waiting = Hurry::new(&self.backlog);
+        let mut slots = self.slots.lock();
+        while slots.floor() <= number {
+            give_up()?;
+            self.moved.wait_for(&mut slots, LOOK_AGAIN);
+        }
+        Ok(())
+    }
+
+    /// [`Overlay::wait_past`] without blocking a thread.
+    pub(crate) async fn wait_past_async<E>(&self, number: u64, give_up: impl Fn() -> Result<(), E>) -> Result<(), E> {
+        let _waiting = Hurry::new(&self.backlog);
+        loop {
+            let moved = self.moved_async.notified();
+            tokio::pin!(moved);
+            moved.as_mut().enable();
+            if self.is_past(number) {
+                return Ok(());
+            }
+            give_up()?;
+            moved.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::{ShardId, Value};
+
+    fn overlay() -> Overlay {
+        Overlay::new(Arc::default(), Arc::new(RowCache::new(1 << 20, 1 << 10)), false)
+    }
+
+    fn frame(name: &str, ballot: i64) -> Frame {
+        let (shard, key) = (ShardId::parse("", "a").unwrap(), Key::parse(name).unwrap());
+        let op = Op::Put(Value::from(ballot.to_string().into_bytes()));
+        Frame { shard, seq: 0, key, op, upd: Ballot(ballot), ballot: Ballot(ballot) }
+    }
+
+    fn ballot(overlay: &Overlay, name: &str) -> Option<i64> {
+        overlay.get(Eyes::Protocol, &Key::parse(name).unwrap()).map(|pending| pending.ballot.0)
+    }
+
+    #[test]
+    fn a_frame_that_replaced_one_in_flight_stays() {
+        let overlay = overlay();
+        assert!(overlay.insert(&[frame("k", 1)], |_, _| ()));
+        let batch = overlay.take(9, 999).unwrap();
+        assert!(overlay.insert(&[frame("k", 2)], |_, _| ()));
+        overlay.finish(&batch);
+        assert_eq!(ballot(&overlay, "k"), Some(2));
+        assert!(overlay.is_past(1) && !overlay.is_past(2));
+        let batch = overlay.take(9, 999).unwrap();
+        assert_eq!(batch.frames[0].1.ballot, Ballot(2));
+        overlay.finish(&batch);
+        assert!(overlay.is_empty() && overlay.is_past(2) && overlay.take(9, 999).is_none());
+        assert_eq!(overlay.backlog.frames.load(Ordering::Relaxed), 0);
+        assert_eq!(overlay.backlog.bytes.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn a_failed_batch_is_not_past_though_its_frames_were_replaced() {
+        let overlay = overlay();
+        overlay.insert(&[frame("k", 1)], |_, _| ());
+        overlay.insert(&[frame("l", 2)], |_, _| ());
+        let batch = overlay.take(1, 999).unwrap();
+        overlay.insert(&[frame("k", 3)], |_, _| ());
+        overlay.put_back(&batch);
+        assert!(!overlay.is_past(1), "frame 1 is in no file, nor is the one that replaced it");
+        let batch = overlay.take(1, 999).unwrap();
+        assert_eq!(batch.frames[0].1.ballot, Ballot(3));
+        overlay.finish(&batch);
+        assert!(overlay.is_past(1) && !overlay.is_past(2));
+        overlay.finish(&overlay.take(9, 999).unwrap());
+        assert!(overlay.is_empty() && overlay.is_past(3));
+    }
+
+    #[test]
+    fn older_frames_are_not_taken() {
+        let overlay = overlay();
+        overlay.insert(&[frame("k", 5)], |_, _| ());
+        assert!(!overlay.insert(&[frame("k", 5)], |_, _| ()) && !overlay.insert(&[frame("k", 4)], |_, _| ()));
+        let late = Frame { ballot: Ballot(9), ..frame("k", 4) };
+        assert!(!overlay.insert(&[late], |_, _| ()), "a version never sinks, whatever the round");
+        assert_eq!(ballot(&overlay, "k"), Some(5));
+    }
+
+    #[test]
+    fn what_was_read_before_a_batch_is_not_remembered_after_it() {
+        let (overlay, key) = (overlay(), Key::parse("k").unwrap());
+        let filed = |overlay: &Overlay| {
+            let (_, moment) = overlay.look(Eyes::Protocol, &key);
+            overlay.in_file(moment, &key).known().map(|row| row.map(|row| row.ballot.0))
+        };
+        let (_, before) = overlay.look(Eyes::Protocol, &key);
+        overlay.remember(before, &key, &None);
+        assert_eq!(filed(&overlay), Some(None), "absence is remembered, too");
+        overlay.insert(&[frame("k", 1)], |_, _| ());
+        let batch = overlay.take(9, 999).unwrap();
+        batch.frames[0].1.set_above_file(true);
+        overlay.finish(&batch);
+        overlay.remember(before, &key, &None);
+        assert_eq!(filed(&overlay), Some(Some(1)));
+        overlay.file_changed();
+        assert_eq!(filed(&overlay), None);
+
+        // The file of a shard that was given up was opened anew for a batch; a read between the two found nothing there, and its
+        // answer outlived the batch.
+        overlay.insert(&[frame("k", 2)], |_, _| ());
+        let batch = overlay.take(9, 999).unwrap();
+        overlay.file_changed();
+        let (_, between) = overlay.look(Eyes::Protocol, &key);
+        overlay.remember(between, &key, &None);
+        batch.frames[0].1.set_above_file(true);
+        overlay.finish(&batch);
+        assert_eq!(filed(&overlay), None);
+
+        // A batch that failed may be in the file all the same.
+        overlay.remember(overlay.look(Eyes::Protocol, &key).1, &key, &None);
+        overlay.insert(&[frame("k", 3)], |_, _| ());
+        assert_eq!(filed(&overlay), Some(None));
+        overlay.put_back(&overlay.take(9, 999).unwrap());
+        assert_eq!(filed(&overlay), None);
+    }
+
+    proptest! {
+        /// Frames into a file that is a map, with batches that fail: "past" is said of what the file holds, and only
+        /// of that, and file and overlay together always hold the newest.
+        #[test]
+        fn past_means_in_the_file(steps in prop::collection::vec((0..6_u8, 0..5_usize), 1..120)) {
+            let overlay = overlay();
+            let names = ["a", "b", "c", "d", "e"];
+            let mut file: BTreeMap<Key, i64> = BTreeMap::new();
+            let mut arrived: Vec<(Key, i64)> = Vec::new();
+            let mut flying: Option<FrameBatch> = None;
+            for (step, n) in steps {
+                match (step, flying.take()) {
+                    (0..=2, batch) => {
+                        let frame = frame(names[n], i64::try_from(arrived.len()).unwrap() + 1);
+                        overlay.insert(std::slice::from_ref(&frame), |_, _| ());
+                        arrived.push((frame.key, frame.ballot.0));
+                        flying = batch;
+                    }
+                    (3, None) => flying = overlay.take(n + 1, u64::MAX),
+                    (4, Some(batch)) => overlay.put_back(&batch),
+                    (5, Some(batch)) => {
+                        file.extend(batch.frames.iter().map(|(key, pending)| (key.clone(), pending.ballot.0)));
+                        overlay.finish(&batch);
+                    }
+                    (_, batch) => flying = batch,
+                }
+                for (number, (key, ballot)) in arrived.iter().enumerate() {
+                    let stored = file.get(key).copied().unwrap_or(0);
+                    prop_assert!(!overlay.is_past(u64::try_from(number).unwrap() + 1)
+                        || arrived[..=number].iter().all(|(key, ballot)| file.get(key).is_some_and(|at| at >= ballot)));
+                    let seen = overlay.get(Eyes::Protocol, key).map_or(0, |pending| pending.ballot.0).max(stored);
+                    prop_assert!(seen >= *ballot);
+                }
+            }
+            if let Some(batch) = flying {
+                overlay.put_back(&batch);
+            }
+            while let Some(batch) = overlay.take(2, u64::MAX) {
+                overlay.finish(&batch);
+            }
+            prop_assert!(overlay.is_empty() && overlay.is_past(u64::MAX - 1));
+            prop_assert_eq!(overlay.backlog.bytes.load(Ordering::Relaxed), 0);
+        }
+    }
+}

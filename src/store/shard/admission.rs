@@ -1,0 +1,81 @@
+//! Whether the store can take a write, asked before it is proposed: a committed frame cannot be refused.
+
+use std::sync::atomic::Ordering;
+
+use super::Shard;
+use crate::store::directory::files;
+use crate::store::directory::room::{Admitted, NO_ROOM};
+use crate::store::transaction::Transaction;
+use crate::store::update::{Change, Writes};
+use crate::store::{Error, Rejection};
+use crate::types::{InvalidInput, Key};
+
+impl Shard {
+    /// Checks an update, and reserves room for it on the disk. Opens no file.
+    pub(crate) fn admit_update(&self, key: &Key, change: &Change) -> Result<Option<Admitted<'_>>, Error> {
+        self.check()?;
+        self.check_sizes(key, change)?;
+        Ok(self.reserve_room(change.may_write(), change.weight())?)
+    }
+
+    /// Checks a transaction, and reserves room for it on the disk. Opens no file.
+    pub(crate) fn admit_transaction(&self, transaction: &Transaction) -> Result<Option<Admitted<'_>>, Error> {
+        self.check()?;
+        transaction.check().map_err(|why| Rejection::Refused(why.to_string()))?;
+        for (key, change) in transaction.then.iter().chain(&transaction.otherwise) {
+            self.check_sizes(key, change)?;
+        }
+        Ok(self.reserve_room(transaction.may_write(), transaction.weight())?)
+    }
+
+    /// Refuses a write while the store is overloaded.
+    pub(crate) fn check_backlog(&self) -> Result<(), Rejection> {
+        if self.context().is_overloaded() {
+            return Err(Rejection::Busy("too many committed frames wait for their shard files; try again".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn check_sizes(&self, key: &Key, change: &Change) -> Result<(), InvalidInput> {
+        let (bytes, max) = (key.as_str().len(), self.config().key_bytes_max);
+        if bytes > max {
+            return Err(InvalidInput::KeyTooLarge { bytes, max });
+        }
+        let (bytes, max) = (change.weight(), self.config().value_bytes_max);
+        if bytes > max {
+            return Err(InvalidInput::ValueTooLarge { bytes, max });
+        }
+        Ok(())
+    }
+
+    /// Refuses a write of `bytes` that could only wait: behind a full disk, or for a locked file.
+    fn reserve_room(&self, writes: Writes, bytes: usize) -> Result<Option<Admitted<'_>>, Rejection> {
+        if writes == Writes::Nothing {
+            return Ok(None);
+        }
+        // The cluster's configuration is small, and may have to change so that a shard leaves this disk.
+        let needs_room = writes == Writes::Values && !self.id().is_system();
+        match self.stuck() {
+            Some(stuck) if !stuck.is_full && self.context().is_backlog_long() => {
+                let why =
+                    format!("too many writes wait for this shard's file ({}); try again once it is free", stuck.why);
+                return Err(Rejection::Busy(why));
+            }
+            Some(stuck) if !stuck.is_full => {}
+            Some(stuck) if self.context().files_carry_durability() => return Err(Rejection::DiskFull(stuck.why)),
+            Some(_) if needs_room => return Err(Rejection::DiskFull(NO_ROOM.to_owned())),
+            _ => {}
+        }
+        // Where this file is all there is, better refuse now than leave the write in memory, its outcome unknown.
+        if self.context().files_carry_durability() {
+            let path = self.path();
+            if files::is_out_of_room(&*self.config().disk, path, bytes) {
+                return Err(Rejection::DiskFull(format!("no room in {} for {bytes} bytes more", path.display())));
+            }
+        }
+
+        needs_room
+            .then(|| self.context().budget.admit(bytes, self.state.reusable_bytes.load(Ordering::Relaxed)))
+            .transpose()
+    }
+}

@@ -1,0 +1,108 @@
+//! The threads that carry committed frames from memory into shard files.
+//!
+//! Where the journal keeps them durable nobody waits for that, so they gather for a moment: many rows in one transaction cost
+//! far less than one in each. As long as a caller does wait for a file, nothing gathers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::Histogram;
+
+use super::Shard;
+use super::context::StoreContext;
+use super::frames::AfterBatch;
+use super::open_files::OpenedBy;
+use crate::blocking::{self, Worker};
+use crate::store::Error;
+use crate::telemetry;
+
+/// Threads that apply; each has one shard at a time.
+pub const APPLIERS: usize = 2;
+/// How long a failed batch waits for its next try, at first and at most.
+const RETRY_AFTER_MIN: Duration = Duration::from_millis(20);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
+
+/// Starts the threads.
+pub(in crate::store) fn start(context: &Arc<StoreContext>) -> Result<Vec<Worker>, Error> {
+    let mut threads = Vec::new();
+    for number in 0..APPLIERS {
+        let thread = Worker::start(&format!("apply-{number}"), Applier::new(context).run());
+        threads.push(thread.map_err(|source| Error::io("starting an applier for", &context.config.root_dir, source))?);
+    }
+    Ok(threads)
+}
+
+/// Where there are no threads, applies all that waits, here: for a caller that is about to wait for it.
+pub(in crate::store) fn run_inline(context: &Arc<StoreContext>, shards: impl FnOnce() -> Vec<Shard>) {
+    if blocking::is_inline() {
+        let applier = Applier::new(context);
+        for shard in shards() {
+            while matches!(applier.serve(&shard), AfterBatch::More | AfterBatch::MoreAtOnce) {}
+        }
+    }
+}
+
+struct Applier {
+    context: Arc<StoreContext>,
+    seconds: Histogram,
+}
+
+impl Applier {
+    fn new(context: &Arc<StoreContext>) -> Self {
+        Self { context: Arc::clone(context), seconds: metrics::histogram!(telemetry::APPLY_SECONDS) }
+    }
+
+    /// Shards whose batch failed wait here for their next try, so that all others go on meanwhile.
+    async fn run(self) {
+        let context = &self.context;
+        let (mut failed, mut retry_after, mut retry_at) = (Vec::new(), RETRY_AFTER_MIN, Duration::ZERO);
+        loop {
+            let pause = retry_at.saturating_sub(context.clock.now().monotonic);
+            let next = tokio::select! {
+                biased;
+                () = context.queue.back_off(pause), if !failed.is_empty() => None,
+                next = context.queue.pop(&*context.clock, &context.backlog) => next,
+            };
+            let began = context.clock.now().monotonic;
+            let is_first = failed.is_empty();
+            let is_retry = next.is_none();
+            if is_first && is_retry {
+                return;
+            }
+            for shard in next.map_or_else(|| std::mem::take(&mut failed), |shard| vec![shard]) {
+                match blocking::timed(|| self.serve(&shard)).await {
+                    AfterBatch::Nothing => {}
+                    AfterBatch::More => context.queue.push_again(shard, context.gathered_at()),
+                    AfterBatch::MoreAtOnce => context.queue.push_again(shard, context.clock.now().monotonic),
+                    AfterBatch::Later => failed.push(shard),
+                }
+                context.show_backlog();
+            }
+            if is_first || is_retry {
+                retry_after = if is_first { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
+                // To open a locked file takes seconds: half of the time at least is for other shards.
+                let now = context.clock.now().monotonic;
+                retry_at = now + retry_after.max(now.saturating_sub(began));
+            }
+        }
+    }
+
+    /// Applies one batch.
+    fn serve(&self, shard: &Shard) -> AfterBatch {
+        // First, so that the batch is numbered after the file's last: that is how a log that was removed is missed.
+        let opened = (!shard.state.overlay.is_empty()).then(|| shard.open(OpenedBy::Applier)).transpose();
+        shard.apply(|batch| {
+            let _held = opened?;
+            loop {
+                let open = shard.open(OpenedBy::Applier)?;
+                let started = self.context.clock.now().monotonic;
+                // None: `Shard::close` came between the two lines.
+                if let Some(written) = open.write(batch) {
+                    let took = self.context.clock.now().monotonic.saturating_sub(started);
+                    self.seconds.record(took.as_secs_f64());
+                    return written;
+                }
+            }
+        })
+    }
+}

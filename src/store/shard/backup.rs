@@ -1,0 +1,229 @@
+//! A copy of a shard, of one moment, to be read away.
+//!
+//! ```text
+//!   overlay ─► file ─► one read transaction: SQLite's backup API ─► a file of its own, without a name ─► its reader
+//!      └─ what came since, as of the moment of that transaction ──────────┘
+//! ```
+//!
+//! The copy is made on this node's disk first, at the disk's pace, so that a slow reader keeps nothing of the shard: no
+//! transaction, no log that grows. Its name is taken away before it is read, so that whatever becomes of the reader the
+//! room comes back; a name left by a process that died is taken away at the next start.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rusqlite::backup::{Backup, StepResult};
+use rusqlite::{Connection, OpenFlags};
+
+use super::Shard;
+use crate::clock::Lead;
+use crate::disk::{self, Disk, File, Kind};
+use crate::store::config::StoreConfig;
+use crate::store::directory::files;
+use crate::store::memory::overlay::Eyes;
+use crate::store::sqlite::queries::{KeyRange, Snapshot};
+use crate::store::sqlite::schema;
+use crate::store::sqlite::upserts::lay_over;
+use crate::store::{Error, Rejection};
+
+/// A copy is not begun where it would leave less than this free on the disk, in bytes: the shards need room to grow.
+pub const COPY_ROOM_KEPT_BYTES: u64 = 64 * 1024 * 1024;
+/// How many pages are copied before the copier looks whether the copy is still wanted.
+const PAGES_AT_ONCE: i32 = 256;
+/// Where copies under way lie.
+const DIRECTORY: &str = files::OWN_DIRECTORY;
+const PREFIX: &str = "copy-";
+
+/// Numbers the copies of this process.
+static NUMBER: AtomicU64 = AtomicU64::new(0);
+
+/// A shard as it was at one moment: an SQLite database that needs no log, to be read. Dropping it gives its room back.
+#[derive(Debug)]
+pub struct ShardCopy {
+    file: Box<dyn File>,
+    bytes: u64,
+}
+
+impl ShardCopy {
+    /// The size of the database, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Fills `buffer` from `at` on. Blocking.
+    pub fn read_at(&self, buffer: &mut [u8], at: u64) -> Result<(), Error> {
+        self.file.read_at(buffer, at).map_err(|source| Error::io("reading a copy in", Path::new(DIRECTORY), source))
+    }
+}
+
+/// Takes away what copies of a former process left.
+pub(in crate::store) fn clear(disk: &dyn Disk, root: &Path) {
+    let directory = root.join(DIRECTORY);
+    if disk.is_link(&directory).unwrap_or(true) {
+        return;
+    }
+    for name in disk.names(&directory).unwrap_or_default() {
+        if name.starts_with(PREFIX)
+            && let Err(error) = disk.remove(&directory.join(&name))
+        {
+            tracing::warn!(%error, name, "an unfinished copy of a shard stays on the disk");
+        }
+    }
+}
+
+impl Shard {
+    /// Copies the shard as it is at one moment, with everything committed before the call, into a file of its own that
+    /// needs no log. Ends with [`Error::Closed`] once `is_wanted` says no. Blocking, for as long as it takes to write it.
+    pub fn copy(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
+        self.check()?;
+        self.file()?;
+        if self.is_lacking() {
+            let why = format!(
+                "this node's file of {} failed, and it has not got all rows back yet; ask another node",
+                self.id()
+            );
+            return Err(Rejection::Busy(why).into());
+        }
+        // What is left in memory then is little, and the copy has to hold on to it.
+        self.flush()?;
+        copy(self, is_wanted)
+    }
+}
+
+/// Copies `shard` as it is now. Ends with [`Error::Closed`] once `is_wanted` says no.
+pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
+    let made = Named::beside(shard.config(), &[shard.path()])?;
+    // A connection of its own: those that are lent belong to reads that take microseconds.
+    let from = schema::open_reader(made.disk, shard.path())?;
+    let untorn = || snapshot(shard, &from).map(|(snapshot, was_torn)| (!was_torn).then_some(snapshot));
+    fill(&shard.untorn(untorn)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    made.into_copy()
+}
+
+/// Copies `shard`, also where it stays torn; true where it did.
+pub(super) fn copy_even_if_torn(
+    shard: &Shard,
+    can_mend: bool,
+    is_wanted: &dyn Fn() -> bool,
+) -> Result<(ShardCopy, bool), Error> {
+    if can_mend && let Ok(copy) = copy(shard, is_wanted) {
+        return Ok((copy, false));
+    }
+    let made = Named::beside(shard.config(), &[shard.path()])?;
+    let from = schema::open_reader(made.disk, shard.path())?;
+    let (snapshot, was_torn) = snapshot(shard, &from)?;
+    fill(&snapshot, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    Ok((made.into_copy()?, was_torn))
+}
+
+/// All of the shard at one moment, and whether it was torn then.
+fn snapshot<'a>(shard: &'a Shard, from: &'a Connection) -> Result<(Snapshot<'a>, bool), Error> {
+    let (everything, state, mut was_torn) = (KeyRange::new("", None), &shard.state, false);
+    let excerpt = || everything.of(Eyes::Protocol, &state.overlay, usize::MAX, || was_torn = state.torn.is_set());
+    let snapshot = Snapshot::open(from, shard.path(), i64::MIN, excerpt)?;
+    Ok((snapshot, was_torn))
+}
+
+pub(super) fn or_full(error: Error) -> Error {
+    match error {
+        Error::Sqlite { ref source, .. } if is_full(source) => Rejection::DiskFull(error.to_string()).into(),
+        error => error,
+    }
+}
+
+fn check_room(disk: &dyn Disk, root: &Path, path: &Path) -> Result<(), Error> {
+    let bytes = files::bytes_on_disk(disk, path);
+    let free = disk.free_bytes(root).map_err(|source| Error::io("looking for room in", root, source))?;
+    if free >= bytes.saturating_add(COPY_ROOM_KEPT_BYTES) {
+        return Ok(());
+    }
+    let why = format!(
+        "a copy of {} takes {bytes} bytes beside it for a while, and {COPY_ROOM_KEPT_BYTES} are to stay free; there are {free}",
+        path.display()
+    );
+    Err(Rejection::DiskFull(why).into())
+}
+
+fn is_full(error: &rusqlite::Error) -> bool {
+    error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull)
+}
+
+/// Copies all pages, in one read transaction, and makes the copy do without a log.
+fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() -> bool) -> Result<(), Error> {
+    let failed = || Error::sqlite("copying a shard to", &to.path);
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let open = || {
+        let conn = match to.disk.sqlite_vfs() {
+            Some(vfs) => Connection::open_with_flags_and_vfs(&to.path, flags, vfs)?,
+            None => Connection::open_with_flags(&to.path, flags)?,
+        };
+        // Nobody needs half a copy after a crash.
+        conn.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -1024;")?;
+        Ok(conn)
+    };
+    let mut conn = open().map_err(failed())?;
+    let (file, overlay, gc_floor) = from.parts();
+    let backup = Backup::new(file, &mut conn).map_err(failed())?;
+    loop {
+        match backup.step(PAGES_AT_ONCE).map_err(failed())? {
+            StepResult::Done => break,
+            _ if !is_wanted() => return Err(Error::Closed),
+            StepResult::More => {}
+            _ => return Err(Rejection::Busy(format!("{} is locked by another program", to.path.display())).into()),
+        }
+    }
+    drop(backup);
+    lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
+    tell_dates(&conn, lead).map_err(failed())?;
+    // That was true of this node's copy, among its peers; a node that restores it has to compare anew.
+    schema::unmark_whole(&conn).map_err(failed())?;
+    let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(failed())?;
+    if mode != "delete" {
+        let why = format!("its journal mode stays {mode:?}, want \"delete\"");
+        return Err(Error::UnusableFile { path: to.path.clone(), why });
+    }
+    conn.close().map_err(|(_, error)| failed()(error))
+}
+
+/// A backup tells the dates at which values expire.
+pub(super) fn tell_dates(copy: &Connection, lead: Lead) -> rusqlite::Result<()> {
+    if lead != Lead::NONE {
+        // A difference that overflows is a real number, which the cast brings back into range.
+        copy.execute("UPDATE outrigger_expiry SET expires = CAST(expires - ?1 AS INTEGER)", [lead.nanos()])?;
+    }
+    Ok(())
+}
+
+/// A file whose name goes with this.
+pub(super) struct Named<'a> {
+    disk: &'a dyn Disk,
+    pub(super) path: PathBuf,
+}
+
+impl<'a> Named<'a> {
+    /// The name for a copy of these files, where there is room for one.
+    pub(super) fn beside(config: &'a StoreConfig, files: &[&Path]) -> Result<Self, Error> {
+        let (disk, root) = (&*config.disk, &*config.root_dir);
+        files.iter().try_for_each(|path| check_room(disk, root, path))?;
+        let directory = root.join(DIRECTORY);
+        // Nothing in it has to outlive the process: where it is there nothing is synced, which would cost more than a small copy.
+        if disk.kind(&directory).ok() != Some(Some(Kind::Directory)) {
+            disk::create_directory(disk, &directory).map_err(|source| Error::io("creating", &directory, source))?;
+        }
+        Ok(Self { disk, path: directory.join(format!("{PREFIX}{}.db", NUMBER.fetch_add(1, Ordering::Relaxed))) })
+    }
+
+    pub(super) fn into_copy(self) -> Result<ShardCopy, Error> {
+        let file = self.disk.open(&self.path).map_err(|source| Error::io("opening", &self.path, source))?;
+        let bytes = file.bytes().map_err(|source| Error::io("looking at", &self.path, source))?;
+        Ok(ShardCopy { file, bytes })
+    }
+}
+
+impl Drop for Named<'_> {
+    fn drop(&mut self) {
+        // Where it was never made there is nothing to take away.
+        let _ = self.disk.remove(&self.path);
+    }
+}

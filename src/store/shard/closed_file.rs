@@ -1,0 +1,78 @@
+//! Work on a file that stays closed, and on the log that it left.
+//!
+//! ```text
+//!   open ──others need its place──► closed, its log beside it ──a while unused──► closed, and all in the one file
+//!                                     └── synced with all other files, before the journal forgets what is in it
+//! ```
+//!
+//! Any other program may open such a file at any moment. The last one that closes it brings in the log and removes it.
+//!
+//! To bring a log into its file takes several syncs and removes two files, which is most of what a shard costs that is used once. So
+//! that is put off until nobody waits for it. A short log costs next to nothing when the file is opened again.
+
+use std::sync::Arc;
+
+use super::Shard;
+use crate::disk::Kind;
+use crate::store::directory::files;
+use crate::store::sqlite::schema;
+use crate::store::sqlite::writer::{LeftLog, Writer};
+use crate::store::{Error, Rejection};
+
+impl Shard {
+    /// Does `work` with the writer of a closed file, which is synced and has no log beside it afterwards. The caller holds the
+    /// state's `changing` lock.
+    pub(in crate::store) fn at_closed<T>(
+        &self,
+        work: impl FnOnce(&mut Writer) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.context().roster.check(self.id(), self.path())?;
+        let mut writer = self.lone_writer()?;
+        self.check_log(writer.batch())?;
+        let done = work(&mut writer)?;
+        if *self.state.log.lock() != LeftLog::None {
+            writer.sync()?;
+        }
+        drop(writer);
+        *self.state.log.lock() = LeftLog::None;
+        Ok(done)
+    }
+
+    /// Brings the log of a closed file into it. The caller holds the `changing` lock.
+    pub(in crate::store) fn bring_in_left_log(&self) {
+        if let Err(error) = self.at_closed(|_| Ok(())) {
+            tracing::debug!(shard = %self.id(), %error, "the log of a closed shard stays beside its file for now");
+            self.spoil(&error);
+        }
+    }
+
+    /// Makes a closed file durable whose log another program has brought in. The caller holds the `changing` lock.
+    pub(in crate::store) fn sync_without_log(&self) -> Result<(), Error> {
+        let synced = self.at_closed(|writer| {
+            writer.distrust();
+            Ok(())
+        });
+        synced.inspect_err(|error| self.spoil(error))
+    }
+
+    /// Has the closed file hold all there is, though a crash or another program left a log beside it.
+    pub(in crate::store) fn empty_log(&self) -> Result<(), Error> {
+        let path = self.path();
+        files::refuse_links(&*self.config().disk, path)?;
+        if !matches!(self.config().disk.kind(path), Ok(Some(Kind::File(_)))) {
+            let why = "it is not a file that can be removed".to_owned();
+            return Err(Error::UnusableFile { path: path.to_owned(), why });
+        }
+        if files::is_alone(&*self.config().disk, path) || self.lone_writer()?.checkpoint_truncate()? {
+            return Ok(());
+        }
+        let why = format!("{}: another program reads it, so its log cannot be brought in; try again", path.display());
+        Err(Rejection::Busy(why).into())
+    }
+
+    fn lone_writer(&self) -> Result<Writer, Error> {
+        let config = self.config();
+        let (conn, meta) = schema::open_writer(&*config.disk, &config.root_dir, self.path())?;
+        Ok(Writer::new(conn, meta, Arc::clone(&config.disk), self.path().to_owned()))
+    }
+}

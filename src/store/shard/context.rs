@@ -1,0 +1,194 @@
+//! What all shards of a store have in common: its configuration, its time, and its bounded resources.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::Duration;
+
+use metrics::Gauge;
+use parking_lot::{Mutex, RwLock};
+
+use super::open_files::OpenFiles;
+use super::queue::{ApplyQueue, GATHER_FOR};
+use crate::clock::{Clock, Lead, SteadyClock};
+use crate::store::Error;
+use crate::store::attachment::Attachment;
+use crate::store::config::StoreConfig;
+use crate::store::directory::files;
+use crate::store::directory::room::{DiskBudget, Room};
+use crate::store::directory::roster::FileRoster;
+use crate::store::feed::Feed;
+use crate::store::memory::cache::RowCache;
+use crate::store::memory::overlay::ApplyBacklog;
+use crate::store::memory::summaries::Summaries;
+use crate::store::sqlite::pace::Pace;
+use crate::telemetry;
+use crate::types::{Expiry, ShardId, Value};
+
+/// Frames waiting for their shard files above which the store is overloaded.
+pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 65_536;
+/// Their size in memory, in bytes, above which it is so, too.
+pub const APPLY_BACKLOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
+/// How long after expired values were named it is looked whether they are gone.
+pub(super) const LOOK_AGAIN_NANOS: i64 = 5_000_000_000;
+
+#[derive(Debug)]
+pub(in crate::store) struct StoreContext {
+    pub(in crate::store) config: StoreConfig,
+    pub(in crate::store) clock: Arc<dyn Clock>,
+    pub(in crate::store) backlog: Arc<ApplyBacklog>,
+    backlog_gauge: Gauge,
+    pub(in crate::store) budget: DiskBudget,
+    pub(in crate::store) roster: FileRoster,
+    /// Shards whose files may have room to give back.
+    pub(in crate::store) shrinkable: Mutex<BTreeSet<ShardId>>,
+    pub(in crate::store) queue: ApplyQueue,
+    pub(in crate::store) feed: Arc<Feed>,
+    pub(in crate::store) summaries: Summaries,
+    pub(in crate::store) expiries: Expiries,
+    /// Of the reads of single rows.
+    pub(in crate::store) pace: Pace,
+    pub(in crate::store) cache: Arc<RowCache>,
+    pub(in crate::store) open: OpenFiles,
+    pub(in crate::store) attachment: Attachment,
+    /// Frames are durable elsewhere by the time they are committed.
+    pub(in crate::store) is_journalled: AtomicBool,
+    is_closed: AtomicBool,
+}
+
+impl StoreContext {
+    pub(in crate::store) fn new(config: StoreConfig, clock: Arc<dyn Clock>) -> Self {
+        let row_bytes_max = config.key_bytes_max.saturating_add(config.value_bytes_max);
+        let backlog = Arc::default();
+        Self {
+            budget: DiskBudget::new(&config, Arc::clone(&backlog)),
+            roster: FileRoster::new(&config),
+            shrinkable: Mutex::default(),
+            cache: Arc::new(RowCache::new(config.cache_bytes_max, row_bytes_max)),
+            open: OpenFiles::new(config.open_shards_max),
+            config,
+            feed: Feed::new(Arc::clone(&clock)),
+            pace: Pace::new(Arc::clone(&clock)),
+            clock,
+            backlog,
+            backlog_gauge: metrics::gauge!(telemetry::APPLY_BACKLOG),
+            queue: ApplyQueue::default(),
+            summaries: Summaries::default(),
+            expiries: Expiries::default(),
+            attachment: Attachment::default(),
+            is_journalled: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
+        }
+    }
+
+    pub(in crate::store) fn shard_path(&self, shard: &ShardId) -> PathBuf {
+        files::shard_path(&self.config.root_dir, shard)
+    }
+
+    pub(in crate::store) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Ends the clients' side. True for the first caller.
+    pub(in crate::store) fn set_closed(&self) -> bool {
+        let is_first = !self.is_closed.swap(true, Ordering::AcqRel);
+        self.is_journalled.store(false, Ordering::Release);
+        self.attachment.clear();
+        is_first
+    }
+
+    pub(in crate::store) fn check_open(&self) -> Result<(), Error> {
+        if self.is_closed() { Err(Error::Closed) } else { Ok(()) }
+    }
+
+    /// Whether an answered write must be durable in its shard file, as nothing else keeps it.
+    pub(super) fn files_carry_durability(&self) -> bool {
+        !self.is_journalled.load(Ordering::Acquire)
+    }
+
+    pub(in crate::store) fn is_overloaded(&self) -> bool {
+        // Values that wait for room must not keep out the deletions that make it. No further values come then.
+        let times = if self.budget.room() == Room::Exhausted { 2 } else { 1 };
+        self.backlog.frames.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_FRAMES_MAX
+            || self.backlog.bytes.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_BYTES_MAX
+    }
+
+    /// Whether what memory is left for frames is for the shards whose files take them: see `health.rs`.
+    pub(in crate::store) fn is_backlog_long(&self) -> bool {
+        self.backlog.frames.load(Ordering::Relaxed) >= APPLY_BACKLOG_FRAMES_MAX / 4
+            || self.backlog.bytes.load(Ordering::Relaxed) >= APPLY_BACKLOG_BYTES_MAX / 8
+    }
+
+    /// Notes that the file of a shard was written, where a margin of the disk is kept.
+    pub(super) fn may_shrink(&self, shard: &ShardId) {
+        if self.budget.margin_bytes() > 0 {
+            self.shrinkable.lock().insert(shard.clone());
+        }
+    }
+
+    /// Whether counts of the shard's rows may include values that have expired.
+    pub(in crate::store) fn may_hold_expired(&self, shard: &ShardId) -> bool {
+        let next = self.expiries.first.lock().get(shard).copied();
+        next.is_some_and(|next| next.is_past(self.time().saturating_add(LOOK_AGAIN_NANOS)))
+    }
+
+    /// Has the metrics tell how many frames wait.
+    pub(super) fn show_backlog(&self) {
+        let frames = self.backlog.frames.load(Ordering::Relaxed);
+        self.backlog_gauge.set(u32::try_from(frames).unwrap_or(u32::MAX));
+    }
+
+    /// Until when frames that arrive now may gather: not where an answered write is durable only in its file.
+    pub(in crate::store) fn gathered_at(&self) -> Duration {
+        let now = self.clock.now().monotonic;
+        if self.files_carry_durability() { now } else { now + GATHER_FOR }
+    }
+
+    /// The time by which values expire here, in Unix nanoseconds: it follows the time that ballots tell.
+    pub(in crate::store) fn time(&self) -> i64 {
+        let now = self.expiries.clock.read().as_ref().map_or_else(|| self.clock.now(), |steady| steady.now());
+        let wall = now.wall.saturating_add(self.expiries.correction.load(Ordering::Relaxed));
+        wall.max(self.expiries.reached.load(Ordering::Relaxed))
+    }
+
+    pub(in crate::store) fn lead(&self) -> Lead {
+        self.expiries.clock.read().as_ref().map_or(Lead::NONE, |steady| steady.lead())
+    }
+
+    pub(super) fn has_expired(&self, value: &Value) -> bool {
+        value.expires().is_some_and(|expires| expires.is_past(self.time()))
+    }
+}
+
+/// Which shards hold values that expire, and the time.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Expiries {
+    /// No value of the shard expires earlier.
+    pub(in crate::store) first: Mutex<HashMap<ShardId, Expiry>>,
+    /// The cluster's time. A store without a cluster goes by the system's clock.
+    pub(in crate::store) clock: RwLock<Option<Arc<SteadyClock>>>,
+    /// How far the clock is off, in nanoseconds.
+    pub(in crate::store) correction: AtomicI64,
+    /// The time that the latest ballot told, in Unix nanoseconds.
+    pub(in crate::store) reached: AtomicI64,
+    /// One was noted since the start.
+    pub(in crate::store) has_met_any: AtomicBool,
+}
+
+impl Expiries {
+    pub(super) fn note(&self, shard: &ShardId, expires: Expiry) {
+        self.has_met_any.store(true, Ordering::Relaxed);
+        let mut first = self.first.lock();
+        match first.get_mut(shard) {
+            Some(earliest) => *earliest = expires.min(*earliest),
+            None => drop(first.insert(shard.clone(), expires)),
+        }
+    }
+
+    /// There is no such shard here any more, or it is looked at anew.
+    pub(in crate::store) fn forget(&self, shard: &ShardId) -> Option<Expiry> {
+        self.first.lock().remove(shard)
+    }
+}

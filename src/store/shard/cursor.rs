@@ -1,0 +1,211 @@
+//! Walking through the keys of a shard by a number, and no state on this side: what `SCAN` of Redis is made of.
+//!
+//! A cursor is the number of a row in the shard's file, the `rowid` of SQLite. A row keeps its number for as long as it is there,
+//! over changes of its value and restarts, and a new row gets a number above all others. So a client that asks again and again for what
+//! lies below the last number gets every key that was there from the beginning to the end, whatever else changes meanwhile, and
+//! comes to an end, however fast others write. A key that came or went meanwhile may be told, and one may come twice. That is
+//! what Redis promises.
+//!
+//! A key that is in memory still has no number, and will have one above where the walk is by then. So those are told first.
+//!
+//! Absent on purpose: an order that means anything, and one moment's state. For both there is a list. A cursor means nothing on
+//! another node, nor once this node has given its copy up and fetched it again.
+
+use std::collections::HashSet;
+
+use super::Shard;
+use super::list::ListQuery;
+use crate::store::Error;
+use crate::store::memory::overlay::Eyes;
+use crate::store::sqlite::queries::{self, KeyRange};
+use crate::store::update::Op;
+use crate::types::Key;
+
+/// How many keys one is picked from.
+const SAMPLE_KEYS: usize = 16;
+/// How many are looked at in one step where those had no value.
+const SEARCH_KEYS: usize = 1_024;
+
+/// Some keys of a shard.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Walked {
+    /// In no order that means anything.
+    pub keys: Vec<Key>,
+    /// The cursor to go on from; zero at the end.
+    pub cursor: u64,
+}
+
+impl Shard {
+    /// About `limit` keys from `cursor` on, which is zero at the beginning; fewer or none where values have expired. Blocking.
+    pub fn walk_keys(&self, cursor: u64, limit: usize) -> Result<Walked, Error> {
+        let time = self.check()?.time();
+        let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(time));
+        let limit = limit.max(1);
+        self.check_settled(&KeyRange::new("", None), None)?;
+        if !self.query("looking at", queries::has_rowids)? {
+            // A file that another program made so.
+            return self.all_keys();
+        }
+        // In this order: what leaves memory meanwhile is in the file by then.
+        let overlay = &self.state.overlay;
+        let mut keys: HashSet<Key> = HashSet::new();
+        if cursor == 0 {
+            let waiting = overlay.excerpt(Eyes::Client, "", None, usize::MAX, || ()).frames;
+            keys.extend(waiting.into_iter().filter(|(_, pending)| is_live(&pending.op)).map(|(key, _)| key));
+        }
+        let from = if cursor == 0 { i64::MAX } else { number(cursor) };
+        let moment = overlay.moment();
+        let (found, next) = self.query("scanning", |conn| queries::keys_lying(conn, from, limit))?;
+        for (key, expires) in found {
+            let is_live_in_file = expires.is_none_or(|expires| !expires.is_past(time));
+            let is_there = match overlay.get(Eyes::Client, &key) {
+                Some(pending) if is_live_in_file && is_live(&pending.op) => true,
+                None if is_live_in_file || overlay.moment() == moment => is_live_in_file,
+                // A frame that waits may be older than the file's row. One that gave the value more time may just have left.
+                _ => self.row(Eyes::Client, &key)?.is_some_and(|row| is_live(&row.op)),
+            };
+            if is_there {
+                keys.insert(key);
+            }
+        }
+        Ok(Walked { keys: keys.into_iter().collect(), cursor: next.map_or(0, self::cursor) })
+    }
+
+    /// Some key that has a value; `random` says which. Each has about the same chance, but for those behind gaps that deletions
+    /// left. Blocking.
+    pub fn any_key(&self, random: u64) -> Result<Option<Key>, Error> {
+        let newest = self.walk_keys(0, SAMPLE_KEYS)?;
+        let older = number(newest.cursor).max(0).unsigned_abs();
+        let place = random % older.saturating_add(newest.keys.len() as u64).max(1);
+        let mut walked =
+            if place < older { self.walk_keys(cursor(place.cast_signed() + 1), SAMPLE_KEYS)? } else { newest };
+        let mut is_again = false;
+        loop {
+            let from = usize::try_from(random >> 32).unwrap_or_default() % walked.keys.len().max(1);
+            let (before, after) = walked.keys.split_at(from);
+            for key in after.iter().chain(before) {
+                if self.read(key)?.is_some() {
+                    return Ok(Some(key.clone()));
+                }
+            }
+            // None of these has a value any more. Once around is enough.
+            if walked.cursor == 0 && std::mem::replace(&mut is_again, true) {
+                return Ok(None);
+            }
+            walked = self.walk_keys(walked.cursor, SEARCH_KEYS)?;
+        }
+    }
+
+    fn all_keys(&self) -> Result<Walked, Error> {
+        let mut keys = Vec::new();
+        let query = ListQuery { prefix: String::new(), after: None, keys_only: true };
+        self.walk(&query, |item| {
+            keys.push(item.key);
+            std::ops::ControlFlow::Continue(())
+        })?;
+        Ok(Walked { keys, cursor: 0 })
+    }
+}
+
+/// The number of a row as a cursor: small where it is, as some clients read cursors as floating-point numbers, and never zero.
+fn cursor(number: i64) -> u64 {
+    let magnitude = number.unsigned_abs();
+    if number > 0 { magnitude.saturating_mul(2) } else { magnitude.saturating_mul(2).saturating_add(1) }
+}
+
+/// The row number that a cursor stands for.
+fn number(cursor: u64) -> i64 {
+    let magnitude = i64::try_from(cursor / 2).unwrap_or(i64::MAX);
+    if cursor.is_multiple_of(2) { magnitude } else { magnitude.saturating_neg() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::store::Manager;
+    use crate::types::ShardId;
+
+    #[test]
+    fn a_row_s_number_comes_back_from_its_cursor() {
+        for row in [1, 2, 7, i64::MAX / 2, 0, -1, -5, i64::MIN / 4] {
+            assert_eq!(number(cursor(row)), row);
+            assert_ne!(cursor(row), 0);
+        }
+        assert_eq!(number(u64::MAX), -i64::MAX, "whatever a client makes up is some number");
+    }
+
+    async fn shard() -> (tempfile::TempDir, Arc<Manager>, Arc<Shard>) {
+        let dir = tempfile::tempdir().unwrap();
+        let manager = Manager::new(dir.path()).unwrap();
+        let shard = manager.get(&ShardId::parse("acme", "a").unwrap()).await.unwrap();
+        (dir, manager, shard)
+    }
+
+    /// The node remembered 4,096 cursors of all tenants together: a tenant with more scans under way broke another's.
+    #[tokio::test]
+    async fn what_was_there_all_the_while_is_found_by_any_number_of_walks() {
+        let (_dir, _manager, shard) = shard().await;
+        for n in 0..60 {
+            shard.put(&format!("stays {n}"), "v").await.unwrap();
+            shard.put(&format!("goes {n}"), "v").await.unwrap();
+        }
+        // More walks than a node could keep a place for, each at another pace.
+        let mut walks: Vec<(u64, usize, HashSet<Key>)> = (0..5_000).map(|n| (0, 1 + n % 40, HashSet::new())).collect();
+        let step = |(cursor, limit, seen): &mut (u64, usize, HashSet<Key>)| {
+            let walked = shard.walk_keys(*cursor, *limit).unwrap();
+            seen.extend(walked.keys);
+            *cursor = walked.cursor;
+        };
+        walks.iter_mut().for_each(step);
+        // The last row goes, and its number with it, for another to have.
+        for n in (0..60).rev() {
+            shard.del(&format!("goes {n}")).await.unwrap();
+            shard.put(&format!("stays {n}"), "changed").await.unwrap();
+            shard.put(&format!("new {n}"), "v").await.unwrap();
+            walks.iter_mut().filter(|walk| walk.0 != 0).take(50).for_each(step);
+        }
+        for walk in &mut walks {
+            while walk.0 != 0 {
+                step(walk);
+            }
+            let stayed = walk.2.iter().filter(|key| key.as_str().starts_with("stays ")).count();
+            assert_eq!(stayed, 60);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_walk_of_nothing_ends_at_once_and_a_deleted_key_is_not_told() {
+        let (_dir, _manager, shard) = shard().await;
+        assert_eq!(shard.walk_keys(0, 10).unwrap(), Walked::default());
+        shard.put("k", "v").await.unwrap();
+        shard.put("gone", "v").await.unwrap();
+        shard.del("gone").await.unwrap();
+        let walked = shard.walk_keys(0, 10).unwrap();
+        assert_eq!((walked.keys.len(), walked.cursor), (1, 0));
+        assert_eq!(shard.walk_keys(u64::MAX - 1, 10).unwrap().keys.len(), 1, "above all rows that there are");
+        assert_eq!(shard.walk_keys(u64::MAX, 10).unwrap(), Walked::default(), "below all of them");
+    }
+
+    /// A walk that went upwards never ended where others wrote new keys faster than it read.
+    #[tokio::test]
+    async fn a_walk_ends_however_fast_others_write() {
+        let (_dir, _manager, shard) = shard().await;
+        for n in 0..20 {
+            shard.put(&format!("k{n}"), "v").await.unwrap();
+        }
+        let (mut cursor, mut steps) = (0, 0);
+        loop {
+            cursor = shard.walk_keys(cursor, 2).unwrap().cursor;
+            steps += 1;
+            if cursor == 0 {
+                break;
+            }
+            for n in 0..3 {
+                shard.put(&format!("new {steps} {n}"), "v").await.unwrap();
+            }
+            assert!(steps < 30, "it goes on and on");
+        }
+    }
+}

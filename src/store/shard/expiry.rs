@@ -1,0 +1,72 @@
+//! Values that expire (rule 15).
+//!
+//! Clients' reads leave out what has expired. The protocol sees it until its deletion is agreed on. The task that deletes expired values
+//! asks [`Store::shards_with_expired`](crate::Store::shards_with_expired) where to look, and [`Shard::expired`] what there is.
+//!
+//! A shard counts here from the moment it is opened, or a value that expires is committed to it. The expired values of a shard
+//! that nobody has used since the start are deleted once it is used.
+
+use super::Shard;
+use super::context::LOOK_AGAIN_NANOS;
+use crate::store::Error;
+use crate::store::memory::overlay::Eyes;
+use crate::store::sqlite::queries;
+pub use crate::store::sqlite::queries::Expired;
+use crate::types::Expiry;
+
+impl Shard {
+    /// The values that have expired and are still stored, `limit` at most, the first to expire first. Blocking.
+    pub fn expired(&self, limit: usize) -> Result<Vec<Expired>, Error> {
+        let context = self.check()?;
+        let time = context.time();
+        // What is committed from here on is noted anew.
+        context.expiries.forget(self.id());
+        let found = self.expired_at(time, limit);
+        let next = found.as_ref().map_or(Some(again(time)), |(_, next)| *next);
+        if let Some(next) = next {
+            context.expiries.note(self.id(), next);
+        }
+        found.map(|(expired, _)| expired)
+    }
+
+    /// What has expired by `time`, and when to look next. It does not wait for the appliers, which may be busy with other shards.
+    fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
+        // In this order: what leaves memory meanwhile is in the file by then.
+        let waiting = self.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ()).frames;
+        let mut has_filed = false;
+        let is_unchanged = |key: &str| {
+            has_filed = true;
+            waiting.binary_search_by(|(changed, _)| changed.as_str().cmp(key)).is_err()
+        };
+        let (mut expired, mut next) = self.query("looking for expired values in", |conn| {
+            Ok((
+                queries::expired(conn, time, limit, is_unchanged)?,
+                queries::first_expiry_from(conn, time.saturating_add(1))?,
+            ))
+        })?;
+        let mut look_at = |then: Expiry| next = Some(next.map_or(then, |next| next.min(then)));
+        for (key, pending) in waiting {
+            let Some(value) = pending.op.value() else { continue };
+            match value.expires() {
+                Some(expires) if expires.is_past(time) => {
+                    expired.push(Expired { bytes: key.as_str().len() + value.as_bytes().len(), key, expires });
+                }
+                Some(expires) => look_at(expires),
+                None => {}
+            }
+        }
+        if expired.len() >= limit {
+            look_at(Expiry(time));
+        } else if has_filed || !expired.is_empty() {
+            // Another node may delete them, or none can just now.
+            look_at(again(time));
+        }
+        expired.sort_by_key(|value| value.expires);
+        expired.truncate(limit);
+        Ok((expired, next))
+    }
+}
+
+fn again(time: i64) -> Expiry {
+    Expiry(time.saturating_add(LOOK_AGAIN_NANOS))
+}

@@ -1,0 +1,148 @@
+//! The connections to a shard's file.
+
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::sync::Semaphore;
+
+use super::Shard;
+use crate::blocking;
+use crate::store::digest::Sum;
+use crate::store::sqlite::readers::{Reader, Readers};
+use crate::store::sqlite::writer::{LeftLog, Writer};
+use crate::store::sqlite::{queries, schema};
+use crate::store::{Error, Rejection};
+
+pub(in crate::store) struct ShardFile {
+    readers: Readers,
+    writer: Mutex<Option<Writer>>,
+    /// Held during a scan that compares all rows with a peer's: other reads need the connections, too.
+    pub(super) comparing: Mutex<()>,
+    /// Once it is closed: the error for handles that still hold it.
+    closed: OnceLock<Error>,
+    /// Goes last, when no connection is open any more.
+    _handle: Arc<()>,
+}
+
+impl ShardFile {
+    /// Opens the file, creating it where there is none. The caller holds the shard's `changing` lock.
+    pub(in crate::store) fn open(shard: &Shard) -> Result<Self, Error> {
+        let (context, id, path) = (shard.context(), shard.id(), shard.path());
+        let disk = &context.config.disk;
+        context.roster.check(id, path)?;
+        let (conn, mut meta) = schema::open_writer(&**disk, &context.config.root_dir, path)?;
+        shard.check_log(meta.batch)?;
+        context.roster.add(id);
+        meta.is_synced |= meta.is_digest_saved && matches!(*shard.state.log.lock(), LeftLog::Synced(_));
+        shard.state.overlay.resume_batches(meta.batch);
+        if let Some(first) = queries::first_expiry(&conn).map_err(Error::sqlite("reading", path))? {
+            context.expiries.note(id, first);
+        }
+        let gc_floor = meta.gc_floor;
+        let writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
+        let summary = writer.summary();
+        shard.file_opened(gc_floor, summary.is_some_and(|summary| summary.sum == Sum::default()));
+        context.summaries.set(id, summary);
+        Ok(Self {
+            readers: Readers::new(Arc::clone(disk), path.to_owned()),
+            writer: Mutex::new(Some(writer)),
+            comparing: Mutex::default(),
+            closed: OnceLock::new(),
+            _handle: Arc::clone(&shard.state.handles),
+        })
+    }
+
+    pub(in crate::store) fn check_open(&self) -> Result<(), Error> {
+        self.closed.get().cloned().map_or(Ok(()), Err)
+    }
+
+    pub(in crate::store) fn reader(&self) -> Result<Reader<'_>, Error> {
+        self.readers.lend().map_err(|error| self.closed_or(error))
+    }
+
+    /// A reader for many rows.
+    pub(super) fn scanner(&self) -> Result<Reader<'_>, Error> {
+        self.readers.lend_for_scan().map_err(|error| self.closed_or(error))
+    }
+
+    pub(super) fn list_turns(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.readers.lists)
+    }
+
+    pub(in crate::store) fn writer(&self) -> Result<MappedMutexGuard<'_, Writer>, Error> {
+        MutexGuard::try_map(self.writer.lock(), Option::as_mut).map_err(|_| self.closed_or(Error::Closed))
+    }
+
+    fn closed_or(&self, error: Error) -> Error {
+        self.check_open().err().unwrap_or(error)
+    }
+
+    /// Closes the connections, and syncs the file unless it `may_leave_log`. Returns what it left beside the file.
+    pub(in crate::store) fn close(&self, may_leave_log: bool) -> Result<LeftLog, Error> {
+        match self.disconnect(Error::Closed) {
+            Some(writer) if may_leave_log => writer.close_leaving_log(),
+            Some(mut writer) => writer.sync().map(|()| LeftLog::None),
+            None => Ok(LeftLog::None),
+        }
+    }
+
+    /// Closes the connections of a file that failed, and leaves all of it as it is.
+    pub(super) fn abandon(&self) {
+        let why = Rejection::Busy("the shard's file has failed and is being replaced; try again".to_owned());
+        self.disconnect(why.into()).into_iter().for_each(Writer::abandon);
+    }
+
+    fn disconnect(&self, why: Error) -> Option<Writer> {
+        self.closed.get_or_init(|| why);
+        self.readers.close();
+        self.writer.lock().take()
+    }
+}
+
+impl Shard {
+    pub(in crate::store) fn query<T>(
+        &self,
+        doing: &'static str,
+        read: impl FnOnce(&rusqlite::Connection) -> rusqlite::Result<T>,
+    ) -> Result<T, Error> {
+        let reader = self.noticed(self.file()?.reader())?;
+        self.noticed(reader.run(|conn| read(conn).map_err(Error::sqlite(doing, self.path()))))
+    }
+
+    /// The bytes of the file's pages in use. Blocking, and cheap: what deletions left free is not among them.
+    pub(in crate::store) fn used_bytes(&self) -> Result<u64, Error> {
+        self.query("sizing", queries::used_bytes)
+    }
+
+    /// Runs `work` with the writing connection.
+    pub(in crate::store) fn with_writer<T>(&self, work: impl FnOnce(&mut Writer) -> T) -> Result<T, Error> {
+        Ok(work(&mut *self.file()?.writer()?))
+    }
+
+    /// Publishes the digest that the writer has now.
+    pub(super) fn note_summary(&self) {
+        // A file that was closed meanwhile publishes it when it is opened.
+        let _ = self.with_writer(|writer| self.context().summaries.set(self.id(), writer.summary()));
+    }
+
+    /// Makes every applied frame durable; a failure spoils the shard.
+    pub(in crate::store) fn sync(&self) -> Result<(), Error> {
+        // A file that was closed meanwhile was synced then.
+        self.noticed(self.file()?.writer().map_or(Ok(()), |mut writer| writer.sync()))
+    }
+
+    /// Empties the write-ahead log into the file, with everything committed before the call.
+    pub async fn checkpoint(&self) -> Result<(), Error> {
+        let shard = self.share();
+        let emptied = blocking::spawn(move || {
+            shard.check()?;
+            shard.flush()?;
+            let done = shard.with_writer(Writer::checkpoint_truncate)?;
+            if shard.noticed(done)? {
+                return Ok(());
+            }
+            Err(Rejection::Busy(format!("{}: a reader holds on to the log; try again", shard.path().display())).into())
+        });
+        emptied.await.unwrap_or(Err(Error::Closed))
+    }
+}

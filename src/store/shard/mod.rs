@@ -1,0 +1,132 @@
+//! One shard, whether its file is open or not.
+//!
+//! ```text
+//!   Shard ─┬─► state: overlay, GC floor, faults     stays when the file is closed
+//!          └─► file: one writer, a few readers      opened on first use, and kept open while the handle lives
+//! ```
+//!
+//! | files | what they do |
+//! | --- | --- |
+//! | `state`, `file`, `context` | the two parts above, and what all shards of a store have in common |
+//! | `open_files`, `closed_file` | open and close files within their bound; work on a file that stays closed |
+//! | `admission`, `frames`, `queue`, `applier` | a write: room for it, its frame in memory, its row in the file |
+//! | `reads`, `weight`, `scans`, `list`, `cursor` | read keys and ranges |
+//! | `compare`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
+//! | `backup`, `salvage` | copy it |
+
+mod admission;
+pub(super) mod applier;
+pub(super) mod backup;
+mod closed_file;
+pub mod compare;
+pub(super) mod context;
+pub(super) mod cursor;
+pub mod expiry;
+mod file;
+pub(super) mod frames;
+mod latch;
+pub(super) mod list;
+pub(super) mod open_files;
+mod queue;
+pub(super) mod reads;
+mod salvage;
+mod scans;
+pub(super) mod scrub;
+mod state;
+mod tombstones;
+mod weight;
+
+use std::fmt;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use self::context::StoreContext;
+use self::file::ShardFile;
+use self::state::ShardState;
+use super::Error;
+use super::attachment::Attachment;
+use super::config::StoreConfig;
+use crate::clock::Clock;
+use crate::types::{Namespace, Org, ShardId};
+
+/// One (org, namespace): a SQLite file with one writer and a few readers that never wait for it.
+///
+/// Cheap to share. Its file stays open for as long as it is held. After [`Shard::close`] every method returns
+/// [`Error::Closed`], and [`Store::get`](super::Store::get) opens the file anew.
+pub struct Shard {
+    pub(super) state: Arc<ShardState>,
+    /// Set once. A scan must not go on in the empty file that has replaced a failed one, and take that for all rows.
+    file: OnceLock<Arc<ShardFile>>,
+}
+
+impl fmt::Debug for Shard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shard").field("id", self.id()).field("path", &self.path()).finish_non_exhaustive()
+    }
+}
+
+impl Shard {
+    pub(super) fn new(id: ShardId, context: Arc<StoreContext>, has_file: bool) -> Self {
+        Self { state: Arc::new(ShardState::new(id, context, has_file)), file: OnceLock::new() }
+    }
+
+    /// Another handle, which has not used the file and so does not keep it open.
+    pub(super) fn handle(&self) -> Self {
+        Self { state: Arc::clone(&self.state), file: OnceLock::new() }
+    }
+
+    /// Another handle on the very file that this one uses.
+    pub(crate) fn share(&self) -> Self {
+        Self { state: Arc::clone(&self.state), file: self.file.clone() }
+    }
+
+    /// Which shard this is.
+    #[must_use]
+    pub fn id(&self) -> &ShardId {
+        &self.state.id
+    }
+
+    /// The namespace, which names the file.
+    #[must_use]
+    pub fn namespace(&self) -> &Namespace {
+        &self.id().namespace
+    }
+
+    /// The org, which names the directory.
+    #[must_use]
+    pub fn org(&self) -> &Org {
+        &self.id().org
+    }
+
+    /// The file: `<root>/<org>/<namespace>.db`.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.state.path
+    }
+
+    pub(crate) fn config(&self) -> &StoreConfig {
+        &self.context().config
+    }
+
+    pub(crate) fn clock(&self) -> &dyn Clock {
+        &*self.context().clock
+    }
+
+    /// Its store's.
+    pub(crate) fn attachment(&self) -> &Attachment {
+        &self.context().attachment
+    }
+
+    fn context(&self) -> &StoreContext {
+        &self.state.context
+    }
+
+    /// Counts as a use; fails where the shard is closed or has failed. Opens no file.
+    fn check(&self) -> Result<&StoreContext, Error> {
+        self.context().check_open()?;
+        self.file.get().map_or(Ok(()), |file| file.check_open())?;
+        self.poisoned()?;
+        self.touch();
+        Ok(self.context())
+    }
+}

@@ -1,0 +1,274 @@
+//! Opens and closes shard files, of which only so many may be open.
+//!
+//! Eviction closes only files that no handle holds, so no caller notices it. A held file is closed by [`Shard::close`], with the
+//! store, or after it has failed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering, fence};
+
+use metrics::Gauge;
+use parking_lot::RwLock;
+
+use super::Shard;
+use super::file::ShardFile;
+use crate::store::sqlite::writer::FileFault;
+use crate::store::{Error, Rejection};
+use crate::types::{KeyMap, ShardId};
+use crate::{blocking, telemetry};
+
+/// How often an opener has another file applied and closed to get its place: another opener may be quicker.
+const TRIES_FOR_A_PLACE_MAX: usize = 32;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) enum OpenedBy {
+    Client,
+    /// May exceed the bound, and goes on while the store closes.
+    Applier,
+}
+
+#[derive(Debug)]
+pub(in crate::store) struct OpenFiles {
+    /// The handle that opened each. It alone does not count as holding the file.
+    shards: RwLock<KeyMap<ShardId, Arc<Shard>>>,
+    /// Those, and places taken for some that are being opened.
+    count: AtomicUsize,
+    count_max: usize,
+    gauge: Gauge,
+}
+
+impl OpenFiles {
+    pub(in crate::store) fn new(count_max: usize) -> Self {
+        let gauge = metrics::gauge!(telemetry::OPEN_SHARDS);
+        Self { shards: RwLock::default(), count: AtomicUsize::new(0), count_max, gauge }
+    }
+
+    pub(in crate::store) fn count(&self) -> usize {
+        self.count.load(Ordering::Acquire)
+    }
+
+    /// Does not count as a use.
+    pub(in crate::store) fn get(&self, id: &ShardId) -> Option<Arc<Shard>> {
+        self.shards.read().get(id).cloned()
+    }
+
+    pub(in crate::store) fn has(&self, id: &ShardId) -> bool {
+        self.shards.read().contains_key(id)
+    }
+
+    /// Closes what appliers opened beyond the bound while all files were held.
+    pub(in crate::store) fn trim(&self) {
+        let is_within = || self.count() <= self.count_max;
+        if !is_within() {
+            self.close_least_used(is_within);
+        }
+    }
+
+    /// Drops all handles, as the store is dropped.
+    pub(in crate::store) fn clear(&self) {
+        self.shards.write().clear();
+    }
+
+    /// Takes a place, if need be that of the least recently used file that is not held. False if none can be had.
+    fn reserve(&self, opener: OpenedBy) -> bool {
+        self.try_reserve(self.count_max)
+            || self.close_least_used(|| self.try_reserve(self.count_max))
+            || opener == OpenedBy::Applier && self.try_reserve(usize::MAX)
+    }
+
+    fn try_reserve(&self, max: usize) -> bool {
+        let one_more = |open: usize| (open < max).then_some(open + 1);
+        let reserved = self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more);
+        self.show_open();
+        reserved.is_ok()
+    }
+
+    fn release(&self) {
+        self.count.fetch_sub(1, Ordering::AcqRel);
+        self.show_open();
+    }
+
+    fn show_open(&self) {
+        self.gauge.set(u32::try_from(self.count()).unwrap_or(u32::MAX));
+    }
+
+    /// The least recently used first.
+    fn by_last_use(&self) -> Vec<Shard> {
+        let mut shards: Vec<_> = self.shards.read().values().map(|shard| shard.handle()).collect();
+        // Those of the same moment in an order that is the same each time, as a simulated world has to be.
+        shards.sort_by_cached_key(|shard| (shard.last_used(), shard.id().clone()));
+        shards
+    }
+
+    /// Closes files that are not held until `is_enough`. False if it never was.
+    fn close_least_used(&self, is_enough: impl Fn() -> bool) -> bool {
+        self.by_last_use().iter().any(|shard| {
+            // Never wait here: this thread may hold another shard's lock.
+            if let Some(_changing) = shard.state.changing.try_lock() {
+                shard.close_if_idle(true);
+            }
+            is_enough()
+        })
+    }
+
+    /// Waits until a file that is not held has the frames that gather for it, so that it can be closed. False if there is none.
+    /// The caller holds no lock, as appliers need them.
+    fn apply_least_used(&self) -> bool {
+        let is_free = |shard: &Shard| self.shards.read().get(shard.id()).is_some_and(|open| !open.is_held());
+        // Not held while waiting, or it could not be closed then.
+        let apply_inline = |shard: &Shard| shard.if_open().map_or(Ok(()), |open| open.apply_inline());
+        let apply = |shard: &Shard| apply_inline(shard).and_then(|()| shard.wait_for_applier()).is_ok();
+        self.by_last_use().iter().any(|shard| is_free(shard) && apply(shard))
+    }
+}
+
+impl Shard {
+    /// Its file, which stays open for as long as this handle lives. Blocking where it has to be opened.
+    pub(in crate::store) fn file(&self) -> Result<&Arc<ShardFile>, Error> {
+        match self.file.get() {
+            Some(file) => Ok(file),
+            None => {
+                let file = Arc::clone(self.open(OpenedBy::Client)?.file()?);
+                Ok(self.file.get_or_init(|| file))
+            }
+        }
+    }
+
+    /// A handle that holds the file, which another thread opens if need be.
+    pub(crate) async fn opened(&self) -> Result<Arc<Self>, Error> {
+        if let Some(open) = self.if_open() {
+            return Ok(open);
+        }
+        let shard = self.handle();
+        blocking::spawn(move || shard.open(OpenedBy::Client)).await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// A handle that holds the file, if that is open now.
+    pub(in crate::store) fn if_open(&self) -> Option<Arc<Self>> {
+        self.context().open.get(self.id())
+    }
+
+    pub(in crate::store) fn is_open(&self) -> bool {
+        self.context().open.has(self.id())
+    }
+
+    /// Whether the file that this handle holds was closed all the same.
+    pub(in crate::store) fn is_closed(&self) -> bool {
+        self.context().is_closed() || self.file.get().is_some_and(|file| file.check_open().is_err())
+    }
+
+    /// Whether a file among the [`OpenFiles`] is held elsewhere. While those are locked for writing, a no stays true.
+    pub(in crate::store) fn is_held(self: &Arc<Self>) -> bool {
+        let is_shared = Arc::strong_count(self) > 1;
+        // In this order: another handle takes the file while it holds this one.
+        fence(Ordering::Acquire);
+        is_shared || self.file.get().is_some_and(|file| Arc::strong_count(file) > 1)
+    }
+
+    /// A handle that holds the file. Blocking.
+    pub(in crate::store) fn open(&self, opener: OpenedBy) -> Result<Arc<Self>, Error> {
+        for _ in 0..TRIES_FOR_A_PLACE_MAX {
+            if let Some(open) = self.try_open(opener)? {
+                return Ok(open);
+            }
+            if !self.context().open.apply_least_used() {
+                break;
+            }
+        }
+        let max = self.config().open_shards_max;
+        Err(Rejection::Busy(format!("all {max} shards that may be open are in use; try again")).into())
+    }
+
+    /// None where no more files may be open and none of them can be closed.
+    fn try_open(&self, opener: OpenedBy) -> Result<Option<Arc<Self>>, Error> {
+        let context = self.context();
+        if opener == OpenedBy::Client {
+            context.check_open()?;
+        }
+        self.touch();
+        if let Some(open) = self.if_open() {
+            return Ok(Some(open));
+        }
+        let _changing = self.state.changing.lock();
+        if let Some(open) = self.if_open() {
+            return Ok(Some(open));
+        }
+        self.poisoned()?;
+        if !context.open.reserve(opener) {
+            return Ok(None);
+        }
+        let file = ShardFile::open(self).map_err(|error| {
+            context.open.release();
+            self.on_failed_open(error, opener)
+        })?;
+        let open = Arc::new(Self { file: Arc::new(file).into(), ..self.handle() });
+        context.open.shards.write().insert(self.id().clone(), Arc::clone(&open));
+        if opener == OpenedBy::Client && context.is_closed() {
+            // The store closed meanwhile and may not have seen this one.
+            self.close_file(false, |_| true)?;
+            return Err(Error::Closed);
+        }
+        Ok(Some(open))
+    }
+
+    fn on_failed_open(&self, error: Error, opener: OpenedBy) -> Error {
+        match FileFault::of(&*self.config().disk, &error) {
+            FileFault::Full if opener == OpenedBy::Client => {
+                self.context().budget.on_no_room(true);
+                Rejection::DiskFull(error.to_string()).into()
+            }
+            // Or reads would fail until a round comes across it.
+            FileFault::Fatal if self.context().roster.has(self.id()) => {
+                self.poison(&error);
+                error
+            }
+            _ => error,
+        }
+    }
+
+    /// Takes this very shard off the list, syncs and closes it. Blocking.
+    pub async fn close(&self) -> Result<(), Error> {
+        if self.is_closed() {
+            return Ok(());
+        }
+        let shard = self.share();
+        let closed = blocking::spawn(move || {
+            let flushed = shard.flush();
+            let _changing = shard.state.changing.lock();
+            flushed.and(shard.close_file(false, |_| !shard.is_closed()))
+        });
+        closed.await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// Closes the file unless it is held or frames wait for it. The caller holds the `changing` lock.
+    pub(in crate::store) fn close_if_idle(&self, may_leave_log: bool) {
+        if let Err(error) = self.close_file(may_leave_log, |open| !open.is_held() && self.state.overlay.is_empty()) {
+            tracing::error!(shard = %self.id(), %error, "closing an idle shard failed");
+        }
+    }
+
+    /// Closes the file if `may` says so while no handle can get hold of it. It is synced unless it `may_leave_log`. The caller
+    /// holds the `changing` lock.
+    pub(in crate::store) fn close_file(
+        &self,
+        may_leave_log: bool,
+        may: impl Fn(&Arc<Self>) -> bool,
+    ) -> Result<(), Error> {
+        let Some(file) = self.take_file(may) else { return Ok(()) };
+        let closed = self.noticed(file.close(may_leave_log)).map(|log| *self.state.log.lock() = log);
+        self.context().open.release();
+        closed
+    }
+
+    /// Closes a file that failed, without a write to it. The caller holds the `changing` lock.
+    pub(in crate::store) fn abandon_file(&self) {
+        if let Some(file) = self.take_file(|_| true) {
+            file.abandon();
+            self.context().open.release();
+        }
+    }
+
+    fn take_file(&self, may: impl Fn(&Arc<Self>) -> bool) -> Option<Arc<ShardFile>> {
+        let mut open = self.context().open.shards.write();
+        if open.get(self.id()).is_some_and(may) { open.remove(self.id())?.file.get().cloned() } else { None }
+    }
+}

@@ -1,0 +1,108 @@
+//! The shards whose files lack committed frames, in the order in which appliers take them.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::Shard;
+use crate::clock::Clock;
+use crate::store::memory::overlay::ApplyBacklog;
+
+/// How long frames gather before they are applied. Of a key that is written again meanwhile only the last is written to the
+/// file, and a closed file is opened once for all of them. With one second a write took a tenth more of the processor.
+pub(super) const GATHER_FOR: Duration = Duration::from_secs(5);
+
+/// Shards with frames to apply, each at most once.
+#[derive(Debug, Default)]
+struct DueShards {
+    /// By the time from which on each may be served, and by when it came.
+    by_due: BTreeMap<(Duration, u64), Shard>,
+    came: u64,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::store) struct ApplyQueue {
+    waiting: Mutex<DueShards>,
+    changed: Notify,
+    /// Finish what is there, then end.
+    pub(super) stopping: CancellationToken,
+}
+
+impl ApplyQueue {
+    /// Adds a shard unless it is in the queue or in an applier's hands, which looks again before letting go.
+    pub(in crate::store) fn push(&self, shard: &Shard, due: Duration) {
+        if !shard.state.is_queued.swap(true, Ordering::AcqRel) {
+            self.push_again(shard.handle(), due);
+        }
+    }
+
+    pub(super) fn push_again(&self, shard: Shard, due: Duration) {
+        let mut waiting = self.waiting.lock();
+        waiting.came += 1;
+        let place = (due, waiting.came);
+        waiting.by_due.insert(place, shard);
+        drop(waiting);
+        self.changed.notify_one();
+    }
+
+    /// The next shard to serve; none once there is nothing left to finish.
+    pub(super) async fn pop(&self, clock: &dyn Clock, backlog: &ApplyBacklog) -> Option<Shard> {
+        loop {
+            // Before the look, so that what comes after it is not missed.
+            let (changed, hurried) = (self.changed.notified(), backlog.hurried.notified());
+            let at_once = self.stopping.is_cancelled() || backlog.is_urgent();
+            let due = match self.take_due(clock.now().monotonic, at_once) {
+                Ok(shard) => return Some(shard),
+                Err(due) => due,
+            };
+            if due.is_none() && self.stopping.is_cancelled() {
+                return None;
+            }
+            tokio::select! {
+                () = changed => {}
+                () = hurried => {}
+                () = self.stopping.cancelled() => {}
+                () = tokio::time::sleep(due.unwrap_or_default()), if due.is_some() => {}
+            }
+        }
+    }
+
+    /// The first shard that may be served, or how long until there is one, if any waits.
+    fn take_due(&self, now: Duration, at_once: bool) -> Result<Shard, Option<Duration>> {
+        let mut waiting = self.waiting.lock();
+        let first = waiting.by_due.first_entry().ok_or(None)?;
+        let due = first.key().0;
+        if due > now && !at_once {
+            return Err(Some(due.saturating_sub(now)));
+        }
+        let shard = first.remove();
+        if !waiting.by_due.is_empty() {
+            // One notification may stand for several shards.
+            self.changed.notify_one();
+        }
+        Ok(shard)
+    }
+
+    /// Lets the appliers finish what they have and end.
+    pub(in crate::store) fn stop(&self) {
+        self.stopping.cancel();
+    }
+
+    /// Drops all handles, as the store is dropped.
+    pub(in crate::store) fn clear(&self) {
+        self.waiting.lock().by_due.clear();
+    }
+
+    /// Waits before another try; cut short by [`ApplyQueue::stop`].
+    pub(super) async fn back_off(&self, pause: Duration) {
+        if pause.is_zero() {
+            return;
+        }
+        // Either will do.
+        let _ = tokio::time::timeout(pause, self.stopping.cancelled()).await;
+    }
+}

@@ -1,0 +1,204 @@
+//! Reads of single keys: from the overlay, the cache or the file.
+//!
+//! [`Reads`] does many in a row at the cost of little more than one: what memory does not know is read on one connection, in one
+//! read transaction.
+//!
+//! A transaction shows the file as it was at its first read, and the overlay loses what the file has got since. So
+//! a reader that goes on in an old transaction must know that the overlay has lost nothing meanwhile, and that nothing else changed the
+//! file: a transaction of another [`Moment`] is begun anew. A read is thus never older than its call.
+
+use std::sync::Arc;
+
+use super::Shard;
+use crate::blocking;
+use crate::store::Error;
+use crate::store::memory::overlay::{Eyes, Moment};
+use crate::store::rows::{Stored, StoredRow};
+use crate::store::sqlite::queries;
+use crate::store::sqlite::readers::Reader;
+use crate::store::update::Row;
+use crate::types::{Ballot, Key, Value};
+
+/// Where a row is shown: its value and its version.
+pub type Shown<'a> = Option<(&'a Value, Ballot)>;
+
+/// A way to read many keys of one shard; see [`super::Shard::reading`].
+pub struct Reads<'a> {
+    shard: &'a Shard,
+    /// Lent once the file has to be asked.
+    reader: Option<Reader<'a>>,
+    began: Began,
+}
+
+/// What of the file later reads may rely on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Began {
+    /// Nothing was read yet: a transaction is not worth while for one read.
+    Nothing,
+    /// One read without a transaction.
+    OneRead,
+    /// A transaction, begun at this moment.
+    Transaction(Moment),
+}
+
+impl Shard {
+    /// Reads `key` from this node's copy: committed values only.
+    pub async fn get(&self, key: &str) -> Result<Option<Row>, Error> {
+        self.read(&self.parse_key(key)?)
+    }
+
+    /// True where this node itself accepted a mutation of `key` that is not agreed on yet: [`Shard::read`] shows that.
+    #[must_use]
+    pub fn has_own(&self, key: &Key) -> bool {
+        self.state.overlay.own_version(key).is_some()
+    }
+
+    /// Reads `key` from this node's copy, as [`Shard::get`] does, on the caller's thread: microseconds.
+    pub fn read(&self, key: &Key) -> Result<Option<Row>, Error> {
+        let context = self.check()?;
+        if !self.is_settled(key) {
+            return Err(Error::Unsettled);
+        }
+        let row = self.row(Eyes::Client, key)?.and_then(StoredRow::into_row);
+        Ok(row.filter(|row| !context.has_expired(&row.value)))
+    }
+
+    /// Reads `key` as [`Shard::read`] does. Where that has to wait for a slow disk, other tasks of this thread go on meanwhile.
+    pub async fn read_elsewhere(self: &Arc<Self>, key: &Key) -> Result<Option<Row>, Error> {
+        if !self.has_to_wait(key) {
+            return self.read(key);
+        }
+        let (open, key) = (Arc::clone(self), key.clone());
+        blocking::spawn(move || open.read(&key)).await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// The committed row of `key` as the protocol sees it: deletions included, settled or not.
+    pub fn stored(&self, key: &Key) -> Result<Option<StoredRow>, Error> {
+        self.check()?;
+        self.row(Eyes::Protocol, key)
+    }
+
+    /// The committed row of `key`, and the GC floor, which says what it means where there is none.
+    pub fn known(&self, key: &Key) -> Result<Stored, Error> {
+        // In this order: a row that was gone was gone because of a floor that is there by then.
+        let row = self.stored(key)?;
+        Ok(Stored { row, floor: self.gc_floor() })
+    }
+
+    /// [`Shard::known`] without opening the file: none where only a closed one knows.
+    pub(in crate::store) fn known_at_once(&self, key: &Key) -> Result<Option<Stored>, Error> {
+        if let Some(known) = self.recall(key) {
+            return Ok(Some(known));
+        }
+        let Some(open) = self.if_open() else { return Ok(None) };
+        match open.known(key) {
+            Err(_) if open.is_closed() => Ok(None),
+            known => known.map(Some),
+        }
+    }
+
+    pub(crate) fn parse_key(&self, key: &str) -> Result<Key, Error> {
+        Ok(Key::parse_bytes(key.as_bytes(), self.config().key_bytes_max)?)
+    }
+
+    /// Whether files are slow just now, and only this one can tell what it holds of the key.
+    pub(super) fn has_to_wait(&self, key: &Key) -> bool {
+        self.context().pace.is_slow() && self.recall(key).is_none()
+    }
+
+    /// The row of `key`, deletions included.
+    pub(super) fn row(&self, eyes: Eyes, key: &Key) -> Result<Option<StoredRow>, Error> {
+        self.row_by(eyes, key, |_| self.context().pace.read(|| self.query("reading", |conn| queries::point(conn, key))))
+    }
+
+    /// The row of `key`, where `read` asks the file, for an answer that is not older than the moment.
+    pub(super) fn row_by(
+        &self,
+        eyes: Eyes,
+        key: &Key,
+        read: impl FnOnce(Moment) -> Result<Option<StoredRow>, Error>,
+    ) -> Result<Option<StoredRow>, Error> {
+        let overlay = &self.state.overlay;
+        let (pending, moment) = overlay.look(eyes, key);
+        let filed =
+            || overlay.in_file(moment, key).or_read(|| read(moment).inspect(|row| overlay.remember(moment, key, row)));
+        match pending {
+            Some(pending) => self.newest_of(&pending, filed),
+            None => filed(),
+        }
+    }
+
+    /// Lends `work` a way to read many keys, as [`Shard::read`] would one by one, at the cost of little more than one.
+    /// May hold one of a few reading connections for as long: for work that takes microseconds.
+    pub fn reading<T>(&self, work: impl FnOnce(&mut Reads<'_>) -> T) -> Result<T, Error> {
+        self.check()?;
+        Ok(work(&mut Reads::new(self)))
+    }
+}
+
+impl<'a> Reads<'a> {
+    pub(in crate::store) fn new(shard: &'a Shard) -> Self {
+        Self { shard, reader: None, began: Began::Nothing }
+    }
+
+    /// Whether [`Reads::get`] would wait for a slow disk. Then [`Shard::read_elsewhere`] has nobody else wait.
+    #[must_use]
+    pub fn would_wait(&self, key: &Key) -> bool {
+        self.shard.has_to_wait(key)
+    }
+
+    /// Shows `key`'s live row, if it has one, as [`super::Shard::read`] would return it at this moment.
+    pub fn get<T>(&mut self, key: &Key, show: impl FnOnce(Shown<'_>) -> T) -> Result<T, Error> {
+        if !self.shard.is_settled(key) {
+            return Err(Error::Unsettled);
+        }
+        let row = self.shard.row_by(Eyes::Client, key, |moment| self.read(moment, key))?;
+        let shown = row.as_ref().and_then(|row| Some((row.op.value()?, row.upd)));
+        Ok(show(shown.filter(|(value, _)| !self.shard.context().has_expired(value))))
+    }
+
+    /// Asks the file, for an answer that is not older than `moment`.
+    fn read(&mut self, moment: Moment, key: &Key) -> Result<Option<StoredRow>, Error> {
+        let reader = match self.reader.take() {
+            Some(reader) => reader,
+            None => self.shard.file()?.reader()?,
+        };
+        let began = self.began;
+        let read = |conn: &_| {
+            let began = began.at(moment, conn)?;
+            Ok((began, queries::point(conn, key)?))
+        };
+        let (pace, path) = (&self.shard.context().pace, self.shard.path());
+        let read = pace.read(|| reader.run(|conn| read(conn).map_err(Error::sqlite("reading", path))));
+        self.reader = Some(reader);
+        let (began, row) = self.shard.noticed(read)?;
+        self.began = began;
+        Ok(row)
+    }
+}
+
+impl Began {
+    /// Makes sure that what is read next is not older than `moment`.
+    fn at(self, moment: Moment, conn: &rusqlite::Connection) -> rusqlite::Result<Self> {
+        match self {
+            Self::Nothing => return Ok(Self::OneRead),
+            Self::Transaction(at) if at == moment => return Ok(self),
+            Self::OneRead => {}
+            Self::Transaction(_) => conn.prepare_cached("COMMIT")?.execute([]).map(drop)?,
+        }
+        conn.prepare_cached("BEGIN")?.execute([])?;
+        Ok(Self::Transaction(moment))
+    }
+}
+
+impl Drop for Reads<'_> {
+    fn drop(&mut self) {
+        if let (Some(reader), Began::Transaction(_)) = (&self.reader, self.began) {
+            // A connection whose transaction does not end is not lent again.
+            let _ = reader.run(|conn| {
+                let end = || conn.prepare_cached("COMMIT")?.execute([]).map(drop);
+                end().map_err(Error::sqlite("reading", self.shard.path()))
+            });
+        }
+    }
+}

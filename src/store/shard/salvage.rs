@@ -1,0 +1,149 @@
+//! A copy of whatever this node still has of a shard, for a backup that cannot wait for other nodes.
+//!
+//! ```text
+//!   a sound file ───► page by page, as in backup.rs, torn or not
+//!   a damaged one ──► row by row into a new file: the shard's file, the one set aside, the overlay
+//! ```
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+
+use super::Shard;
+use super::backup::{Named, ShardCopy, copy_even_if_torn, or_full, tell_dates};
+use crate::disk::Disk;
+use crate::store::Error;
+use crate::store::directory::files;
+use crate::store::memory::overlay::{Eyes, PendingFrame};
+use crate::store::sqlite::upserts::{PlacedFrame, apply_one, lay_over};
+use crate::store::sqlite::writer::FileFault;
+use crate::store::sqlite::{queries, schema};
+use crate::store::update::Op;
+use crate::types::{Ballot, Expiry, Flaw, KEY_BYTES_LIMIT, Key};
+
+const TABLES: [&str; 2] = [
+    "SELECT rowid, key, upd, 1, value FROM kv WHERE rowid >= ?1 ORDER BY rowid",
+    "SELECT rowid, key, upd, 0, NULL FROM tombstone WHERE rowid >= ?1 ORDER BY rowid",
+];
+const EXPIRES: &str = "SELECT expires FROM outrigger_expiry WHERE key = ?1 AND upd = ?2";
+
+/// Behind damage so many row numbers are tried one by one, which is more than a page holds. Then the steps grow with the distance,
+/// so that about 40,000 tries reach the last number there is.
+const TRIED_ONE_BY_ONE: i64 = 1024;
+
+impl Shard {
+    /// Copies what can be read of a shard now, and says what is wrong with that. Where other replicas `can_mend` a tear, it
+    /// waits a moment for that. Blocking.
+    pub(crate) fn salvage(
+        &self,
+        can_mend: bool,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<(ShardCopy, Option<Flaw>), Error> {
+        self.context().check_open()?;
+
+        if !self.is_lacking() && self.poisoned().is_ok() {
+            match self.damage_on_disk() {
+                Ok(None) => {
+                    let (copy, was_torn) = copy_even_if_torn(self, can_mend, is_wanted)?;
+                    if !self.is_lacking() {
+                        return Ok((copy, was_torn.then_some(Flaw::Torn)));
+                    }
+                }
+                Err(error) if FileFault::of(&*self.config().disk, &error) != FileFault::Fatal => return Err(error),
+                Ok(Some(_)) | Err(_) => {}
+            }
+        }
+        Ok((self.rebuild(is_wanted).map_err(or_full)?, Some(Flaw::Damaged)))
+    }
+
+    /// The first thing that is wrong with a shard's file, by a connection that remembers no page from before. Blocking.
+    pub(in crate::store) fn damage_on_disk(&self) -> Result<Option<String>, Error> {
+        let checked = self.file().and_then(|_| {
+            let conn = schema::open_reader(&*self.config().disk, self.path())?;
+            queries::damage(&conn).map_err(Error::sqlite("checking", self.path()))
+        });
+        let is_damage = |code| matches!(code, ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase);
+        match checked {
+            Err(Error::Sqlite { source, .. }) if source.sqlite_error_code().is_some_and(is_damage) => {
+                Ok(Some(source.to_string()))
+            }
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::InvalidData => {
+                Ok(Some(source.to_string()))
+            }
+            checked => checked,
+        }
+    }
+
+    fn rebuild(&self, is_wanted: &dyn Fn() -> bool) -> Result<ShardCopy, Error> {
+        let (config, path) = (self.config(), self.path());
+        let aside = files::aside_path(path);
+        let changing = self.state.changing.lock();
+        // The file is not set aside while this is held. Until it is, one that lies there is of an earlier failure.
+        let _in_use = Arc::clone(&self.state.handles);
+        let is_aside = self.is_lacking() && self.poisoned().is_ok();
+        drop(changing);
+        let sources: &[&Path] = if is_aside { &[path, &aside] } else { &[path] };
+        // Before the file: a frame leaves the overlay once it is in there.
+        let overlay = self.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ());
+        let made = Named::beside(config, sources)?;
+        let (mut to, _) = schema::open_writer(&*config.disk, &config.root_dir, &made.path)?;
+        let fill = move || {
+            to.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")?;
+            for from in sources.iter().filter_map(|path| open_damaged(&*config.disk, path)) {
+                TABLES.iter().try_for_each(|table| copy_table(&from, table, &to, is_wanted))?;
+            }
+            to.execute_batch("COMMIT")?;
+            lay_over(&mut to, &overlay, Ballot::ZERO)?;
+            tell_dates(&to, self.context().lead())?;
+            to.close().map_err(|(_, error)| error)
+        };
+        fill().map_err(Error::sqlite("copying a shard to", &made.path))?;
+        if is_wanted() { made.into_copy() } else { Err(Error::Closed) }
+    }
+}
+
+/// None where nothing can be read of it.
+fn open_damaged(disk: &dyn Disk, path: &Path) -> Option<Connection> {
+    files::refuse_links(disk, path).and_then(|()| files::check_is_there(disk, path)).ok()?;
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let conn = match disk.sqlite_vfs() {
+        Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs).ok()?,
+        None => Connection::open_with_flags(path, flags).ok()?,
+    };
+    // Without the first, SQLite reads nothing of a file that is shorter than its header says.
+    conn.execute_batch("PRAGMA writable_schema = ON; PRAGMA cell_size_check = ON; BEGIN").ok()?;
+    Some(conn)
+}
+
+/// Goes by the numbers of the rows, which needs no index, and on behind each that cannot be read. Errors are those of `to`.
+fn copy_table(from: &Connection, sql: &str, to: &Connection, is_wanted: &dyn Fn() -> bool) -> rusqlite::Result<()> {
+    let Ok(mut statement) = from.prepare(sql) else { return Ok(()) };
+    let (mut last_read, mut next) = (0_i64, 1_i64);
+    while next < i64::MAX && is_wanted() {
+        let Ok(mut rows) = statement.query([next]) else { break };
+        while let Ok(row) = rows.next() {
+            let Some(row) = row.filter(|_| is_wanted()) else { return Ok(()) };
+            let Some(number) = row.get(0).ok().filter(|number: &i64| *number >= next) else { break };
+            (last_read, next) = (number, number.saturating_add(1));
+            if let Some((key, pending)) = frame(from, row) {
+                let placed = PlacedFrame { key: &key, pending: &pending, place: None };
+                apply_one(to, placed, queries::point(to, &key)?, Ballot(i64::MIN))?;
+            }
+        }
+        next = next.saturating_add(1 + (next - last_read) / TRIED_ONE_BY_ONE);
+    }
+    Ok(())
+}
+
+fn frame(from: &Connection, row: &rusqlite::Row<'_>) -> Option<(Key, PendingFrame)> {
+    let key = Key::parse_bytes(row.get_ref(1).ok()?.as_str().ok()?.as_bytes(), KEY_BYTES_LIMIT).ok()?;
+    let upd = Ballot(row.get(2).ok()?);
+    let expires =
+        || from.prepare_cached(EXPIRES).ok()?.query_row((key.as_str(), upd.0), |row| row.get(0)).ok().map(Expiry);
+    let is_live: bool = row.get(3).ok()?;
+    let op = if is_live { Op::Put(queries::value(row.get_ref(4).ok()?).expiring(expires())) } else { Op::Del };
+    Some((key, PendingFrame { op, upd, ballot: upd, tops_file: AtomicBool::new(false) }))
+}

@@ -1,0 +1,196 @@
+//! Reads of ranges of keys, each from one snapshot of overlay and file.
+
+use std::cell::Cell;
+use std::fmt;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Shard;
+use super::list::{LIST_PORTION_BYTES, LIST_PORTION_ITEMS, ListQuery, Rows};
+use crate::store::directory::files;
+use crate::store::memory::overlay::Eyes;
+use crate::store::rows::{Item, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats};
+use crate::store::sqlite::queries::{End, KeyRange, ScanFor, Snapshot};
+use crate::store::update::Row;
+use crate::store::{Error, Rejection};
+use crate::types::Key;
+
+/// How long a list waits for one of the connections that lists may hold.
+const LIST_TURN_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Shard {
+    /// Some live rows in key order, as they all were at one moment. Blocking.
+    pub fn page(&self, query: &PageQuery) -> Result<Page, Error> {
+        let want = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
+        let limit = query.limit.clamp(1, PAGE_ITEMS_MAX);
+        let mut range = KeyRange::new(&query.prefix, query.after.as_ref());
+        loop {
+            let mut page = Page::default();
+            let mut bytes = 0;
+            let end = self.scan(&range, want, limit + 1, |item| {
+                bytes += item.bytes();
+                if page.items.len() == limit || (bytes > query.bytes_max && !page.items.is_empty()) {
+                    page.next = page.items.last().map(|item| item.key.clone());
+                    return ControlFlow::Break(());
+                }
+                page.items.push(item);
+                ControlFlow::Continue(())
+            })?;
+            if let End::Excerpt(key) = end {
+                page.next = Some(key);
+            }
+            self.check_settled(&range, page.next.as_ref())?;
+            match &page.next {
+                // Everything so far was deleted: an empty page would look like the end.
+                Some(next) if page.items.is_empty() => range = KeyRange::new(&query.prefix, Some(next)),
+                _ => return Ok(page),
+            }
+        }
+    }
+
+    /// Hands every live row under `prefix` to `f` in key order, all as they were when it began. `f` may use this same
+    /// shard; an error of its ends the list as [`Error::Callback`]. Rows come in portions, so memory stays bounded;
+    /// an `f` that takes longer than 30 s over one ends the list as [`Error::Stalled`].
+    pub async fn list<E: fmt::Display>(
+        &self,
+        prefix: &str,
+        mut f: impl FnMut(&str, &Row) -> Result<(), E>,
+    ) -> Result<(), Error> {
+        let mut rows = self.rows(ListQuery::prefix(prefix)).await?;
+        while let Some(portion) = rows.next().await? {
+            for item in portion {
+                let row = Row { value: item.value.unwrap_or_default(), upd: item.upd };
+                f(item.key.as_str(), &row).map_err(|error| Error::Callback(error.to_string()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins a list of what `query` names, for a receiver that takes it at its own pace: see [`Rows`].
+    ///
+    /// At most two of a shard are under way; a third waits for 5 s, and is refused as busy then.
+    pub async fn rows(&self, query: ListQuery) -> Result<Rows, Error> {
+        self.rows_as_of(query, || ()).await
+    }
+
+    /// Begins a list as [`Shard::rows`] does, and does `mark` at the very moment that the rows are of: no frame is committed to this shard meanwhile.
+    /// `mark` may be done more than once; the last time counts.
+    pub async fn rows_as_of(&self, query: ListQuery, mut mark: impl FnMut() + Send + 'static) -> Result<Rows, Error> {
+        let clock = Arc::clone(&self.check()?.clock);
+        let turn = tokio::time::timeout(LIST_TURN_TIMEOUT, self.file()?.list_turns().acquire_owned()).await;
+        let Ok(Ok(turn)) = turn else {
+            return Err(Rejection::Busy(format!("too many lists of {} run already", self.id())).into());
+        };
+        let shard = self.share();
+        Ok(Rows::begin(clock, move |send| {
+            let _turn = turn;
+            shard.stream(&query, &mut mark, send)
+        }))
+    }
+
+    /// Hands every live row of `query` to `each` in key order, all as they were when it began, until `each` breaks it
+    /// off. Blocking: for receivers that wait for nobody, as it keeps the log from being emptied meanwhile.
+    pub fn walk(&self, query: &ListQuery, each: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), Error> {
+        self.walk_as_of(query, &mut || (), each)
+    }
+
+    /// Counts this shard. Blocking, and reads all of it.
+    pub fn stats(&self) -> Result<ShardStats, Error> {
+        let range = KeyRange::new("", None);
+        let (keys, last_upd) = {
+            let eyes = Eyes::Client;
+            self.snapshot(eyes, &range, usize::MAX, &mut || (), |snapshot| snapshot.count())?
+        };
+        let bytes = files::bytes_on_disk(&*self.config().disk, self.path());
+        Ok(ShardStats { keys, bytes, last_upd, tombstones: self.tombstones()?.count })
+    }
+
+    pub(super) fn check_settled(&self, range: &KeyRange, last: Option<&Key>) -> Result<(), Error> {
+        if self.is_range_settled(range, last) { Ok(()) } else { Err(Error::Unsettled) }
+    }
+
+    fn snapshot<T>(
+        &self,
+        eyes: Eyes,
+        range: &KeyRange,
+        frames_max: usize,
+        mark: &mut dyn FnMut(),
+        read: impl FnOnce(&Snapshot<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let context = self.check()?;
+        // The protocol sees what has expired: it is there until its deletion is agreed on.
+        let time = if eyes == Eyes::Client { context.time() } else { i64::MIN };
+        let reader = self.noticed(self.file()?.scanner())?;
+        let excerpt = || range.of(eyes, &self.state.overlay, frames_max, &mut *mark);
+        self.noticed(reader.run(|conn| read(&Snapshot::open(conn, self.path(), time, excerpt)?)))
+    }
+
+    pub(in crate::store) fn scan(
+        &self,
+        range: &KeyRange,
+        want: ScanFor<'_>,
+        frames_max: usize,
+        emit: impl FnMut(Item) -> ControlFlow<()>,
+    ) -> Result<End, Error> {
+        self.scan_as_of(range, want, frames_max, &mut || (), emit)
+    }
+
+    /// Scans, and does `mark` at the moment that the rows are of. For clients that is one at which the copy is not torn.
+    fn scan_as_of(
+        &self,
+        range: &KeyRange,
+        want: ScanFor<'_>,
+        frames_max: usize,
+        mark: &mut dyn FnMut(),
+        mut emit: impl FnMut(Item) -> ControlFlow<()>,
+    ) -> Result<End, Error> {
+        if want.eyes() == Eyes::Protocol {
+            return self.snapshot(Eyes::Protocol, range, frames_max, mark, |snapshot| snapshot.scan(range, want, emit));
+        }
+        let was_torn = Cell::new(false);
+        let mut mark = || {
+            was_torn.set(self.state.torn.is_set());
+            mark();
+        };
+        self.untorn(|| {
+            let scan =
+                |snapshot: &Snapshot<'_>| (!was_torn.get()).then(|| snapshot.scan(range, want, &mut emit)).transpose();
+            self.snapshot(Eyes::Client, range, frames_max, &mut mark, scan)
+        })
+    }
+
+    fn walk_as_of(
+        &self,
+        query: &ListQuery,
+        mark: &mut dyn FnMut(),
+        each: impl FnMut(Item) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        let range = KeyRange::new(&query.prefix, query.after.as_ref());
+        self.check_settled(&range, None)?;
+        let want = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
+        self.scan_as_of(&range, want, usize::MAX, mark, each).map(drop)
+    }
+
+    /// Sends all rows of `query` in portions, until `send` fails.
+    pub(in crate::store) fn stream(
+        &self,
+        query: &ListQuery,
+        mark: &mut dyn FnMut(),
+        send: &mut dyn FnMut(Vec<Item>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (mut portion, mut bytes, mut sent) = (Vec::new(), 0, Ok(()));
+        self.walk_as_of(query, mark, |item| {
+            bytes += item.bytes();
+            portion.push(item);
+            if bytes < LIST_PORTION_BYTES && portion.len() < LIST_PORTION_ITEMS {
+                return ControlFlow::Continue(());
+            }
+            bytes = 0;
+            sent = send(std::mem::take(&mut portion));
+            if sent.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        sent?;
+        if portion.is_empty() { Ok(()) } else { send(portion) }
+    }
+}

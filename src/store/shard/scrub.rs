@@ -1,0 +1,198 @@
+//! Reading a shard through, for what another program or the disk has changed in its file behind our back.
+//!
+//! ```text
+//!   damage ──────► what SQLite finds wrong with pages and indexes
+//!   verify ──────► the digest kept beside the rows, against the rows; corrected where it is wrong
+//!   agreed ──────► the rows by portions, each with a fingerprint of its value, for others to compare theirs with
+//!   mend ────────► one row set right, by what a majority of the other replicas holds
+//! ```
+//!
+//! **Mending is no write.** A version stands for one value for ever, and the caller names what a majority of the replicas has
+//! committed. So a row is only ever made what this node must have had. It happens if the file still holds what was compared,
+//! and the floor is the same; if nothing of the key waits in memory; and never so that a version sinks. Whatever is committed
+//! meanwhile or later goes on top of it by its ballot, as ever.
+
+use std::ops::ControlFlow;
+
+use super::Shard;
+use crate::store::Error;
+use crate::store::digest::{Buckets, Digest, Fingerprint};
+use crate::store::directory::files;
+use crate::store::memory::overlay::Eyes;
+use crate::store::memory::summaries::Tracked;
+use crate::store::sqlite::queries::{self, End, KeyRange, ScanFor};
+use crate::store::sqlite::schema;
+use crate::store::sqlite::writer::Mend;
+use crate::store::update::Op;
+use crate::types::{Ballot, Key};
+
+/// One live row, as replicas tell it each other.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Printed {
+    /// Its key.
+    pub key: Key,
+    /// Its version.
+    pub upd: Ballot,
+    /// Of all of it.
+    pub print: Fingerprint,
+}
+
+/// Some live rows in key order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Agreed {
+    /// The rows.
+    pub rows: Vec<Printed>,
+    /// Bytes of their keys and values.
+    pub bytes: u64,
+    /// The last key that was looked at, where the range goes on after it.
+    pub next: Option<Key>,
+}
+
+impl Agreed {
+    /// All of them in one sum.
+    #[must_use]
+    pub fn sum(&self) -> Fingerprint {
+        self.rows.iter().fold(Fingerprint::default(), |sum, row| sum.plus(row.print))
+    }
+}
+
+impl Shard {
+    /// The first thing that SQLite finds wrong with the file, if anything. Blocking: it reads all of it, indexes too.
+    pub fn damage(&self) -> Result<Option<String>, Error> {
+        self.check()?;
+        let reader = self.file()?.scanner()?;
+        // Said, and not the end of the shard: what can be read goes on being read.
+        reader.run(|conn| match queries::damage(conn) {
+            Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseCorrupt) => {
+                Ok(Some(error.to_string()))
+            }
+            found => found.map_err(Error::sqlite("checking", self.path())),
+        })
+    }
+
+    /// The buckets in which the digest was not that of the file's rows: it is from now on. Blocking: it reads all versions,
+    /// as they are at one moment.
+    pub fn verify_digest(&self) -> Result<Buckets, Error> {
+        self.check()?;
+        // There is one from now on, unless writes fail.
+        self.digest()?;
+        let wrong = self.correct_digest()?;
+        self.note_summary();
+        Ok(wrong)
+    }
+
+    /// Live rows after `after`, and up to `upto`, that were agreed on: about so many at most, or so many bytes. Blocking.
+    pub fn agreed(
+        &self,
+        after: Option<&Key>,
+        upto: Option<&Key>,
+        rows_max: usize,
+        bytes_max: u64,
+    ) -> Result<Agreed, Error> {
+        let range = KeyRange::between(after, upto);
+        let (mut agreed, mut is_full) = (Agreed::default(), false);
+        let end = self.scan(&range, ScanFor::Agreed, rows_max.saturating_add(1), |item| {
+            let value = item.value.unwrap_or_default();
+            agreed.bytes += u64::try_from(item.key.as_str().len() + value.as_bytes().len()).unwrap_or(u64::MAX / 2);
+            let print = Fingerprint::of(item.key.as_str(), item.upd, &value);
+            agreed.rows.push(Printed { key: item.key, upd: item.upd, print });
+            is_full = agreed.rows.len() >= rows_max || agreed.bytes >= bytes_max;
+            if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        agreed.next = match end {
+            End::Excerpt(key) => Some(key),
+            End::Whole if is_full => agreed.rows.last().map(|row| row.key.clone()),
+            End::Whole => None,
+        };
+        Ok(agreed)
+    }
+
+    /// The deletions above the GC floor after `after`, and up to `upto`, with their versions, `limit` at most. Blocking.
+    pub fn deleted(&self, after: Option<&Key>, upto: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
+        // The floor is read as the file is opened.
+        self.file()?;
+        let (mut deleted, floor) = (Vec::new(), self.gc_floor());
+        let range = KeyRange::between(after, upto);
+        self.scan(&range, ScanFor::Pairs(&Buckets::all()), usize::MAX, |item| {
+            if item.upd > floor {
+                deleted.push((item.key, item.upd));
+            }
+            if deleted.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        let mut live = Ok(());
+        deleted.retain(|(key, _)| match self.stored(key) {
+            Ok(row) => row.is_some_and(|row| row.op == Op::Del),
+            Err(error) => {
+                live = Err(error);
+                false
+            }
+        });
+        live.map(|()| deleted)
+    }
+
+    /// Sets one row right. False, and nothing changed, where it is not what it was when it was compared. Watchers of the
+    /// shard begin again, as what they saw was never written. Blocking.
+    pub fn mend(&self, mend: &Mend) -> Result<bool, Error> {
+        let context = self.check()?;
+        let overlay = &self.state.overlay;
+        // While the writer is held nothing gets from memory into the file.
+        let mended = self.with_writer(|writer| match overlay.get(Eyes::Protocol, &mend.key) {
+            Some(_) => Ok(false),
+            None => {
+                let mended = writer.mend(mend);
+                overlay.file_changed();
+                context.summaries.set(self.id(), writer.summary());
+                mended
+            }
+        });
+        let mended = self.noticed(mended?)?;
+        if mended {
+            context.feed.lose_shard(self.id());
+        }
+        Ok(mended)
+    }
+
+    /// When the shard was last scrubbed through, in Unix seconds; 0 for never. Blocking.
+    pub fn scrubbed(&self) -> Result<i64, Error> {
+        self.with_writer(|writer| writer.scrubbed())?
+    }
+
+    /// Notes that in the file. Blocking.
+    pub fn set_scrubbed(&self, at: i64) -> Result<(), Error> {
+        self.with_writer(|writer| writer.set_scrubbed(at))??;
+        self.context().summaries.forget_figures(self.id());
+        Ok(())
+    }
+
+    /// What its file and log take up on the disk, in bytes.
+    #[must_use]
+    pub fn bytes_on_disk(&self) -> u64 {
+        files::bytes_on_disk(&*self.config().disk, self.path())
+    }
+
+    fn correct_digest(&self) -> Result<Buckets, Error> {
+        let _one = self.file()?.comparing.lock();
+        let reader = self.file()?.scanner()?;
+        let failed = || Error::sqlite("verifying the digest of", self.path());
+        let wrong = reader.run(|conn| {
+            let snapshot = conn.unchecked_transaction().map_err(failed())?;
+            let mut writer = self.file()?.writer()?;
+            let taken = match writer.digest() {
+                Tracked::Known(digest) => digest.clone(),
+                Tracked::Unknown | Tracked::Building(_) => return Ok(Buckets::default()),
+            };
+            // The first read is the snapshot's moment: nothing is written before the writer is let go.
+            schema::meta(&snapshot, "batch").map_err(failed())?;
+            drop(writer);
+            let found: Digest = queries::digest(&snapshot, taken.floor()).map_err(failed())?;
+            let wrong = taken.differing(&found);
+            if !wrong.is_empty() {
+                // Nor may what memory knows of its rows be what the file holds.
+                self.state.overlay.file_changed();
+                self.file()?.writer()?.correct_digest(&taken, &found);
+            }
+            Ok(wrong)
+        });
+        self.noticed(wrong)
+    }
+}

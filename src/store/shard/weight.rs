@@ -1,0 +1,43 @@
+//! How large a key's value is, found out without reading a large one.
+//!
+//! A small row is read whole and stays in the cache, where the round that follows finds it. So the file is asked once for both.
+
+use super::Shard;
+use crate::store::Error;
+use crate::store::memory::overlay::Eyes;
+use crate::store::sqlite::queries::{self, Weighed};
+use crate::store::update::Op;
+use crate::types::Key;
+
+/// The largest value that is read to be weighed.
+const READ_BYTES_MAX: u32 = 4 * 1024;
+
+impl Shard {
+    /// [`Shard::value_bytes`] without waiting: none where only a closed or a slow file can tell.
+    pub(in crate::store) fn value_bytes_at_once(&self, key: &Key) -> Option<usize> {
+        match self.recall(key) {
+            Some(known) => Some(known.row.map_or(0, |row| bytes_of(&row.op))),
+            None if self.context().pace.is_slow() => None,
+            None => Some(self.if_open()?.value_bytes(key)),
+        }
+    }
+
+    /// The bytes of the committed value. Blocking. A row that cannot be read weighs nothing: its round meets the fault.
+    pub(crate) fn value_bytes(&self, key: &Key) -> usize {
+        let (pending, moment) = self.state.overlay.look(Eyes::Protocol, key);
+        let weigh = |conn: &_| queries::weigh(conn, key, READ_BYTES_MAX).map_err(Error::sqlite("reading", self.path()));
+        let filed = match self.check().and_then(|context| context.pace.read(|| self.file()?.reader()?.run(weigh))) {
+            Ok(Weighed::Small(row)) => {
+                self.state.overlay.remember(moment, key, &row);
+                row.map_or(0, |row| bytes_of(&row.op))
+            }
+            Ok(Weighed::Large(bytes)) => bytes,
+            Err(_) => 0,
+        };
+        filed.max(pending.map_or(0, |pending| bytes_of(&pending.op)))
+    }
+}
+
+fn bytes_of(op: &Op) -> usize {
+    op.value().map_or(0, |value| value.as_bytes().len())
+}

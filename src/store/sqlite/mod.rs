@@ -1,0 +1,9 @@
+//! A shard file as SQLite sees it: tables, statements, connections.
+
+pub(super) mod deletions;
+pub(super) mod pace;
+pub(super) mod queries;
+pub(super) mod readers;
+pub(super) mod schema;
+pub(super) mod upserts;
+pub(super) mod writer;

@@ -1,0 +1,75 @@
+//! Whether shard files answer slowly just now, as those do whose pages are not in memory. A task that has others waiting does not read such
+//! a file itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use crate::blocking;
+use crate::clock::Clock;
+
+/// A read that takes longer waited: for the disk, or for its turn on a busy processor.
+const QUICK_MAX: Duration = Duration::from_micros(200);
+/// One slow read counts as much as so many quick ones: files are slow where more than one read in nine is. Turns on a processor are
+/// waited for less often.
+const SLOW_WEIGHT: u32 = 8;
+const SCORE_SLOW: u32 = 4 * SLOW_WEIGHT;
+const SCORE_MAX: u32 = 2 * SCORE_SLOW;
+
+#[derive(Debug)]
+pub(crate) struct Pace {
+    clock: Arc<dyn Clock>,
+    /// Rises with slow reads and sinks with quick ones. Two at the same moment may count as one.
+    score: AtomicU32,
+}
+
+impl Pace {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, score: AtomicU32::new(0) }
+    }
+
+    pub(crate) fn is_slow(&self) -> bool {
+        self.score.load(Ordering::Relaxed) >= SCORE_SLOW
+    }
+
+    #[cfg(test)]
+    pub(crate) fn slow_down(&self) {
+        self.score.store(SCORE_MAX, Ordering::Relaxed);
+    }
+
+    /// Does a read of a row, and counts it.
+    pub(crate) fn read<T>(&self, read: impl FnOnce() -> T) -> T {
+        let began = self.clock.now().monotonic;
+        let (done, owed) = blocking::owing(read);
+        let took = self.clock.now().monotonic.saturating_sub(began) + owed;
+        let score = self.score.load(Ordering::Relaxed);
+        let new = if took > QUICK_MAX { (score + SLOW_WEIGHT).min(SCORE_MAX) } else { score.saturating_sub(1) };
+        if new != score {
+            self.score.store(new, Ordering::Relaxed);
+        }
+        done
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::ManualClock;
+
+    /// Where one slow read was enough, a busy processor made the files of an idle disk slow, and reads cost a fifth more.
+    #[test]
+    fn files_are_slow_where_many_reads_are() {
+        let clock = ManualClock::new(0);
+        let pace = Pace::new(clock.clone());
+        // One in so many is slow.
+        let read = |one_in: u32| {
+            for n in 0..1_000 {
+                pace.read(|| clock.advance(if n % one_in == 0 { QUICK_MAX * 50 } else { QUICK_MAX }));
+            }
+            pace.is_slow()
+        };
+        assert!(!read(20));
+        assert!(read(4));
+        assert!(!read(20));
+    }
+}

@@ -1,0 +1,550 @@
+//! What is read from a shard: a point, or a range merged with the overlay.
+//!
+//! A range is one moment's state. The overlay's excerpt is copied first, then the file's snapshot is opened; a batch
+//! that was both begun and committed in between would show in the snapshot without its contemporaries in the excerpt,
+//! so the snapshot tells the number of its last batch, and one too new is opened again.
+
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use rusqlite::types::{Value as SqlValue, ValueRef};
+use rusqlite::{Connection, OptionalExtension, params_from_iter};
+
+use super::schema;
+use crate::store::digest::{Buckets, Digest, Sum, bucket_of};
+use crate::store::error::Error;
+use crate::store::memory::overlay::{Excerpt, Eyes, Overlay, PendingFrame};
+use crate::store::rows::{Item, StoredRow, supersedes};
+use crate::store::update::Op;
+use crate::store::{Rejection, keys};
+use crate::types::{Ballot, Expiry, Key, Value};
+
+/// How often a snapshot is opened again before the shard counts as too busy.
+const SNAPSHOT_TRIES_MAX: usize = 64;
+
+const POINT: &str = "\
+    SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
+        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd) FROM kv WHERE key = ?1 \
+    UNION ALL \
+    SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL \
+        FROM tombstone WHERE key = ?1 \
+    LIMIT 1";
+/// A row with its value's length, which is in the row's header. Neither a large value is read, nor `upd`, which lies behind it.
+const WEIGH: &str = "\
+    SELECT 1, iif(octet_length(value) > ?2, NULL, value), iif(octet_length(value) > ?2, NULL, upd), \
+        (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
+        iif(octet_length(value) > ?2, NULL, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd)), \
+        octet_length(value) FROM kv WHERE key = ?1 \
+    UNION ALL \
+    SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, 0 \
+        FROM tombstone WHERE key = ?1 \
+    LIMIT 1";
+const POINT_AT: &str = "\
+    SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
+        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd) \
+        FROM kv WHERE rowid = ?2 AND key = ?1";
+const ROWS: &str = "\
+    SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), value \
+    FROM kv WHERE key >= ?1 AND key < ?2 ORDER BY key";
+const KEYS: &str = "\
+    SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
+    FROM kv WHERE key >= ?1 AND key < ?2 ORDER BY key";
+/// The function looks at keys alone, which are in the index: rows of other buckets are not touched.
+const PAIRS: &str = "\
+    SELECT key, upd, NULL FROM kv WHERE key >= ?1 AND key < ?2 AND outrigger_in(key, ?3) \
+    UNION ALL \
+    SELECT key, upd, NULL FROM tombstone WHERE key >= ?1 AND key < ?2 AND outrigger_in(key, ?3) ORDER BY key";
+
+/// What of each row a scan returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScanFor<'a> {
+    /// Live rows with values.
+    Rows,
+    /// Those that were agreed on: without what this node accepted on its own.
+    Agreed,
+    /// Live rows without values.
+    Keys,
+    /// Those of these buckets, deletions too, without values.
+    Pairs(&'a Buckets),
+}
+
+impl ScanFor<'_> {
+    /// Whether that is a client's view or the protocol's.
+    pub(crate) fn eyes(self) -> Eyes {
+        match self {
+            Self::Rows | Self::Keys => Eyes::Client,
+            Self::Agreed | Self::Pairs(_) => Eyes::Protocol,
+        }
+    }
+
+    fn holds(&self, key: &Key) -> bool {
+        match self {
+            Self::Rows | Self::Agreed | Self::Keys => true,
+            Self::Pairs(buckets) => buckets.hold(key),
+        }
+    }
+}
+
+/// The digest of all rows of the file.
+pub(crate) fn digest(conn: &Connection, gc_floor: Ballot) -> rusqlite::Result<Digest> {
+    let mut digest = Digest::new(gc_floor);
+    for (sql, is_live) in [("SELECT key, upd FROM kv", true), ("SELECT key, upd FROM tombstone", false)] {
+        let mut statement = conn.prepare(sql)?;
+        let mut rows = statement.query([])?;
+        while let Some(row) = rows.next()? {
+            // What is no key can be read by nobody, so it is not compared either.
+            let Ok(key) = row.get_ref(0)?.as_str() else { continue };
+            digest.add(bucket_of(key), Sum::above(gc_floor, key, version(row.get_ref(1)?), is_live));
+        }
+    }
+    Ok(digest)
+}
+
+/// That of the live rows of versions up to `upto`.
+pub(crate) fn digest_of_live(conn: &Connection, gc_floor: Ballot, upto: Ballot) -> rusqlite::Result<Digest> {
+    let mut digest = Digest::new(gc_floor);
+    let mut statement = conn.prepare_cached("SELECT key, upd FROM kv WHERE upd <= ?1")?;
+    let mut rows = statement.query([upto.0])?;
+    while let Some(row) = rows.next()? {
+        let Ok(key) = row.get_ref(0)?.as_str() else { continue };
+        digest.add(bucket_of(key), Sum::of(key, version(row.get_ref(1)?), true));
+    }
+    Ok(digest)
+}
+
+/// The first thing that SQLite finds wrong with the file, if it finds anything.
+pub(crate) fn damage(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    let found: String = conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
+    Ok(Some(found).filter(|found| found != "ok"))
+}
+
+/// Whether both tables of rows have numbers for them.
+pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
+    let count = "SELECT count(*) FROM pragma_table_list \
+        WHERE schema = 'main' AND name COLLATE NOCASE IN ('kv', 'tombstone') AND type = 'table' AND wr = 0";
+    conn.query_row(count, [], |row| Ok(row.get::<_, i64>(0)? == 2))
+}
+
+/// Keys, and when their values expire.
+type Lives = Vec<(Key, Option<Expiry>)>;
+
+/// Up to `limit` keys as they lie in the file, from the row numbered `from` downwards, and where to go on; none where the file
+/// ends with them.
+pub(crate) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite::Result<(Lives, Option<i64>)> {
+    let mut statement = conn.prepare_cached(
+        "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
+         FROM kv WHERE rowid <= ?1 ORDER BY rowid DESC LIMIT ?2",
+    )?;
+    let mut rows = statement.query((from, i64::try_from(limit).unwrap_or(i64::MAX)))?;
+    let (mut keys, mut seen, mut last) = (Vec::new(), 0, i64::MIN);
+    while let Some(row) = rows.next()? {
+        (seen, last) = (seen + 1, row.get(0)?);
+        // What is no key can be read by nobody.
+        if let Ok(key) = row.get_ref(1)?.as_str()
+            && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+        {
+            keys.push((key, expires(row.get_ref(2)?)));
+        }
+    }
+    Ok((keys, last.checked_sub(1).filter(|_| seen == limit)))
+}
+
+type Pairs = Vec<(Key, Ballot)>;
+
+/// The pairs of these buckets among `limit` rows as they lie in the file, from the row `from` on; and where to go on.
+pub(crate) fn lying(
+    conn: &Connection,
+    table: Table,
+    from: i64,
+    buckets: &Buckets,
+    limit: usize,
+) -> rusqlite::Result<(Pairs, Option<i64>)> {
+    let mut statement = conn.prepare_cached(match table {
+        Table::Live => "SELECT rowid, key, upd FROM kv WHERE rowid >= ?1 ORDER BY rowid LIMIT ?2",
+        Table::Dead => "SELECT rowid, key, upd FROM tombstone WHERE rowid >= ?1 ORDER BY rowid LIMIT ?2",
+    })?;
+    let mut rows = statement.query((from, i64::try_from(limit).unwrap_or(i64::MAX)))?;
+    let (mut pairs, mut seen, mut last) = (Vec::new(), 0, i64::MIN);
+    while let Some(row) = rows.next()? {
+        (seen, last) = (seen + 1, row.get(0)?);
+        // What is no key can be read by nobody, so it is not compared either.
+        let Ok(key) = row.get_ref(1)?.as_str() else { continue };
+        if buckets.contains(bucket_of(key))
+            && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+        {
+            pairs.push((key, version(row.get_ref(2)?)));
+        }
+    }
+    Ok((pairs, last.checked_add(1).filter(|_| seen == limit)))
+}
+
+/// Up to `limit` keys after `after` that have a ballot above their version, with it.
+pub(crate) fn raised(conn: &Connection, after: Option<&Key>, limit: usize) -> rusqlite::Result<Pairs> {
+    let mut statement =
+        conn.prepare_cached("SELECT key, ballot FROM outrigger_ballot WHERE key > ?1 ORDER BY key LIMIT ?2")?;
+    let after = after.map_or("", Key::as_str);
+    let mut rows = statement.query((after, i64::try_from(limit).unwrap_or(i64::MAX)))?;
+    let mut raised = Vec::new();
+    while let Some(row) = rows.next()? {
+        if let Ok(key) = row.get_ref(0)?.as_str()
+            && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+        {
+            raised.push((key, version(row.get_ref(1)?)));
+        }
+    }
+    Ok(raised)
+}
+
+/// What the deletion of `key` that is remembered adds to the digest.
+pub(crate) fn tombstone(conn: &Connection, key: &Key, gc_floor: Ballot) -> rusqlite::Result<Sum> {
+    let mut get = conn.prepare_cached("SELECT upd FROM tombstone WHERE key = ?1")?;
+    let upd = get.query_row([key.as_str()], |row| Ok(version(row.get_ref(0)?))).optional()?;
+    Ok(upd.map_or_else(Sum::default, |upd| Sum::above(gc_floor, key.as_str(), upd, false)))
+}
+
+/// The bytes of the pages that hold something.
+pub(crate) fn used_bytes(conn: &Connection) -> rusqlite::Result<u64> {
+    let one = |pragma: &str| conn.query_row(pragma, [], |row| row.get::<_, i64>(0));
+    let (pages, free) = (one("PRAGMA page_count")?, one("PRAGMA freelist_count")?);
+    let bytes = (pages - free).saturating_mul(one("PRAGMA page_size")?);
+    Ok(u64::try_from(bytes).unwrap_or(0))
+}
+
+/// The stored row of `key`, deletions included.
+pub(crate) fn point(conn: &Connection, key: &Key) -> rusqlite::Result<Option<StoredRow>> {
+    conn.prepare_cached(POINT)?.query_row([key.as_str()], stored_row).optional()
+}
+
+/// What [`weigh`] found.
+pub(crate) enum Weighed {
+    Small(Option<StoredRow>),
+    /// A value of so many bytes.
+    Large(usize),
+}
+
+/// Reads a row as [`point`] does, unless the value has more than `bytes_max`.
+pub(crate) fn weigh(conn: &Connection, key: &Key, bytes_max: u32) -> rusqlite::Result<Weighed> {
+    let weighed = |row: &rusqlite::Row<'_>| match row.get::<_, Option<u32>>(5)? {
+        Some(bytes) if bytes > bytes_max => Ok(Weighed::Large(bytes as usize)),
+        _ => stored_row(row).map(Some).map(Weighed::Small),
+    };
+    let found = conn.prepare_cached(WEIGH)?.query_row((key.as_str(), bytes_max), weighed).optional()?;
+    Ok(found.unwrap_or(Weighed::Small(None)))
+}
+
+/// The number of the live row of `key`. Only the index is read.
+pub(crate) fn place(conn: &Connection, key: &Key) -> rusqlite::Result<Option<i64>> {
+    conn.prepare_cached("SELECT rowid FROM kv WHERE key = ?1")?.query_row([key.as_str()], |row| row.get(0)).optional()
+}
+
+/// Reads a live row by its number; none where another program has renumbered the rows since.
+pub(crate) fn point_at(conn: &Connection, key: &Key, place: i64) -> rusqlite::Result<Option<StoredRow>> {
+    conn.prepare_cached(POINT_AT)?.query_row((key.as_str(), place), stored_row).optional()
+}
+
+fn stored_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<StoredRow> {
+    let live: bool = row.get(0)?;
+    let op = if live { Op::Put(value(row.get_ref(1)?).expiring(expires(row.get_ref(4)?))) } else { Op::Del };
+    let upd = version(row.get_ref(2)?);
+    let beside: Option<i64> = row.get(3)?;
+    Ok(StoredRow { op, upd, ballot: upd.max(Ballot(beside.unwrap_or(0))) })
+}
+
+/// What has expired at `time`, in Unix nanoseconds, `limit` at most, the first to expire first. Keys that `is_wanted` refuses are left out.
+pub(crate) fn expired(
+    conn: &Connection,
+    time: i64,
+    limit: usize,
+    mut is_wanted: impl FnMut(&str) -> bool,
+) -> rusqlite::Result<Vec<Expired>> {
+    let mut statement = conn.prepare_cached(
+        "SELECT e.key, e.expires, octet_length(e.key) + octet_length(kv.value) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
+         WHERE e.expires <= ?1 ORDER BY e.expires",
+    )?;
+    let mut rows = statement.query([time])?;
+    let mut expired = Vec::new();
+    while expired.len() < limit
+        && let Some(row) = rows.next()?
+    {
+        if let Ok(key) = row.get_ref(0)?.as_str()
+            && is_wanted(key)
+            && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+        {
+            let bytes = usize::try_from(row.get::<_, i64>(2)?).unwrap_or(usize::MAX);
+            expired.push(Expired { key, expires: Expiry(row.get(1)?), bytes });
+        }
+    }
+    Ok(expired)
+}
+
+/// When the first value expires, of those that do.
+pub(crate) fn first_expiry(conn: &Connection) -> rusqlite::Result<Option<Expiry>> {
+    first_expiry_from(conn, i64::MIN)
+}
+
+/// The earliest expiry at `time` or later.
+pub(crate) fn first_expiry_from(conn: &Connection, time: i64) -> rusqlite::Result<Option<Expiry>> {
+    let mut first = conn.prepare_cached(
+        "SELECT e.expires FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
+         WHERE e.expires >= ?1 ORDER BY e.expires LIMIT 1",
+    )?;
+    first.query_row([time], |row| row.get(0)).optional().map(|first| first.map(Expiry))
+}
+
+/// Another program may have stored text or numbers where we store bytes; they read as the text that SQLite shows.
+pub(crate) fn value(stored: ValueRef<'_>) -> Value {
+    match stored {
+        ValueRef::Blob(bytes) | ValueRef::Text(bytes) => Value::from(bytes.to_vec()),
+        ValueRef::Integer(number) => Value::from(number.to_string().into_bytes()),
+        ValueRef::Real(number) => Value::from(number.to_string().into_bytes()),
+        ValueRef::Null => Value::default(),
+    }
+}
+
+/// When a value expires, where the table of that knows it.
+fn expires(stored: ValueRef<'_>) -> Option<Expiry> {
+    stored.as_i64().ok().map(Expiry)
+}
+
+/// Another program may have stored a version that is no number; any write replaces it.
+pub(crate) fn version(stored: ValueRef<'_>) -> Ballot {
+    stored.as_i64().map_or(Ballot::ZERO, Ballot)
+}
+
+/// A range of keys: from `start` on, before `end`.
+#[derive(Debug, Clone)]
+pub(crate) struct KeyRange {
+    pub(crate) start: String,
+    pub(crate) end: Option<String>,
+}
+
+impl KeyRange {
+    /// What the overlay shows of these keys, at most `frames_max`; does `also` at the moment that it is of.
+    pub(crate) fn of(&self, eyes: Eyes, overlay: &Overlay, frames_max: usize, also: impl FnOnce()) -> Excerpt {
+        overlay.excerpt(eyes, &self.start, self.end.as_deref(), frames_max, also)
+    }
+
+    /// The keys under `prefix` and after `after`.
+    pub(crate) fn new(prefix: &str, after: Option<&Key>) -> Self {
+        let start = match after {
+            // No key holds a NUL: this is the least text above `after`.
+            Some(after) if after.as_str() >= prefix => format!("{after}\0"),
+            _ => prefix.to_owned(),
+        };
+        Self { start, end: keys::prefix_end(prefix) }
+    }
+
+    /// The keys after `after`, or all from the first on, and up to `upto`, or to the last.
+    pub(crate) fn between(after: Option<&Key>, upto: Option<&Key>) -> Self {
+        Self { end: upto.map(|upto| format!("{upto}\0")), ..Self::new("", after) }
+    }
+
+    /// In SQLite every text is below every blob: the empty one bounds what has no upper bound.
+    fn parameters(&self, want: ScanFor<'_>) -> Vec<SqlValue> {
+        let end = self.end.clone().map_or(SqlValue::Blob(Vec::new()), SqlValue::Text);
+        let mut parameters = vec![SqlValue::Text(self.start.clone()), end];
+        if let ScanFor::Pairs(buckets) = want {
+            parameters.push(SqlValue::Blob(buckets.to_bits()));
+        }
+        parameters
+    }
+}
+
+/// Where a scan ended by itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum End {
+    /// At the end of the range, or where the receiver broke it off.
+    Whole,
+    /// After this key: the excerpt of the overlay went no further.
+    Excerpt(Key),
+}
+
+/// A snapshot of a shard, open for as long as it lives.
+pub(crate) struct Snapshot<'a> {
+    conn: rusqlite::Transaction<'a>,
+    excerpt: Excerpt,
+    gc_floor: Ballot,
+    path: &'a Path,
+    /// What has expired by then is not shown, in Unix nanoseconds.
+    time: i64,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Opens one that shows what `excerpt` copies from the overlay, and the file as it was at that very moment.
+    pub(crate) fn open(
+        conn: &'a Connection,
+        path: &'a Path,
+        time: i64,
+        mut excerpt: impl FnMut() -> Excerpt,
+    ) -> Result<Self, Error> {
+        for _ in 0..SNAPSHOT_TRIES_MAX {
+            let excerpt = excerpt();
+            let begin = || {
+                let tx = conn.unchecked_transaction()?;
+                let batch = schema::meta(&tx, "batch")?;
+                let gc_floor = Ballot(schema::meta(&tx, "gc_floor")?);
+                Ok((tx, u64::try_from(batch).unwrap_or(0), gc_floor))
+            };
+            let (tx, batch, gc_floor) = begin().map_err(Error::sqlite("reading", path))?;
+            if batch <= excerpt.batch {
+                return Ok(Self { conn: tx, excerpt, gc_floor, path, time });
+            }
+        }
+        Err(Rejection::Busy(format!("{}: no steady snapshot in {SNAPSHOT_TRIES_MAX} tries", path.display())).into())
+    }
+
+    /// The file, what lies above it, and up to where absence means a deletion.
+    pub(crate) fn parts(&self) -> (&Connection, &Excerpt, Ballot) {
+        (&self.conn, &self.excerpt, self.gc_floor)
+    }
+
+    /// Hands the rows of `range`, which the excerpt must be of, to `emit` in key order until it breaks off.
+    pub(crate) fn scan(
+        &self,
+        range: &KeyRange,
+        want: ScanFor<'_>,
+        mut emit: impl FnMut(Item) -> ControlFlow<()>,
+    ) -> Result<End, Error> {
+        let sql = match want {
+            ScanFor::Rows | ScanFor::Agreed => ROWS,
+            ScanFor::Keys => KEYS,
+            ScanFor::Pairs(_) => PAIRS,
+        };
+        let failed = || Error::sqlite("listing", self.path);
+        let mut statement = self.conn.prepare_cached(sql).map_err(failed())?;
+        let mut rows = statement.query(params_from_iter(range.parameters(want))).map_err(failed())?;
+        let mut next = || match rows.next().map_err(failed())? {
+            Some(row) => self.item(row, want).map(Some),
+            None => Ok(None),
+        };
+        let mut frames = self.excerpt.frames.iter().peekable();
+        let mut file: Option<FoundRow> = next()?;
+        loop {
+            let order = match (&file, frames.peek()) {
+                (_, None) if !self.excerpt.complete => {
+                    // What the file holds further on may be hidden by frames that the excerpt left out.
+                    let last = self.excerpt.frames.last().map(|(key, _)| key.clone());
+                    return Ok(last.map_or(End::Whole, End::Excerpt));
+                }
+                (None, None) => return Ok(End::Whole),
+                (Some(_), None) => Ordering::Less,
+                (None, Some(_)) => Ordering::Greater,
+                (Some(found), Some((key, _))) => found.item.key.cmp(key),
+            };
+            let item = if order == Ordering::Less {
+                let item = file.take();
+                file = next()?;
+                item
+            } else {
+                let stored = if order == Ordering::Equal { file.take() } else { None };
+                let Some((key, pending)) = frames.next() else { continue };
+                if !want.holds(key) {
+                    continue;
+                }
+                if stored.is_some() {
+                    file = next()?;
+                }
+                // Without its tombstone a row of the file is gone from a scan for pairs: one key, one item.
+                while matches!(want, ScanFor::Pairs(_)) && file.as_ref().is_some_and(|found| found.item.key == *key) {
+                    file = next()?;
+                }
+                if self.is_above_file(key, pending)? { of_pending(key, pending, want) } else { stored }
+            };
+            if let Some(FoundRow { item, expires }) = item
+                && expires.is_none_or(|expires| !expires.is_past(self.time))
+                && emit(item).is_break()
+            {
+                return Ok(End::Whole);
+            }
+        }
+    }
+
+    fn is_above_file(&self, key: &Key, pending: &Arc<PendingFrame>) -> Result<bool, Error> {
+        if pending.is_above_file() {
+            return Ok(true);
+        }
+        let stored = point(&self.conn, key).map_err(Error::sqlite("reading", self.path))?;
+        let above = supersedes(pending.ballot, pending.upd, stored.as_ref(), self.gc_floor);
+        if above {
+            pending.set_above_file(true);
+        }
+        Ok(above)
+    }
+
+    fn item(&self, row: &rusqlite::Row<'_>, want: ScanFor<'_>) -> Result<FoundRow, Error> {
+        let failed = || Error::sqlite("listing", self.path);
+        let key = row.get_ref(0).map_err(failed())?;
+        let key = key.as_bytes().ok().map(|bytes| Key::parse_bytes(bytes, crate::types::KEY_BYTES_LIMIT));
+        let key = key
+            .unwrap_or(Err(crate::types::InvalidInput::KeyNotUtf8))
+            .map_err(|why| Error::UnreadableRow { path: self.path.to_owned(), why: why.to_string() })?;
+        let upd = version(row.get_ref(1).map_err(failed())?);
+        let expires = expires(row.get_ref(2).map_err(failed())?);
+        let value = matches!(want, ScanFor::Rows | ScanFor::Agreed)
+            .then(|| row.get_ref(3).map(|stored| value(stored).expiring(expires)))
+            .transpose()
+            .map_err(failed())?;
+        Ok(FoundRow { item: Item { key, value, upd }, expires })
+    }
+
+    /// Keys with a value that has not expired, and the highest version of any row.
+    pub(crate) fn count(&self) -> Result<(u64, Ballot), Error> {
+        let failed = || Error::sqlite("counting the rows of", self.path);
+        let one = |sql: &str| self.conn.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(failed());
+        let expired = "SELECT count(*) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
+            WHERE e.expires <= ?1";
+        let expired: i64 = self.conn.query_row(expired, [self.time], |row| row.get(0)).map_err(failed())?;
+        let mut keys = one("SELECT count(*) FROM kv")? - expired;
+        let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(self.time));
+        let mut last =
+            one("SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))")?;
+        for (key, pending) in &self.excerpt.frames {
+            let stored = point(&self.conn, key).map_err(failed())?;
+            let is_newest = || supersedes(pending.ballot, pending.upd, stored.as_ref(), self.gc_floor);
+            if pending.is_above_file() || is_newest() {
+                let was_live = stored.is_some_and(|row| is_live(&row.op));
+                keys += i64::from(is_live(&pending.op)) - i64::from(was_live);
+                last = last.max(pending.upd.0);
+            }
+        }
+        Ok((u64::try_from(keys).unwrap_or(0), Ballot(last)))
+    }
+}
+
+/// A row that a scan came to, and when it expires.
+struct FoundRow {
+    item: Item,
+    expires: Option<Expiry>,
+}
+
+fn of_pending(key: &Key, pending: &PendingFrame, want: ScanFor<'_>) -> Option<FoundRow> {
+    let value = pending.op.value();
+    if value.is_none() && !matches!(want, ScanFor::Pairs(_)) {
+        return None;
+    }
+    let expires = value.and_then(Value::expires);
+    let value = value.filter(|_| matches!(want, ScanFor::Rows | ScanFor::Agreed)).cloned();
+    Some(FoundRow { item: Item { key: key.clone(), value, upd: pending.upd }, expires })
+}
+
+/// A table of rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Table {
+    /// The live ones.
+    Live,
+    /// Deletions.
+    Dead,
+}
+
+/// A value that has expired and is still stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Expired {
+    /// Its key.
+    pub key: Key,
+    /// When it expired.
+    pub expires: Expiry,
+    /// The key's and the value's.
+    pub bytes: usize,
+}

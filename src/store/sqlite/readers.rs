@@ -1,0 +1,128 @@
+//! A shard's reading connections: opened as needed, bounded, kept for the next reader.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex};
+use rusqlite::Connection;
+use tokio::sync::Semaphore;
+
+use super::schema;
+use crate::disk::Disk;
+use crate::store::error::Error;
+
+/// The most connections that read one shard at a time; further readers wait for one.
+pub(crate) const READERS_MAX: usize = 4;
+/// The most files that are open for one shard: SQLite holds a file and a log for each connection, of those that read and the one
+/// that writes, and an index of the log for all of them.
+pub const FILES_PER_SHARD_MAX: usize = 2 * (READERS_MAX + 1) + 1;
+/// How many of the readers scans may hold, lists among them. Reads of one key run on the threads that serve, and must not wait for a scan.
+pub(crate) const SCAN_READERS_MAX: usize = READERS_MAX - 1;
+/// How many of the readers lists may hold: the rest stays free for what a list's callback reads.
+pub(crate) const LIST_READERS_MAX: usize = 2;
+
+#[derive(Debug)]
+pub(crate) struct Readers {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    pool: Mutex<Pool>,
+    returned: Condvar,
+    scan_ended: Condvar,
+    pub(crate) lists: Arc<Semaphore>,
+}
+
+#[derive(Debug, Default)]
+struct Pool {
+    idle: Vec<Connection>,
+    /// Idle and lent ones.
+    open: usize,
+    scans: usize,
+    closed: bool,
+}
+
+/// A connection on loan.
+pub(crate) struct Reader<'a> {
+    readers: &'a Readers,
+    conn: Option<Connection>,
+    scan: Option<ScanPlace<'a>>,
+}
+
+/// One of the places for scans.
+struct ScanPlace<'a>(&'a Readers);
+
+impl Drop for ScanPlace<'_> {
+    fn drop(&mut self) {
+        self.0.pool.lock().scans -= 1;
+        self.0.scan_ended.notify_one();
+    }
+}
+
+impl Readers {
+    pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+        let lists = Arc::new(Semaphore::new(LIST_READERS_MAX));
+        Self { disk, path, pool: Mutex::default(), returned: Condvar::new(), scan_ended: Condvar::new(), lists }
+    }
+
+    /// Lends a connection; blocks only while [`READERS_MAX`] are lent.
+    pub(crate) fn lend(&self) -> Result<Reader<'_>, Error> {
+        let mut pool = self.pool.lock();
+        loop {
+            if pool.closed {
+                return Err(Error::Closed);
+            }
+            if let Some(conn) = pool.idle.pop() {
+                return Ok(Reader { readers: self, conn: Some(conn), scan: None });
+            }
+            if pool.open < READERS_MAX {
+                pool.open += 1;
+                break;
+            }
+            self.returned.wait(&mut pool);
+        }
+        drop(pool);
+        let mut reader = Reader { readers: self, conn: None, scan: None };
+        reader.conn = Some(schema::open_reader(&*self.disk, &self.path)?);
+        Ok(reader)
+    }
+
+    /// Lends a connection for a read of many rows; also blocks while [`SCAN_READERS_MAX`] such are under way.
+    pub(crate) fn lend_for_scan(&self) -> Result<Reader<'_>, Error> {
+        let mut pool = self.pool.lock();
+        self.scan_ended.wait_while(&mut pool, |pool| pool.scans >= SCAN_READERS_MAX && !pool.closed);
+        pool.scans += 1;
+        drop(pool);
+        let scan = ScanPlace(self);
+        let mut reader = self.lend()?;
+        reader.scan = Some(scan);
+        Ok(reader)
+    }
+
+    /// Closes idle connections now and lent ones on their return.
+    pub(crate) fn close(&self) {
+        let mut pool = self.pool.lock();
+        pool.closed = true;
+        let idle = std::mem::take(&mut pool.idle);
+        drop(pool);
+        drop(idle);
+        self.returned.notify_all();
+        self.scan_ended.notify_all();
+    }
+}
+
+impl Reader<'_> {
+    pub(crate) fn run<T>(&self, read: impl FnOnce(&Connection) -> Result<T, Error>) -> Result<T, Error> {
+        self.conn.as_ref().map_or(Err(Error::Closed), read)
+    }
+}
+
+impl Drop for Reader<'_> {
+    fn drop(&mut self) {
+        let mut pool = self.readers.pool.lock();
+        match self.conn.take() {
+            Some(conn) if !pool.closed && conn.is_autocommit() => pool.idle.push(conn),
+            _ => pool.open -= 1,
+        }
+        drop(pool);
+        self.readers.returned.notify_one();
+    }
+}

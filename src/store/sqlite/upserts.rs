@@ -1,0 +1,127 @@
+//! Committed frames as they enter the tables of a shard file.
+
+use std::sync::Arc;
+
+use rusqlite::Connection;
+
+use super::{queries, schema};
+use crate::store::digest::Sum;
+use crate::store::memory::overlay::{Excerpt, PendingFrame};
+use crate::store::rows::{StoredRow, supersedes};
+use crate::store::update::Op;
+use crate::types::{Ballot, Expiry, Key, Value};
+
+/// A `VACUUM` of another program may number the rows anew at any time (<https://www.sqlite.org/lang_vacuum.html>).
+const UPDATE: &str = "UPDATE kv SET value = ?2, upd = ?3 WHERE rowid = ?1 AND key = ?4";
+pub(crate) const UPSERT: &str = "INSERT INTO kv(key, value, upd) VALUES(?1, ?2, ?3) \
+    ON CONFLICT(key) DO UPDATE SET value = excluded.value, upd = excluded.upd";
+pub(crate) const BURY: &str = "INSERT OR REPLACE INTO tombstone(key, upd) VALUES(?1, ?2)";
+const EXPIRE: &str = "INSERT OR REPLACE INTO outrigger_expiry(key, upd, expires) VALUES(?1, ?2, ?3)";
+pub(crate) const DROP_EXPIRY: &str = "DELETE FROM outrigger_expiry WHERE key = ?1";
+pub(crate) const RAISE: &str = "INSERT OR REPLACE INTO outrigger_ballot(key, ballot) VALUES(?1, ?2)";
+
+/// A frame, and the number of the row that it writes over, where that is known.
+#[derive(Clone, Copy)]
+pub(crate) struct PlacedFrame<'a> {
+    pub(crate) key: &'a Key,
+    pub(crate) pending: &'a PendingFrame,
+    pub(crate) place: Option<i64>,
+}
+
+/// What is to be written over, in the order in which it lies in the file, if its rows have numbers: rows that share a page are
+/// written together, and the page once. Then new rows and deletions, in that of their keys, as the indexes have them.
+pub(crate) fn in_file_order<'a>(
+    conn: &mut Connection,
+    frames: &'a [(Key, Arc<PendingFrame>)],
+    has_rowids: bool,
+) -> rusqlite::Result<Vec<PlacedFrame<'a>>> {
+    let mut frames: Vec<_> = frames.iter().map(|(key, pending)| PlacedFrame { key, pending, place: None }).collect();
+    frames.sort_unstable_by_key(|frame| frame.key);
+    if has_rowids {
+        let tx = conn.transaction()?;
+        for frame in frames.iter_mut().filter(|frame| frame.pending.op != Op::Del) {
+            frame.place = queries::place(&tx, frame.key)?;
+        }
+        frames.sort_by_key(|frame| frame.place.unwrap_or(i64::MAX));
+    }
+    Ok(frames)
+}
+
+/// Writes what the overlay showed over the rows of a copy.
+pub(crate) fn lay_over(conn: &mut Connection, overlay: &Excerpt, gc_floor: Ballot) -> rusqlite::Result<()> {
+    if overlay.frames.is_empty() {
+        return Ok(());
+    }
+    let tx = conn.transaction()?;
+    for (key, pending) in &overlay.frames {
+        let stored = queries::point(&tx, key)?;
+        apply_one(&tx, PlacedFrame { key, pending, place: None }, stored, gc_floor)?;
+    }
+    schema::drop_digest(&tx)?;
+    tx.commit()
+}
+
+/// Applies one frame; returns what that changes of the digest, or none where what is `stored` is newer.
+pub(crate) fn apply_one(
+    conn: &Connection,
+    PlacedFrame { key, pending, place }: PlacedFrame<'_>,
+    stored: Option<StoredRow>,
+    gc_floor: Ballot,
+) -> rusqlite::Result<Option<Sum>> {
+    if !supersedes(pending.ballot, pending.upd, stored.as_ref(), gc_floor) {
+        return Ok(None);
+    }
+    let mut change = pending.sum(gc_floor, key).minus(Sum::of_stored(gc_floor, key.as_str(), stored.as_ref()));
+    let same = stored.as_ref().is_some_and(|row| row.upd == pending.upd && row.op == pending.op);
+    let run = |sql: &str| conn.prepare_cached(sql)?.execute([key.as_str()]).map(drop);
+    match &pending.op {
+        _ if same => {}
+        Op::Put(value) => {
+            let (value, upd) = (value.as_bytes(), pending.upd.0);
+            let is_there = match place {
+                Some(place) => conn.prepare_cached(UPDATE)?.execute((place, value, upd, key.as_str()))? > 0,
+                None => false,
+            };
+            if !is_there {
+                conn.prepare_cached(UPSERT)?.execute((key.as_str(), value, upd))?;
+            }
+            if stored.as_ref().is_some_and(|row| row.op == Op::Del) {
+                run("DELETE FROM tombstone WHERE key = ?1")?;
+            }
+        }
+        Op::Del => {
+            if stored.as_ref().is_some_and(|row| row.op != Op::Del) {
+                // Another program may have left a deletion beside the row.
+                change = change.minus(queries::tombstone(conn, key, gc_floor)?);
+            }
+            conn.prepare_cached(BURY)?.execute((key.as_str(), pending.upd.0))?;
+            run("DELETE FROM kv WHERE key = ?1")?;
+        }
+    }
+    if !same {
+        set_expiry(conn, key, Some(&pending.to_stored()), stored.as_ref())?;
+    }
+    if pending.ballot > pending.upd {
+        conn.prepare_cached(RAISE)?.execute((key.as_str(), pending.ballot.0))?;
+    } else if stored.is_none_or(|row| row.ballot > row.upd) {
+        run("DELETE FROM outrigger_ballot WHERE key = ?1")?;
+    }
+    Ok(Some(change))
+}
+
+/// Notes when what the key has from now on expires.
+pub(crate) fn set_expiry(
+    conn: &Connection,
+    key: &Key,
+    to: Option<&StoredRow>,
+    from: Option<&StoredRow>,
+) -> rusqlite::Result<()> {
+    let expires = |row: &StoredRow| row.op.value().and_then(Value::expires);
+    match to.and_then(|row| Some((row.upd, expires(row)?))) {
+        Some((upd, Expiry(at))) => conn.prepare_cached(EXPIRE)?.execute((key.as_str(), upd.0, at)).map(drop),
+        None if from.is_some_and(|row| expires(row).is_some()) => {
+            conn.prepare_cached(DROP_EXPIRY)?.execute([key.as_str()]).map(drop)
+        }
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,56 @@
+//! Which errors pass, and which cost a shard its file.
+
+use std::path::Path;
+
+use rusqlite::{ErrorCode, ffi};
+
+use crate::disk::Disk;
+use crate::store::directory::files;
+use crate::store::error::Error;
+
+/// What a failed write means for its shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FileFault {
+    /// No room: the frames wait until there is some.
+    Full,
+    /// Something that passes, such as another program's lock: try again.
+    Passing,
+    /// The handle can no longer be trusted.
+    Fatal,
+}
+
+impl FileFault {
+    pub(crate) fn of(disk: &dyn Disk, error: &Error) -> Self {
+        match error {
+            // A failed sync leaves pages marked clean that are not on the disk, whatever its reason.
+            _ if error.is_of_disk() => Self::Fatal,
+            Error::Sqlite { source, path, .. } => Self::of_sqlite(disk, source, path),
+            Error::Io { source, path, .. } => match source.kind() {
+                std::io::ErrorKind::InvalidData => Self::Fatal,
+                std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => Self::Full,
+                _ if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => Self::Passing,
+                _ if files::is_out_of_room(disk, path, 0) => Self::Full,
+                _ => Self::Fatal,
+            },
+            // One that is not ours to use, such as a newer version's: until an operator sees to it.
+            Error::Rejected(_) | Error::UnusableFile { .. } => Self::Passing,
+            _ => Self::Fatal,
+        }
+    }
+
+    fn of_sqlite(disk: &dyn Disk, error: &rusqlite::Error, path: &Path) -> Self {
+        let Some(error) = error.sqlite_error() else { return Self::Fatal };
+        match (error.code, error.extended_code) {
+            (ErrorCode::DiskFull, _) | (_, ffi::SQLITE_IOERR_SHMSIZE) => Self::Full,
+            (ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked | ErrorCode::OutOfMemory, _) => Self::Passing,
+            (ErrorCode::SystemIoFailure | ErrorCode::CannotOpen, _) if files::is_out_of_room(disk, path, 0) => {
+                Self::Full
+            }
+            // The last two: another program won a race for the log's locks, or changed the schema, too often in a row.
+            (ErrorCode::CannotOpen | ErrorCode::FileLockingProtocolFailed | ErrorCode::SchemaChanged, _) => {
+                Self::Passing
+            }
+            _ => Self::Fatal,
+        }
+    }
+}

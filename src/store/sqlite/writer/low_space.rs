@@ -1,0 +1,161 @@
+//! How a file is written where room is tight, and how it gives room back.
+//!
+//! Whatever changes a file is written to its log first, deletions too. So all is done in small steps, and the log is emptied
+//! between them.
+
+use std::io;
+use std::time::Duration;
+
+use super::{FileFault, Writer};
+use crate::store::directory::files;
+use crate::store::directory::room::{DiskBudget, Room};
+use crate::store::error::Error;
+use crate::store::memory::cache::InFile;
+use crate::store::memory::overlay::FrameBatch;
+use crate::store::rows::supersedes;
+use crate::store::sqlite::upserts::PlacedFrame;
+use crate::store::sqlite::{queries, schema};
+use crate::store::update::Op;
+use crate::types::Key;
+
+/// The most frames of one step. Each may change four pages.
+const STEP_FRAMES_MAX: usize = 64;
+/// About the most bytes that one step writes, unless a single value has more.
+const STEP_BYTES: u64 = 512 * 1024;
+/// With plenty of room a file keeps free pages for its next rows: of so many bytes, or this share of what it uses.
+const FREE_BYTES_KEPT: u64 = 4 * 1024 * 1024;
+const FREE_SHARE_KEPT: u64 = 8;
+/// A file that can only shrink as a whole is written anew if it uses no more than this, which is held in memory meanwhile.
+const REWRITTEN_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+const PAGES: &str = "\
+    SELECT page_size, page_count - freelist_count, freelist_count, auto_vacuum = 2 \
+    FROM pragma_page_size, pragma_page_count, pragma_freelist_count, pragma_auto_vacuum";
+
+/// What one step of shrinking came to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shrunk {
+    /// There is no more to give back.
+    Fully,
+    /// There may be more.
+    Partly,
+    /// A reader holds on to the log, or there is no room to work in.
+    NotNow,
+}
+
+impl Writer {
+    /// As [`Writer::apply`], for frames that a journal keeps: first the deletions, then the values for which there is room.
+    pub(crate) fn apply_sparingly(
+        &mut self,
+        batch: &FrameBatch,
+        filed: impl Fn(&Key) -> InFile,
+        budget: &DiskBudget,
+        may_use_margin: bool,
+    ) -> Result<(), Error> {
+        let mut frames: Vec<_> =
+            batch.frames.iter().map(|(key, pending)| PlacedFrame { key, pending, place: None }).collect();
+        frames.sort_unstable_by_key(|frame| (frame.pending.op != Op::Del, frame.key));
+        let mut frames = frames.into_iter().peekable();
+        while let Some(deletes) = frames.peek().map(|first| first.pending.op == Op::Del) {
+            let (mut step, mut bytes) = (Vec::new(), 0);
+            while step.len() < STEP_FRAMES_MAX
+                && bytes < STEP_BYTES
+                && let Some(frame) = frames.next_if(|frame| (frame.pending.op == Op::Del) == deletes)
+            {
+                // What an earlier try wrote, or an earlier process, needs no room.
+                if self.lacks(frame, &filed)? {
+                    bytes += frame.pending.op.weight() as u64;
+                    step.push(frame);
+                }
+            }
+            if step.is_empty() {
+                continue;
+            }
+            if !deletes && !may_use_margin && !budget.may_apply(bytes) {
+                return Err(Error::io("writing", &self.path, io::ErrorKind::StorageFull.into()));
+            }
+            let applied = self.apply_together(batch.number, &step, &filed, false);
+            self.end_step(applied)?;
+            if self.log_file_bytes() >= STEP_BYTES {
+                self.empty_log()?;
+            }
+        }
+        if budget.is_near_margin() {
+            self.empty_log()?;
+        }
+        Ok(())
+    }
+
+    /// A step that found no room has left the log as long as there was any. Other files may get by with that much.
+    fn end_step(&mut self, step: Result<(), Error>) -> Result<(), Error> {
+        if step.as_ref().is_err_and(|error| FileFault::of(&*self.disk, error) == FileFault::Full) {
+            self.empty_log()?;
+        }
+        step
+    }
+
+    fn lacks(&self, frame: PlacedFrame<'_>, filed: impl Fn(&Key) -> InFile) -> Result<bool, Error> {
+        let stored = filed(frame.key).or_read(|| queries::point(&self.conn, frame.key));
+        let stored = stored.map_err(Error::sqlite("reading", &self.path))?;
+        let lacks = supersedes(frame.pending.ballot, frame.pending.upd, stored.as_ref(), self.gc_floor);
+        frame.pending.set_above_file(lacks);
+        Ok(lacks)
+    }
+
+    /// Gives some room back to the disk. Also returns the bytes of the free pages that only this file can use.
+    pub(crate) fn shrink(&mut self, budget: &DiskBudget) -> Result<(Shrunk, u64), Error> {
+        let pages = self.conn.query_row(PAGES, [], |row| <(u32, u32, u32, bool)>::try_from(row));
+        let (page, used, free, is_incremental) = pages.map_err(Error::sqlite("sizing", &self.path))?;
+        let [page, used, free] = [1, used, free].map(|pages| u64::from(pages) * u64::from(page));
+        let is_large = free > FREE_BYTES_KEPT.max(used / FREE_SHARE_KEPT);
+        let reusable = if is_incremental { 0 } else { free };
+        if budget.room() == Room::Plenty && !(is_incremental && is_large) {
+            return Ok((Shrunk::Fully, reusable));
+        }
+        let is_emptied = match self.empty_log() {
+            Ok(false) => return Ok((Shrunk::NotNow, reusable)),
+            // The file cannot grow by what is in the log. Without its free pages it may not have to.
+            Err(error) if is_incremental && free > 0 && FileFault::of(&*self.disk, &error) == FileFault::Full => false,
+            emptied => emptied?,
+        };
+        let shrunk = if is_incremental && free > 0 {
+            // Each page that moves is written to the log, and so is the one that points to it.
+            self.drop_free_pages((STEP_BYTES.min(budget.free_bytes() / 4) / page).max(1))
+        } else if is_emptied
+            && free > used.max(STEP_BYTES)
+            && used <= REWRITTEN_BYTES_MAX
+            && budget.fits(used + STEP_BYTES)
+        {
+            schema::rewrite(&self.conn)
+        } else {
+            return Ok((Shrunk::Fully, reusable));
+        };
+        self.is_unsynced = true;
+        let shrunk = shrunk.map_err(Error::sqlite("making smaller", &self.path));
+        self.end_step(shrunk)?;
+        self.logged += STEP_BYTES;
+        Ok((if self.empty_log()? { Shrunk::Partly } else { Shrunk::NotNow }, 0))
+    }
+
+    /// Moves pages from the end of the file into free ones. The statement yields a row for each, and commits after the last.
+    fn drop_free_pages(&self, pages: u64) -> rusqlite::Result<()> {
+        self.conn.pragma(None, "incremental_vacuum", i64::try_from(pages).unwrap_or(1), |_| Ok(()))
+    }
+
+    fn log_file_bytes(&self) -> u64 {
+        files::bytes(&*self.disk, &files::wal_path(&self.path))
+    }
+
+    /// Brings the log into the file and cuts it to nothing. False, at once, where a reader holds on to it.
+    fn empty_log(&mut self) -> Result<bool, Error> {
+        if self.log_file_bytes() == 0 {
+            return Ok(true);
+        }
+        self.mind_other_checkpoints()?;
+        let emptied = self.within(Duration::ZERO, Self::checkpoint_truncate);
+        if matches!(emptied, Ok(true)) {
+            self.logged = 0;
+        }
+        emptied
+    }
+}

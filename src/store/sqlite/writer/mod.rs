@@ -1,0 +1,564 @@
+//! The one connection that writes a shard file: frames in, all checkpoints.
+
+mod fault;
+mod low_space;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, TransactionBehavior};
+
+pub(crate) use self::fault::FileFault;
+pub(crate) use self::low_space::Shrunk;
+use super::deletions::{self, Dropped};
+use super::queries;
+use super::schema::{self, FileMeta};
+use super::upserts::{self, BURY, DROP_EXPIRY, PlacedFrame, RAISE, UPSERT, apply_one, set_expiry};
+use crate::disk::Disk;
+use crate::store::digest::{Digest, Fingerprint, Sum, Summary, bucket_of};
+use crate::store::directory::files;
+use crate::store::error::Error;
+use crate::store::memory::cache::InFile;
+use crate::store::memory::overlay::{Excerpt, FrameBatch};
+use crate::store::memory::summaries::Tracked;
+use crate::store::rows::{StoredRow, supersedes};
+use crate::store::update::Op;
+use crate::types::{Ballot, Key, StorageId};
+
+/// The most frames in one transaction. What is written together may be more, so that more of it shares pages, but to sync all of
+/// that at once would hold up the journal on the same disk.
+const TRANSACTION_FRAMES_MAX: usize = 1_024;
+/// After about this many bytes of log it is copied back into the file. Its length would not tell: it is used anew from
+/// its beginning without shrinking.
+const WAL_BYTES_SOFT_MAX: u64 = 4 * 1024 * 1024;
+/// A file that others need the room of is closed with a log of this size beside it, rather than wait for the disk.
+const WAL_BYTES_LEFT_MAX: u64 = 256 * 1024;
+/// Unless the file is another program's.
+const PAGE_BYTES: u64 = 4096;
+/// What a frame or a commit adds to the log beside its value, roughly: a page of the table and one of its index.
+const WAL_BYTES_PER_FRAME: u64 = 8 * 1024;
+
+/// In the meta table of a file that was scrubbed: when that was.
+const SCRUBBED: &str = "scrubbed";
+/// In the same table, where another program brought in the log: written so that there is something to sync.
+const BROUGHT_IN: &str = "brought_in";
+
+/// What is beside the file of a closed shard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum LeftLog {
+    /// Nothing, as far as is known.
+    #[default]
+    None,
+    /// A log with what the file lacks, up to this batch, durable. Another program that opens the file and closes it last brings it
+    /// in and removes it (<https://www.sqlite.org/wal.html>).
+    Synced(u64),
+    /// A log up to this batch, perhaps not durable yet.
+    Unsynced(u64),
+}
+
+#[derive(Debug)]
+pub(crate) struct Writer {
+    conn: Connection,
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    /// How long it waits for another program's lock.
+    patience: Duration,
+    syncs_commits: bool,
+    /// Something was written since the last [`Writer::sync`].
+    is_unsynced: bool,
+    /// The entries of file and log are durable.
+    is_entered: bool,
+    /// Log written since the last checkpoint, in bytes, roughly.
+    logged: u64,
+    gc_floor: Ballot,
+    /// The number of the last batch in the file.
+    batch: u64,
+    digest: Tracked,
+    /// The file holds it.
+    is_digest_saved: bool,
+    /// The file may hold one, which the next change of its rows takes out.
+    may_hold_digest: bool,
+    /// Whether the file's rows have numbers; looked up when that first matters.
+    has_rowids: Option<bool>,
+}
+
+impl Writer {
+    pub(crate) fn new(conn: Connection, meta: FileMeta, disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+        Self {
+            conn,
+            disk,
+            path,
+            patience: schema::BUSY_TIMEOUT,
+            syncs_commits: false,
+            // What an earlier process left in the log was perhaps never synced. Without one, to sync it again would make each use
+            // of a shard cost as much as a write.
+            is_unsynced: !meta.is_synced,
+            is_entered: false,
+            logged: meta.log_bytes,
+            gc_floor: meta.gc_floor,
+            batch: meta.batch,
+            is_digest_saved: meta.is_digest_saved,
+            may_hold_digest: true,
+            digest: meta.digest.map_or(Tracked::Unknown, Tracked::Known),
+            has_rowids: None,
+        }
+    }
+
+    /// Applies a batch; durable on return if `durable`. `filed` tells what the file holds of a key where that is
+    /// known without asking it.
+    pub(crate) fn apply(
+        &mut self,
+        batch: &FrameBatch,
+        filed: impl Fn(&Key) -> InFile,
+        durable: bool,
+    ) -> Result<(), Error> {
+        let frames = self.in_file_order(batch).map_err(Error::sqlite("reading", &self.path))?;
+        // Without a journal nobody completes what a crash leaves in part.
+        let frames_max = if durable { frames.len().max(1) } else { TRANSACTION_FRAMES_MAX };
+        frames.chunks(frames_max).try_for_each(|frames| self.apply_together(batch.number, frames, &filed, durable))
+    }
+
+    /// Applies frames of this batch in one transaction.
+    fn apply_together(
+        &mut self,
+        batch: u64,
+        frames: &[PlacedFrame<'_>],
+        filed: impl Fn(&Key) -> InFile,
+        durable: bool,
+    ) -> Result<(), Error> {
+        let applied = self.try_apply(batch, frames, &filed, durable);
+        let applied = applied.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
+            if FileFault::of(&*self.disk, error) == FileFault::Fatal {
+                // Whether it is in the file is not known.
+                self.digest = Tracked::Unknown;
+            }
+        });
+        let (changes, is_digest_saved) = applied?;
+        self.digest.change(&changes);
+        (self.is_digest_saved, self.may_hold_digest) = (is_digest_saved, is_digest_saved);
+        self.batch = batch;
+        if durable {
+            self.enter()?;
+        }
+        self.note_logged(frames)
+    }
+
+    /// Counts what these frames added to the log, and brings that into the file once it is long.
+    fn note_logged(&mut self, frames: &[PlacedFrame<'_>]) -> Result<(), Error> {
+        let values = frames.iter().filter_map(|frame| frame.pending.op.value());
+        let values: usize = values.map(|value| value.as_bytes().len()).sum();
+        let commits = u64::try_from(frames.len() + 1).unwrap_or(u64::MAX / WAL_BYTES_PER_FRAME);
+        self.logged += commits * WAL_BYTES_PER_FRAME + u64::try_from(values).unwrap_or(0);
+        if self.logged > WAL_BYTES_SOFT_MAX {
+            // That counted a page for each row, and many rows may share one.
+            self.logged = self.log_bytes().unwrap_or(self.logged);
+        }
+        if self.logged > WAL_BYTES_SOFT_MAX {
+            self.checkpoint_passive()?;
+        }
+        Ok(())
+    }
+
+    fn try_apply(
+        &mut self,
+        batch: u64,
+        frames: &[PlacedFrame<'_>],
+        filed: impl Fn(&Key) -> InFile,
+        durable: bool,
+    ) -> rusqlite::Result<(Vec<(u16, Sum)>, bool)> {
+        if self.syncs_commits != durable {
+            self.conn.pragma_update(None, "synchronous", if durable { "FULL" } else { "NORMAL" })?;
+            self.syncs_commits = durable;
+        }
+        self.is_unsynced = true;
+        let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let mut changes = Vec::with_capacity(frames.len());
+        for &frame in frames {
+            let PlacedFrame { key, place, .. } = frame;
+            let stored = filed(key).or_read(|| {
+                let placed = place.map_or(Ok(None), |place| queries::point_at(&tx, key, place))?;
+                if placed.is_some() { Ok(placed) } else { queries::point(&tx, key) }
+            })?;
+            let change = apply_one(&tx, frame, stored, self.gc_floor)?;
+            frame.pending.set_above_file(change.is_some());
+            changes.push((bucket_of(key.as_str()), change.unwrap_or_default()));
+        }
+        // A small one costs less along with the rows than by itself as the file is closed.
+        let small = self.digest.known().filter(|digest| digest.is_small()).cloned();
+        if let Some(mut digest) = small.clone() {
+            changes.iter().for_each(|(bucket, change)| digest.add(*bucket, *change));
+            schema::save_digest(&tx, &digest)?;
+        } else if self.may_hold_digest {
+            schema::drop_digest(&tx)?;
+        }
+        schema::set_meta(&tx, "batch", i64::try_from(batch).unwrap_or(i64::MAX))?;
+        tx.commit().map(|()| (changes, small.is_some()))
+    }
+
+    fn in_file_order<'a>(&mut self, batch: &'a FrameBatch) -> rusqlite::Result<Vec<PlacedFrame<'a>>> {
+        let has_rowids = batch.frames.len() > 1 && self.has_rowids()?;
+        upserts::in_file_order(&mut self.conn, &batch.frames, has_rowids)
+    }
+
+    fn has_rowids(&mut self) -> rusqlite::Result<bool> {
+        Ok(match self.has_rowids {
+            Some(known) => known,
+            None => *self.has_rowids.insert(queries::has_rowids(&self.conn)?),
+        })
+    }
+
+    /// Does `work`, and waits for another program's lock no longer than this.
+    pub(crate) fn within<T>(
+        &mut self,
+        patience: Duration,
+        work: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.conn.busy_timeout(patience).map_err(Error::sqlite("writing", &self.path))?;
+        let before = std::mem::replace(&mut self.patience, patience);
+        let done = work(self);
+        self.patience = before;
+        self.conn.busy_timeout(before).map_err(Error::sqlite("writing", &self.path))?;
+        done
+    }
+
+    pub(crate) fn gc_floor(&self) -> Ballot {
+        self.gc_floor
+    }
+
+    /// The number of the last batch in the file.
+    pub(crate) fn batch(&self) -> u64 {
+        self.batch
+    }
+
+    /// Learns that another program brought the log into the file: nobody knows whether it synced anything.
+    pub(crate) fn distrust(&mut self) {
+        (self.is_unsynced, self.logged) = (true, self.logged.max(1));
+    }
+
+    /// From now on absence means `floor`. In the same transaction the live rows of `forgotten` go that are not newer than
+    /// that, and the first of the deletions that need not be remembered any more; [`Writer::drop_tombstones`] goes on after
+    /// the returned key. Durable on return.
+    pub(crate) fn raise_floor(&mut self, floor: Ballot, forgotten: &[Key]) -> Result<Dropped, Error> {
+        self.is_unsynced = true;
+        let raised = self.try_raise_floor(floor, forgotten).map_err(Error::sqlite("writing", &self.path));
+        let (gone, dropped) = raised.inspect_err(|error| {
+            if FileFault::of(&*self.disk, error) == FileFault::Fatal {
+                self.digest = Tracked::Unknown;
+            }
+        })?;
+        self.gc_floor = floor;
+        self.digest.raise(floor, &gone);
+        (self.is_digest_saved, self.may_hold_digest) = (false, false);
+        self.sync()?;
+        Ok(dropped)
+    }
+
+    fn try_raise_floor(&mut self, floor: Ballot, forgotten: &[Key]) -> rusqlite::Result<(Digest, Dropped)> {
+        let (before, may_hold_digest) = (self.gc_floor, self.may_hold_digest);
+        let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let mut gone = Digest::new(before);
+        for key in forgotten {
+            let stored = queries::point(&tx, key)?.filter(|row| row.op != Op::Del && row.ballot <= floor);
+            if let Some(row) = stored {
+                gone.add(bucket_of(key.as_str()), Sum::of(key.as_str(), row.upd, true));
+                tx.prepare_cached("DELETE FROM kv WHERE key = ?1")?.execute([key.as_str()])?;
+                tx.prepare_cached("DELETE FROM outrigger_ballot WHERE key = ?1")?.execute([key.as_str()])?;
+                tx.prepare_cached(DROP_EXPIRY)?.execute([key.as_str()])?;
+            }
+        }
+        deletions::sum(&tx, before, floor, &mut gone)?;
+        if may_hold_digest {
+            schema::drop_digest(&tx)?;
+        }
+        schema::set_meta(&tx, "gc_floor", floor.0)?;
+        let dropped = deletions::drop_some(&tx, floor, "")?;
+        tx.commit().map(|()| (gone, dropped))
+    }
+
+    /// Drops some more of the deletions that need not be remembered, after this key.
+    pub(crate) fn drop_tombstones(&mut self, after: &str) -> Result<Dropped, Error> {
+        self.is_unsynced = true;
+        let floor = self.gc_floor;
+        let mut run = || {
+            let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
+            let dropped = deletions::drop_some(&tx, floor, after)?;
+            tx.commit().map(|()| dropped)
+        };
+        let dropped = run().map_err(Error::sqlite("writing", &self.path))?;
+        self.logged += dropped.rows * WAL_BYTES_PER_FRAME;
+        if self.logged > WAL_BYTES_SOFT_MAX {
+            self.checkpoint_passive()?;
+        }
+        Ok(dropped)
+    }
+
+    /// Gives the room of all that was deleted back to the disk, where no row is left. A file that cannot be made smaller now is
+    /// another time.
+    pub(crate) fn shrink_if_empty(&mut self) -> Result<(), Error> {
+        self.is_unsynced = true;
+        match deletions::shrink_if_empty(&self.conn).map_err(Error::sqlite("making smaller", &self.path)) {
+            Ok(true) => self.checkpoint_passive(),
+            Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// The digest of the file's rows, where it is known, in one sum.
+    pub(crate) fn summary(&self) -> Option<Summary> {
+        self.digest.known().map(Digest::summary)
+    }
+
+    pub(crate) fn digest(&mut self) -> &mut Tracked {
+        &mut self.digest
+    }
+
+    /// The digest of the file's rows was not `taken` at some moment but `found`. One in the file is written anew.
+    pub(crate) fn correct_digest(&mut self, taken: &Digest, found: &Digest) {
+        self.digest.correct(taken, found);
+        (self.is_digest_saved, self.is_unsynced) = (false, true);
+    }
+
+    /// Has one row be what it must have been, if the file still holds what was `seen`. See `scrub.rs`.
+    pub(crate) fn mend(&mut self, mend: &Mend) -> Result<bool, Error> {
+        if mend.floor != self.gc_floor {
+            return Ok(false);
+        }
+        self.is_unsynced = true;
+        let change = self.try_mend(mend).map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
+            if FileFault::of(&*self.disk, error) == FileFault::Fatal {
+                self.digest = Tracked::Unknown;
+            }
+        })?;
+        let Some(change) = change else { return Ok(false) };
+        self.digest.change(&[(bucket_of(mend.key.as_str()), change)]);
+        (self.is_digest_saved, self.may_hold_digest) = (false, false);
+        self.logged += 2 * WAL_BYTES_PER_FRAME;
+        Ok(true)
+    }
+
+    fn try_mend(&mut self, Mend { key, floor, seen, to }: &Mend) -> rusqlite::Result<Option<Sum>> {
+        let may_hold_digest = self.may_hold_digest;
+        let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let stored = queries::point(&tx, key)?;
+        if Seen::of(key, stored.as_ref(), *floor) != *seen || !is_mendable(stored.as_ref(), to.as_ref(), *floor) {
+            return Ok(None);
+        }
+        let run = |sql: &str| tx.prepare_cached(sql)?.execute([key.as_str()]).map(drop);
+        match to.as_ref().map(|row| (&row.op, row.upd)) {
+            Some((Op::Put(value), upd)) => {
+                tx.prepare_cached(UPSERT)?.execute((key.as_str(), value.as_bytes(), upd.0))?;
+                run("DELETE FROM tombstone WHERE key = ?1")?;
+            }
+            Some((Op::Del, upd)) => {
+                tx.prepare_cached(BURY)?.execute((key.as_str(), upd.0))?;
+                run("DELETE FROM kv WHERE key = ?1")?;
+            }
+            None => {
+                run("DELETE FROM kv WHERE key = ?1")?;
+                run("DELETE FROM tombstone WHERE key = ?1")?;
+            }
+        }
+        set_expiry(&tx, key, to.as_ref(), stored.as_ref())?;
+        // A ballot never sinks, be it that of what was changed.
+        let ballot = to.as_ref().map(|row| row.ballot).max(stored.as_ref().map(|row| row.ballot));
+        match (to, ballot) {
+            (Some(row), Some(ballot)) if ballot > row.upd => {
+                tx.prepare_cached(RAISE)?.execute((key.as_str(), ballot.0))?;
+            }
+            _ => run("DELETE FROM outrigger_ballot WHERE key = ?1")?,
+        }
+        if may_hold_digest {
+            schema::drop_digest(&tx)?;
+        }
+        let sum = |row: Option<&StoredRow>| Sum::of_stored(*floor, key.as_str(), row);
+        let change = sum(to.as_ref()).minus(sum(stored.as_ref()));
+        tx.commit().map(|()| Some(change))
+    }
+
+    /// When the shard was last scrubbed through, in Unix seconds; 0 for never.
+    pub(crate) fn scrubbed(&self) -> Result<i64, Error> {
+        schema::meta(&self.conn, SCRUBBED).map_err(Error::sqlite("reading", &self.path))
+    }
+
+    /// Notes that in the file.
+    pub(crate) fn set_scrubbed(&mut self, at: i64) -> Result<(), Error> {
+        self.is_unsynced = true;
+        schema::set_meta(&self.conn, SCRUBBED, at).map_err(Error::sqlite("writing", &self.path))
+    }
+
+    /// The digest of the rows as reads see them: the file's, with `excerpt` of the overlay above it. None while the
+    /// file's is not known. `filed` tells what the file holds of a key, where memory knows.
+    pub(crate) fn digest_above(
+        &self,
+        excerpt: &Excerpt,
+        filed: impl Fn(&Key) -> InFile,
+    ) -> Result<Option<Digest>, Error> {
+        let gc_floor = self.gc_floor;
+        let Some(mut digest) = self.digest.known().cloned() else { return Ok(None) };
+        for (key, pending) in &excerpt.frames {
+            let stored = filed(key).or_read(|| queries::point(&self.conn, key));
+            let stored = stored.map_err(Error::sqlite("reading", &self.path))?;
+            if supersedes(pending.ballot, pending.upd, stored.as_ref(), gc_floor) {
+                let change = pending.sum(gc_floor, key).minus(Sum::of_stored(gc_floor, key.as_str(), stored.as_ref()));
+                digest.add(bucket_of(key.as_str()), change);
+            }
+        }
+        Ok(Some(digest))
+    }
+
+    /// Keeps the digest in the file, where the next process finds it, unless rows change before.
+    fn save_digest(&mut self) -> Result<(), Error> {
+        let Some(digest) = self.digest.known().filter(|_| !self.is_digest_saved) else { return Ok(()) };
+        let saved = schema::save_digest(&self.conn, digest);
+        self.may_hold_digest = true;
+        match saved.map_err(Error::sqlite("writing", &self.path)) {
+            Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
+            // No room: it is built anew where it is needed.
+            Err(_) => Ok(()),
+            Ok(()) => {
+                self.is_digest_saved = true;
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether the file is marked as holding all of its shard, on this disk.
+    pub(crate) fn is_whole(&self, on: StorageId) -> Result<bool, Error> {
+        schema::is_whole(&self.conn, on).map_err(Error::sqlite("reading", &self.path))
+    }
+
+    /// Marks it as such. Durable on return.
+    pub(crate) fn mark_whole(&mut self, on: StorageId) -> Result<(), Error> {
+        if self.is_whole(on)? {
+            return Ok(());
+        }
+        self.is_unsynced = true;
+        schema::mark_whole(&self.conn, on).map_err(Error::sqlite("writing", &self.path))?;
+        self.sync()
+    }
+
+    /// How much of the log is not in the file yet, in bytes.
+    fn log_bytes(&self) -> rusqlite::Result<u64> {
+        let pages = |row: &rusqlite::Row<'_>| Ok(row.get::<_, i64>(1)? - row.get::<_, i64>(2)?);
+        let pages = self.conn.query_row("PRAGMA wal_checkpoint(NOOP)", [], pages)?;
+        Ok(u64::try_from(pages).unwrap_or(0) * PAGE_BYTES)
+    }
+
+    /// Copies what it can of the log into the file without waiting for anyone. A full disk is no failure here: the
+    /// log keeps what could not be copied.
+    fn checkpoint_passive(&mut self) -> Result<(), Error> {
+        self.logged = 0;
+        let done = self.conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
+        match done.map_err(Error::sqlite("checkpointing", &self.path)) {
+            Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Empties the log into the file, waiting up to the busy timeout for readers. False where one held on.
+    pub(crate) fn checkpoint_truncate(&mut self) -> Result<bool, Error> {
+        let busy = self.conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
+        busy.map(|busy| busy == 0).map_err(Error::sqlite("checkpointing", &self.path))
+    }
+
+    /// Makes every batch applied so far survive the loss of power.
+    ///
+    /// SQLite's checkpoint syncs the log before it copies from it, and the file before the log is used anew; so what
+    /// the file lacks is in the log, and a synced log is enough.
+    pub(crate) fn sync(&mut self) -> Result<(), Error> {
+        if !self.is_unsynced {
+            return Ok(());
+        }
+        self.save_digest()?;
+        self.mind_other_checkpoints()?;
+        self.checkpoint_passive()?;
+        files::sync_wal(&*self.disk, &self.path)?;
+        self.enter()?;
+        self.is_unsynced = false;
+        Ok(())
+    }
+
+    /// Another program's checkpoint may have synced nothing (`PRAGMA synchronous = OFF`). Where it left nothing to copy, one more row
+    /// is written, with which our next one syncs the whole file.
+    fn mind_other_checkpoints(&self) -> Result<(), Error> {
+        let to_copy = self.log_bytes().map_err(Error::sqlite("checkpointing", &self.path))?;
+        if self.logged > 0 && to_copy == 0 {
+            schema::set_meta(&self.conn, BROUGHT_IN, 1).map_err(Error::sqlite("writing", &self.path))?;
+        }
+        Ok(())
+    }
+
+    /// Closes the file, and leaves the log beside it where that is short: to bring it in takes several syncs.
+    pub(crate) fn close_leaving_log(mut self) -> Result<LeftLog, Error> {
+        let is_short = (1..=WAL_BYTES_LEFT_MAX).contains(&self.logged);
+        if !is_short {
+            return self.sync().map(|()| LeftLog::None);
+        }
+        self.save_digest()?;
+        let no_checkpoint = DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
+        self.conn.set_db_config(no_checkpoint, true).map_err(Error::sqlite("closing", &self.path))?;
+        Ok(if self.is_unsynced { LeftLog::Unsynced(self.batch) } else { LeftLog::Synced(self.batch) })
+    }
+
+    /// Closes a file that failed: nothing more is written to it.
+    pub(crate) fn abandon(self) {
+        // Where SQLite does not take that either, it tries to bring in the log: it is no file of ours any more.
+        let _ = self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+    }
+
+    /// Makes the entries of file and log durable, once: a process that died may have made them and not come to this.
+    fn enter(&mut self) -> Result<(), Error> {
+        if !self.is_entered {
+            for directory in self.path.ancestors().skip(1).take(2) {
+                files::sync_directory(&*self.disk, directory)?;
+            }
+            self.is_entered = true;
+        }
+        Ok(())
+    }
+}
+
+/// What is stored of a key, as replicas tell it each other. Deletions that need not be remembered are nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Seen {
+    /// Its version.
+    pub upd: Ballot,
+    /// Of the live row; none of a deletion.
+    pub print: Option<Fingerprint>,
+}
+
+impl Seen {
+    /// That of what a file with this GC floor holds.
+    #[must_use]
+    pub fn of(key: &Key, stored: Option<&StoredRow>, floor: Ballot) -> Option<Self> {
+        let StoredRow { op, upd, .. } = stored?;
+        let print = op.value().map(|value| Fingerprint::of(key.as_str(), *upd, value));
+        (print.is_some() || *upd > floor).then_some(Self { upd: *upd, print })
+    }
+}
+
+/// One row that is to be set right.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mend {
+    /// Its key.
+    pub key: Key,
+    /// The GC floor as of which it was compared.
+    pub floor: Ballot,
+    /// What was here.
+    pub seen: Option<Seen>,
+    /// What a majority of the replicas holds; none where it holds nothing, as of the floor.
+    pub to: Option<StoredRow>,
+}
+
+/// Whether what is stored may be made `to`: not where that would lower a version, or undo what is above the floor, nor where a
+/// newer row is simply on its way here.
+pub(crate) fn is_mendable(stored: Option<&StoredRow>, to: Option<&StoredRow>, floor: Ballot) -> bool {
+    match (stored, to) {
+        (Some(row), None) => row.ballot <= floor,
+        (Some(row), Some(to)) => to.upd == row.upd || (to.upd > row.upd && to.ballot <= row.ballot),
+        (None, Some(to)) => to.ballot <= floor || to.upd <= floor,
+        (None, None) => false,
+    }
+}
