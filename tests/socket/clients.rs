@@ -131,7 +131,7 @@ async fn the_server_tells_what_clients_look_for() {
     assert_eq!(text(&mut client, &["INFO", "replication"]).await, replication);
     let settings = [
         ("appendonly", "yes"),
-        ("databases", "1"),
+        ("databases", "16"),
         ("maxmemory", "0"),
         ("maxmemory-policy", "noeviction"),
         ("save", ""),

@@ -15,6 +15,7 @@ mod by_hand;
 mod clearing;
 mod clients;
 mod cluster;
+mod databases;
 mod expiry;
 mod heavy;
 mod http;

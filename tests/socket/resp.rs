@@ -74,7 +74,7 @@ async fn every_command_answers_as_redis_does() {
         (&["SCAN", " 0"], "-ERR invalid cursor\r\n"),
         (&["SCAN", "18446744073709551616"], "-ERR invalid cursor\r\n"),
         (&["SELECT", "0"], "+OK\r\n"),
-        (&["SELECT", "1"], "-ERR DB index is out of range\r\n"),
+        (&["SELECT", "16"], "-ERR DB index is out of range\r\n"),
         (&["AUTH", "password"], "+OK\r\n"),
         (&["CLIENT", "SETNAME", "me"], "+OK\r\n"),
         (&["CLIENT", "GETNAME"], "$2\r\nme\r\n"),

@@ -150,6 +150,14 @@ impl Node {
         self.http(&head, body).await
     }
 
+    /// Sends inline commands, parted by `; `, and returns all replies with blanks for their line ends.
+    pub(crate) async fn typed(&self, commands: &str) -> String {
+        let mut client = self.connect().await;
+        client.send(format!("{}\r\n", commands.replace("; ", "\r\n")).as_bytes()).await;
+        client.0.shutdown().await.unwrap();
+        client.rest().await.escape_ascii().to_string().replace("\\r\\n", " ").trim_end().to_owned()
+    }
+
     /// Sends RESP commands, each given as its words, and returns all replies.
     pub(crate) async fn resp(&self, commands: &[&[&str]]) -> String {
         let mut client = self.connect().await;

@@ -175,7 +175,7 @@ async fn commands_of_several_keys_write_all_or_nothing() {
         (&["TTL", "b"], ":100\r\n"),
         (&["COPY", "none", "b", "REPLACE"], ":0\r\n"),
         (&["COPY", "a", "a"], "-ERR source and destination objects are the same\r\n"),
-        (&["COPY", "a", "b", "DB", "1"], "-ERR DB index is out of range\r\n"),
+        (&["COPY", "a", "b", "DB", "16"], "-ERR DB index is out of range\r\n"),
         (&["COPY", "a", "b", "x"], "-ERR syntax error\r\n"),
     ];
     dialogue(&mut client, lines).await;

@@ -127,11 +127,15 @@ pub(super) fn integer(bytes: &[u8]) -> Result<i64, Refusal> {
     parse_i64(bytes).ok_or_else(|| Refusal::new("ERR value is not an integer or out of range"))
 }
 
-/// Refuses the number of any database but the only one.
-pub(super) fn check_database(number: &[u8]) -> Result<(), Refusal> {
+/// How many databases a namespace has.
+pub(super) const DATABASES: u8 = 16;
+
+pub(super) fn database(number: &[u8]) -> Result<u8, Refusal> {
     match i32::try_from(integer(number)?) {
-        Ok(0) => Ok(()),
-        Ok(_) => Err(Refusal::new("ERR DB index is out of range")),
+        Ok(number) => u8::try_from(number)
+            .ok()
+            .filter(|number| *number < DATABASES)
+            .ok_or_else(|| Refusal::new("ERR DB index is out of range")),
         Err(_) => {
             Err(Refusal::new(format!("ERR value is out of range, value must between {} and {}", i32::MIN, i32::MAX)))
         }

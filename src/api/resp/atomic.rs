@@ -58,6 +58,8 @@ pub(super) struct CommandBatch {
     pub(super) watched: Watched,
     /// Whether the answers come as one array.
     pub(super) is_multi: bool,
+    /// The last database that it selects.
+    pub(super) selects: Option<u8>,
 }
 
 impl CommandBatch {
@@ -136,7 +138,7 @@ impl Context {
             let (commands, context, rows) = (Arc::clone(&batch), self.clone(), attempts.scratch());
             let run = move |budget: &Budget| {
                 let mut scratch = rows.clone();
-                let mut work = Workspace { scratch: &mut scratch, budget };
+                let mut work = Workspace { scratch: &mut scratch, budget, keyspace: &context.keyspace };
                 let answered =
                     Answered::unless_stopped(context.version, |reply| commands.run(&mut work, &context, reply))?;
                 Ok((scratch, answered))
@@ -149,7 +151,12 @@ impl Context {
             match attempts.settle(&scratch).await? {
                 // An error among its answers is none of `EXEC`.
                 Settled::Done => {
-                    return Ok(Answered { out, error: error.filter(|_| !batch.is_multi), share: Some(share) });
+                    return Ok(Answered {
+                        out,
+                        error: error.filter(|_| !batch.is_multi),
+                        share: Some(share),
+                        selects: batch.selects,
+                    });
                 }
                 Settled::Overtaken => return Ok(self.answer(|reply| reply.nil_array())),
                 Settled::Again => {}

@@ -114,13 +114,13 @@ impl Clients {
 
     /// A line for each.
     pub(super) fn list(&self, which: &ClientFilter, me: &Client, guest: &Guest) -> String {
-        let found = self.find(which, me, |session| guest.may(Want::Read(&session.keyspace.shard)));
+        let found = self.find(which, me, |session| guest.may(Want::Read(&session.keyspace.home())));
         found.iter().map(|client| self.line(client, guest.monotonic())).collect()
     }
 
     /// Ends them at once, whatever they were doing, and returns how many. `me` is left to end by itself: whether it is to.
     pub(super) fn kill(&self, which: &ClientFilter, me: &Client, guest: &Guest) -> (usize, bool) {
-        let found = self.find(which, me, |session| guest.may(Want::Write(&session.keyspace.shard)));
+        let found = self.find(which, me, |session| guest.may(Want::Write(&session.keyspace.home())));
         let others = found.iter().filter(|client| client.id != me.id);
         others.clone().for_each(|client| client.killed.cancel());
         (found.len(), others.count() < found.len())
@@ -141,12 +141,13 @@ impl Clients {
         let Activity { output_bytes, held_replies, held_bytes, .. } = activity;
         let total = input_bytes + input_bytes_free + in_flight_bytes + output_bytes + held_bytes;
         format!(
-            "id={id} addr={address} laddr={address} fd=-1 name={name} age={age} idle={idle} flags={flags} db=0 sub={channels} \
+            "id={id} addr={address} laddr={address} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} sub={channels} \
              psub={patterns} ssub=0 multi={multi} qbuf={input_bytes} qbuf-free={input_bytes_free} \
              argv-mem={in_flight_bytes} multi-mem=0 rbs={output_bytes} rbp={output_bytes} obl={output_bytes} \
              oll={held_replies} omem={held_bytes} tot-mem={total} events=r cmd={command} user={user} redir=-1 resp={proto} \
              lib-name={library} lib-ver={version}\n",
             id = client.id,
+            db = session.keyspace.database(),
             name = String::from_utf8_lossy(&session.name),
             command = session.command,
             user = session.user(),

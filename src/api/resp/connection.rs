@@ -465,6 +465,10 @@ impl Connection {
         if let Some(label) = finished.answered.error {
             self.metrics().count_error(label);
         }
+        if let Some(database) = finished.answered.selects {
+            // The transaction has checked the name.
+            let _ = self.select(database);
+        }
         match finished.key {
             Some(key) => {
                 self.busy_keys.remove(&key);

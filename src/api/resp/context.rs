@@ -28,12 +28,15 @@ pub(super) struct Context {
 }
 
 /// A finished reply.
+#[derive(Default)]
 pub(super) struct Answered {
     pub(super) out: BytesMut,
     /// The label of the error that it is.
     pub(super) error: Option<&'static str>,
     /// Its part of the room for answers, where it may be large.
     pub(super) share: Option<Share>,
+    /// The database in which a transaction leaves its connection.
+    pub(super) selects: Option<u8>,
 }
 
 impl Answered {
@@ -41,7 +44,7 @@ impl Answered {
         let mut out = BytesMut::new();
         let mut reply = Reply::new(&mut out, version);
         write(&mut reply);
-        Self { error: reply.error_label(), out, share: None }
+        Self { error: reply.error_label(), out, ..Self::default() }
     }
 
     pub(super) fn unless_stopped(

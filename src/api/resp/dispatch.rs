@@ -61,7 +61,7 @@ impl Connection {
         match at_once {
             AtOnce::Constant(answer) => self.answer(answer),
             AtOnce::Question(handler) | AtOnce::Action(None, handler) => self.handle(handler),
-            AtOnce::Action(Some(login), handler) => match self.log_in(*login) {
+            AtOnce::Action(Some(login), handler) => match self.log_in(&login) {
                 Ok(()) => self.handle(handler),
                 Err(error) => self.fail(&error),
             },
@@ -71,6 +71,10 @@ impl Connection {
                 reply.bulk(&text.unwrap_or_default());
             }),
             AtOnce::Ping(text) => self.answer(|reply| reply.pong(text.as_deref())),
+            AtOnce::Select(database) => match self.select(database) {
+                Ok(()) => self.answer(|reply| reply.ok()),
+                Err(error) => self.fail(&error),
+            },
             AtOnce::Unwatch => {
                 *self.watched.lock() = Watched::default();
                 self.answer(|reply| reply.ok());
@@ -94,13 +98,20 @@ impl Connection {
         client.choose(session);
     }
 
-    fn log_in(&mut self, login: Login) -> Result<(), ApiError> {
-        let logged_in = self.guest.log_in(login.keyspace.as_ref().and_then(Keyspace::only), login.token);
+    /// Asks for no rights: each command does. After a refusal, a pipeline would go on in the database before.
+    pub(super) fn select(&mut self, database: u8) -> Result<(), ApiError> {
+        self.session.keyspace = self.session.keyspace.select(database)?;
+        self.client.choose(&self.session);
+        Ok(())
+    }
+
+    /// The number of the database stays, as in Redis.
+    fn log_in(&mut self, login: &Login) -> Result<(), ApiError> {
+        let (named, current) = (login.keyspace.as_ref(), &self.session.keyspace);
+        let guest = self.guest.log_in(named.and_then(Keyspace::only), login.token);
+        let logged_in = guest.and_then(|guest| Ok((guest, named.unwrap_or(current).select(current.database())?)));
         self.admission.on_login(logged_in.is_ok());
-        self.guest = logged_in?;
-        if let Some(keyspace) = login.keyspace {
-            self.session.keyspace = keyspace;
-        }
+        (self.guest, self.session.keyspace) = logged_in?;
         Ok(())
     }
 

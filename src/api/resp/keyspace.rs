@@ -2,14 +2,16 @@
 //!
 //! Every key of a connection lives in the connection's shard, whatever its name. A connection that logged in for `<org>/*` asks for
 //! more: there a key in the canonical layout (`wf/payments/…`) lives in the namespace that it names, and any other in `default`.
+//!
+//! Database 3 of the namespace `ns` is the namespace `ns.3`, and database 0 is `ns` itself.
 
 use std::borrow::Cow;
 
-use super::args::Refusal;
+use super::args::{DATABASES, Refusal};
 use crate::api::command::{Address, named_org};
 use crate::api::error::ApiError;
 use crate::store::{CANONICAL_KINDS, ns_from_key};
-use crate::types::{Key, Namespace, Org, ShardId};
+use crate::types::{Key, NAME_BYTES_MAX, Namespace, Org, ShardId};
 
 /// In place of a namespace: whichever the key names.
 const ANY_NAMESPACE: &str = "*";
@@ -17,16 +19,21 @@ const ANY_NAMESPACE: &str = "*";
 /// What a connection's keys mean.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Keyspace {
-    /// Where keys live that name no namespace.
+    /// Where keys live that name no namespace, in the selected database.
     pub(super) shard: ShardId,
     /// Whether keys may name one.
     is_org_wide: bool,
+    database: u8,
 }
 
 impl Keyspace {
     /// Before a login: the sentinel org's default namespace.
     pub(super) fn before_login() -> Self {
-        Self { shard: ShardId { org: Org::sentinel(), namespace: Namespace::default_name() }, is_org_wide: false }
+        Self {
+            shard: ShardId { org: Org::sentinel(), namespace: Namespace::default_name() },
+            is_org_wide: false,
+            database: 0,
+        }
     }
 
     /// What a user name stands for: `<org>/<namespace>` or `<org>/*`; none for Redis' user `default`, which changes nothing.
@@ -45,7 +52,29 @@ impl Keyspace {
         let default = Namespace::default_name();
         let namespace = if is_org_wide { default.as_str() } else { namespace };
         let shard = ShardId { org: named_org(org)?, namespace: Namespace::parse(namespace).map_err(ApiError::from)? };
-        Ok(Some(Self { shard, is_org_wide }))
+        Ok(Some(Self { shard, is_org_wide, database: 0 }))
+    }
+
+    pub(super) fn database(&self) -> u8 {
+        self.database
+    }
+
+    /// The shard of database 0, which the user named.
+    pub(super) fn home(&self) -> ShardId {
+        let name = self.shard.namespace.as_str().rsplit_once('.').filter(|_| self.database > 0);
+        let namespace = name.and_then(|(name, _)| Namespace::parse(name).ok());
+        ShardId { org: self.shard.org.clone(), namespace: namespace.unwrap_or_else(|| self.shard.namespace.clone()) }
+    }
+
+    /// This user's keys in `database`.
+    pub(super) fn select(&self, database: u8) -> Result<Self, ApiError> {
+        let ShardId { org, namespace } = self.home();
+        Ok(Self { shard: ShardId { org, namespace: numbered(namespace, database)? }, database, ..*self })
+    }
+
+    /// Every database that this user can select, in order.
+    pub(super) fn databases(&self) -> Vec<Self> {
+        (0..DATABASES).filter_map(|database| self.select(database).ok()).collect()
     }
 
     /// The one shard in which all keys live, if there is one. Where there is not, each command is judged by where its keys go.
@@ -62,11 +91,9 @@ impl Keyspace {
         let is_canonical =
             |(kind, namespace, _): &(&str, &str, &str)| CANONICAL_KINDS.contains(kind) && !namespace.is_empty();
         let named = ns_from_key(key).filter(|parts| self.is_org_wide && is_canonical(parts));
-        let Some((_, namespace, _)) = named.filter(|(_, namespace, _)| *namespace != self.shard.namespace.as_str())
-        else {
-            return Ok(Cow::Borrowed(&self.shard));
-        };
-        Ok(Cow::Owned(ShardId { org: self.shard.org.clone(), namespace: Namespace::parse(namespace)? }))
+        let Some((_, namespace, _)) = named else { return Ok(Cow::Borrowed(&self.shard)) };
+        let namespace = numbered(Namespace::parse(namespace)?, self.database)?;
+        Ok(Cow::Owned(ShardId { org: self.shard.org.clone(), namespace }))
     }
 
     /// Where the keys that match a pattern live, and what they begin with: `literal`, as far as that is text. One that spells
@@ -80,6 +107,23 @@ impl Keyspace {
         let shard = if names_one { self.shard_of(valid)?.into_owned() } else { self.shard.clone() };
         Ok((shard, valid.to_owned()))
     }
+}
+
+fn numbered(namespace: Namespace, database: u8) -> Result<Namespace, ApiError> {
+    if database == 0 {
+        return Ok(namespace);
+    }
+    let name = format!("{namespace}.{database}");
+    Namespace::parse(&name).map_err(|_| {
+        ApiError::Invalid(format!(
+            "database {database} is the namespace {name}, and a name has at most {NAME_BYTES_MAX} bytes: use a shorter namespace"
+        ))
+})
+}
+
+/// Why `what`, such as "a script", cannot go on in another database.
+pub(super) fn one_database(what: &str) -> ApiError {
+    ApiError::Invalid(format!("{what} works on the keys of one database, as each database is a shard of its own"))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 
 use super::args::Refusal;
 use super::faulty::Faulty;
+use super::keyspace::Keyspace;
 use super::reply::{Reply, check_reply_bytes};
 use crate::api::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
 use crate::api::error::ApiError;
@@ -133,6 +134,7 @@ impl Answer {
 pub(super) struct Workspace<'a> {
     pub(super) scratch: &'a mut Scratch,
     pub(super) budget: &'a Budget,
+    pub(super) keyspace: &'a Keyspace,
 }
 
 impl Workspace<'_> {

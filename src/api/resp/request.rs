@@ -42,6 +42,7 @@ pub(super) enum AtOnce {
     Action(Option<Box<Login>>, Handler),
     /// Its reply has another form between messages.
     Ping(Option<Bytes>),
+    Select(u8),
     Unwatch,
     Reset,
 }

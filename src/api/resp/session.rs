@@ -61,6 +61,6 @@ impl Session {
 
     /// The user that `CLIENT LIST` shows: the shard.
     pub(super) fn user(&self) -> String {
-        self.keyspace.shard.to_string()
+        self.keyspace.home().to_string()
     }
 }

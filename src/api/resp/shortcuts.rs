@@ -77,9 +77,9 @@ impl Context {
     pub(super) async fn query(self, keys: Vec<Key>, program: Program) -> Result<Answered, ApiError> {
         let rows = try_join_all(keys.iter().map(|key| self.get(key.clone()))).await?;
         let rows = keys.into_iter().zip(rows).filter_map(|(key, row)| Some((key, row?))).collect();
-        let (scratch, version) = (self.guest.scratch(&rows), self.version);
+        let (scratch, version, keyspace) = (self.guest.scratch(&rows), self.version, self.keyspace.clone());
         let work = move |budget: &Budget| {
-            let mut work = Workspace { scratch: &mut scratch.clone(), budget };
+            let mut work = Workspace { scratch: &mut scratch.clone(), budget, keyspace: &keyspace };
             Answered::unless_stopped(version, |reply| program(&mut work, reply))
         };
         self.compute_read(SMALL_STEPS_MAX, work).await
@@ -110,7 +110,7 @@ impl Context {
             share.resize(*bytes).map(|()| row)
         };
         self.read_all(keys, keep, |row| WholeValue.answer(value_of(row.as_ref()), &mut reply)).await?;
-        Ok(Answered { out, error: None, share: Some(held.into_inner().1) })
+        Ok(Answered { out, share: Some(held.into_inner().1), ..Answered::default() })
     }
 
     /// Reads keys. Each row goes to `keep` as soon as it is read, and what that makes of it to `each` in the order of the keys.

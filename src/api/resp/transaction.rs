@@ -9,6 +9,7 @@ use super::commands::{parse, parse_steps};
 use super::connection::COMMAND_BYTES_MAX;
 use super::context::{Answered, Context};
 use super::inline::Words;
+use super::keyspace::{Keyspace, one_database};
 use super::operation::Operation;
 use super::parse::ARGS_MANY;
 use super::reply::check_reply_bytes;
@@ -29,15 +30,23 @@ impl Context {
         client: Arc<Client>,
     ) -> Result<Answered, ApiError> {
         let mut caller = Caller { session: &mut session, guest: &self.guest, shared: &self.shared, client: &client };
-        let items = self.items(commands, &mut caller).await?;
-        self.atomically(CommandBatch { items, watched, is_multi: true }).await
+        let (items, used) = self.items(commands, &mut caller).await?;
+        let selects = Some(session.keyspace.database()).filter(|last| *last != self.keyspace.database());
+        let context = Self { keyspace: used.unwrap_or(self.keyspace), ..self };
+        context.atomically(CommandBatch { items, watched, is_multi: true, selects }).await
     }
 
-    async fn items(&self, commands: Vec<Words>, caller: &mut Caller<'_>) -> Result<Vec<BatchItem>, ApiError> {
+    /// The commands, and the database of those that are on keys.
+    async fn items(
+        &self,
+        commands: Vec<Words>,
+        caller: &mut Caller<'_>,
+    ) -> Result<(Vec<BatchItem>, Option<Keyspace>), ApiError> {
         let (time, config, mut slice) = (self.guest.time(), self.guest.config(), Slice::default());
         let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
         let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
         let mut share = self.guest.answer_share(&self.keyspace.shard.org);
+        let mut used = None;
         for words in commands {
             let mut understand = || {
                 let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (time, self.guest.lead()) };
@@ -52,6 +61,8 @@ impl Context {
                 item.unwrap_or_else(|refusal| BatchItem::Answered(self.answer(|reply| reply.refusal(&refusal)).out));
             if let BatchItem::Answered(out) = &item {
                 reply_bytes += out.len();
+            } else if *used.get_or_insert_with(|| caller.session.keyspace.clone()) != caller.session.keyspace {
+                return Err(one_database("a transaction"));
             }
             check_reply_bytes(reply_bytes)?;
             share.resize(reply_bytes)?;
@@ -64,7 +75,7 @@ impl Context {
             items.push(item);
             slice.pause(0).await;
         }
-        Ok(items)
+        Ok((items, used))
     }
 
     fn item(&self, request: Request, caller: &mut Caller<'_>) -> Result<BatchItem, Refusal> {
@@ -75,6 +86,10 @@ impl Context {
             Request::AtOnce(AtOnce::Constant(answer)) => self.answer(answer),
             Request::AtOnce(AtOnce::Question(answer)) => self.answer(|reply| answer(caller, reply)),
             Request::AtOnce(AtOnce::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
+            Request::AtOnce(AtOnce::Select(database)) => {
+                caller.session.keyspace = self.keyspace.select(database)?;
+                self.answer(|reply| reply.ok())
+            }
             Request::AtOnce(AtOnce::Unwatch) => self.answer(|reply| reply.ok()),
             // `admission.rs` has kept these out of the queue.
             Request::AtOnce(_) | Request::Alone(_) => {

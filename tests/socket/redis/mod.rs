@@ -18,8 +18,15 @@ use crate::support::VALUE_BYTES_MAX;
 type Words = Vec<Vec<u8>>;
 
 /// Parts of errors for limits that Redis does not have: see the guide.
-const LIMITS: [&str; 5] =
-    ["_size_max", "ERR the key ", "cannot be part of a transaction", "a name has at most", "'restore' command"];
+const LIMITS: [&str; 7] = [
+    "_size_max",
+    "of one database",
+    "of several namespaces",
+    "ERR the key ",
+    "cannot be part of a transaction",
+    "a name has at most",
+    "'restore' command",
+];
 /// Rounds between two fresh starts: few, so that keys are often missing.
 const ROUNDS: u64 = 25;
 

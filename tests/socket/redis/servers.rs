@@ -89,7 +89,7 @@ impl Servers {
         let node = Node::start().await;
         let socket = node.dir.path().join("redis.sock");
         let mut redis = Command::new(std::env::var_os("REDIS_SERVER").unwrap_or_else(|| "redis-server".into()));
-        redis.args(["--port", "0", "--save", "", "--databases", "1", "--notify-keyspace-events", "K$", "--unixsocket"]);
+        redis.args(["--port", "0", "--save", "", "--notify-keyspace-events", "K$", "--unixsocket"]);
         let process = Process(redis.arg(&socket).stdout(Stdio::null()).spawn().expect("redis-server can be run"));
         for _ in 0..6_000 {
             if let Ok(stream) = UnixStream::connect(&socket).await {

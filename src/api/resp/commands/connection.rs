@@ -4,7 +4,7 @@ use super::client::client_name;
 use super::spec::{NO_KEY, O_1, Spec};
 use crate::api::command::Consistency;
 use crate::api::resp::REDIS_VERSION;
-use crate::api::resp::args::{Args, Limits, Refusal, check_database, copy, integer, shown, syntax, wrong_arity};
+use crate::api::resp::args::{Args, Limits, Refusal, copy, database, integer, shown, syntax, wrong_arity};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::{Reply, Version};
 use crate::api::resp::request::{AtOnce, Login, Request};
@@ -23,8 +23,8 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("connection", "6.0.0", O_1, "Picks the protocol's version; logs in"),
     Spec::new("auth", -2, "fast", NO_KEY, auth)
         .about("connection", "1.0.0", O_1, "Logs in, and picks the shard: <org>/<namespace>, or <org>/*"),
-    Spec::new("select", 2, "fast", NO_KEY, |a, _| check_database(a.at(1)).map(|()| Request::ok()))
-        .about("connection", "1.0.0", O_1, "Picks database 0, which is the only one")
+    Spec::new("select", 2, "fast", NO_KEY, |a, _| Ok(Request::AtOnce(AtOnce::Select(database(a.at(1))?))))
+        .about("connection", "1.0.0", O_1, "Picks one of 16 databases: database 3 is the namespace <namespace>.3")
         .in_scripts(true),
     Spec::new("reset", 1, "fast", NO_KEY, |_, _| Ok(Request::AtOnce(AtOnce::Reset)))
         .about("connection", "6.2.0", O_1, "Makes the connection as it was at its beginning"),

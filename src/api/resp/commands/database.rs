@@ -3,12 +3,14 @@
 use bytes::{Bytes, BytesMut};
 
 use super::spec::{NO_KEY, O_1, O_KEYS, Spec};
+use crate::api::access::Want;
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, Stop};
 use crate::api::error::ApiError;
 use crate::api::list::PAGE_KEYS_MAX;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::glob::{Glob, literal_prefix};
+use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::{Job, Request};
 use crate::types::Key;
@@ -16,11 +18,11 @@ use crate::types::Key;
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("dbsize", 1, "readonly", NO_KEY, |_, _| Ok(Job::reading(size).into()))
-        .about("server", "1.0.0", O_KEYS, "How many keys the connection's shard has"),
-    Spec::new("flushdb", -1, "write", NO_KEY, flush)
-        .about("server", "1.0.0", O_KEYS, "Deletes all keys of the connection's shard"),
-    Spec::new("flushall", -1, "write", NO_KEY, flush)
-        .about("server", "1.0.0", O_KEYS, "The same as FLUSHDB: there is one database"),
+        .about("server", "1.0.0", O_KEYS, "How many keys the selected database has"),
+    Spec::new("flushdb", -1, "write", NO_KEY, |a, _| flush(a, |_| Vec::new()))
+        .about("server", "1.0.0", O_KEYS, "Deletes all keys of the selected database"),
+    Spec::new("flushall", -1, "write", NO_KEY, |a, _| flush(a, Keyspace::databases))
+        .about("server", "1.0.0", O_KEYS, "Deletes all keys of every database that you may write"),
     Spec::new("randomkey", 1, "readonly", NO_KEY, |_, _| Ok(Job::reading(random_key).into()))
         .about("generic", "1.0.0", O_1, "Some key"),
     Spec::new("keys", 2, "readonly", NO_KEY, keys)
@@ -34,13 +36,19 @@ async fn size(context: Context) -> Result<Answered, ApiError> {
     Ok(context.answer(|reply| reply.count(usize::try_from(count).unwrap_or(usize::MAX))))
 }
 
+/// Empties the selected database, and those of the `others` that the caller may write: the rest may be another tenant's namespaces.
 /// It is answered when all is deleted, whether `SYNC` or `ASYNC` is asked for.
-fn flush(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Request, Refusal> {
     if args.len() > 1 + usize::from(args.is(1, "SYNC") || args.is(1, "ASYNC")) {
         return Err(syntax());
     }
-    let job = Job::writing(|context| async move {
+    let job = Job::writing(move |context| async move {
         context.guest.clear(&context.keyspace.shard, context.writes).await?;
+        for other in others(&context.keyspace) {
+            if other != context.keyspace && context.guest.may(Want::Write(&other.shard)) {
+                context.guest.clear(&other.shard, context.writes).await?;
+            }
+        }
         Ok(context.answer(|reply| reply.ok()))
     });
     Ok(job.into())
@@ -135,5 +143,5 @@ async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Re
         reply.bulk(key.as_str().as_bytes());
         slice.pause(ITEM_STEPS).await;
     }
-    Ok(Answered { out, error: None, share: Some(share) })
+    Ok(Answered { out, share: Some(share), ..Answered::default() })
 }

@@ -2,7 +2,8 @@
 
 use super::introspection::help;
 use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, Spec, TWO_KEYS};
-use crate::api::resp::args::{Args, Limits, Refusal, check_database, keys, syntax};
+use crate::api::resp::args::{Args, Limits, Refusal, database, keys, syntax};
+use crate::api::resp::keyspace::one_database;
 use crate::api::resp::operation::{Answer, Several, Tally};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
@@ -90,23 +91,28 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
 }
 
 fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let (mut replaces, mut place) = (false, 3);
+    let (mut replaces, mut target, mut place) = (false, None, 3);
     while place < args.len() {
         if args.is(place, "REPLACE") {
             replaces = true;
         } else if args.is(place, "DB") && place + 1 < args.len() {
             place += 1;
-            check_database(args.at(place))?;
+            target = Some(database(args.at(place))?);
         } else {
             return Err(syntax());
         }
         place += 1;
     }
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
-    if from == to {
-        return Err(Refusal::new("ERR source and destination objects are the same"));
-    }
     Ok(Request::atomic(vec![from.clone(), to.clone()], move |work, reply| {
+        if target.is_some_and(|target| target != work.keyspace.database()) {
+            reply.failure(&one_database("COPY"));
+            return Ok(());
+        }
+        if from == to {
+            reply.refusal(&Refusal::new("ERR source and destination objects are the same"));
+            return Ok(());
+        }
         let value = work.scratch.get(&from).filter(|_| replaces || work.scratch.get(&to).is_none());
         reply.count(usize::from(value.is_some()));
         if value.is_some() {

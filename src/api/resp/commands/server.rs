@@ -7,10 +7,13 @@ use bytes::Bytes;
 use super::introspection::help;
 use super::spec::look_up_steps;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec};
+use crate::api::access::Want;
 use crate::api::budget::Budget;
+use crate::api::error::ApiError;
 use crate::api::guest::Guest;
-use crate::api::resp::args::{Args, Limits, Refusal, syntax, topics};
+use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
 use crate::api::resp::glob::Glob;
+use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared};
@@ -42,7 +45,7 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }
     let job = Job::reading(|context| async move {
         let others = report(&sections, &context.guest, &context.shared);
-        let keyspace = keyspace(context.guest.count(&context.keyspace.shard).await?);
+        let keyspace = keyspace(context.guest.clone(), &context.keyspace).await?;
         let gap = if others.is_empty() { "" } else { "\r\n" };
         Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{keyspace}"))))
     });
@@ -64,10 +67,17 @@ fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
     texts.join("\r\n")
 }
 
-/// The section of the keyspace.
-fn keyspace(keys: u64) -> String {
-    let line = (keys > 0).then(|| format!("db0:keys={keys},expires=0,avg_ttl=0"));
-    section("Keyspace", &Vec::from_iter(line))
+/// The section of the keyspace: the selected database, and the others that the caller may read. It counts as one operation.
+async fn keyspace(mut guest: Guest, selected: &Keyspace) -> Result<String, ApiError> {
+    guest.prepay(&selected.shard, 1)?;
+    let mut lines = Vec::new();
+    for keyspace in selected.databases() {
+        if keyspace == *selected || guest.may(Want::Read(&keyspace.shard)) {
+            let keys = guest.count(&keyspace.shard).await?;
+            lines.extend((keys > 0).then(|| format!("db{}:keys={keys},expires=0,avg_ttl=0", keyspace.database())));
+        }
+    }
+    Ok(section("Keyspace", &lines))
 }
 
 fn section(name: &str, lines: &[String]) -> String {
@@ -151,10 +161,11 @@ fn config_get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Reply<'_>) {
     let bulk_bytes_max = guest.config().value_bytes_max.to_string();
     let connections_max = shared.connections_max.to_string();
+    let databases = DATABASES.to_string();
     let settings = [
         ("appendonly", "yes"),
         ("cluster-enabled", "no"),
-        ("databases", "1"),
+        ("databases", databases.as_str()),
         ("maxclients", connections_max.as_str()),
         ("maxmemory", "0"),
         ("maxmemory-policy", "noeviction"),

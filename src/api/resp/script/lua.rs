@@ -20,6 +20,7 @@ use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, Limits, Refusal, shown};
 use crate::api::resp::commands::{Spec, explained, spec_of};
+use crate::api::resp::keyspace::{Keyspace, one_database};
 use crate::api::scratch::Scratch;
 use crate::types::Key;
 
@@ -30,6 +31,7 @@ struct Desk<'a> {
     keys: BTreeSet<&'a Key>,
     is_read_only: bool,
     scratch: &'a mut Scratch,
+    keyspace: &'a Keyspace,
     key_bytes_max: usize,
     /// In which the script gets replies: see `redis.setresp`.
     version: Version,
@@ -51,6 +53,8 @@ impl Desk<'_> {
             Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
             Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
             Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
+            Ok(Request::AtOnce(AtOnce::Select(database))) if database == self.keyspace.database() => reply.ok(),
+            Ok(Request::AtOnce(AtOnce::Select(_))) => reply.failure(&one_database("a script")),
             Ok(_) => reply.error(NOT_ALLOWED),
             Err(refusal) => reply.error(&refusal.line),
         }
@@ -81,7 +85,7 @@ impl Desk<'_> {
             ));
             return Ok(());
         }
-        operation.apply(&mut Workspace { scratch: self.scratch, budget }, reply)
+        operation.apply(&mut Workspace { scratch: self.scratch, budget, keyspace: self.keyspace }, reply)
     }
 
     fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
@@ -104,7 +108,7 @@ impl Desk<'_> {
 /// Runs a script on the scratch, and answers. An error where it was stopped: then nothing of it may take effect.
 pub(in super::super) fn run(
     call: &Call,
-    Workspace { scratch, budget }: &mut Workspace<'_>,
+    Workspace { scratch, budget, keyspace }: &mut Workspace<'_>,
     guest: &Guest,
     reply: &mut Reply<'_>,
 ) -> Result<(), Stop> {
@@ -121,7 +125,14 @@ pub(in super::super) fn run(
         }
     };
     let key_bytes_max = guest.config().key_bytes_max;
-    let desk = Desk { keys: call.keys.iter().collect(), is_read_only, scratch, key_bytes_max, version: Version::Resp2 };
+    let desk = Desk {
+        keys: call.keys.iter().collect(),
+        is_read_only,
+        scratch,
+        keyspace,
+        key_bytes_max,
+        version: Version::Resp2,
+    };
     let meter = Meter::new(guest, budget);
     let ended = perform(call, &text, desk, &meter, reply);
     if !budget.has_time() {
