@@ -9,10 +9,14 @@
 //! The first attempt is made with what this node knows of the rows. If that is old, the refusal brings what is there now, at one
 //! moment, and the work is done again on that. So a change needs no [`Change`] of its own, which every node would have to know.
 //!
+//! A script may use further keys, which it takes from the [`LocalCopy`]. They become keys of the attempt when it is settled.
+//!
 //! A write that is not answered in time is not tried again: it may have been made.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use futures_util::FutureExt;
 
 use super::access::Want;
 use super::budget::{Deadline, Slice, Stop};
@@ -20,6 +24,7 @@ use super::command::{Address, Consistency};
 use super::error::ApiError;
 use super::guest::Guest;
 use super::load::{Demand, Pass, is_heavy};
+use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::scratch::{RowVersion, Scratch, unchanged_since};
 use super::service::Service;
 use super::turns::Turn;
@@ -48,6 +53,9 @@ pub(super) struct Attempts<'a> {
     guest: &'a Guest,
     shard: ShardId,
     keys: Vec<Key>,
+    /// The keys that the commands name, once a script has used others.
+    named: Option<BTreeSet<Key>>,
+    listable: Listable,
     /// What must not have changed.
     pinned: BTreeMap<Key, RowVersion>,
     rows: RowsByKey,
@@ -58,10 +66,23 @@ pub(super) struct Attempts<'a> {
     made: usize,
     pub(super) deadline: Deadline,
     pass: Pass,
-    _turns: Vec<Turn<'a>>,
+    turns: Vec<Turn<'a>>,
 }
 
 impl Service {
+    /// What is not at hand is taken for absent. If it is not, the refusal says so in the time that a read would take.
+    async fn rows_at_hand(&self, shard: &ShardId, keys: &[Key]) -> RowsByKey {
+        let (mut rows, mut slice) = (RowsByKey::new(), Slice::default());
+        if let Some(open) = self.open_shard(shard) {
+            for key in keys {
+                let Ok(Some(row)) = open.read_elsewhere(key).await else { continue };
+                slice.pause(row.value.as_bytes().len()).await;
+                rows.insert(key.clone(), row);
+            }
+        }
+        rows
+    }
+
     /// Waits until work on `keys` that leaves about `bytes` may begin, before any value is read or made for it. The time that it
     /// waits for its weight is not taken from its deadline.
     async fn begin_work(
@@ -70,12 +91,10 @@ impl Service {
         keys: &[Key],
         bytes: usize,
     ) -> Result<(Vec<Turn<'_>>, Pass, Deadline), ApiError> {
-        let demand =
-            Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None };
+        let demand = demand(shard, keys, bytes);
         let mut deadline = self.deadline(self.timeout(None));
-        let addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
         // Changes of the same keys by this node would only come too late for each other.
-        let mut turns = std::pin::pin!(self.turns.of_all(addresses.collect()));
+        let mut turns = std::pin::pin!(self.turns.of_all(addresses(shard, keys)));
         let turns = match tokio::time::timeout(deadline.within, &mut turns).await {
             Ok(turns) => turns,
             // The command that has the keys may itself wait for its weight.
@@ -121,16 +140,8 @@ impl Guest {
     }
 
     async fn begin_attempts(&self, shard: ShardId, keys: Vec<Key>, bytes: usize) -> Result<Attempts<'_>, ApiError> {
-        let (_turns, pass, deadline) = self.service().begin_work(&shard, &keys, bytes).await?;
-        // What is not at hand is taken for absent. If it is not, the refusal says so in the time that a read would take.
-        let (mut rows, mut slice) = (RowsByKey::new(), Slice::default());
-        if let Some(open) = self.service().open_shard(&shard) {
-            for key in &keys {
-                let Ok(Some(row)) = open.read_elsewhere(key).await else { continue };
-                slice.pause(row.value.as_bytes().len()).await;
-                rows.insert(key.clone(), row);
-            }
-        }
+        let (turns, pass, deadline) = self.service().begin_work(&shard, &keys, bytes).await?;
+        let rows = self.service().rows_at_hand(&shard, &keys).await;
         Ok(Attempts {
             guest: self,
             shard,
@@ -138,11 +149,13 @@ impl Guest {
             pinned: BTreeMap::new(),
             rows,
             is_proved: false,
+            named: None,
+            listable: Listable::NotYet,
             is_charged: false,
             made: 0,
             deadline,
             pass,
-            _turns,
+            turns,
         })
     }
 }
@@ -150,7 +163,57 @@ impl Guest {
 impl Attempts<'_> {
     /// What to work on.
     pub(super) fn scratch(&self) -> Scratch {
-        self.guest.scratch(&self.rows)
+        self.guest.scratch(&self.rows).covering(&self.keys)
+    }
+
+    pub(super) fn local_copy(&self) -> LocalCopy {
+        LocalCopy { shard: self.shard.clone(), listable: self.listable.clone() }
+    }
+
+    /// Fetches what a majority has of the shard, so that the next attempt can list its keys.
+    pub(super) async fn catch_up(&mut self) -> Result<(), ApiError> {
+        let service = self.guest.let_through(Want::Read(&self.shard), &self.shard, 1, None).await?;
+        let found = async {
+            service.catch_up(&self.shard, Consistency::Quorum).await?;
+            service.find_untorn(&self.shard).await
+        };
+        let found = tokio::time::timeout(self.deadline.left(), found).await;
+        self.listable = Listable::CaughtUp(found.map_err(|_| given_up(self.made, &self.deadline))??);
+        Ok(())
+    }
+
+    /// Makes the keys that a script has used those of this attempt. False where it had to wait for them, so that its result is old.
+    ///
+    /// It waits once at most, as a script may use other keys each time. Turns only save rounds: the conditions keep it atomic.
+    async fn widen(&mut self, transaction: &Transaction) -> Result<bool, ApiError> {
+        let has_waited = self.named.is_some();
+        let named = &*self.named.get_or_insert_with(|| self.keys.iter().cloned().collect());
+        let further: Vec<Key> = transaction.keys().into_iter().filter(|key| !named.contains(*key)).cloned().collect();
+        self.keys = named.iter().chain(&further).cloned().collect();
+        self.is_proved = false;
+        if self.keys.len() > TRANSACTION_KEYS_MAX {
+            return Err(too_many_keys());
+        }
+        if has_waited || self.take_free_turns(&further) {
+            return Ok(true);
+        }
+        // All is given back first, so that no commands wait in a circle.
+        self.turns.clear();
+        self.pass.leave();
+        let service = self.guest.service();
+        (self.turns, self.pass, self.deadline) = service.begin_work(&self.shard, &self.keys, 0).await?;
+        (self.rows, self.listable) = (service.rows_at_hand(&self.shard, &self.keys).await, Listable::NotYet);
+        Ok(false)
+    }
+
+    /// Takes the turns of `keys` if their rows are light, and no other command has them.
+    fn take_free_turns(&mut self, keys: &[Key]) -> bool {
+        let service = self.guest.service();
+        if service.load.weigh_at_once(demand(&self.shard, keys, 0)).is_none_or(is_heavy) {
+            return false;
+        }
+        let turns = tokio::task::unconstrained(service.turns.of_all(addresses(&self.shard, keys))).now_or_never();
+        turns.map(|turns| self.turns.extend(turns)).is_some()
     }
 
     /// What to tell the client where the work on the last scratch, which is `what`, was stopped.
@@ -164,6 +227,9 @@ impl Attempts<'_> {
     /// Puts what was done on the last scratch into effect.
     pub(super) async fn settle(&mut self, scratch: &Scratch) -> Result<Settled, ApiError> {
         let mut transaction = scratch.transaction();
+        if scratch.adopted() > 0 && !Box::pin(self.widen(&transaction)).await? {
+            return Ok(Settled::Again);
+        }
         if self.is_same() {
             if self.is_proved && transaction.then.is_empty() {
                 return Ok(Settled::Done);
@@ -187,7 +253,7 @@ impl Attempts<'_> {
             Some(self.read(left).await?)
         };
         let Some(rows) = changed else { return Ok(Settled::Done) };
-        (self.rows, self.is_proved) = (rows, true);
+        (self.rows, self.is_proved, self.listable) = (rows, true, Listable::NotYet);
         Ok(if self.is_same() { Settled::Again } else { Settled::Overtaken })
     }
 
@@ -244,6 +310,14 @@ impl Attempts<'_> {
         let rows = self.keys.iter().zip(transacted.outcomes);
         rows.filter_map(|(key, outcome)| Some((key.clone(), outcome.before?))).collect()
     }
+}
+
+fn demand<'a>(shard: &'a ShardId, keys: &'a [Key], bytes: usize) -> Demand<'a> {
+    Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None }
+}
+
+fn addresses(shard: &ShardId, keys: &[Key]) -> Vec<Address> {
+    keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() }).collect()
 }
 
 /// The transaction as an update of one key, where there is no other: that takes no more than any write.

@@ -95,6 +95,8 @@ pub(super) enum Stop {
     Spent,
     /// Its time is over, and it has waited for the larger part of that.
     Waited,
+    /// It lists keys, and is to run again once this node's copy has caught up.
+    NeedsList,
     Failed(ApiError),
 }
 
@@ -112,7 +114,7 @@ impl Stop {
             Self::Spent => ApiError::TooLarge(format!(
                 "{what} took too much time (it may take {within}; do less at once): it was stopped, and nothing was written"
             )),
-            Self::Waited => ApiError::Busy(format!(
+            Self::Waited | Self::NeedsList => ApiError::Busy(format!(
                 "{what} may take {within}, and spent that waiting for its keys or for other long commands; nothing was written, \
                  try again"
             )),

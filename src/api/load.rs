@@ -81,6 +81,11 @@ impl Pass {
         self.place.is_some()
     }
 
+    /// Gives its place back, for a command that is about to wait anew.
+    pub(super) fn leave(&mut self) {
+        self.place = None;
+    }
+
     /// For a command that computes before it proposes: it is timed from [`Load::grow`] on.
     pub(super) fn untimed(mut self) -> Self {
         self.quick = None;

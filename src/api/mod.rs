@@ -28,6 +28,7 @@ pub mod limits;
 pub mod list;
 mod listener;
 mod load;
+mod local_copy;
 mod locks;
 mod metrics;
 mod place;

@@ -38,6 +38,8 @@ pub(super) struct Scratch {
     lead: Lead,
     value_bytes_max: usize,
     cells: BTreeMap<Key, Cell>,
+    /// How many of them came while commands ran.
+    adopted: usize,
 }
 
 impl Scratch {
@@ -48,7 +50,7 @@ impl Scratch {
         let time = ends.fold(time, i64::min);
         let cell = |row: &Row| Cell { before: Some(row.upd), now: Some(row.clone()), ..Cell::default() };
         let cells = rows.iter().map(|(key, row)| (key.clone(), cell(row))).collect();
-        Self { time, lead, value_bytes_max, cells }
+        Self { time, lead, value_bytes_max, cells, adopted: 0 }
     }
 
     pub(super) fn time(&self) -> i64 {
@@ -61,6 +63,41 @@ impl Scratch {
 
     pub(super) fn value_bytes_max(&self) -> usize {
         self.value_bytes_max
+    }
+
+    /// Notes that those of `keys` that were not among its rows have no value.
+    pub(super) fn covering(mut self, keys: &[Key]) -> Self {
+        for key in keys {
+            self.cell(key, false);
+        }
+        self
+    }
+
+    pub(super) fn covers(&self, key: &Key) -> bool {
+        self.cells.contains_key(key)
+    }
+
+    /// Takes in a key that it does not cover.
+    pub(super) fn adopt(&mut self, key: &Key, row: Option<Row>) {
+        self.adopted += 1;
+        self.cells.insert(key.clone(), Cell { before: row.as_ref().map(|row| row.upd), now: row, ..Cell::default() });
+    }
+
+    pub(super) fn adopted(&self) -> usize {
+        self.adopted
+    }
+
+    pub(super) fn is_written(&self, key: &Key) -> bool {
+        self.cells.get(key).is_some_and(|cell| cell.is_written)
+    }
+
+    pub(super) fn is_deleted(&self, key: &Key) -> bool {
+        self.cells.get(key).is_some_and(|cell| cell.is_written && cell.now.is_none())
+    }
+
+    /// The keys that were written, and have a value now.
+    pub(super) fn written_keys(&self) -> impl Iterator<Item = &Key> {
+        self.cells.iter().filter(|(_, cell)| cell.is_written && cell.now.is_some()).map(|(key, _)| key)
     }
 
     /// The cell of a key; what was there before makes a difference from now on if `is_read`.

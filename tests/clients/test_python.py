@@ -199,3 +199,24 @@ def test_the_largest_value_is_dumped_and_restored(cluster: Cluster) -> None:
     client.set("a", value)
     client.restore("b", 0, client.dump("a"))
     assert client.get("b") == value
+
+
+def test_scripts_on_keys_that_they_were_not_given(cluster):
+    add = "local id = redis.call('incr', 'id') redis.call('set', 'job:' .. id, 1) return id"
+    clear = "return redis.call('del', unpack(redis.call('keys', 'job:*')))"
+    ids = []
+
+    def producer(node):
+        client = cluster.client("jobs", node)
+        return lambda: ids.extend([client.eval(add, 0) for _ in range(10)])
+
+    at_once(*map(producer, "aabbcc"))
+    assert sorted(ids) == list(range(1, 61))
+    assert cluster.client("jobs", "b").eval(clear, 0) == 60
+
+
+def test_flushall_reaches_a_database_that_another_node_has_just_made(cluster):
+    writer, flusher = cluster.client("flushed", "a", db=3), cluster.client("flushed", "b")
+    assert flusher.ping() and writer.set("k", 1) and flusher.flushall()
+    assert writer.incr("k") == 1 and list(writer.info("keyspace")) == ["db3"]
+    assert not list(cluster.home.rglob("flushed.4.db"))

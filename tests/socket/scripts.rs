@@ -1,5 +1,8 @@
 //! `EVAL` and its kin. The answers are those of `redis-server`, where the opposite is not said.
 
+use outrigger::store::transaction::TRANSACTION_KEYS_MAX;
+
+use crate::access::{READER, Tenants};
 use crate::support::{Node, command};
 
 async fn answers(dialogue: &[(&[&str], &str)]) {
@@ -128,11 +131,6 @@ async fn a_script_is_told_where_it_failed() {
         ("return redis.call('get')", "-ERR Wrong number of args calling Redis command from script"),
         ("return redis.call('get', {})", "-ERR Lua redis lib command arguments must be strings or integers"),
         ("return redis.call('subscribe', 'a')", "-ERR This Redis command is not allowed from script"),
-        // Here, as each key has its place, and elsewhere in a cluster.
-        (
-            "return redis.call('get', 'k')",
-            "-ERR Script attempted to access the key 'k', which is not among its KEYS: name all of them in the call",
-        ),
         ("return redis.call('flushall')", "-ERR This Redis command is not allowed from script"),
     ])
     .await;
@@ -307,4 +305,40 @@ async fn bits_structs_and_messagepack_are_there_within_bounds() {
         ),
     ])
     .await;
+}
+
+#[tokio::test]
+async fn a_script_uses_keys_that_it_was_not_given_up_to_the_limit() {
+    let node = Node::start().await;
+    let follow = r#"SET a b; SET b 7; EVAL "return redis.call('incr', redis.call('get', 'a'))" 0; GET b"#;
+    assert_eq!(node.typed(follow).await, "+OK +OK :8 $1 8");
+    let fill = |count| format!(r#"EVAL "for n = 1, {count} do redis.pcall('set', n, n) end" 1 a; DBSIZE"#);
+    for count in [TRANSACTION_KEYS_MAX, 1_000_000] {
+        let got = node.typed(&fill(count)).await;
+        assert!(got.starts_with("-ERR a script touches at most") && got.ends_with(" :2"), "{got}");
+    }
+    assert_eq!(node.typed(&fill(100)).await, "$-1 :102");
+    let got = node.typed(r#"AUTH a/* p; EVAL "redis.call('set', 'wf/mail/1', 1)" 0; DBSIZE"#).await;
+    assert!(got.contains("several namespaces") && got.ends_with(" :0"), "{got}");
+}
+
+#[tokio::test]
+async fn a_script_lists_keys_with_its_own_writes() {
+    let node = Node::start().await;
+    assert_eq!(node.typed(r#"EVAL "return redis.call('keys', '*')" 0"#).await, "*0");
+    for list in ["redis.pcall('keys', 'x*')", "redis.call('scan', 0, 'match', 'x*')[2]"] {
+        let script = format!(
+            "redis.call('rename', 'x1', 'x3') local all = {list} table.sort(all) redis.call('del', unpack(all)) return all"
+        );
+        let got = node.typed(&format!(r#"MSET x1 1 x2 2 y 3; EVAL "{script}" 0; KEYS *"#)).await;
+        assert_eq!(got, "+OK *2 $2 x2 $2 x3 *1 $1 y");
+    }
+}
+
+#[tokio::test]
+async fn keys_that_were_not_given_take_the_same_rights() {
+    let tenants = Tenants::start().await;
+    let scripts = r#"EVAL "return redis.call('get', 'k')" 0; EVAL "redis.call('del', 'k')" 0"#;
+    let got = tenants.node.typed(&format!("AUTH acme/pay {READER}; {scripts}")).await;
+    assert!(got.starts_with("+OK $1 v -NOPERM"), "{got}");
 }

@@ -9,6 +9,7 @@ use bytes::BytesMut;
 
 use super::args::Refusal;
 use super::context::{Answered, Context};
+use super::keyspace::several_shards;
 use super::operation::{Operation, Several, Single, Workspace};
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, Call};
@@ -18,6 +19,8 @@ use crate::api::attempts::{Attempts, Settled};
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Slice, Stop, copy_steps};
 use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
+use crate::api::guest::Guest;
+use crate::api::local_copy::LocalCopy;
 use crate::api::service::not_blind;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ShardId};
@@ -67,14 +70,20 @@ impl CommandBatch {
         Self { items: vec![item.into()], ..Self::default() }
     }
 
-    fn run(&self, work: &mut Workspace<'_>, context: &Context, reply: &mut Reply<'_>) -> Result<(), Stop> {
+    fn run(
+        &self,
+        work: &mut Workspace<'_>,
+        copy: &LocalCopy,
+        guest: &Guest,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), Stop> {
         if self.is_multi {
             reply.array(self.items.len());
         }
         for item in &self.items {
             match item {
                 BatchItem::Operation(operation) => operation.apply(work, reply)?,
-                BatchItem::Script(call) => script::run(call, work, &context.guest, reply)?,
+                BatchItem::Script(call) => script::run(call, work, copy, guest, reply)?,
                 BatchItem::Answered(answer) => {
                     work.budget.pay(copy_steps(answer.len()))?;
                     reply.encoded(answer);
@@ -136,14 +145,20 @@ impl Context {
         let batch = Arc::new(batch);
         loop {
             let (commands, context, rows) = (Arc::clone(&batch), self.clone(), attempts.scratch());
+            let copy = attempts.local_copy();
             let run = move |budget: &Budget| {
                 let mut scratch = rows.clone();
                 let mut work = Workspace { scratch: &mut scratch, budget, keyspace: &context.keyspace };
-                let answered =
-                    Answered::unless_stopped(context.version, |reply| commands.run(&mut work, &context, reply))?;
+                let answered = Answered::unless_stopped(context.version, |reply| {
+                    commands.run(&mut work, &copy, &context.guest, reply)
+                })?;
                 Ok((scratch, answered))
             };
             let ran = self.compute(steps_max, &attempts.deadline, run).await;
+            if matches!(ran, Err(Stop::NeedsList)) {
+                Box::pin(attempts.catch_up()).await?;
+                continue;
+            }
             let (scratch, Answered { out, error, .. }) = ran.map_err(|stop| attempts.stopped(batch.name(), stop))?;
             // Before anything is written.
             let mut share = self.guest.answer_share(&self.keyspace.shard.org);
@@ -199,8 +214,4 @@ fn too_many_keys(count: usize, is_multi: bool) -> ApiError {
         "name fewer keys in each call"
     };
     ApiError::Invalid(format!("{}. Nothing was written: {way_out}", InvalidTransaction::TooManyKeys(count)))
-}
-
-fn several_shards() -> ApiError {
-    ApiError::Invalid("the keys are of several namespaces; what happens at once can only be in one of them".to_owned())
 }

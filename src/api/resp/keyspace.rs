@@ -126,6 +126,10 @@ pub(super) fn one_database(what: &str) -> ApiError {
     ApiError::Invalid(format!("{what} works on the keys of one database, as each database is a shard of its own"))
 }
 
+pub(super) fn several_shards() -> ApiError {
+    ApiError::Invalid("the keys are of several namespaces; what happens at once can only be in one of them".to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,6 +18,7 @@ use super::session::Session;
 use crate::api::budget::Stop;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
+use crate::api::local_copy::LocalCopy;
 use crate::store::update::Update;
 use crate::token::TokenDigest;
 use crate::types::{Key, Value};
@@ -172,12 +173,16 @@ impl From<Job> for Request {
     }
 }
 
+pub(super) type KeySearch = Box<dyn FnOnce(&LocalCopy, &Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send>;
+
 type Running = BoxFuture<'static, Result<Answered, ApiError>>;
 
 /// A command that names no key and waits for the service.
 pub(super) struct Job {
     pub(super) run: Box<dyn FnOnce(Context) -> Running + Send>,
     pub(super) may_write: bool,
+    /// What it does in a script, which cannot wait.
+    pub(super) in_script: Option<KeySearch>,
 }
 
 impl Job {
@@ -185,7 +190,7 @@ impl Job {
     where
         F: Future<Output = Result<Answered, ApiError>> + Send + 'static,
     {
-        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false }
+        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false, in_script: None }
     }
 
     pub(super) fn writing<F>(run: impl FnOnce(Context) -> F + Send + 'static) -> Self

@@ -4,15 +4,16 @@ use bytes::{Bytes, BytesMut};
 
 use super::spec::{NO_KEY, O_1, O_KEYS, Spec};
 use crate::api::access::Want;
-use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, Stop};
+use crate::api::budget::{Budget, ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS, Slice, Stop};
 use crate::api::error::ApiError;
 use crate::api::list::PAGE_KEYS_MAX;
+use crate::api::local_copy::LocalCopy;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::glob::{Glob, literal_prefix};
-use crate::api::resp::keyspace::Keyspace;
-use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
-use crate::api::resp::request::{Job, Request};
+use crate::api::resp::keyspace::{Keyspace, several_shards};
+use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
+use crate::api::resp::request::{Job, KeySearch, Request};
 use crate::types::Key;
 
 #[rustfmt::skip]
@@ -26,9 +27,11 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("randomkey", 1, "readonly", NO_KEY, |_, _| Ok(Job::reading(random_key).into()))
         .about("generic", "1.0.0", O_1, "Some key"),
     Spec::new("keys", 2, "readonly", NO_KEY, keys)
-        .about("generic", "1.0.0", O_KEYS, "The keys that match a pattern"),
+        .about("generic", "1.0.0", O_KEYS, "The keys that match a pattern")
+        .in_scripts(true),
     Spec::new("scan", -2, "readonly", NO_KEY, scan)
-        .about("generic", "2.8.0", "O(1) for each call", "The keys, some at a time"),
+        .about("generic", "2.8.0", "O(1) for each call", "The keys, some at a time")
+        .in_scripts(true),
 ];
 
 async fn size(context: Context) -> Result<Answered, ApiError> {
@@ -61,13 +64,38 @@ async fn random_key(context: Context) -> Result<Answered, ApiError> {
 
 fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let pattern = limits.pattern(args.at(1))?;
+    let in_script = Some(keys_in_script(pattern.clone()));
     let job = Job::reading(|context| async move {
         let ((shard, prefix), glob) = (context.keyspace.of_pattern(&literal_prefix(&pattern))?, Glob::new(&pattern));
         let is_wanted = move |key: &Key, budget: &Budget| glob.matches(key.as_str().as_bytes(), budget);
         let keys = context.guest.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
         answer_keys(&context, BytesMut::new(), keys).await
     });
-    Ok(job.into())
+    Ok(Job { in_script, ..job }.into())
+}
+
+fn keys_in_script(pattern: Bytes) -> KeySearch {
+    Box::new(move |copy, work, reply| {
+        let (glob, mut keys, mut bytes) = (Glob::new(&pattern), Vec::new(), 0);
+        work.budget.pay(LARGE_ITEM_STEPS)?;
+        copy.each_key(prefix_in(copy, work.keyspace, &pattern)?, work.scratch, |key| {
+            work.budget.pay(ITEM_STEPS)?;
+            if glob.matches(key.as_str().as_bytes(), work.budget)? {
+                bytes += size_of::<Key>() + key.as_str().len();
+                keys.push(key);
+            }
+            Ok(check_reply_bytes(bytes)?)
+        })?;
+        reply.array(keys.len());
+        keys.iter().for_each(|key| reply.bulk(key.as_str().as_bytes()));
+        Ok(())
+    })
+}
+
+/// What the keys of a pattern begin with, if they live in the script's shard.
+fn prefix_in(copy: &LocalCopy, keyspace: &Keyspace, pattern: &[u8]) -> Result<String, ApiError> {
+    let (shard, prefix) = keyspace.of_pattern(&literal_prefix(pattern))?;
+    if shard == copy.shard { Ok(prefix) } else { Err(several_shards()) }
 }
 
 /// `SCAN`'s arguments.
@@ -100,7 +128,8 @@ fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
         place += 2;
     }
-    Ok(Job::reading(|context| scan_page(context, scan)).into())
+    let in_script = Some(scan_in_script(scan.clone()));
+    Ok(Job { in_script, ..Job::reading(|context| scan_page(context, scan)) }.into())
 }
 
 /// A cursor as Redis reads one: nothing is 0, and there may be a sign.
@@ -127,6 +156,21 @@ async fn scan_page(context: Context, scan: Scan) -> Result<Answered, ApiError> {
         reply.bulk(walked.cursor.to_string().as_bytes());
     });
     answer_keys(&context, head.out, keys).await
+}
+
+fn scan_in_script(scan: Scan) -> KeySearch {
+    Box::new(move |copy, work, reply| {
+        let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
+        prefix_in(copy, work.keyspace, pattern)?;
+        work.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
+        let walked = copy.page(scan.cursor, limit, work.scratch)?;
+        let keys = if scan.strings { matching(&walked.keys, &Glob::new(pattern), work.budget)? } else { Vec::new() };
+        reply.array(2);
+        reply.bulk(walked.cursor.to_string().as_bytes());
+        reply.array(keys.len());
+        keys.iter().for_each(|key| reply.bulk(key.as_str().as_bytes()));
+        Ok(())
+    })
 }
 
 fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop> {

@@ -15,7 +15,7 @@ use crate::api::resp::script::{self, Call, Source, no_script};
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("eval", -3, "", NO_KEY, |a, l| eval(a, l, Source::Text))
-        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script in Lua on the keys that it is given"),
+        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script in Lua"),
     Spec::new("eval_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, Source::Text))
         .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that writes nothing"),
     Spec::new("evalsha", -3, "", NO_KEY, |a, l| eval(a, l, Source::Digest))

@@ -5,6 +5,9 @@ use bytes::Bytes;
 use crate::api::resp::args::Refusal;
 use crate::types::Key;
 
+/// A longer script is taken to call commands.
+const SEARCHED_BYTES_MAX: usize = 16 * 1024;
+
 /// The script to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) enum Source {
@@ -17,15 +20,17 @@ pub(in super::super) enum Source {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in super::super) struct Call {
     pub(in super::super) source: Source,
-    /// All that it may read and write.
     pub(in super::super) keys: Vec<Key>,
     pub(in super::super) arguments: Vec<Bytes>,
     pub(in super::super) is_read_only: bool,
 }
 
 impl Call {
+    /// A guess for a script without keys, by its text. It only decides whether the script goes on when its client leaves.
     pub(in super::super) fn may_write(&self) -> bool {
-        !self.is_read_only && !self.keys.is_empty()
+        let (Source::Text(text) | Source::Digest(text)) = &self.source;
+        let may_call = || text.len() > SEARCHED_BYTES_MAX || text.windows(4).any(|word| word == b"call");
+        !self.is_read_only && (!self.keys.is_empty() || may_call())
     }
 }
 

@@ -1,7 +1,6 @@
 //! Runs a script: in a state of its own, within bounds.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::BytesMut;
@@ -10,7 +9,7 @@ use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
 use super::super::inline::Words;
 use super::super::operation::{Operation, Workspace};
 use super::super::reply::{Reply, Version};
-use super::super::request::{Alone, AtOnce, Request};
+use super::super::request::{Alone, AtOnce, Job, Request};
 use super::cache::sha1hex;
 use super::call::{Call, Source};
 use super::meter::{INSTRUCTIONS_CHECKED_MIN, Meter, NAME};
@@ -18,17 +17,18 @@ use super::source::{MEMORY_BYTES_MAX, failed, not_compiled, out_of_memory, witho
 use super::{compile, tools, values};
 use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::guest::Guest;
+use crate::api::local_copy::LocalCopy;
 use crate::api::resp::args::{Args, Limits, Refusal, shown};
 use crate::api::resp::commands::{Spec, explained, spec_of};
-use crate::api::resp::keyspace::{Keyspace, one_database};
+use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
 use crate::api::scratch::Scratch;
-use crate::types::Key;
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 
 /// What a script may do with keys.
 struct Desk<'a> {
-    keys: BTreeSet<&'a Key>,
+    copy: &'a LocalCopy,
+    guest: &'a Guest,
     is_read_only: bool,
     scratch: &'a mut Scratch,
     keyspace: &'a Keyspace,
@@ -51,6 +51,9 @@ impl Desk<'_> {
         match self.understand(arguments) {
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
+            Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
+                search(self.copy, &Workspace { scratch: self.scratch, budget, keyspace: self.keyspace }, &mut reply)?;
+            }
             Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
             Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
             Ok(Request::AtOnce(AtOnce::Select(database))) if database == self.keyspace.database() => reply.ok(),
@@ -79,11 +82,17 @@ impl Desk<'_> {
     }
 
     fn apply(&mut self, operation: &Operation, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
-        if let Some(key) = operation.keys().into_iter().find(|key| !self.keys.contains(key)) {
-            reply.error(&format!(
-                "ERR Script attempted to access the key '{key}', which is not among its KEYS: name all of them in the call"
-            ));
-            return Ok(());
+        for key in operation.keys() {
+            if self.scratch.covers(key) {
+                continue;
+            }
+            match self.keyspace.shard_of(key.as_str()) {
+                Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.guest, self.scratch, budget)?,
+                other => {
+                    reply.failure(&other.err().unwrap_or_else(several_shards));
+                    return Ok(());
+                }
+            }
         }
         operation.apply(&mut Workspace { scratch: self.scratch, budget, keyspace: self.keyspace }, reply)
     }
@@ -109,6 +118,7 @@ impl Desk<'_> {
 pub(in super::super) fn run(
     call: &Call,
     Workspace { scratch, budget, keyspace }: &mut Workspace<'_>,
+    copy: &LocalCopy,
     guest: &Guest,
     reply: &mut Reply<'_>,
 ) -> Result<(), Stop> {
@@ -125,14 +135,7 @@ pub(in super::super) fn run(
         }
     };
     let key_bytes_max = guest.config().key_bytes_max;
-    let desk = Desk {
-        keys: call.keys.iter().collect(),
-        is_read_only,
-        scratch,
-        keyspace,
-        key_bytes_max,
-        version: Version::Resp2,
-    };
+    let desk = Desk { copy, guest, is_read_only, scratch, keyspace, key_bytes_max, version: Version::Resp2 };
     let meter = Meter::new(guest, budget);
     let ended = perform(call, &text, desk, &meter, reply);
     if !budget.has_time() {

@@ -7,7 +7,7 @@
 //!                               request ──► operation ──► values
 //! ```
 //!
-//! A script works on a [`Scratch`](crate::api::scratch::Scratch) of the keys that it was given, and on nothing else. What it writes
+//! A script works on a [`Scratch`](crate::api::scratch::Scratch) of its keys, which takes in others as they are used. What it writes
 //! takes effect when it has ended, as one transaction, or it runs again on what others wrote meanwhile. So it may run several times,
 //! and only the last one counts.
 //!

@@ -1,0 +1,91 @@
+//! What a script reads beyond the keys that it was given: this node's copy of its shard. Blocking.
+//!
+//! A row from here is a guess, which the script's transaction checks like any other. A list cannot be checked so, as agreement is per
+//! key: it is made of a copy that has caught up with a majority since the attempt's rows were read.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::budget::{Budget, ITEM_STEPS, Stop};
+use super::error::{ApiError, Written};
+use super::guest::Guest;
+use super::scratch::Scratch;
+use crate::store::transaction::TRANSACTION_KEYS_MAX;
+use crate::store::{ListQuery, Shard, Walked};
+use crate::types::{Key, ShardId};
+
+/// What it takes to look a key up in a file.
+const READ_STEPS: usize = 32 * ITEM_STEPS;
+
+/// Made by [`attempts`](super::attempts), which has checked the caller's right to read.
+pub(super) struct LocalCopy {
+    pub(super) shard: ShardId,
+    pub(super) listable: Listable,
+}
+
+#[derive(Clone)]
+pub(super) enum Listable {
+    NotYet,
+    /// None where the shard is stored nowhere.
+    CaughtUp(Option<Arc<Shard>>),
+}
+
+impl LocalCopy {
+    /// Brings the row of `key` into the scratch. What cannot be read is taken for absent.
+    pub(super) fn load(&self, key: &Key, guest: &Guest, scratch: &mut Scratch, budget: &Budget) -> Result<(), Stop> {
+        if scratch.adopted() >= TRANSACTION_KEYS_MAX {
+            return Err(too_many_keys().into());
+        }
+        budget.pay(READ_STEPS)?;
+        scratch.adopt(key, guest.service().open_shard(&self.shard).and_then(|open| open.read(key).ok()).flatten());
+        Ok(())
+    }
+
+    /// Hands `each` the keys that begin with `prefix`, as the writes on the scratch leave them.
+    pub(super) fn each_key(
+        &self,
+        prefix: String,
+        scratch: &Scratch,
+        mut each: impl FnMut(Key) -> Result<(), Stop>,
+    ) -> Result<(), Stop> {
+        let query = ListQuery { prefix, after: None, keys_only: true };
+        if let Some(shard) = self.caught_up()? {
+            let mut ended = Ok(());
+            let walked = shard.walk(&query, |item| {
+                if !scratch.is_written(&item.key) {
+                    ended = each(item.key);
+                }
+                if ended.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            walked.map_err(|error| ApiError::from_store(error, Written::No))?;
+            ended?;
+        }
+        scratch.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(each)
+    }
+
+    /// Some keys from a cursor on. Those that were written on the scratch come on the last page, too.
+    pub(super) fn page(&self, cursor: u64, limit: usize, scratch: &Scratch) -> Result<Walked, Stop> {
+        let walked = self.caught_up()?.map(|shard| shard.walk_keys(cursor, limit)).transpose();
+        let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
+        if walked.cursor == 0 {
+            walked.keys.retain(|key| !scratch.is_written(key));
+            walked.keys.extend(scratch.written_keys().cloned());
+        } else {
+            walked.keys.retain(|key| !scratch.is_deleted(key));
+        }
+        Ok(walked)
+    }
+
+    fn caught_up(&self) -> Result<Option<&Arc<Shard>>, Stop> {
+        match &self.listable {
+            Listable::NotYet => Err(Stop::NeedsList),
+            Listable::CaughtUp(shard) => Ok(shard.as_ref()),
+        }
+    }
+}
+
+pub(super) fn too_many_keys() -> ApiError {
+    ApiError::Invalid(format!(
+        "a script touches at most {TRANSACTION_KEYS_MAX} keys, given or not. Nothing was written: touch fewer in each call"
+    ))
+}
