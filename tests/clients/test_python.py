@@ -220,3 +220,10 @@ def test_flushall_reaches_a_database_that_another_node_has_just_made(cluster):
     assert flusher.ping() and writer.set("k", 1) and flusher.flushall()
     assert writer.incr("k") == 1 and list(writer.info("keyspace")) == ["db3"]
     assert not list(cluster.home.rglob("flushed.4.db"))
+
+
+def test_quorum_reads_by_the_url(cluster):
+    writer = redis.Redis.from_url(f"unix://{cluster.socket()}?username=acme/fresh&password=any&db=2")
+    reader = redis.Redis.from_url(cluster.url("fresh~quorum", "b") + "?db=2")
+    for n in range(50):
+        assert writer.set(b"\0tags\0", n) and int(reader.get(b"\0tags\0")) == n

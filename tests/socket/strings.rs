@@ -359,3 +359,27 @@ async fn faults_in_arguments_are_found_in_the_order_of_redis() {
     ])
     .await;
 }
+
+/// Symfony's cache tags have NUL in their keys, and that cache silently kept nothing.
+#[tokio::test]
+async fn a_key_may_have_any_bytes() {
+    let node = Node::start().await;
+    let got = node.typed(r#"SET "a\x00\xff" v; KEYS a??; SCAN 0 MATCH "a\x00*"; RANDOMKEY"#).await;
+    assert_eq!(got, r"+OK *1 $3 a\x00\xff *2 $1 0 *1 $3 a\x00\xff $3 a\x00\xff");
+    let got = node.typed(r#"EVAL "return {KEYS[1], redis.call('keys', KEYS[1])}" 1 "a\x00\xff""#).await;
+    assert_eq!(got, r"*2 $3 a\x00\xff *1 $3 a\x00\xff");
+    assert_eq!(node.http("GET /v1/kv/_/default/a%EF%B7%9000%EF%B7%90ff", b"").await.text(), "v");
+    assert_eq!(node.typed("GET a\u{fdd0}00\u{fdd0}ff").await, "$-1", "its spelling is another key");
+}
+
+/// Rate limiters that read and write back have no way to send `READWRITE`.
+#[tokio::test]
+async fn a_user_name_asks_for_quorum_reads() {
+    let row = Row { value: Value::from("new"), upd: Ballot(9) };
+    let node = Node::scripted(Scripted::new(decided(Verdict::Unchanged, Some(row)), 100)).await;
+    assert_eq!(node.typed("AUTH a/b p; GET k").await, "+OK $-1");
+    for login in ["AUTH a/b", "AUTH a%2Fb", "AUTH a/*", "AUTH default", "HELLO 2 AUTH a/b"] {
+        let got = node.typed(&format!("{login}~quorum p; SELECT 1; GET k; RESET; GET k")).await;
+        assert!(got.ends_with("+OK $3 new +RESET $-1"), "{login}: {got}");
+    }
+}

@@ -38,6 +38,7 @@ const PURE: &[&str] = &[
     "src/api/resp/commands",
     "src/api/resp/flight.rs",
     "src/api/resp/operation.rs",
+    "src/api/resp/spelling.rs",
     "src/api/scratch.rs",
     "src/replication/quorum/forgetting/rota.rs",
     "src/replication/register",

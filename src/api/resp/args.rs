@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::parse::parse_i64;
+use super::spelling::key_of;
 use crate::api::error::ApiError;
 use crate::clock::Lead;
 use crate::types::{Key, Value};
@@ -64,7 +65,7 @@ impl Limits<'_> {
     }
 
     pub(super) fn key(&self, bytes: &[u8]) -> Result<Key, Refusal> {
-        Ok(Key::parse_bytes(bytes, self.key_bytes_max).map_err(ApiError::from)?)
+        Ok(key_of(bytes, self.key_bytes_max).map_err(ApiError::from)?)
     }
 
     /// A pattern or a channel. There is room for a class of two for each byte of the longest key, and for a channel's beginning.

@@ -13,7 +13,7 @@ use super::reply::Reply;
 use super::request::{Alone, AtOnce, Caller, Login, Queue, Request};
 use super::watched::Watched;
 use crate::api::budget::LARGE_ITEM_STEPS;
-use crate::api::command::Address;
+use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
 use crate::api::metrics::Class;
 
@@ -112,6 +112,9 @@ impl Connection {
         let logged_in = guest.and_then(|guest| Ok((guest, named.unwrap_or(current).select(current.database())?)));
         self.admission.on_login(logged_in.is_ok());
         (self.guest, self.session.keyspace) = logged_in?;
+        if login.wants_quorum_reads {
+            self.session.consistency = Consistency::Quorum;
+        }
         Ok(())
     }
 

@@ -8,6 +8,7 @@
 use std::borrow::Cow;
 
 use super::args::{DATABASES, Refusal};
+use super::spelling::prefix_of;
 use crate::api::command::{Address, named_org};
 use crate::api::error::ApiError;
 use crate::store::{CANONICAL_KINDS, ns_from_key};
@@ -42,7 +43,8 @@ impl Keyspace {
             return Ok(None);
         }
         let text = std::str::from_utf8(name).unwrap_or_default();
-        let Some((org, namespace)) = text.split_once('/') else {
+        // Some clients send the user of a URL as it stands there.
+        let Some((org, namespace)) = ["/", "%2F", "%2f"].iter().find_map(|slash| text.split_once(slash)) else {
             let got = name.get(..name.len().min(128)).unwrap_or_default().escape_ascii();
             return Err(Refusal::new(format!(
                 "ERR the user picks the shard: want '<org>/<namespace>' or '<org>/*', got '{got}'"
@@ -99,10 +101,7 @@ impl Keyspace {
     /// Where the keys that match a pattern live, and what they begin with: `literal`, as far as that is text. One that spells
     /// out `kind/namespace/` may look in another namespace than the connection's.
     pub(super) fn of_pattern(&self, literal: &[u8]) -> Result<(ShardId, String), ApiError> {
-        let valid = match std::str::from_utf8(literal) {
-            Ok(text) => text,
-            Err(why) => literal.get(..why.valid_up_to()).map_or("", |text| std::str::from_utf8(text).unwrap_or("")),
-        };
+        let valid = prefix_of(literal);
         let names_one = valid.splitn(3, '/').count() == 3;
         let shard = if names_one { self.shard_of(valid)?.into_owned() } else { self.shard.clone() };
         Ok((shard, valid.to_owned()))

@@ -43,6 +43,7 @@ mod script;
 mod serve;
 mod session;
 mod shortcuts;
+mod spelling;
 mod transaction;
 mod watched;
 

@@ -207,6 +207,7 @@ pub(super) struct Login {
     /// Where the user's keys live; none for Redis' user `default`, which changes nothing.
     pub(super) keyspace: Option<Keyspace>,
     pub(super) token: TokenDigest,
+    pub(super) wants_quorum_reads: bool,
 }
 
 /// The commands behind `MULTI`, as they were sent: what they mean may depend on when they are carried out.

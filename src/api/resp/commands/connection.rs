@@ -52,8 +52,13 @@ fn read_from(consistency: Consistency) -> Request {
     Request::setting(move |session| session.consistency = consistency)
 }
 
+/// Behind a user, it does what `READWRITE` does. No name has a `~`, and a URL need not escape one.
+const QUORUM_SUFFIX: &[u8] = b"~quorum";
+
 fn login(name: &[u8], password: &[u8]) -> Result<Login, Refusal> {
-    Ok(Login { keyspace: Keyspace::of_user(name)?, token: TokenDigest::of(password) })
+    let shorter = name.strip_suffix(QUORUM_SUFFIX);
+    let keyspace = Keyspace::of_user(shorter.unwrap_or(name))?;
+    Ok(Login { keyspace, wants_quorum_reads: shorter.is_some(), token: TokenDigest::of(password) })
 }
 
 fn auth(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {

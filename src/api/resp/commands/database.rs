@@ -14,6 +14,7 @@ use crate::api::resp::glob::{Glob, literal_prefix};
 use crate::api::resp::keyspace::{Keyspace, several_shards};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::api::resp::request::{Job, KeySearch, Request};
+use crate::api::resp::spelling::bytes_of;
 use crate::types::Key;
 
 #[rustfmt::skip]
@@ -59,7 +60,7 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
 
 async fn random_key(context: Context) -> Result<Answered, ApiError> {
     let key = context.guest.any_key(&context.keyspace.shard).await?;
-    Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(|key| key.as_str().as_bytes()))))
+    Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(bytes_of).as_deref())))
 }
 
 fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
@@ -67,7 +68,7 @@ fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let in_script = Some(keys_in_script(pattern.clone()));
     let job = Job::reading(|context| async move {
         let ((shard, prefix), glob) = (context.keyspace.of_pattern(&literal_prefix(&pattern))?, Glob::new(&pattern));
-        let is_wanted = move |key: &Key, budget: &Budget| glob.matches(key.as_str().as_bytes(), budget);
+        let is_wanted = move |key: &Key, budget: &Budget| glob.matches(&bytes_of(key), budget);
         let keys = context.guest.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
         answer_keys(&context, BytesMut::new(), keys).await
     });
@@ -80,14 +81,14 @@ fn keys_in_script(pattern: Bytes) -> KeySearch {
         work.budget.pay(LARGE_ITEM_STEPS)?;
         copy.each_key(prefix_in(copy, work.keyspace, &pattern)?, work.scratch, |key| {
             work.budget.pay(ITEM_STEPS)?;
-            if glob.matches(key.as_str().as_bytes(), work.budget)? {
+            if glob.matches(&bytes_of(&key), work.budget)? {
                 bytes += size_of::<Key>() + key.as_str().len();
                 keys.push(key);
             }
             Ok(check_reply_bytes(bytes)?)
         })?;
         reply.array(keys.len());
-        keys.iter().for_each(|key| reply.bulk(key.as_str().as_bytes()));
+        keys.iter().for_each(|key| reply.bulk(&bytes_of(key)));
         Ok(())
     })
 }
@@ -168,13 +169,13 @@ fn scan_in_script(scan: Scan) -> KeySearch {
         reply.array(2);
         reply.bulk(walked.cursor.to_string().as_bytes());
         reply.array(keys.len());
-        keys.iter().for_each(|key| reply.bulk(key.as_str().as_bytes()));
+        keys.iter().for_each(|key| reply.bulk(&bytes_of(key)));
         Ok(())
     })
 }
 
 fn matching(keys: &[Key], glob: &Glob, budget: &Budget) -> Result<Vec<Key>, Stop> {
-    let kept = |key: &Key| glob.matches(key.as_str().as_bytes(), budget).map(|is| is.then(|| key.clone()));
+    let kept = |key: &Key| glob.matches(&bytes_of(key), budget).map(|is| is.then(|| key.clone()));
     keys.iter().filter_map(|key| kept(key).transpose()).collect()
 }
 
@@ -184,7 +185,7 @@ async fn answer_keys(context: &Context, mut out: BytesMut, keys: Vec<Key>) -> Re
     let (mut reply, mut slice) = (Reply::new(&mut out, context.version), Slice::default());
     reply.array(keys.len());
     for key in keys {
-        reply.bulk(key.as_str().as_bytes());
+        reply.bulk(&bytes_of(&key));
         slice.pause(ITEM_STEPS).await;
     }
     Ok(Answered { out, share: Some(share), ..Answered::default() })

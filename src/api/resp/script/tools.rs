@@ -13,6 +13,7 @@ use super::patterns::{Capture, Found, find, find_plain};
 use super::{bit, cjson, cmsgpack, compile, structs, values};
 use crate::api::resp::REDIS_VERSION;
 use crate::api::resp::reply::Version;
+use crate::api::resp::spelling::bytes_of;
 
 /// Where a line of `redis.log` is cut.
 const LOG_BYTES_MAX: usize = 16 * 1024;
@@ -37,7 +38,8 @@ pub(super) fn all(lua: &Lua, call: &Call, meter: &Rc<Meter>) -> mlua::Result<Tab
         texts.zip(1..).try_for_each(|(text, place)| table.raw_set(place, lua.create_string(text)?))?;
         Ok::<_, mlua::Error>(table)
     };
-    node.raw_set("keys", texts(&mut call.keys.iter().map(|key| key.as_str().as_bytes()))?)?;
+    let keys: Vec<_> = call.keys.iter().map(bytes_of).collect();
+    node.raw_set("keys", texts(&mut keys.iter().map(|key| &**key))?)?;
     node.raw_set("arguments", texts(&mut call.arguments.iter().map(|argument| &**argument))?)?;
     node.raw_set("version", REDIS_VERSION)?;
     node.raw_set("version_number", 0x0007_0200)?;

@@ -1,0 +1,98 @@
+//! Redis' keys are any bytes, and a shard's are text without NUL: the spelling between them, one to one. Pure.
+//!
+//! | Redis key | stored as |
+//! | --- | --- |
+//! | no text | each NUL, each byte that is no UTF-8 and each byte of a [`MARK`] as a mark and two hexadecimal digits |
+//! | text that is such a spelling, with any marks behind it | with one more mark behind it |
+//! | any other text | itself |
+
+use std::borrow::Cow;
+
+use crate::types::{InvalidInput, Key};
+
+/// A noncharacter, which Unicode keeps for a program's internal use.
+const MARK: char = '\u{fdd0}';
+
+/// The key that is stored for `bytes`. Its spelling may have `max` bytes.
+pub(super) fn key_of(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
+    match Key::parse_bytes(bytes, max) {
+        Ok(key) if unspell(key.as_str()).is_some() => Key::parse_bytes(format!("{key}{MARK}").as_bytes(), max),
+        Err(InvalidInput::KeyNotUtf8 | InvalidInput::KeyHasNul) => Key::parse_bytes(spell(bytes).as_bytes(), max),
+        parsed => parsed,
+    }
+}
+
+/// Undoes [`key_of`].
+pub(super) fn bytes_of(key: &Key) -> Cow<'_, [u8]> {
+    let text = key.as_str();
+    match (unspell(text), text.strip_suffix(MARK)) {
+        (None, _) => text.as_bytes().into(),
+        (Some(_), Some(shorter)) => shorter.as_bytes().into(),
+        (Some(bytes), None) => bytes.into(),
+    }
+}
+
+/// What the stored keys begin with whose bytes begin with `literal`.
+pub(super) fn prefix_of(literal: &[u8]) -> &str {
+    literal.utf8_chunks().next().and_then(|chunk| chunk.valid().split(['\0', MARK]).next()).unwrap_or_default()
+}
+
+fn spell(bytes: &[u8]) -> String {
+    let escape = |text: &mut String, bytes: &[u8]| {
+        for byte in bytes {
+            text.push(MARK);
+            text.extend([byte >> 4, byte & 0xf].into_iter().filter_map(|digit| char::from_digit(digit.into(), 16)));
+        }
+    };
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character {
+                '\0' | MARK => escape(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes()),
+                _ => text.push(character),
+            }
+        }
+        escape(&mut text, chunk.invalid());
+    }
+    text
+}
+
+/// The bytes that are no text and are spelled so, marks at the end apart.
+fn unspell(text: &str) -> Option<Vec<u8>> {
+    if text.is_ascii() {
+        return None;
+    }
+    let text = text.trim_end_matches(MARK);
+    let (plain, escapes) = text.split_once(MARK)?;
+    let mut bytes = plain.as_bytes().to_vec();
+    for escape in escapes.split(MARK) {
+        let (digits, plain) = escape.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(plain.as_bytes());
+    }
+    let is_text = !bytes.contains(&0) && str::from_utf8(&bytes).is_ok();
+    (!is_text && spell(&bytes) == text).then_some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_bytes_are_one_to_one() {
+        let pieces: [&[u8]; 8] = [b"\0", b"\xff", b"\xc3", b"\xa4", b"00", b"ff", b"41", "\u{fdd0}".as_bytes()];
+        let mut all = vec![Vec::new()];
+        for _ in 0..5 {
+            all = all.iter().flat_map(|head| pieces.map(|piece| [head, piece].concat())).collect();
+            for bytes in &all {
+                let key = key_of(bytes, 100).unwrap();
+                assert_eq!(*bytes_of(&key), **bytes);
+                assert!((0..=bytes.len()).all(|end| key.as_str().starts_with(prefix_of(&bytes[..end]))));
+                if let Ok(stored) = Key::parse_bytes(bytes, 100) {
+                    assert_eq!(key_of(&bytes_of(&stored), 100).unwrap(), stored);
+                    assert!(stored == key || stored.as_str().contains(MARK));
+                }
+            }
+        }
+    }
+}
