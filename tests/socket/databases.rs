@@ -3,7 +3,7 @@
 use outrigger::types::ShardId;
 
 use crate::access::{ACME, Tenants};
-use crate::support::Node;
+use crate::support::{Node, command};
 
 #[tokio::test]
 async fn a_database_is_a_namespace() {
@@ -62,4 +62,20 @@ async fn a_rule_for_a_namespace_does_not_open_its_databases() {
         tenants.node.typed(&format!("AUTH acme/pay {ACME}; FLUSHALL; INFO keyspace; SELECT 3; GET k; FLUSHALL")).await;
     assert!(got.starts_with("+OK +OK $12 # Keyspace  +OK -NOPERM") && got.matches("-NOPERM").count() == 2, "{got}");
     assert_eq!(other.stats().unwrap().keys, 1);
+}
+
+#[tokio::test]
+async fn notifications_name_their_database() {
+    let node = Node::start().await;
+    let mut client = node.connect().await;
+    client.send(b"SELECT 2\r\nPSUBSCRIBE __keyevent@*\r\nSUBSCRIBE \"__keyspace@3__:\\x00\"\r\n").await;
+    client.expect("+OK\r\n*3\r\n$10\r\npsubscribe\r\n$12\r\n__keyevent@*\r\n:1\r\n").await;
+    client.expect("*3\r\n$9\r\nsubscribe\r\n$16\r\n__keyspace@3__:\0\r\n:2\r\n").await;
+    for (database, message) in [
+        ("3", command(&["message", "__keyspace@3__:\0", "set"])),
+        ("2", command(&["pmessage", "__keyevent@*", "__keyevent@2__:set", "\0"])),
+    ] {
+        node.resp(&[&["SET", "\0", "v"], &["SELECT", database], &["SET", "\0", "v"]]).await;
+        client.expect(&String::from_utf8(message).unwrap()).await;
+    }
 }

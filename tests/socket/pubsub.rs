@@ -175,7 +175,7 @@ async fn other_channels_and_too_many_are_refused() {
     for words in [
         &["SUBSCRIBE", "news"][..],
         &["SUBSCRIBE", "__keyspace@0__:k", "news"],
-        &["SUBSCRIBE", "__keyspace@1__:k"],
+        &["SUBSCRIBE", "__keyspace@16__:k"],
         &["SUBSCRIBE", "__keyevent@0__:evicted"],
         &["PSUBSCRIBE", "news.*"],
     ] {

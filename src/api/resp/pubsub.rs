@@ -5,6 +5,8 @@
 //! | `__keyspace@0__:<key>` | `set`, `del` or `expired` | this key was written, deleted, or has expired |
 //! | `__keyevent@0__:set`, `…:del`, `…:expired` | the key | any key of the connection's shard was |
 //!
+//! The 0 is the database. A pattern that leaves it open tells of the selected one.
+//!
 //! A subscription stays with the shard that the connection had chosen when it was made; a channel or pattern that spells out
 //! a key of the canonical layout, with the namespace that the key names. As in Redis, what happens while nobody is subscribed
 //! is not told later, and a subscriber that reads too slowly is cut off.
@@ -16,10 +18,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::args::Refusal;
+use super::args::{Refusal, database};
 use super::glob::{self, Glob};
 use super::keyspace::Keyspace;
 use super::reply::Reply;
+use super::spelling::{bytes_of, key_of};
 use crate::api::access::Want;
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
 use crate::api::error::{ApiError, Written};
@@ -28,7 +31,7 @@ use crate::api::room::{Room, Share};
 use crate::api::watch::PORTION_BYTES_SOFT_MAX;
 use crate::store::feed::{Event, Taken, Watch};
 use crate::store::replicator::Op;
-use crate::types::{Key, ShardId};
+use crate::types::ShardId;
 
 /// The most channels and patterns of one connection.
 const SUBSCRIPTIONS_MAX: usize = 256;
@@ -41,8 +44,8 @@ const PREFIX_BYTES_MAX: usize = 256;
 /// The most that one pattern may take over one key. None can take as much where keys have at most 4 KiB.
 const MATCH_STEPS_MAX: usize = 16 * SLICE_STEPS;
 
-const KEYSPACE: &str = "__keyspace@0__:";
-const KEYEVENT: &str = "__keyevent@0__:";
+const KEYSPACE: &str = "__keyspace@";
+const KEYEVENT: &str = "__keyevent@";
 const EVENTS: [&str; 3] = ["set", "del", "expired"];
 
 /// Channels are named whole; patterns are Redis' globs.
@@ -60,10 +63,17 @@ pub(super) enum Pubsub {
     Unsubscribe(By, Vec<Bytes>),
 }
 
+/// A shard, and the number that its channels have.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Origin {
+    shard: ShardId,
+    database: u8,
+}
+
 /// Where to look for what one channel or pattern tells of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
-    shard: ShardId,
+    origin: Origin,
     prefix: String,
     /// Empty for a channel.
     glob: Glob,
@@ -72,9 +82,9 @@ struct Source {
 /// A message, for every subscription that it matches.
 #[derive(Debug)]
 struct Notice {
-    shard: ShardId,
-    channel: String,
-    message: String,
+    origin: Origin,
+    channel: Vec<u8>,
+    message: Vec<u8>,
     /// The last pattern that was tried, where a slice ended before all were.
     after: Option<Bytes>,
 }
@@ -84,7 +94,7 @@ struct Notice {
 pub(super) struct Subscriptions {
     channels: BTreeMap<Bytes, Source>,
     patterns: BTreeMap<Bytes, Source>,
-    watches: BTreeMap<ShardId, Watch>,
+    watches: BTreeMap<Origin, Watch>,
     /// Of one portion of changes of each watch.
     notices: VecDeque<Notice>,
     share: Option<Share>,
@@ -201,20 +211,20 @@ impl Subscriptions {
                 "the subscriptions of all connections take up the {ROOM_BYTES_MAX} bytes that they may; use fewer or shorter patterns"
             )));
         }
-        let mut wanted: BTreeMap<ShardId, Vec<String>> = BTreeMap::new();
+        let mut wanted: BTreeMap<Origin, Vec<String>> = BTreeMap::new();
         for source in self.channels.values().chain(self.patterns.values()) {
-            wanted.entry(source.shard.clone()).or_default().push(source.prefix.clone());
+            wanted.entry(source.origin.clone()).or_default().push(source.prefix.clone());
         }
-        self.watches.retain(|shard, _| wanted.contains_key(shard));
-        for (shard, mut prefixes) in wanted {
+        self.watches.retain(|origin, _| wanted.contains_key(origin));
+        for (origin, mut prefixes) in wanted {
             prefixes.sort_unstable();
             prefixes.dedup();
             let failed = |error| ApiError::from_store(error, Written::No);
-            match self.watches.get(&shard) {
+            match self.watches.get(&origin) {
                 Some(watch) => watch.set_prefixes(prefixes).map_err(failed)?,
                 None => {
-                    let watch = guest.subscribe(&shard, prefixes, &self.bell)?;
-                    self.watches.insert(shard, watch);
+                    let watch = guest.subscribe(&origin.shard, prefixes, &self.bell)?;
+                    self.watches.insert(origin, watch);
                 }
             }
         }
@@ -244,27 +254,27 @@ impl Subscriptions {
         // By key and by event, each to its channel and to every pattern.
         let events_max = (PORTION_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
         slice.spend(self.len() * ITEM_STEPS);
-        for (shard, watch) in &self.watches {
+        for (origin, watch) in &self.watches {
             // A token may have been taken back meanwhile.
-            guest.check(Want::Read(shard))?;
+            guest.check(Want::Read(&origin.shard))?;
             let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             self.is_rung |= more;
-            self.notices.extend(events.iter().flat_map(|event| notices(shard, event)));
+            self.notices.extend(events.iter().flat_map(|event| notices(origin, event)));
         }
         Ok(())
     }
 
     /// Tells the subscriptions that match. Where the slice ends first, returns the last pattern that was tried.
     fn tell(&self, notice: &Notice, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<Option<Bytes>, ApiError> {
-        let (name, message) = (notice.channel.as_bytes(), notice.message.as_bytes());
+        let (name, message) = (&*notice.channel, &*notice.message);
         slice.spend(ITEM_STEPS + name.len());
-        if notice.after.is_none() && self.channels.get(name).is_some_and(|source| source.shard == notice.shard) {
+        if notice.after.is_none() && self.channels.get(name).is_some_and(|source| source.origin == notice.origin) {
             reply.push(3);
             [b"message", name, message].iter().for_each(|part| reply.bulk(part));
         }
         let from = notice.after.clone().map_or(Bound::Unbounded, Bound::Excluded);
         for (pattern, source) in
-            self.patterns.range((from, Bound::Unbounded)).filter(|(_, source)| source.shard == notice.shard)
+            self.patterns.range((from, Bound::Unbounded)).filter(|(_, source)| source.origin == notice.origin)
         {
             let budget = Budget::of_steps(MATCH_STEPS_MAX);
             let too_costly = |_| {
@@ -286,19 +296,29 @@ impl Subscriptions {
 }
 
 /// A change by its key, and by what happened.
-fn notices(shard: &ShardId, event: &Event) -> [Notice; 2] {
-    let key = event.key.as_str();
+fn notices(origin: &Origin, event: &Event) -> [Notice; 2] {
+    let key = &*bytes_of(&event.key);
     let what = match event.op {
         Op::Put(_) => "set",
         Op::Del if event.has_expired => "expired",
         Op::Del => "del",
     };
-    [(format!("{KEYSPACE}{key}"), what), (format!("{KEYEVENT}{what}"), key)].map(|(channel, message)| Notice {
-        shard: shard.clone(),
-        channel,
+    [(KEYSPACE, key, what.as_bytes()), (KEYEVENT, what.as_bytes(), key)].map(|(kind, subject, message)| Notice {
+        origin: origin.clone(),
+        channel: [channel_head(kind, origin.database).as_bytes(), subject].concat(),
         message: message.to_owned(),
         after: None,
     })
+}
+
+fn channel_head(kind: &str, database: u8) -> String {
+    format!("{kind}{database}__:")
+}
+
+/// The database that the beginning of a channel names.
+fn named_database(literal: &[u8]) -> Option<u8> {
+    let rest = [KEYSPACE, KEYEVENT].iter().find_map(|kind| literal.strip_prefix(kind.as_bytes()))?;
+    database(rest.split(|byte| *byte == b'_').next()?).ok()
 }
 
 /// Where to look for what `name` tells of, on a connection with this keyspace.
@@ -307,14 +327,17 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Source, Refusal> {
         By::Channel => name.to_vec(),
         By::Pattern => glob::literal_prefix(name),
     };
+    let database = named_database(&literal).unwrap_or(keyspace.database());
+    let keyspace = keyspace.select(database)?;
+    let [by_key, by_event] = [KEYSPACE, KEYEVENT].map(|kind| channel_head(kind, database));
     let source = |shard, prefix: &str| Source {
-        shard,
+        origin: Origin { shard, database },
         prefix: prefix.split_at(prefix.floor_char_boundary(PREFIX_BYTES_MAX)).0.to_owned(),
         glob: if by == By::Pattern { Glob::new(name) } else { Glob::default() },
     };
-    if let Some(key) = literal.strip_prefix(KEYSPACE.as_bytes()) {
+    if let Some(key) = literal.strip_prefix(by_key.as_bytes()) {
         if by == By::Channel {
-            let key = Key::parse_bytes(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
+            let key = key_of(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
             let shard = keyspace.shard_of(key.as_str())?.into_owned();
             return Ok(source(shard, key.as_str()));
         }
@@ -325,14 +348,14 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Source, Refusal> {
         By::Channel => literal == channel.as_bytes(),
         By::Pattern => channel.as_bytes().starts_with(&literal),
     };
-    let is_event = EVENTS.iter().any(|event| could_be(&format!("{KEYEVENT}{event}")));
-    let may_be_keyspace = by == By::Pattern && KEYSPACE.as_bytes().starts_with(&literal);
+    let is_event = EVENTS.iter().any(|event| could_be(&format!("{by_event}{event}")));
+    let may_be_keyspace = by == By::Pattern && by_key.as_bytes().starts_with(&literal);
     if is_event || may_be_keyspace {
         return Ok(source(keyspace.shard.clone(), ""));
     }
     let got = name.get(..name.len().min(128)).unwrap_or_default().escape_ascii();
     Err(Refusal::new(format!(
-        "ERR there is no channel like '{got}': want {KEYSPACE}<key>, {KEYEVENT}set, {KEYEVENT}del or {KEYEVENT}expired, or a pattern of these"
+        "ERR there is no channel like '{got}': want {by_key}<key>, {by_event}set, {by_event}del or {by_event}expired, or a pattern of these"
     )))
 }
 
@@ -343,7 +366,7 @@ mod tests {
     fn found(by: By, name: &str) -> Option<(String, String)> {
         let keyspace = Keyspace::of_user(b"acme/*").unwrap().unwrap();
         let source = source(by, name.as_bytes(), &keyspace).ok()?;
-        Some((source.shard.namespace.to_string(), source.prefix))
+        Some((source.origin.shard.namespace.to_string(), source.prefix))
     }
 
     #[test]
@@ -354,7 +377,8 @@ mod tests {
             (By::Channel, "__keyspace@0__:a*", at("default", "a*")),
             (By::Channel, "__keyspace@0__:wf/mail/1", at("mail", "wf/mail/1")),
             (By::Channel, "__keyspace@0__:", None),
-            (By::Channel, "__keyspace@1__:a", None),
+            (By::Channel, "__keyspace@1__:a", at("default.1", "a")),
+            (By::Channel, "__keyspace@16__:a", None),
             (By::Channel, "__keyevent@0__:set", at("default", "")),
             (By::Channel, "__keyevent@0__:del", at("default", "")),
             (By::Channel, "__keyevent@0__:expired", at("default", "")),
