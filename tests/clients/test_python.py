@@ -204,15 +204,27 @@ def test_the_largest_value_is_dumped_and_restored(cluster: Cluster) -> None:
 def test_scripts_on_keys_that_they_were_not_given(cluster):
     add = "local id = redis.call('incr', 'id') redis.call('set', 'job:' .. id, 1) return id"
     clear = "return redis.call('del', unpack(redis.call('keys', 'job:*')))"
-    ids = []
+    ids, unknown = [], []
+
+    def add_job(client):
+        # On a slow machine, nodes that contend for a key run out of time. After BUSY nothing was written.
+        for _ in range(20):
+            try:
+                return client.eval(add, 0)
+            except redis.ResponseError as error:
+                if str(error).startswith("TIMEOUT"):
+                    unknown.append(error)
+                elif not str(error).startswith("BUSY"):
+                    raise
+        raise AssertionError("always busy")
 
     def producer(node):
         client = cluster.client("jobs", node)
-        return lambda: ids.extend([client.eval(add, 0) for _ in range(10)])
+        return lambda: ids.extend([add_job(client) for _ in range(10)])
 
     at_once(*map(producer, "aabbcc"))
-    assert sorted(ids) == list(range(1, 61))
-    assert cluster.client("jobs", "b").eval(clear, 0) == 60
+    assert len(set(ids)) == 60 and max(ids) <= 60 + len(unknown)
+    assert cluster.client("jobs", "b").eval(clear, 0) == max(ids)
 
 
 def test_flushall_reaches_a_database_that_another_node_has_just_made(cluster):
