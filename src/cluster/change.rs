@@ -18,11 +18,11 @@ use super::membership::{MEMBERS_MAX, Member, Membership, VOTERS_MAX};
 use super::placement::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId, Slot, StorageId};
 
-/// What epochs leave out when somebody decides alone who votes: whoever still goes by the old ones, and by such as follow from
+/// What epochs leave out when one node alone names the voters: a node that still goes by the old ones, and by such as follow from
 /// them, has a lower one.
 const EPOCHS_FORCED: u64 = 1000;
 
-/// A change of who votes, and on what.
+/// A change of the voters, or of the shards that they replicate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VoterChange {
     /// This observer votes from now on.
@@ -32,7 +32,7 @@ pub enum VoterChange {
     /// In the place of a voter votes the disk that the same node came back with, or another observer.
     Replace {
         node: NodeId,
-        /// Who votes in its place; none for the same node on its new disk.
+        /// The node that votes in its place; none for the same node on its new disk.
         with: Option<NodeId>,
     },
     /// So many voters replicate each shard; none for all of them.
@@ -47,7 +47,7 @@ pub enum VoterChange {
 pub struct InvalidFactor(String);
 
 impl VoterChange {
-    /// True where this node is to replicate what it did not, by the wish of who asked for the change.
+    /// True where this node is to replicate what it did not, by the operator's wish.
     #[must_use]
     pub fn needs(&self, newcomer: &NodeId) -> bool {
         match self {
@@ -155,8 +155,8 @@ impl Membership {
         known
     }
 
-    /// Gives `node` on this disk a slot, without a vote; `None` where it has one and is the newest of that name. Who of the
-    /// same name was there before it, without a vote, is struck off.
+    /// Gives `node` on this disk a slot, without a vote; `None` where it has one and is the newest of that name. A member of the
+    /// same name that was there before it, without a vote, is struck off.
     pub fn register(&self, node: &NodeId, disk: StorageId) -> Result<Option<Self>, Refused> {
         if self.epoch == 0 {
             return Err(Refused::NotJoined);
@@ -256,7 +256,7 @@ impl Membership {
         if next.pins.len() > PINS_MAX { Err(Refused::TooManyPins(PINS_MAX)) } else { Ok(()) }
     }
 
-    /// What a joint configuration ends in: the new voters alone. Who voted and does so no longer is an observer from now on,
+    /// What a joint configuration ends in: the new voters alone. A member that voted and does so no longer is an observer from now on,
     /// except a disk in whose place its node has another.
     #[must_use]
     pub fn finish(&self) -> Option<Self> {

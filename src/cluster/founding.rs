@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   every first voter connected, and new ──► the first of them writes down all disks ──► told to the others
-//!   one that has the configuration       ──► tells it: who is not in it registers as a member
+//!   one that has the configuration       ──► tells it: a node that is not in it registers as a member
 //! ```
 
 use std::fmt;
@@ -19,7 +19,7 @@ use crate::types::{NodeId, StorageId};
 pub enum Founding {
     /// To write this down, and tell it: the cluster is new.
     Found(Membership),
-    /// To wait until all of these are connected and new, or somebody tells the configuration.
+    /// To wait until all of these are connected and new, or a peer tells the configuration.
     Meet(Vec<NodeId>),
     /// To wait until this one, which is to write it down, has met everybody.
     LeftTo(NodeId),

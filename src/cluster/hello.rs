@@ -159,7 +159,6 @@ pub enum Refusal {
         theirs: Versions,
         ours: Versions,
     },
-    /// Two clusters.
     #[error(
         "{node} belongs to cluster {theirs:?}, {us} to {ours:?}: correct [cluster] id, or the seeds that point at \
          another cluster"
@@ -171,7 +170,7 @@ pub enum Refusal {
         theirs: String,
         ours: String,
     },
-    /// A node that is not who its certificate says.
+    /// A node that is not the node that its certificate says.
     #[error(
         "a node calls itself {claimed} but its certificate is for {certified}: [node] name and the certificate's name \
          must be the same"
@@ -282,8 +281,8 @@ pub fn judge(ours: &Local, theirs: &Hello, certificate_name: &NodeId) -> Result<
     judge_membership(ours, theirs)
 }
 
-/// In one epoch all count the same votes. Who is in another hears of the newer one, and counts none until then; so does who
-/// is no member, and who has not heard of any configuration.
+/// In one epoch all count the same votes. A node that is in another hears of the newer one, and counts none until then; so does one that
+/// is no member, and one that has not heard of any configuration.
 fn judge_membership(ours: &Local, theirs: &Hello) -> Result<(), Refusal> {
     let epoch = ours.membership.epoch();
     if theirs.epoch != epoch || epoch == NO_EPOCH {

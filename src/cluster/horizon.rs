@@ -9,7 +9,7 @@
 //!                                          10:00  11:00  11:00  ─► 11:00   no majority can accept less
 //! ```
 //!
-//! A ceiling counts, whoever is away, as it was last heard of. One whose owner's clock is off *now* does not: it may rise for as
+//! A ceiling counts, whichever voter is away, as it was last heard of. One whose owner's clock is off *now* does not: it may rise for as
 //! long as that clock runs. Where only the voters in reach have no majority below such a disk, the others may be back soon, and
 //! what is once agreed on is agreed on for good; so they are waited for, but not for ever.
 

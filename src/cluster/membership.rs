@@ -1,12 +1,12 @@
-//! Who may vote, in which epoch, and what a majority of them is. Pure: no tokio, no I/O, no clocks, no randomness.
+//! Which members may vote, in which epoch, and what a majority of them is. Pure: no tokio, no I/O, no clocks, no randomness.
 //!
 //! A [`Membership`] is one configuration of the cluster: its members, and which of them vote. Everything that
-//! needs counting votes asks it, and its answers depend on the configuration alone, **never** on who happens to be alive: a
+//! needs counting votes asks it, and its answers depend on the configuration alone, **never** on which nodes happen to be alive: a
 //! quorum of those present is no quorum.
 //!
 //! ```text
-//!   [cluster] voters ──► epoch 1, sorted ──► slot_of(node, disk)     who proposes under which number
-//!                          │ change.rs   ├──► quorums()              who decides, together
+//!   [cluster] voters ──► epoch 1, sorted ──► slot_of(node, disk)     which node proposes under which number
+//!                          │ change.rs   ├──► quorums()              which voters decide together
 //!                          ▼             └──► home(shard, key)       whom to send a contended key to
 //!                        epoch 2 (joint), 3, ...
 //! ```
@@ -51,7 +51,7 @@ pub enum InvalidMembership {
     /// A voter that is no member.
     #[error("slot {0} votes and belongs to nobody")]
     NotAMember(usize),
-    /// A shard pinned to nobody, or to somebody without a vote.
+    /// A shard pinned to no node, or to a node without a vote.
     #[error("{0} is pinned to who does not vote")]
     Pinned(ShardId),
     /// More than [`PINS_MAX`].
@@ -92,17 +92,17 @@ impl Member {
     }
 }
 
-/// One configuration. While a change of voters is under way it is *joint*: what decides is a majority of those who voted so
-/// far and one of those who will.
+/// One configuration. While a change of voters is under way it is *joint*: what decides is a majority of the members that voted so
+/// far and one of those that will.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked", into = "Unchecked")]
 pub struct Membership {
     pub(super) epoch: u64,
     /// In the order of their slots.
     pub(super) members: Vec<Member>,
-    /// Who votes, and on what.
+    /// The voters and their shards.
     pub(super) now: Placement,
-    /// While it is joint, who will.
+    /// While it is joint, the voters to come.
     pub(super) next: Option<Placement>,
     /// Where the search for a free slot begins: the longer ago one was in use the better.
     pub(super) next_slot: u16,
@@ -204,7 +204,7 @@ impl Membership {
         }
     }
 
-    /// The same, with so many replicas of each shard; none for all voters.
+    /// This configuration with so many replicas of each shard; none for all voters.
     pub fn with_replication_factor(mut self, factor: Option<usize>) -> Result<Self, InvalidMembership> {
         self.now.replication_factor = factor;
         self.checked()
@@ -259,43 +259,43 @@ impl Membership {
         self.members.iter().find(|member| member.replica() == slot)
     }
 
-    /// Those who have a vote, in the order of their slots: while it is joint, those of before and those of after.
+    /// The members that have a vote, in the order of their slots: while it is joint, those of before and those of after.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| self.is_voter(member.replica()))
     }
 
-    /// The names of those who have a vote, sorted, each once.
+    /// The names of the members that have a vote, sorted, each once.
     #[must_use]
     pub fn voter_names(&self) -> Vec<NodeId> {
         self.voters().map(|member| member.node.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The names of those who voted before a change that is under way, sorted.
+    /// The names of the members that voted before a change that is under way, sorted.
     #[must_use]
     pub fn old_voter_names(&self) -> Vec<NodeId> {
         let old = self.members.iter().filter(|member| self.now.voters.contains(&member.replica()));
         old.map(|member| member.node.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The slots of those who voted before a change that is under way.
+    /// The slots of the members that voted before a change that is under way.
     #[must_use]
     pub fn old_voters(&self) -> &BTreeSet<usize> {
         &self.now.voters
     }
 
-    /// Who votes, and on what, until a change that is under way is done.
+    /// The voters and their shards, until a change that is under way is done.
     #[must_use]
     pub fn placement(&self) -> &Placement {
         &self.now
     }
 
-    /// Who votes, and on what, from now on, or will once the change that is under way is done.
+    /// The voters and their shards, from now on, or will once the change that is under way is done.
     #[must_use]
     pub fn next_placement(&self) -> &Placement {
         self.next.as_ref().unwrap_or(&self.now)
     }
 
-    /// The slots of those who vote from now on, or will once the change that is under way is done.
+    /// The slots of the members that vote from now on, or will once the change that is under way is done.
     #[must_use]
     pub fn new_voters(&self) -> &BTreeSet<usize> {
         &self.next_placement().voters

@@ -317,7 +317,7 @@ mod tests {
         // A hello made before the gossip that overtook it.
         memory.raise(&b(), &figures(1, 2, 20, 20));
         assert!(is_good(&memory.observe(&b(), &figures(1, 2, 15, 15)).standing));
-        // The same, where the gossip belongs to a run that we have had no hello of.
+        // Here the gossip belongs to a run that we have had no hello of.
         memory.raise(&b(), &figures(1, 3, 30, 30));
         assert!(is_good(&memory.observe(&b(), &figures(1, 3, 25, 25)).standing));
         assert_eq!(memory.remembered(&b()).unwrap().position, 30);

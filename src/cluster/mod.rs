@@ -1,8 +1,8 @@
-//! Who is in the cluster, who is there now, and what a node tells of itself.
+//! Which nodes are in the cluster, which are there now, and what a node tells of itself.
 //!
 //! ```text
-//!   quorums      PURE: what a majority is, and who votes on what
-//!   membership   PURE: who votes in an epoch, and their slots
+//!   quorums      PURE: what a majority is, and which voters have which shards
+//!   membership   PURE: the voters of an epoch, and their slots
 //!   change       PURE: from one epoch to the next
 //!   recovery     PURE: the same without disks that are lost for good
 //!   founding     PURE: whether first voters on new disks are a new cluster
@@ -15,7 +15,7 @@
 //!   status       the shapes that doors of a node show
 //! ```
 //!
-//! Absent on purpose: gossip decides nothing. Who may vote is a matter of configuration, and whether a vote counts is
+//! Absent on purpose: gossip decides nothing. Which nodes may vote is a matter of configuration, and whether a vote counts is
 //! the register's.
 
 pub mod change;

@@ -7,6 +7,19 @@
 //! Replicas vote on their shard's keys and hold all its rows; a majority of *them* decides. A voter that is no replica of a
 //! shard is to it what an observer is: it proposes, and holds a copy only where its application uses one. The shard of the
 //! cluster's own registers is replicated by every voter.
+//!
+//! A change of voters asks these questions of its joint configuration, in this order:
+//!
+//! | question | function | asked by |
+//! | --- | --- | --- |
+//! | Are too few voters there to finish? | `cannot_decide` | the node that drives the change, before it begins |
+//! | Might this voter get any new shard? | `may_gain` | that node, to have it copy ahead; each voter as it installs the epoch |
+//! | Does it get this shard? | `gains` | the voter that copies ahead |
+//! | Does this shard get other replicas, and which? | `moves`, `old_replicas`, `new_replicas` | each new voter, as it compares rows |
+//! | Is this new voter level with the old ones? | `is_level` | the driving node, to show progress |
+//! | Are enough of them level to end the change? | `is_scanned` | the driving node |
+//!
+//! Where only pins change, `moved_pins` names the shards that move. Otherwise the answers hold for any shard.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +30,7 @@ pub use super::quorums::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId};
 
 impl Membership {
-    /// Who replicates `shard` by this placement: those it is pinned to, then the best by rendezvous hash (see `score`).
+    /// The replicas of `shard` by this placement: those it is pinned to, then the best by rendezvous hash (see `score`).
     fn placed(&self, placement: &Placement, shard: &ShardId) -> BTreeSet<usize> {
         if placement.is_everywhere() || shard.is_system() {
             return placement.voters.clone();
@@ -32,19 +45,19 @@ impl Membership {
         voters.into_iter().take(placement.copies()).collect()
     }
 
-    /// Who has replicated `shard` until a change that is under way.
+    /// The replicas of `shard` until a change that is under way.
     #[must_use]
     pub fn old_replicas(&self, shard: &ShardId) -> BTreeSet<usize> {
         self.placed(self.placement(), shard)
     }
 
-    /// Who replicates it from now on, or will once the change that is under way is done.
+    /// The replicas of `shard` from now on, or once the change that is under way is done.
     #[must_use]
     pub fn new_replicas(&self, shard: &ShardId) -> BTreeSet<usize> {
         self.placed(self.next_placement(), shard)
     }
 
-    /// The names of those who replicate it, sorted: while a change is under way, those of before and of after.
+    /// The names of the shard's replicas, sorted: while a change is under way, those of before and of after.
     #[must_use]
     pub fn replica_names(&self, shard: &ShardId) -> Vec<NodeId> {
         let mut replicas = self.old_replicas(shard);
@@ -65,7 +78,7 @@ impl Membership {
         self.deciding(|placement| self.placed(placement, shard))
     }
 
-    /// True for who has, or will have, a vote on the keys of `shard`.
+    /// True for a member that has, or will have, a vote on the keys of `shard`.
     #[must_use]
     pub fn is_replica(&self, shard: &ShardId, slot: usize) -> bool {
         self.is_voter(slot)
@@ -160,7 +173,7 @@ impl Membership {
     }
 }
 
-/// Who decides on the keys of one shard.
+/// The voters that decide on the keys of one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Electors {
     /// Which of them decide together.
@@ -175,7 +188,7 @@ impl From<Quorums> for Electors {
     }
 }
 
-/// Who decides on each shard, as of one configuration.
+/// The voters that decide on each shard, as of one configuration.
 #[derive(Debug, Clone)]
 pub struct Electorate {
     /// Every voter.
@@ -192,7 +205,7 @@ impl Electorate {
         Self { voters: Arc::new(membership.quorums().into()), placing }
     }
 
-    /// Who decides on this shard.
+    /// The voters that decide on this shard.
     #[must_use]
     pub fn on(&self, shard: &ShardId) -> Arc<Electors> {
         match &self.placing {
@@ -201,7 +214,7 @@ impl Electorate {
         }
     }
 
-    /// How far those that are there are from deciding on this shard, and who is away, for a person.
+    /// How far those that are there are from deciding on this shard, and which are away, for a person.
     pub fn tell(&self, shard: &ShardId, is_there: impl Fn(usize) -> bool) -> String {
         let electors = self.on(shard);
         let told = electors.quorums.tell_on(shard, &is_there);
@@ -213,7 +226,7 @@ impl Electorate {
 }
 
 impl From<Quorums> for Electorate {
-    /// The same on every shard.
+    /// These quorums on every shard.
     fn from(quorums: Quorums) -> Self {
         Self { voters: Arc::new(quorums.into()), placing: None }
     }
@@ -358,7 +371,7 @@ mod tests {
         let lacks = told(&everywhere, &[0, 1]).unwrap();
         assert_eq!(lacks, "3 of 5 voters; with 3 replicas of each shard no more than 1 may be away");
         assert!(told(&moving, &[0, 1, 2]).unwrap().contains("2 of 5 voters, 3 needed"));
-        // Who is away is named, where that is not the same on every shard.
+        // Absent replicas are named, where that is not the same on every shard.
         let electorate = Electorate::of(&five);
         let away = electorate.tell(&shard("x"), |slot| slot != had[0]);
         assert_eq!(away, format!("2 of 3 replicas of acme/x, 2 needed; away: {}", NAMES[had[0]]));

@@ -1,4 +1,4 @@
-//! What a majority is, and who votes on what. Pure: no tokio, no I/O, no clocks, no randomness.
+//! What a majority is, and which voters have which shards. Pure: no tokio, no I/O, no clocks, no randomness.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ impl Quorums {
             .all(|replicas| replicas.iter().filter(|replica| has(**replica)).count() >= majority(replicas.len()))
     }
 
-    /// Everybody who has a vote.
+    /// Every replica that has a vote.
     #[must_use]
     pub fn replicas(&self) -> BTreeSet<usize> {
         self.0.iter().flatten().copied().collect()
@@ -49,7 +49,7 @@ impl Quorums {
         self.tell_of("voters", has)
     }
 
-    /// The same where they are the replicas of this shard: "1 of 3 replicas of acme/pay, 2 needed".
+    /// Like [`Quorums::tell`], for the replicas of this shard: "1 of 3 replicas of acme/pay, 2 needed".
     pub fn tell_on(&self, shard: &ShardId, has: impl Fn(usize) -> bool) -> String {
         if shard.is_system() { self.tell(has) } else { self.tell_of(&format!("replicas of {shard}"), has) }
     }
@@ -86,16 +86,16 @@ pub(super) fn score(node: &NodeId, shard: &ShardId, key: &str) -> u64 {
 /// Shards whose replicas are named; more would make the configuration, which is one value, large.
 pub const PINS_MAX: usize = 1024;
 
-/// Who votes, and on what.
+/// The voters and their shards.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Placement {
-    /// Those who vote, by their slots.
+    /// The members that vote, by their slots.
     pub voters: BTreeSet<usize>,
     /// How many of them replicate each shard; none for all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_factor: Option<usize>,
-    /// Who replicates a shard before all others, whatever the hash says.
+    /// The voters that replicate a shard before all others, whatever the hash says.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty", with = "pairs")]
     pub pins: BTreeMap<ShardId, BTreeSet<usize>>,
 }

@@ -9,7 +9,7 @@ use super::change::{ChangeError, VoterChange};
 use super::membership::Membership;
 use crate::types::{NodeId, ShardId};
 
-/// Who changes what the cluster is, for those doors of a node that allow it.
+/// Changes what the cluster is, for those doors of a node that allow it.
 #[async_trait]
 pub trait Govern: Send + Sync + 'static {
     /// Begins a change of voters; returns once it is begun, or where all is as wished already.
@@ -32,7 +32,7 @@ pub trait Observe: Send + Sync + 'static {
         BTreeMap::new()
     }
 
-    /// The configuration installed here, which says who replicates which shard.
+    /// The configuration installed here, which says which voters replicate which shard.
     fn membership(&self) -> Membership;
 
     /// `Ok` when this node can serve quorum operations now, otherwise the reason.

@@ -15,7 +15,7 @@
 //! **Where numbers are ahead of time**, as the cluster's clocks once were, they tell no age. There the ceiling of an hour ago,
 //! which this process has noted, stands for the time of an hour ago: what is below it is as old, as good as.
 //!
-//! Pure: `quorum/forgetting/collect.rs` asks.
+//! Pure: `quorum/garbage/collect.rs` asks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -40,13 +40,13 @@ const COUNTED_AT_ONCE_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Schedule {
     grace: Duration,
-    shards: BTreeMap<ShardId, Known>,
+    shards: BTreeMap<ShardId, ShardNotes>,
     /// When numbers ahead of time had come how far, oldest first; empty where numbers are times.
     noted: VecDeque<(Duration, Ballot)>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct ShardNotes {
     /// What summed up the deletions when they were counted.
     sum: u64,
     tombstones: Tombstones,
@@ -95,18 +95,18 @@ impl Schedule {
     /// The deletions of a shard were counted after they had this sum.
     pub fn count(&mut self, shard: ShardId, sum: u64, tombstones: Tombstones) {
         let not_before = self.shards.get(&shard).map_or(Duration::ZERO, |known| known.not_before);
-        self.shards.insert(shard, Known { sum, tombstones, not_before });
+        self.shards.insert(shard, ShardNotes { sum, tombstones, not_before });
     }
 
     /// The shards whose time has come, and the floor that theirs is to be raised to.
     #[must_use]
     pub fn due(&self, now: Now) -> (Vec<ShardId>, Ballot) {
         let old = self.ago(now, GRACES_NOTED);
-        let is_due = |known: &Known| {
+        let is_due = |known: &ShardNotes| {
             known.not_before <= now.monotonic && known.tombstones.oldest.is_some_and(|oldest| oldest < old)
         };
         let due = self.shards.iter().filter(|(_, known)| is_due(known)).map(|(shard, _)| shard.clone());
-        // A ballot that no round has: who finds his own in a lineage takes it for a record's.
+        // A ballot that no round has: a proposer that finds its own in a lineage takes it for a record's.
         (due.collect(), self.ago(now, 1).overwritten())
     }
 

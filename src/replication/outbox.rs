@@ -10,7 +10,7 @@
 //!
 //! One write of each key: a later one takes the place of an earlier one, which it supersedes wherever both would arrive.
 //! While the earlier one is being proposed the later one waits, so that a key's writes arrive in order. What ends a write is
-//! that its version or a higher one is known to be chosen, whoever had it chosen and whatever its proposer was told.
+//! that its version or a higher one is known to be chosen, whichever node had it chosen and whatever its proposer was told.
 //!
 //! Absent on purpose: promises and votes. What is here is nobody's vote, and no acceptor looks at it.
 
@@ -61,7 +61,7 @@ pub struct OutboxCounts {
 }
 
 #[derive(Debug, Clone)]
-struct Waiting {
+struct QueuedWrite {
     write: LocalWrite,
     is_durable: bool,
     /// The highest version known to be chosen: an earlier write of the key may be on its way to the disk still.
@@ -84,7 +84,7 @@ pub struct Overtaken {
 #[derive(Debug, Clone, Default)]
 pub struct Outbox {
     bounds: OutboxBounds,
-    waiting: HashMap<Address, Waiting>,
+    waiting: HashMap<Address, QueuedWrite>,
     bytes: usize,
     versions: BTreeSet<Ballot>,
     /// Durable and not being proposed, by when they are due and how old they are.
@@ -192,7 +192,7 @@ impl Outbox {
         let chosen = chosen.max(known);
         self.versions.insert(write.upd);
         self.bytes += weight(&address, &write);
-        self.waiting.insert(address, Waiting { write, is_durable, chosen, proposed, due: None });
+        self.waiting.insert(address, QueuedWrite { write, is_durable, chosen, proposed, due: None });
     }
 
     /// Learns that a write is on the disk. True where it is to be shown: nothing as new is known to be chosen.
@@ -285,7 +285,7 @@ impl Outbox {
         }
     }
 
-    fn remove(&mut self, address: &Address) -> Option<Waiting> {
+    fn remove(&mut self, address: &Address) -> Option<QueuedWrite> {
         let gone = self.waiting.remove(address)?;
         self.versions.remove(&gone.write.upd);
         self.bytes -= weight(address, &gone.write);
@@ -295,13 +295,13 @@ impl Outbox {
         Some(gone)
     }
 
-    /// All that decides what it does next, but for time, for those who compare states.
+    /// All that decides what it does next, but for time, for the model checks, which compare states.
     #[cfg(all(test, feature = "model"))]
     pub(super) fn print(&self, into: &mut impl std::hash::Hasher) {
         use std::hash::Hash;
         let mut all: Vec<_> = self.waiting.iter().collect();
         all.sort_by_key(|(_, waiting)| waiting.write.upd);
-        for (address, Waiting { write, is_durable, chosen, proposed, due }) in all {
+        for (address, QueuedWrite { write, is_durable, chosen, proposed, due }) in all {
             (address, write, is_durable, chosen, proposed, due.is_some()).hash(into);
         }
         let proposed: BTreeMap<_, _> = self.proposed.iter().map(|(id, (_, upd, _))| (id, upd)).collect();

@@ -8,10 +8,10 @@
 //! compare makes buckets differ that hold nothing to be fetched. So a comparison looks again, some times, at the digests of
 //! what differed in all looks so far: what is left in the end is what the peer has missed, and it will fetch that.
 //!
-//! Where much was missed, listing rows is what costs, and who is ahead would list them in vain. So who is level already
-//! lets a newcomer go first, and who fetches rows shows its digests when it has them.
+//! Where much was missed, listing rows is what costs, and a node that is ahead would list them in vain. So who is level already
+//! lets a newcomer go first, and a node that fetches rows shows its digests when it has them.
 //!
-//! Pure: `quorum/catching_up/rows.rs` asks and installs.
+//! Pure: `quorum/catch_up/rows.rs` asks and installs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Who is right where replicas hold different things under what should be one, and which digests to look at twice.
+//! Which replica is right where replicas hold different things under what should be one, and which digests to look at twice.
 //!
 //! A row that another program has changed, or the disk, is no newer than the others': comparing versions finds nothing, or finds
 //! what nobody may fetch. So replicas tell each other fingerprints of their rows, values included, and a majority of all
@@ -58,7 +58,7 @@ pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[Told], replicas: usize
     match winner {
         Some(told) => Verdict::Mend(told.seen),
         None if others.len() + usize::from(votes) < replicas => Verdict::Stays,
-        // Somebody is ahead of all this, and will be followed.
+        // A replica is ahead of all this, and will be followed.
         None if others.iter().any(|told| told.floor != floor) => Verdict::Stays,
         None => Verdict::Unclear,
     }

@@ -51,7 +51,7 @@ pub enum Request {
     Rows(ShardId, Vec<Key>),
     /// Say [`Answer::Done`] once everything of this shard that you accepted before this request is committed at yours.
     Settle(ShardId),
-    /// What may you have promised, who have this slot? Answered by [`Answer::Ceiling`] once this joint epoch is installed and
+    /// What may you have promised, as the owner of this slot? Answered by [`Answer::Ceiling`] once this joint epoch is installed and
     /// all that you had voted for before is committed at yours.
     Inherited {
         epoch: u64,
@@ -73,7 +73,6 @@ pub enum Request {
     /// Tell me of what is chosen in these shards from now on. [`Answer::Done`] once all that was chosen before is visible where
     /// you are.
     Follow {
-        /// These.
         #[serde(deserialize_with = "at_most::<_, _, SHARDS_PER_ANSWER_MAX>")]
         shards: Vec<ShardId>,
         /// And of no others.
@@ -85,7 +84,7 @@ pub enum Request {
     /// to there is open.
     Refuse(Collection),
     /// What do you hold of versions up to the floor, leaving out deletions up to this ballot? Answered by one
-    /// [`Answer::Digest`], by whoever refuses what this would miss.
+    /// [`Answer::Digest`], by a replica that refuses what this would miss.
     Old(Collection, Ballot),
     /// You hold everything that was chosen up to the floor, if this is your disk: absence means that from now on, and older
     /// deletions are forgotten. [`Answer::Done`] once that is on the disk.
@@ -112,7 +111,7 @@ pub struct Collection {
     /// Those up to this ballot, which is no round's.
     #[serde(rename = "f")]
     pub floor: Ballot,
-    /// The asker's epoch: who all replicas are depends on it.
+    /// The asker's epoch: the set of replicas depends on it.
     #[serde(rename = "e")]
     pub epoch: u64,
 }
@@ -131,7 +130,6 @@ pub struct Refused {
 /// One part of an answer; the stream ends when all is said.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Answer {
-    /// Some shards.
     Shards(#[serde(deserialize_with = "at_most::<_, _, SHARDS_PER_ANSWER_MAX>")] Vec<(ShardId, Summary)>),
     /// A shard's digest; that of no rows where there is no such shard.
     Digest(Digest),

@@ -156,7 +156,7 @@ pub enum NoName {
 }
 
 /// The node that a certificate is for. A name in this module's own encoding wins; certificates made by other tools
-/// carry the name as CN, or else as their only DNS name. Says nothing about who signed it.
+/// carry the name as CN, or else as their only DNS name. Says nothing about its signer.
 pub(super) fn name_of(certificate: &CertificateDer<'_>) -> Result<NodeId, NoName> {
     let parsed = webpki::EndEntityCert::try_from(certificate).map_err(|error| NoName::Unreadable(error.to_string()))?;
     let dns_names: Vec<&str> = parsed.valid_dns_names().collect();

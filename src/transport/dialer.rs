@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::DIALS_MAX;
-use super::registry::{Registry, Standing};
+use super::registry::{LiveConnection, Registry};
 
 /// The first pause after a failed attempt; doubles up to the longest.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -21,8 +21,8 @@ const VERIFY_EVERY: Duration = Duration::from_secs(30);
 
 /// How an attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
-    /// A connection to whoever lives there stands, or is about to.
+pub(super) enum DialOutcome {
+    /// A connection to the node that lives there stands, or is about to.
     Connected,
     /// This node itself lives there.
     Myself,
@@ -33,9 +33,9 @@ pub(super) enum Outcome {
 }
 
 pub(super) trait Connector: Send + Sync + 'static {
-    type Link: Standing;
+    type Link: LiveConnection;
     /// Tries once, until the outcome is known.
-    fn attempt(self: Arc<Self>, addr: SocketAddr) -> impl Future<Output = Outcome> + Send;
+    fn attempt(self: Arc<Self>, addr: SocketAddr) -> impl Future<Output = DialOutcome> + Send;
     /// Where connections are kept.
     fn registry(&self) -> &Registry<Self::Link>;
 }
@@ -92,7 +92,7 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
     loop {
         wait_while_connected(connector.registry(), addr).await;
         match Arc::clone(&connector).attempt(addr).await {
-            Outcome::Connected => {
+            DialOutcome::Connected => {
                 // The other end may have decided a moment before this one learns of it, or still believe in a
                 // connection that this one has lost.
                 if registers(connector.registry(), addr, backoff).await {
@@ -101,12 +101,12 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
                     backoff = (backoff * 2).min(backoff_max);
                 }
             }
-            Outcome::Myself => {
+            DialOutcome::Myself => {
                 tracing::debug!(%addr, "this is our own address: not dialled again");
                 return std::future::pending().await;
             }
-            Outcome::Refused => tokio::time::sleep(jittered(backoff_max)).await,
-            Outcome::Failed => {
+            DialOutcome::Refused => tokio::time::sleep(jittered(backoff_max)).await,
+            DialOutcome::Failed => {
                 tokio::time::sleep(jittered(backoff)).await;
                 backoff = (backoff * 2).min(backoff_max);
             }
@@ -115,13 +115,13 @@ async fn keep_dialling<C: Connector>(connector: Arc<C>, addr: SocketAddr, backof
 }
 
 /// Whether a connection to `addr` stands, or does so within `patience`.
-async fn registers<L: Standing>(registry: &Registry<L>, addr: SocketAddr, patience: Duration) -> bool {
+async fn registers<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr, patience: Duration) -> bool {
     let mut changes = registry.changes();
     let stands = async { while registry.at(addr).is_none() && changes.changed().await.is_ok() {} };
     tokio::time::timeout(patience, stands).await.is_ok()
 }
 
-async fn wait_while_connected<L: Standing>(registry: &Registry<L>, addr: SocketAddr) {
+async fn wait_while_connected<L: LiveConnection>(registry: &Registry<L>, addr: SocketAddr) {
     let mut changes = registry.changes();
     let verify = tokio::time::sleep(jittered(VERIFY_EVERY));
     tokio::pin!(verify);

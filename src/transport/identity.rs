@@ -309,7 +309,7 @@ impl PemFile {
     }
 }
 
-/// Who may see what a file holds.
+/// Which users may see what a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kept {
     Open,

@@ -1,4 +1,4 @@
-//! Moves opaque bytes between nodes, over connections on which both ends have proved who they are.
+//! Moves opaque bytes between nodes, over connections on which both ends have proved their names.
 //!
 //! What a message means is none of this room's business; it knows peers by the name their certificate carries, holds
 //! at most one connection to each, and asks a [`Greeter`] what to say first and whether to go on. Two implementations
@@ -39,7 +39,6 @@ use crate::types::NodeId;
 pub enum Lane {
     /// Small protocol batches: the write path.
     Protocol,
-    /// Gossip.
     Gossip,
 }
 
@@ -188,7 +187,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Where this node listens; others reach it there unless it listens on all of its host's addresses.
     fn local_addr(&self) -> SocketAddr;
 
-    /// Keeps a connection to whoever lives at `addr`: dials, and dials again with backoff, until [`Transport::forget`].
+    /// Keeps a connection to the node that lives at `addr`: dials, and dials again with backoff, until [`Transport::forget`].
     /// Does nothing while a connection to the node found there stands, whichever of the two dialled it. Harmless when called again, or for this node's own address.
     fn dial(&self, addr: SocketAddr);
 
@@ -198,7 +197,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Queues a protocol message; returns at once.
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError>;
 
-    /// Queues a gossip message for whoever lives at `to`: where the peer's packets come from, or where it was found
+    /// Queues a gossip message for the node that lives at `to`: where the peer's packets come from, or where it was found
     /// when this node dialled; dropped where no connection leads there yet.
     fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError>;
 

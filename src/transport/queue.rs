@@ -13,20 +13,20 @@ use super::{LANE_BYTES_MAX, LANE_MESSAGES_MAX, MESSAGE_BYTES_MAX, SendError};
 const BATCH_BYTES: usize = 256 * 1024;
 
 #[derive(Debug)]
-pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+pub(super) struct SendQueue {
+    waiting: Mutex<QueuedMessages>,
     filled: Notify,
     dropped: Counter,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct QueuedMessages {
     messages: VecDeque<Bytes>,
     bytes: usize,
     closed: bool,
 }
 
-impl Queue {
+impl SendQueue {
     /// An empty queue that counts in `dropped` what finds it full.
     pub(super) fn new(dropped: Counter) -> Self {
         Self { waiting: Mutex::default(), filled: Notify::new(), dropped }
@@ -62,7 +62,7 @@ impl Queue {
     /// Takes no more, and drops what waits.
     pub(super) fn abandon(&self) {
         let mut waiting = self.waiting.lock();
-        *waiting = Waiting { closed: true, ..Waiting::default() };
+        *waiting = QueuedMessages { closed: true, ..QueuedMessages::default() };
         drop(waiting);
         self.filled.notify_one();
     }
@@ -98,7 +98,7 @@ mod tests {
 
     #[tokio::test]
     async fn bounds_hold_by_count_and_by_bytes() {
-        let queue = Queue::new(Counter::noop());
+        let queue = SendQueue::new(Counter::noop());
         for n in 0..LANE_MESSAGES_MAX {
             assert_eq!(queue.push(Bytes::from_static(b"x")), Ok(()), "{n}");
         }
@@ -120,7 +120,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_queue_gives_what_it_has_and_ends() {
-        let queue = Queue::new(Counter::noop());
+        let queue = SendQueue::new(Counter::noop());
         queue.push(Bytes::from_static(b"x")).unwrap();
         queue.close();
         assert_eq!(queue.push(Bytes::from_static(b"y")), Err(SendError::NotConnected));

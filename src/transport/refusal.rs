@@ -17,7 +17,7 @@ const REASON_CHARS_MAX: usize = 1024;
 
 /// Where a connection came to its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum ConnectionStage {
     /// The peer has no certificate of our CA, or we none of its.
     Tls,
     /// The hellos do not fit, as judged here.
@@ -42,10 +42,10 @@ impl Refusals {
     }
 
     /// Counts a refusal, and logs it if it is news.
-    pub(super) fn note(&self, stage: Stage, addr: SocketAddr, node: Option<&NodeId>, reason: &str) {
+    pub(super) fn note(&self, stage: ConnectionStage, addr: SocketAddr, node: Option<&NodeId>, reason: &str) {
         match stage {
-            Stage::Tls => self.tls.increment(1),
-            Stage::Hello | Stage::TheirHello => self.hello.increment(1),
+            ConnectionStage::Tls => self.tls.increment(1),
+            ConnectionStage::Hello | ConnectionStage::TheirHello => self.hello.increment(1),
         }
         let reason: String =
             reason.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_CHARS_MAX).collect();
@@ -62,9 +62,9 @@ impl Refusals {
         }
         let peer = refusal.node.as_ref().map_or("unknown", NodeId::as_str);
         match stage {
-            Stage::Tls => tracing::warn!(%addr, "connection refused: {}", refusal.reason),
-            Stage::Hello => tracing::warn!(%addr, peer, "peer refused: {}", refusal.reason),
-            Stage::TheirHello => tracing::warn!(%addr, peer, "refused by the peer: {}", refusal.reason),
+            ConnectionStage::Tls => tracing::warn!(%addr, "connection refused: {}", refusal.reason),
+            ConnectionStage::Hello => tracing::warn!(%addr, peer, "peer refused: {}", refusal.reason),
+            ConnectionStage::TheirHello => tracing::warn!(%addr, peer, "refused by the peer: {}", refusal.reason),
         }
     }
 
@@ -104,16 +104,16 @@ mod tests {
         let refusals = Refusals::new();
         let node = NodeId::parse("b").unwrap();
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        refusals.note(Stage::Hello, addr(1), Some(&node), "other\nvoters");
-        refusals.note(Stage::Hello, addr(2), Some(&node), "other\nvoters");
-        refusals.note(Stage::Tls, addr(3), None, "no certificate");
-        refusals.note(Stage::Tls, addr(4), None, "no certificate");
+        refusals.note(ConnectionStage::Hello, addr(1), Some(&node), "other\nvoters");
+        refusals.note(ConnectionStage::Hello, addr(2), Some(&node), "other\nvoters");
+        refusals.note(ConnectionStage::Tls, addr(3), None, "no certificate");
+        refusals.note(ConnectionStage::Tls, addr(4), None, "no certificate");
         let reasons: Vec<_> = refusals.all().into_iter().map(|refusal| refusal.reason).collect();
         assert_eq!(reasons, ["other voters", "no certificate"]);
         refusals.clear(&node, addr(9));
         assert_eq!(refusals.all().len(), 1);
         for n in 0..200 {
-            refusals.note(Stage::Hello, addr(1), Some(&node), &n.to_string());
+            refusals.note(ConnectionStage::Hello, addr(1), Some(&node), &n.to_string());
         }
         assert_eq!(refusals.all().len(), REFUSALS_MAX);
     }

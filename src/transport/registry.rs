@@ -24,7 +24,7 @@ use super::PEERS_MAX;
 use crate::types::NodeId;
 
 /// One connection, as far as the registry is concerned.
-pub(super) trait Standing: Send + Sync + 'static {
+pub(super) trait LiveConnection: Send + Sync + 'static {
     fn node(&self) -> &NodeId;
     /// Where it is.
     fn addr(&self) -> SocketAddr;
@@ -48,7 +48,7 @@ pub(super) struct Knowledge {
 }
 
 /// What became of a connection that wanted to be kept.
-pub(super) enum Admission<L> {
+pub(super) enum Registration<L> {
     /// It is the one; the connection that it replaces, if any, goes down first.
     Kept(Option<Arc<L>>),
     /// Another one stands.
@@ -58,24 +58,24 @@ pub(super) enum Admission<L> {
 }
 
 pub(super) struct Registry<L> {
-    inner: RwLock<Inner<L>>,
+    inner: RwLock<RegistryState<L>>,
     changed: watch::Sender<()>,
 }
 
-struct Inner<L> {
-    peers: HashMap<NodeId, Peer<L>>,
-    /// Who answered at the addresses that this node dials.
+struct RegistryState<L> {
+    peers: HashMap<NodeId, PeerEntry<L>>,
+    /// The nodes that answered at the addresses that this node dials.
     dialled: HashMap<SocketAddr, NodeId>,
 }
 
-struct Peer<L> {
+struct PeerEntry<L> {
     link: Option<Arc<L>>,
     /// The last one, while its end has yet to be told.
     ending: Option<Arc<L>>,
     learnt: u64,
 }
 
-impl<L> Inner<L> {
+impl<L> RegistryState<L> {
     /// Peers that are away are forgotten where others need their place.
     fn has_room(&self, node: &NodeId) -> bool {
         self.peers.len() < PEERS_MAX
@@ -84,15 +84,15 @@ impl<L> Inner<L> {
     }
 }
 
-impl<L> Peer<L> {
+impl<L> PeerEntry<L> {
     fn is_connected(&self) -> bool {
         self.link.is_some() || self.ending.is_some()
     }
 }
 
-impl<L: Standing> Registry<L> {
+impl<L: LiveConnection> Registry<L> {
     pub(super) fn new() -> Self {
-        let inner = Inner { peers: HashMap::new(), dialled: HashMap::new() };
+        let inner = RegistryState { peers: HashMap::new(), dialled: HashMap::new() };
         Self { inner: RwLock::new(inner), changed: watch::Sender::new(()) }
     }
 
@@ -101,7 +101,7 @@ impl<L: Standing> Registry<L> {
         self.inner.read().peers.get(node)?.link.clone()
     }
 
-    /// The connection to whoever lives at `addr`: seen there, or else found there when it was dialled.
+    /// The connection to the node that lives at `addr`: seen there, or else found there when it was dialled.
     pub(super) fn at(&self, addr: SocketAddr) -> Option<Arc<L>> {
         let inner = self.inner.read();
         let seen = inner.peers.values().filter_map(|peer| peer.link.as_ref()).find(|link| link.addr() == addr);
@@ -114,12 +114,12 @@ impl<L: Standing> Registry<L> {
         inner.peers.values().filter_map(|peer| peer.link.clone()).filter(|link| !link.is_closed()).collect()
     }
 
-    /// Notes who answered at an address that this node dials.
+    /// Notes which node answered at an address that this node dials.
     pub(super) fn found(&self, addr: SocketAddr, node: &NodeId) {
         self.inner.write().dialled.insert(addr, node.clone());
     }
 
-    /// Forgets who answered there.
+    /// Forgets which node answered there.
     pub(super) fn forget(&self, addr: SocketAddr) {
         self.inner.write().dialled.remove(&addr);
     }
@@ -143,7 +143,7 @@ impl<L: Standing> Registry<L> {
     }
 
     /// Decides, being the smaller node, whether to keep `link`, whose other end knows `theirs`.
-    pub(super) fn admit(&self, link: &Arc<L>, theirs: Knowledge) -> Admission<L> {
+    pub(super) fn admit(&self, link: &Arc<L>, theirs: Knowledge) -> Registration<L> {
         self.put(link, |old| {
             let lost = theirs.learnt == old.token() && !theirs.stands;
             old.is_closed() || old.run() != link.run() || lost
@@ -151,23 +151,23 @@ impl<L: Standing> Registry<L> {
     }
 
     /// Keeps `link`, as the other node has decided.
-    pub(super) fn obey(&self, link: &Arc<L>) -> Admission<L> {
+    pub(super) fn obey(&self, link: &Arc<L>) -> Registration<L> {
         self.put(link, |_| true)
     }
 
-    fn put(&self, link: &Arc<L>, gives_way: impl FnOnce(&L) -> bool) -> Admission<L> {
+    fn put(&self, link: &Arc<L>, gives_way: impl FnOnce(&L) -> bool) -> Registration<L> {
         let mut inner = self.inner.write();
         if !inner.has_room(link.node()) {
-            return Admission::TooMany;
+            return Registration::TooMany;
         }
         if inner.peers.len() >= PEERS_MAX && !inner.peers.contains_key(link.node()) {
             inner.peers.retain(|_, peer| peer.is_connected());
         }
-        let peer = inner.peers.entry(link.node().clone()).or_insert(Peer { link: None, ending: None, learnt: 0 });
+        let peer = inner.peers.entry(link.node().clone()).or_insert(PeerEntry { link: None, ending: None, learnt: 0 });
         if let Some(old) = &peer.link
             && !gives_way(old)
         {
-            return Admission::Duplicate;
+            return Registration::Duplicate;
         }
         peer.learnt = link.token();
         let ending = peer.ending.take();
@@ -178,7 +178,7 @@ impl<L: Standing> Registry<L> {
         }
         self.changed.send_replace(());
         // One that stood until now has waited, or still waits, for the end of the one before it.
-        Admission::Kept(old.or(ending))
+        Registration::Kept(old.or(ending))
     }
 
     /// Takes `link` out, if it is still the one; its successor waits for it until [`Self::over`].
@@ -217,7 +217,7 @@ mod tests {
         closed: AtomicBool,
     }
 
-    impl Standing for Fake {
+    impl LiveConnection for Fake {
         fn node(&self) -> &NodeId {
             &self.node
         }
@@ -248,13 +248,13 @@ mod tests {
     fn the_first_of_two_simultaneous_connections_is_kept() {
         let registry = Registry::new();
         let (first, second) = (link(1, 10), link(1, 11));
-        assert!(matches!(registry.admit(&first, UNKNOWING), Admission::Kept(None)));
+        assert!(matches!(registry.admit(&first, UNKNOWING), Registration::Kept(None)));
         assert!(
-            matches!(registry.admit(&second, UNKNOWING), Admission::Duplicate),
+            matches!(registry.admit(&second, UNKNOWING), Registration::Duplicate),
             "the peer has not yet learnt of 10"
         );
         let knows = Knowledge { learnt: 10, stands: true };
-        assert!(matches!(registry.admit(&second, knows), Admission::Duplicate));
+        assert!(matches!(registry.admit(&second, knows), Registration::Duplicate));
         assert!(!first.is_closed());
     }
 
@@ -262,11 +262,11 @@ mod tests {
     fn a_connection_that_the_peer_has_lost_gives_way() {
         let registry = Registry::new();
         let (first, second, third) = (link(1, 10), link(1, 11), link(2, 12));
-        assert!(matches!(registry.admit(&first, UNKNOWING), Admission::Kept(None)));
+        assert!(matches!(registry.admit(&first, UNKNOWING), Registration::Kept(None)));
         let lost = Knowledge { learnt: 10, stands: false };
-        assert!(matches!(registry.admit(&second, lost), Admission::Kept(Some(old)) if old.token == 10));
+        assert!(matches!(registry.admit(&second, lost), Registration::Kept(Some(old)) if old.token == 10));
         assert!(first.is_closed());
-        assert!(matches!(registry.admit(&third, UNKNOWING), Admission::Kept(Some(_))), "its process is a new one");
+        assert!(matches!(registry.admit(&third, UNKNOWING), Registration::Kept(Some(_))), "its process is a new one");
     }
 
     #[test]
@@ -276,11 +276,11 @@ mod tests {
         registry.obey(&first);
         registry.remove(&first);
         assert!(registry.get(first.node()).is_none());
-        assert!(matches!(registry.admit(&second, UNKNOWING), Admission::Kept(Some(before)) if before.token == 10));
+        assert!(matches!(registry.admit(&second, UNKNOWING), Registration::Kept(Some(before)) if before.token == 10));
         registry.over(&first);
         registry.remove(&second);
         registry.over(&second);
-        assert!(matches!(registry.obey(&third), Admission::Kept(None)));
+        assert!(matches!(registry.obey(&third), Registration::Kept(None)));
     }
 
     #[test]
@@ -293,15 +293,17 @@ mod tests {
         let peers: Vec<_> = (0..=PEERS_MAX).map(peer).collect();
         let (one_more, others) = peers.split_last().unwrap();
         for peer in others {
-            assert!(registry.has_room(peer.node()) && matches!(registry.admit(peer, UNKNOWING), Admission::Kept(None)));
+            assert!(
+                registry.has_room(peer.node()) && matches!(registry.admit(peer, UNKNOWING), Registration::Kept(None))
+            );
         }
         assert!(!registry.has_room(one_more.node()));
-        assert!(matches!(registry.admit(one_more, UNKNOWING), Admission::TooMany));
+        assert!(matches!(registry.admit(one_more, UNKNOWING), Registration::TooMany));
         assert!(registry.has_room(others[7].node()), "it has its place");
         registry.remove(&others[7]);
         registry.over(&others[7]);
         assert!(registry.has_room(one_more.node()));
-        assert!(matches!(registry.admit(one_more, UNKNOWING), Admission::Kept(None)));
+        assert!(matches!(registry.admit(one_more, UNKNOWING), Registration::Kept(None)));
     }
 
     #[test]

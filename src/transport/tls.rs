@@ -1,4 +1,4 @@
-//! Who a peer is: mutual TLS 1.3 under the cluster's own CA. Knows rustls, not QUIC.
+//! A peer's identity: mutual TLS 1.3 under the cluster's own CA. Knows rustls, not QUIC.
 //!
 //! A certificate of this CA is what lets a node in; its name is then whatever the certificate says, so neither side
 //! checks a host name. Sessions are never resumed: each connection shows its certificate again, and one that a new CA
@@ -26,7 +26,7 @@ use crate::types::NodeId;
 pub const ALPN: &[u8] = b"outrigger/1";
 
 /// Both ends' TLS configuration for one identity.
-pub(super) struct Configs {
+pub(super) struct TlsConfigs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
     /// When the first of the own certificates ends, in Unix seconds.
@@ -39,7 +39,7 @@ fn configure(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     node: &NodeId,
-) -> Result<Configs, Error> {
+) -> Result<TlsConfigs, Error> {
     let provider = Arc::new(ring::default_provider());
     let roots = Arc::new(roots);
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
@@ -49,7 +49,7 @@ fn configure(
     check_own(&verifier, &chain, node)?;
     let expires = chain.iter().filter_map(certificate::expiry_of).min().unwrap_or(i64::MAX);
 
-    Ok(Configs {
+    Ok(TlsConfigs {
         expires,
         server: Arc::new(server(&provider, &verifier, chain.clone(), key.clone_key())?),
         client: Arc::new(client(&provider, verifier, chain, key)?),
@@ -58,7 +58,7 @@ fn configure(
 
 impl Sources {
     /// Makes configurations for `node`. Checks what its peers will check, so that a wrong file is found here.
-    pub(super) fn configure(&self, node: &NodeId) -> Result<Configs, Error> {
+    pub(super) fn configure(&self, node: &NodeId) -> Result<TlsConfigs, Error> {
         let mut roots = RootCertStore::empty();
         let (chain, key) = match self {
             Self::Pem { ca, cert, key } => {

@@ -40,7 +40,7 @@ const PURE: &[&str] = &[
     "src/api/resp/operation.rs",
     "src/api/resp/spelling.rs",
     "src/api/scratch.rs",
-    "src/replication/quorum/forgetting/rota.rs",
+    "src/replication/quorum/garbage/rota.rs",
     "src/replication/register",
     "src/replication/collection.rs",
     "src/replication/repair.rs",

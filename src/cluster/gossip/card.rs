@@ -67,7 +67,7 @@ const KEYS: [&str; 13] = [
 
 /// What a card's keys and values amount to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Read {
+pub(super) enum CardContents {
     /// A card, and whether its node has said that it leaves.
     Card(Box<Card>, bool),
     /// Some keys have not arrived yet.
@@ -110,14 +110,14 @@ impl Card {
     }
 
     /// Reads a card; keys of later versions are skipped.
-    pub(super) fn read<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Read {
+    pub(super) fn read<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> CardContents {
         let pairs: BTreeMap<&str, &str> = pairs.collect();
         if KEYS.iter().any(|key| !pairs.contains_key(key)) {
-            return Read::Incomplete;
+            return CardContents::Incomplete;
         }
         match Self::parse(&pairs) {
-            Ok(card) => Read::Card(Box::new(card), pairs.contains_key(LEFT)),
-            Err(key) => Read::Malformed(key),
+            Ok(card) => CardContents::Card(Box::new(card), pairs.contains_key(LEFT)),
+            Err(key) => CardContents::Malformed(key),
         }
     }
 
@@ -182,37 +182,37 @@ mod tests {
         }
     }
 
-    fn read(pairs: &[(&str, String)]) -> Read {
+    fn read(pairs: &[(&str, String)]) -> CardContents {
         Card::read(pairs.iter().map(|(key, value)| (*key, value.as_str())))
     }
 
     #[test]
     fn a_card_survives_the_way_through_text() {
-        assert_eq!(read(&card().pairs(false)), Read::Card(Box::new(card()), false));
-        assert_eq!(read(&card().pairs(true)), Read::Card(Box::new(card()), true));
+        assert_eq!(read(&card().pairs(false)), CardContents::Card(Box::new(card()), false));
+        assert_eq!(read(&card().pairs(true)), CardContents::Card(Box::new(card()), true));
     }
 
     #[test]
     fn keys_of_later_versions_are_skipped_and_missing_ones_waited_for() {
         let mut pairs = card().pairs(false);
         pairs.push(("colour", "sea".into()));
-        assert_eq!(read(&pairs), Read::Card(Box::new(card()), false));
+        assert_eq!(read(&pairs), CardContents::Card(Box::new(card()), false));
         for (missing, key) in KEYS.iter().enumerate() {
             let mut pairs = card().pairs(false);
             pairs.remove(missing);
-            assert_eq!(read(&pairs), Read::Incomplete, "without {key}");
+            assert_eq!(read(&pairs), CardContents::Incomplete, "without {key}");
         }
     }
 
     #[test]
     fn a_root_that_is_missing_or_told_otherwise_is_not_known() {
         let rootless = Card { root: None, ..card() };
-        assert_eq!(read(&rootless.pairs(false)), Read::Card(Box::new(rootless.clone()), false));
+        assert_eq!(read(&rootless.pairs(false)), CardContents::Card(Box::new(rootless.clone()), false));
         for other in [None, Some(""), Some("2-00ff"), Some("1-xyz"), Some("00ff")] {
             let mut pairs = card().pairs(false);
             pairs.retain(|(key, _)| *key != ROOT);
             pairs.extend(other.map(|value| (ROOT, value.to_owned())));
-            assert_eq!(read(&pairs), Read::Card(Box::new(rootless.clone()), false), "{other:?}");
+            assert_eq!(read(&pairs), CardContents::Card(Box::new(rootless.clone()), false), "{other:?}");
         }
     }
 
@@ -224,7 +224,7 @@ mod tests {
         {
             let mut pairs = card().pairs(false);
             pairs[at].1 = (*bad).to_owned();
-            assert_eq!(read(&pairs), Read::Malformed(KEYS[at]));
+            assert_eq!(read(&pairs), CardContents::Malformed(KEYS[at]));
         }
     }
 

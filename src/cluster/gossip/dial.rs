@@ -37,8 +37,8 @@ impl Resolve for Dns {
     }
 }
 
-/// Keeps the transport dialling exactly the addresses that someone vouches for now.
-pub(super) struct Dialer {
+/// Keeps the transport dialling exactly the addresses that a seed or a peer vouches for now.
+pub(super) struct DialList {
     transport: Arc<dyn Transport>,
     own: SocketAddr,
     book: Mutex<Book>,
@@ -53,7 +53,7 @@ struct Book {
     failing: BTreeMap<String, String>,
 }
 
-impl Dialer {
+impl DialList {
     /// Dials nobody yet; never `own`, this node's own address.
     pub(super) fn new(transport: Arc<dyn Transport>, own: SocketAddr) -> Self {
         Self { transport, own: canonical(own), book: Mutex::new(Book::default()) }

@@ -1,4 +1,4 @@
-//! chitchat's digests, as they travel: which nodes somebody knows, and how much of each. Pure.
+//! chitchat's digests, as they travel: which nodes a node knows, and how much of each. Pure.
 //!
 //! A digest names every node, while chitchat takes each message for a UDP datagram. Its server ends where a digest leaves
 //! no room in one for what it answers to a SYN. Over this program's transport a message may be larger. So chitchat is
@@ -97,14 +97,14 @@ impl<'a> Greeting<'a> {
         });
     }
 
-    /// The same for chitchat: always a SYN-ACK.
+    /// The message for chitchat: always a SYN-ACK.
     pub(super) fn into_message(self) -> anyhow::Result<ChitchatMessage> {
         let entries = self.entries.iter().map(|(_, entry)| *entry);
         ChitchatMessage::deserialize(&mut &syn_ack(entries, self.news)[..])
     }
 }
 
-/// Tells somebody who greeted what is `known` here.
+/// Tells a peer that greeted what is `known` here.
 pub(super) fn answer<'a>(known: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>) -> Vec<u8> {
     let entries: Vec<_> = known.map(|(id, state)| entry(id, state)).collect();
     syn_ack(entries.iter().map(Vec::as_slice), &[NO_NEWS])
@@ -149,7 +149,7 @@ mod tests {
         ids.map(|id| (id, NodeState::for_test())).collect()
     }
 
-    /// The SYN of somebody who knows these.
+    /// The SYN of a peer that knows these.
     fn syn(known: &Known, cluster: &str) -> Vec<u8> {
         let mut message = answer(known.iter());
         message[HEAD.len()] = SYN;

@@ -1,4 +1,4 @@
-//! Who is there now, and where: chitchat over this program's own transport.
+//! Which nodes are there now, and where: chitchat over this program's own transport.
 //!
 //! ```text
 //!   seeds ──► look up ──► Dialer ──► transport.dial ──► a connection ──► gossip over it ──► cards of everyone
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! chitchat spreads each node's [`Card`] and tells live nodes from silent ones. It is never asked to find anyone: this
-//! room gossips to whoever is connected, and connects to whoever a seed or another node's gossip names, so that one
+//! room gossips to every connected peer, and connects to every address that a seed or another node's gossip names, so that one
 //! seed is enough and a node that moved is found again.
 //!
 //! Absent on purpose: nothing here decides anything. A card is hearsay, good for dialling and for showing.
@@ -32,10 +32,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 pub use self::card::Card;
-use self::dial::Dialer;
+use self::dial::DialList;
 pub use self::dial::{ADDRESSES_PER_SEED_MAX, Dns, LOOKUP_INTERVAL, Resolve};
 pub use self::digest::GOSSIP_BYTES_MAX;
-use self::socket::{Line, Opener};
+use self::socket::{GossipLine, SocketOpener};
 use crate::transport::{Link, Transport};
 use crate::types::NodeId;
 
@@ -48,7 +48,7 @@ pub const SEEDS_MAX: usize = 256;
 const DEAD_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 /// How often to gossip, unless configured otherwise.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
-/// Who is told of a change at once gets a digest of all nodes with it. So many entries are sent for one change, which is
+/// A peer that is told of a change at once gets a digest of all nodes with it. So many entries are sent for one change, which is
 /// everybody in a cluster of 32; the larger it is, the more hear of it later, from others or when it is their turn.
 const ENTRIES_AT_ONCE_MAX: usize = 1024;
 /// How many of the low bits of a generation count restarts of the gossip alone; the others are the time of its start.
@@ -110,17 +110,17 @@ pub struct Peer {
 
 /// This node's part in the gossip. Dropping it stops it.
 pub struct Gossip {
-    shared: Arc<Shared>,
+    shared: Arc<GossipState>,
     peers: watch::Receiver<Arc<Vec<Peer>>>,
     stop: CancellationToken,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-struct Shared {
+struct GossipState {
     config: Config,
     transport: Arc<dyn Transport>,
-    line: Arc<Line>,
-    dialer: Dialer,
+    line: Arc<GossipLine>,
+    dialer: DialList,
     said: Mutex<Said>,
     /// Wakes the session to pass on what was said.
     changed: Notify,
@@ -146,7 +146,7 @@ impl Gossip {
         Self::start_with_resolver(config, transport, inbox, card, Arc::new(Dns)).await
     }
 
-    /// The same with a resolver of the caller's.
+    /// Starts gossip with a resolver of the caller's.
     pub async fn start_with_resolver(
         config: Config,
         transport: Arc<dyn Transport>,
@@ -157,9 +157,9 @@ impl Gossip {
         check(&config)?;
         let (sender, peers) = watch::channel(Arc::default());
         let said = Said { card, left: false, voters: config.voters.iter().cloned().collect() };
-        let shared = Arc::new(Shared {
-            line: Arc::new(Line::new(config.cluster_id.clone(), transport.clone(), inbox)),
-            dialer: Dialer::new(transport.clone(), config.advertise),
+        let shared = Arc::new(GossipState {
+            line: Arc::new(GossipLine::new(config.cluster_id.clone(), transport.clone(), inbox)),
+            dialer: DialList::new(transport.clone(), config.advertise),
             transport,
             said: Mutex::new(said),
             changed: Notify::new(),
@@ -251,7 +251,7 @@ fn check(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-async fn look_up_seeds(shared: Arc<Shared>, resolver: Arc<dyn Resolve>, stop: CancellationToken) {
+async fn look_up_seeds(shared: Arc<GossipState>, resolver: Arc<dyn Resolve>, stop: CancellationToken) {
     let mut ticks = tokio::time::interval(shared.config.lookup_interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -264,13 +264,13 @@ async fn look_up_seeds(shared: Arc<Shared>, resolver: Arc<dyn Resolve>, stop: Ca
 
 /// Runs one session after the other. chitchat asserts what its messages promise, so a damaged one may end its server;
 /// the next session gossips as a later generation, since peers ignore heartbeats lower than they have seen.
-async fn supervise(shared: Arc<Shared>, first: ChitchatHandle, stop: CancellationToken) {
+async fn supervise(shared: Arc<GossipState>, first: ChitchatHandle, stop: CancellationToken) {
     let mut handle = first;
     for restart in 1..1 << RESTART_BITS {
-        let session = tokio::spawn(Session::new(shared.clone(), handle).run(stop.clone()));
+        let session = tokio::spawn(GossipSession::new(shared.clone(), handle).run(stop.clone()));
         let reason = match session.await {
-            Ok(Ended::Stopped) => return,
-            Ok(Ended::Failed(reason)) => reason,
+            Ok(SessionEnd::Stopped) => return,
+            Ok(SessionEnd::Failed(reason)) => reason,
             Err(error) => error.to_string(),
         };
         tracing::error!(reason, restart, "the gossip ended; it is started again");
@@ -288,7 +288,7 @@ async fn supervise(shared: Arc<Shared>, first: ChitchatHandle, stop: Cancellatio
     tracing::error!("gossip ended too often and stays off: restart this node");
 }
 
-impl Shared {
+impl GossipState {
     async fn open(&self, restart: u64) -> Result<ChitchatHandle, Error> {
         let config = &self.config;
         let id = ChitchatId::new(config.node.as_str(), (config.since_ms << RESTART_BITS) | restart, config.advertise);
@@ -312,7 +312,7 @@ impl Shared {
         };
         let said = self.said.lock().clone();
         let pairs = said.card.pairs(said.left).into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-        let opener = Opener::new(self.line.clone());
+        let opener = SocketOpener::new(self.line.clone());
         let handle = chitchat::spawn_chitchat(chitchat, pairs, &opener)
             .await
             .map_err(|e| Error::Start { node: config.node.clone(), reason: format!("{e:#}") })?;
@@ -321,14 +321,14 @@ impl Shared {
     }
 }
 
-enum Ended {
+enum SessionEnd {
     Stopped,
     Failed(String),
 }
 
 /// One life of chitchat's server.
-struct Session {
-    shared: Arc<Shared>,
+struct GossipSession {
+    shared: Arc<GossipState>,
     handle: ChitchatHandle,
     /// The malformed states counted already.
     malformed: HashSet<(ChitchatId, Version)>,
@@ -336,12 +336,12 @@ struct Session {
     turn: usize,
 }
 
-impl Session {
-    fn new(shared: Arc<Shared>, handle: ChitchatHandle) -> Self {
+impl GossipSession {
+    fn new(shared: Arc<GossipState>, handle: ChitchatHandle) -> Self {
         Self { shared, handle, malformed: HashSet::new(), turn: 0 }
     }
 
-    async fn run(mut self, stop: CancellationToken) -> Ended {
+    async fn run(mut self, stop: CancellationToken) -> SessionEnd {
         let mut ticks = tokio::time::interval(self.shared.config.interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut heard = self.handle.chitchat().lock().await.live_nodes_watcher();
@@ -350,7 +350,7 @@ impl Session {
             let said = tokio::select! {
                 () = stop.cancelled() => return self.end().await,
                 ended = &mut terminated => {
-                    return Ended::Failed(ended.err().map_or_else(|| "it stopped".to_owned(), |e| format!("{e:#}")));
+                    return SessionEnd::Failed(ended.err().map_or_else(|| "it stopped".to_owned(), |e| format!("{e:#}")));
                 }
                 () = self.shared.changed.notified() => true,
                 _ = ticks.tick() => false,
@@ -361,10 +361,10 @@ impl Session {
         }
     }
 
-    async fn end(self) -> Ended {
+    async fn end(self) -> SessionEnd {
         // Whatever error it ends with, it has ended.
         let _ = self.handle.shutdown().await;
-        Ended::Stopped
+        SessionEnd::Stopped
     }
 
     /// Passes on what this node says and takes in what the others said.
@@ -412,7 +412,7 @@ impl Session {
     }
 
     /// Reads all that chitchat knows of the others.
-    fn view(&mut self, chitchat: &Chitchat, voters: &BTreeSet<NodeId>) -> View {
+    fn view(&mut self, chitchat: &Chitchat, voters: &BTreeSet<NodeId>) -> GossipView {
         let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
         let mut malformed = HashSet::new();
         let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
@@ -458,7 +458,7 @@ impl Session {
             latest.entry(known.node.clone()).or_insert_with(silent);
         }
         versions.retain(|node, _| latest.contains_key(node));
-        View { peers: latest.into_values().map(|(_, _, peer)| peer).collect(), names }
+        GossipView { peers: latest.into_values().map(|(_, _, peer)| peer).collect(), names }
     }
 
     fn count_malformed(
@@ -486,7 +486,7 @@ fn in_turn<T: Clone>(all: Vec<T>, most: usize, turn: &mut usize) -> Vec<T> {
 }
 
 /// What gossip amounts to at one moment.
-struct View {
+struct GossipView {
     peers: Vec<Peer>,
     names: HashMap<SocketAddr, NodeId>,
 }
@@ -495,8 +495,8 @@ struct View {
 fn read(id: &ChitchatId, state: &NodeState) -> Result<Option<(NodeId, Card, bool)>, &'static str> {
     let node = NodeId::parse(&id.node_id).map_err(|_| "name")?;
     match Card::read(state.key_values()) {
-        card::Read::Card(card, left) => Ok(Some((node, *card, left))),
-        card::Read::Incomplete => Ok(None),
-        card::Read::Malformed(key) => Err(key),
+        card::CardContents::Card(card, left) => Ok(Some((node, *card, left))),
+        card::CardContents::Incomplete => Ok(None),
+        card::CardContents::Malformed(key) => Err(key),
     }
 }

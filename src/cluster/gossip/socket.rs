@@ -31,7 +31,7 @@ enum Ignored {
 }
 
 /// What all sockets of one node share: chitchat's server may end and be started again, the line stays.
-pub(super) struct Line {
+pub(super) struct GossipLine {
     cluster_id: String,
     transport: Arc<dyn Transport>,
     inbox: tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
@@ -43,7 +43,7 @@ pub(super) struct Line {
     malformed_counter: Counter,
 }
 
-impl Line {
+impl GossipLine {
     pub(super) fn new(
         cluster_id: String,
         transport: Arc<dyn Transport>,
@@ -76,7 +76,7 @@ impl Line {
         self.malformed.load(Ordering::Relaxed)
     }
 
-    /// Where the connection to whoever advertises `to` leads; `to` itself where nobody is known to.
+    /// Where the connection to the node that advertises `to` leads; `to` itself where nobody is known to.
     pub(super) fn route(&self, to: SocketAddr) -> SocketAddr {
         let name = self.names.lock().get(&to).cloned();
         let Some(name) = name else { return to };
@@ -111,7 +111,7 @@ impl Line {
         })
     }
 
-    /// Answers who opens an exchange with what is known here; `chitchat` adds what the other lacks.
+    /// Answers a peer that opens an exchange with what is known here; `chitchat` adds what the other lacks.
     fn greeted(
         &self,
         from: SocketAddr,
@@ -159,42 +159,42 @@ impl Line {
     }
 }
 
-/// Opens a [`Line`]'s socket for one life of chitchat.
-pub(super) struct Opener {
-    line: Arc<Line>,
-    chitchat: Arc<SetOnce<Shared>>,
+/// Opens a [`GossipLine`]'s socket for one life of chitchat.
+pub(super) struct SocketOpener {
+    line: Arc<GossipLine>,
+    chitchat: Arc<SetOnce<LineState>>,
 }
 
-type Shared = Arc<tokio::sync::Mutex<Chitchat>>;
+type LineState = Arc<tokio::sync::Mutex<Chitchat>>;
 
-impl Opener {
-    pub(super) fn new(line: Arc<Line>) -> Self {
+impl SocketOpener {
+    pub(super) fn new(line: Arc<GossipLine>) -> Self {
         Self { line, chitchat: Arc::default() }
     }
 
     /// Lets the socket receive, once it can be told whose it is.
-    pub(super) fn serve(&self, chitchat: Shared) {
+    pub(super) fn serve(&self, chitchat: LineState) {
         // It fails where it was done before.
         let _ = self.chitchat.set(chitchat);
     }
 }
 
 #[async_trait]
-impl chitchat::transport::Transport for Opener {
+impl chitchat::transport::Transport for SocketOpener {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn chitchat::transport::Socket>> {
-        Ok(Box::new(Socket { line: self.line.clone(), chitchat: self.chitchat.clone(), received: None }))
+        Ok(Box::new(GossipSocket { line: self.line.clone(), chitchat: self.chitchat.clone(), received: None }))
     }
 }
 
-struct Socket {
-    line: Arc<Line>,
-    chitchat: Arc<SetOnce<Shared>>,
+struct GossipSocket {
+    line: Arc<GossipLine>,
+    chitchat: Arc<SetOnce<LineState>>,
     /// Not read yet: chitchat may stop to wait at any moment.
     received: Option<(SocketAddr, Bytes)>,
 }
 
 #[async_trait]
-impl chitchat::transport::Socket for Socket {
+impl chitchat::transport::Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         self.line.send(to, message.serialize_to_vec());
         Ok(())

@@ -1,4 +1,4 @@
-//! Who a disk is: the node header, in two slots. A change is written to the older slot and, once that is synced, to the
+//! A disk's identity: the node header, in two slots. A change is written to the older slot and, once that is synced, to the
 //! other: whatever was acknowledged is there twice, so that neither a torn write nor one damaged slot loses it.
 //!
 //! ```text
@@ -22,7 +22,7 @@ const PREFIX_BYTES: usize = 24;
 const FORMAT: u16 = 1;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Body {
+struct HeaderBody {
     format: u16,
     storage_id: StorageId,
     boot: u64,
@@ -57,7 +57,7 @@ pub struct Header {
     path: PathBuf,
     file: Box<dyn File>,
     generation: u64,
-    body: Body,
+    body: HeaderBody,
 }
 
 impl Header {
@@ -113,7 +113,7 @@ impl Header {
         let file = disk.create(&unfinished).map_err(io("create", &unfinished))?;
         // All of its room at once: a full disk must not keep a node from noting down that it may not vote.
         file.reserve(2 * SLOT_BYTES as u64).map_err(io("reserve room in", &unfinished))?;
-        let body = Body {
+        let body = HeaderBody {
             format: FORMAT,
             storage_id: StorageId(fresh_storage_id),
             boot: 0,
@@ -289,7 +289,7 @@ fn checksum(generation: u64, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&generation.to_le_bytes()), body)
 }
 
-fn read_slot(file: &dyn File, slot: u64) -> Option<(u64, Body)> {
+fn read_slot(file: &dyn File, slot: u64) -> Option<(u64, HeaderBody)> {
     let mut prefix = [0; PREFIX_BYTES];
     let at = slot * SLOT_BYTES as u64;
     file.read_at(&mut prefix, at).ok()?;
@@ -354,7 +354,7 @@ mod tests {
         assert!(matches!(Header::open(&OsDisk, dir.path(), 8, true), Err(JournalError::HeaderLost(_))));
     }
 
-    /// The first write of all was in place: one torn by a crash left a node that could not start until someone came.
+    /// The first write of all was in place: one torn by a crash left a node that could not start until an operator came.
     #[test]
     fn a_header_that_was_never_finished_is_made_anew() {
         let dir = tempfile::tempdir().unwrap();

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  <data>/.outrigger/lock            held while a process has the directory open
-//!                    node            who this disk is: two checksummed slots, one after the other  header.rs
+//!                    node            the disk's name: two checksummed slots, one after the other  header.rs
 //!                    journal-…N.log  segments of batches, preallocated                             segment.rs
 //!
 //!  segment:  [batch n][batch n+1]...[zeros]       batch: magic · length · checksum · number · entries (MessagePack)
@@ -214,7 +214,7 @@ impl Journal {
         Ok((journal, recovered))
     }
 
-    /// As another disk, which has promised nothing. What is chosen is so whoever knows it, and what this node's clients wrote
+    /// As another disk, which has promised nothing. What is chosen is so whichever node knows it, and what this node's clients wrote
     /// without a quorum is theirs still: that is all that it takes along.
     fn start_over(
         config: JournalConfig,
@@ -250,7 +250,7 @@ impl Journal {
         Ok((journal, Recovered { chosen, outbox, ..Recovered::default() }))
     }
 
-    /// Who this disk is.
+    /// This disk's identity.
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
@@ -369,7 +369,7 @@ pub(crate) fn is_gone(disk: &dyn Disk, data_dir: &Path, has_batches: bool) -> bo
         || (has_batches && segment::find(disk, &directory).is_ok_and(|segments| segments.is_empty()))
 }
 
-/// Puts all that made this disk what it was aside, for somebody to look at: header and segments.
+/// Puts all that made this disk what it was aside, for an operator to look at: header and segments.
 fn give_up(disk: &dyn Disk, directory: &Path, was: StorageId) -> Result<(), JournalError> {
     let aside = directory.join(format!("given-up-{was}"));
     disk::create_directory(disk, &aside).map_err(io("create", &aside))?;

@@ -207,13 +207,13 @@ fn scan(path: PathBuf, first: u64, bytes: &[u8]) -> Result<Scanned, JournalError
 }
 
 /// A batch whose checksum is right.
-struct Found<'a> {
+struct SoundBatch<'a> {
     number: u64,
     body: &'a [u8],
     length: usize,
 }
 
-fn find_at(bytes: &[u8], at: usize) -> Option<Found<'_>> {
+fn find_at(bytes: &[u8], at: usize) -> Option<SoundBatch<'_>> {
     let (magic, rest) = bytes.get(at..)?.split_first_chunk::<4>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (sum, rest) = rest.split_first_chunk::<4>()?;
@@ -228,7 +228,7 @@ fn find_at(bytes: &[u8], at: usize) -> Option<Found<'_>> {
     if number > NUMBER_MAX || checksum(number, body) != u32::from_le_bytes(*sum) {
         return None;
     }
-    Some(Found { number, body, length: (PREFIX_BYTES + length).next_multiple_of(ALIGNMENT) })
+    Some(SoundBatch { number, body, length: (PREFIX_BYTES + length).next_multiple_of(ALIGNMENT) })
 }
 
 /// The numbers of the nearest and the highest good batch at or after `at` that are not before `expected`.
@@ -239,7 +239,7 @@ fn later_batches(bytes: &[u8], mut at: usize, expected: u64) -> Option<(u64, u64
     while let Some(next) = bytes.get(at..).and_then(|rest| magic.find(rest)) {
         at += next;
         let batch = if at.is_multiple_of(ALIGNMENT) { find_at(bytes, at) } else { None };
-        if let Some(Found { number, length, .. }) = batch.filter(|batch| batch.number >= expected) {
+        if let Some(SoundBatch { number, length, .. }) = batch.filter(|batch| batch.number >= expected) {
             found = Some(found.map_or((number, number), |(nearest, highest)| (nearest, highest.max(number))));
             at += length;
         } else {

@@ -73,7 +73,7 @@ pub struct JournalWriter {
     pub(in crate::replication) was_marked: bool,
 }
 
-struct Writer {
+struct WriterThread {
     journal: Journal,
     clock: std::sync::Arc<dyn Clock>,
     events: mpsc::UnboundedSender<WriterEvent>,
@@ -91,7 +91,7 @@ impl JournalWriter {
     ) -> Result<Self, JournalError> {
         let (submissions, inbox) = mpsc::unbounded_channel();
         let (directory, was_marked) = (journal.directory.clone(), journal.was_marked);
-        let writer = Writer {
+        let writer = WriterThread {
             journal,
             clock,
             events,
@@ -109,7 +109,7 @@ impl JournalWriter {
     }
 }
 
-impl Writer {
+impl WriterThread {
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Submission>) {
         self.bytes.set(self.journal.bytes() as f64);
         while let Some(submission) = inbox.recv().await {

@@ -1,7 +1,7 @@
 //! Which shards this node holds, and which its peers do.
 //!
-//! A node *holds* the shards that it replicates and those that its application uses, its *copies*. Whoever commits a record
-//! tells all who hold its shard; whoever compares rows compares those of shards that both hold.
+//! A node *holds* the shards that it replicates and those that its application uses, its *copies*. A node that commits a record
+//! tells all nodes that hold its shard; one that compares rows compares those of shards that both hold.
 //!
 //! ```text
 //!   first use ─► Follow to every peer ─► all that a majority of its replicas has ─► local reads
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A copy that nobody has used for long is given up, and so is one of a shard that this node replicates no more, once a
-//! majority of those who do has heard of that.
+//! majority of its replicas has heard of that.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +26,7 @@ const FOLLOWED_MAX: usize = 65_536;
 
 /// One shard that the application uses.
 #[derive(Debug, Default)]
-pub(super) struct Copy {
+pub(super) struct UsedCopy {
     /// All that was acknowledged before some moment since it is followed is here.
     pub(super) is_whole: bool,
     /// Since when copies were last looked over.
@@ -43,72 +43,72 @@ struct Followed {
 /// The shards that this node's application uses, and those that peers have asked to be told of.
 #[derive(Debug, Default)]
 pub(super) struct Copies {
-    pub(super) used: RwLock<KeyMap<ShardId, Copy>>,
+    pub(super) used: RwLock<KeyMap<ShardId, UsedCopy>>,
     followed: RwLock<BTreeMap<NodeId, Followed>>,
     /// What this node is to replicate by the configuration that is next.
     pub(super) expected: RwLock<Option<Membership>>,
     /// This node replicates every shard.
-    holds_all: AtomicBool,
+    replicates_all: AtomicBool,
     /// It has compared what it replicates with so many that nothing is missing in it, of whichever shard.
     pub(super) is_level: AtomicBool,
     /// It has come to replicate what it did not, and not been level since: most of it may be missing still. A restart changes
     /// nothing in that: what is written down is since when it is level.
-    is_filling: AtomicBool,
+    awaits_level: AtomicBool,
     /// Held while a copy is being given up.
     pub(super) giving_up: tokio::sync::Mutex<()>,
 }
 
 impl Copies {
     /// True where local reads of the shard may go on; counts as a use of it.
-    pub(super) fn is_at_hand(&self, shard: &ShardId) -> bool {
+    pub(super) fn is_whole(&self, shard: &ShardId) -> bool {
         if let Some(copy) = self.used.read().get(shard) {
             if !copy.is_used.load(Ordering::Relaxed) {
                 copy.is_used.store(true, Ordering::Relaxed);
             }
             return copy.is_whole || self.holds_every_shard();
         }
-        let holds_all = self.holds_every_shard();
-        if holds_all {
+        let is_whole = self.holds_every_shard();
+        if is_whole {
             let mut used = self.used.write();
             if used.len() < USED_MAX {
-                used.insert(shard.clone(), Copy { is_whole: true, is_used: AtomicBool::new(true) });
+                used.insert(shard.clone(), UsedCopy { is_whole: true, is_used: AtomicBool::new(true) });
             }
         }
-        holds_all
+        is_whole
     }
 
     /// True where this node replicates every shard, and has for long enough to have what is in them.
     pub(super) fn holds_every_shard(&self) -> bool {
-        self.holds_all.load(Ordering::Relaxed) && !self.is_filling()
+        self.replicates_all.load(Ordering::Relaxed) && !self.awaits_level()
     }
 
     /// Looks whether this node replicates every shard: after a change of voters, or where it turns out that its disk has no vote.
-    pub(super) fn set_holds_all(&self, holding: &Holding<'_>) {
+    pub(super) fn set_replicates_all(&self, holding: &Holding<'_>) {
         let membership = &holding.membership;
-        // Who gets its vote by a change that is under way has yet to compare.
+        // A node that gets its vote by a change that is under way has yet to compare.
         let is_voter = holding.me.is_some_and(|me| membership.will_vote(me) && membership.old_voters().contains(&me));
-        self.holds_all.store(membership.is_everywhere() && is_voter, Ordering::Relaxed);
+        self.replicates_all.store(membership.is_everywhere() && is_voter, Ordering::Relaxed);
     }
 
     /// Whether all that this node replicates has been compared with enough others since it came to replicate it.
     pub(super) fn set_level(&self, is_level: bool) {
         self.is_level.store(is_level, Ordering::Relaxed);
         if is_level {
-            self.is_filling.store(false, Ordering::Relaxed);
+            self.awaits_level.store(false, Ordering::Relaxed);
         }
     }
 
     /// This node has come to replicate what it did not: it is there once this is level.
     pub(super) fn has_gained(&self) {
-        self.is_filling.store(true, Ordering::Relaxed);
+        self.awaits_level.store(true, Ordering::Relaxed);
     }
 
-    /// True from then until it is level.
-    pub(super) fn is_filling(&self) -> bool {
-        self.is_filling.load(Ordering::Relaxed)
+    /// True from [`Copies::has_gained`] until this node is level.
+    pub(super) fn awaits_level(&self) -> bool {
+        self.awaits_level.load(Ordering::Relaxed)
     }
 
-    /// Waits for a copy that is being given up. Whoever has been told before what this node is to hold from now on finds all
+    /// Waits for a copy that is being given up. A caller that has been told before what this node is to hold from now on finds all
     /// of that there, or none of it, and not half-way.
     pub(super) async fn none_given_up(&self) {
         drop(self.giving_up.lock().await);
@@ -116,7 +116,7 @@ impl Copies {
 
     /// Counts as a use of the shard. False where it is news that it is used, and a copy has to be fetched.
     pub(super) fn note_use(&self, shard: &ShardId) -> bool {
-        self.is_at_hand(shard) || self.is_used(shard) || !self.use_from_now_on(shard)
+        self.is_whole(shard) || self.is_used(shard) || !self.use_from_now_on(shard)
     }
 
     /// False where there is no room for one more.
@@ -163,7 +163,7 @@ impl Copies {
         *self.expected.write() = Some(next);
     }
 
-    /// Forgets what those follow who are no members any more, and what was expected of the change that has begun, or another.
+    /// Forgets what nodes follow that are no members any more, and what was expected of the change that has begun, or another.
     pub(super) fn on_membership(&self, before: &Membership, now: &Membership) {
         self.followed.write().retain(|node, _| now.members().iter().any(|member| member.node == *node));
         if now.epoch() != before.epoch() {
@@ -177,7 +177,7 @@ impl Copies {
     }
 }
 
-/// Who holds what, as of one configuration.
+/// Which node holds which shard, as of one configuration.
 pub(super) struct Holding<'a> {
     pub(super) membership: Membership,
     pub(super) me: Option<usize>,
@@ -224,20 +224,20 @@ mod tests {
     #[test]
     fn what_is_not_used_between_two_looks_is_let_go() {
         let copies = Copies::default();
-        assert!(!copies.is_at_hand(&shard("a")) && !copies.is_used(&shard("a")));
+        assert!(!copies.is_whole(&shard("a")) && !copies.is_used(&shard("a")));
         copies.use_from_now_on(&shard("a"));
-        assert!(copies.is_used(&shard("a")) && !copies.is_at_hand(&shard("a")), "not whole yet");
+        assert!(copies.is_used(&shard("a")) && !copies.is_whole(&shard("a")), "not whole yet");
         copies.set_whole(&shard("a"));
-        assert!(copies.is_at_hand(&shard("a")));
+        assert!(copies.is_whole(&shard("a")));
         copies.let_unused_go(|_| false);
-        assert!(copies.is_at_hand(&shard("a")), "a use");
+        assert!(copies.is_whole(&shard("a")), "a use");
         copies.let_unused_go(|_| false);
         copies.let_unused_go(|_| true);
         assert!(copies.is_used(&shard("a")), "it is watched");
         copies.let_unused_go(|_| false);
         assert!(!copies.is_used(&shard("a")));
-        copies.holds_all.store(true, Ordering::Relaxed);
-        assert!(copies.is_at_hand(&shard("b")) && copies.is_used(&shard("b")));
+        copies.replicates_all.store(true, Ordering::Relaxed);
+        assert!(copies.is_whole(&shard("b")) && copies.is_used(&shard("b")));
     }
 
     /// A copy went while the shard's new replicas still went by the old configuration, in which this node had a say; or a moment

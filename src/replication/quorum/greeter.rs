@@ -23,19 +23,19 @@ use crate::types::{Ballot, NodeId, Slot, StorageId};
 pub struct Greeter {
     boot: u64,
     was_level: bool,
-    noted_level: Option<u64>,
+    level_epoch: Option<u64>,
     clock: std::sync::Arc<dyn crate::clock::Clock>,
-    state: Mutex<State>,
+    state: Mutex<GreeterState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct GreeterState {
     local: Local,
     mine: Figures,
     memory: PeerMemory,
     /// The memory holds something that is not on disk yet and must be before a vote of that peer counts.
     unsaved: bool,
-    /// Who is connected, with which disk.
+    /// Which nodes are connected, with which disk.
     connected: BTreeMap<NodeId, StorageId>,
     /// Those of them that are new, as they said.
     new: BTreeSet<NodeId>,
@@ -53,7 +53,7 @@ struct State {
     lead_to_keep: Option<Lead>,
 }
 
-impl State {
+impl GreeterState {
     fn go_by(&mut self, membership: Membership) {
         for member in membership.members() {
             if let Some(disk) = membership.newest_disk(&member.node).filter(|_| member.node != self.local.node) {
@@ -93,7 +93,7 @@ impl Greeter {
         let displaced = header.displaced().map(str::to_owned);
         let membership = local.membership.clone();
         let (memory, connected) = (header.peers().clone(), BTreeMap::new());
-        let mut state = State {
+        let mut state = GreeterState {
             local,
             mine,
             memory,
@@ -109,7 +109,7 @@ impl Greeter {
         };
         let was_level = header.was_level(membership.epoch());
         state.go_by(membership);
-        Self { boot: header.boot(), was_level, noted_level: header.level(), clock, state: Mutex::new(state) }
+        Self { boot: header.boot(), was_level, level_epoch: header.level(), clock, state: Mutex::new(state) }
     }
 
     /// The configuration that is installed.
@@ -156,7 +156,7 @@ impl Greeter {
         self.state.lock().displaced.clone()
     }
 
-    /// Why it has no slot yet, where somebody was asked for one.
+    /// Why it has no slot yet, where a peer was asked for one.
     pub(super) fn unregistered(&self) -> Option<String> {
         self.state.lock().unregistered.clone()
     }
@@ -184,8 +184,8 @@ impl Greeter {
     }
 
     /// What the disk says of that: since which epoch.
-    pub(super) fn noted_level(&self) -> Option<u64> {
-        self.noted_level
+    pub(super) fn level_epoch(&self) -> Option<u64> {
+        self.level_epoch
     }
 
     /// Learns that this much is durable.
@@ -336,7 +336,7 @@ mod tests {
 
     const NAMES: [&str; 2] = ["a", "b"];
 
-    /// What `a`, who goes by this configuration, thinks of `b`, whom it remembers on disk 8, once that has come with disk 9.
+    /// What `a`, which goes by this configuration, thinks of `b`, which it remembers on disk 8, once that has come with disk 9.
     fn standing(membership: impl FnOnce(Membership) -> Membership, is_new: bool) -> Standing {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
@@ -406,8 +406,8 @@ mod tests {
         assert_eq!(standing(another, false), Standing::Good);
     }
 
-    /// An empty disk that says that it is new has promised nothing to those who are new too, and has forgotten what it promised to
-    /// whoever knew the one before it.
+    /// An empty disk that says that it is new has promised nothing to nodes that are new too, and has forgotten what it promised to
+    /// the node that knew the one before it.
     #[test]
     fn a_new_disk_is_judged_by_who_is_not_new() {
         let of_a_alone = |first: Membership| first.with_disks(|node| (node.as_str() == "a").then_some(StorageId(1)));

@@ -37,7 +37,7 @@ pub(super) struct Handles {
     /// Which shards are used here, and on the peers.
     pub(super) copies: Arc<Copies>,
     /// With whom this node has compared rows in a joint epoch.
-    pub(super) scanned: Arc<Mutex<Scanned>>,
+    pub(super) level_with: Arc<Mutex<LevelWith>>,
     /// How the change of voters stands that this node drives.
     pub(super) progress: watch::Sender<Option<ChangeStatus>>,
     /// Held by the comparison that fetches rows.
@@ -96,7 +96,7 @@ impl Handles {
 
 /// With which old voters this node has compared its rows.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Scanned {
+pub(super) struct LevelWith {
     /// In this joint epoch.
     pub(super) epoch: u64,
     pub(super) with: BTreeSet<usize>,

@@ -45,7 +45,7 @@ pub(super) enum Input {
         from: NodeId,
         batch: Batch,
     },
-    CaughtUp {
+    Level {
         peer: usize,
         task: tokio::task::Id,
         rows: u64,
@@ -119,9 +119,9 @@ pub(super) enum Mending {
 /// What the core is asked for.
 #[derive(Debug)]
 pub(super) enum Floors {
-    /// Who all replicas are; none where another had better ask, or one is away.
+    /// All replicas of the shard; none where another had better ask, or one is away.
     Replicas { shard: ShardId, reply: oneshot::Sender<Option<Replicas>> },
-    /// To refuse everything up to `floor`, and to say so once that is durable and nothing up to there is open. Of whoever
+    /// To refuse everything up to `floor`, and to say so once that is durable and nothing up to there is open. Of a node that
     /// asks in the name of an epoch, it must be this one.
     Refuse { shard: ShardId, floor: Ballot, epoch: Option<u64>, done: oneshot::Sender<()> },
     /// To say so if that is so.
@@ -139,7 +139,7 @@ pub(super) enum Lost {
     Noted { done: oneshot::Sender<()> },
     /// These replicas have told all that they have of the shard, in this epoch, and it is on the disk.
     Regained { shard: ShardId, epoch: u64, told: BTreeSet<usize>, done: oneshot::Sender<()> },
-    /// What is here of them is all there is: who runs the cluster says so.
+    /// What is here of them is all there is: the operator says so.
     TakenAsIs { done: oneshot::Sender<()> },
     /// The journal is not where the next start would look for it.
     Journal { why: String },
@@ -154,7 +154,7 @@ pub(super) struct Replicas {
     pub(super) epoch: u64,
 }
 
-/// Who makes a majority, as the driver sees it now.
+/// The voters that make a majority, as the driver sees it now.
 #[derive(Debug)]
 pub(super) struct Voters {
     /// This node's own slot, where its vote can be had.

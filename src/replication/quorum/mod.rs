@@ -14,22 +14,22 @@
 //! ```text
 //!   serve          answers what peers ask of any of these
 //!   voters         who votes: installed at the start, changed, and compared for
-//!   forgetting     old deletions and expired values: asked of all replicas, and done here
+//!   garbage        old deletions and expired values: asked of all replicas, and done here
 //!   room           looks how much room the disk has, and has files give some back
 //!   lead           writes down how far the cluster's time is from the date
 //!   scrub          reads all rows through for what was changed in the files
-//!   catching_up    rows that a peer has and this node missed; copies of shards, and keeping them level
+//!   catch_up       rows that a peer has and this node missed; copies of shards, and keeping them level
 //!   core           the driver's own: rounds, journal, what waits for which peer
 //!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config` and `status`
 //! ```
 //!
 //! Absent on purpose: a leader, and any decision by gossip or by who happens to be alive.
 
-mod catching_up;
+mod catch_up;
 mod config;
 mod copies;
 mod core;
-mod forgetting;
+mod garbage;
 mod greeter;
 mod handles;
 mod input;
@@ -51,17 +51,17 @@ use async_trait::async_trait;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use self::catching_up::{copying, level, lost, mending, roots};
+use self::catch_up::{level, lost, roots, torn, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
 use self::core::{Core, Disk, Time};
-use self::forgetting::{collect, expire};
+use self::garbage::{collect, expire};
 pub use self::greeter::Greeter;
 use self::handles::{Handles, Subscribers};
 use self::input::Input;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
-use self::voters::{changing, scan};
+use self::voters::{changes, scan};
 use super::journal::{Journal, JournalWriter, Recovered, WriterEvent};
 use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig};
 use crate::clock::{Clock, HybridClock, SteadyClock};
@@ -116,11 +116,11 @@ pub struct QuorumReplicator {
     membership: watch::Receiver<Membership>,
     progress: watch::Receiver<Option<ChangeStatus>>,
     lost: watch::Receiver<BTreeSet<ShardId>>,
-    levels: mpsc::Sender<level::Wanted>,
-    orders: mpsc::Sender<changing::Order>,
+    levels: mpsc::Sender<level::LevelOrder>,
+    orders: mpsc::Sender<changes::VoterOrder>,
     copies: Arc<Copies>,
-    first_copies: mpsc::Sender<copying::Wanted>,
-    scrubs: mpsc::Sender<scrub::Order>,
+    first_copies: mpsc::Sender<used_shards::CopyOrder>,
+    scrubs: mpsc::Sender<scrub::ScrubOrder>,
     scrubbed: watch::Receiver<ScrubStatus>,
     scrub_changed: Arc<scrub::Changed>,
 }
@@ -166,8 +166,8 @@ impl QuorumReplicator {
         let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
         let membership = watch::Sender::new(installed.membership.clone());
         let (progress, lost) = (watch::Sender::new(None), watch::Sender::default());
-        let (orders, ordered) = mpsc::channel(changing::ORDERS_MAX);
-        let (first_copies, wanted_copies) = mpsc::channel(copying::WANTED_MAX);
+        let (orders, ordered) = mpsc::channel(changes::ORDERS_MAX);
+        let (first_copies, wanted_copies) = mpsc::channel(used_shards::WANTED_MAX);
         let copies = Arc::<Copies>::default();
         let (scrubs, scrub_orders) = mpsc::channel(scrub::ORDERS_MAX);
         let scrub_shown = watch::Sender::new(ScrubStatus::every(config.scrub.every));
@@ -199,7 +199,7 @@ impl QuorumReplicator {
             subscribers,
             membership,
             copies,
-            scanned: Arc::default(),
+            level_with: Arc::default(),
             progress,
             fetching,
             fetches,
@@ -208,11 +208,11 @@ impl QuorumReplicator {
             arrivals: Arc::default(),
         };
         let helpers = handles.clone();
-        copying::begin(&handles).await;
+        used_shards::begin(&handles).await;
         let (grace, unused_drop_after, scrubbing) = (config.tombstone_grace, config.unused_drop_after, config.scrub);
         let mut core = Core::new(config, installed, handles, acceptor, proposer, Disk::new(writer), time);
         core.recover(chosen, open);
-        for shard in mending::torn_at_start(&restored, &helpers.manager).await {
+        for shard in torn::torn_at_start(&restored, &helpers.manager).await {
             core.recover_torn(clock.now(), &shard);
         }
         restore(&mut core, &helpers.manager, outbox).await;
@@ -221,9 +221,9 @@ impl QuorumReplicator {
         helping.spawn(serve::serve(calls, helpers.clone()));
         helping.spawn(level::serve(wanted, helpers.clone()));
         helping.spawn(scan::follow(helpers.clone()));
-        helping.spawn(changing::serve(ordered, helpers.clone()));
-        helping.spawn(copying::serve(wanted_copies, helpers.clone()));
-        helping.spawn(copying::follow(helpers.clone(), this.first_copies.clone(), unused_drop_after));
+        helping.spawn(changes::serve(ordered, helpers.clone()));
+        helping.spawn(used_shards::serve(wanted_copies, helpers.clone()));
+        helping.spawn(used_shards::follow(helpers.clone(), this.first_copies.clone(), unused_drop_after));
         helping.spawn(roots::ask(helpers.clone()));
         helping.spawn(scrub::run(helpers.clone(), scrubbing, scrub_orders, scrub_shown, this.scrub_changed.clone()));
         helping.spawn(expire::delete_expired(helpers.clone()));
@@ -263,7 +263,7 @@ impl QuorumReplicator {
     /// Whoever was told of a row reads it here later on.
     fn note_use(&self, shard: &ShardId) {
         if !self.copies.note_use(shard) {
-            copying::prefetch(&self.first_copies, shard);
+            used_shards::prefetch(&self.first_copies, shard);
         }
     }
 
@@ -282,7 +282,7 @@ impl QuorumReplicator {
 
     /// Has all shards of this node scrubbed, or one of them, as soon as those are that were asked for before.
     pub fn scrub(&self, shard: Option<ShardId>) -> Result<(), Rejection> {
-        let order = shard.map_or(scrub::Order::Everything, scrub::Order::One);
+        let order = shard.map_or(scrub::ScrubOrder::Everything, scrub::ScrubOrder::One);
         let busy = |_| Rejection::Busy("too many scrubs wait already, or this node is shutting down".to_owned());
         self.scrubs.try_send(order).map_err(busy)
     }
@@ -328,7 +328,7 @@ impl QuorumReplicator {
     /// Begins a change of voters. Returns once it is begun, or all is as wished already; how it goes on is told by
     /// [`QuorumReplicator::change_status`]. An error says why nothing was changed.
     pub async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
-        self.order(|reply| changing::Order::Change(change, reply)).await
+        self.order(|reply| changes::VoterOrder::Change(change, reply)).await
     }
 
     /// Stops voting until the next start: the journal's files are gone.
@@ -340,12 +340,12 @@ impl QuorumReplicator {
     /// Goes on without the disks and files that are lost for good; where these are a majority of the voters, this node decides alone.
     /// Whatever only they had is lost: [`QuorumReplicator::change_status`] says what that may be.
     pub async fn recover(&self) -> Result<(), ChangeError> {
-        self.order(changing::Order::Recover).await
+        self.order(changes::VoterOrder::Recover).await
     }
 
     async fn order(
         &self,
-        order: impl FnOnce(oneshot::Sender<Result<(), ChangeError>>) -> changing::Order,
+        order: impl FnOnce(oneshot::Sender<Result<(), ChangeError>>) -> changes::VoterOrder,
     ) -> Result<(), ChangeError> {
         let unavailable = |why: &str| ChangeError::Unavailable(why.to_owned());
         let (reply, answer) = oneshot::channel();
@@ -410,7 +410,7 @@ impl Replicator for QuorumReplicator {
     }
 
     fn has_copy(&self, shard: &ShardId) -> bool {
-        self.copies.is_at_hand(shard)
+        self.copies.is_whole(shard)
     }
 
     fn holds_every_shard(&self) -> bool {
@@ -418,7 +418,7 @@ impl Replicator for QuorumReplicator {
     }
 
     async fn fetch_copy(&self, shard: &ShardId) -> Result<(), Rejection> {
-        copying::fetch(&self.first_copies, shard).await
+        used_shards::fetch(&self.first_copies, shard).await
     }
 
     fn want_copy(&self, shard: &ShardId) {
@@ -427,11 +427,11 @@ impl Replicator for QuorumReplicator {
 
     async fn catch_up(&self, shard: &ShardId) -> Result<(), Rejection> {
         self.note_use(shard);
-        level::ask(&self.levels, |reply| level::Wanted::Rows(shard.clone(), reply)).await
+        level::ask(&self.levels, |reply| level::LevelOrder::Rows(shard.clone(), reply)).await
     }
 
     async fn shards(&self) -> Result<Vec<ShardId>, Rejection> {
-        level::ask(&self.levels, level::Wanted::Shards).await
+        level::ask(&self.levels, level::LevelOrder::Shards).await
     }
 
     async fn close(&self) {

@@ -32,7 +32,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A part of a parcel, as the request of a call.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Piece {
+pub(super) struct ParcelPiece {
     /// The checksum of the whole, which also names it.
     parcel: u32,
     /// Where in it this begins.
@@ -44,19 +44,19 @@ pub(super) struct Piece {
 /// Brings parcels to one peer, until it is dropped.
 #[derive(Debug)]
 pub(super) struct Courier {
-    waiting: Arc<Waiting>,
+    waiting: Arc<QueuedParcel>,
     _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct QueuedParcel {
     parcels: Mutex<VecDeque<Batch>>,
     filled: Notify,
 }
 
 impl Courier {
     pub(super) fn start(to: NodeId, transport: Arc<dyn Transport>) -> Self {
-        let waiting = Arc::<Waiting>::default();
+        let waiting = Arc::<QueuedParcel>::default();
         let taken = Arc::clone(&waiting);
         let task = tokio::spawn(async move {
             loop {
@@ -90,7 +90,7 @@ async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result
     let (parcel, whole) = crate::blocking::spawn(encode).await??;
     for at in (0..whole.len()).step_by(PIECE_BYTES) {
         let end = whole.len().min(at + PIECE_BYTES);
-        let piece = Piece { parcel, at, is_last: end == whole.len(), bytes: whole.slice(at..end) };
+        let piece = ParcelPiece { parcel, at, is_last: end == whole.len(), bytes: whole.slice(at..end) };
         match tokio::time::timeout(PIECE_TIMEOUT, hand_over(&piece, to, transport)).await?? {
             Answer::Done => {}
             _ if at == 0 => return Ok(transport.send(to, whole)?),
@@ -100,7 +100,7 @@ async fn deliver(batch: Batch, to: &NodeId, transport: &dyn Transport) -> Result
     Ok(())
 }
 
-async fn hand_over(piece: &Piece, to: &NodeId, transport: &dyn Transport) -> Result<Answer, Undelivered> {
+async fn hand_over(piece: &ParcelPiece, to: &NodeId, transport: &dyn Transport) -> Result<Answer, Undelivered> {
     let mut answers = transport.call(to, wire::encode(piece)?).await?;
     Ok(wire::decode(&answers.recv().await.ok_or("no answer")??)?)
 }
@@ -116,7 +116,7 @@ pub(super) struct Arrivals(Mutex<BTreeMap<NodeId, (u32, Vec<u8>)>>);
 
 impl Arrivals {
     /// Takes in a piece; with the last one, returns the parcel.
-    pub(super) fn add(&self, from: &NodeId, piece: &Piece) -> Result<Option<Vec<u8>>, StrayPiece> {
+    pub(super) fn add(&self, from: &NodeId, piece: &ParcelPiece) -> Result<Option<Vec<u8>>, StrayPiece> {
         let begun = self.0.lock().remove(from).filter(|_| piece.at > 0);
         let (parcel, mut bytes) = begun.unwrap_or((piece.parcel, Vec::new()));
         if (parcel, bytes.len()) != (piece.parcel, piece.at) || bytes.len() >= PARCEL_BYTES_MAX {
@@ -143,7 +143,8 @@ mod tests {
     #[test]
     fn pieces_of_two_parcels_never_make_one() {
         let (arrivals, from) = (Arrivals::default(), NodeId::parse("b").unwrap());
-        let add = |parcel, at, is_last| arrivals.add(&from, &Piece { parcel, at, is_last, bytes: "ab".into() }).ok();
+        let add =
+            |parcel, at, is_last| arrivals.add(&from, &ParcelPiece { parcel, at, is_last, bytes: "ab".into() }).ok();
         assert_eq!([add(1, 0, false), add(2, 2, true)], [Some(None), None]);
         assert_eq!([add(1, 0, false), add(1, 4, true)], [Some(None), None], "one is missing");
         assert_eq!([add(1, 0, false), add(2, 0, false)], [Some(None), Some(None)], "the first was given up");

@@ -32,7 +32,7 @@ use futures_util::future::join_all;
 use tokio::sync::{mpsc, watch};
 
 use super::Input;
-use super::catching_up::rows::{Heard, With, verify};
+use super::catch_up::rows::{Heard, With, verify};
 use super::config::ScrubConfig;
 use super::handles::{Error, Handles, blocking};
 use crate::clock::Clock as _;
@@ -82,7 +82,7 @@ impl Changed {
 
 /// What is to be scrubbed now.
 #[derive(Debug)]
-pub(super) enum Order {
+pub(super) enum ScrubOrder {
     /// Every shard of this node.
     Everything,
     One(ShardId),
@@ -92,7 +92,7 @@ pub(super) enum Order {
 pub(super) async fn run(
     handles: Handles,
     config: ScrubConfig,
-    mut orders: mpsc::Receiver<Order>,
+    mut orders: mpsc::Receiver<ScrubOrder>,
     shown: watch::Sender<ScrubStatus>,
     changed: Arc<Changed>,
 ) {
@@ -188,10 +188,10 @@ impl Scrubber {
         self.shown.send_modify(change);
     }
 
-    async fn take(&mut self, order: Order) {
+    async fn take(&mut self, order: ScrubOrder) {
         match order {
-            Order::One(shard) => self.wanted.push_back(shard),
-            Order::Everything => self.due = self.held().await.into(),
+            ScrubOrder::One(shard) => self.wanted.push_back(shard),
+            ScrubOrder::Everything => self.due = self.held().await.into(),
         }
         self.begin();
     }
@@ -424,7 +424,7 @@ impl Scrubber {
             Ok((verdicts, heard))
         })
         .await?;
-        let mut from: BTreeMap<NodeId, Vec<Mending>> = BTreeMap::new();
+        let mut from: BTreeMap<NodeId, Vec<RowRepair>> = BTreeMap::new();
         let (mut gone, mut unclear) = (Vec::new(), 0);
         for (key, seen, verdict) in verdicts {
             match verdict {
@@ -441,7 +441,7 @@ impl Scrubber {
                         heard.rows.as_ref().and_then(|rows| rows.get(&key)) == to.as_ref()
                     };
                     let Some((node, _)) = heard.iter().find(holds) else { continue };
-                    from.entry(node.clone()).or_default().push(Mending { key, seen, to });
+                    from.entry(node.clone()).or_default().push(RowRepair { key, seen, to });
                 }
             }
         }
@@ -483,13 +483,13 @@ impl Scrubber {
         shard: &ShardId,
         floor: Ballot,
         node: &NodeId,
-        rows: Vec<Mending>,
+        rows: Vec<RowRepair>,
     ) -> Result<Vec<Mend>, Error> {
-        let mut wanted: BTreeMap<Key, Mending> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
+        let mut wanted: BTreeMap<Key, RowRepair> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
         let mut mends = Vec::new();
         for keys in portions(wanted.keys().cloned().collect()) {
             for (key, record) in With::new(node, &self.handles).rows_of(shard, keys).await? {
-                let Some(Mending { key, seen, to }) = wanted.remove(&key) else { continue };
+                let Some(RowRepair { key, seen, to }) = wanted.remove(&key) else { continue };
                 let row = StoredRow { op: record.op, upd: record.upd, ballot: record.ballot };
                 // It may have been written since.
                 if Seen::of(&key, Some(&row), floor) == to {
@@ -523,7 +523,7 @@ impl Scrubber {
     }
 }
 
-/// Who else has the shard.
+/// The other nodes that have the shard.
 struct Jury {
     /// Those that can be asked.
     peers: Vec<NodeId>,
@@ -540,13 +540,13 @@ impl Jury {
 }
 
 /// A row to be set right.
-struct Mending {
+struct RowRepair {
     key: Key,
     seen: Option<Seen>,
     to: Option<Seen>,
 }
 
-/// What is to become of each key of a portion that somebody told of, or that is here.
+/// What is to become of each key of a portion that a peer told of, or that is here.
 fn verdicts(
     open: &Shard,
     floor: Ballot,

@@ -1,17 +1,17 @@
-//! Answering peers that compare their rows with this node's: see `catching_up/rows.rs`, which asks.
+//! Answering peers that compare their rows with this node's: see `catch_up/rows.rs`, which asks.
 
 use tokio::sync::mpsc;
 
 use super::Input;
-use super::catching_up::level::settle;
-use super::catching_up::rows::fetches_ended;
-use super::catching_up::{level, roots};
-use super::forgetting::floors;
-use super::handles::{Error, Handles, PRINTS_MAX, Scanned, blocking};
-use super::parcels::Piece;
+use super::catch_up::level::settle;
+use super::catch_up::rows::fetches_ended;
+use super::catch_up::{level, roots};
+use super::garbage::floors;
+use super::handles::{Error, Handles, LevelWith, PRINTS_MAX, blocking};
+use super::parcels::ParcelPiece;
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
-use super::voters::changing;
-use super::voters::recovering::GivenUp;
+use super::voters::changes;
+use super::voters::recovery::GivenUp;
 use super::voters::scan::settle_inherited;
 use crate::cluster::membership::Membership;
 use crate::replication::repair::KEYS_PER_REQUEST_MAX;
@@ -76,7 +76,7 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
         }
         Request::Raised(shard) => raised(call, manager, &shard).await,
         Request::Scanned => {
-            let Scanned { epoch, with } = handles.scanned.lock().clone();
+            let LevelWith { epoch, with } = handles.level_with.lock().clone();
             say(call, &Answer::Scanned(epoch, with)).await
         }
         Request::Level(next) => {
@@ -89,7 +89,7 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
         }
         Request::Root => say(call, &Answer::Root(roots::shared(handles, &call.node).await?.0)).await,
         Request::Register(disk) => {
-            changing::register(handles, &call.node, disk).await.map_err(|why| Error::Change(why.to_string()))
+            changes::register(handles, &call.node, disk).await.map_err(|why| Error::Change(why.to_string()))
         }
         Request::DiskOf(node) => say(call, &Answer::Disk(handles.greeter.connected(&node))).await,
         Request::Refuse(collection) => {
@@ -106,7 +106,7 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
 }
 
 /// Takes in a piece of a large message, and hands that to the driver once it is whole.
-async fn piece(call: &Call, handles: &Handles, piece: Piece) -> Result<(), Error> {
+async fn piece(call: &Call, handles: &Handles, piece: ParcelPiece) -> Result<(), Error> {
     let (arrivals, from) = (handles.arrivals.clone(), call.node.clone());
     let add = move || -> Result<Option<Input>, Error> {
         let Some(whole) = arrivals.add(&from, &piece)? else { return Ok(None) };
@@ -123,7 +123,7 @@ async fn piece(call: &Call, handles: &Handles, piece: Piece) -> Result<(), Error
 async fn meet(call: &Call, handles: &Handles) -> Result<(), Error> {
     tokio::select! {
         met = handles.ask(|met| Input::Meet { peer: call.node.clone(), met }) => met?.ok_or(Error::Stopping),
-        // It may never come back, and whoever waits takes a place from others.
+        // It may never come back, and a call that waits takes a place from others.
         () = call.answers.closed() => Err(Error::TurnedAway),
     }
 }

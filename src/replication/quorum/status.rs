@@ -17,7 +17,7 @@ pub struct PeerStatus {
     pub live: bool,
     /// Its disk has forgotten promises, so its votes do not count.
     pub forgot: bool,
-    /// What it had and this node had missed was fetched since it last connected.
+    /// This node is level with it: what it had was fetched since it last connected.
     pub caught_up: bool,
     /// The last comparison of all rows found the same on both.
     pub in_step: bool,

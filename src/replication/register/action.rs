@@ -28,23 +28,23 @@ pub enum Action {
         record: Record,
         /// False where another replica knows already.
         announce: bool,
-        /// Who waits for it.
+        /// The updates that wait for it.
         decisions: Vec<(OpId, Decision)>,
     },
     /// Tell a client.
     Decide(OpId, Decision),
     /// This key's rounds keep losing to others: what comes for it next had better go to its home.
     Contended(Address),
-    /// The same as [`Action::Ask`], about several keys.
+    /// Like [`Action::Ask`], about several keys.
     AskAll {
         /// The ballot that the message carries.
         ballot: Ballot,
         message: BundleMessage,
     },
-    /// A bundle is chosen, and a majority knows: make it visible here, tell the others, and then who waits for it.
+    /// A bundle is chosen, and a majority knows: make it visible here, tell the others, and then its client.
     Settled {
         bundle: Bundle,
-        /// Who has it for certain.
+        /// The replicas that have it for certain.
         noted: BTreeSet<usize>,
         /// Whose transaction it was, and what to say.
         ended: Option<(OpId, Transacted)>,

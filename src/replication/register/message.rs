@@ -41,7 +41,7 @@ pub enum Body {
         /// The version that the asker holds, so that its value need not be sent.
         holds: Option<Ballot>,
     },
-    /// Gives it.
+    /// The promise that a `Prepare` asked for.
     Promised {
         ballot: Ballot,
         /// What the acceptor holds.
@@ -114,7 +114,7 @@ impl Body {
         matches!(self, Self::Prepare { .. } | Self::Accept { .. } | Self::Read { .. })
     }
 
-    /// True for what asks for a vote, or is one: good only among those who count the same votes. What is chosen is so in
+    /// True for what asks for a vote, or is one: good only among nodes that count the same votes. What is chosen is so in
     /// every epoch, and what a client asks too.
     #[must_use]
     pub fn is_of_epoch(&self) -> bool {
@@ -135,7 +135,6 @@ impl Body {
     }
 }
 
-/// One message.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Message {
     /// The register it concerns.

@@ -10,7 +10,8 @@ use super::bundles::Transactions;
 use super::message::{Address, Body, Message, Refusal};
 use super::record::Record;
 use super::round::{
-    Attempt, Ballotting, Base, Carried, Fate, KeyQueue, OpId, Pending, Phase, Round, Tally, Try, decisions, fold,
+    Attempt, Ballotting, Base, Carried, Fate, KeyQueue, OpId, Pending, Phase, Round, Tally, Try, WithoutWrite,
+    decisions, fold,
 };
 use crate::clock::{HybridClock, Now};
 use crate::cluster::placement::{Electorate, Electors};
@@ -43,7 +44,7 @@ pub struct ProposerConfig {
     pub step_timeout: Duration,
     /// How old the ballot of a direct round may be (rule 5).
     pub direct_age_max: Duration,
-    /// The same where a replica is away. It may take local writes, and of these the later wins by its version (rule 9).
+    /// The limit where a replica is away. It may take local writes, and of these the later wins by its version (rule 9).
     pub direct_age_max_apart: Duration,
     /// The longest first back-off after losing a round; doubles with every try up to 100 times this.
     pub back_off: Duration,
@@ -320,7 +321,7 @@ impl Proposer {
             let Some(mut round) = queue.round.take_if(|round| round.step_deadline <= now.monotonic) else { continue };
             round.tries += 1;
             if round.is_waiting_for_promises() {
-                // The same question: who answers the first one late has answered this one, too.
+                // The same question: a replica that answers the first one late has answered this one, too.
                 self.ask_to_promise(now, &address, &mut round);
             } else {
                 round.recall();
@@ -390,25 +391,21 @@ impl Proposer {
             self.accept_write(now, address, round, record, attempt, outcomes);
             return true;
         }
-        // Nothing is to be written now. That answer stands only once something at or above this base is chosen, and
-        // with it every earlier try is out of the world.
-        let is_old = base.proven && base.ballot < least(&outcomes);
-        let is_settled = base.proven && attempt.tries.is_empty() && !is_old;
-        match base.again(ballot).or_else(|| is_old.then(|| base.deletion(ballot))) {
-            _ if is_settled => {
+        match base.without_write(ballot, least(&outcomes), !attempt.tries.is_empty()) {
+            WithoutWrite::Answer => {
                 self.chosen(address, base, outcomes);
                 false
             }
-            None => {
+            WithoutWrite::Unknown => {
                 let ids = outcomes.into_iter().map(|(pending, _)| pending.id);
                 self.actions.extend(ids.map(|id| Action::Decide(id, Decision::Timeout)));
                 false
             }
-            Some(record) if attempt.tries.is_empty() => {
+            WithoutWrite::Complete(record) => {
                 self.accept(now, address, round, record, Carried::Answers(outcomes));
                 true
             }
-            Some(record) => {
+            WithoutWrite::Supersede(record) => {
                 let index = attempt.tries.len();
                 attempt.tries.push(Try { upd: ballot, ballots: vec![ballot], outcomes });
                 self.accept(now, address, round, record, Carried::Write(attempt, index));
@@ -591,7 +588,7 @@ impl Proposer {
         find_quorum(&self.config.electorate, shard, &self.reachable)
     }
 
-    /// Who decides on this shard.
+    /// The voters that decide on this shard.
     pub fn electors(&self, shard: &ShardId) -> Arc<Electors> {
         self.config.electorate.on(shard)
     }

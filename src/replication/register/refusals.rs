@@ -55,7 +55,7 @@ impl Acceptor {
         }
     }
 
-    /// The highest ballot that is refused for this key whoever asks, and whatever was promised.
+    /// The highest ballot that is refused for this key whichever node asks, and whatever was promised.
     #[must_use]
     pub fn refused_upto(&self, address: &Address, stored: &Stored) -> Ballot {
         let refused = if self.refused.is_empty() { None } else { self.refused.get(&address.shard) };

@@ -113,6 +113,20 @@ impl Base {
         Some(Record { ballot, upd, op, lineage: self.descendants() })
     }
 
+    /// How a round of `ballot` goes on whose updates write nothing. Their answers stand only once something is chosen at or above
+    /// both this base and `least`, and every earlier try is out of the world.
+    pub(super) fn without_write(&self, ballot: Ballot, least: Ballot, has_tried: bool) -> WithoutWrite {
+        let is_old = self.proven && self.ballot < least;
+        if self.proven && !is_old && !has_tried {
+            return WithoutWrite::Answer;
+        }
+        match self.again(ballot).or_else(|| is_old.then(|| self.deletion(ballot))) {
+            None => WithoutWrite::Unknown,
+            Some(record) if has_tried => WithoutWrite::Supersede(record),
+            Some(record) => WithoutWrite::Complete(record),
+        }
+    }
+
     /// Its absence as a record.
     pub(super) fn deletion(&self, ballot: Ballot) -> Record {
         Record { ballot, upd: ballot, op: Op::Del, lineage: self.descendants() }
@@ -123,6 +137,18 @@ impl Base {
         let value = self.record.as_ref().and_then(|(_, op)| op.value());
         value.is_some_and(|value| value.has_expired(ballot.nanos()))
     }
+}
+
+/// The next step of a round whose updates write nothing.
+pub(super) enum WithoutWrite {
+    /// The base is chosen: the clients are answered now.
+    Answer,
+    /// They are answered once this record is chosen.
+    Complete(Record),
+    /// This record has to be chosen over the round's earlier tries, and counts as one more of them.
+    Supersede(Record),
+    /// There is no record that would settle the answers.
+    Unknown,
 }
 
 /// Updates with their outcomes, as evaluated one after the other on one base.
@@ -298,7 +324,7 @@ pub(super) enum Carried {
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Ballotting {
     pub(super) record: Record,
-    /// Who said yes.
+    /// The replicas that said yes.
     pub(super) votes: BTreeSet<usize>,
     pub(super) refused: BTreeMap<usize, Refusal>,
     pub(super) carried: Carried,
@@ -334,14 +360,14 @@ pub(super) struct Round {
     pub(super) held: Option<Record>,
     /// How often it began anew.
     pub(super) tries: u32,
-    /// Whose answers can still come: who was in reach when the last question went out, and has been since.
+    /// The replicas that can still answer: in reach when the last question went out, and ever since.
     pub(super) asked: Arc<BTreeSet<usize>>,
     /// When it begins anew unless it got on.
     pub(super) step_deadline: Duration,
 }
 
 impl Round {
-    /// Learns who is in reach now. Who was away meanwhile does not answer a question of before, and who has come since was
+    /// Learns which replicas are in reach now. One that was away meanwhile does not answer a question of before, and one that has come since was
     /// not asked it.
     pub(super) fn lose_all_but(&mut self, reachable: &BTreeSet<usize>) {
         if !self.asked.is_subset(reachable) {
@@ -386,7 +412,7 @@ impl Round {
         self.step_deadline <= now || self.is_idle() || clients.any(|pending| pending.deadline <= now)
     }
 
-    /// Takes out the clients whose deadline has passed: those whose write may be out, and those who wrote nothing.
+    /// Takes out the clients whose deadline has passed: those whose write may be out, and those that wrote nothing.
     pub(super) fn expire(&mut self, now: Duration) -> (Vec<OpId>, Vec<OpId>) {
         let late = |pending: &Pending| pending.deadline <= now;
         let mut nothing: Vec<OpId> =
@@ -455,7 +481,7 @@ mod tests {
         assert_eq!(attempt(30, 30).fate(&base(30, &[])), Fate::TookEffect(0), "a version of its own does");
     }
 
-    /// Six clients counted up with `WATCH`. Who lost waited while the others wrote more than a lineage names, and one transaction
+    /// Six clients counted up with `WATCH`. A client that lost waited while the others wrote more than a lineage names, and one transaction
     /// in 250 ended with an error.
     #[test]
     fn what_a_chosen_record_tells_of_a_try_outlives_its_lineage() {

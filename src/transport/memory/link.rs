@@ -8,10 +8,10 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::super::queue::Queue;
-use super::super::registry::Standing;
+use super::super::queue::SendQueue;
+use super::super::registry::LiveConnection;
 use super::super::{CALL_ANSWERS_MAX, CALLS_PER_PEER_MAX, Call, CallError, Event, Lane};
-use super::Shared;
+use super::NetworkState;
 use super::weather::{KEEP_ALIVE, Transit, Weather, Words, pass, passage};
 use crate::types::NodeId;
 
@@ -21,8 +21,8 @@ pub(super) struct MemoryLink {
     pub(super) addr: SocketAddr,
     run: u64,
     token: u64,
-    protocol: Queue,
-    gossip: Queue,
+    protocol: SendQueue,
+    gossip: SendQueue,
     pub(super) calls: Arc<Semaphore>,
     /// Told of every keep-alive that arrives at this end.
     heard: Notify,
@@ -30,7 +30,7 @@ pub(super) struct MemoryLink {
     pub(super) flushed: CancellationToken,
     over: CancellationToken,
     pub(super) wire: Arc<Wire>,
-    pub(super) peer: Weak<Shared>,
+    pub(super) peer: Weak<NetworkState>,
 }
 
 /// What both ends of a link share: it is cut for both at once.
@@ -47,7 +47,7 @@ impl Wire {
     }
 }
 
-impl Standing for MemoryLink {
+impl LiveConnection for MemoryLink {
     fn node(&self) -> &NodeId {
         &self.node
     }
@@ -69,15 +69,15 @@ impl Standing for MemoryLink {
 }
 
 impl MemoryLink {
-    pub(super) fn to(peer: &Arc<Shared>, token: u64, wire: &Arc<Wire>) -> Arc<Self> {
+    pub(super) fn to(peer: &Arc<NetworkState>, token: u64, wire: &Arc<Wire>) -> Arc<Self> {
         let dropped = metrics::counter!(crate::telemetry::MESSAGES_DROPPED);
         Arc::new(Self {
             node: peer.node.clone(),
             addr: peer.addr,
             run: peer.run,
             token,
-            protocol: Queue::new(dropped.clone()),
-            gossip: Queue::new(dropped),
+            protocol: SendQueue::new(dropped.clone()),
+            gossip: SendQueue::new(dropped),
             calls: Arc::new(Semaphore::new(CALLS_PER_PEER_MAX)),
             heard: Notify::new(),
             flushed: CancellationToken::new(),
@@ -87,7 +87,7 @@ impl MemoryLink {
         })
     }
 
-    pub(super) fn queue(&self, lane: Lane) -> &Queue {
+    pub(super) fn queue(&self, lane: Lane) -> &SendQueue {
         match lane {
             Lane::Protocol => &self.protocol,
             Lane::Gossip => &self.gossip,
@@ -118,7 +118,7 @@ impl MemoryLink {
 
 /// Runs one end, `link`, which takes what the `opposite` end has queued.
 pub(super) async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<NetworkState>,
     link: Arc<MemoryLink>,
     opposite: Arc<MemoryLink>,
     hello: Bytes,
@@ -146,7 +146,7 @@ pub(super) async fn run(
 }
 
 /// Takes what the other end sends in one lane, until it has finished and all of it has arrived.
-async fn receive(shared: &Shared, link: &MemoryLink, opposite: &MemoryLink, lane: Lane) {
+async fn receive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink, lane: Lane) {
     let weather = shared.weather();
     let (mut transit, mut batch, mut more) = (Transit::default(), Vec::new(), true);
     while more || !transit.is_empty() {
@@ -166,7 +166,7 @@ async fn receive(shared: &Shared, link: &MemoryLink, opposite: &MemoryLink, lane
     }
 }
 
-async fn deliver(shared: &Shared, link: &MemoryLink, lane: Lane, message: Bytes) {
+async fn deliver(shared: &NetworkState, link: &MemoryLink, lane: Lane, message: Bytes) {
     match lane {
         Lane::Protocol => {
             let _ = shared.inbox.events.send(Event::Message { node: link.node.clone(), message }).await;
@@ -178,7 +178,7 @@ async fn deliver(shared: &Shared, link: &MemoryLink, lane: Lane, message: Bytes)
 }
 
 /// Shows the other end that this one is there.
-async fn keep_alive(shared: &Shared, link: &MemoryLink, opposite: &MemoryLink) {
+async fn keep_alive(shared: &NetworkState, link: &MemoryLink, opposite: &MemoryLink) {
     let weather = shared.weather();
     while weather.idle_limit().is_some() {
         if weather.packet(&shared.node, &link.node).is_some() {
@@ -189,7 +189,7 @@ async fn keep_alive(shared: &Shared, link: &MemoryLink, opposite: &MemoryLink) {
 }
 
 /// Gives the link up once nothing was heard for too long, whatever the other end believes.
-async fn notice_silence(shared: &Shared, link: &MemoryLink) {
+async fn notice_silence(shared: &NetworkState, link: &MemoryLink) {
     let Some(limit) = shared.weather().idle_limit() else { return };
     while timeout(limit, link.heard.notified()).await.is_ok() {}
     link.wire.cut("it is silent");
@@ -198,7 +198,7 @@ async fn notice_silence(shared: &Shared, link: &MemoryLink) {
 /// Carries one call for the node that made it: the request there, the answers back, until either end lets go or the wire
 /// is cut.
 pub(super) async fn carry(
-    caller: Arc<Shared>,
+    caller: Arc<NetworkState>,
     link: Arc<MemoryLink>,
     request: Bytes,
     to_caller: mpsc::Sender<Result<Bytes, CallError>>,
@@ -216,7 +216,7 @@ pub(super) async fn carry(
 
 /// False where the call broke.
 async fn exchange(
-    caller: &Shared,
+    caller: &NetworkState,
     link: &Arc<MemoryLink>,
     request: Bytes,
     to_caller: &mpsc::Sender<Result<Bytes, CallError>>,
@@ -254,7 +254,7 @@ async fn hand_over(weather: Arc<dyn Weather>, link: Arc<MemoryLink>, call: Call,
 
 /// Brings the answers back in order, a few of them on their way at a time.
 async fn bring_back(
-    caller: &Shared,
+    caller: &NetworkState,
     link: &MemoryLink,
     mut from_handler: mpsc::Receiver<Bytes>,
     to_caller: &mpsc::Sender<Result<Bytes, CallError>>,

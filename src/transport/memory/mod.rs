@@ -21,9 +21,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::dialer::{Connector, Dialer, Outcome};
-use super::refusal::{Refusals, Stage, no_room};
-use super::registry::{Admission, Registry};
+use super::dialer::{Connector, DialOutcome, Dialer};
+use super::refusal::{ConnectionStage, Refusals, no_room};
+use super::registry::{Registration, Registry};
 use super::{
     CALL_ANSWERS_MAX, CallError, Greeter, HELLO_BYTES_MAX, Inbox, InboxSender, Lane, Link, REQUEST_BYTES_MAX, Refusal,
     SendError, Transport,
@@ -56,7 +56,7 @@ pub enum Ending {
 
 #[derive(Default)]
 struct World {
-    nodes: HashMap<SocketAddr, Weak<Shared>>,
+    nodes: HashMap<SocketAddr, Weak<NetworkState>>,
     addrs: HashMap<NodeId, SocketAddr>,
     cuts: HashSet<(NodeId, NodeId)>,
     joined: u16,
@@ -64,10 +64,10 @@ struct World {
 
 /// A node's door to the others on its [`Network`]. Dropping it closes it.
 pub struct MemoryTransport {
-    shared: Arc<Shared>,
+    shared: Arc<NetworkState>,
 }
 
-struct Shared {
+struct NetworkState {
     network: Arc<Network>,
     /// Runs all that this node does here.
     handle: Handle,
@@ -105,7 +105,7 @@ impl Network {
         let (to_inbox, inbox) = Inbox::channel();
         let mut world = self.world.lock();
         let addr = world.address_for(&node);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(NetworkState {
             network: Arc::clone(self),
             handle: Handle::current(),
             dead: AtomicBool::new(false),
@@ -141,7 +141,7 @@ impl Network {
     }
 
     /// Ends what the nodes of that name do here, before their runtime is dropped: what they had yet to send is lost, their
-    /// open calls break, and whoever takes the name next is another process.
+    /// open calls break, and the node that takes the name next is another process.
     pub fn kill(&self, node: &NodeId, ending: Ending) {
         let mut world = self.world.lock();
         let held: Vec<_> = world.nodes.values().filter_map(Weak::upgrade).filter(|held| held.node == *node).collect();
@@ -158,14 +158,14 @@ impl Network {
         }
     }
 
-    fn reach(&self, from: &NodeId, addr: SocketAddr) -> Option<Arc<Shared>> {
+    fn reach(&self, from: &NodeId, addr: SocketAddr) -> Option<Arc<NetworkState>> {
         let world = self.world.lock();
         let peer = world.nodes.get(&addr)?.upgrade()?;
         (!world.cuts.contains(&pair(from, &peer.node))).then_some(peer)
     }
 
-    /// Whoever has taken the address since may stay.
-    fn leave(&self, node: &Arc<Shared>) {
+    /// A node that has taken the address since may stay.
+    fn leave(&self, node: &Arc<NetworkState>) {
         let mut world = self.world.lock();
         if world.nodes.get(&node.addr).is_some_and(|held| std::ptr::eq(held.as_ptr(), Arc::as_ptr(node))) {
             world.nodes.remove(&node.addr);
@@ -192,11 +192,11 @@ fn pair(a: &NodeId, b: &NodeId) -> (NodeId, NodeId) {
     (a.min(b).clone(), a.max(b).clone())
 }
 
-impl Connector for Shared {
+impl Connector for NetworkState {
     type Link = MemoryLink;
 
-    async fn attempt(self: Arc<Self>, addr: SocketAddr) -> Outcome {
-        timeout(HANDSHAKE_TIMEOUT, self.shake_hands(addr)).await.unwrap_or(Outcome::Failed)
+    async fn attempt(self: Arc<Self>, addr: SocketAddr) -> DialOutcome {
+        timeout(HANDSHAKE_TIMEOUT, self.shake_hands(addr)).await.unwrap_or(DialOutcome::Failed)
     }
 
     fn registry(&self) -> &Registry<MemoryLink> {
@@ -204,7 +204,7 @@ impl Connector for Shared {
     }
 }
 
-impl Shared {
+impl NetworkState {
     fn weather(&self) -> &dyn Weather {
         &*self.network.weather
     }
@@ -222,10 +222,10 @@ impl Shared {
         self.dead.load(Ordering::Acquire)
     }
 
-    async fn shake_hands(self: Arc<Self>, addr: SocketAddr) -> Outcome {
-        let Some(peer) = self.network.reach(&self.node, addr) else { return Outcome::Failed };
+    async fn shake_hands(self: Arc<Self>, addr: SocketAddr) -> DialOutcome {
+        let Some(peer) = self.network.reach(&self.node, addr) else { return DialOutcome::Failed };
         if peer.run == self.run {
-            return Outcome::Myself;
+            return DialOutcome::Myself;
         }
         // One round trip for TLS, one for the hellos.
         for _ in 0..2 {
@@ -236,15 +236,15 @@ impl Shared {
         let to_peer = self.hello(&peer.node);
         // A peer that stands still does not answer.
         let answer = peer.handle.spawn(Arc::clone(&peer).answer(Arc::clone(&self), to_peer.clone()));
-        let Ok((theirs, to_us)) = answer.await else { return Outcome::Failed };
+        let Ok((theirs, to_us)) = answer.await else { return DialOutcome::Failed };
         let ours = self.judge(&peer, &to_us);
         if !(ours && theirs) {
-            return Outcome::Refused;
+            return DialOutcome::Refused;
         }
         if peer.node < self.node { meet(&peer, to_peer, &self, to_us) } else { meet(&self, to_us, &peer, to_peer) }
     }
 
-    /// Whether the hello of one who dials is welcome here, and what to say to it.
+    /// Whether the hello of a node that dials is welcome here, and what to say to it.
     async fn answer(self: Arc<Self>, dialer: Arc<Self>, hello: Bytes) -> (bool, Bytes) {
         (self.judge(&dialer, &hello), self.hello(&dialer.node))
     }
@@ -260,38 +260,38 @@ impl Shared {
             self.greeter.check(&peer.node, hello)
         };
         if let Err(reason) = &verdict {
-            self.refusals.note(Stage::Hello, peer.addr, Some(&peer.node), reason);
-            peer.refusals.note(Stage::TheirHello, self.addr, Some(&self.node), reason);
+            self.refusals.note(ConnectionStage::Hello, peer.addr, Some(&peer.node), reason);
+            peer.refusals.note(ConnectionStage::TheirHello, self.addr, Some(&self.node), reason);
         }
         verdict.is_ok()
     }
 }
 
 /// Both ends agree; each is given what the other said.
-fn meet(smaller: &Arc<Shared>, to_smaller: Bytes, larger: &Arc<Shared>, to_larger: Bytes) -> Outcome {
+fn meet(smaller: &Arc<NetworkState>, to_smaller: Bytes, larger: &Arc<NetworkState>, to_larger: Bytes) -> DialOutcome {
     let wire = Arc::new(Wire::default());
     let token = rand::random_range(1..=u64::MAX);
     let (down, up) = (MemoryLink::to(larger, token, &wire), MemoryLink::to(smaller, token, &wire));
     // One meeting at a time, or two could cross between the two registries.
     let world = smaller.network.world.lock();
     if smaller.is_dead() || larger.is_dead() || world.cuts.contains(&pair(&smaller.node, &larger.node)) {
-        return Outcome::Failed;
+        return DialOutcome::Failed;
     }
     let known = larger.registry.knowledge(&smaller.node);
     let before = match smaller.registry.admit(&down, known) {
-        Admission::Kept(before) => before,
-        Admission::Duplicate => return Outcome::Connected,
-        Admission::TooMany => return Outcome::Refused,
+        Registration::Kept(before) => before,
+        Registration::Duplicate => return DialOutcome::Connected,
+        Registration::TooMany => return DialOutcome::Refused,
     };
-    let Admission::Kept(before_larger) = larger.registry.obey(&up) else {
+    let Registration::Kept(before_larger) = larger.registry.obey(&up) else {
         wire.cut("no room for another peer");
         smaller.registry.remove(&down);
-        return Outcome::Refused;
+        return DialOutcome::Refused;
     };
     drop(world);
     smaller.handle.spawn(run(Arc::clone(smaller), Arc::clone(&down), Arc::clone(&up), to_smaller, before));
     larger.handle.spawn(run(Arc::clone(larger), up, down, to_larger, before_larger));
-    Outcome::Connected
+    DialOutcome::Connected
 }
 
 impl MemoryTransport {

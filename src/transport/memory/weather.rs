@@ -1,4 +1,4 @@
-//! What becomes of bytes on their way: decided by whoever owns the [`Network`](super::Network), message by message.
+//! What becomes of bytes on their way: decided by the owner of the [`Network`](super::Network), message by message.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -9,9 +9,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::ending::{CALL_CANCELLED, Ending};
+use super::close::{CALL_CANCELLED, CloseCause};
 use super::link::{Messages, QuicLink};
-use crate::transport::registry::Standing as _;
+use crate::transport::registry::LiveConnection as _;
 use crate::transport::wire::head;
 use crate::transport::{CALL_ANSWERS_MAX, Call, CallError, MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 
@@ -27,7 +27,7 @@ pub(super) async fn ask(link: &Arc<QuicLink>, request: Bytes) -> Result<Answers,
     }
     let permit = tokio::select! {
         permit = Arc::clone(&link.calls).acquire_owned() => permit.map_err(|_| broken(link, "it closes"))?,
-        error = link.connection().closed() => return Err(broken(link, &Ending::of(&error).into_words())),
+        error = link.connection().closed() => return Err(broken(link, &CloseCause::of(&error).into_words())),
     };
     let (mut send, recv) = link.connection().open_bi().await.map_err(|error| broken(link, &error.to_string()))?;
     let mut chunks = [Bytes::copy_from_slice(&head(&request)), request];
@@ -66,7 +66,7 @@ async fn read_answers(
 fn why(error: Option<ReadError>) -> String {
     match error {
         None => "an answer was cut short".to_owned(),
-        Some(ReadError::ConnectionLost(error)) => Ending::of(&error).into_words(),
+        Some(ReadError::ConnectionLost(error)) => CloseCause::of(&error).into_words(),
         Some(ReadError::Reset(_)) => "it gave the call up".to_owned(),
         Some(error) => error.to_string(),
     }

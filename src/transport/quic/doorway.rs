@@ -19,17 +19,17 @@ pub(super) const HANDSHAKES_MAX: usize = 64;
 pub(super) const HANDSHAKES_PER_HOST_MAX: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Doorway(Mutex<Counts>);
+pub(super) struct Doorway(Mutex<DoorCounts>);
 
 #[derive(Debug, Default)]
-struct Counts {
+struct DoorCounts {
     all: usize,
     by_host: HashMap<IpAddr, usize>,
 }
 
-/// What becomes of somebody at the door.
+/// What becomes of a connection at the door.
 #[derive(Debug)]
-pub(super) enum Entry {
+pub(super) enum DoorVerdict {
     /// In the door until this is dropped.
     Comes(Visit),
     /// Must show first that it receives at the address that it sends from.
@@ -45,19 +45,19 @@ pub(super) struct Visit {
 }
 
 impl Doorway {
-    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, is_proven: bool) -> Entry {
+    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, is_proven: bool) -> DoorVerdict {
         let host = host(from);
         let mut counts = self.0.lock();
         let here = counts.by_host.get(&host).copied().unwrap_or(0);
         if counts.all >= HANDSHAKES_MAX || here >= HANDSHAKES_PER_HOST_MAX {
-            return Entry::Ignored;
+            return DoorVerdict::Ignored;
         }
         if !is_proven && (counts.all >= HANDSHAKES_MAX / 2 || here >= HANDSHAKES_PER_HOST_MAX / 2) {
-            return Entry::MustProve;
+            return DoorVerdict::MustProve;
         }
         counts.all += 1;
         *counts.by_host.entry(host).or_default() += 1;
-        Entry::Comes(Visit { doorway: Arc::clone(self), host })
+        DoorVerdict::Comes(Visit { doorway: Arc::clone(self), host })
     }
 }
 
@@ -74,7 +74,7 @@ impl Drop for Visit {
     }
 }
 
-/// Who has one IPv6 address has the 2^64 beside it.
+/// A host that has one IPv6 address has the 2^64 beside it.
 fn host(addr: IpAddr) -> IpAddr {
     match addr {
         IpAddr::V6(v6) => IpAddr::from((u128::from(v6) >> 64 << 64).to_be_bytes()),
@@ -88,8 +88,8 @@ mod tests {
 
     fn come(doorway: &Arc<Doorway>, from: &str, is_proven: bool) -> Option<Visit> {
         match doorway.enter(from.parse().unwrap(), is_proven) {
-            Entry::Comes(visit) => Some(visit),
-            Entry::MustProve | Entry::Ignored => None,
+            DoorVerdict::Comes(visit) => Some(visit),
+            DoorVerdict::MustProve | DoorVerdict::Ignored => None,
         }
     }
 
@@ -101,16 +101,16 @@ mod tests {
         };
         let forged = crowd("10.0.0.1", false);
         assert_eq!(forged.len(), HANDSHAKES_PER_HOST_MAX / 2);
-        assert!(matches!(doorway.enter([10, 0, 0, 1].into(), false), Entry::MustProve));
+        assert!(matches!(doorway.enter([10, 0, 0, 1].into(), false), DoorVerdict::MustProve));
         let proven = crowd("10.0.0.1", true);
         assert_eq!(forged.len() + proven.len(), HANDSHAKES_PER_HOST_MAX);
-        assert!(matches!(doorway.enter([10, 0, 0, 1].into(), true), Entry::Ignored));
+        assert!(matches!(doorway.enter([10, 0, 0, 1].into(), true), DoorVerdict::Ignored));
         // The addresses of one IPv6 network are one host's.
         let six = crowd("fd00::1", true);
         assert_eq!(six.len(), HANDSHAKES_PER_HOST_MAX);
         assert!(come(&doorway, "fd00::ffff:2", true).is_none());
         // Half is taken: strangers must prove where they are, wherever they come from.
-        assert!(matches!(doorway.enter([10, 0, 0, 2].into(), false), Entry::MustProve));
+        assert!(matches!(doorway.enter([10, 0, 0, 2].into(), false), DoorVerdict::MustProve));
         let others = ["10.0.0.3", "fd00:0:0:1::1", "10.0.0.4"].map(|from| crowd(from, true));
         assert_eq!(others.each_ref().map(Vec::len), [HANDSHAKES_PER_HOST_MAX, HANDSHAKES_PER_HOST_MAX, 0]);
         drop(proven);

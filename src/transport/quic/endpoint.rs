@@ -12,7 +12,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use ring::{digest, hmac};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::shared::Shared;
+use super::shared::QuicState;
 use super::{Config, Error};
 use crate::transport::CALLS_PER_PEER_MAX;
 use crate::transport::identity::Sources;
@@ -129,7 +129,7 @@ fn bind(listen: SocketAddr) -> io::Result<UdpSocket> {
 ///
 /// A change is taken once it was read twice: files that belong together are written one after the other, and a key that
 /// was read when half of it was written would be a key, but nobody else's.
-pub(super) async fn reload(shared: Weak<Shared>, identity: Identity, mut used: Sources, every: Duration) {
+pub(super) async fn reload(shared: Weak<QuicState>, identity: Identity, mut used: Sources, every: Duration) {
     let mut seen: Option<Sources> = None;
     loop {
         tokio::time::sleep(every).await;
@@ -155,7 +155,7 @@ pub(super) async fn reload(shared: Weak<Shared>, identity: Identity, mut used: S
     }
 }
 
-fn refresh(shared: &Shared, sources: &Sources) -> Result<(), Error> {
+fn refresh(shared: &QuicState, sources: &Sources) -> Result<(), Error> {
     let configs = configure(sources, &shared.node)?;
     shared.endpoint.set_server_config(Some(configs.server));
     *shared.client.write() = configs.client;
@@ -167,7 +167,7 @@ fn refresh(shared: &Shared, sources: &Sources) -> Result<(), Error> {
     Ok(())
 }
 
-fn tell(shared: &Shared, trouble: Option<String>) {
+fn tell(shared: &QuicState, trouble: Option<String>) {
     shared.metrics.outdated.set(if trouble.is_some() { 1.0 } else { 0.0 });
     let former = std::mem::replace(&mut *shared.trouble.lock(), trouble.clone());
     match trouble {

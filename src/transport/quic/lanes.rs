@@ -9,10 +9,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::calls;
-use super::ending::{BROKEN, Ending, MALFORMED};
+use super::close::{BROKEN, CloseCause, MALFORMED};
 use super::link::{Messages, QuicLink, say};
-use super::shared::Shared;
-use crate::transport::queue::Queue;
+use super::shared::QuicState;
+use crate::transport::queue::SendQueue;
 use crate::transport::wire::pack;
 use crate::transport::{Event, MESSAGE_BYTES_MAX};
 use crate::types::NodeId;
@@ -23,7 +23,7 @@ const GOSSIP: u8 = 2;
 /// Runs a link that the registry has taken, until its connection ends. Tells of it once `before` is over. With
 /// `keep`, the other end has yet to be told.
 pub(super) fn start(
-    shared: Arc<Shared>,
+    shared: Arc<QuicState>,
     link: Arc<QuicLink>,
     hello: Bytes,
     before: Option<Arc<QuicLink>>,
@@ -48,7 +48,7 @@ pub(super) fn start(
     });
 }
 
-pub(super) async fn run(shared: &Arc<Shared>, link: &Arc<QuicLink>, hello: Bytes) {
+pub(super) async fn run(shared: &Arc<QuicState>, link: &Arc<QuicLink>, hello: Bytes) {
     shared.refusals.clear(&link.node, link.addr);
     shared.metrics.live.increment(1);
     tracing::info!(peer = %link.node, addr = %link.addr, "connected");
@@ -66,7 +66,7 @@ pub(super) async fn run(shared: &Arc<Shared>, link: &Arc<QuicLink>, hello: Bytes
     // What arrived before the end is still handed on, and `Down` comes after it.
     let _ = readers.await;
 
-    let reason = link.closed_because.get().cloned().unwrap_or_else(|| Ending::of(&error).into_words());
+    let reason = link.closed_because.get().cloned().unwrap_or_else(|| CloseCause::of(&error).into_words());
     tracing::info!(peer = %link.node, addr = %link.addr, "disconnected: {reason}");
     shared.metrics.live.decrement(1);
     let _ = shared.inbox.events.send(Event::Down { node: link.node.clone(), reason }).await;
@@ -83,7 +83,7 @@ async fn write_lanes(link: Arc<QuicLink>) {
 }
 
 /// The lane's stream is opened with its first message. Everything that waits goes into one write.
-async fn write_lane(link: &QuicLink, queue: &Queue, lane: u8) -> Result<(), quinn::WriteError> {
+async fn write_lane(link: &QuicLink, queue: &SendQueue, lane: u8) -> Result<(), quinn::WriteError> {
     let mut stream = None;
     let (mut batch, mut chunks, mut small) = (Vec::new(), Vec::new(), BytesMut::new());
     while queue.take(&mut batch).await {
@@ -108,7 +108,7 @@ async fn write_lane(link: &QuicLink, queue: &Queue, lane: u8) -> Result<(), quin
     Ok(())
 }
 
-async fn read_lanes(shared: Arc<Shared>, link: Arc<QuicLink>) {
+async fn read_lanes(shared: Arc<QuicState>, link: Arc<QuicLink>) {
     let mut lanes = JoinSet::new();
     while let Ok(stream) = link.connection.accept_uni().await {
         lanes.spawn(read_lane(Arc::clone(&shared), Arc::clone(&link), stream));
@@ -116,7 +116,7 @@ async fn read_lanes(shared: Arc<Shared>, link: Arc<QuicLink>) {
     while lanes.join_next().await.is_some() {}
 }
 
-async fn read_lane(shared: Arc<Shared>, link: Arc<QuicLink>, mut stream: RecvStream) {
+async fn read_lane(shared: Arc<QuicState>, link: Arc<QuicLink>, mut stream: RecvStream) {
     let mut lane = [0];
     if stream.read_exact(&mut lane).await.is_err() {
         return;
@@ -143,7 +143,7 @@ async fn read_protocol(node: &NodeId, stream: RecvStream, events: &mpsc::Sender<
 }
 
 /// Gossip that finds its reader behind is dropped: there is always newer.
-async fn read_gossip(shared: &Shared, addr: SocketAddr, stream: RecvStream) -> Result<(), String> {
+async fn read_gossip(shared: &QuicState, addr: SocketAddr, stream: RecvStream) -> Result<(), String> {
     let mut messages = Messages::new(stream, MESSAGE_BYTES_MAX);
     while let Some(message) = messages.next().await? {
         if shared.inbox.gossip.try_send((addr, message)).is_err() {

@@ -8,9 +8,9 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::ending::{REPLACED, close};
-use crate::transport::queue::Queue;
-use crate::transport::registry::Standing;
+use super::close::{REPLACED, close};
+use crate::transport::queue::SendQueue;
+use crate::transport::registry::LiveConnection;
 use crate::transport::wire::Unpacker;
 use crate::transport::{CALLS_PER_PEER_MAX, Lane, Link, wire};
 use crate::types::NodeId;
@@ -25,8 +25,8 @@ pub(super) struct QuicLink {
     pub(super) addr: SocketAddr,
     run: u64,
     token: u64,
-    pub(super) protocol: Queue,
-    pub(super) gossip: Queue,
+    pub(super) protocol: SendQueue,
+    pub(super) gossip: SendQueue,
     pub(super) calls: Arc<Semaphore>,
     /// Why this node itself closed it.
     pub(super) closed_because: OnceLock<String>,
@@ -35,7 +35,7 @@ pub(super) struct QuicLink {
     pub(super) over: CancellationToken,
 }
 
-impl Standing for QuicLink {
+impl LiveConnection for QuicLink {
     fn node(&self) -> &NodeId {
         &self.node
     }
@@ -71,8 +71,8 @@ impl QuicLink {
             addr,
             run,
             token,
-            protocol: Queue::new(dropped.clone()),
-            gossip: Queue::new(dropped.clone()),
+            protocol: SendQueue::new(dropped.clone()),
+            gossip: SendQueue::new(dropped.clone()),
             calls: Arc::new(Semaphore::new(CALLS_PER_PEER_MAX)),
             closed_because: OnceLock::new(),
             flushed: CancellationToken::new(),
@@ -84,7 +84,7 @@ impl QuicLink {
         &self.connection
     }
 
-    pub(super) fn queue(&self, lane: Lane) -> &Queue {
+    pub(super) fn queue(&self, lane: Lane) -> &SendQueue {
         match lane {
             Lane::Protocol => &self.protocol,
             Lane::Gossip => &self.gossip,

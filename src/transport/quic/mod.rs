@@ -1,7 +1,7 @@
 //! The transport over QUIC: one UDP socket, mutual TLS 1.3, one connection per pair of nodes.
 //!
 //! ```text
-//!   endpoint.rs  socket and limits      opening.rs  hello, verdict: a connection becomes a link
+//!   endpoint.rs  socket and limits      handshake.rs  hello, verdict: a connection becomes a link
 //!   lanes.rs     what a link carries    calls.rs    a stream per call
 //!   doorway.rs   how many may be on their way to a link
 //!   link.rs, shared.rs                  what all of these use
@@ -12,12 +12,12 @@
 //! the files under `quic/` know quinn's types.
 
 mod calls;
+mod close;
 mod doorway;
-mod ending;
 mod endpoint;
+mod handshake;
 mod lanes;
 mod link;
-mod opening;
 mod shared;
 #[cfg(test)]
 mod tests;
@@ -33,9 +33,9 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use self::ending::LEAVING;
+use self::close::LEAVING;
 pub use self::shared::{Config, Error};
-use self::shared::{Metrics, Shared, canonical};
+use self::shared::{QuicMetrics, QuicState, canonical};
 use super::dialer::{BACKOFF_MAX, Dialer};
 use super::refusal::Refusals;
 use super::registry::Registry;
@@ -47,7 +47,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's door to the others, over QUIC. Dropping it closes it without waiting for anything.
 pub struct QuicTransport {
-    shared: Arc<Shared>,
+    shared: Arc<QuicState>,
 }
 
 impl QuicTransport {
@@ -59,7 +59,7 @@ impl QuicTransport {
         let endpoint = endpoint::open(&config, configs.server)?;
         let local_addr = endpoint.local_addr().map_err(|source| Error::Listen { listen: config.listen, source })?;
         let (to_inbox, inbox) = Inbox::channel();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(QuicState {
             node: config.node,
             run: rand::random(),
             local_addr,
@@ -72,9 +72,9 @@ impl QuicTransport {
             changes: AtomicU64::new(0),
             trouble: Mutex::default(),
             inbox: to_inbox,
-            metrics: Metrics::new(),
+            metrics: QuicMetrics::new(),
         });
-        tokio::spawn(opening::accept(Arc::clone(&shared)));
+        tokio::spawn(handshake::accept(Arc::clone(&shared)));
         shared.metrics.expires(configs.expires);
         shared.metrics.outdated.set(0.0);
         tokio::spawn(endpoint::reload(Arc::downgrade(&shared), config.identity, sources, config.reload_every));

@@ -25,7 +25,7 @@ pub struct Config {
     pub node: NodeId,
     /// Where to listen, and whence to dial: UDP. Port 0 takes a free one.
     pub listen: SocketAddr,
-    /// Who may talk to this node, and how it proves who it is.
+    /// Which peers may talk to this node, and how it proves its name.
     pub identity: tls::Identity,
     /// Random and this node's own, but the same after each restart: lets a restarted node tell its peers that their
     /// connections to its former self are gone, which they would otherwise notice by silence.
@@ -65,7 +65,7 @@ pub enum Error {
     Setup(String),
 }
 
-pub(super) struct Shared {
+pub(super) struct QuicState {
     pub(super) node: NodeId,
     /// Tells this process from others of the same name, and from its own former lives.
     pub(super) run: u64,
@@ -82,10 +82,10 @@ pub(super) struct Shared {
     /// Why changed key or certificate files are not in use.
     pub(super) trouble: Mutex<Option<String>>,
     pub(super) inbox: InboxSender,
-    pub(super) metrics: Metrics,
+    pub(super) metrics: QuicMetrics,
 }
 
-pub(super) struct Metrics {
+pub(super) struct QuicMetrics {
     pub(super) live: metrics::Gauge,
     pub(super) dropped: metrics::Counter,
     pub(super) malformed: metrics::Counter,
@@ -94,7 +94,7 @@ pub(super) struct Metrics {
     pub(super) changes: metrics::Counter,
 }
 
-impl Metrics {
+impl QuicMetrics {
     pub(super) fn new() -> Self {
         Self {
             live: metrics::gauge!(PEERS_LIVE),

@@ -66,7 +66,6 @@ pub(in crate::transport) fn polite() -> Arc<dyn Greeter> {
     Arc::new(Words { says: "hello", refuses: "go away" })
 }
 
-/// One node.
 pub(in crate::transport) struct Peer {
     pub(in crate::transport) node: NodeId,
     pub(in crate::transport) addr: SocketAddr,

@@ -169,7 +169,7 @@ fn a_link_cut_one_way_loses_in_silence_then_breaks_and_is_not_made_again() {
         (a.events(), b.events()),
         (vec!["b down: it is silent".to_owned()], vec!["a down: it is silent".into()])
     );
-    // Both ways are needed for another, whoever dials.
+    // Both ways are needed for another, whichever dials.
     dial(&b, &a);
     pass(&mut [&mut a, &mut b], 4 * IDLE);
     assert_eq!((a.events(), b.events()), (vec![], vec![]));

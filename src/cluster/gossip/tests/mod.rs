@@ -220,7 +220,7 @@ async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_beli
     assert_eq!(back.len(), 1, "one incarnation alone");
 }
 
-/// A node that came back with an empty disk counted its boots from 1 again, and was taken for who it had been: its peers
+/// A node that came back with an empty disk counted its boots from 1 again, and was taken for the node that it had been: its peers
 /// went by its old card, and did not notice when its new disk went back to an earlier state.
 #[tokio::test]
 async fn a_node_on_another_disk_is_another_incarnation() {
@@ -277,7 +277,7 @@ async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has(
     let net = Arc::new(Net::default());
     let (a, inbox) = net.join(&node("a"), at(1));
     let (b, _inbox) = net.join(&node("b"), at(2));
-    let line = Line::new("blue".into(), a, inbox);
+    let line = GossipLine::new("blue".into(), a, inbox);
     line.set_names([(at(22), node("b"))].into());
     assert_eq!(line.route(at(22)), at(22), "not connected yet");
     b.dial(at(1));
@@ -373,7 +373,7 @@ async fn one_address_in_two_forms_is_dialled_once() {
     let mapped = |port: u16| format!("[::ffff:127.0.0.1]:{port}").parse().unwrap();
     let names = Names::default();
     names.known.lock().insert("both:1".to_owned(), vec![at(2), mapped(2), mapped(1)]);
-    let dialer = Dialer::new(port, at(1));
+    let dialer = DialList::new(port, at(1));
     dialer.set_voters([mapped(2), mapped(3)].into_iter());
     dialer.look_up(&["both:1".to_owned()], &names).await;
     assert_eq!(net.dialled(at(1)), [at(2), at(3)]);
@@ -385,7 +385,7 @@ async fn a_seed_dials_no_more_addresses_than_its_bound() {
     let (port, _inbox) = net.join(&node("a"), at(1));
     let names = Names::default();
     names.known.lock().insert("many:1".to_owned(), (100..1000).map(at).collect());
-    let dialer = Dialer::new(port, at(1));
+    let dialer = DialList::new(port, at(1));
     dialer.look_up(&["many:1".to_owned()], &names).await;
     assert_eq!(net.dialled(at(1)).len(), ADDRESSES_PER_SEED_MAX);
 }

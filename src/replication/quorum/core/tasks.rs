@@ -129,7 +129,7 @@ impl Core {
             "the file of this shard is lost: this node does not vote on the shard until it has from others what was in it"
         );
         // It does not have any more all that it had compared for a change of voters.
-        self.handles.scanned.lock().with.clear();
+        self.handles.level_with.lock().with.clear();
         self.files.show_lost();
     }
 

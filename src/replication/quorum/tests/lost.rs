@@ -49,7 +49,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
             .await;
         let node = &cluster.nodes[n];
         node.status_is("whole", |status| status.reachable == NAMES.len()).await;
-        // Whoever asks for a key of it finds out.
+        // A client that asks for a key of it finds out.
         let read = node.accepted("k7", Update::read()).await.after.unwrap();
         assert_eq!(read.value, Value::from("v"));
         assert!(matches!(update_of(node, other(), put("w")).await, Decision::Accept(_)));
@@ -99,7 +99,7 @@ async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
     .await;
 }
 
-/// Where there is nobody else, the other shards go on, also after a restart, and whoever runs the node decides.
+/// Where there is no other node, the other shards go on, also after a restart, and the operator decides.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_alone_goes_on_with_its_other_shards() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,20 +1,20 @@
 //! Whole drivers over the in-memory network: real journals, real shard files, real time; connections are cut by hand.
 
-mod changing;
-mod expiring;
-mod gaining;
+mod changes;
+mod departures;
+mod expiry;
+mod gains;
 mod heavy;
-mod leaving;
 mod level;
 mod lost;
 mod outbox;
-mod placing;
+mod placement;
 mod played;
 mod repair;
 mod scrub;
 mod time;
 mod tombstones;
-mod transacting;
+mod transactions;
 mod trouble;
 
 use std::path::Path;

@@ -197,7 +197,7 @@ async fn without_a_majority_a_row_is_left_and_reported() {
     }
 }
 
-/// What decides who votes is a shard like any other.
+/// The configuration's shard is a shard like any other.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_system_shard_is_scrubbed_too() {
     let cluster = Cluster::start().await;

@@ -125,7 +125,7 @@ async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
     }
 }
 
-/// The same, one after the other: the first to have the right time was told by the others' clocks that it was wrong, and
+/// Clocks are set right one after the other: the first to have the right time was told by the others' clocks that it was wrong, and
 /// went on so for ever, as did the next.
 #[tokio::test(flavor = "multi_thread")]
 async fn clocks_set_right_one_by_one_are_believed_once_most_are() {

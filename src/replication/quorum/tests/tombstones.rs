@@ -113,7 +113,7 @@ async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
     assert_eq!(read.before, None);
 }
 
-/// Whoever had deletions forgotten died before it came to the last replica.
+/// The node that had deletions forgotten died before it came to the last replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_was_not_come_to_adopts_the_floor() {
     let cluster = Cluster::start().await;

@@ -1,8 +1,8 @@
-//! Who votes: the configuration that a node starts with (`installed`), its register (`writing`), changing it (`changing`), the
-//! comparison of rows that every change waits for (`scan`), and the ways out where too much is lost for that (`recovering`).
+//! The voters: the configuration that a node starts with (`installed`), its register (`register`), changing it (`changes`), the
+//! comparison of rows that every change waits for (`scan`), and the ways out where too much is lost for that (`recovery`).
 
-pub(super) mod changing;
+pub(super) mod changes;
 pub(super) mod installed;
-pub(super) mod recovering;
+pub(super) mod recovery;
+mod register;
 pub(super) mod scan;
-mod writing;

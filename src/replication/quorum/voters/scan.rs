@@ -7,7 +7,7 @@
 //! an old voter that is away, with such a vote at a ballot of a clock ahead of others, brings it back when those it was
 //! prepared with are gone, and undoes what was acknowledged since.)
 //!
-//! Every new voter compares on its own as soon as it has installed the joint epoch; who drives the change asks each with
+//! Every new voter compares on its own as soon as it has installed the joint epoch; the node that drives the change asks each with
 //! whom it is done. The answer is memory: after a restart a voter compares again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +17,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::cluster::membership::{Member, Membership};
 use crate::replication::quorum::Input;
-use crate::replication::quorum::catching_up::rows::With;
-use crate::replication::quorum::handles::{Error, Handles, Scanned};
+use crate::replication::quorum::catch_up::rows::With;
+use crate::replication::quorum::handles::{Error, Handles, LevelWith};
 use crate::types::{Ballot, ShardId};
 
 /// How long after a failed comparison the next is tried.
@@ -37,7 +37,7 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
             scan(&membership, me, &handles).await;
             std::future::pending::<()>().await;
         };
-        // Whoever registers meanwhile changes nothing for those who compare.
+        // A node that registers meanwhile changes nothing for the voters that compare.
         let is_another = |now: &Membership| now.epoch() != membership.epoch() || handles.me() != me;
         tokio::select! {
             () = scanning => {}
@@ -52,7 +52,7 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
 
 async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
     let epoch = membership.epoch();
-    *handles.scanned.lock() = Scanned { epoch, with: BTreeSet::new() };
+    *handles.level_with.lock() = LevelWith { epoch, with: BTreeSet::new() };
     if !membership.is_joint() || !me.is_some_and(|me| membership.new_voters().contains(&me)) {
         return;
     }
@@ -60,7 +60,7 @@ async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
     let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.replica()));
     let mut comparing: FuturesUnordered<_> = old.map(|old| compare(old, membership, me, handles)).collect();
     while let Some(slot) = comparing.next().await {
-        handles.scanned.lock().with.insert(slot);
+        handles.level_with.lock().with.insert(slot);
         tracing::info!(epoch, slot, "rows compared with a voter of the old epoch");
     }
 }
@@ -113,20 +113,20 @@ async fn promise_above(handles: &Handles, ballot: Ballot) -> Result<(), Error> {
 }
 
 /// What the new voters say of how far they are.
-pub(super) async fn ask_all(handles: &Handles, membership: &Membership) -> BTreeMap<usize, Scanned> {
+pub(super) async fn ask_all(handles: &Handles, membership: &Membership) -> BTreeMap<usize, LevelWith> {
     let new = membership.new_voters().iter().filter_map(|slot| membership.member(*slot));
     futures_util::future::join_all(new.map(|new| how_far(handles, new))).await.into_iter().flatten().collect()
 }
 
 /// With whom a new voter has compared its rows, as far as it says so.
-async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, Scanned)> {
+async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, LevelWith)> {
     let slot = new.replica();
     if handles.greeter.slot() == Some(new.slot) {
-        return Some((slot, handles.scanned.lock().clone()));
+        return Some((slot, handles.level_with.lock().clone()));
     }
-    let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).scanned()).await;
+    let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).level_with()).await;
     let error = match asked.unwrap_or(Err(Error::Unsettled)) {
-        Ok(scanned) => return Some((slot, scanned)),
+        Ok(level_with) => return Some((slot, level_with)),
         Err(error) => error,
     };
     tracing::debug!(peer = %new.node, %error, "asking how far a new voter is");
@@ -134,8 +134,8 @@ async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, Scanned)> {
 }
 
 /// Whether a new voter has compared with an old one.
-pub(super) fn has_compared(scanned: &BTreeMap<usize, Scanned>, epoch: u64, new: usize, old: usize) -> bool {
-    scanned.get(&new).is_some_and(|scanned| scanned.epoch == epoch && scanned.with.contains(&old))
+pub(super) fn has_compared(level_with: &BTreeMap<usize, LevelWith>, epoch: u64, new: usize, old: usize) -> bool {
+    level_with.get(&new).is_some_and(|level_with| level_with.epoch == epoch && level_with.with.contains(&old))
 }
 
 #[cfg(test)]
@@ -150,15 +150,15 @@ mod tests {
         let three = Membership::epoch_one(["a", "b", "c"].map(node).to_vec()).unwrap();
         let four = three.register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
-        let with = |epoch, slots: &[usize]| Scanned { epoch, with: slots.iter().copied().collect() };
-        let scanned = BTreeMap::from([
+        let with = |epoch, slots: &[usize]| LevelWith { epoch, with: slots.iter().copied().collect() };
+        let level_with = BTreeMap::from([
             (0, with(2, &[0, 2])),
             (1, with(2, &[1])),
             (2, with(1, &[0, 1, 2])),
             (3, with(2, &[1, 2])),
             (9, with(2, &[0, 1, 2])),
         ]);
-        let has = |new, old| has_compared(&scanned, 2, new, old);
+        let has = |new, old| has_compared(&level_with, 2, new, old);
         let level = joint.new_voters().iter().filter(|new| joint.is_level(**new, has));
         assert_eq!(level.copied().collect::<Vec<_>>(), [0, 3]);
     }

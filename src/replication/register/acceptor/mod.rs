@@ -284,7 +284,7 @@ impl Acceptor {
         })
     }
 
-    /// The same for one about several keys.
+    /// Like [`Acceptor::check_leaving`], for a message about several keys.
     pub fn check_bundle_leaving(&self, message: &BundleMessage) -> Result<(), BrokenRule> {
         let (ballot, ceiling) = (message.ballot(), self.ceiling);
         if message.is_binding() && ballot > ceiling {

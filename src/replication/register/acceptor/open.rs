@@ -7,7 +7,7 @@ use crate::replication::register::message::Address;
 use crate::types::{Ballot, ShardId};
 
 impl Acceptor {
-    /// Lets votes go that count no more, as others decide on the keys of these shards now, who know what became of them: were one of
+    /// Lets votes go that count no more, as others decide on the keys of these shards now, and know what became of them: were one of
     /// them there still when this node decides again, it might be above what was chosen meanwhile.
     /// Returns the keys, and what was voted for. What is known to be chosen stays until it is applied.
     pub fn let_go(&mut self, decides: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {

@@ -162,7 +162,7 @@ fn a_vote_is_open_until_it_is_chosen() {
     assert_eq!(stale(&mut acceptor, 5), 0);
     assert!(matches!(acceptor.kept_entries()[..], [Entry::Chosen(..)]));
     assert!(acceptor.take_entries().0.contains(&Entry::Committed(address("k"), Ballot(0x2000))));
-    // Who has not heard that it was accepted asks again, when it is in its shard by now.
+    // A proposer that has not heard that it was accepted asks again, when it is in its shard by now.
     acceptor.on_applied(&Commit { address: address("k"), record: record(0x2000) });
     assert!(matches!(acceptor.accepted("k", 0x2000, &stored(0x2000)), Body::Accepted { .. }));
     acceptor.accepted("l", 0x3000, &ABSENT);

@@ -12,14 +12,14 @@
 //! ```
 //!
 //! Between the second step and the last a bundle *lies on* its keys: what was accepted of them before stays beneath it. So one that
-//! never got a majority leaves nothing behind, and needs nobody to undo it. Whoever meets one brings it to its end, be its
+//! never got a majority leaves nothing behind, and needs nobody to undo it. A proposer that meets one brings it to its end, be its
 //! own proposer alive or not: there are no locks and no coordinator.
 
-mod accepting;
+mod acceptor;
 mod claims;
 mod heavy;
-mod lying;
-mod proposing;
+mod index;
+mod proposer;
 mod resolve;
 mod round;
 #[cfg(all(test, feature = "model"))]
@@ -28,7 +28,7 @@ mod turns;
 
 pub(in crate::replication) use claims::Claims;
 pub(in crate::replication) use heavy::weigh;
-pub(super) use lying::Bundles;
+pub(super) use index::Bundles;
 pub(super) use round::Transactions;
 
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// The same in a new round.
+    /// This bundle in a new round.
     fn again(&self, ballot: Ballot) -> Self {
         let again = |record: &Record| Record {
             ballot,
@@ -121,7 +121,7 @@ pub enum BundleBody {
         #[serde(deserialize_with = "at_most::<_, _, BUNDLE_KEYS_MAX>")]
         keys: Vec<Key>,
     },
-    /// Gives it.
+    /// The promise that a `Prepare` asked for.
     Promised {
         ballot: Ballot,
         /// What the acceptor holds of each key, beneath whatever lies on it.
@@ -149,7 +149,7 @@ pub enum BundleBody {
     },
     /// A majority has noted the bundle of this name: its records are those of their keys now.
     Settled(Ballot),
-    /// The same, for who may not have it.
+    /// A settled bundle in full, for a node that may not have it.
     Chosen(Bundle),
 }
 

@@ -82,14 +82,14 @@ pub(super) struct Ground {
     /// Bundles that are chosen for certain, and that not all may have been told of. No replica accepts anything on top of these
     /// before it is.
     pub(super) took: Vec<Bundle>,
-    /// Everything in `bases` is chosen for certain, and nothing lies on the keys that somebody else might take for alive.
+    /// Everything in `bases` is chosen for certain, and nothing lies on the keys that another proposer might take for alive.
     pub(super) is_certain: bool,
     /// It was so at one moment.
     pub(super) is_snapshot: bool,
 }
 
 /// All that is told of one bundle.
-struct Told<'a> {
+struct Reports<'a> {
     /// Of the latest round that anybody has it of.
     bundle: &'a Bundle,
     is_known: bool,
@@ -121,22 +121,22 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     }
     let is_absent = |key: &Key| bases.get(key).is_some_and(|base| base.record.is_none());
     let (mut open, mut took, mut overwritten, mut has_dead) = (None, Vec::new(), Vec::new(), false);
-    for Told { bundle, is_known } in &told {
+    for Reports { bundle, is_known } in &told {
         match (is_above(bundle), is_passed(bundle), is_known) {
             (true, false, _) => open = open.or(Some(*bundle)),
             // Something was built on it, or its records are rows somewhere. So a majority knows of it.
             (_, _, true) => took.push((*bundle).clone()),
-            // Whoever passed it had asked a majority that had not accepted it, and will not any more. Or it was built on: then
-            // who knows of it is among those asked, and has its records as rows.
+            // A proposer that passed it had asked a majority that had not accepted it, and will not any more. Or it was built on: then
+            // a replica that knows of it is among those asked, and has its records as rows.
             (true, true, false) => has_dead = true,
-            // Who still has it is told by newer rows. For a deletion that was forgotten there is none: it is written once more.
+            // A replica that still has it is told by newer rows. For a deletion that was forgotten there is none: it is written once more.
             (false, _, false) if bundle.keys().any(is_absent) => has_dead = true,
             (false, _, false) => overwritten.extend(bundle.keys()),
         }
     }
     let open = open.cloned();
     for key in overwritten {
-        // One replica knows the newer row, and whoever told of the bundle has yet to hear of it.
+        // One replica knows the newer row, and the one that told of the bundle has yet to hear of it.
         if let Some(base) = bases.get_mut(key) {
             base.flagged = false;
         }
@@ -162,10 +162,10 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
 }
 
 /// Every bundle that anybody has told of, the latest round first.
-fn told(promises: &BTreeMap<usize, Promise>) -> Vec<Told<'_>> {
-    let mut told: BTreeMap<Ballot, Told<'_>> = BTreeMap::new();
+fn told(promises: &BTreeMap<usize, Promise>) -> Vec<Reports<'_>> {
+    let mut told: BTreeMap<Ballot, Reports<'_>> = BTreeMap::new();
     for (bundle, is_known) in promises.values().flat_map(|promise| &promise.bundles) {
-        let one = told.entry(bundle.id).or_insert(Told { bundle, is_known: false });
+        let one = told.entry(bundle.id).or_insert(Reports { bundle, is_known: false });
         one.is_known |= is_known;
         if bundle.ballot > one.bundle.ballot {
             one.bundle = bundle;

@@ -21,8 +21,8 @@ use crate::types::{Ballot, Key, ShardId};
 #[cfg_attr(test, derive(Clone))]
 pub(in crate::replication::register) struct Transactions {
     /// By their latest ballot.
-    pub(super) running: BTreeMap<Ballot, Round>,
-    pub(super) waiting: VecDeque<Wanted>,
+    pub(super) running: BTreeMap<Ballot, BundleRound>,
+    pub(super) waiting: VecDeque<Goal>,
     /// The keys of those that run.
     pub(super) busy: HashSet<Address>,
     pub(super) turns: Turns,
@@ -34,7 +34,7 @@ pub(in crate::replication::register) struct Transactions {
 impl std::hash::Hash for Transactions {
     /// All that decides what comes next, patience apart.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
-        for (ballot, Round { wanted, keys, phase, tries, refused, .. }) in &self.running {
+        for (ballot, BundleRound { wanted, keys, phase, tries, refused, .. }) in &self.running {
             (ballot, &wanted.transaction, wanted.purpose, keys, phase, tries, refused).hash(into);
         }
         self.waiting.len().hash(into);
@@ -59,16 +59,16 @@ impl Transactions {
     }
 }
 
-/// What somebody asks for.
+/// What a round is to achieve.
 #[derive(Debug, Clone)]
-pub(super) struct Wanted {
+pub(super) struct Goal {
     pub(super) shard: ShardId,
     pub(super) transaction: Transaction,
     pub(super) purpose: Purpose,
     pub(super) deadline: Duration,
 }
 
-impl Wanted {
+impl Goal {
     pub(super) fn keys(&self) -> Vec<Key> {
         self.transaction.keys().into_iter().cloned().collect()
     }
@@ -90,7 +90,7 @@ pub(super) enum Purpose {
 
 /// One evaluation, sent out to be voted on.
 #[derive(Debug, Clone, Hash)]
-pub(super) struct Try {
+pub(super) struct BundleTry {
     /// Every ballot under which it was; the first is its name.
     pub(super) ballots: Vec<Ballot>,
     pub(super) transacted: Transacted,
@@ -99,13 +99,13 @@ pub(super) struct Try {
 /// A round in flight.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) struct Round {
-    pub(super) wanted: Wanted,
+pub(super) struct BundleRound {
+    pub(super) wanted: Goal,
     pub(super) electors: Arc<Electors>,
     /// What is prepared: more than is wanted where a bundle lay there.
     pub(super) keys: Vec<Key>,
-    pub(super) phase: Phase,
-    pub(super) tries: Vec<Try>,
+    pub(super) phase: BundlePhase,
+    pub(super) tries: Vec<BundleTry>,
     /// How often it began anew.
     pub(super) retries: u32,
     pub(super) asked: Arc<BTreeSet<usize>>,
@@ -114,12 +114,12 @@ pub(super) struct Round {
     /// There were too few in reach before anybody was asked for a vote.
     pub(super) lost: Option<Rejection>,
     pub(super) step_deadline: Duration,
-    pub(super) load: Load,
+    pub(super) load: Payload,
 }
 
 /// What a round has to carry.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Load {
+pub(super) struct Payload {
     /// Of its largest message so far.
     pub(super) bytes: usize,
     /// Steps that got no answer in time.
@@ -130,7 +130,7 @@ pub(super) struct Load {
     pub(super) is_prolonged: bool,
 }
 
-impl Load {
+impl Payload {
     pub(super) fn is_heavy(&self) -> bool {
         self.bytes >= HEAVY_BYTES
     }
@@ -143,7 +143,7 @@ impl Load {
 
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, Hash))]
-pub(super) enum Phase {
+pub(super) enum BundlePhase {
     BackingOff,
     /// Asks what the keys hold.
     Reading(BTreeMap<usize, Vec<Vote>>),
@@ -159,12 +159,12 @@ pub(super) enum Phase {
 #[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Voting {
     pub(super) bundle: Bundle,
-    /// Which try's client is answered when it is settled; none where it is somebody else's.
+    /// Which try's client is answered when it is settled; none where it is another proposer's.
     pub(super) answers: Option<usize>,
     pub(super) yes: BTreeSet<usize>,
 }
 
-impl Phase {
+impl BundlePhase {
     /// Whether this replica did what was asked of it.
     pub(super) fn has(&self, voter: usize) -> bool {
         match self {
@@ -177,14 +177,14 @@ impl Phase {
 }
 
 /// What became of a transaction's earlier tries.
-pub(super) enum Fate {
+pub(super) enum BundleFate {
     TookEffect(usize),
     /// None of them did, or will.
     Passed,
     Unknown,
 }
 
-impl Try {
+impl BundleTry {
     /// What the record of one of its keys tells of it.
     fn descent(&self, base: &Base) -> Descent {
         let Some((upd, _)) = &base.record else {
@@ -204,7 +204,7 @@ impl Try {
     }
 }
 
-impl Round {
+impl BundleRound {
     /// Whether its only job is to free keys of a heavy bundle.
     pub(super) fn may_claim(&self) -> bool {
         self.load.is_heavy() && matches!(self.wanted.purpose, Purpose::Settle { .. })
@@ -214,22 +214,22 @@ impl Round {
         self.wanted.shard == other.wanted.shard && self.keys.iter().any(|key| other.keys.binary_search(key).is_ok())
     }
 
-    /// Whether those who were asked, and have not refused, are still enough for the present step.
+    /// Whether the replicas that were asked, and have not refused, are still enough for the present step.
     pub(super) fn may_succeed(&self) -> bool {
         let may_agree = |voter| self.asked.contains(&voter) && !self.refused.contains(&voter);
         self.electors.quorums.is_met(may_agree)
     }
 
     /// Looks at every key that a try had: all of them tell the same, unless too much has happened since.
-    pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> Fate {
-        let mut fate = Fate::Passed;
+    pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> BundleFate {
+        let mut fate = BundleFate::Passed;
         for (index, one) in self.tries.iter().enumerate() {
             let told: Vec<_> = bases.values().map(|base| one.descent(base)).collect();
             if told.contains(&Descent::Descends) {
-                return Fate::TookEffect(index);
+                return BundleFate::TookEffect(index);
             }
             if !told.contains(&Descent::Bypassed) {
-                fate = Fate::Unknown;
+                fate = BundleFate::Unknown;
             }
         }
         fate
@@ -239,13 +239,13 @@ impl Round {
     /// that never took effect, and returns what one that did is to answer.
     pub(super) fn look_back(&mut self, bases: &BTreeMap<Key, Base>) -> Option<Transacted> {
         let chosen = || bases.values().filter(|base| base.proven);
-        let took_effect = |one: &&Try| chosen().any(|base| one.descent(base) == Descent::Descends);
+        let took_effect = |one: &&BundleTry| chosen().any(|base| one.descent(base) == Descent::Descends);
         if chosen().count() == bases.len()
             && let Some(one) = self.tries.iter().find(took_effect)
         {
             return Some(one.transacted.clone());
         }
-        let is_passed = |one: &Try, base: &Base| {
+        let is_passed = |one: &BundleTry, base: &Base| {
             one.ballots.iter().all(|ballot| *ballot < base.ballot) && one.descent(base) == Descent::Bypassed
         };
         self.tries.retain(|one| !chosen().any(|base| is_passed(one, base)));

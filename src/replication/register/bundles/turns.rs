@@ -29,10 +29,10 @@ const KEYS_MAX: usize = 4_096;
 /// The keys on which rounds of this node lost to others lately.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) struct Turns(KeyMap<Address, Lost>);
+pub(super) struct Turns(KeyMap<Address, Defeat>);
 
 #[derive(Debug, Clone, Copy)]
-struct Lost {
+struct Defeat {
     count: u32,
     last: Duration,
 }
@@ -40,19 +40,19 @@ struct Lost {
 impl Turns {
     /// Learns that a round on this key lost.
     pub(super) fn lost(&mut self, now: Duration, address: Address) {
-        let is_recent = |lost: &Lost| now < lost.last + FORGET_AFTER;
+        let is_recent = |lost: &Defeat| now < lost.last + FORGET_AFTER;
         if self.0.len() >= KEYS_MAX {
             self.0.retain(|_, lost| is_recent(lost));
         }
         if self.0.len() < KEYS_MAX || self.0.contains_key(&address) {
             let before = self.0.get(&address).filter(|lost| is_recent(lost)).map_or(0, |lost| lost.count);
-            self.0.insert(address, Lost { count: before + 1, last: now });
+            self.0.insert(address, Defeat { count: before + 1, last: now });
         }
     }
 
     /// Whether several nodes fight over one of these keys.
     pub(super) fn are_fought_over(&self, now: Duration, mut keys: impl Iterator<Item = Address>) -> bool {
-        let is_fought_over = |lost: &Lost| lost.count >= LOST_MIN && now < lost.last + FORGET_AFTER;
+        let is_fought_over = |lost: &Defeat| lost.count >= LOST_MIN && now < lost.last + FORGET_AFTER;
         !self.0.is_empty() && keys.any(|address| self.0.get(&address).is_some_and(is_fought_over))
     }
 }
@@ -60,7 +60,7 @@ impl Turns {
 /// How long the replica `me` has to wait for its turn at this time, in Unix nanoseconds.
 pub(super) fn until_turn(time: i64, me: usize, replicas: &BTreeSet<usize>) -> Duration {
     let count = replicas.len().max(1) as u64;
-    // One that is no replica shares somebody's turn.
+    // One that is no replica shares a replica's turn.
     let place = replicas.iter().position(|replica| *replica == me).unwrap_or(me) as u64 % count;
     let (slice, time) = (SLICE.as_nanos() as u64, time.unsigned_abs());
     let (now, since) = (time / slice % count, Duration::from_nanos(time % slice));

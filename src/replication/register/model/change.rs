@@ -88,7 +88,7 @@ fn voters(scenario: &Scenario, epoch: u8) -> Voters {
     Voters { epoch, old, new }
 }
 
-/// Who decides in an epoch.
+/// The voters that decide in an epoch.
 pub(super) fn quorums(scenario: &Scenario, epoch: u8) -> Quorums {
     voters(scenario, epoch).quorums()
 }

@@ -32,7 +32,7 @@ pub(super) enum Driver {
     Raising(Ballot, usize),
 }
 
-/// A floor at the version of a row, as whoever chooses by the clock might choose it. No round has its number.
+/// A floor at the version of a row, as a collector that chooses by the clock might choose it. No round has its number.
 fn floor_at(upd: Ballot) -> Ballot {
     Ballot(upd.0 | 1)
 }

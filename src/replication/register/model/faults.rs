@@ -59,7 +59,7 @@ pub(super) enum Fault {
     DirectBelowLocalWrite,
     /// Rule 13: a disk goes on voting without its shard's file.
     VotesWithoutFile,
-    /// Rule 13: it counts itself to those who tell it what was in it.
+    /// Rule 13: it counts itself to the replicas that tell it what was in it.
     RegainedFromOne,
     /// Rule 13: it is told before what was accepted there is settled.
     RegainedUnsettled,

@@ -38,7 +38,7 @@ pub(super) fn address() -> Address {
 pub(super) enum Effect {
     Send(usize, Message),
     Commit(Commit),
-    /// A local write of this version is on the disk; who waits for it.
+    /// A local write of this version is on the disk; its client.
     Accepted(OpId, Ballot),
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Node {
     pub(super) lsn: Lsn,
     /// Whom to answer once the record of this ballot is visible.
     pub(super) waiting: Vec<(Ballot, Vec<(OpId, Decision)>)>,
-    /// Who pulls, and the round that it was told of.
+    /// The node that pulls, and the round that it was told of.
     pub(super) pulls: Vec<(usize, Ballot)>,
     /// Which epoch it is in.
     pub(super) installed: Installed,

@@ -1,11 +1,11 @@
-//! What must hold in every state, told by somebody who sees all disks and all clients at once.
+//! What must hold in every state, told by a judge that sees all disks and all clients at once.
 //!
 //! * **One value per ballot**: no two records are ever sent out to be voted on under one ballot.
 //! * **Agreement**: once a majority's disks hold a ballot, every record sent out under a higher one builds on it.
 //! * **Persist before reply**: what a message says of its sender is on the sender's disk when it leaves.
 //! * **Local state**: a node commits chosen records only, and its ballots and versions only rise.
 //! * **Local writes**: the last writer by clock wins, and an acknowledged one is never lost to a crash.
-//! * **Linearizability** of what clients were told, whatever became of those who were not told: no acknowledged write is
+//! * **Linearizability** of what clients were told, whatever became of those that were not told: no acknowledged write is
 //!   lost, no increment counts twice, reads never go back, a Reject never took effect. Each newly chosen value counts as
 //!   one more read at that moment, so that a wrong one is seen before a client stumbles on it.
 
@@ -57,7 +57,7 @@ struct Own {
 #[derive(Debug, Clone)]
 struct Asked {
     record: Rc<Record>,
-    /// Who decides on it.
+    /// The voters that decide on it.
     deciding: Quorums,
     disks: u8,
 }
@@ -303,7 +303,7 @@ impl Oracle {
         self.asked.iter().filter(|asked| self.is_held(asked)).map(|asked| asked.record.ballot).collect()
     }
 
-    /// Whether those who decide hold it.
+    /// Whether the voters that decide hold it.
     fn is_held(&self, asked: &Asked) -> bool {
         let is_met = |quorums: &Quorums| quorums.is_met(|node| asked.disks & 1 << node != 0);
         is_met(&asked.deciding) || self.successors.as_ref().is_some_and(is_met)
@@ -323,7 +323,7 @@ impl Oracle {
         self.inside(builds_on, || format!("agreement: {chosen} is chosen, and {later} does not build on it"));
     }
 
-    /// Is there an order of the updates, in keeping with who was answered before whom asked, that explains every
+    /// Is there an order of the updates, in keeping with which answers came before which requests, that explains every
     /// answer, and `seen` as what a read finds now?
     fn is_linearizable(&self, seen: Option<&Option<Value>>) -> bool {
         self.explain(0, self.first.as_ref(), seen)

@@ -1,4 +1,4 @@
-//! A small world's size: who asks for what, and how often what may go wrong.
+//! A small world's size: which client asks for what, and how often what may go wrong.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub(super) struct Budget {
     pub(super) settles: u8,
     /// A node's memory of promises is full, and it forgets.
     pub(super) forgets: u8,
-    /// Somebody sets out to forget deletions.
+    /// A node sets out to forget deletions.
     pub(super) collections: u8,
     /// A row that one node has and another missed is sent to it.
     pub(super) repairs: u8,
@@ -50,7 +50,7 @@ pub(super) struct Scenario {
     pub(super) voters: usize,
     /// The voters that take their place, as bits, where there is a change; nodes of higher numbers are new.
     pub(super) next: Option<u8>,
-    /// Of the new voters, and of the old, those who compare rows, as bits.
+    /// Of the new voters, and of the old, those that compare rows, as bits.
     pub(super) scan: (u8, u8),
     pub(super) clients: Vec<Client>,
     /// The nodes whose fsync takes time, as bits; that of the others is over at once.
@@ -89,7 +89,7 @@ pub(super) struct Scenario {
 }
 
 impl Scenario {
-    /// Three voters with fast disks, direct rounds, and nobody who asks.
+    /// Three voters with fast disks, direct rounds, and no clients.
     pub(super) fn new(name: &'static str) -> Self {
         Self {
             name,
@@ -232,7 +232,6 @@ pub(super) fn put(value: &'static str) -> Update {
     Update::put(Value::from(value))
 }
 
-/// Deletes it.
 pub(super) fn del() -> Update {
     Update::del()
 }

@@ -68,7 +68,7 @@ pub(super) enum Step {
     Install(usize),
     /// A new voter compares rows with an old one, and takes over what is newer there.
     Compare(usize, usize),
-    /// Somebody sets out to forget deletions up to there.
+    /// A node sets out to forget deletions up to there.
     Begin(Ballot),
     /// And goes on with it.
     Collect,
@@ -99,7 +99,7 @@ pub(super) struct World {
     pub(super) published: u8,
     /// With whom each node has compared rows in the joint epoch, as bits.
     pub(super) compared: Vec<u8>,
-    /// Whoever has deletions forgotten.
+    /// The node that has deletions forgotten.
     pub(super) driver: Driver,
     /// The nodes that have lost their shard's file.
     pub(super) lost: Vec<Option<Lost>>,
@@ -327,7 +327,7 @@ impl World {
         let update = scenario.clients[client].script[usize::from(next)].clone();
         let number = scenario.first_number(client) + usize::from(next);
         if update.kept_version().is_some() {
-            // It may take effect at any time from now on, or never: that is all it promises to who asks a quorum.
+            // It may take effect at any time from now on, or never: that is all it promises to a client that asks a quorum.
             self.oracle().on_call(number, n, Rc::new(Update::always(update.change.clone())));
             self.accept(n, number, &update.change);
             return n;

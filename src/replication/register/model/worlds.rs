@@ -315,7 +315,7 @@ fn expired(name: &'static str) -> Scenario {
     Scenario::new(name).expiring(0b111).client(0, [read()]).client(1, [read()]).without_commits()
 }
 
-/// The same, replaced by node 0 while node 1 has it deleted.
+/// A value that expires, replaced by node 0 while node 1 has it deleted.
 fn collected_beside_a_put(name: &'static str) -> Scenario {
     let both = Scenario::new(name).expiring(0b111).client(0, [put("7")]).client(1, [collect(), read()]);
     both.without_commits()

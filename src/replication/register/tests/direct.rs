@@ -91,7 +91,7 @@ fn now_and_then_a_round_is_prepared() {
     assert!(!is_direct(&writer.write(24)));
 }
 
-/// Who is away may take local writes, and of these the later wins by its version.
+/// A node that is away may take local writes, and of these the later wins by its version.
 #[test]
 fn direct_rounds_are_numbered_lately_where_a_replica_is_away_or_has_been() {
     let apart = || {

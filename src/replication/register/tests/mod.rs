@@ -416,7 +416,7 @@ fn an_accept_that_arrives_after_its_row_is_no_conflict() {
 }
 
 /// Rules 1 to 3, as they are checked where messages leave: nothing above the durable ceiling gets out, and no vote that is
-/// not on the disk, whoever forgot to wait.
+/// not on the disk, whichever caller forgot to wait.
 #[test]
 fn nothing_leaves_that_a_crash_would_take_back() {
     let now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
@@ -520,7 +520,7 @@ fn nothing_that_was_to_be_asked_before_a_change_of_voters_is_asked_after_it() {
     let actions = proposer.take_actions();
     assert!(matches!(&actions[..], [Action::Ask { message, .. }] if matches!(message.body, Body::Prepare { .. })));
 
-    // The same of several keys, which only questions of one key had been tried for.
+    // Now with a question about several keys.
     let (_, mut proposer) = node(0, Restored::default(), 3);
     let then = ["k", "l"].map(|name| (Key::parse(name).unwrap(), Change::Add(1))).to_vec();
     let transaction = Transaction { then, ..Transaction::default() };
@@ -555,7 +555,7 @@ fn an_answer_that_comes_late_counts() {
 }
 
 /// A transaction that had asked nobody for a vote when too few were in reach was told that none had answered "in time", with those
-/// in reach who were back by then.
+/// in reach that were back by then.
 #[test]
 fn a_transaction_without_a_quorum_is_told_what_was_missing_when_it_was() {
     let (_, mut proposer) = node(0, Restored::default(), 3);

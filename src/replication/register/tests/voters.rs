@@ -1,4 +1,4 @@
-//! Who votes in the worlds of these tests, and what a change of that waits for, by the recipe of docs/protocol.md (*Epochs*). That a
+//! The voters in the worlds of these tests, and what a change of that waits for, by the recipe of docs/protocol.md (*Epochs*). That a
 //! configuration is chosen is taken as read.
 
 use crate::cluster::membership::Quorums;

@@ -1,4 +1,4 @@
-//! Who stands at the door with what: certificates that are not good enough, words said before, words never said.
+//! Peers at the door: certificates that are not good enough, words said before, words never said.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::{Authority, Credulous};
 use crate::transport::tests::{Harness as _, OverQuic, Peer, polite, soon, until};
 use crate::transport::{HELLO_BYTES_MAX, Transport as _, tls};
 
-/// What somebody shows of himself.
+/// What a peer shows of itself.
 struct Papers {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -116,7 +116,7 @@ async fn papers_that_are_not_in_order_are_refused_whoever_dialled() {
     let (servers, clients) = (only(ExtendedKeyUsagePurpose::ServerAuth), only(ExtendedKeyUsagePurpose::ClientAuth));
     refused_when_dialling("for servers only", &ours, &servers).await;
     refused_when_dialled("for clients only", &ours, &clients).await;
-    // The same with everything in order gets as far as the hello.
+    // A peer with everything in order gets as far as the hello.
     let harness = OverQuic::default();
     let (a, _) = guarded(&harness, &ours).await;
     let endpoint = endpoint();
@@ -125,7 +125,7 @@ async fn papers_that_are_not_in_order_are_refused_whoever_dialled() {
     assert!(error.to_string().contains("no hello within"), "{error}");
 }
 
-/// Early data could be sent again by anybody who saw them. A node gives out no ticket that they need, and uses none.
+/// Early data could be sent again by any host that saw them. A node gives out no ticket that they need, and uses none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_can_be_said_before_the_handshake_is_over() {
     let (harness, ours) = (OverQuic::default(), Authority::new());
@@ -201,7 +201,7 @@ impl Tap {
     }
 }
 
-/// Whoever sees the packets of a node can send them again: while its connection stands, and when it is gone. Neither is
+/// A host that sees the packets of a node can send them again: while its connection stands, and when it is gone. Neither is
 /// heard: a packet's number counts once, and each connection has keys of its own, to which both ends contribute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hello_that_is_said_again_is_not_heard() {

@@ -1,7 +1,7 @@
-//! What only QUIC can show: who gets in, what noise does, what a restart looks like from outside.
+//! What only QUIC can show: which peers get in, what noise does, what a restart looks like from outside.
 
 mod doors;
-mod rolling;
+mod rotation;
 mod slow;
 
 use std::net::{SocketAddr, UdpSocket};
@@ -249,7 +249,7 @@ async fn a_dual_stack_socket_knows_itself_and_its_ipv4_peers() {
     let mut b = harness.start("b", polite()).await;
     let a_addr = SocketAddr::from(([127, 0, 0, 1], a.addr.port()));
     let outcome = crate::transport::dialer::Connector::attempt(Arc::clone(&raw.shared), a_addr).await;
-    assert_eq!(outcome, crate::transport::dialer::Outcome::Myself);
+    assert_eq!(outcome, crate::transport::dialer::DialOutcome::Myself);
     a.transport.dial(a_addr);
     a.transport.dial(b.addr);
     a.up("b").await;

@@ -2,10 +2,10 @@
 
 use tokio::task::Id;
 
-use super::peer::{Level, Link, Peer};
+use super::peer::{Level, LinkState, Peer};
 use super::{Files, Members};
 use crate::clock::Now;
-use crate::replication::quorum::catching_up::rows::catch_up;
+use crate::replication::quorum::catch_up::rows::catch_up;
 use crate::replication::repair::Seen;
 use crate::store::digest::Root;
 use crate::types::NodeId;
@@ -14,7 +14,8 @@ impl Members {
     /// Compares rows with a peer's from now on, in place of what was under way with it.
     pub(super) fn catch_up(&mut self, index: usize, node: NodeId, files: &Files) {
         let is_level = self.is_serving_and_level(files);
-        let Some(peer) = self.peers.get_mut(&index).filter(|peer| peer.is_live() && peer.link != Link::Forgot) else {
+        let Some(peer) = self.peers.get_mut(&index).filter(|peer| peer.is_live() && peer.link != LinkState::Forgot)
+        else {
             return;
         };
         peer.stop_comparing();
@@ -29,7 +30,7 @@ impl Members {
 
     /// Compares rows with every peer again, as some may have been missed while connected.
     pub(crate) fn compare_anew(&mut self, files: &Files) {
-        let there = self.peers.iter_mut().filter(|(_, peer)| peer.is_live() && peer.link != Link::Forgot);
+        let there = self.peers.iter_mut().filter(|(_, peer)| peer.is_live() && peer.link != LinkState::Forgot);
         // All are reset before the first is asked: a node that is level with some lets others go first.
         let compared = there.map(|(index, peer)| {
             peer.not_compared();
@@ -68,7 +69,7 @@ impl Members {
     fn note_level(&mut self, files: &mut Files) {
         let epoch = self.membership().epoch();
         let votes = self.me.is_some_and(|me| self.membership().is_voter(me));
-        if votes && !self.handles.copies.is_filling() && self.level_epoch.replace(epoch) != Some(epoch) {
+        if votes && !self.handles.copies.awaits_level() && self.level_epoch.replace(epoch) != Some(epoch) {
             files.note_level(epoch);
         }
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::peer::{Level, Link, Peer};
+use super::peer::{Level, LinkState, Peer};
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
@@ -139,7 +139,7 @@ impl Members {
                 peer.down();
             }
             // One that had forgotten is another one by now, where it is a member.
-            let is_unmet = matches!(peer.link, Link::Down | Link::Forgot);
+            let is_unmet = matches!(peer.link, LinkState::Down | LinkState::Forgot);
             self.peers.insert(member.replica(), peer);
             if let Some(disk) = disk.filter(|_| is_unmet) {
                 self.connect(now, &member.node, disk, None, rounds, files);
@@ -215,7 +215,7 @@ impl Members {
         self.me = slot.map(Slot::replica);
         match slot {
             Some(slot) => rounds.set_slot(slot),
-            None => tracing::warn!("this node is no member now; it registers with whoever answers"),
+            None => tracing::warn!("this node is no member now; it registers with a node that answers"),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::peer::Link;
+use super::peer::LinkState;
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::hello::Hello;
@@ -63,13 +63,13 @@ impl Members {
         peer.link = match (standing, memories) {
             (Standing::Forgot { reason }, _) => {
                 tracing::error!(peer = %node, reason, "the votes of this peer do not count: its disk has forgotten");
-                Link::Forgot
+                LinkState::Forgot
             }
-            (Standing::Good, Some(needed)) => Link::Meeting(needed),
-            (Standing::Good, None) => Link::Up,
+            (Standing::Good, Some(needed)) => LinkState::Meeting(needed),
+            (Standing::Good, None) => LinkState::Up,
         };
         tracing::debug!(peer = %node, "peer found");
-        if peer.link != Link::Forgot {
+        if peer.link != LinkState::Forgot {
             self.catch_up(index, node.clone(), files);
         }
         self.correct_date(now, rounds);
@@ -95,8 +95,8 @@ impl Members {
     /// So many memories of the peers' disks are durable: the votes count that waited for them.
     pub(crate) fn on_remembered(&mut self, durable: u64, rounds: &mut Rounds) {
         for peer in self.peers.values_mut() {
-            if matches!(peer.link, Link::Meeting(needed) if needed <= durable) {
-                peer.link = Link::Up;
+            if matches!(peer.link, LinkState::Meeting(needed) if needed <= durable) {
+                peer.link = LinkState::Up;
             }
         }
         self.update_reachable(rounds);
@@ -134,7 +134,7 @@ impl Members {
         tracing::error!(why, "this node came back on another disk");
         files.note_displaced(why);
         self.find_own_slot(rounds);
-        self.handles.copies.set_holds_all(&self.handles.holding());
+        self.handles.copies.set_replicates_all(&self.handles.holding());
         self.update_reachable(rounds);
     }
 

@@ -67,7 +67,7 @@ impl Members {
             unmet: Vec::new(),
             local: VecDeque::new(),
             local_bundles: VecDeque::new(),
-            level_epoch: handles.greeter.noted_level(),
+            level_epoch: handles.greeter.level_epoch(),
             time,
             peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
             has_news: false,

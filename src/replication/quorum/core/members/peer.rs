@@ -34,7 +34,7 @@ pub(super) const TIME_IS_GOOD_FOR: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) node: NodeId,
-    pub(super) link: Link,
+    pub(super) link: LinkState,
     pub(super) level: Level,
     /// The last comparison found the same rows on both.
     pub(super) in_step: bool,
@@ -84,7 +84,7 @@ pub(super) enum Level {
 
 /// How a peer stands towards us.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Link {
+pub(super) enum LinkState {
     /// No connection.
     Down,
     /// Connected; its votes count once our memory of its disk is durable, as of this many memories written.
@@ -99,7 +99,7 @@ impl Peer {
     pub(super) fn new(node: NodeId) -> Self {
         let label = node.as_str().to_owned();
         Self {
-            link: Link::Down,
+            link: LinkState::Down,
             level: Level::No,
             in_step: false,
             doubt: Doubt::default(),
@@ -127,11 +127,11 @@ impl Peer {
     }
 
     pub(super) fn is_live(&self) -> bool {
-        self.link != Link::Down
+        self.link != LinkState::Down
     }
 
     pub(super) fn votes(&self) -> bool {
-        self.link == Link::Up
+        self.link == LinkState::Up
     }
 
     /// Learns that its clock shows `nanos` more than ours, `correction` of which its system's clock does not.
@@ -153,7 +153,7 @@ impl Peer {
     }
 
     pub(super) fn down(&mut self) {
-        self.link = Link::Down;
+        self.link = LinkState::Down;
         self.stop_comparing();
         self.not_compared();
         (self.skew, self.system_skew) = (None, None);
@@ -179,7 +179,7 @@ impl Peer {
 
     /// Puts a message into the next batch; a full batch leaves at once.
     pub(super) fn queue(&mut self, message: Message, stamp: Stamp, transport: &dyn Transport) {
-        if self.link == Link::Down {
+        if self.link == LinkState::Down {
             return note_unsent(&[message], &mut self.unsent);
         }
         if self.is_blocked && (!is_told_once(&message) || self.outbox.len() >= UNTOLD_COMMITS_MAX) {
@@ -195,7 +195,7 @@ impl Peer {
 
     /// Puts a message about several keys into the next batch; a large one leaves as a parcel.
     pub(super) fn queue_bundle(&mut self, message: BundleMessage, stamp: Stamp, transport: &Arc<dyn Transport>) {
-        if self.link == Link::Down {
+        if self.link == LinkState::Down {
             return;
         }
         let bytes = message.weight();
@@ -348,7 +348,7 @@ mod tests {
     fn connected() -> (Peer, Arc<dyn Transport>) {
         let (transport, _inbox) = Network::new().join(NodeId::parse("a").unwrap(), Arc::new(Silent));
         let mut peer = Peer::new(NodeId::parse("b").unwrap());
-        peer.link = Link::Up;
+        peer.link = LinkState::Up;
         (peer, transport)
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::peer::{Level, Link, Peer};
+use super::peer::{Level, LinkState, Peer};
 use super::{Members, Rounds};
 use crate::cluster::membership::{Member, NO_EPOCH};
 use crate::replication::quorum::input::{Replicas, Voters};
@@ -106,7 +106,7 @@ impl Members {
         let lacks = !quorums.is_met(|slot| reachable.contains(&slot));
         let forgot = |voter: &&Member| {
             let has_another = |disk: &StorageId| !voter.is(&voter.node, *disk);
-            self.peers.get(&voter.replica()).is_some_and(|peer| peer.link == Link::Forgot)
+            self.peers.get(&voter.replica()).is_some_and(|peer| peer.link == LinkState::Forgot)
                 || self.connected.get(&voter.node).is_some_and(has_another)
         };
         let forgot: Vec<&str> = self.membership().voters().filter(forgot).map(|voter| voter.node.as_str()).collect();
@@ -164,7 +164,7 @@ impl Members {
             slot: *slot,
             is_voter: self.membership().is_voter(*slot),
             live: peer.is_live(),
-            forgot: peer.link == Link::Forgot,
+            forgot: peer.link == LinkState::Forgot,
             caught_up: peer.level != Level::No,
             in_step: peer.in_step,
             storage_id: peer.storage_id,

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::Rounds;
 use crate::clock::Now;
 use crate::cluster::hello::{VERSION_WITH_GAPS, Versions};
-use crate::replication::quorum::catching_up::mending::mend;
+use crate::replication::quorum::catch_up::torn::mend;
 use crate::replication::quorum::core::effect::{Effect, Group};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::quorum::handles::Handles;

@@ -3,10 +3,10 @@
 //! Whole clusters hardly ever come to the moments that these tests are about, and forgive much: another node has it, or it is tried
 //! again. What must not happen *yet* is looked for after something later has been answered, not after a while.
 
+mod assurances;
 mod torn;
-mod voting;
-mod vouching;
-mod waiting;
+mod votes;
+mod waits;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::AtomicBool;
@@ -115,7 +115,7 @@ struct Played {
     greeted: Arc<Mutex<Option<Hello>>>,
 }
 
-/// How it treats those who compare rows.
+/// How it treats peers that compare rows.
 #[derive(Default)]
 struct Manner {
     /// What it was asked for.
@@ -137,7 +137,7 @@ impl Manner {
         let is_mute = self.is_mute.load(Ordering::SeqCst);
         let last = if is_mute { Answer::Failed("not now".to_owned()) } else { Answer::Done };
         for part in answer.into_iter().chain([last]) {
-            // Whoever asked may have gone.
+            // The caller may have gone.
             let _ = call.answers.send(wire::encode(&part).unwrap()).await;
         }
     }
@@ -312,7 +312,7 @@ impl Played {
         }
     }
 
-    /// Asks as those do who compare rows; an error where it is refused.
+    /// Asks as a peer does that compares rows; an error where it is refused.
     async fn asks(&self, request: Request) -> Result<Vec<Answer>, String> {
         let mut parts = self.transport.call(&node("a"), wire::encode(&request).unwrap()).await.unwrap();
         let mut answers = Vec::new();

@@ -1,6 +1,6 @@
 //! Every order of every event in small worlds: three nodes, two or three keys, and a few clients who ask for one thing each. Messages
 //! arrive in any order, late or never; nodes lose patience, and crash. After each answer there must be an order of all that was asked,
-//! in keeping with who was answered before whom asked, that explains every answer.
+//! in keeping with which answers came before which requests, that explains every answer.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::Hash;
@@ -40,7 +40,7 @@ struct Budget {
 #[derive(Debug, Clone)]
 struct Scenario {
     name: &'static str,
-    /// Who asks what, of which node.
+    /// Which client asks what, of which node.
     clients: Vec<(usize, Wish)>,
     budget: Budget,
     fault: Option<Fault>,
@@ -58,7 +58,7 @@ enum Step {
 /// What a client asked for.
 #[derive(Debug, Clone)]
 struct Call {
-    /// Who had an answer by then, as bits.
+    /// The clients that had an answer by then, as bits.
     after: u8,
     answer: Option<Answer>,
 }

@@ -1,15 +1,15 @@
 //! Rounds over several keys, beside rounds of one, under every order, loss, duplication and crash that a seed draws. Transfers
 //! move thousands between accounts and count themselves in the same step; single writes add ones. So a half of a transfer, one
 //! made twice, and one that was acknowledged and is gone all show in the sums. Two further keys are each written where the other is
-//! absent: one of them stays so, unless somebody goes by what is no more. And two are counted up by clients who wait for the first
+//! absent: one of them stays so, unless a client goes by what is no more. And two are counted up by clients who wait for the first
 //! before they ask for the second: nobody may see that the other way round.
 //!
 //! In the wider world voters change, and deletions are forgotten. There the two further keys are deleted again and again, and each
 //! transfer leaves a note, which others write over on one node alone.
 
-mod changing;
+mod changes;
 mod every;
-mod forgetting;
+mod floors;
 mod outbox;
 mod table;
 mod world;
@@ -39,7 +39,7 @@ const MOVED: i64 = 1_000;
 const SIDES: [&str; 2] = ["x", "y"];
 /// The second never exceeds the first.
 const STEPS: [&str; 2] = ["p", "q"];
-/// What the last transfer left, or who wrote it on one node alone.
+/// What the last transfer left, or a client that wrote it on one node alone.
 const NOTE: &str = "z";
 const PATIENCE: Duration = Duration::from_secs(3);
 /// How far clocks are apart, in nanoseconds.
@@ -169,7 +169,7 @@ impl Bank {
     /// Heals everything and lets it come to rest.
     fn rest(&mut self) {
         self.world.rest();
-        // Who hears of the first step asks for the second.
+        // A client that hears of the first step asks for the second.
         while !self.world.answers.is_empty() {
             self.hear();
             self.world.rest();
@@ -179,7 +179,7 @@ impl Bank {
     /// Takes in what clients were told since.
     fn hear(&mut self) {
         for (id, answer) in std::mem::take(&mut self.world.answers) {
-            // Who deletes a side waits for nothing.
+            // A client that deletes a side waits for nothing.
             let Some((asked, known)) = self.asked.remove(&id) else { continue };
             match (asked, answer) {
                 (Asked::One, Answer::One(Outcome { verdict: Verdict::Written, .. })) => self.ones.0 += 1,
@@ -302,7 +302,7 @@ enum Event {
     Leave(usize, usize),
     /// A write on one node alone.
     Local(usize, usize),
-    /// Other voters, and who hears of them.
+    /// Other voters, and the nodes that hear of them.
     Change(usize),
     Begin(usize),
     GoOnChanging(usize),
@@ -398,7 +398,7 @@ fn run(nodes: usize, events: &[Event], fault: Option<Fault>) {
 }
 
 /// Two replicas promised the same round at different moments, and what they held was taken for one. A client had written one key and
-/// then another, in a round with a lower number as that node's clock was behind. Who read both was told of the second alone.
+/// then another, in a round with a lower number as that node's clock was behind. A client that read both was told of the second alone.
 #[test]
 fn what_was_promised_at_different_moments_is_no_snapshot() {
     let mut bank = Bank::new(VOTERS, None);
@@ -479,7 +479,7 @@ fn what_lies_below_a_forgotten_deletion_is_written_over() {
     assert!(!is_certain(vec![(bundle, false)]), "nobody is told where nothing is written");
 }
 
-/// A node had accepted a transaction that nobody else did, and missed what was written over it. Who wrote the key next, and needed that
+/// A node had accepted a transaction that nobody else did, and missed what was written over it. A proposer that wrote the key next, and needed that
 /// node's vote, was refused as something lay there. So it asked for the end of that, found the newer row, and told nobody, as others had
 /// it already. Then it was refused again.
 #[test]
@@ -495,7 +495,7 @@ fn who_still_has_what_was_written_over_is_told() {
         bank.world.deliver(0, false);
         (0..VOTERS).for_each(|n| bank.world.sync(n));
     }
-    // Nobody is left who asks for more votes.
+    // No proposer is left that asks for more votes.
     bank.world.crash(2);
     let add = |bank: &mut Bank, n| bank.world.propose(n, &side, Update::always(Change::Add(1)), PATIENCE);
     add(&mut bank, 0);
@@ -563,7 +563,7 @@ fn what_is_left_out_of_the_rule_is_noticed() {
     }
 }
 
-/// The same for the rules of epochs, forgotten deletions and local writes.
+/// Faults against the rules of epochs, forgotten deletions and local writes.
 #[test]
 fn what_is_left_out_of_other_rules_is_noticed() {
     for fault in [Fault::NoScan, Fault::FloorWhileIncomplete, Fault::DrainedWithoutCondition] {

@@ -1,10 +1,10 @@
-//! Three nodes that run the register's own code, their disks, and the network between them. Whoever drives it says what happens next.
+//! Three nodes that run the register's own code, their disks, and the network between them. The test says what happens next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::changing::Changing;
-use super::forgetting::Collecting;
+use super::changes::Changing;
+use super::floors::Collecting;
 use super::table::Table;
 use crate::clock::{HybridClock, Now};
 use crate::replication::journal::Recovered;
@@ -130,12 +130,12 @@ pub(super) struct World {
     pub(super) now: Now,
     /// By how much each node's clock is ahead of that of the one before, in nanoseconds.
     pub(super) apart: i64,
-    /// Since somebody took them.
+    /// Since the test took them.
     pub(super) answers: Vec<(OpId, Answer)>,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) changing: Changing,
-    /// Whoever has deletions forgotten.
+    /// The node that has deletions forgotten.
     pub(super) collecting: Option<Collecting>,
     /// The latest record of each key that some node knows to be chosen.
     pub(super) latest: BTreeMap<Key, Record>,

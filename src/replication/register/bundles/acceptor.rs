@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::heavy::journey;
-use super::lying::Lying;
+use super::index::Lying;
 use super::{Bundle, BundleBody, address};
 use crate::clock::Now;
 use crate::replication::register::acceptor::{Acceptor, Commit, Entry, Pending};
@@ -21,7 +21,7 @@ struct Barriers {
     /// Accepted alone or in another bundle.
     accepted: Ballot,
     promised: Ballot,
-    /// Refused whoever asks.
+    /// Refused whichever node asks.
     refused: Ballot,
     /// Another bundle that is known to be chosen lies on one of them.
     has_known: bool,
@@ -146,7 +146,7 @@ impl Acceptor {
         Ok(Sealed::new(lsn, BundleBody::Accepted(ballot)))
     }
 
-    /// Notes down that it is chosen, unless a later round was promised on one of its keys: whoever asked for that may have been
+    /// Notes down that it is chosen, unless a later round was promised on one of its keys: the proposer that asked for that may have been
     /// told that this is not known.
     pub fn on_learn(&mut self, now: Now, bundle: &Bundle, stored: &[Stored]) -> Result<Sealed<BundleBody>, BrokenRule> {
         let (shard, id, ballot) = (bundle.shard.clone(), bundle.id, bundle.ballot);
@@ -192,7 +192,7 @@ impl Acceptor {
         (lying.noted.is_some() && lying.bundle.ballot <= ballot).then_some(&lying.bundle)
     }
 
-    /// The same for all keys of a chosen bundle: the others that it was built on.
+    /// The bundles that a chosen one was built on, over all its keys.
     pub(in crate::replication) fn known_beneath_all(&self, chosen: &Bundle) -> Vec<Bundle> {
         let beneath = chosen.keys().filter_map(|key| self.known_beneath(&address(&chosen.shard, key), chosen.ballot));
         let others: BTreeMap<_, _> =

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::heavy::{BUNDLE_BYTES_MAX, longest_journey, too_heavy};
 use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
-use super::round::{Fate, Load, Phase, Purpose, Round, Try, Voting, Wanted};
+use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Voting};
 use super::turns::until_turn;
 use super::{BUNDLE_KEYS_MAX, Bundle, BundleBody, BundleMessage, address};
 use crate::clock::Now;
@@ -22,7 +22,7 @@ use crate::types::{Ballot, Key, RoundKind, ShardId};
 /// Transactions that wait for others of this node which have some of their keys.
 const WAITING_MAX: usize = 4_096;
 
-/// How often a transaction that only reads asks before it prepares, which holds up who writes.
+/// How often a transaction that only reads asks before it prepares, which holds up writers.
 const READS_MAX: u32 = 4;
 
 /// For how many steps on the slowest link a heavy round goes on after its deadline.
@@ -39,7 +39,7 @@ impl Proposer {
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
         }
         let purpose = Purpose::Client(id);
-        self.transactions.waiting.push_back(Wanted { shard, transaction, purpose, deadline });
+        self.transactions.waiting.push_back(Goal { shard, transaction, purpose, deadline });
         self.begin_waiting(now);
     }
 
@@ -50,7 +50,7 @@ impl Proposer {
             return;
         }
         let transaction = Transaction::read(keys);
-        let wanted = Wanted { shard: shard.clone(), transaction, purpose: Purpose::Settle { here }, deadline };
+        let wanted = Goal { shard: shard.clone(), transaction, purpose: Purpose::Settle { here }, deadline };
         self.begin(now, wanted);
     }
 
@@ -73,22 +73,22 @@ impl Proposer {
         }
     }
 
-    fn begin(&mut self, now: Now, wanted: Wanted) {
+    fn begin(&mut self, now: Now, wanted: Goal) {
         let keys = wanted.keys();
         self.transactions.busy.extend(wanted.addresses());
         let electors = self.config.electorate.on(&wanted.shard);
-        let round = Round {
+        let round = BundleRound {
             wanted,
             electors,
             keys,
-            phase: Phase::BackingOff,
+            phase: BundlePhase::BackingOff,
             tries: Vec::new(),
             retries: 0,
             asked: Arc::default(),
             refused: BTreeSet::new(),
             lost: None,
             step_deadline: Duration::ZERO,
-            load: Load::default(),
+            load: Payload::default(),
         };
         match round.wanted.purpose {
             Purpose::Client(_) if round.wanted.transaction.is_read() => self.read_all(now, round),
@@ -96,17 +96,17 @@ impl Proposer {
         }
     }
 
-    fn read_all(&mut self, now: Now, mut round: Round) {
+    fn read_all(&mut self, now: Now, mut round: BundleRound) {
         let number = self.clock.issue(now.wall);
-        round.phase = Phase::Reading(BTreeMap::new());
+        round.phase = BundlePhase::Reading(BTreeMap::new());
         let body = BundleBody::Read { round: number, keys: round.keys.clone() };
         self.ask_all(now, number, round, body);
     }
 
-    fn prepare_all(&mut self, now: Now, mut round: Round) {
+    fn prepare_all(&mut self, now: Now, mut round: BundleRound) {
         self.release_claim(&mut round);
         let kind = if round.may_claim() { RoundKind::Claim } else { RoundKind::Bundle };
-        let is_rival = |other: &Round| other.load.claim.is_some() && other.shares_a_key_with(&round);
+        let is_rival = |other: &BundleRound| other.load.claim.is_some() && other.shares_a_key_with(&round);
         if kind == RoundKind::Claim && self.transactions.running.values().any(is_rival) {
             // Acceptors cannot tell two claims of one node apart.
             self.back_off(now, &mut round);
@@ -115,12 +115,12 @@ impl Proposer {
         }
         let ballot = self.clock.issue_for(kind, now.wall);
         round.load.claim = (kind == RoundKind::Claim).then_some(ballot);
-        round.phase = Phase::Preparing(BTreeMap::new());
+        round.phase = BundlePhase::Preparing(BTreeMap::new());
         let body = BundleBody::Prepare { ballot, keys: round.keys.clone() };
         self.ask_all(now, ballot, round, body);
     }
 
-    fn ask_all(&mut self, now: Now, ballot: Ballot, mut round: Round, body: BundleBody) {
+    fn ask_all(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
         round.asked = Arc::clone(&self.reachable);
         round.refused.clear();
         let message = BundleMessage { shard: round.wanted.shard.clone(), body };
@@ -130,12 +130,12 @@ impl Proposer {
         self.transactions.running.insert(ballot, round);
     }
 
-    fn time_step(&self, now: Now, round: &mut Round) {
+    fn time_step(&self, now: Now, round: &mut BundleRound) {
         let usual = self.config.step_timeout * (1 << round.retries.min(4));
         round.step_deadline = now.monotonic + usual + round.load.patience();
     }
 
-    fn release_claim(&mut self, round: &mut Round) {
+    fn release_claim(&mut self, round: &mut BundleRound) {
         self.actions.extend(end_of_claim(round));
         round.load.claim = None;
     }
@@ -148,7 +148,7 @@ impl Proposer {
             let _ = self.clock.merge(*above, now.wall);
         }
         let Some(mut round) = self.transactions.running.remove(&ballot) else { return };
-        if message.weight() > round.load.bytes && !matches!(round.phase, Phase::BackingOff) {
+        if message.weight() > round.load.bytes && !matches!(round.phase, BundlePhase::BackingOff) {
             round.load.bytes = message.weight();
             if round.load.is_heavy() {
                 // The other replicas have as much to say.
@@ -158,34 +158,37 @@ impl Proposer {
         let must_hear = (round.wanted.purpose == Purpose::Settle { here: true }).then_some(self.config.me);
         let must_hear = must_hear.filter(|me| round.electors.replicas.contains(me));
         match (message.body, &mut round.phase) {
-            (BundleBody::Held { votes, .. }, Phase::Reading(held)) => {
+            (BundleBody::Held { votes, .. }, BundlePhase::Reading(held)) => {
                 held.insert(voter, votes);
                 return self.look_at_held(now, ballot, round);
             }
-            (BundleBody::Promised { votes, bundles, .. }, Phase::Preparing(promises)) => {
+            (BundleBody::Promised { votes, bundles, .. }, BundlePhase::Preparing(promises)) => {
                 promises.insert(voter, Promise { votes, bundles });
                 let has = |voter| promises.contains_key(&voter);
                 if round.electors.quorums.is_met(has) && must_hear.is_none_or(has) {
                     return self.go_on(now, ballot, round);
                 }
             }
-            (BundleBody::Accepted(_), Phase::Accepting(voting)) => {
+            (BundleBody::Accepted(_), BundlePhase::Accepting(voting)) => {
                 voting.yes.insert(voter);
                 if round.electors.quorums.is_met(|voter| voting.yes.contains(&voter)) {
                     let (bundle, answers) = (voting.bundle.clone(), voting.answers);
-                    round.phase = Phase::Learning(Voting { bundle: bundle.clone(), answers, yes: BTreeSet::new() });
+                    round.phase =
+                        BundlePhase::Learning(Voting { bundle: bundle.clone(), answers, yes: BTreeSet::new() });
                     return self.ask_all(now, ballot, round, BundleBody::Learn(bundle));
                 }
             }
-            (BundleBody::Noted(_), Phase::Learning(voting)) => {
+            (BundleBody::Noted(_), BundlePhase::Learning(voting)) => {
                 voting.yes.insert(voter);
                 if round.electors.quorums.is_met(|voter| voting.yes.contains(&voter)) {
                     return self.settled(now, round);
                 }
             }
-            (BundleBody::Refused { why, .. }, phase) if !matches!(phase, Phase::BackingOff) && !phase.has(voter) => {
+            (BundleBody::Refused { why, .. }, phase)
+                if !matches!(phase, BundlePhase::BackingOff) && !phase.has(voter) =>
+            {
                 round.refused.insert(voter);
-                if matches!(phase, Phase::Reading(_)) {
+                if matches!(phase, BundlePhase::Reading(_)) {
                     return self.look_at_held(now, ballot, round);
                 }
                 let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
@@ -203,8 +206,8 @@ impl Proposer {
     }
 
     /// Answers a transaction that only reads, without a promise of anybody, as soon as a majority agrees.
-    fn look_at_held(&mut self, now: Now, ballot: Ballot, mut round: Round) {
-        let Phase::Reading(held) = &round.phase else { return };
+    fn look_at_held(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+        let BundlePhase::Reading(held) = &round.phase else { return };
         let bases = snapshot(&round.keys, held, &round.electors.quorums);
         if let Some(bases) = bases {
             if bases.values().any(|base| base.has_expired(ballot)) {
@@ -225,13 +228,13 @@ impl Proposer {
         }
     }
 
-    fn evaluate(&self, round: &Round, bases: &BTreeMap<Key, Base>, ballot: Ballot) -> Transacted {
+    fn evaluate(&self, round: &BundleRound, bases: &BTreeMap<Key, Base>, ballot: Ballot) -> Transacted {
         let before = bases.iter().map(|(key, base)| (key.clone(), (base.row(), base.version()))).collect();
         round.wanted.transaction.evaluate(&before, ballot, self.config.value_bytes_max)
     }
 
     /// Answers from what is chosen already. This node shows no less from then on.
-    fn answer_from(&mut self, now: Now, round: &Round, bases: &BTreeMap<Key, Base>, transacted: Transacted) {
+    fn answer_from(&mut self, now: Now, round: &BundleRound, bases: &BTreeMap<Key, Base>, transacted: Transacted) {
         for (key, base) in bases {
             self.chosen(&address(&round.wanted.shard, key), base, Vec::new());
         }
@@ -239,7 +242,7 @@ impl Proposer {
     }
 
     /// How long it has to wait for this node's turn; none where nobody fights for its keys.
-    fn until_turn(&self, now: Now, wanted: &Wanted) -> Option<Duration> {
+    fn until_turn(&self, now: Now, wanted: &Goal) -> Option<Duration> {
         let is_fought_over = || self.transactions.turns.are_fought_over(now.monotonic, wanted.addresses());
         if wanted.transaction.is_read() || !is_fought_over() {
             return None;
@@ -248,8 +251,8 @@ impl Proposer {
         Some(until_turn(self.clock.time(now.wall), self.config.me, &electors.replicas))
     }
 
-    fn back_off(&mut self, now: Now, round: &mut Round) {
-        round.phase = Phase::BackingOff;
+    fn back_off(&mut self, now: Now, round: &mut BundleRound) {
+        round.phase = BundlePhase::BackingOff;
         self.release_claim(round);
         for address in round.wanted.addresses() {
             self.transactions.turns.lost(now.monotonic, address);
@@ -265,8 +268,8 @@ impl Proposer {
     }
 
     /// A majority has promised.
-    fn go_on(&mut self, now: Now, ballot: Ballot, mut round: Round) {
-        let Phase::Preparing(promises) = &round.phase else { return };
+    fn go_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound) {
+        let BundlePhase::Preparing(promises) = &round.phase else { return };
         let quorums = &round.electors.quorums;
         match resolve(&round.keys, promises, quorums) {
             Some(Resolved::Wider(keys)) if keys.len() <= BUNDLE_KEYS_MAX => {
@@ -287,7 +290,7 @@ impl Proposer {
                     && round.tries.is_empty()
                     && self.until_turn(now, &round.wanted).is_some_and(|turn| !turn.is_zero())
                 {
-                    // Whoever's turn it is does that.
+                    // The node whose turn it is does that.
                     self.back_off(now, &mut round);
                     self.transactions.running.insert(ballot, round);
                     return;
@@ -303,7 +306,7 @@ impl Proposer {
     }
 
     /// What the keys hold that the round asked for. Tells all replicas of what took effect, and may lie on its keys there still.
-    fn stand_on(&mut self, round: &Round, ground: Ground) -> BTreeMap<Key, Base> {
+    fn stand_on(&mut self, round: &BundleRound, ground: Ground) -> BTreeMap<Key, Base> {
         let Ground { mut bases, took, .. } = ground;
         let told = took.into_iter().map(|bundle| Action::Settled { bundle, noted: BTreeSet::new(), ended: None });
         self.actions.extend(told);
@@ -313,23 +316,23 @@ impl Proposer {
         bases
     }
 
-    fn accept_all(&mut self, now: Now, ballot: Ballot, mut round: Round, bundle: Bundle, answers: Option<usize>) {
-        round.phase = Phase::Accepting(Voting { bundle: bundle.clone(), answers, yes: BTreeSet::new() });
+    fn accept_all(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, bundle: Bundle, answers: Option<usize>) {
+        round.phase = BundlePhase::Accepting(Voting { bundle: bundle.clone(), answers, yes: BTreeSet::new() });
         self.ask_all(now, ballot, round, BundleBody::Accept(bundle));
     }
 
     /// Evaluates the transaction on what its keys hold.
-    fn decide_on(&mut self, now: Now, ballot: Ballot, mut round: Round, ground: Ground) {
+    fn decide_on(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, ground: Ground) {
         let (is_certain, is_snapshot) = (ground.is_certain, ground.is_snapshot);
         let bases = self.stand_on(&round, ground);
         let fate = round.fate(&bases);
-        if let Fate::Unknown = fate {
+        if let BundleFate::Unknown = fate {
             return self.end(now, &round, Some(Decision::Timeout));
         }
         let has_expired = bases.values().any(|base| base.has_expired(ballot));
         let (transacted, mut writes) = match fate {
             // What it wrote is there already.
-            Fate::TookEffect(index) => match round.tries.get(index) {
+            BundleFate::TookEffect(index) => match round.tries.get(index) {
                 Some(one) => (one.transacted.clone(), BTreeMap::new()),
                 None => return,
             },
@@ -339,8 +342,8 @@ impl Proposer {
                 (transacted, writes)
             }
         };
-        let took_effect = matches!(fate, Fate::TookEffect(_));
-        // What is answered has to have been so at one moment. Who has something settled is told nothing.
+        let took_effect = matches!(fate, BundleFate::TookEffect(_));
+        // What is answered has to have been so at one moment. A round that only settles has no client.
         let is_certain =
             is_certain && (is_snapshot || took_effect || matches!(round.wanted.purpose, Purpose::Settle { .. }));
         let is_settled = round.tries.is_empty() || took_effect;
@@ -364,15 +367,15 @@ impl Proposer {
             let decision = if is_unsent { Decision::Reject(too_heavy(bundle.weight())) } else { Decision::Timeout };
             return self.end(now, &round, Some(decision));
         }
-        round.tries.push(Try { ballots: vec![ballot], transacted });
+        round.tries.push(BundleTry { ballots: vec![ballot], transacted });
         let answers = round.tries.len() - 1;
         self.accept_all(now, ballot, round, bundle, Some(answers));
     }
 
     /// A majority has noted that the bundle is chosen.
-    fn settled(&mut self, now: Now, mut round: Round) {
-        let Phase::Learning(Voting { bundle, answers, yes, .. }) =
-            std::mem::replace(&mut round.phase, Phase::BackingOff)
+    fn settled(&mut self, now: Now, mut round: BundleRound) {
+        let BundlePhase::Learning(Voting { bundle, answers, yes, .. }) =
+            std::mem::replace(&mut round.phase, BundlePhase::BackingOff)
         else {
             return;
         };
@@ -393,7 +396,7 @@ impl Proposer {
     }
 
     /// The round is over: what waits for its keys begins.
-    fn end(&mut self, now: Now, round: &Round, decision: Option<Decision<Transacted>>) {
+    fn end(&mut self, now: Now, round: &BundleRound, decision: Option<Decision<Transacted>>) {
         if let (Some(decision), Purpose::Client(id)) = (decision, round.wanted.purpose) {
             self.actions.push(Action::Transacted(id, decision));
         }
@@ -410,11 +413,11 @@ impl Proposer {
         if self.transactions.is_idle() {
             return;
         }
-        let is_late = |wanted: &Wanted| wanted.deadline <= now.monotonic;
+        let is_late = |wanted: &Goal| wanted.deadline <= now.monotonic;
         let (late, waiting): (VecDeque<_>, _) =
             std::mem::take(&mut self.transactions.waiting).into_iter().partition(is_late);
         self.transactions.waiting = waiting;
-        for Wanted { shard, purpose, .. } in late {
+        for Goal { shard, purpose, .. } in late {
             if let Purpose::Client(id) = purpose {
                 let busy =
                     || Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned());
@@ -425,8 +428,8 @@ impl Proposer {
         if self.transactions.next_turn.is_some_and(|at| at <= now.monotonic) {
             self.begin_waiting(now);
         }
-        let is_over = |round: &Round| is_late(&round.wanted) || round.tries.is_empty() && round.lost.is_some();
-        let is_due = |round: &Round| round.step_deadline <= now.monotonic || is_over(round);
+        let is_over = |round: &BundleRound| is_late(&round.wanted) || round.tries.is_empty() && round.lost.is_some();
+        let is_due = |round: &BundleRound| round.step_deadline <= now.monotonic || is_over(round);
         let due: Vec<Ballot> =
             self.transactions.running.iter().filter(|(_, round)| is_due(round)).map(|(ballot, _)| *ballot).collect();
         for ballot in due {
@@ -441,7 +444,7 @@ impl Proposer {
                 self.end_late(now, ballot, round, decision);
             } else {
                 round.retries += 1;
-                round.load.timeouts += u32::from(!matches!(round.phase, Phase::BackingOff));
+                round.load.timeouts += u32::from(!matches!(round.phase, BundlePhase::BackingOff));
                 self.prepare_all(now, round);
             }
         }
@@ -449,8 +452,8 @@ impl Proposer {
 
     /// The round's time is over, and its client is told. With a heavy bundle it goes on alone: the next round would have no more
     /// time than this one had.
-    fn end_late(&mut self, now: Now, ballot: Ballot, mut round: Round, decision: Decision<Transacted>) {
-        let is_voting = matches!(round.phase, Phase::Accepting(_) | Phase::Learning(_));
+    fn end_late(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, decision: Decision<Transacted>) {
+        let is_voting = matches!(round.phase, BundlePhase::Accepting(_) | BundlePhase::Learning(_));
         let is_of_use = round.may_claim() || (round.load.is_heavy() && is_voting);
         if !is_of_use || round.load.is_prolonged || self.find_quorum(&round.wanted.shard).is_err() {
             return self.end(now, &round, Some(decision));
@@ -469,7 +472,7 @@ impl Proposer {
     pub(in crate::replication::register) fn recall_transactions(&mut self, now: Now) {
         for round in self.transactions.running.values_mut() {
             round.electors = self.config.electorate.on(&round.wanted.shard);
-            round.phase = Phase::BackingOff;
+            round.phase = BundlePhase::BackingOff;
             round.step_deadline = now.monotonic;
         }
     }
@@ -483,7 +486,7 @@ impl Proposer {
                 Arc::make_mut(&mut round.asked).retain(|replica| reachable.contains(replica));
                 if round.load.is_heavy() && !round.may_succeed() {
                     // It would wait for long.
-                    (round.phase, round.step_deadline) = (Phase::BackingOff, Duration::ZERO);
+                    (round.phase, round.step_deadline) = (BundlePhase::BackingOff, Duration::ZERO);
                 }
             }
             if round.tries.is_empty() && round.lost.is_none() {
@@ -507,7 +510,7 @@ impl Proposer {
 }
 
 /// Tells the acceptors that the round claims its keys no longer, if it did.
-fn end_of_claim(round: &Round) -> Option<Action> {
+fn end_of_claim(round: &BundleRound) -> Option<Action> {
     let ballot = round.load.claim?;
     let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
     Some(Action::AskAll { ballot, message: BundleMessage { shard: round.wanted.shard.clone(), body } })

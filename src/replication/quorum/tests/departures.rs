@@ -1,4 +1,4 @@
-//! A home that leaves: those who had handed it their updates propose them themselves.
+//! A home that leaves: peers that had handed it their updates propose them themselves.
 
 use super::*;
 use crate::store::update::Change;

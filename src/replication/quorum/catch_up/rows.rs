@@ -15,8 +15,8 @@ use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 use crate::clock::Clock as _;
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::forgetting::floors;
-use crate::replication::quorum::handles::{Error, Handles, PRINTS_MAX, SHARDS_MAX, Scanned, blocking};
+use crate::replication::quorum::garbage::floors;
+use crate::replication::quorum::handles::{Error, Handles, LevelWith, PRINTS_MAX, SHARDS_MAX, blocking};
 use crate::replication::register::{Address, Record};
 use crate::replication::repair::{Comparison, KEYS_PER_REQUEST_MAX, Next, portions};
 use crate::replication::wire::{self, Answer, Collection, Refused, Request, SHARDS_PER_ANSWER_MAX};
@@ -63,7 +63,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
             let took = handles.clock.now().monotonic.saturating_sub(began);
             metrics::histogram!(telemetry::COMPARISON_SECONDS).record(took.as_secs_f64());
             // Nobody listens any more only while the node stops.
-            let _ = handles.inputs.send(Input::CaughtUp { peer, task, rows }).await;
+            let _ = handles.inputs.send(Input::Level { peer, task, rows }).await;
         });
         match compared.await {
             Ok(same) => {
@@ -99,9 +99,9 @@ impl<'a> With<'a> {
         Self { node, handles, rows: 0, installing: VecDeque::new(), bytes, compared }
     }
 
-    /// True where both turn out to hold the same. `caught_up` is told how many rows were fetched once nothing is missing
+    /// True where both turn out to hold the same. `on_level` is told how many rows were fetched once nothing is missing
     /// here that was there in the beginning.
-    async fn compare(&mut self, caught_up: impl AsyncFnOnce(u64)) -> Result<bool, Error> {
+    async fn compare(&mut self, on_level: impl AsyncFnOnce(u64)) -> Result<bool, Error> {
         self.follow(&self.handles.followed(), true).await?;
         let mut comparison = Comparison::default();
         let differing = {
@@ -109,7 +109,7 @@ impl<'a> With<'a> {
             self.differing_shards(|shard| holding.is_mine(shard) && holding.is_of(self.node, shard)).await?
         };
         let mut next = self.look(&mut comparison, differing).await?;
-        caught_up(self.rows).await;
+        on_level(self.rows).await;
         while next == Next::Again {
             tokio::time::sleep(LOOK_AGAIN).await;
             let shards = comparison.shards();
@@ -227,9 +227,9 @@ impl<'a> With<'a> {
     }
 
     /// With whom the peer has compared its rows in a joint epoch.
-    pub(in crate::replication::quorum) async fn scanned(&self) -> Result<Scanned, Error> {
+    pub(in crate::replication::quorum) async fn level_with(&self) -> Result<LevelWith, Error> {
         match self.ask_once(&Request::Scanned).await? {
-            Answer::Scanned(epoch, with) => Ok(Scanned { epoch, with }),
+            Answer::Scanned(epoch, with) => Ok(LevelWith { epoch, with }),
             _ => Err(Error::Incomplete),
         }
     }
@@ -488,9 +488,9 @@ impl<'a> With<'a> {
         Ok(answer)
     }
 
-    async fn ask(&self, request: &impl Serialize) -> Result<Answers, Error> {
+    async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, Error> {
         let parts = self.handles.transport.call(self.node, wire::encode(request)?).await?;
-        Ok(Answers { parts, bytes: self.bytes.clone() })
+        Ok(PeerAnswers { parts, bytes: self.bytes.clone() })
     }
 }
 
@@ -547,12 +547,12 @@ impl Drop for Fetching {
     }
 }
 
-struct Answers {
+struct PeerAnswers {
     parts: mpsc::Receiver<Result<Bytes, CallError>>,
     bytes: Counter,
 }
 
-impl Answers {
+impl PeerAnswers {
     /// There must be no further part.
     async fn end(mut self) -> Result<(), Error> {
         self.next().await?.map_or(Ok(()), |_| Err(Error::Incomplete))

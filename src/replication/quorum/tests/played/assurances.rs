@@ -51,7 +51,7 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     let ceiling = Ballot(now() + 5_000_000_000);
     let raised = Record { ballot: again, ..record(old, "v") };
     let mut b = Played::join_as(&real, 1, Role { ceiling, rows: vec![(key("k"), raised)], ..Role::default() }).await;
-    // Its clock is years ahead: whoever promised nothing up to there would be of no use for as long.
+    // Its clock is years ahead: a node that promised nothing up to there would be of no use for as long.
     let far = Role { ceiling: Ballot(i64::MAX / 2), ..Role::default() };
     let c = Played::join_as(&real, 2, far).await;
     let compared = async || match &b.asks(Request::Scanned).await.unwrap()[..] {
@@ -91,7 +91,7 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
     assert_eq!(b.hears("anything", first).await, at("k"));
 }
 
-/// A deletion that somebody had not heard of was forgotten by the others, or a write of a client that was yet to be handed on was
+/// A deletion that one replica had not heard of was forgotten by the others, or a write of a client that was yet to be handed on was
 /// taken for older than it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_floor_is_refused_up_to_vouched_for_and_raised_in_this_order() {
@@ -172,7 +172,7 @@ async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewh
     assert_eq!(b.manner.was_asked(forgets), 0, "b has not heard of it");
 }
 
-/// Whoever was about to copy a shard got it without what this node had accepted, and another node's client had been told of.
+/// A node that was about to copy a shard got it without what this node had accepted, and another node's client had been told of.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
     let real = Real::start(first(), Vec::new()).await;
@@ -191,7 +191,7 @@ async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
     tokio::join!(levels, settles);
 }
 
-/// A list of all shards lacked those that nobody who was asked replicates.
+/// A list of all shards lacked those that no node that was asked replicates.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_shards_are_listed_where_a_majority_of_each_is_asked_and_not_where_one_of_the_voters_is() {
     let real = Real::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
@@ -204,7 +204,7 @@ async fn all_shards_are_listed_where_a_majority_of_each_is_asked_and_not_where_o
     real.node.replicator.shards().await.unwrap();
 }
 
-/// A shard counted as read through though nobody had told what it holds, or while it was open who replicates it.
+/// A shard counted as read through though nobody had told what it holds, or while it was open which voters replicate it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scrub_without_a_majority_is_not_done() {
     let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;

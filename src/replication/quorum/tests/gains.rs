@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-use super::changing::add;
-use super::placing::{FIVE, Placed, how};
+use super::changes::add;
+use super::placement::{FIVE, Placed, how};
 use super::*;
 use crate::replication::wire::{self, Request};
 use crate::transport::memory::{Weather, Words};
@@ -80,7 +80,7 @@ async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
     cluster.nodes[2].has("k", "v").await;
 }
 
-/// Whoever had everything goes on reading it alone, whatever it was that changed before it was restarted.
+/// A node that had everything goes on reading it alone, whatever it was that changed before it was restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
     let (mut cluster, _) = three().await;
@@ -150,7 +150,7 @@ async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
     assert_eq!(new.local("k").await.unwrap().value, Value::from("v"));
 }
 
-/// It said so from its vote on, as it had compared rows before it got that, and its local reads went on waiting: those who sent it work
+/// It said so from its vote on, as it had compared rows before it got that, and its local reads went on waiting: clients that sent it work
 /// when it was ready were kept waiting too.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
@@ -162,7 +162,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     let mut membership = waiting.replicator.membership();
     let joint = membership.wait_for(|membership| membership.epoch() == 2);
     tokio::time::timeout(PATIENCE, joint).await.unwrap().unwrap();
-    until("level", async || !waiting.replicator.copies.is_filling()).await;
+    until("level", async || !waiting.replicator.copies.awaits_level()).await;
     deaf.are(&["c"]);
     let voted = membership.wait_for(|membership| membership.epoch() == 3);
     tokio::time::timeout(PATIENCE, voted).await.unwrap().unwrap();
@@ -187,7 +187,7 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     cluster.nodes[n].has("k", "old").await;
     // Marked as whole, and used after a restart without asking anybody.
     let yesterday = tempfile::tempdir().unwrap();
-    super::changing::copy(cluster.dirs[n].path(), yesterday.path());
+    super::changes::copy(cluster.dirs[n].path(), yesterday.path());
     cluster.nodes[n].accepted("k", put("new")).await;
     let others = || (0..FIVE.len()).filter(move |other| *other != n);
     // The others hear how far it is when it connects, as there is no gossip here.

@@ -63,7 +63,7 @@ const LATE: Duration = Duration::from_secs(2 * 3600);
 
 /// What a look at a shard found for this node to delete.
 #[derive(Default)]
-struct Found {
+struct ExpiredKeys {
     groups: VecDeque<Vec<Key>>,
     /// How long ago the first value expired.
     age: Duration,
@@ -120,7 +120,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
 }
 
 /// Deletes the expired values of a shard where they are few. Where it only looks, it returns what it found.
-async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<Found>, Error> {
+async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<ExpiredKeys>, Error> {
     let found = look(handles, shard, BACKLOG_MIN).await?;
     if found.has_more || !(1..=FIRST_GROUPS_MAX).contains(&found.groups.len()) {
         return Ok(Some(found));
@@ -133,22 +133,27 @@ async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<Found>,
 }
 
 /// Deletes one group of what was `found` before, or of a new look. A shard that gets no further has no turn until it is due again.
-async fn backlog_turn(handles: &Handles, shard: &ShardId, found: Option<Found>, limit: usize) -> Result<Found, Error> {
+async fn backlog_turn(
+    handles: &Handles,
+    shard: &ShardId,
+    found: Option<ExpiredKeys>,
+    limit: usize,
+) -> Result<ExpiredKeys, Error> {
     let mut found = match found {
         Some(found) => found,
         None => look(handles, shard, limit).await?,
     };
-    let Some(keys) = found.groups.pop_front() else { return Ok(Found::default()) };
+    let Some(keys) = found.groups.pop_front() else { return Ok(ExpiredKeys::default()) };
     let count = keys.len();
-    let Some(took) = delete(handles, shard, keys).await? else { return Ok(Found::default()) };
+    let Some(took) = delete(handles, shard, keys).await? else { return Ok(ExpiredKeys::default()) };
     pause(handles, rest(took, count, found.age)).await;
     Ok(found)
 }
 
-async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<Found, Error> {
-    let Some(open) = handles.manager.find(shard).await? else { return Ok(Found::default()) };
+async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, Error> {
+    let Some(open) = handles.manager.find(shard).await? else { return Ok(ExpiredKeys::default()) };
     let mut expired = blocking(move || open.expired(limit)).await?;
-    let Some(first) = expired.first() else { return Ok(Found::default()) };
+    let Some(first) = expired.first() else { return Ok(ExpiredKeys::default()) };
     let age = Duration::from_nanos(u64::try_from(handles.manager.time().saturating_sub(first.expires.0)).unwrap_or(0));
     let has_more = expired.len() >= limit;
     let (here, membership) = (connected(handles).await, handles.greeter.membership());
@@ -156,7 +161,7 @@ async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<Found,
         let home = membership.home(shard, &value.key, |member| here.contains(&member.replica()));
         home.is_some_and(|home| home.node == handles.greeter.node())
     });
-    Ok(Found { groups: groups(expired).into(), age, has_more })
+    Ok(ExpiredKeys { groups: groups(expired).into(), age, has_more })
 }
 
 /// How long it took; none where it was not agreed on.

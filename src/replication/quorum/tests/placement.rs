@@ -98,7 +98,7 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
     cluster.nodes[replicas[1]].accepted("k", put("w")).await;
     cluster.nodes[first].has("k", "w").await;
     assert!(!cluster.nodes[second].holds_file());
-    // Who writes without being a replica sees its own write.
+    // A node that writes without being a replica sees its own write.
     cluster.nodes[second].accepted("l", put("x")).await;
     assert_eq!(cluster.nodes[second].local("l").await.unwrap().value, Value::from("x"));
     assert_eq!(cluster.nodes[second].local("k").await.unwrap().value, Value::from("w"));

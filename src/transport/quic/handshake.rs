@@ -1,13 +1,13 @@
-//! From a connection to a link: who is there, both hellos, both verdicts.
+//! From a connection to a link: the peer's name, both hellos, both verdicts.
 //!
 //! ```text
 //!   dialling                        accepting
 //!      │ run, hello                     │
-//!      ├──────────────────────────────► │      each judges the other's hello; who refuses closes with the reason
+//!      ├──────────────────────────────► │      each judges the other's hello; one that refuses closes with the reason
 //!      │ ◄──────────────────────────────┤
 //!      │      run, hello                │
 //!      │                                │
-//!   smaller name                  larger name            (whoever dialled)
+//!   smaller name                  larger name            (whichever dialled)
 //!      │ ◄──────────────────────────────┤ accepted, what it knows of former connections
 //!      ├──────────────────────────────► │ keep, token   (see registry.rs)
 //! ```
@@ -22,14 +22,14 @@ use quinn::{Connection, Incoming, RecvStream, SendStream};
 use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
 
-use super::doorway::{Doorway, Entry};
-use super::ending::{DUPLICATE, Ending, MALFORMED, MYSELF, REFUSED, TOO_MANY, close};
+use super::close::{CloseCause, DUPLICATE, MALFORMED, MYSELF, REFUSED, TOO_MANY, close};
+use super::doorway::{DoorVerdict, Doorway};
 use super::lanes;
 use super::link::{QuicLink, say};
-use super::shared::{Shared, canonical};
-use crate::transport::dialer::{Connector, Outcome};
-use crate::transport::refusal::{Stage, no_room};
-use crate::transport::registry::{Admission, Knowledge, Registry};
+use super::shared::{QuicState, canonical};
+use crate::transport::dialer::{Connector, DialOutcome};
+use crate::transport::refusal::{ConnectionStage, no_room};
+use crate::transport::registry::{Knowledge, Registration, Registry};
 use crate::transport::{HELLO_BYTES_MAX, certificate, wire};
 use crate::types::NodeId;
 
@@ -44,18 +44,18 @@ const VERDICT_BYTES: usize = 9;
 const TOKEN_BYTES: usize = 8;
 
 /// Takes what others dial, until the endpoint closes.
-pub(super) async fn accept(shared: Arc<Shared>) {
+pub(super) async fn accept(shared: Arc<QuicState>) {
     let doorway = Arc::new(Doorway::default());
     while let Some(incoming) = shared.endpoint.accept().await {
         let from = canonical(incoming.remote_address()).ip();
         let visit = match doorway.enter(from, !incoming.may_retry()) {
-            Entry::Comes(visit) => visit,
-            Entry::MustProve => {
+            DoorVerdict::Comes(visit) => visit,
+            DoorVerdict::MustProve => {
                 // Fails only for those that may not be asked again.
                 let _ = incoming.retry();
                 continue;
             }
-            Entry::Ignored => {
+            DoorVerdict::Ignored => {
                 incoming.ignore();
                 continue;
             }
@@ -68,22 +68,22 @@ pub(super) async fn accept(shared: Arc<Shared>) {
     }
 }
 
-impl Connector for Shared {
+impl Connector for QuicState {
     type Link = QuicLink;
 
-    async fn attempt(self: Arc<Self>, addr: SocketAddr) -> Outcome {
+    async fn attempt(self: Arc<Self>, addr: SocketAddr) -> DialOutcome {
         let config = self.client.read().clone();
         let connecting = match self.endpoint.connect_with(config, addr, SERVER_NAME) {
             Ok(connecting) => connecting,
             Err(error) => {
                 tracing::debug!(%addr, %error, "cannot dial");
-                return Outcome::Failed;
+                return DialOutcome::Failed;
             }
         };
         match timeout(HANDSHAKE_TIMEOUT, connecting).await {
             Ok(Ok(connection)) => self.open(connection, Some(addr)).await,
-            Ok(Err(error)) => self.ended(&Ending::of(&error), addr, None),
-            Err(_) => self.ended(&Ending::Broken("no answer".to_owned()), addr, None),
+            Ok(Err(error)) => self.ended(&CloseCause::of(&error), addr, None),
+            Err(_) => self.ended(&CloseCause::Broken("no answer".to_owned()), addr, None),
         }
     }
 
@@ -102,7 +102,7 @@ struct Talk<'a> {
 }
 
 /// Why a talk ended early.
-enum Stop {
+enum HandshakeStop {
     /// The peer closed, or broke off.
     Theirs,
     /// Something arrived that cannot be understood.
@@ -112,25 +112,25 @@ enum Stop {
     /// Other peers take up all the room.
     TooMany,
     /// Close with this code, quietly.
-    Quiet(u32, Outcome),
+    Quiet(u32, DialOutcome),
 }
 
-impl Shared {
+impl QuicState {
     async fn answer(self: Arc<Self>, incoming: Incoming) {
         let addr = canonical(incoming.remote_address());
         let Ok(connecting) = incoming.accept() else { return };
         match timeout(HANDSHAKE_TIMEOUT, connecting).await {
             Ok(Ok(connection)) => drop(self.open(connection, None).await),
-            Ok(Err(error)) => drop(self.ended(&Ending::of(&error), addr, None)),
+            Ok(Err(error)) => drop(self.ended(&CloseCause::of(&error), addr, None)),
             Err(_) => tracing::debug!(%addr, "no handshake within {HANDSHAKE_TIMEOUT:?}"),
         }
     }
 
-    async fn open(self: Arc<Self>, connection: Connection, dialled: Option<SocketAddr>) -> Outcome {
+    async fn open(self: Arc<Self>, connection: Connection, dialled: Option<SocketAddr>) -> DialOutcome {
         let addr = canonical(connection.remote_address());
         let Some(node) = peer_name(&connection) else {
             close(&connection, MALFORMED, "no certificate");
-            return Outcome::Refused;
+            return DialOutcome::Refused;
         };
         if let Some(dialled) = dialled
             && node != self.node
@@ -139,53 +139,53 @@ impl Shared {
         }
         let talked = timeout(HELLO_TIMEOUT, self.talk(&connection, addr, &node, dialled.is_some())).await;
         let stop = match talked {
-            Ok(Ok(())) => return Outcome::Connected,
+            Ok(Ok(())) => return DialOutcome::Connected,
             Ok(Err(stop)) => stop,
-            Err(_) => Stop::Malformed(format!("no hello within {HELLO_TIMEOUT:?}")),
+            Err(_) => HandshakeStop::Malformed(format!("no hello within {HELLO_TIMEOUT:?}")),
         };
         if let Some(error) = connection.close_reason() {
-            return self.ended(&Ending::of(&error), addr, Some(&node));
+            return self.ended(&CloseCause::of(&error), addr, Some(&node));
         }
         match stop {
-            Stop::Quiet(code, outcome) => {
+            HandshakeStop::Quiet(code, outcome) => {
                 close(&connection, code, "");
                 outcome
             }
-            Stop::Refuse(reason) => {
+            HandshakeStop::Refuse(reason) => {
                 close(&connection, REFUSED, &reason);
-                self.refusals.note(Stage::Hello, addr, Some(&node), &reason);
-                Outcome::Refused
+                self.refusals.note(ConnectionStage::Hello, addr, Some(&node), &reason);
+                DialOutcome::Refused
             }
-            Stop::TooMany => {
+            HandshakeStop::TooMany => {
                 close(&connection, TOO_MANY, &no_room());
-                self.refusals.note(Stage::Hello, addr, Some(&node), &no_room());
-                Outcome::Refused
+                self.refusals.note(ConnectionStage::Hello, addr, Some(&node), &no_room());
+                DialOutcome::Refused
             }
-            Stop::Malformed(reason) => {
+            HandshakeStop::Malformed(reason) => {
                 close(&connection, MALFORMED, &reason);
                 self.metrics.malformed.increment(1);
-                self.ended(&Ending::Broken(reason), addr, Some(&node))
+                self.ended(&CloseCause::Broken(reason), addr, Some(&node))
             }
-            Stop::Theirs => self.ended(&Ending::Broken("it broke off".to_owned()), addr, Some(&node)),
+            HandshakeStop::Theirs => self.ended(&CloseCause::Broken("it broke off".to_owned()), addr, Some(&node)),
         }
     }
 
-    /// What the end of a connection that never became a link means to whoever dials.
-    fn ended(&self, ending: &Ending, addr: SocketAddr, node: Option<&NodeId>) -> Outcome {
+    /// What the end of a connection that never became a link means to the node that dials.
+    fn ended(&self, ending: &CloseCause, addr: SocketAddr, node: Option<&NodeId>) -> DialOutcome {
         match ending {
-            Ending::Tls(reason) => {
-                self.refusals.note(Stage::Tls, addr, None, reason);
-                Outcome::Refused
+            CloseCause::Tls(reason) => {
+                self.refusals.note(ConnectionStage::Tls, addr, None, reason);
+                DialOutcome::Refused
             }
-            Ending::Refused(reason) => {
-                self.refusals.note(Stage::TheirHello, addr, node, reason);
-                Outcome::Refused
+            CloseCause::Refused(reason) => {
+                self.refusals.note(ConnectionStage::TheirHello, addr, node, reason);
+                DialOutcome::Refused
             }
-            Ending::Duplicate => Outcome::Connected,
-            Ending::Myself => Outcome::Myself,
-            Ending::Broken(reason) => {
+            CloseCause::Duplicate => DialOutcome::Connected,
+            CloseCause::Myself => DialOutcome::Myself,
+            CloseCause::Broken(reason) => {
                 tracing::debug!(%addr, reason, "no connection");
-                Outcome::Failed
+                DialOutcome::Failed
             }
         }
     }
@@ -196,9 +196,9 @@ impl Shared {
         addr: SocketAddr,
         node: &NodeId,
         dialled: bool,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), HandshakeStop> {
         let streams = if dialled { connection.open_bi().await } else { connection.accept_bi().await };
-        let (send, recv) = streams.map_err(|_| Stop::Theirs)?;
+        let (send, recv) = streams.map_err(|_| HandshakeStop::Theirs)?;
         let mut talk = Talk { connection, addr, node: node.clone(), send, recv };
 
         let mut ours = BytesMut::new();
@@ -206,17 +206,17 @@ impl Shared {
         ours.put(self.greeter.hello(node));
         talk.say(&ours).await?;
         let mut hello = talk.hear(RUN_BYTES + HELLO_BYTES_MAX).await?;
-        let run = hello.try_get_u64().map_err(|_| Stop::Malformed("a hello without a number".to_owned()))?;
+        let run = hello.try_get_u64().map_err(|_| HandshakeStop::Malformed("a hello without a number".to_owned()))?;
 
         match (node.cmp(&self.node), run == self.run) {
-            (Ordering::Equal, true) => Err(Stop::Quiet(MYSELF, Outcome::Myself)),
-            (Ordering::Equal, false) => Err(Stop::Refuse(format!(
+            (Ordering::Equal, true) => Err(HandshakeStop::Quiet(MYSELF, DialOutcome::Myself)),
+            (Ordering::Equal, false) => Err(HandshakeStop::Refuse(format!(
                 "two nodes are called {node}: give each node its own [node] name, and run it once"
             ))),
             (order, _) => {
-                self.greeter.check(node, &hello).map_err(Stop::Refuse)?;
+                self.greeter.check(node, &hello).map_err(HandshakeStop::Refuse)?;
                 if !self.registry.has_room(node) {
-                    return Err(Stop::TooMany);
+                    return Err(HandshakeStop::TooMany);
                 }
                 if order == Ordering::Greater {
                     self.decide(talk, run, hello).await
@@ -228,10 +228,10 @@ impl Shared {
     }
 
     /// This node's name is the smaller.
-    async fn decide(self: &Arc<Self>, mut talk: Talk<'_>, run: u64, hello: Bytes) -> Result<(), Stop> {
+    async fn decide(self: &Arc<Self>, mut talk: Talk<'_>, run: u64, hello: Bytes) -> Result<(), HandshakeStop> {
         let mut verdict = talk.hear(VERDICT_BYTES).await?;
         let (Ok(learnt), Ok(stands)) = (verdict.try_get_u64(), verdict.try_get_u8()) else {
-            return Err(Stop::Malformed("a verdict that is cut short".to_owned()));
+            return Err(HandshakeStop::Malformed("a verdict that is cut short".to_owned()));
         };
         let token = rand::random_range(1..=u64::MAX);
         let link = Arc::new(self.link(&talk, run, token));
@@ -241,7 +241,7 @@ impl Shared {
     }
 
     /// This node's name is the larger.
-    async fn ask(self: &Arc<Self>, mut talk: Talk<'_>, run: u64, hello: Bytes) -> Result<(), Stop> {
+    async fn ask(self: &Arc<Self>, mut talk: Talk<'_>, run: u64, hello: Bytes) -> Result<(), HandshakeStop> {
         let known = self.registry.knowledge(&talk.node);
         let mut verdict = BytesMut::with_capacity(VERDICT_BYTES);
         verdict.put_u64(known.learnt);
@@ -249,7 +249,7 @@ impl Shared {
         talk.say(&verdict).await?;
         let _ = talk.send.finish();
         let token = talk.hear(TOKEN_BYTES).await?.try_get_u64();
-        let token = token.map_err(|_| Stop::Malformed("a token that is cut short".to_owned()))?;
+        let token = token.map_err(|_| HandshakeStop::Malformed("a token that is cut short".to_owned()))?;
         let link = Arc::new(self.link(&talk, run, token));
         let before = admitted(self.registry.obey(&link))?;
         lanes::start(Arc::clone(self), link, hello, before, None);
@@ -262,31 +262,31 @@ impl Shared {
     }
 }
 
-fn admitted(admission: Admission<QuicLink>) -> Result<Option<Arc<QuicLink>>, Stop> {
+fn admitted(admission: Registration<QuicLink>) -> Result<Option<Arc<QuicLink>>, HandshakeStop> {
     match admission {
-        Admission::Kept(before) => Ok(before),
-        Admission::Duplicate => Err(Stop::Quiet(DUPLICATE, Outcome::Connected)),
-        Admission::TooMany => Err(Stop::TooMany),
+        Registration::Kept(before) => Ok(before),
+        Registration::Duplicate => Err(HandshakeStop::Quiet(DUPLICATE, DialOutcome::Connected)),
+        Registration::TooMany => Err(HandshakeStop::TooMany),
     }
 }
 
 impl Talk<'_> {
-    async fn say(&mut self, message: &[u8]) -> Result<(), Stop> {
-        say(&mut self.send, message).await.map_err(|_| Stop::Theirs)
+    async fn say(&mut self, message: &[u8]) -> Result<(), HandshakeStop> {
+        say(&mut self.send, message).await.map_err(|_| HandshakeStop::Theirs)
     }
 
-    async fn hear(&mut self, max: usize) -> Result<Bytes, Stop> {
+    async fn hear(&mut self, max: usize) -> Result<Bytes, HandshakeStop> {
         let mut head = [0; wire::HEAD_BYTES];
-        self.recv.read_exact(&mut head).await.map_err(|_| Stop::Theirs)?;
+        self.recv.read_exact(&mut head).await.map_err(|_| HandshakeStop::Theirs)?;
         let bytes = usize::try_from(u32::from_be_bytes(head)).unwrap_or(usize::MAX);
         if bytes > max {
-            return Err(Stop::Malformed(wire::TooLarge { bytes, max }.to_string()));
+            return Err(HandshakeStop::Malformed(wire::TooLarge { bytes, max }.to_string()));
         }
         // Room is made for what has arrived, not for what was claimed.
         let mut message = BytesMut::new();
         while message.len() < bytes {
-            let chunk = self.recv.read_chunk(bytes - message.len(), true).await.map_err(|_| Stop::Theirs)?;
-            message.put(chunk.ok_or(Stop::Theirs)?.bytes);
+            let chunk = self.recv.read_chunk(bytes - message.len(), true).await.map_err(|_| HandshakeStop::Theirs)?;
+            message.put(chunk.ok_or(HandshakeStop::Theirs)?.bytes);
         }
         Ok(message.freeze())
     }

@@ -44,7 +44,7 @@ pub(in crate::replication::quorum) async fn old(
     }
 }
 
-/// Raises the floor: somebody has found everything that was chosen up to there on this disk, after it refused more.
+/// Raises the floor: the collecting node has found everything that was chosen up to there on this disk, after it refused more.
 pub(in crate::replication::quorum) async fn forget(
     handles: &Handles,
     collection: &Collection,
@@ -108,7 +108,7 @@ async fn raised(handles: &Handles, shard: ShardId, floor: Ballot) -> Result<(), 
     handles.inputs.send(Input::Floors(Floors::Raised { shard, floor })).await.map_err(|_| Error::Stopping)
 }
 
-/// Who all other replicas are, where this node is to see to the shard and all can be asked.
+/// All other replicas, where this node is to see to the shard and all can be asked.
 pub(super) async fn replicas(handles: &Handles, shard: &ShardId) -> Result<Option<Replicas>, Error> {
     let asked = |reply| Input::Floors(Floors::Replicas { shard: shard.clone(), reply });
     handles.ask(asked).await?.ok_or(Error::Stopping)

@@ -59,7 +59,7 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     a.meets(&mut b).await;
     a.meets(&mut late).await;
 
-    // First: the new key as second everywhere. Who comes with the old one still gets in, and who is signed by the new one.
+    // First: the new key as second everywhere. A node that comes with the old one still gets in, and one that is signed by the new one.
     a.turns_to(&harness, &[OLD, NEW]).await;
     b.turns_to(&harness, &[OLD, NEW]).await;
     for (name, keys) in [("guest", [OLD, NEW]), ("ghost", [NEW, OLD])] {
@@ -86,7 +86,7 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     a.peer.up("forgotten").await;
     forgotten.leaves(&mut a).await;
 
-    // Third: the old key goes. Whoever has nothing else is out.
+    // Third: the old key goes. A node that has nothing else is out.
     late.turns_to(&harness, &[NEW, OLD]).await;
     for member in [&a, &b, &late] {
         member.turns_to(&harness, &[NEW]).await;

@@ -4,8 +4,8 @@
 //!   it is written down that this disk does not vote on the shard ─► a new file ─► all that a quorum without this node has ─► votes again
 //! ```
 //!
-//! What the file held was chosen: a majority had accepted it. So every quorum that does without this node has somebody who did.
-//! He settles what he had accepted, and then tells his rows.
+//! What the file held was chosen: a majority had accepted it. So every quorum that does without this node has a replica that did.
+//! That one settles what it had accepted, and then tells its rows.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -60,7 +60,7 @@ async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), Error> {
     let (manager, of) = (handles.manager.clone(), shard.clone());
     blocking(move || manager.renew(&of)).await?;
     let (mut told, mut why) = (BTreeSet::new(), None);
-    // All who are there, as their files may lack something, too.
+    // All replicas that are there, as their files may lack something, too.
     for (slot, peer) in peers.into_iter().filter(|(slot, _)| replicas.contains(slot)) {
         match fetch(&peer, shard, handles).await {
             Ok(()) => drop(told.insert(slot)),

@@ -1,4 +1,4 @@
-//! Forgetting deletions in these worlds (rule 10), as `quorum/forgetting/collect.rs` does it: every replica refuses old ballots and
+//! Forgetting deletions in these worlds (rule 10), as `quorum/garbage/collect.rs` does it: every replica refuses old ballots and
 //! settles, their old rows are compared, and each raises its floor. Anything may happen between two of these steps, and any of them may
 //! turn out to be the last.
 
@@ -32,7 +32,7 @@ enum Next {
 }
 
 impl World {
-    /// Somebody sets out to forget deletions that are older than this, in nanoseconds.
+    /// A node sets out to forget deletions that are older than this, in nanoseconds.
     pub(super) fn forget_deletions(&mut self, age: i64) {
         let voters = self.changing.voters;
         if self.collecting.is_some() || voters.is_joint() {

@@ -13,15 +13,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
+use super::register::{decree, say, unavailable, write};
 use super::scan::{self, ASK_TIMEOUT};
-use super::writing::{decree, say, unavailable, write};
 use crate::clock::Clock as _;
 use crate::cluster::change::ChangeError;
 use crate::cluster::membership::{Member, Membership};
 use crate::cluster::recovery::listed;
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::catching_up::rows::With;
+use crate::replication::quorum::catch_up::rows::With;
 use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
 use crate::replication::quorum::input::{Lost, Voters};
 use crate::store::{self, replicator::Rejection};
@@ -254,8 +254,8 @@ impl Recovery<'_> {
             given_up.clone().note(handles).await.map_err(unavailable)?;
             let tell = async |peer| tokio::time::timeout(ASK_TIMEOUT, With::new(peer, handles).tell(&given_up)).await;
             join_all(now.peers.iter().map(|(_, peer)| tell(peer))).await;
-            let scanned = scan::ask_all(handles, joint).await;
-            let left = joint.not_compared(lost, |new, old| scan::has_compared(&scanned, epoch, new, old));
+            let level_with = scan::ask_all(handles, joint).await;
+            let left = joint.not_compared(lost, |new, old| scan::has_compared(&level_with, epoch, new, old));
             if left.is_empty() {
                 return Ok(());
             }

@@ -1,4 +1,4 @@
-//! Getting a copy of each shard that is used here, keeping it in step, and giving it up once it is of no more use.
+//! Getting a copy of each shard that is used here, keeping it whole, and giving it up once it is of no more use.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use super::level;
 use super::rows::With;
 use crate::cluster::membership::{Membership, Quorums};
 use crate::replication::quorum::Input;
-use crate::replication::quorum::copies::{Copy, USED_MAX};
+use crate::replication::quorum::copies::{USED_MAX, UsedCopy};
 use crate::replication::quorum::handles::{Error, Handles, blocking};
 use crate::store::Manager;
 use crate::store::replicator::Rejection;
@@ -21,7 +21,7 @@ use crate::types::{NodeId, ShardId};
 pub(in crate::replication::quorum) const WANTED_MAX: usize = 4096;
 /// First copies fetched at once.
 const FETCHES_MAX: usize = 8;
-/// How long those who wait for a first copy wait.
+/// How long a reader waits for a first copy.
 const FETCH_WITHIN: Duration = Duration::from_secs(30);
 
 /// How long until what could not be given up is looked at again.
@@ -29,18 +29,18 @@ const LOOK_AGAIN: Duration = Duration::from_secs(5);
 /// How long a peer may take to hear which shards are used here.
 const TELL_WITHIN: Duration = Duration::from_secs(10);
 
-type Reply = oneshot::Sender<Result<(), Rejection>>;
+type CopyReply = oneshot::Sender<Result<(), Rejection>>;
 
-/// Somebody waits for the first copy of a shard.
+/// A reader that waits for the first copy of a shard.
 #[derive(Debug)]
-pub(in crate::replication::quorum) struct Wanted {
+pub(in crate::replication::quorum) struct CopyOrder {
     shard: ShardId,
-    reply: Option<Reply>,
+    reply: Option<CopyReply>,
 }
 
 /// Notes what is on the disk when the node starts: that goes on being held, until it turns out to be of no use.
 pub(in crate::replication::quorum) async fn begin(handles: &Handles) {
-    handles.copies.set_holds_all(&handles.holding());
+    handles.copies.set_replicates_all(&handles.holding());
     if !handles.greeter.was_level() && handles.membership.borrow().voters().count() > 1 {
         // It may have got its vote a moment before it was restarted; or it is a voter by the file alone: the disk that is meant
         // may be another one, and much may have been written since.
@@ -70,7 +70,7 @@ async fn keep_for_now(handles: &Handles) {
             tracing::warn!(%shard, %error, "whether this copy is whole could not be told");
             false
         });
-        let kept = Copy { is_whole, is_used: AtomicBool::new(true) };
+        let kept = UsedCopy { is_whole, is_used: AtomicBool::new(true) };
         handles.copies.used.write().entry(shard).or_insert(kept);
     }
 }
@@ -85,28 +85,31 @@ fn stored(manager: &Manager) -> Result<Vec<ShardId>, crate::store::Error> {
 }
 
 /// Waits for the first copy of a shard.
-pub(in crate::replication::quorum) async fn fetch(to: &mpsc::Sender<Wanted>, shard: &ShardId) -> Result<(), Rejection> {
+pub(in crate::replication::quorum) async fn fetch(
+    to: &mpsc::Sender<CopyOrder>,
+    shard: &ShardId,
+) -> Result<(), Rejection> {
     let busy = |why: &str| Rejection::Busy(why.to_owned());
     let (reply, answer) = oneshot::channel();
-    to.try_send(Wanted { shard: shard.clone(), reply: Some(reply) })
+    to.try_send(CopyOrder { shard: shard.clone(), reply: Some(reply) })
         .map_err(|_| busy("too many shards are waited for that this node has no copy of yet; try again"))?;
     answer.await.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
 /// Has the first copy of a shard fetched; nobody waits.
-pub(in crate::replication::quorum) fn prefetch(to: &mpsc::Sender<Wanted>, shard: &ShardId) {
+pub(in crate::replication::quorum) fn prefetch(to: &mpsc::Sender<CopyOrder>, shard: &ShardId) {
     // Where there is no room for it now, the next use asks again.
-    let _ = to.try_send(Wanted { shard: shard.clone(), reply: None });
+    let _ = to.try_send(CopyOrder { shard: shard.clone(), reply: None });
 }
 
 /// Fetches first copies. Ends with the driver.
-pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Wanted>, handles: Handles) {
-    let mut waiting: HashMap<ShardId, Vec<Reply>> = HashMap::new();
+pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<CopyOrder>, handles: Handles) {
+    let mut waiting: HashMap<ShardId, Vec<CopyReply>> = HashMap::new();
     let mut fetching = FuturesUnordered::new();
     loop {
         tokio::select! {
             next = wanted.recv(), if fetching.len() < FETCHES_MAX => {
-                let Some(Wanted { shard, reply }) = next else { return };
+                let Some(CopyOrder { shard, reply }) = next else { return };
                 let is_new = !waiting.contains_key(&shard);
                 waiting.entry(shard.clone()).or_default().extend(reply);
                 if is_new {
@@ -119,7 +122,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Wan
             },
             Some((shard, fetched)) = fetching.next() => {
                 for reply in waiting.remove(&shard).unwrap_or_default() {
-                    // Whoever asked and has gone needs no answer.
+                    // A caller that has gone needs no answer.
                     let _ = reply.send(fetched.clone());
                 }
             }
@@ -130,7 +133,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Wan
 /// Goes on following what is used whatever is replicated here, and gives up what is of no use. Ends with the driver.
 pub(in crate::replication::quorum) async fn follow(
     handles: Handles,
-    wanted: mpsc::Sender<Wanted>,
+    wanted: mpsc::Sender<CopyOrder>,
     unused_drop_after: Duration,
 ) {
     let mut changes = handles.membership.subscribe();
@@ -148,7 +151,7 @@ pub(in crate::replication::quorum) async fn follow(
                 }
                 let before = std::mem::replace(&mut known, changes.borrow_and_update().clone());
                 handles.copies.on_membership(&before, &known);
-                handles.copies.set_holds_all(&handles.holding());
+                handles.copies.set_replicates_all(&handles.holding());
                 if !known.follows_on(&before) {
                     keep_for_now(&handles).await;
                 }
@@ -158,7 +161,7 @@ pub(in crate::replication::quorum) async fn follow(
             _ = look.tick() => {
                 // To watch a shard is to use it, all the while.
                 let watched = handles.manager.feed().watched().into_iter().filter(|shard| !shard.is_system());
-                watched.filter(|shard| !handles.copies.is_at_hand(shard)).for_each(|shard| prefetch(&wanted, &shard));
+                watched.filter(|shard| !handles.copies.is_whole(shard)).for_each(|shard| prefetch(&wanted, &shard));
                 // As of the configuration that was looked at above: what it leaves here may have to be kept.
                 give_up(&handles, &known).await;
             }
@@ -215,7 +218,7 @@ async fn follow_all(handles: &Handles) {
     }
 }
 
-/// Whoever cannot be told now is told when rows are next compared with him.
+/// A peer that cannot be told now is told when rows are next compared with it.
 async fn tell_all(handles: &Handles, shards: &[ShardId]) {
     let members: BTreeSet<NodeId> = handles.membership.borrow().members().iter().map(|m| m.node.clone()).collect();
     let peers: Vec<NodeId> =
@@ -230,7 +233,7 @@ async fn tell_all(handles: &Handles, shards: &[ShardId]) {
     futures_util::future::join_all(told).await;
 }
 
-/// Gives up the copies that this node neither replicates nor uses, where a majority of those who replicate them goes by this
+/// Gives up the copies that this node neither replicates nor uses, where a majority of their replicas goes by this
 /// configuration, or a later one.
 async fn give_up(handles: &Handles, known: &Membership) {
     if handles.copies.holds_every_shard() {

@@ -16,7 +16,7 @@ use metrics::{Gauge, gauge};
 use super::floors;
 use crate::clock::Clock as _;
 use crate::replication::collection::{Agreement, LOOKS_MAX, Schedule};
-use crate::replication::quorum::catching_up::rows::With;
+use crate::replication::quorum::catch_up::rows::With;
 use crate::replication::quorum::handles::{Error, Handles, blocking};
 use crate::replication::quorum::input::Replicas;
 use crate::replication::wire::Collection;
@@ -37,7 +37,7 @@ const COLLECT_WITHIN: Duration = Duration::from_secs(120);
 
 /// What became of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
+enum Collected {
     Done,
     /// A replica is away, or another node sees to it.
     Waiting,
@@ -110,9 +110,9 @@ impl Collector {
             Err(error) => Err(error),
         };
         let outcome = match &collected {
-            Ok(Outcome::Done) => "done",
-            Ok(Outcome::Waiting) => "waiting",
-            Ok(Outcome::Different) => "different",
+            Ok(Collected::Done) => "done",
+            Ok(Collected::Waiting) => "waiting",
+            Ok(Collected::Different) => "different",
             Err(_) => "failed",
         };
         metrics::counter!(telemetry::COLLECTIONS, "outcome" => outcome).increment(1);
@@ -122,22 +122,22 @@ impl Collector {
         }
     }
 
-    async fn collect(&self, shard: &ShardId, floor: Ballot, replicas: Replicas) -> Result<Outcome, Error> {
+    async fn collect(&self, shard: &ShardId, floor: Ballot, replicas: Replicas) -> Result<Collected, Error> {
         let Replicas { peers, epoch } = replicas;
         let collection = Collection { shard: shard.clone(), floor, epoch };
         match tokio::time::timeout(COLLECT_WITHIN, self.forget(&collection, &peers)).await {
             Ok(outcome) => outcome,
-            Err(_) => Ok(Outcome::Waiting),
+            Err(_) => Ok(Collected::Waiting),
         }
     }
 
-    async fn forget(&self, collection: &Collection, peers: &[NodeId]) -> Result<Outcome, Error> {
+    async fn forget(&self, collection: &Collection, peers: &[NodeId]) -> Result<Collected, Error> {
         let with = || peers.iter().map(|peer| With::new(peer, &self.handles));
         let mine = floors::refuse(&self.handles, collection).await?;
         let theirs = try_join_all(with().map(async |with| with.refuse(collection).await)).await?;
         let above = theirs.iter().map(|refused| refused.floor).fold(mine.floor, Ballot::max);
         if above >= collection.floor {
-            return Ok(Outcome::Waiting);
+            return Ok(Collected::Waiting);
         }
         let mut agreement = Agreement::default();
         let mut looks = 0;
@@ -148,13 +148,13 @@ impl Collector {
         } {
             looks += 1;
             if looks == LOOKS_MAX {
-                return Ok(Outcome::Different);
+                return Ok(Collected::Different);
             }
             tokio::time::sleep(LOOK_AGAIN).await;
         }
         floors::forget(&self.handles, collection, mine.storage_id).await?;
         let each = with().zip(&theirs).map(async |(with, refused)| with.forget(collection, refused.storage_id).await);
         try_join_all(each).await?;
-        Ok(Outcome::Done)
+        Ok(Collected::Done)
     }
 }

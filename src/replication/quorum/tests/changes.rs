@@ -259,7 +259,7 @@ async fn a_second_process_of_a_name_gets_no_place_from_who_has_not_met_the_first
     for other in [&b, &c] {
         a.transport.dial(other.transport.local_addr());
     }
-    // Which disk is c's is written down once somebody has seen everybody.
+    // Which disk is c's is written down once one node has seen all.
     let disk = async |node: &Node| {
         let mut membership = node.replicator.membership();
         let known = membership.wait_for(|membership| membership.newest_disk(&self::node("c")).is_some());
@@ -279,7 +279,7 @@ async fn a_second_process_of_a_name_gets_no_place_from_who_has_not_met_the_first
     assert_ne!(disk(&a).await, first);
 }
 
-/// Whoever replaces pods one by one goes on to the next as soon as this one is ready: with its vote still that of the lost disk,
+/// A rollout that replaces pods one by one goes on to the next as soon as this one is ready: with its vote still that of the lost disk,
 /// the next one's disk would have been one too many.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
@@ -426,7 +426,7 @@ async fn a_disk_that_must_not_vote_decides_alone_only_as_another() {
     cluster.nodes[2].accepted("k", put("w")).await;
 }
 
-/// Whoever began a change may be gone before it is done: another ends it.
+/// The node that began a change may be gone before it is done: another ends it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_whose_driver_is_gone_is_ended_by_another() {
     let mut cluster = Cluster::start().await;
@@ -506,7 +506,7 @@ async fn a_new_cluster_is_founded_once_all_first_voters_are_there_whatever_becam
     b.accepted("k", put("v")).await;
     c.has("k", "v").await;
 
-    // Whoever was in it votes at once after a restart, with as few as make a majority.
+    // A node that was in it votes at once after a restart, with as few as make a majority.
     a.stop().await;
     b.stop().await;
     c.stop().await;

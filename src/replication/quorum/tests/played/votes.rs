@@ -94,7 +94,7 @@ async fn what_was_seen_of_a_disk_is_remembered_and_told() {
     assert!(journal.header().peers().remembered(&node("b")).is_some());
 }
 
-/// A vote that was asked for by those who count others' votes made a majority that shared nobody with the next.
+/// A vote that was asked for by nodes that count others' votes made a majority that shared nobody with the next.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vote_is_of_one_epoch_and_outlives_it() {
     let real = Real::start(first(), Vec::new()).await;
@@ -155,7 +155,7 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     real.node.status_is("settled", |status| status.unsettled == 0 && status.pending == 0).await;
 }
 
-/// A node that was asked for a record a moment before that was committed never answered: who had asked had to compare all rows.
+/// A node that was asked for a record a moment before that was committed never answered: the peer that had asked had to compare all rows.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_is_handed_out_once_it_is_chosen_to_who_asked_before() {
     let real = Real::start(first(), Vec::new()).await;

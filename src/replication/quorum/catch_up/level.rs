@@ -1,4 +1,4 @@
-//! Bringing this node's copy of a shard level with all that was acknowledged anywhere, for those who are about to copy
+//! Bringing this node's copy of a shard level with all that was acknowledged anywhere, for callers that are about to copy
 //! it away, or to read it for the first time.
 //!
 //! A local copy may lag behind what another node has acknowledged. But every acknowledged write was accepted by a
@@ -25,21 +25,21 @@ use crate::types::{NodeId, ShardId};
 /// Requests that wait; further ones are refused as busy.
 pub(in crate::replication::quorum) const WANTED_MAX: usize = 16;
 
-type Reply<T> = oneshot::Sender<Result<T, Rejection>>;
+type LevelReply<T> = oneshot::Sender<Result<T, Rejection>>;
 
 /// What is asked for.
 #[derive(Debug)]
-pub(in crate::replication::quorum) enum Wanted {
+pub(in crate::replication::quorum) enum LevelOrder {
     /// All rows of a shard.
-    Rows(ShardId, Reply<()>),
+    Rows(ShardId, LevelReply<()>),
     /// The names of all shards that have a key with a value.
-    Shards(Reply<Vec<ShardId>>),
+    Shards(LevelReply<Vec<ShardId>>),
 }
 
 /// Asks, and waits for the answer.
 pub(in crate::replication::quorum) async fn ask<T>(
-    to: &mpsc::Sender<Wanted>,
-    wanted: impl FnOnce(Reply<T>) -> Wanted,
+    to: &mpsc::Sender<LevelOrder>,
+    wanted: impl FnOnce(LevelReply<T>) -> LevelOrder,
 ) -> Result<T, Rejection> {
     let (reply, answer) = oneshot::channel();
     let busy = |why: &str| Rejection::Busy(why.to_owned());
@@ -47,18 +47,18 @@ pub(in crate::replication::quorum) async fn ask<T>(
     answer.await.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
-/// Serves those who ask, one after the other: each comparison takes what a shard's file gives.
-pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Wanted>, handles: Handles) {
+/// Serves the requests one after the other: each comparison takes what a shard's file gives.
+pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<LevelOrder>, handles: Handles) {
     while let Some(wanted) = wanted.recv().await {
-        // Whoever asked and has gone needs no answer.
+        // A caller that has gone needs no answer.
         match wanted {
-            Wanted::Rows(shard, mut reply) => {
+            LevelOrder::Rows(shard, mut reply) => {
                 tokio::select! {
                     done = rows(&shard, &handles) => drop(reply.send(done.map(drop))),
                     () = reply.closed() => {}
                 }
             }
-            Wanted::Shards(reply) => drop(reply.send(shards(&handles).await)),
+            LevelOrder::Shards(reply) => drop(reply.send(shards(&handles).await)),
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::types::{Org, ShardId};
 pub(super) struct Rota {
     /// The orgs that have a shard waiting, the next one first.
     orgs: VecDeque<Org>,
-    lines: BTreeMap<Org, Line>,
+    lines: BTreeMap<Org, OrgQueue>,
     running: Vec<ShardId>,
     running_max: usize,
     /// Every other turn of an org goes to the shard that came last, so that it need not wait for a crowd that came before it.
@@ -17,7 +17,7 @@ pub(super) struct Rota {
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct OrgQueue {
     shards: VecDeque<ShardId>,
     is_last_next: bool,
 }

@@ -30,7 +30,7 @@ const REASON_BYTES_MAX: usize = 1000;
 
 /// Why a connection ended, as far as it matters here.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum CloseCause {
     /// One end's certificate is not of the other's CA.
     Tls(String),
     /// The peer did not like the hello.
@@ -43,7 +43,7 @@ pub(super) enum Ending {
     Broken(String),
 }
 
-impl Ending {
+impl CloseCause {
     pub(super) fn of(error: &ConnectionError) -> Self {
         match error {
             ConnectionError::TransportError(error) if TLS_ALERTS.contains(&u64::from(error.code)) => {

@@ -19,7 +19,7 @@ pub(super) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 const WRITES_MAX: usize = 8;
 
 /// What is written in the register.
-pub(super) struct Written {
+pub(super) struct Registered {
     pub(super) membership: Membership,
     /// None where nothing is.
     upd: Option<Ballot>,
@@ -47,14 +47,14 @@ async fn install(handles: &Handles, address: Address, record: Record) -> Result<
 }
 
 /// What is in the register, or what it begins with.
-pub(super) async fn read(handles: &Handles) -> Result<Written, ChangeError> {
+pub(super) async fn read(handles: &Handles) -> Result<Registered, ChangeError> {
     let outcome = propose(handles, Update::read()).await?;
     let first = handles.greeter.membership();
     match outcome.before {
-        None => Ok(Written { membership: first, upd: None }),
+        None => Ok(Registered { membership: first, upd: None }),
         Some(row) => {
             let membership = Membership::decode(row.value.as_bytes()).map_err(unavailable)?;
-            Ok(Written { membership, upd: Some(row.upd) })
+            Ok(Registered { membership, upd: Some(row.upd) })
         }
     }
 }
@@ -65,7 +65,7 @@ pub(super) async fn write(
     change: impl Fn(&Membership) -> Result<Option<Membership>, ChangeError>,
 ) -> Result<Membership, ChangeError> {
     for _ in 0..WRITES_MAX {
-        let Written { membership, upd } = read(handles).await?;
+        let Registered { membership, upd } = read(handles).await?;
         let known = membership.with_disks(|node| handles.greeter.disk_of(node));
         let next = match change(&known)? {
             Some(next) if next != membership => next,

@@ -1,11 +1,11 @@
-//! Changing who votes (docs/protocol.md, *Epochs*), by whichever node is asked to; what one began, any other ends.
+//! Changing the voters (docs/protocol.md, *Epochs*), by whichever node is asked to; what one began, any other ends.
 //!
 //! ```text
 //!   add, remove, replace ─► new voter level ─► register: joint epoch ─► scan.rs, on every new voter ─► register: new epoch
 //!                           (order here)      └──────────────── any voter goes on from here ─────────────────┘
 //! ```
 //!
-//! Each write of the register is conditional on what it was read as, so that two who drive the same change, or different
+//! Each write of the register is conditional on what it was read as, so that two nodes that drive the same change, or different
 //! ones, do no harm. Besides what it is asked for, a node does three things on its own: it has itself registered where it is
 //! no member, it ends a change that is under way, and it replaces a voter's disk that was lost.
 
@@ -15,17 +15,17 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::recovering::recover;
+use super::recovery::recover;
+use super::register::{REGISTER_TIMEOUT, Registered, decree, read, say, unavailable, write};
 use super::scan::{self, ASK_TIMEOUT};
-use super::writing::{REGISTER_TIMEOUT, Written, decree, read, say, unavailable, write};
 use crate::clock::Clock as _;
 use crate::cluster::change::{ChangeError, Refused, VoterChange};
 use crate::cluster::founding::Founding;
 use crate::cluster::hello::Refusal;
 use crate::cluster::membership::{FIRST_EPOCH, Membership};
 use crate::cluster::status::RECOVER;
-use crate::replication::quorum::catching_up;
-use crate::replication::quorum::catching_up::rows::With;
+use crate::replication::quorum::catch_up;
+use crate::replication::quorum::catch_up::rows::With;
 use crate::replication::quorum::handles::{Error, Handles, connected};
 use crate::types::{NodeId, ShardId, StorageId};
 
@@ -41,12 +41,12 @@ const PRECEDENCE: Duration = Duration::from_secs(2);
 const LOST_FOR: Duration = Duration::from_secs(2);
 /// How long an observer may be away before it is struck off the list; it registers anew where it comes back.
 const ABSENT_FOR: Duration = Duration::from_secs(600);
-/// How long one may take to say with which disk another is connected: whoever asked for a slot waits.
+/// How long one may take to say with which disk another is connected: the node that asked for a slot waits.
 const TWIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a node is asked for.
 #[derive(Debug)]
-pub(in crate::replication::quorum) enum Order {
+pub(in crate::replication::quorum) enum VoterOrder {
     /// A change of voters; answered when it is begun, or with why it cannot be.
     Change(VoterChange, oneshot::Sender<Result<(), ChangeError>>),
     /// To go on without what is lost for good.
@@ -54,7 +54,7 @@ pub(in crate::replication::quorum) enum Order {
 }
 
 /// Serves orders, and does what is due without one. Ends with the driver.
-pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Order>, handles: Handles) {
+pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<VoterOrder>, handles: Handles) {
     let mut look = tokio::time::interval(LOOK);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut due = Due::default();
@@ -71,17 +71,17 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Ord
             },
             order = orders.recv() => match order {
                 None => return,
-                Some(Order::Recover(reply) | Order::Change(_, reply)) if !recovering.is_empty() => {
+                Some(VoterOrder::Recover(reply) | VoterOrder::Change(_, reply)) if !recovering.is_empty() => {
                     let _ = reply.send(Err(unavailable("this node is recovering; `status --json` has the step under `change`")));
                 }
-                Some(Order::Recover(reply)) => {
+                Some(VoterOrder::Recover(reply)) => {
                     let handles = handles.clone();
                     recovering.spawn(async move { (reply, recover(&handles).await) });
                 }
-                Some(Order::Change(_, reply)) if begun.as_ref().is_some_and(|task| !task.is_finished()) => {
+                Some(VoterOrder::Change(_, reply)) if begun.as_ref().is_some_and(|task| !task.is_finished()) => {
                     let _ = reply.send(Err(unavailable("this node prepares another change; try again when it is done")));
                 }
-                Some(Order::Change(change, reply)) => match check(&handles, &change).await {
+                Some(VoterOrder::Change(change, reply)) => match check(&handles, &change).await {
                     Ok(true) => {
                         say(&handles, &change.to_string(), "begun".to_owned(), false);
                         begun = Some(tokio::spawn(begin(handles.clone(), change)));
@@ -99,13 +99,13 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Ord
     }
 }
 
-/// Since when something has been waiting to be done by somebody, and what was said last of the cluster's founding.
+/// Since when something has been waiting to be done by any node, and what was said last of the cluster's founding.
 #[derive(Debug, Default)]
-struct Due(Option<(Task, Duration)>, Option<Founding>);
+struct Due(Option<(Chore, Duration)>, Option<Founding>);
 
 /// What a node does without being asked to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Task {
+enum Chore {
     /// Ending the joint epoch.
     Finish(u64),
     /// Putting a new disk in a lost one's place.
@@ -148,9 +148,9 @@ impl Due {
         let rank =
             membership.voters().filter(|voter| voter.replica() < me && connected.contains(&voter.replica())).count();
         let patience = match task {
-            Task::Finish(_) => Duration::ZERO,
-            Task::Replace(_) | Task::Bind => LOST_FOR,
-            Task::Strike(_) => ABSENT_FOR,
+            Chore::Finish(_) => Duration::ZERO,
+            Chore::Replace(_) | Chore::Bind => LOST_FOR,
+            Chore::Strike(_) => ABSENT_FOR,
         };
         let is_mine = membership.is_voter(me)
             && now.saturating_sub(since) >= patience + PRECEDENCE * u32::try_from(rank).unwrap_or(u32::MAX);
@@ -158,13 +158,13 @@ impl Due {
             return;
         }
         let done = match &task {
-            Task::Finish(_) => finish(handles, &membership).await,
+            Chore::Finish(_) => finish(handles, &membership).await,
             // It could not end, and would stand in the way of every other. `status` says what is missing.
-            Task::Replace(change) if cannot_end(&membership, change, &connected) => Ok(()),
-            Task::Replace(change) | Task::Strike(change) => {
+            Chore::Replace(change) if cannot_end(&membership, change, &connected) => Ok(()),
+            Chore::Replace(change) | Chore::Strike(change) => {
                 write(handles, |now| now.begin(change).map_err(refused(change))).await.map(drop)
             }
-            Task::Bind => write(handles, |now| Ok(Some(now.clone()))).await.map(drop),
+            Chore::Bind => write(handles, |now| Ok(Some(now.clone()))).await.map(drop),
         };
         if let Err(error) = done {
             tracing::warn!(?task, %error, "changing the cluster's configuration; it is tried again");
@@ -177,20 +177,20 @@ fn cannot_end(membership: &Membership, change: &VoterChange, connected: &BTreeSe
     next.is_some_and(|next| next.cannot_decide(|slot| connected.contains(&slot)).is_some())
 }
 
-fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Task> {
+fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Chore> {
     if membership.is_joint() {
-        return Some(Task::Finish(membership.epoch()));
+        return Some(Chore::Finish(membership.epoch()));
     }
     if let Some(change) = membership.lost_disk(|slot| connected.contains(&slot)) {
-        return Some(Task::Replace(change));
+        return Some(Chore::Replace(change));
     }
     let is_unbound = membership.voters().any(|voter| voter.storage_id.is_none());
     let all_there = membership.voters().all(|voter| connected.contains(&voter.replica()));
     let several = membership.members().len() > 1;
     if is_unbound && all_there && several && membership.epoch() >= FIRST_EPOCH {
-        return Some(Task::Bind);
+        return Some(Chore::Bind);
     }
-    membership.absent_observer(|slot| connected.contains(&slot)).map(Task::Strike)
+    membership.absent_observer(|slot| connected.contains(&slot)).map(Chore::Strike)
 }
 
 /// Writes down the first configuration, where that is for this node to do and none of the others has heard of one since they
@@ -209,7 +209,7 @@ async fn found(handles: &Handles, membership: &Membership) {
             .inspect_err(|error| tracing::debug!(%peer, %error, "asking for the configuration"))
     });
     let has_heard_all = futures_util::future::join_all(asked).await.iter().all(Result::is_ok);
-    // Who has come while the others were asked has yet to be.
+    // A node that has come while the others were asked has yet to be.
     let is_as_before = |now: &Founding| before.as_ref() == Some(now);
     let founding = handles.greeter.founding().filter(|now| has_heard_all && is_as_before(now));
     let Some(Founding::Found(first)) = founding else { return };
@@ -274,7 +274,7 @@ pub(in crate::replication::quorum) async fn register(
 
 /// True where the change is to be made, false where all is as wished.
 async fn check(handles: &Handles, change: &VoterChange) -> Result<bool, ChangeError> {
-    let Written { membership, .. } = read(handles).await?;
+    let Registered { membership, .. } = read(handles).await?;
     if let Some(next) = membership.begin(change).map_err(refused(change))? {
         return decides(handles, &next).await.map(|()| true);
     }
@@ -287,7 +287,7 @@ async fn check(handles: &Handles, change: &VoterChange) -> Result<bool, ChangeEr
     Ok(false)
 }
 
-/// Whether those who are to decide from then on are there: once the joint epoch has begun there is no way back.
+/// Whether the voters that are to decide from then on are there: once the joint epoch has begun there is no way back.
 async fn decides(handles: &Handles, next: &Membership) -> Result<(), ChangeError> {
     let connected = connected(handles).await;
     let Some(told) = next.cannot_decide(|slot| connected.contains(&slot)) else { return Ok(()) };
@@ -317,7 +317,7 @@ async fn begin(handles: Handles, change: VoterChange) {
     }
 }
 
-/// Has those who are to replicate more than they do copy it, so that the joint epoch is short, and looks whether it can be
+/// Has the voters that are to replicate more than they do copy it, so that the joint epoch is short, and looks whether it can be
 /// left again.
 async fn prepare(
     handles: &Handles,
@@ -331,9 +331,9 @@ async fn prepare(
         let names = gaining.iter().map(|node| node.as_str()).collect::<Vec<_>>().join(", ");
         say(format!("copying what a majority has, on {names}"), false);
     }
-    let levelled = gaining.iter().map(async |node| (*node, level(handles, next, node).await));
-    for (node, levelled) in futures_util::future::join_all(levelled).await {
-        match levelled {
+    let fetches = gaining.iter().map(async |node| (*node, level(handles, next, node).await));
+    for (node, fetched) in futures_util::future::join_all(fetches).await {
+        match fetched {
             Err(error) if change.needs(node) => {
                 return Err(format!("{node} could not copy what a majority has: {error}; nothing was changed"));
             }
@@ -348,15 +348,15 @@ async fn prepare(
 /// Waits until a node has all that a majority has of what it is to replicate and does not yet.
 async fn level(handles: &Handles, next: &Membership, node: &NodeId) -> Result<(), String> {
     if handles.greeter.node() == *node {
-        return catching_up::level::all(handles, next).await.map_err(|why| why.to_string());
+        return catch_up::level::all(handles, next).await.map_err(|why| why.to_string());
     }
     With::new(node, handles).wait_level(next).await.map_err(|error| error.to_string())
 }
 
 /// Ends a joint epoch where its new voters know what the old ones chose.
 async fn finish(handles: &Handles, membership: &Membership) -> Result<(), ChangeError> {
-    let scanned = scan::ask_all(handles, membership).await;
-    let has_compared = |new, old| scan::has_compared(&scanned, membership.epoch(), new, old);
+    let level_with = scan::ask_all(handles, membership).await;
+    let has_compared = |new, old| scan::has_compared(&level_with, membership.epoch(), new, old);
     let new = membership.new_voters();
     let step = format!(
         "epoch {}: {} of {} new voters have compared their rows with a majority of the old ones",
