@@ -53,6 +53,33 @@ pub(super) struct Handles {
 }
 
 impl Handles {
+    pub(super) fn new(
+        clock: Arc<SteadyClock>,
+        greeter: Arc<Greeter>,
+        manager: Arc<Manager>,
+        transport: Arc<dyn Transport>,
+        inputs: mpsc::Sender<Input>,
+        membership: Membership,
+    ) -> Self {
+        Self {
+            clock,
+            greeter,
+            manager,
+            transport,
+            inputs,
+            subscribers: Arc::default(),
+            membership: watch::Sender::new(membership),
+            copies: Arc::default(),
+            level_with: Arc::default(),
+            progress: watch::Sender::default(),
+            fetching: Arc::default(),
+            fetches: watch::Sender::default(),
+            lost: watch::Sender::default(),
+            suspects: Arc::default(),
+            arrivals: Arc::default(),
+        }
+    }
+
     /// Asks the driver; none where it lets the question go, as it may not do what was asked, or not now.
     pub(super) async fn ask<T>(&self, input: impl FnOnce(oneshot::Sender<T>) -> Input) -> Result<Option<T>, Error> {
         let (reply, answer) = oneshot::channel();
@@ -162,7 +189,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     crate::blocking::spawn(work).await.map_err(|_| Error::Stopping)?.map_err(Error::Store)
 }
 
-/// Who is there, this node included, by slots.
+/// The slots of the nodes that are connected, this one included.
 pub(super) async fn connected(handles: &Handles) -> BTreeSet<usize> {
     handles.ask(|reply| Input::Connected { reply }).await.ok().flatten().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The driver of agreement: the pure registers, the journal and the peers' connections behind the store's
+//! The driver of agreement: the pure registers, the journal and the peers' connections behind a
 //! [`Replicator`].
 //!
 //! ```text
@@ -63,8 +63,8 @@ pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
 use self::voters::{changes, scan};
 use super::journal::{Journal, JournalWriter, Recovered, WriterEvent};
-use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig};
-use crate::clock::{Clock, HybridClock, SteadyClock};
+use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};
+use crate::clock::{Clock, HybridClock, Lead, SteadyClock};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
@@ -80,7 +80,7 @@ use crate::types::{Ballot, NodeId, ShardId};
 const INPUTS_MAX: usize = 16_384;
 /// Inputs and events taken in before what follows from them goes out.
 const TAKEN_AT_ONCE: usize = 512;
-/// How often in a row those who have more to bring may run first.
+/// How often in a row tasks that have more to bring may run first.
 const YIELDS_MAX: usize = 4;
 /// How often time passes for rounds in flight.
 const TICK: Duration = Duration::from_millis(2);
@@ -125,14 +125,22 @@ pub struct QuorumReplicator {
     scrub_changed: Arc<scrub::Changed>,
 }
 
+/// The helpers' ends of the channels of a [`QuorumReplicator`].
+struct HelperChannels {
+    wanted: mpsc::Receiver<level::LevelOrder>,
+    ordered: mpsc::Receiver<changes::VoterOrder>,
+    wanted_copies: mpsc::Receiver<used_shards::CopyOrder>,
+    scrub_orders: mpsc::Receiver<scrub::ScrubOrder>,
+    scrub_shown: watch::Sender<ScrubStatus>,
+}
+
 impl QuorumReplicator {
     /// Starts the driver on an open journal: what it knew to be chosen is applied, what it left open is settled as
     /// soon as a quorum answers. Waits, at most `ceiling_lead`, for the clock to pass what may have been promised
     /// before (rule 2).
     pub async fn start(config: QuorumConfig, on: Foundations) -> Result<Arc<Self>, StartError> {
         let Foundations { clock, greeter, manager, transport, events, calls, journal, recovered, installed } = on;
-        // One that is no member proposes nothing, under whichever number.
-        let slot = greeter.slot().unwrap_or_default();
+        // 1. The time, past all that may have been promised.
         let ceiling = recovered.restored.ceiling;
         let (lead, leads) = watch::channel(crate::blocking::timed(|| manager.saved_lead()).await);
         let (system, clock) = (clock.clone(), SteadyClock::new(clock, *leads.borrow()));
@@ -141,106 +149,98 @@ impl QuorumReplicator {
         let ahead = u64::try_from(ceiling.nanos().saturating_sub(clock.now().wall)).unwrap_or(0);
         tokio::time::sleep(Duration::from_nanos(ahead).min(config.ceiling_lead)).await;
 
+        // 2. The files. Those that are lost are known before the first vote.
         manager.keep_roster().await?;
         room::keep_margin(manager.clone(), journal.segment_bytes()).await;
-        let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (writer_events, written) = mpsc::unbounded_channel();
         let writer = JournalWriter::spawn(journal, clock.clone(), writer_events)?;
-        let electorate = Electorate::of(&installed.membership);
-        let mut proposing = ProposerConfig::new(slot.replica(), electorate, config.seed);
-        proposing.value_bytes_max = config.value_bytes_max;
-        // What is older than the grace period may be refused everywhere (rule 10).
-        proposing.direct_age_max = proposing.direct_age_max.min(config.tombstone_grace / 2);
-        let proposer = Proposer::new(proposing, HybridClock::new(slot, config.max_skew, ceiling));
-        let accepting = AcceptorConfig {
-            ceiling_lead: config.ceiling_lead,
-            max_skew: config.max_skew,
-            ..AcceptorConfig::default()
-        };
-        let Recovered { restored, chosen, outbox, damage } = recovered;
-        let acceptor = Acceptor::new(accepting, restored.clone());
-        let open = acceptor.all_pending().collect();
 
-        let subscribers = Subscribers::default();
+        // 3. The channels. The store subscribes before anything is committed.
+        let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (shown, status) = watch::channel(QuorumStatus::default());
-        let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
-        let membership = watch::Sender::new(installed.membership.clone());
-        let (progress, lost) = (watch::Sender::new(None), watch::Sender::default());
-        let (orders, ordered) = mpsc::channel(changes::ORDERS_MAX);
-        let (first_copies, wanted_copies) = mpsc::channel(used_shards::WANTED_MAX);
-        let copies = Arc::<Copies>::default();
-        let (scrubs, scrub_orders) = mpsc::channel(scrub::ORDERS_MAX);
-        let scrub_shown = watch::Sender::new(ScrubStatus::every(config.scrub.every));
-        let this = Arc::new(Self {
-            inputs: inputs.clone(),
-            subscribers: subscribers.clone(),
-            status,
-            membership: membership.subscribe(),
-            progress: progress.subscribe(),
-            lost: lost.subscribe(),
-            levels,
-            orders,
-            copies: copies.clone(),
-            first_copies,
-            scrubs,
-            scrubbed: scrub_shown.subscribe(),
-            scrub_changed: Arc::default(),
-        });
-        // Before anything is committed: the store subscribes with this.
-        manager.with_replicator(this.clone());
-        let (clock_too, fetching) = (clock.clone(), Arc::default());
-        let fetches = watch::Sender::default();
-        let handles = Handles {
-            clock: clock_too,
-            greeter,
-            manager,
-            transport,
-            inputs,
-            subscribers,
-            membership,
-            copies,
-            level_with: Arc::default(),
-            progress,
-            fetching,
-            fetches,
-            lost,
-            suspects: Arc::default(),
-            arrivals: Arc::default(),
-        };
-        let helpers = handles.clone();
+        let handles = Handles::new(clock, greeter, manager, transport, inputs, installed.membership.clone());
+        let (this, channels) = Self::new(&handles, status, config.scrub);
+        handles.manager.with_replicator(this.clone());
         used_shards::begin(&handles).await;
-        let (grace, unused_drop_after, scrubbing) = (config.tombstone_grace, config.unused_drop_after, config.scrub);
-        let mut core = Core::new(config, installed, handles, acceptor, proposer, Disk::new(writer), time);
+
+        // 4. What the journal held.
+        let Recovered { restored, chosen, outbox, damage } = recovered;
+        let (acceptor, proposer) = registers(&config, &handles, restored.clone());
+        let open = acceptor.all_pending().collect();
+        let mut core =
+            Core::new(config.clone(), installed, handles.clone(), acceptor, proposer, Disk::new(writer), time);
         core.recover(chosen, open);
-        for shard in torn::torn_at_start(&restored, &helpers.manager).await {
-            core.recover_torn(clock.now(), &shard);
+        for shard in torn::torn_at_start(&restored, &handles.manager).await {
+            core.recover_torn(handles.clock.now(), &shard);
         }
-        restore(&mut core, &helpers.manager, outbox).await;
-        // Not before what the journal knew to be chosen is there to be compared.
-        let mut helping = JoinSet::new();
-        helping.spawn(serve::serve(calls, helpers.clone()));
-        helping.spawn(level::serve(wanted, helpers.clone()));
-        helping.spawn(scan::follow(helpers.clone()));
-        helping.spawn(changes::serve(ordered, helpers.clone()));
-        helping.spawn(used_shards::serve(wanted_copies, helpers.clone()));
-        helping.spawn(used_shards::follow(helpers.clone(), this.first_copies.clone(), unused_drop_after));
-        helping.spawn(roots::ask(helpers.clone()));
-        helping.spawn(scrub::run(helpers.clone(), scrubbing, scrub_orders, scrub_shown, this.scrub_changed.clone()));
-        helping.spawn(expire::delete_expired(helpers.clone()));
-        helping.spawn(lost::regain_lost(helpers.clone()));
-        helping.spawn(lead::save(helpers.manager.clone(), leads));
-        helping.spawn(room::look(helpers.manager.clone()));
-        helping.spawn(room::shrink(helpers.manager.clone()));
-        helping.spawn(collect::collect(helpers, grace));
+        restore(&mut core, &handles.manager, outbox).await;
+
+        // 5. The helpers, now that what was chosen is there to be compared. Then the driver.
+        let helpers = this.spawn_helpers(&config, handles, channels, calls, leads);
         core.bar_at_start(damage);
         shown.send_replace(core.status());
         let driver = Driver { core, inbox, events, written, shown };
         tokio::spawn(async move {
             driver.run().await;
             // They end with it.
-            drop(helping);
+            drop(helpers);
         });
         Ok(this)
+    }
+
+    fn new(
+        handles: &Handles,
+        status: watch::Receiver<QuorumStatus>,
+        scrub: ScrubConfig,
+    ) -> (Arc<Self>, HelperChannels) {
+        let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
+        let (orders, ordered) = mpsc::channel(changes::ORDERS_MAX);
+        let (first_copies, wanted_copies) = mpsc::channel(used_shards::WANTED_MAX);
+        let (scrubs, scrub_orders) = mpsc::channel(scrub::ORDERS_MAX);
+        let scrub_shown = watch::Sender::new(ScrubStatus::every(scrub.every));
+        let this = Arc::new(Self {
+            inputs: handles.inputs.clone(),
+            subscribers: handles.subscribers.clone(),
+            status,
+            membership: handles.membership.subscribe(),
+            progress: handles.progress.subscribe(),
+            lost: handles.lost.subscribe(),
+            levels,
+            orders,
+            copies: handles.copies.clone(),
+            first_copies,
+            scrubs,
+            scrubbed: scrub_shown.subscribe(),
+            scrub_changed: Arc::default(),
+        });
+        (this, HelperChannels { wanted, ordered, wanted_copies, scrub_orders, scrub_shown })
+    }
+
+    fn spawn_helpers(
+        &self,
+        config: &QuorumConfig,
+        handles: Handles,
+        channels: HelperChannels,
+        calls: mpsc::Receiver<Call>,
+        leads: watch::Receiver<Lead>,
+    ) -> JoinSet<()> {
+        let HelperChannels { wanted, ordered, wanted_copies, scrub_orders, scrub_shown } = channels;
+        let mut helpers = JoinSet::new();
+        helpers.spawn(serve::serve(calls, handles.clone()));
+        helpers.spawn(level::serve(wanted, handles.clone()));
+        helpers.spawn(scan::follow(handles.clone()));
+        helpers.spawn(changes::serve(ordered, handles.clone()));
+        helpers.spawn(used_shards::serve(wanted_copies, handles.clone()));
+        helpers.spawn(used_shards::follow(handles.clone(), self.first_copies.clone(), config.unused_drop_after));
+        helpers.spawn(roots::ask(handles.clone()));
+        helpers.spawn(scrub::run(handles.clone(), config.scrub, scrub_orders, scrub_shown, self.scrub_changed.clone()));
+        helpers.spawn(expire::delete_expired(handles.clone()));
+        helpers.spawn(lost::regain_lost(handles.clone()));
+        helpers.spawn(lead::save(handles.manager.clone(), leads));
+        helpers.spawn(room::look(handles.manager.clone()));
+        helpers.spawn(room::shrink(handles.manager.clone()));
+        helpers.spawn(collect::collect(handles, config.tombstone_grace));
+        helpers
     }
 
     /// Takes no more updates, neither clients' nor such as peers forward, and waits until those under way have ended. It
@@ -260,7 +260,7 @@ impl QuorumReplicator {
         let _ = self.inputs.send(Input::Avoid(nodes)).await;
     }
 
-    /// Whoever was told of a row reads it here later on.
+    /// A client that was told of a row reads it here later on.
     fn note_use(&self, shard: &ShardId) {
         if !self.copies.note_use(shard) {
             used_shards::prefetch(&self.first_copies, shard);
@@ -443,6 +443,20 @@ impl Replicator for QuorumReplicator {
     }
 }
 
+fn registers(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (Acceptor, Proposer) {
+    // One that is no member proposes nothing, under whichever number.
+    let slot = handles.greeter.slot().unwrap_or_default();
+    let electorate = Electorate::of(&handles.membership.borrow());
+    let mut proposing = ProposerConfig::new(slot.replica(), electorate, config.seed);
+    proposing.value_bytes_max = config.value_bytes_max;
+    // What is older than the grace period may be refused everywhere (rule 10).
+    proposing.direct_age_max = proposing.direct_age_max.min(config.tombstone_grace / 2);
+    let proposer = Proposer::new(proposing, HybridClock::new(slot, config.max_skew, restored.ceiling));
+    let accepting =
+        AcceptorConfig { ceiling_lead: config.ceiling_lead, max_skew: config.max_skew, ..AcceptorConfig::default() };
+    (Acceptor::new(accepting, restored), proposer)
+}
+
 /// Shows again what was accepted on this node alone, where the key's row is not as new.
 async fn restore(core: &mut Core, manager: &Manager, outbox: Vec<(Address, LocalWrite)>) {
     for (address, write) in outbox {
@@ -505,7 +519,7 @@ impl Driver {
                 if !self.core.is_crowded() {
                     break;
                 }
-                // Those who have more to bring run first, and share the batches: these cost more than what is in them.
+                // Tasks that have more to bring run first, and share the batches: these cost more than what is in them.
                 tokio::task::yield_now().await;
                 if !self.take_what_waits() {
                     break;
