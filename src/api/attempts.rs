@@ -272,7 +272,7 @@ impl Attempts<'_> {
             }
             let at = Address { shard: self.shard.clone(), key: key.clone() };
             if !self.is_charged {
-                self.guest.begin_write(&at.shard, &at.key, &update.change).await?;
+                self.guest.admit_write(&at.shard, &at.key, &update.change).await?;
             }
             let Outcome { verdict, before, .. } =
                 self.guest.service().write_with(&mut self.pass, at, update, left).await?;
@@ -301,7 +301,7 @@ impl Attempts<'_> {
     }
 
     async fn transact(&mut self, transaction: Transaction, left: Duration) -> Result<Transacted, ApiError> {
-        let service = self.guest.let_transact(&self.shard, &transaction).await?;
+        let service = self.guest.admit_transaction(&self.shard, &transaction).await?;
         service.transact_with(&mut self.pass, &self.shard, transaction, left).await
     }
 

@@ -31,7 +31,7 @@ impl Service {
     pub async fn shards_to_copy(&self, org: Option<Org>, consistency: Consistency) -> Result<Vec<ShardId>, ApiError> {
         let mut shards = if consistency == Consistency::Quorum { self.replicator.shards().await? } else { Vec::new() };
         // They look empty here, and a backup must not pass over them in silence.
-        shards.extend(self.manager().lacking());
+        shards.extend(self.store().lacking());
         shards.retain(|shard| !shard.is_system() && org.as_ref().is_none_or(|org| shard.org == *org));
         shards.extend(self.filled_shards(org).await?);
         shards.sort();
@@ -51,7 +51,7 @@ impl Service {
         let turn = self.copy_turn().await?;
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
-        self.manager().mended(shard, MENDED_TIMEOUT).await?;
+        self.store().mended(shard, MENDED_TIMEOUT).await?;
         let copied = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await;
         Ok(Some(Copied { copy: copied.map_err(unwritten)?, flaw: None, _turn: turn }))
     }
@@ -62,13 +62,13 @@ impl Service {
         let turn = self.copy_turn().await?;
         let within = if self.has_majority(shard) { MENDED_TIMEOUT } else { self.timeout(None) };
         let is_whole = matches!(tokio::time::timeout(within, self.fetch_copy(shard)).await, Ok(Ok(())));
-        let (manager, id) = (Arc::clone(self.manager()), shard.clone());
-        if !manager.exists(shard) && !manager.lacking().contains(shard) {
+        let (store, id) = (Arc::clone(self.store()), shard.clone());
+        if !store.exists(shard) && !store.lacking().contains(shard) {
             return Ok(None);
         }
-        let can_mend = self.has_majority(shard) && manager.mended(shard, MENDED_TIMEOUT).await.is_ok();
+        let can_mend = self.has_majority(shard) && store.mended(shard, MENDED_TIMEOUT).await.is_ok();
         let salvaged =
-            self.blocking(Some(&shard.org), move |wanted| manager.shard(&id).salvage(can_mend, &|| wanted.still()));
+            self.blocking(Some(&shard.org), move |wanted| store.shard(&id).salvage(can_mend, &|| wanted.still()));
         let (copy, flaw) = salvaged.await.map_err(unwritten)?;
         Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _turn: turn }))
     }

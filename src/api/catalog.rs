@@ -7,7 +7,7 @@ use super::error::ApiError;
 use super::service::Service;
 use crate::cluster::status::ShardStatus;
 use crate::store::error::Error as StoreError;
-use crate::store::{Figures, Manager};
+use crate::store::{Figures, Store};
 use crate::types::{Org, SYSTEM_ORG, ShardId};
 
 impl Service {
@@ -21,11 +21,11 @@ impl Service {
         &self,
         shows: impl Fn(&ShardId) -> bool + Send + 'static,
     ) -> Result<Vec<Org>, ApiError> {
-        let manager = Arc::clone(self.manager());
+        let store = Arc::clone(self.store());
         let filled = move |wanted: &Wanted| {
             let mut orgs = Vec::new();
-            for shard in shards_of_clients(&manager)? {
-                if wanted.still() && orgs.last() != Some(&shard.org) && shows(&shard) && manager.is_filled(&shard) {
+            for shard in shards_of_clients(&store)? {
+                if wanted.still() && orgs.last() != Some(&shard.org) && shows(&shard) && store.is_filled(&shard) {
                     orgs.push(shard.org);
                 }
             }
@@ -41,10 +41,10 @@ impl Service {
 
     /// The shards of one org, or of all, that have a key with a value here.
     pub(super) async fn filled_shards(&self, org: Option<Org>) -> Result<Vec<ShardId>, ApiError> {
-        let (manager, only) = (Arc::clone(self.manager()), org.clone());
+        let (store, only) = (Arc::clone(self.store()), org.clone());
         let filled = move |wanted: &Wanted| {
-            let mut shards = only.map_or_else(|| shards_of_clients(&manager), |org| manager.shards_of(&org))?;
-            shards.retain(|shard| wanted.still() && manager.is_filled(shard));
+            let mut shards = only.map_or_else(|| shards_of_clients(&store), |org| store.shards_of(&org))?;
+            shards.retain(|shard| wanted.still() && store.is_filled(shard));
             Ok(shards)
         };
         self.blocking(org.as_ref(), filled).await
@@ -70,8 +70,8 @@ impl Service {
         let (membership, in_step) = (self.observe().membership(), self.observe().in_step());
         let mut statuses = Vec::new();
         for id in self.filled_shards(org).await?.into_iter().filter(shows) {
-            let (manager, shard) = (Arc::clone(self.manager()), id.clone());
-            let figures = self.blocking(Some(&id.org), move |_| manager.figures(&shard)).await?;
+            let (store, shard) = (Arc::clone(self.store()), id.clone());
+            let figures = self.blocking(Some(&id.org), move |_| store.figures(&shard)).await?;
             let Some(Figures { stats, scrubbed }) = figures else { continue };
             statuses.push(ShardStatus {
                 org: id.org.to_string(),
@@ -90,6 +90,6 @@ impl Service {
 }
 
 /// All shards but what the cluster keeps of itself, sorted. Blocking.
-fn shards_of_clients(manager: &Manager) -> Result<Vec<ShardId>, StoreError> {
-    Ok(manager.all_shards()?.into_iter().filter(|shard| shard.org.as_str() != SYSTEM_ORG).collect())
+fn shards_of_clients(store: &Store) -> Result<Vec<ShardId>, StoreError> {
+    Ok(store.all_shards()?.into_iter().filter(|shard| shard.org.as_str() != SYSTEM_ORG).collect())
 }

@@ -12,8 +12,8 @@ use axum::http::StatusCode;
 use serde::Serialize;
 
 use crate::cluster::change::ChangeError;
+use crate::store::Rejection;
 use crate::store::error::Error as StoreError;
-use crate::store::replicator::Rejection;
 use crate::types::{Ballot, Expiry, InvalidInput};
 
 /// What every problem type starts with; the rest is [`Row::label`].

@@ -82,16 +82,16 @@ impl Guest {
 
     /// The time by which values expire, in Unix nanoseconds.
     pub(super) fn time(&self) -> i64 {
-        self.service.manager().time()
+        self.service.store().time()
     }
 
     /// How far that time is ahead of the dates that clients send and are told.
     pub(super) fn lead(&self) -> Lead {
-        self.service.manager().lead()
+        self.service.store().lead()
     }
 
     pub(super) fn is_time_in_doubt(&self) -> bool {
-        self.service.manager().is_time_in_doubt()
+        self.service.store().is_time_in_doubt()
     }
 
     pub(super) fn monotonic(&self) -> Duration {
@@ -151,7 +151,7 @@ impl Guest {
     /// Nodes and figures, as the admin port shows them to all; and the shards that this caller may see.
     pub(super) fn cluster(&self) -> ClusterStatus {
         let cluster = self.service.observe().cluster();
-        if self.gate.shows(&self.who, Want::Govern) { cluster } else { cluster.showing(|shard| self.sees(shard)) }
+        if self.gate.shows(&self.who, Want::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
     }
 
     pub(super) fn cluster_report(&self) -> ClusterReport {
@@ -172,27 +172,27 @@ impl Guest {
     }
 
     /// Takes note of one operation on `org`.
-    pub(super) fn spend(&self, org: &Org) -> Result<(), ApiError> {
-        self.spend_many(org, 1)
+    pub(super) fn charge_request(&self, org: &Org) -> Result<(), ApiError> {
+        self.charge_requests(org, 1)
     }
 
-    fn spend_many(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
+    fn charge_requests(&self, org: &Org, operations: usize) -> Result<(), ApiError> {
         if self.is_prepaid { Ok(()) } else { self.gate.spend(org, operations, || self.monotonic()) }
     }
 
     /// Takes note of all operations of one command, or refuses all. This guest is that command's own, and is not counted any more.
     pub(super) fn prepay(&mut self, shard: &ShardId, operations: usize) -> Result<(), ApiError> {
         // A caller without any right there spends nothing of the org's.
-        if self.sees(shard) {
-            self.spend_many(&shard.org, operations)?;
+        if self.can_read(shard) {
+            self.charge_requests(&shard.org, operations)?;
             self.is_prepaid = true;
         }
         Ok(())
     }
 
-    fn begin(&self, want: Want<'_>, org: &Org) -> Result<(), ApiError> {
+    fn admit(&self, want: Want<'_>, org: &Org) -> Result<(), ApiError> {
         self.check(want)?;
-        self.spend(org)
+        self.charge_request(org)
     }
 
     /// Whether this caller may, without counting a refusal.
@@ -201,7 +201,7 @@ impl Guest {
     }
 
     /// Whether lists show a shard to this caller.
-    fn sees(&self, shard: &ShardId) -> bool {
+    fn can_read(&self, shard: &ShardId) -> bool {
         self.may(Want::Read(shard))
     }
 
@@ -211,7 +211,7 @@ impl Guest {
         let is_known = self.gate.knows(&token);
         let guest = self.showing(is_known.then_some(token));
         let may = match shard {
-            Some(shard) => guest.sees(shard),
+            Some(shard) => guest.can_read(shard),
             None => is_known || !self.gate.takes_tokens(),
         };
         match shard {
@@ -230,13 +230,13 @@ fn unknown_token() -> ApiError {
 /// Keys.
 impl Guest {
     pub(super) async fn get(&self, get: Get) -> Result<Option<Row>, ApiError> {
-        self.begin(Want::Read(&get.at.shard), &get.at.shard.org)?;
+        self.admit(Want::Read(&get.at.shard), &get.at.shard.org)?;
         self.service.get(get).await
     }
 
     /// Reads a key, and reserves the room that the value takes until it is sent. Where there is none, it waits without the value.
     pub(super) async fn get_to_send(&self, get: Get) -> Result<(Option<Row>, Share), ApiError> {
-        self.begin(Want::Read(&get.at.shard), &get.at.shard.org)?;
+        self.admit(Want::Read(&get.at.shard), &get.at.shard.org)?;
         let (mut share, mut deadline) = (self.answer_share(&get.at.shard.org), None);
         loop {
             let row = self.service.get(get.clone()).await?;
@@ -250,12 +250,12 @@ impl Guest {
     }
 
     pub(super) async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
-        self.begin_write(&write.at.shard, &write.at.key, &write.update.change).await?;
+        self.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
         self.service.write(write).await
     }
 
     /// The shard, to be read, if that can be done without waiting for it to be opened. Each read of it is to be
-    /// [noted](Self::spend).
+    /// [noted](Self::charge_request).
     pub(super) fn open_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.check(Want::Read(shard))?;
         Ok(self.service.open_shard(shard))
@@ -263,7 +263,7 @@ impl Guest {
 
     /// The bytes of a key's value, where that takes no waiting. Nothing is looked up for a caller without any right there.
     pub(super) fn value_bytes(&self, at: &Address) -> Option<usize> {
-        if self.sees(&at.shard) { self.service.manager().value_bytes(&at.shard, &at.key) } else { Some(0) }
+        if self.can_read(&at.shard) { self.service.store().value_bytes(&at.shard, &at.key) } else { Some(0) }
     }
 
     /// Whether heavy commands of `org` wait for their turn.
@@ -271,10 +271,10 @@ impl Guest {
         self.service.load.is_crowded(org)
     }
 
-    pub(super) async fn begin_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
-        self.begin(Want::Write(shard), &shard.org)?;
+    pub(super) async fn admit_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
+        self.admit(Want::Write(shard), &shard.org)?;
         match growth(key, change) {
-            Some(more) => self.let_in(shard, more).await,
+            Some(more) => self.reserve_bytes(shard, more).await,
             None => Ok(()),
         }
     }
@@ -288,15 +288,15 @@ impl Guest {
         more: Option<u64>,
     ) -> Result<&Service, ApiError> {
         self.check(want)?;
-        self.spend_many(&shard.org, operations)?;
+        self.charge_requests(&shard.org, operations)?;
         if let Some(more) = more {
-            self.let_in(shard, more).await?;
+            self.reserve_bytes(shard, more).await?;
         }
         Ok(&self.service)
     }
 
     /// Refuses `more` bytes where the org has stored all that it may.
-    pub(super) async fn let_in(&self, shard: &ShardId, more: u64) -> Result<(), ApiError> {
+    pub(super) async fn reserve_bytes(&self, shard: &ShardId, more: u64) -> Result<(), ApiError> {
         let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(()) };
         let now = self.monotonic();
         let stored = match self.gate.stored(&shard.org, now) {
@@ -320,8 +320,8 @@ impl Guest {
         let (mut allowed, mut refusals) = (Vec::with_capacity(ops.len()), Vec::with_capacity(ops.len()));
         for op in ops {
             let asked = match &op {
-                BatchOp::Get(_) => self.begin(Want::Read(&shard), &shard.org),
-                BatchOp::Write(key, update) => self.begin_write(&shard, key, &update.change).await,
+                BatchOp::Get(_) => self.admit(Want::Read(&shard), &shard.org),
+                BatchOp::Write(key, update) => self.admit_write(&shard, key, &update.change).await,
             };
             if asked.is_ok() {
                 allowed.push(op);
@@ -353,21 +353,21 @@ impl Guest {
 
 /// Lists and watches.
 impl Guest {
-    fn begin_list(&self, scope: &Scope) -> Result<(), ApiError> {
+    fn admit_list(&self, scope: &Scope) -> Result<(), ApiError> {
         match scope {
-            Scope::Shard(shard) => self.begin(Want::Read(shard), &shard.org),
-            Scope::Org(org) => self.begin(Want::Anything, org),
+            Scope::Shard(shard) => self.admit(Want::Read(shard), &shard.org),
+            Scope::Org(org) => self.admit(Want::Anything, org),
         }
     }
 
     pub(super) async fn list(&self, list: List) -> Result<Listing, ApiError> {
-        self.begin_list(&list.scope)?;
-        self.service.list_of(list, &|shard| self.sees(shard)).await
+        self.admit_list(&list.scope)?;
+        self.service.list_of(list, &|shard| self.can_read(shard)).await
     }
 
     pub(super) async fn whole(&self, scope: Scope, query: ListQuery, rows_max: usize) -> Result<Whole, ApiError> {
-        self.begin_list(&scope)?;
-        self.service.whole(scope, query, rows_max, &|shard| self.sees(shard)).await
+        self.admit_list(&scope)?;
+        self.service.whole(scope, query, rows_max, &|shard| self.can_read(shard)).await
     }
 
     pub(super) async fn keys_where(
@@ -377,22 +377,22 @@ impl Guest {
         bytes_max: usize,
         is_wanted: impl Fn(&Key, &Budget) -> Result<bool, Stop> + Send + 'static,
     ) -> Result<Vec<Key>, ApiError> {
-        self.begin(Want::Read(shard), &shard.org)?;
+        self.admit(Want::Read(shard), &shard.org)?;
         self.service.keys_where(shard, prefix, bytes_max, is_wanted).await
     }
 
     pub(super) async fn walk_keys(&self, shard: &ShardId, cursor: u64, limit: usize) -> Result<Walked, ApiError> {
-        self.begin(Want::Read(shard), &shard.org)?;
+        self.admit(Want::Read(shard), &shard.org)?;
         self.service.walk_keys(shard, cursor, limit).await
     }
 
     pub(super) async fn any_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
-        self.begin(Want::Read(shard), &shard.org)?;
+        self.admit(Want::Read(shard), &shard.org)?;
         self.service.any_key(shard).await
     }
 
     pub(super) async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
-        self.begin(Want::Read(shard), &shard.org)?;
+        self.admit(Want::Read(shard), &shard.org)?;
         self.service.count(shard).await
     }
 
@@ -403,7 +403,7 @@ impl Guest {
         prefix: &str,
         since: Option<EventId>,
     ) -> Result<Watching, ApiError> {
-        self.begin(Want::Read(shard), &shard.org)?;
+        self.admit(Want::Read(shard), &shard.org)?;
         self.service.watch(shard, prefix, since).await
     }
 
@@ -414,7 +414,7 @@ impl Guest {
         prefixes: Vec<String>,
         bell: &Arc<Notify>,
     ) -> Result<Watch, ApiError> {
-        self.begin(Want::Read(shard), &shard.org)?;
+        self.admit(Want::Read(shard), &shard.org)?;
         self.service.check_not_draining()?;
         let watch = self.service.feed().watch(shard, prefixes, None, Arc::clone(bell));
         let watch = watch.map_err(|error| ApiError::from_store(error, Written::No))?;
@@ -425,12 +425,12 @@ impl Guest {
     pub(super) async fn orgs(&self) -> Result<Vec<Org>, ApiError> {
         self.check(Want::Anything)?;
         let guest = self.clone();
-        self.service.orgs_where(move |shard| guest.sees(shard)).await
+        self.service.orgs_where(move |shard| guest.can_read(shard)).await
     }
 
     pub(super) async fn shard_statuses(&self, org: Option<Org>) -> Result<Vec<ShardStatus>, ApiError> {
         self.check(Want::Anything)?;
-        self.service.shard_statuses(org, &|shard| self.sees(shard)).await
+        self.service.shard_statuses(org, &|shard| self.can_read(shard)).await
     }
 }
 

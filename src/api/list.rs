@@ -117,7 +117,7 @@ impl Service {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         let place = tokio::time::timeout(SNAPSHOT_TURN_TIMEOUT, self.snapshots.take(Some(&shard.org))).await;
         let _place = place.map_err(|_| {
-            let max = self.manager().open_shards_max().div_ceil(2);
+            let max = self.store().open_shards_max().div_ceil(2);
             ApiError::Busy(format!(
                 "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
             ))

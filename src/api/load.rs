@@ -17,7 +17,7 @@ use super::error::{ApiError, Written};
 use super::fair::{Place, Places};
 use crate::clock::Clock;
 use crate::replication::Replicator;
-use crate::store::Manager;
+use crate::store::Store;
 use crate::store::update::Writes;
 use crate::types::{Key, Org, ShardId};
 
@@ -41,7 +41,7 @@ const BRAKE_STEP: Duration = Duration::from_millis(10);
 
 /// See the [module](self).
 pub(super) struct Load {
-    manager: Arc<Manager>,
+    store: Arc<Store>,
     replicator: Arc<dyn Replicator>,
     clock: Arc<dyn Clock>,
     timeout_default: Duration,
@@ -109,14 +109,14 @@ pub(super) fn is_heavy(bytes: usize) -> bool {
 
 impl Load {
     pub(super) fn new(
-        manager: Arc<Manager>,
+        store: Arc<Store>,
         replicator: Arc<dyn Replicator>,
         clock: Arc<dyn Clock>,
         timeout_default: Duration,
         timeout_max: Duration,
     ) -> Self {
         let [quorum, local, weighers] = [2 * ORG_BYTES_MAX, 2 * ORG_BYTES_MAX, WEIGHERS_MAX].map(Places::new);
-        Self { manager, replicator, clock, timeout_default, timeout_max, quorum, local, weighers }
+        Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, weighers }
     }
 
     /// Waits until the command may begin. A timeout that its client named includes the wait; the default begins after it.
@@ -150,7 +150,7 @@ impl Load {
 
     /// The command's weight, where that takes no waiting for a file.
     pub(super) fn weigh_at_once(&self, demand: Demand<'_>) -> Option<usize> {
-        let found: Option<usize> = demand.keys.iter().map(|key| self.manager.value_bytes(demand.shard, key)).sum();
+        let found: Option<usize> = demand.keys.iter().map(|key| self.store.value_bytes(demand.shard, key)).sum();
         Some(self.weight(demand, found?))
     }
 
@@ -165,7 +165,7 @@ impl Load {
 
     async fn weigh(&self, demand: Demand<'_>) -> Result<usize, ApiError> {
         let open =
-            async || self.manager.get(demand.shard).await.map_err(|error| ApiError::from_store(error, Written::No));
+            async || self.store.get(demand.shard).await.map_err(|error| ApiError::from_store(error, Written::No));
         // Opened without a place, as a locked file takes seconds; and not held meanwhile, as few files may be open.
         open().await?;
         if let Some(bytes) = self.weigh_at_once(demand) {
@@ -210,7 +210,7 @@ impl Load {
         let place = tokio::time::timeout(patience.left(), taken).await.map_err(|_| crowded(patience.within))?;
         // An overloaded store refuses the writes of all orgs.
         let brake = Deadline::after(&self.clock, BRAKE_MAX.min(patience.left()));
-        while demand.writes == Writes::Values && self.manager.is_falling_behind() && !brake.left().is_zero() {
+        while demand.writes == Writes::Values && self.store.is_falling_behind() && !brake.left().is_zero() {
             tokio::time::sleep(BRAKE_STEP).await;
         }
         Ok(place)

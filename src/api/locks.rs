@@ -20,8 +20,7 @@ use super::presence::client_left;
 use super::watch::{PORTION_BYTES_SOFT_MAX, PORTION_EVENTS_MAX};
 use crate::clock::nanos;
 use crate::store::feed::{Cut, Watch};
-use crate::store::replicator::Op;
-use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Expiry, Key, Value};
 
 /// What the keys of locks begin with.

@@ -36,7 +36,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// The room of one node.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct BufferRoom {
     taken: AtomicUsize,
     max: usize,
     allowance: usize,
@@ -46,7 +46,7 @@ pub(super) struct Room {
     parts: Mutex<HashMap<Org, Weak<Self>>>,
 }
 
-impl Room {
+impl BufferRoom {
     pub(super) fn new(max: usize) -> Arc<Self> {
         Self::of(max, ALLOWANCE_BYTES, "the requests on their way in")
     }
@@ -96,11 +96,11 @@ impl Room {
 /// What one connection has taken. Dropping it gives it back.
 #[derive(Debug)]
 pub(super) struct Share {
-    room: Arc<Room>,
+    room: Arc<BufferRoom>,
     taken: usize,
     /// Whose it is, until it takes something. From then on it counts in that org's `part` too.
     org: Option<Org>,
-    part: Option<Arc<Room>>,
+    part: Option<Arc<BufferRoom>>,
 }
 
 impl Share {
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn shares_never_exceed_the_room_and_are_given_back() {
-        let room = Room::new(4 * STEP_BYTES);
+        let room = BufferRoom::new(4 * STEP_BYTES);
         let (mut a, mut b) = (room.share(), room.share());
         assert!(a.resize(ALLOWANCE_BYTES).is_ok() && b.resize(1).is_ok());
         assert_eq!(room.taken.load(Ordering::Relaxed), 0, "allowances are free");

@@ -13,7 +13,7 @@ use super::error::{ApiError, Written};
 use super::fair::Places;
 use super::load::{Demand, Load, Pass};
 use super::metrics::Metrics;
-use super::room::Room;
+use super::room::BufferRoom;
 use super::turns::Queues;
 use crate::clock::{Clock, OsClock};
 use crate::cluster::status::{Govern, Observe};
@@ -21,9 +21,8 @@ use crate::replication::writes::{self, AckBy};
 use crate::replication::{LocalReplicator, Proposal, Replicator};
 use crate::store::error::Error as StoreError;
 use crate::store::feed::Feed;
-use crate::store::replicator::Rejection;
 use crate::store::update::{Outcome, Row, Update};
-use crate::store::{Manager, Shard};
+use crate::store::{Rejection, Shard, Store};
 use crate::types::ShardId;
 
 /// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
@@ -61,13 +60,13 @@ pub struct ServiceConfig {
 /// Carries out commands. One per node, shared by every connection.
 pub struct Service {
     config: ServiceConfig,
-    pub(super) room: Arc<Room>,
-    pub(super) answers: Arc<Room>,
+    pub(super) room: Arc<BufferRoom>,
+    pub(super) answers: Arc<BufferRoom>,
     pub(super) load: Load,
     pub(super) parsers: Places,
     pub(super) snapshots: Places,
     pub(super) replicator: Arc<dyn Replicator>,
-    manager: Arc<Manager>,
+    store: Arc<Store>,
     observe: Arc<dyn Observe>,
     govern: Option<Arc<dyn Govern>>,
     pub(super) clock: Arc<dyn Clock>,
@@ -86,20 +85,20 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service over `manager`, which has its replicator already. Without `govern` the cluster can't be changed through it.
+    /// A service over `store`, which has its replicator already. Without `govern` the cluster can't be changed through it.
     #[must_use]
     pub fn new(
         config: ServiceConfig,
-        manager: Arc<Manager>,
+        store: Arc<Store>,
         observe: Arc<dyn Observe>,
         govern: Option<Arc<dyn Govern>>,
     ) -> Arc<Self> {
-        let room = Room::new(config.input_bytes_max);
+        let room = BufferRoom::new(config.input_bytes_max);
         let clock = OsClock::shared();
-        let replicator = manager.replicator().unwrap_or_else(|| LocalReplicator::new(&manager, manager.clock()));
+        let replicator = store.replicator().unwrap_or_else(|| LocalReplicator::new(&store, store.clock()));
         Arc::new(Self {
             load: Load::new(
-                Arc::clone(&manager),
+                Arc::clone(&store),
                 Arc::clone(&replicator),
                 Arc::clone(&clock),
                 config.timeout_default,
@@ -107,11 +106,11 @@ impl Service {
             ),
             config,
             room,
-            answers: Room::for_answers(),
+            answers: BufferRoom::for_answers(),
             parsers: Places::new(PARSERS_MAX),
-            snapshots: Places::new(manager.open_shards_max()),
+            snapshots: Places::new(store.open_shards_max()),
             replicator,
-            manager,
+            store,
             observe,
             govern,
             clock,
@@ -152,8 +151,8 @@ impl Service {
         &self.config
     }
 
-    pub(super) fn manager(&self) -> &Arc<Manager> {
-        &self.manager
+    pub(super) fn store(&self) -> &Arc<Store> {
+        &self.store
     }
 
     /// The way to change the cluster.
@@ -171,7 +170,7 @@ impl Service {
     }
 
     pub(super) fn feed(&self) -> &Arc<Feed> {
-        self.manager.feed()
+        self.store.feed()
     }
 
     pub(super) fn observe(&self) -> &dyn Observe {
@@ -211,7 +210,7 @@ impl Service {
 
     /// The shard, if it can be read without waiting for it to be opened.
     pub(super) fn open_shard(&self, shard: &ShardId) -> Option<Arc<Shard>> {
-        if self.replicator.has_copy(shard) { self.manager.cached(shard) } else { None }
+        if self.replicator.has_copy(shard) { self.store.cached(shard) } else { None }
     }
 
     /// Reads one key. A local read of a shard that is not stored here finds nothing and creates nothing.
@@ -233,12 +232,12 @@ impl Service {
 
     async fn read_local(&self, at: &Address, within: Duration) -> Result<Option<Row>, StoreError> {
         // A local write of this node is what it shows of the key, whatever else of the shard is here.
-        let has_own = || self.manager.resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key));
+        let has_own = || self.store.resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key));
         if !self.replicator.has_copy(&at.shard) && !has_own() {
             let fetched = tokio::time::timeout(within, self.fetch_copy(&at.shard)).await;
             fetched.map_err(|_| Rejection::no_copy_within(&at.shard, within))??;
         }
-        let Some(shard) = self.manager.find(&at.shard).await? else { return Ok(None) };
+        let Some(shard) = self.store.find(&at.shard).await? else { return Ok(None) };
         shard.read_elsewhere(&at.key).await
     }
 
@@ -287,7 +286,7 @@ impl Service {
         on_failure: Written,
     ) -> Result<Outcome, ApiError> {
         let by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
-        let shard = self.manager.shard(&at.shard);
+        let shard = self.store.shard(&at.shard);
         let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
         let run = writes::update(&*self.replicator, &shard, proposal, by);
         match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
@@ -305,20 +304,20 @@ impl Service {
     /// [`Service::find`] for a look at many keys: waits, as long as a request may, while the copy holds a part of a transaction.
     pub(super) async fn find_untorn(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         let found = self.find(shard).await?;
-        self.manager.mended(shard, self.timeout(None)).await?;
+        self.store.mended(shard, self.timeout(None)).await?;
         Ok(found)
     }
 
     /// The shard if it is stored here.
     async fn find_here(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
-        self.manager.find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))
+        self.store.find(shard).await.map_err(|error| ApiError::from_store(error, Written::No))
     }
 
     /// Why a list came to nothing in time.
     pub(super) fn late(&self, scope: &Scope, within: Duration) -> ApiError {
         match scope {
             Scope::Shard(shard) if !self.replicator.has_copy(shard) => Rejection::no_copy_within(shard, within).into(),
-            Scope::Shard(shard) if self.manager.is_torn(shard) => Rejection::torn(shard).into(),
+            Scope::Shard(shard) if self.store.is_torn(shard) => Rejection::torn(shard).into(),
             _ => ApiError::Timeout(Written::No),
         }
     }
@@ -338,10 +337,10 @@ impl Service {
     /// How many bytes the shards of `shard`'s org take up on this node's disk, about. It opens `shard`, if that is there: of
     /// a shard that is open, room that deletions left does not count.
     pub(super) async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
-        let (manager, org) = (Arc::clone(&self.manager), shard.org.clone());
+        let (store, org) = (Arc::clone(&self.store), shard.org.clone());
         let _held_open = self.find_here(shard).await?;
         // As the node's own work: writes wait for it, and should not wait for their org's lists.
-        self.blocking(None, move |_| manager.stored_bytes(&org)).await
+        self.blocking(None, move |_| store.stored_bytes(&org)).await
     }
 
     /// The number of live keys of a shard; 0 where it is not stored here.

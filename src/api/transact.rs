@@ -41,7 +41,7 @@ impl Service {
         let is_read = transaction.is_read();
         let _token = if is_read { None } else { Some(self.begin_unless_draining()?) };
         let on_failure = if is_read { Written::No } else { Written::Unknown };
-        let shard = self.manager().shard(shard);
+        let shard = self.store().shard(shard);
         let run = writes::transact(&*self.replicator, &shard, transaction, Some(timeout));
         match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
             Ok(ended) => ended.map_err(|error| ApiError::from_store(error, on_failure)),
@@ -58,11 +58,15 @@ impl Guest {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<Transacted, ApiError> {
-        self.let_transact(shard, &transaction).await?.transact(shard, transaction, timeout).await
+        self.admit_transaction(shard, &transaction).await?.transact(shard, transaction, timeout).await
     }
 
     /// The service, once the gate has let the transaction through.
-    pub(super) async fn let_transact(&self, shard: &ShardId, transaction: &Transaction) -> Result<&Service, ApiError> {
+    pub(super) async fn admit_transaction(
+        &self,
+        shard: &ShardId,
+        transaction: &Transaction,
+    ) -> Result<&Service, ApiError> {
         // Before it costs the org anything.
         check(transaction)?;
         let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };

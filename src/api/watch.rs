@@ -18,7 +18,7 @@ use super::error::{ApiError, Written};
 use super::list::HeldShard;
 use super::service::Service;
 use crate::store::feed::{Cut, Event, EventId, Watch};
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::store::{Item, ListQuery, Rows};
 use crate::types::{Ballot, Key, ShardId, Value};
 

@@ -14,7 +14,6 @@ use super::directory::{is_marked, mark, reset_key};
 use super::files::{self, Offer};
 use super::view::{Replay, View};
 use crate::api::{self, Service, ServiceConfig};
-use crate::blocking;
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::{self, Gossip};
 use crate::cluster::hello::{Local, PROTOCOL_VERSIONS};
@@ -22,14 +21,13 @@ use crate::cluster::membership::Membership;
 use crate::cluster::status::{Govern, Observe, Role};
 use crate::config::Config;
 use crate::disk::{self, Disk, OsDisk};
-use crate::replication::QuorumReplicator;
 use crate::replication::journal::{self, Journal, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
 use crate::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, QuorumStatus, ScrubConfig};
-use crate::store::replicator::Replicator;
-use crate::store::{Manager, StoreConfig, make_room_to_start};
-use crate::telemetry;
+use crate::replication::{QuorumReplicator, Replicator};
+use crate::store::{Store, StoreConfig, make_room_to_start};
 use crate::transport::{Inbox, Transport, alone, memory, quic};
+use crate::{blocking, telemetry};
 
 /// The longest time a client may name for one request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -115,7 +113,7 @@ impl Member {
         make_room_to_start(&*disk, data_dir);
         let (journal, recovered) = open_journal(start, config, &disk, segment_bytes).await?;
         let is_marked = is_marked(&*disk, data_dir, node)?;
-        let manager = Manager::with_config(store_config(config, &disk, open_shards_max), clock.clone())?;
+        let manager = Store::with_config(store_config(config, &disk, open_shards_max), clock.clone())?;
         let installed = Installed::read(&manager, &recovered, first).await?;
         let local = Local {
             versions: PROTOCOL_VERSIONS,
@@ -235,7 +233,7 @@ impl Member {
 
     /// The shards.
     #[must_use]
-    pub fn manager(&self) -> &Arc<Manager> {
+    pub fn manager(&self) -> &Arc<Store> {
         &self.view.manager
     }
 

@@ -15,7 +15,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role};
 use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{Greeter, PeerStatus, QuorumStatus};
-use crate::store::Manager;
+use crate::store::Store;
 use crate::transport::{self, Transport};
 use crate::types::{NodeId, ShardId, Slot};
 
@@ -25,7 +25,7 @@ pub(super) struct View {
     pub(super) node: NodeId,
     pub(super) advertise: SocketAddr,
     pub(super) greeter: Arc<Greeter>,
-    pub(super) manager: Arc<Manager>,
+    pub(super) manager: Arc<Store>,
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,

@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::register::{Address, Entry, LocalWrite, OpId};
-use crate::store::replicator::{Decision, Rejection};
+use crate::replication::Decision;
+use crate::store::Rejection;
 use crate::types::Ballot;
 
 /// The most that [`OutboxBounds::entries_max`] may be: all of them are written again when the journal begins a segment.
@@ -156,7 +157,7 @@ impl Outbox {
             Some(waiting) => (self.len(), weight(address, &waiting.write)),
             None => (self.len() + 1, 0),
         };
-        let empty = LocalWrite { upd: Ballot::ZERO, op: crate::store::replicator::Op::Del };
+        let empty = LocalWrite { upd: Ballot::ZERO, op: crate::store::update::Op::Del };
         let bytes = self.bytes.saturating_sub(replaced) + weight(address, &empty) + value_bytes;
         if entries <= entries_max && bytes <= bytes_max {
             return Ok(());
@@ -312,8 +313,7 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::replicator::Op;
-    use crate::store::update::{Outcome, Verdict};
+    use crate::store::update::{Op, Outcome, Verdict};
     use crate::types::{Key, ShardId, Value};
 
     fn address(key: &str) -> Address {

@@ -196,10 +196,9 @@ mod tests {
 
     use super::*;
     use crate::replication::wire::{self, Answer, PAIRS_PER_ANSWER_MAX, Request};
-    use crate::store::StoredRow;
     use crate::store::digest::{Sum, bucket_of};
-    use crate::store::replicator::Op;
-    use crate::store::{is_forgotten, is_missed};
+    use crate::store::update::Op;
+    use crate::store::{StoredRow, is_forgotten, is_missed};
     use crate::types::Ballot;
 
     fn shard(name: &str) -> ShardId {

@@ -216,7 +216,7 @@ mod tests {
         let record = || Record {
             ballot: Ballot(1),
             upd: Ballot(1),
-            op: crate::store::replicator::Op::Put("v".into()),
+            op: crate::store::update::Op::Put("v".into()),
             lineage: Lineage::default(),
         };
         let address = Address { shard: shard(), key: key() };

@@ -34,11 +34,6 @@ pub mod store {
     pub mod transaction;
     pub mod update;
 
-    pub mod replicator {
-        pub use super::{Frame, Rejection, update::Op};
-        pub use crate::replication::Decision;
-    }
-
     pub use frame::{Frame, Subscriber};
     pub use rejection::Rejection;
     pub use rows::{Stored, StoredRow, Tombstones, is_forgotten, is_missed};

@@ -141,7 +141,7 @@ impl io::Write for Count {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::room::Room;
+    use crate::api::room::BufferRoom;
 
     #[derive(Serialize)]
     struct Frame<T> {
@@ -165,7 +165,7 @@ mod tests {
                 format.write(&mut whole, &Frame { is_good: true, entries: &entries }).unwrap();
 
                 let frame = Frame { is_good: true, entries: Gap::default() };
-                let mut pieces = Pieces::new(format, &frame, entries, Room::for_answers().share()).unwrap();
+                let mut pieces = Pieces::new(format, &frame, entries, BufferRoom::for_answers().share()).unwrap();
                 let mut all = vec![pieces.next_piece().unwrap()];
                 assert_eq!(all[0].len() + pieces.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");
                 while !pieces.is_done() {

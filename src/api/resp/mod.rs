@@ -54,7 +54,7 @@ use std::time::Duration;
 
 use self::clients::Clients;
 use self::script::Scripts;
-use super::room::Room;
+use super::room::BufferRoom;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
 
@@ -74,7 +74,7 @@ pub(super) struct Shared {
     clients: Clients,
     scripts: Scripts,
     /// The memory for the channels and patterns of all connections.
-    subscriptions: Arc<Room>,
+    subscriptions: Arc<BufferRoom>,
 }
 
 impl Shared {
@@ -84,7 +84,7 @@ impl Shared {
         let clients = Clients::at(&path);
         let (connections, commands) = (AtomicUsize::new(0), AtomicU64::new(0));
         let scripts = Scripts::default();
-        let subscriptions = Room::new(pubsub::ROOM_BYTES_MAX);
+        let subscriptions = BufferRoom::new(pubsub::ROOM_BYTES_MAX);
         Self { connections, connections_max, path, started, commands, clients, scripts, subscriptions }
     }
 }

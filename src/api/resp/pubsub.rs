@@ -27,11 +27,11 @@ use crate::api::access::Want;
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
 use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;
-use crate::api::room::{Room, Share};
+use crate::api::room::{BufferRoom, Share};
 use crate::api::watch::PORTION_BYTES_SOFT_MAX;
 use crate::store::feed::{Event, Taken, Watch};
-use crate::store::replicator::Op;
-use crate::types::ShardId;
+use crate::store::update::Op;
+use crate::types::{Key, ShardId};
 
 /// The most channels and patterns of one connection.
 const SUBSCRIPTIONS_MAX: usize = 256;
@@ -141,7 +141,7 @@ impl Subscriptions {
         names: Vec<Bytes>,
         keyspace: &Keyspace,
         guest: &Guest,
-        room: &Arc<Room>,
+        room: &Arc<BufferRoom>,
         reply: &mut Reply<'_>,
     ) -> Result<(), Refusal> {
         let (mut count, mut sources) = (self.len(), BTreeMap::new());

@@ -63,7 +63,7 @@ impl Connection {
     ) -> Result<(), StoreError> {
         while let Some(read) = next.as_ref().filter(|read| !reads.would_wait(&read.key)) {
             // One that has to wait is counted again where it does.
-            if let Err(refused) = self.guest.spend(&shard.org) {
+            if let Err(refused) = self.guest.charge_request(&shard.org) {
                 self.fail(&refused);
             } else if let Some(deferred) =
                 reads.get(&read.key, |row| self.answer_read(shard, row.map(|(value, _)| value), &*read.view))?

@@ -7,7 +7,7 @@
 //! journal is of a later version, and do not start. For all later ones it comes to nothing. Every compaction repeats it.
 
 use crate::replication::register::{Address, Entry, Lineage, Record};
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
 
 /// In the cluster's own shard, which no client can name.

@@ -16,8 +16,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::status::ChangeStatus;
 use crate::replication::scrub::Suspects;
 use crate::replication::wire::Malformed;
-use crate::store::replicator::Subscriber;
-use crate::store::{self, Manager};
+use crate::store::{self, Store, Subscriber};
 use crate::transport::{CallError, Transport};
 use crate::types::{Ballot, ShardId, Slot};
 
@@ -28,7 +27,7 @@ pub(super) type Subscribers = Arc<RwLock<Vec<Arc<dyn Subscriber>>>>;
 pub(super) struct Handles {
     pub(super) clock: Arc<SteadyClock>,
     pub(super) greeter: Arc<Greeter>,
-    pub(super) manager: Arc<Manager>,
+    pub(super) manager: Arc<Store>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) subscribers: Subscribers,
@@ -56,7 +55,7 @@ impl Handles {
     pub(super) fn new(
         clock: Arc<SteadyClock>,
         greeter: Arc<Greeter>,
-        manager: Arc<Manager>,
+        manager: Arc<Store>,
         transport: Arc<dyn Transport>,
         inputs: mpsc::Sender<Input>,
         membership: Membership,

@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 use crate::cluster::membership::Membership;
 use crate::replication::register::{Address, Record};
 use crate::replication::wire::Batch;
+use crate::replication::{Decision, Proposal};
 use crate::store;
 use crate::store::digest::Root;
-use crate::store::replicator::{Decision, Proposal};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 

@@ -7,12 +7,12 @@ use tokio::sync::watch;
 
 use crate::blocking;
 use crate::clock::Lead;
-use crate::store::Manager;
+use crate::store::Store;
 
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// Runs until the driver ends.
-pub(super) async fn save(manager: Arc<Manager>, mut leads: watch::Receiver<Lead>) {
+pub(super) async fn save(manager: Arc<Store>, mut leads: watch::Receiver<Lead>) {
     while leads.changed().await.is_ok() {
         let (manager, lead) = (Arc::clone(&manager), *leads.borrow_and_update());
         if let Ok(Err(error)) = blocking::spawn(move || manager.save_lead(lead)).await {

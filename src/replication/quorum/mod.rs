@@ -69,10 +69,10 @@ use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::store::Manager;
+use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
-use crate::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
 use crate::store::transaction::{Transacted, Transaction};
+use crate::store::{Rejection, Store, Subscriber};
 use crate::transport::{Call, Event, Transport};
 use crate::types::{Ballot, NodeId, ShardId};
 
@@ -93,7 +93,7 @@ pub struct Foundations {
     /// The hello's speaker, shared with the transport.
     pub greeter: Arc<Greeter>,
     /// The shards: rows are looked up in them, and the driver installs itself as their replicator.
-    pub manager: Arc<Manager>,
+    pub manager: Arc<Store>,
     /// The way to the peers.
     pub transport: Arc<dyn Transport>,
     /// Connections' lives and protocol messages.
@@ -458,7 +458,7 @@ fn registers(config: &QuorumConfig, handles: &Handles, restored: Restored) -> (A
 }
 
 /// Shows again what was accepted on this node alone, where the key's row is not as new.
-async fn restore(core: &mut Core, manager: &Manager, outbox: Vec<(Address, LocalWrite)>) {
+async fn restore(core: &mut Core, manager: &Store, outbox: Vec<(Address, LocalWrite)>) {
     for (address, write) in outbox {
         let stored = match manager.get(&address.shard).await {
             Ok(shard) => shard.stored(&address.key),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::blocking;
-use crate::store::{Manager, Room};
+use crate::store::{Room, Store};
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const SHRINK_EVERY: Duration = Duration::from_millis(500);
@@ -12,13 +12,13 @@ const SHRINK_EVERY: Duration = Duration::from_millis(500);
 const MARGIN_BYTES_MIN: u64 = 64 * 1024;
 
 /// Leaves a margin of the disk to deletions: 8 MiB beside segments of the usual size.
-pub(super) async fn keep_margin(manager: Arc<Manager>, segment_bytes: u64) {
+pub(super) async fn keep_margin(manager: Arc<Store>, segment_bytes: u64) {
     // It fails only while the node stops.
     let _ = blocking::spawn(move || manager.keep_margin(MARGIN_BYTES_MIN.max(segment_bytes / 4))).await;
 }
 
 /// Looks how much there is, until the driver ends.
-pub(super) async fn look(manager: Arc<Manager>) {
+pub(super) async fn look(manager: Arc<Store>) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let manager = Arc::clone(&manager);
@@ -29,7 +29,7 @@ pub(super) async fn look(manager: Arc<Manager>) {
 }
 
 /// Has files give room back, until the driver ends: all of them once room gets tight, and then those that are written.
-pub(super) async fn shrink(manager: Arc<Manager>) {
+pub(super) async fn shrink(manager: Arc<Store>) {
     let mut has_listed = false;
     loop {
         let manager = Arc::clone(&manager);

@@ -18,7 +18,7 @@ use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
 };
-use crate::store::Manager;
+use crate::store::Store;
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, Place};
 use crate::store::digest::{Buckets, Digest, Fingerprint};
 use crate::transport::{Call, CallError};
@@ -139,7 +139,7 @@ async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), E
     say(call, &Answer::Digest(digest)).await
 }
 
-async fn pairs(call: &Call, manager: &Manager, shard: &ShardId, buckets: Buckets) -> Result<(), Error> {
+async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), Error> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
     let mut place = Place::Start;
     while place != Place::End {
@@ -158,7 +158,7 @@ async fn pairs(call: &Call, manager: &Manager, shard: &ShardId, buckets: Buckets
     Ok(())
 }
 
-async fn raised(call: &Call, manager: &Manager, shard: &ShardId) -> Result<(), Error> {
+async fn raised(call: &Call, manager: &Store, shard: &ShardId) -> Result<(), Error> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
     let mut after = None;
     loop {
@@ -199,7 +199,7 @@ async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -
 /// Tells the rows of these keys, after the one and up to the other, unless they come to this sum.
 async fn prints(
     call: &Call,
-    manager: &Manager,
+    manager: &Store,
     shard: &ShardId,
     (after, upto): (Option<Key>, Option<Key>),
     sum: Fingerprint,

@@ -6,7 +6,7 @@ use super::bundles::{Bundle, BundleMessage};
 use super::message::{Address, Message};
 use super::record::Record;
 use super::round::OpId;
-use crate::store::replicator::Decision;
+use crate::replication::Decision;
 use crate::store::transaction::Transacted;
 use crate::types::Ballot;
 

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::record::{Record, Vote};
-use crate::store::replicator::{Decision, Op};
-use crate::store::update::Update;
+use crate::replication::Decision;
+use crate::store::update::{Op, Update};
 use crate::types::{Ballot, Key, ShardId};
 
 /// Which register: one key of one shard.

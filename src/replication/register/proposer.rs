@@ -15,9 +15,9 @@ use super::round::{
 };
 use crate::clock::{HybridClock, Now};
 use crate::cluster::placement::{Electorate, Electors};
-use crate::store::Stored;
-use crate::store::replicator::{Decision, Rejection};
+use crate::replication::Decision;
 use crate::store::update::{Outcome, Update};
+use crate::store::{Rejection, Stored};
 use crate::types::{Ballot, KeyMap, RoundKind, ShardId, Slot};
 
 /// How many tries of one round lose before its key counts as contended.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::messagepack::at_most;
 use crate::store::StoredRow;
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::types::Ballot;
 
 /// How many of the ballots that a record builds on it names.

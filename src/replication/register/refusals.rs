@@ -73,7 +73,7 @@ mod tests {
         AcceptorConfig, Body, Commit, Durable, Learned, Lineage, Lsn, Record, Refusal, Restored, Vote,
     };
     use crate::store::StoredRow;
-    use crate::store::replicator::Op;
+    use crate::store::update::Op;
     use crate::types::Key;
 
     const NOW: Now = Now { wall: 1_000_000, monotonic: Duration::ZERO };

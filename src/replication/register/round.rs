@@ -8,8 +8,8 @@ use super::message::Refusal;
 use super::record::{Descent, Lineage, Record, Vote};
 use crate::cluster::membership::Quorums;
 use crate::cluster::placement::Electors;
-use crate::store::replicator::{Decision, Op};
-use crate::store::update::{Outcome, Row, Update, Verdict};
+use crate::replication::Decision;
+use crate::store::update::{Op, Outcome, Row, Update, Verdict};
 use crate::types::Ballot;
 
 /// Names one client's update within a node.

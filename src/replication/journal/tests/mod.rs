@@ -11,7 +11,7 @@ use recorder::Recorder;
 
 use super::*;
 use crate::replication::register::{Address, Lineage, LocalWrite, Record};
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::types::{Key, ShardId, Value};
 
 fn config(dir: &Path) -> JournalConfig {

@@ -19,7 +19,7 @@ use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Error, Handles};
 use crate::replication::quorum::input::Voters;
-use crate::store::replicator::Rejection;
+use crate::store::Rejection;
 use crate::types::{NodeId, ShardId};
 
 /// Requests that wait; further ones are refused as busy.

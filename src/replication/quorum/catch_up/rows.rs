@@ -12,6 +12,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
+use metrics::{Counter, counter};
+
 use crate::clock::Clock as _;
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
@@ -22,12 +24,11 @@ use crate::replication::repair::{Comparison, KEYS_PER_REQUEST_MAX, Next, portion
 use crate::replication::wire::{self, Answer, Collection, Refused, Request, SHARDS_PER_ANSWER_MAX};
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, Place, Versions};
 use crate::store::digest::{Buckets, Digest, Fingerprint, Root, Summary};
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::store::{self, Seen, Shard, is_forgotten, is_missed};
 use crate::telemetry;
 use crate::transport::CallError;
 use crate::types::{Ballot, Key, NodeId, ShardId, StorageId, Value};
-use metrics::{Counter, counter};
 
 /// How long after a failed comparison the next is tried.
 const RETRY: Duration = Duration::from_secs(1);

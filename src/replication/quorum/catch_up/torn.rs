@@ -8,7 +8,7 @@ use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Error, Handles, blocking};
 use crate::replication::quorum::input::Mending;
 use crate::replication::register::{Bundle, Restored};
-use crate::store::Manager;
+use crate::store::Store;
 use crate::types::ShardId;
 
 /// Fetches all that a majority has of the shard, and tells the driver when that begins and how it ends.
@@ -41,7 +41,7 @@ pub(in crate::replication::quorum) async fn mend(shard: ShardId, handles: Handle
 }
 
 /// The copies that the journal knows to be torn, and those whose file got a part of a bundle before the journal knew it to be settled.
-pub(in crate::replication::quorum) async fn torn_at_start(restored: &Restored, manager: &Manager) -> BTreeSet<ShardId> {
+pub(in crate::replication::quorum) async fn torn_at_start(restored: &Restored, manager: &Store) -> BTreeSet<ShardId> {
     let mut torn = restored.torn();
     for (bundle, _) in &restored.bundles {
         if !torn.contains(&bundle.shard) && holds_a_part(bundle, manager).await.unwrap_or(true) {
@@ -51,7 +51,7 @@ pub(in crate::replication::quorum) async fn torn_at_start(restored: &Restored, m
     torn
 }
 
-async fn holds_a_part(bundle: &Bundle, manager: &Manager) -> Result<bool, Error> {
+async fn holds_a_part(bundle: &Bundle, manager: &Store) -> Result<bool, Error> {
     let Some(open) = manager.find(&bundle.shard).await? else { return Ok(false) };
     let (keys, name): (Vec<_>, _) = (bundle.keys().cloned().collect(), bundle.id);
     let held = move || keys.iter().map(|key| Ok(open.known(key)?.ballot() >= name)).collect();

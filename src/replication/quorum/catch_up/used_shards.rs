@@ -13,8 +13,7 @@ use crate::cluster::membership::{Membership, Quorums};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::{USED_MAX, UsedCopy};
 use crate::replication::quorum::handles::{Error, Handles, blocking};
-use crate::store::Manager;
-use crate::store::replicator::Rejection;
+use crate::store::{Rejection, Store};
 use crate::types::{NodeId, ShardId};
 
 /// Requests for a first copy that wait.
@@ -75,7 +74,7 @@ async fn keep_for_now(handles: &Handles) {
     }
 }
 
-fn stored(manager: &Manager) -> Result<Vec<ShardId>, crate::store::Error> {
+fn stored(manager: &Store) -> Result<Vec<ShardId>, crate::store::Error> {
     let mut shards = Vec::new();
     for org in manager.orgs()? {
         shards.extend(manager.shards_of(&org)?);

@@ -6,8 +6,8 @@ use super::{Core, Effect, Task};
 use crate::clock::Now;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal};
 use crate::replication::wire::Batch;
-use crate::store::replicator::Op;
 use crate::store::transaction::Transacted;
+use crate::store::update::Op;
 use crate::types::{Ballot, Key, NodeId};
 
 impl Core {

@@ -8,9 +8,9 @@ use super::effect::Group;
 use super::{Core, Effect};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
+use crate::replication::Decision;
 use crate::replication::register::{Address, Body, Commit, Learned, Message, Record, Sealed};
 use crate::store::Stored;
-use crate::store::replicator::Decision;
 
 impl Core {
     /// Commits a record that is chosen, from this node's own vote or from what the round brought.

@@ -5,9 +5,9 @@ use tokio::sync::oneshot;
 
 use super::{Core, Task};
 use crate::clock::Now;
+use crate::replication::Decision;
 use crate::replication::quorum::input::{Floors, Input, Lost};
 use crate::replication::register::{Address, Record};
-use crate::store::replicator::Decision;
 use crate::types::Ballot;
 
 impl Core {

@@ -43,9 +43,10 @@ use self::rounds::Rounds;
 use super::handles::Handles;
 use super::{Installed, QuorumConfig, QuorumStatus};
 use crate::clock::{Clock, Now};
+use crate::replication::Decision;
 use crate::replication::journal::WriterEvent;
 use crate::replication::register::{Acceptor, Action, Address, BrokenRule, Commit, LocalWrite, OpId, Proposer, Record};
-use crate::store::replicator::{Decision, Rejection};
+use crate::store::Rejection;
 use crate::telemetry;
 use crate::types::{Ballot, ShardId};
 

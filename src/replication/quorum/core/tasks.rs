@@ -3,8 +3,8 @@
 
 use super::{Core, Task};
 use crate::clock::Now;
-use crate::store::replicator::{Decision, Rejection};
-use crate::store::{self, Stored};
+use crate::replication::Decision;
+use crate::store::{self, Rejection, Stored};
 use crate::types::{Ballot, ShardId};
 
 impl Core {

@@ -23,11 +23,11 @@ use metrics::counter;
 
 use super::rota::Rota;
 use crate::clock::Clock as _;
+use crate::replication::Decision;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
 use crate::store::Room;
 use crate::store::expiry::Expired;
-use crate::store::replicator::Decision;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition};
 use crate::telemetry;

@@ -32,9 +32,8 @@ use crate::disk::{Disk, OsDisk};
 use crate::replication::journal::{Durability, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
 use crate::replication::register::{Entry, Lineage, Lsn, Record};
-use crate::store::replicator::{Frame, Op};
-use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
-use crate::store::{StoreConfig, StoredRow};
+use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
+use crate::store::{Frame, StoreConfig, StoredRow};
 use crate::transport::memory::{MemoryTransport, Network};
 use crate::types::{Ballot, Key, Value};
 
@@ -107,7 +106,7 @@ impl Default for How<'_> {
 }
 
 struct Node {
-    manager: Arc<Manager>,
+    manager: Arc<Store>,
     replicator: Arc<QuorumReplicator>,
     transport: Arc<MemoryTransport>,
     clock: Arc<SettableClock>,
@@ -145,7 +144,7 @@ impl Node {
         let disk = journal_disk.map_or_else(OsDisk::shared, Arc::clone);
         let config = JournalConfig { segment_bytes, may_start_over, disk, ..JournalConfig::at(dir) };
         let (journal, recovered) = Journal::open(config, rand::random()).unwrap();
-        let manager = Manager::with_config(StoreConfig::at(dir), clock.clone()).unwrap();
+        let manager = Store::with_config(StoreConfig::at(dir), clock.clone()).unwrap();
         let first = match voters {
             [] => Membership::unknown(),
             voters => Membership::epoch_one(voters.iter().map(|name| node(name)).collect()).unwrap(),

@@ -18,7 +18,7 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     let entries: Vec<_> = (1..600).map(|n| Entry::Accepted(address(n), record(n))).collect();
     journal.append(&entries, Lsn(600)).unwrap();
     drop(journal);
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
     for n in 1..590 {
         let (key, Record { ballot, upd, op, .. }) = (address(n).key, record(n));
         manager.on_commit(&Frame { shard: shard(), seq: 1, key, op, upd, ballot });

@@ -4,7 +4,7 @@
 use crate::cluster::membership::{InvalidMembership, Membership};
 use crate::replication::journal::{JournalError, Recovered};
 use crate::replication::register::Address;
-use crate::store::{self, Manager, StoredRow};
+use crate::store::{self, Store, StoredRow};
 use crate::types::{Key, ShardId};
 
 /// The register that holds the configuration.
@@ -23,7 +23,7 @@ pub struct Installed {
 impl Installed {
     /// Reads it from the shard file, or from what the journal knew to be chosen where that is newer; `first` where there is
     /// none.
-    pub async fn read(manager: &Manager, recovered: &Recovered, first: Membership) -> Result<Self, StartError> {
+    pub async fn read(manager: &Store, recovered: &Recovered, first: Membership) -> Result<Self, StartError> {
         let Address { shard, key } = configuration_address();
         let stored = match manager.find(&shard).await? {
             Some(open) => open.stored(&key)?,

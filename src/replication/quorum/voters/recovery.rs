@@ -24,7 +24,7 @@ use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::rows::With;
 use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
 use crate::replication::quorum::input::{Lost, Voters};
-use crate::store::{self, replicator::Rejection};
+use crate::store::{self, Rejection};
 use crate::types::{NodeId, ShardId};
 
 /// How often a step that is waited for is looked at.

@@ -9,8 +9,8 @@ use crate::cluster::status::ChangeStatus;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Error, Handles};
 use crate::replication::register::{Address, Lineage, Record};
-use crate::store::replicator::{Decision, Op, Proposal};
-use crate::store::update::{self, Condition, Update, Verdict};
+use crate::replication::{Decision, Proposal};
+use crate::store::update::{self, Condition, Op, Update, Verdict};
 use crate::types::{Ballot, Value};
 
 /// How long one read or write of the register may take.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::replication::register::record::Lineage;
 use crate::store::StoredRow;
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::types::{Key, Value};
 
 const NOW: Now = Now { wall: 1_000_000, monotonic: Duration::from_secs(5) };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::store::replicator::Rejection;
+use crate::store::Rejection;
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, Transaction};
 use crate::store::update::Change;
 use crate::types::Key;

@@ -10,13 +10,15 @@ use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payloa
 use super::turns::until_turn;
 use super::{BUNDLE_KEYS_MAX, Bundle, BundleBody, BundleMessage, address};
 use crate::clock::Now;
+use crate::replication::Decision;
 use crate::replication::register::action::Action;
 use crate::replication::register::message::{Address, Refusal};
 use crate::replication::register::proposer::{Proposer, find_quorum};
 use crate::replication::register::record::Record;
 use crate::replication::register::round::{Base, KeyQueue, OpId, Phase as OneKey};
-use crate::store::replicator::{Decision, Op, Rejection};
+use crate::store::Rejection;
 use crate::store::transaction::{Transacted, Transaction};
+use crate::store::update::Op;
 use crate::types::{Ballot, Key, RoundKind, ShardId};
 
 /// Transactions that wait for others of this node which have some of their keys.

@@ -12,7 +12,7 @@ use crate::cluster::placement::Electors;
 use crate::replication::register::message::Address;
 use crate::replication::register::record::{Descent, Vote};
 use crate::replication::register::round::{Base, OpId};
-use crate::store::replicator::Rejection;
+use crate::store::Rejection;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::types::{Ballot, Key, ShardId};
 

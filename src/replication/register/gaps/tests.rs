@@ -7,7 +7,7 @@ use super::*;
 use crate::clock::HybridClock;
 use crate::replication::register::Lineage;
 use crate::store::StoredRow;
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::types::Slot;
 
 const KEYS: usize = 3;

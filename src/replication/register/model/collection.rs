@@ -13,7 +13,7 @@ use std::rc::Rc;
 use super::faults::Fault;
 use super::node::{Node, address, chosen};
 use super::world::{Step, World};
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::store::{is_forgotten, is_missed};
 use crate::types::Ballot;
 

@@ -11,8 +11,7 @@ use crate::replication::register::proposer::Proposer;
 use crate::replication::register::{
     Address, Body, BrokenRule, Durable, Entry, Lineage, LocalWrite, Lsn, Message, Record, Restored, Sealed, Vote,
 };
-use crate::store::replicator::Op;
-use crate::store::update::Update;
+use crate::store::update::{Op, Update};
 use crate::types::Ballot;
 
 /// How much later a renumbered round is, in nanoseconds.

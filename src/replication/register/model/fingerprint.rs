@@ -5,13 +5,13 @@ use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 
 use super::node::{Effect, Node};
+use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::register::acceptor::{Acceptor, KeyState};
 use crate::replication::register::proposer::Proposer;
 use crate::replication::register::round::{Attempt, Carried, KeyQueue, Pending, Phase, Round, Tally};
 use crate::replication::register::{Address, Entry, Lsn};
 use crate::store::StoredRow;
-use crate::store::replicator::Decision;
 use crate::store::update::{Outcome, Row};
 use crate::types::{Ballot, ShardId};
 

@@ -3,9 +3,9 @@
 use super::faults::{self, Fault};
 use super::node::{Effect, WALL, address};
 use super::world::World;
+use crate::replication::Decision;
 use crate::replication::register::{LocalWrite, OpId};
-use crate::store::replicator::{Decision, Op};
-use crate::store::update::{Change, Condition, Update};
+use crate::store::update::{Change, Condition, Op, Update};
 use crate::types::Ballot;
 
 impl World {

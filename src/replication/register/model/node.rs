@@ -9,13 +9,14 @@ use super::scenario::{Scenario, VALUE_BYTES_MAX};
 use crate::clock::{HybridClock, Now};
 use crate::cluster::horizon::{Horizon, Known};
 use crate::cluster::membership::Quorums;
+use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::outbox::Outbox;
 use crate::replication::register::{
     Acceptor, AcceptorConfig, Address, Body, Commit, Entry, Lineage, Lsn, Message, OpId, Proposer, ProposerConfig,
     Record, Restored, SealedQueue,
 };
-use crate::store::replicator::{Decision, Op};
+use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Expiry, Key, ShardId, Slot, Value};
 

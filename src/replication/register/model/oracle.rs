@@ -16,10 +16,10 @@ use super::collection::is_floor;
 use super::fingerprint::{Fingerprint, hash_outcome};
 use super::scenario::VALUE_BYTES_MAX;
 use crate::cluster::membership::Quorums;
+use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::register::{Body, LocalWrite, Record, Vote};
 use crate::store::StoredRow;
-use crate::store::replicator::Decision;
 use crate::store::update::{Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Value};
 

@@ -7,7 +7,7 @@ use super::world::World;
 use crate::replication::outbox::Outbox;
 use crate::replication::register::{Address, LocalWrite, Lsn, Record, SealedQueue};
 use crate::store::StoredRow;
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::types::Ballot;
 
 impl World {

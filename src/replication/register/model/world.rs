@@ -14,10 +14,10 @@ use super::lost::Lost;
 use super::node::{Effect, Node, address, chosen, seed};
 use super::oracle::Oracle;
 use super::scenario::{Budget, Scenario};
+use crate::replication::Decision;
 use crate::replication::register::acceptor::KeyState;
 use crate::replication::register::{Action, Body, Commit, Durable, Entry, Learned, Message, OpId, Record, Sealed};
 use crate::store::StoredRow;
-use crate::store::replicator::Decision;
 use crate::store::update::Update;
 use crate::types::Ballot;
 

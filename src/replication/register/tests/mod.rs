@@ -17,11 +17,11 @@ pub(super) use voters::{Voters, nodes};
 use super::*;
 use crate::clock::{HybridClock, Now};
 use crate::cluster::membership::Quorums;
+use crate::replication::Decision;
 use crate::replication::journal::Recovered;
-use crate::store::replicator::{Decision, Op, Rejection};
 use crate::store::transaction::Transaction;
-use crate::store::update::{Change, Condition, Update, Verdict};
-use crate::store::{Stored, StoredRow};
+use crate::store::update::{Change, Condition, Op, Update, Verdict};
+use crate::store::{Rejection, Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId, Slot, Value};
 
 const STEP: Duration = Duration::from_millis(1);

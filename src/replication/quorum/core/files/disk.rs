@@ -234,7 +234,7 @@ mod tests {
     use crate::clock::OsClock;
     use crate::replication::journal::{Durability, Journal, JournalConfig, WriterEvent};
     use crate::replication::register::{AcceptorConfig, Address, Lineage, LocalWrite, Lsn, Record, Restored};
-    use crate::store::replicator::Op;
+    use crate::store::update::Op;
     use crate::types::{Ballot, Key, ShardId, Value};
 
     /// A ceiling, a vote or a refusal that stood in a segment alone went with it: after the next start the node promised again what

@@ -18,13 +18,12 @@ pub(super) use self::parked::Task;
 use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Address, Commit, LocalWrite, Record};
-use crate::store::replicator::Frame;
-use crate::store::{self, Manager, Stored, Tear};
+use crate::store::{self, Frame, Store, Stored, Tear};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
 pub(super) struct Files {
-    manager: Arc<Manager>,
+    manager: Arc<Store>,
     subscribers: Subscribers,
     /// Work on other threads reports its end here.
     inputs: mpsc::Sender<Input>,

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::Files;
+use crate::replication::Decision;
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Address, Body, Bundle, BundleMessage, Message, OpId, Record};
-use crate::store;
-use crate::store::replicator::{Decision, Op, Rejection};
 use crate::store::transaction::Transacted;
+use crate::store::update::Op;
+use crate::store::{self, Rejection};
 use crate::types::{Key, ShardId};
 
 /// Tasks that wait for shard files.

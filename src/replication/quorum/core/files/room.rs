@@ -3,7 +3,7 @@
 use super::Files;
 use crate::clock::Now;
 use crate::replication::journal::SEGMENT_BYTES_MIN;
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::store::{NO_ROOM, Room};
 use crate::types::ShardId;
 

@@ -273,7 +273,7 @@ impl Members {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::replicator::Op;
+    use crate::store::update::Op;
     use crate::types::Value;
 
     /// A node whose disk was full, and so could not install what it was told, and its peer told each other which epoch they

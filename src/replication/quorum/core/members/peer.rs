@@ -311,7 +311,7 @@ impl Stamp {
 mod tests {
     use super::*;
     use crate::replication::register::{Address, Bundle, BundleBody, Lineage, Record};
-    use crate::store::replicator::Op;
+    use crate::store::update::Op;
     use crate::transport::Greeter;
     use crate::transport::memory::Network;
     use crate::types::{Ballot, Key, ShardId};

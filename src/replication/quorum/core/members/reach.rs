@@ -8,7 +8,7 @@ use crate::cluster::membership::{Member, NO_EPOCH};
 use crate::replication::quorum::input::{Replicas, Voters};
 use crate::replication::quorum::status::PeerStatus;
 use crate::replication::register::Address;
-use crate::store::replicator::Rejection;
+use crate::store::Rejection;
 use crate::types::{Key, NodeId, ShardId, StorageId};
 
 /// Stands for a whole shard where its home is looked for.

@@ -11,8 +11,8 @@ use super::peer::Peer;
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::replication::register::{Address, Body, Message, Refusal};
-use crate::store::NO_ROOM;
-use crate::store::replicator::{Op, Rejection};
+use crate::store::update::Op;
+use crate::store::{NO_ROOM, Rejection};
 use crate::types::{Ballot, Key, ShardId};
 
 /// For how long a peer counts as full after it last said so.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use crate::replication::Decision;
 use crate::replication::register::{Address, OpId};
-use crate::store::replicator::Decision;
 use crate::store::transaction::Transacted;
 use crate::store::update::Update;
 use crate::types::KeyMap;

@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::clients::{AtHome, ReplyTo};
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
+use crate::replication::Decision;
 use crate::replication::register::{Address, Body, Message, OpId};
-use crate::store::replicator::{Decision, Rejection};
+use crate::store::Rejection;
 use crate::store::update::Update;
 use crate::types::Ballot;
 

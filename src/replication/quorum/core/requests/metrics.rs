@@ -5,8 +5,8 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram};
 
 use crate::cluster::status::DecisionCounts;
+use crate::replication::Decision;
 use crate::replication::quorum::status::OutboxStatus;
-use crate::store::replicator::Decision;
 use crate::telemetry;
 
 pub(super) struct RequestMetrics {

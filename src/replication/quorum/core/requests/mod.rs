@@ -20,10 +20,10 @@ use super::members::Members;
 use super::rounds::Rounds;
 use crate::clock::Now;
 use crate::cluster::status::DecisionCounts;
+use crate::replication::Decision;
 use crate::replication::outbox::Outbox;
 use crate::replication::quorum::QuorumConfig;
 use crate::replication::register::{Address, OpId};
-use crate::store::replicator::Decision;
 use crate::store::transaction::Transacted;
 use crate::types::{Ballot, KeyMap};
 

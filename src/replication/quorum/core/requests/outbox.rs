@@ -12,9 +12,9 @@ use crate::replication::quorum::core::effect::{AcceptedWrite, Effect};
 use crate::replication::quorum::core::files::Task;
 use crate::replication::quorum::status::OutboxStatus;
 use crate::replication::register::{Address, Commit, LocalWrite, OpId, Sealed};
-use crate::store::replicator::{Decision, Op, Proposal, Rejection};
-use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
-use crate::store::{Stored, StoredRow};
+use crate::replication::{Decision, Proposal};
+use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
+use crate::store::{Rejection, Stored, StoredRow};
 use crate::types::Ballot;
 
 /// How long one proposal of such a write may take.

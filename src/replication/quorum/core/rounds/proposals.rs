@@ -8,10 +8,9 @@ use crate::clock::{Now, TooFarAhead};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
 use crate::replication::register::{Action, Address, BundleMessage, Message, OpId};
-use crate::store::Stored;
-use crate::store::replicator::Rejection;
 use crate::store::transaction::Transaction;
 use crate::store::update::Update;
+use crate::store::{Rejection, Stored};
 use crate::types::{Ballot, ShardId, Slot};
 
 /// Bundles completed in the background at once.

@@ -208,7 +208,7 @@ async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
     let own = LocalWrite { upd: old, op: Op::Put(Value::from("own")) };
     journal.append(&[Entry::Local(at("k"), own)], Lsn(1)).unwrap();
     drop(journal);
-    let manager = Manager::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
     let op = Op::Put(Value::from("chosen"));
     manager.on_commit(&Frame { shard: shard(), seq: 1, key: key("k"), op, upd: new, ballot: new });
     manager.close().await.unwrap();

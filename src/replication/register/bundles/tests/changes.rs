@@ -4,9 +4,8 @@
 use super::world::{Fault, World, address, shard};
 use crate::replication::register::tests::{Voters, nodes};
 use crate::replication::register::{Lineage, Record};
-use crate::store::StoredRow;
-use crate::store::replicator::Op;
-use crate::store::{is_forgotten, is_missed};
+use crate::store::update::Op;
+use crate::store::{StoredRow, is_forgotten, is_missed};
 use crate::types::{Ballot, Key};
 
 /// Rows copied in one step.

@@ -9,9 +9,8 @@ use std::time::Duration;
 use super::world::{Answer, Fault, Packet, Said, VOTERS, World, key};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
 use crate::replication::register::{BundleBody, OpId};
-use crate::store::replicator::Op;
 use crate::store::transaction::{Before, Transaction};
-use crate::store::update::{Change, Condition, Outcome, Row, Update};
+use crate::store::update::{Change, Condition, Op, Outcome, Row, Update};
 use crate::types::{Ballot, Key};
 
 /// Longer than every back-off and every step's patience, shorter than a client's.

@@ -26,9 +26,8 @@ use super::{Bundle, BundleBody, BundleMessage};
 use crate::cluster::membership::Quorums;
 use crate::replication::register::tests::nodes;
 use crate::replication::register::{Lineage, OpId, Record, Vote};
-use crate::store::replicator::Op;
 use crate::store::transaction::{Transacted, Transaction};
-use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Value};
 
 const ACCOUNTS: [&str; 3] = ["a", "b", "c"];

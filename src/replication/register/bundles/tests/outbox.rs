@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::world::{Effect, Fault, WALL, World, address};
+use crate::replication::Decision;
 use crate::replication::register::{LocalWrite, OpId};
-use crate::store::replicator::{Decision, Op};
-use crate::store::update::{Change, Condition, Update};
+use crate::store::update::{Change, Condition, Op, Update};
 use crate::types::{Ballot, Key};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

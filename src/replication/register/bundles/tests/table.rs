@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::replication::register::Record;
 use crate::store::digest::{Digest, Sum, bucket_of};
-use crate::store::replicator::Op;
+use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
 use crate::types::{Ballot, Key};
 

@@ -7,14 +7,14 @@ use super::changes::Changing;
 use super::floors::Collecting;
 use super::table::Table;
 use crate::clock::{HybridClock, Now};
+use crate::replication::Decision;
 use crate::replication::journal::Recovered;
 use crate::replication::outbox::Outbox;
 use crate::replication::register::tests::{Disk, Voters};
 use crate::replication::register::*;
 use crate::store::Stored;
-use crate::store::replicator::{Decision, Op};
 use crate::store::transaction::{Transacted, Transaction};
-use crate::store::update::{Outcome, Update};
+use crate::store::update::{Op, Outcome, Update};
 use crate::types::{Ballot, Key, ShardId, Slot};
 
 /// The nodes that vote in the beginning.
