@@ -31,7 +31,7 @@ use crate::api::room::{BufferRoom, Share};
 use crate::api::watch::PORTION_BYTES_SOFT_MAX;
 use crate::store::feed::{Event, Taken, Watch};
 use crate::store::update::Op;
-use crate::types::{Key, ShardId};
+use crate::types::ShardId;
 
 /// The most channels and patterns of one connection.
 const SUBSCRIPTIONS_MAX: usize = 256;
