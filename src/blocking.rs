@@ -42,7 +42,7 @@ pub fn owing<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (done, owed)
 }
 
-/// Does some work where it may block, from now on, whether or not anybody waits for it.
+/// Does some work where it may block, from now on, whether or not its caller waits for it.
 pub fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     if is_inline() { tokio::spawn(timed(work)) } else { tokio::task::spawn_blocking(work) }
 }

@@ -1,4 +1,4 @@
-//! Moves money between two accounts, once, however often it is started and whoever else moves money meanwhile.
+//! Moves money between two accounts, once, however often it is started and whichever other clients move money meanwhile.
 //!
 //! ```sh
 //! cargo run --example transfer -- order-17 alice bob 10
@@ -32,7 +32,7 @@ async fn main() -> anyhow::Result<()> {
                 println!("{said}");
                 return Ok(());
             }
-            // Somebody else moved money meanwhile.
+            // Another client moved money meanwhile.
             Ok(None) => {}
             // It may have been made all the same. The next attempt finds the receipt then.
             Err(error) if is_unavailable(&error) && failures < FAILURES_MAX => {
@@ -48,7 +48,7 @@ fn is_unavailable(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(Error::is_unavailable)
 }
 
-/// Makes the transfer, unless it was made before; none where somebody else was faster.
+/// Makes the transfer, unless it was made before; none where another client was faster.
 async fn transfer(
     client: &Client,
     receipt: &str,

@@ -219,7 +219,7 @@ impl ClusterStatus {
         self
     }
 
-    /// The same for somebody who may know of those shards alone that `shows` lets through: of a change that moves a shard,
+    /// The status for a caller that may know of those shards alone that `shows` lets through: of a change that moves a shard,
     /// or a recovery, whose texts name shards, nothing.
     #[must_use]
     pub fn showing(mut self, shows: impl Fn(&ShardId) -> bool) -> Self {

@@ -97,7 +97,7 @@ pub enum Error {
         /// What the system said.
         source: io::Error,
     },
-    /// Whoever is on this machine could take its tokens, or put their own there.
+    /// Other users of this machine could take its tokens, or put their own there.
     #[error(
         "{path}: mode {mode:04o} lets everybody on this machine read or write the tokens; chmod o-rw it, as in 0600 or 0640"
     )]

@@ -477,7 +477,7 @@ mod tests {
         let (status, head, json) = get(&admin, "/status.json").await;
         assert_eq!(status, 200);
         assert!(head.contains("content-type: application/json"), "{head}");
-        assert!(!json.contains("secret"), "what names shards is not for whoever reaches this port: {json}");
+        assert!(!json.contains("secret"), "what names shards is not for visitors of this port: {json}");
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!((&json["joint"], &json["change"]), (&true.into(), &serde_json::Value::Null));
         assert_eq!(json["waits_for"], "2 of 3 voters are away");
@@ -485,7 +485,7 @@ mod tests {
         assert_eq!(json["nodes"][0]["storage_id"], "00000000000000ff");
     }
 
-    /// Whoever reaches this port has shown nothing: no path of the socket is here, and no method that changes anything.
+    /// A visitor of this port has shown nothing: no path of the socket is here, and no method that changes anything.
     #[tokio::test]
     async fn nothing_of_the_socket_is_here() {
         let (admin, _) = start().await;

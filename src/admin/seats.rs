@@ -1,6 +1,6 @@
-//! The places for connections to the admin port: whoever comes gets one, if need be that of who has been silent longest.
+//! The places for connections to the admin port: a new one gets a place, if need be that of the one that has been silent longest.
 //!
-//! Probes must get in whoever else is there. Refusing the newest would let anybody keep them out by opening connections and
+//! Probes must get in however many clients there are. Refusing the newest would let any client keep them out by opening connections and
 //! saying nothing; so where all places are taken, the connection goes that never asked anything and is the oldest of
 //! those, or else the one whose last question is the oldest.
 

@@ -93,7 +93,7 @@ pub struct Rule {
     pub uids: Vec<u32>,
     /// Any of these primary gids; whatever gid where empty.
     pub gids: Vec<u32>,
-    /// Whoever shows a token of this file.
+    /// A caller with a token of this file.
     pub token_file: Option<PathBuf>,
     /// The orgs of its shards.
     pub orgs: Vec<Pattern>,
@@ -105,7 +105,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// True where it has no condition: it is for whoever can open the socket.
+    /// True where it has no condition: it is for any process that can open the socket.
     #[must_use]
     pub fn is_for_anyone(&self) -> bool {
         self.uids.is_empty() && self.gids.is_empty() && self.token_file.is_none()

@@ -73,7 +73,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// At `path`, with the defaults: open to whoever can open the socket's file.
+    /// At `path`, with the defaults: open to any process that can open the socket's file.
     #[must_use]
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self {
@@ -299,7 +299,7 @@ impl Door {
         ApiError::Busy(format!("too many connections on this socket: it takes {max}{whose} at once; close some{or}"))
     }
 
-    /// A place for a connection, of those that whoever it is may have.
+    /// A place for a connection, of those that its kind of caller may have.
     fn place(&self, guest: &Guest) -> Option<Vec<OwnedSemaphorePermit>> {
         let stranger = guest.is_stranger().then_some(&self.strangers);
         let places = std::iter::once(&self.places).chain(stranger);

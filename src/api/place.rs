@@ -45,7 +45,7 @@ impl Place {
         &self.path
     }
 
-    /// Whether whoever connects reaches us.
+    /// Whether a client that connects reaches us.
     pub(super) fn is_ours(&self) -> bool {
         self.ours.is_some() && identity(&self.path).ok() == self.ours
     }

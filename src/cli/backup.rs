@@ -241,7 +241,7 @@ fn is_unfinished(directory: &Path) -> bool {
     has_only(directory, |org| has_only(org, |file| file.extension().is_some_and(|end| end == "db" || end == "partial")))
 }
 
-/// Fetches, writes and checks one shard. Whoever writes and checks no longer keeps the next from being fetched: with many small
+/// Fetches, writes and checks one shard. A task that writes and checks no longer keeps the next from being fetched: with many small
 /// shards the time goes there.
 async fn fetch(
     client: &Client,

@@ -25,7 +25,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// started takes a moment to find the others.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long somebody waits for a change.
+/// How long the command waits for a change.
 #[derive(Debug, Args)]
 pub(super) struct Wait {
     /// Return once it is begun
@@ -83,7 +83,7 @@ async fn attempt(client: &Client, change: &VoterChange, wait: &Wait) -> Result<C
     if wait.no_wait { Ok(begun) } else { wait_done(client, begun, |now| is_in_force(change, now, before)).await }
 }
 
-/// True where all is as `change` wants it, whoever began that. A new disk of the same node is seen by nothing but the epoch, which
+/// True where all is as `change` wants it, whichever node began that. A new disk of the same node is seen by nothing but the epoch, which
 /// was `before`.
 fn is_in_force(change: &VoterChange, now: &ClusterStatus, before: u64) -> bool {
     match change {

@@ -1,4 +1,4 @@
-//! `health`: for whoever asks often and shows the last line, such as a container's health check.
+//! `health`: for a program that asks often and shows the last line, such as a container's health check.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ EXAMPLES
   outrigger health || outrigger status    what is wrong, where something is
   outrigger health --admin 10.0.0.7:9464  is that one ready: does it also have
                                           what the others have?
-  outrigger health --live                 does anybody answer at the socket,
+  outrigger health --live                 does a node answer at the socket,
                                           whatever it answers? With --admin, and
                                           does that port say that it is alive?
 
@@ -72,7 +72,7 @@ async fn ask_port(admin: &str, path: &str) -> Result<String, Failure> {
     Err(Failure::Unavailable(why))
 }
 
-/// Whether anybody takes connections at the socket and does something with them: an error is an answer, and so is the end that
+/// Whether a process takes connections at the socket and does something with them: an error is an answer, and so is the end that
 /// comes without a word where too many ask at once. A process that hangs says nothing.
 async fn is_there(socket: &str) -> Result<String, Failure> {
     let ask = async {

@@ -1,4 +1,4 @@
-//! What goes to the terminal, or to whoever reads instead of one.
+//! What goes to the terminal, or to a program that reads instead of one.
 
 use std::io::{self, IsTerminal as _, Write as _};
 

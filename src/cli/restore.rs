@@ -290,7 +290,7 @@ fn read(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts
         };
         let key = match key {
             Ok(key) => key,
-            // Another program wrote it; no node shows it to anybody.
+            // Another program wrote it; no node shows it to clients.
             Err(why) => {
                 counts.leave_out(&entry.shard(), "?".to_owned(), format!("the key cannot be read: {why}"));
                 continue;
@@ -418,7 +418,7 @@ impl Job {
                 Ok(Put::Written) => {
                     self.counts.written.fetch_add(1, Ordering::Relaxed);
                 }
-                // Somebody else was first: the next round tells with what.
+                // Another client was first: the next round tells with what.
                 Ok(Put::Mismatch) => left.push(row),
                 Err(error) => {
                     row.tried |= may_have_happened(&error);

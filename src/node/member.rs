@@ -407,7 +407,7 @@ async fn follow_leavers(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) 
     }
 }
 
-/// Has the voters dialled, whoever they are now.
+/// Has the current voters dialled.
 async fn follow_voters(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) {
     let mut membership = replicator.membership();
     loop {

@@ -1,4 +1,4 @@
-//! Locks that expire: held by a guard that renews them, and watched by whoever wants to know who has one.
+//! Locks that expire: held by a guard that renews them, and watched by clients that follow their holders.
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ impl Lock {
         !self.time_left().is_zero()
     }
 
-    /// Waits until the lock is lost: it could not be renewed in time. Whoever does something under the lock stops it then.
+    /// Waits until the lock is lost: it could not be renewed in time. Work under the lock has to stop then.
     pub async fn lost(&mut self) {
         self.lost_in(Duration::ZERO).await;
     }
@@ -127,7 +127,7 @@ pub struct Holders {
 }
 
 impl Holders {
-    /// Who holds the lock, if anybody: at first at once, then whenever that is somebody else. After an error the next call connects
+    /// The lock's holder, if any: at first at once, then whenever it changes. After an error the next call connects
     /// again.
     pub async fn next(&mut self) -> Result<Option<Holder>, Error> {
         loop {
@@ -270,7 +270,7 @@ impl Client {
             let answer = self.ask(Method::DELETE, &path, ANSWER_SLACK, Bytes::new()).await;
             let done = answer.and_then(|answer| answer.check());
             if let Ok(told) = told {
-                // Whoever waited for it may have given up.
+                // The caller may have given up.
                 let _ = told.send(done);
             }
         });

@@ -193,7 +193,7 @@ impl Client {
     ///     .send()
     ///     .await?;
     /// if !done.succeeded {
-    ///     println!("somebody was faster: read and decide again");
+    ///     println!("another client was faster: read and decide again");
     /// }
     /// # Ok(()) }
     /// ```

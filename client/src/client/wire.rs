@@ -79,7 +79,7 @@ pub(super) async fn connect(socket: &Path) -> Result<Sender, Error> {
     let stream = super::stream::connect(socket).await.map_err(unreachable)?;
     let (sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(std::io::Error::other(error)))?;
-    // Ends with the sender, or when the node closes; whoever waits for an answer then hears of it.
+    // Ends with the sender, or when the node closes; a request that waits then hears of it.
     tokio::spawn(connection);
     Ok(sender)
 }

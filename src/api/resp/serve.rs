@@ -113,7 +113,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 stranger.set(None);
             }
             () = elapsed(half_sent.as_mut()) => {
-                // Said to whoever still listens; what is left of the command is not waited for.
+                // In case the client still listens; what is left of the command is not waited for.
                 connection.refuse(&Refusal::new("ERR the rest of the command did not arrive in time"));
                 connection.input_ended = true;
                 half_sent.set(None);

@@ -160,7 +160,7 @@ impl Bench {
             stop: CancellationToken::new(),
         };
         let mut keys = Keys::new(&load, options.timeout)?;
-        // Whoever wants a short run does not want to wait for keys that it hardly touches.
+        // A short run should not wait for keys that it hardly touches.
         let at_most = self.keys.is_none().then(|| Duration::from_secs(self.seconds));
         load.keys = keys.write(&load, at_most).await?;
         load.try_once().await?;

@@ -174,7 +174,7 @@ fn names(count: usize) -> impl Iterator<Item = String> {
 }
 
 /// Ports that are free now; all are held until all are found, so that none is found twice. They lie below those that the system
-/// hands out to whoever connects, or another program might have one of them while its node is stopped.
+/// hands out for outgoing connections, or another program might have one of them while its node is stopped.
 fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
     const FIRST: u16 = 10_000;
     const COUNT: u16 = 10_000;
