@@ -47,7 +47,7 @@ bench *args:
 
 # A local cluster of three nodes; Ctrl-C stops it.
 dev *args:
-    cargo run --release --locked -- dev "$@"
+    cargo run --locked -- dev "$@"
 
 # What many shards and many keys cost. Needs python3 and redis-tools.
 bench-growth:

@@ -207,6 +207,9 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
         suggest(format!("kill {}{goes_on}", last.name), format!("kill -9 {pid}"));
         suggest(format!("start {} again", last.name), layout.start_command(last));
     }
+    if cfg!(debug_assertions) {
+        text += "\nThis build is not optimised: to measure speed, build with --release.";
+    }
     text + "\nCtrl-C stops all nodes.\n"
 }
 
