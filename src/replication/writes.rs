@@ -28,8 +28,13 @@ pub(crate) async fn update(
 ) -> Result<Outcome, Error> {
     let _room = shard.admit_update(&proposal.key, &proposal.update.change)?;
     check_overload(replicator, shard, proposal.update.change.may_write())?;
-    // Where only the file keeps the write, one that cannot be opened fails it before its outcome is unknown.
-    let _held_open = if replicator.is_durable() { None } else { Some(shard.opened().await?) };
+    // Where no other node or no journal keeps the write, a file that cannot be opened has to fail it now. And a round that needs the
+    // file must not lose it between its steps.
+    let needs_file = || by == AckBy::ThisNode || !replicator.is_durable() || shard.recall(&proposal.key).is_none();
+    let _held_open = match shard.if_open() {
+        None if needs_file() => Some(shard.opened().await?),
+        open => open,
+    };
     if by == AckBy::ThisNode && replicator.has_outbox() {
         return result(replicator.accept(proposal).await);
     }

@@ -177,3 +177,15 @@ async fn a_node_asked_to_stop_hands_its_outbox_on() {
         assert_eq!(found.unwrap().unwrap().value, "v");
     }
 }
+
+/// It was acknowledged, and its shard counted as lost from then on.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_whose_file_cannot_be_made_is_refused() {
+    let cluster = Cluster::start(1).await;
+    let (node, org) = (&cluster.nodes[0], cluster.nodes[0].data().join("acme"));
+    let client = Client::builder(node.socket()).consistency(Consistency::Local).shard("acme", "a").unwrap().build();
+    std::os::unix::fs::symlink(node.dir.join("nowhere"), &org).unwrap();
+    assert_eq!(status_of(&client.put("k", "v").await.unwrap_err()).0, 500);
+    fs::remove_file(org).unwrap();
+    client.put("k", "v").await.unwrap();
+}

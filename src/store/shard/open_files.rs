@@ -143,7 +143,7 @@ impl Shard {
     }
 
     /// A handle that holds the file, if that is open now.
-    pub(in crate::store) fn if_open(&self) -> Option<Arc<Self>> {
+    pub(crate) fn if_open(&self) -> Option<Arc<Self>> {
         self.context().open.get(self.id())
     }
 

@@ -22,6 +22,8 @@ struct DueShards {
     /// By the time from which on each may be served, and by when it came.
     by_due: BTreeMap<(Duration, u64), Shard>,
     came: u64,
+    /// The store is gone. A shard in its queue would keep both alive.
+    is_cleared: bool,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +44,9 @@ impl ApplyQueue {
 
     pub(super) fn push_again(&self, shard: Shard, due: Duration) {
         let mut waiting = self.waiting.lock();
+        if waiting.is_cleared {
+            return;
+        }
         waiting.came += 1;
         let place = (due, waiting.came);
         waiting.by_due.insert(place, shard);
@@ -94,7 +99,7 @@ impl ApplyQueue {
 
     /// Drops all handles, as the store is dropped.
     pub(in crate::store) fn clear(&self) {
-        self.waiting.lock().by_due.clear();
+        *self.waiting.lock() = DueShards { is_cleared: true, ..DueShards::default() };
     }
 
     /// Waits before another try; cut short by [`ApplyQueue::stop`].
