@@ -96,6 +96,8 @@ metrics_table! {
     WATCHERS, Gauge, "outrigger_watchers", "Watchers of this node's changes.";
     WATCH_EVENTS, Counter, "outrigger_watch_events_total", "Changes handed to watchers.";
     WATCHES_CUT, Counter, "outrigger_watches_cut_total", "Watchers cut off, by reason: overrun, lost, stopping.";
+    SUBSCRIBERS_CUT, Counter, "outrigger_subscribers_cut_total", "Subscribers cut off, as published messages came faster than they read.";
+    PUBLISHED_DROPPED, Counter, "outrigger_published_dropped_total", "Published messages that were not sent to a peer, as too many waited for it.";
     EPOCH, Gauge, "outrigger_epoch", "The number of the configuration, of who votes, that this node goes by.";
     JOINT, Gauge, "outrigger_joint", "1 while a change of voters is under way, 0 otherwise.";
     MEMBERS, Gauge, "outrigger_members", "Members of the cluster, voters and observers.";

@@ -35,6 +35,10 @@ impl Slice {
         self.0 = self.0.saturating_add(steps);
     }
 
+    pub(super) fn spent(&self) -> usize {
+        self.0
+    }
+
     /// True where nothing more is to be begun. At least a whole slice lies between a [pause](Self::pause) and this.
     pub(super) fn is_overdrawn(&self) -> bool {
         self.0 >= 2 * SLICE_STEPS

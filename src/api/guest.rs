@@ -18,6 +18,7 @@ use super::fair::Place;
 use super::gate::Gate;
 use super::limits::growth;
 use super::list::{Listing, Whole};
+use super::messages::Hub;
 use super::metrics::Metrics;
 use super::presence::Presence;
 use super::room::Share;
@@ -122,6 +123,11 @@ impl Guest {
 
     pub(super) fn timeout(&self, wanted: Option<Duration>) -> Duration {
         self.service.timeout(wanted)
+    }
+
+    /// Its users ask the gate first.
+    pub(super) fn messages(&self) -> &Arc<Hub> {
+        &self.service.messages
     }
 
     pub(super) fn lock_queues(&self) -> &Queues {

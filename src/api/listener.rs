@@ -129,6 +129,7 @@ impl Server {
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
         self.door.gate.guard(address)?;
         let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
+        self.door.shared.port.store(bound.port(), Ordering::Relaxed);
         self.door.connections.spawn(self.door.clone().accept_tcp(listener));
         Ok(bound)
     }

@@ -5,10 +5,14 @@
 
 use std::collections::BTreeMap;
 
+use super::error::ApiError;
+use super::messages::Message;
 use crate::clock::Lead;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Key, Value};
+
+const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Which version a key had, if it had a value.
 pub(super) type RowVersion = Option<Ballot>;
@@ -38,6 +42,9 @@ pub(super) struct Scratch {
     lead: Lead,
     value_bytes_max: usize,
     cells: BTreeMap<Key, Cell>,
+    /// To be published once the rest has taken effect.
+    messages: Vec<Message>,
+    message_bytes: usize,
     /// How many of them came while commands ran.
     adopted: usize,
 }
@@ -50,7 +57,7 @@ impl Scratch {
         let time = ends.fold(time, i64::min);
         let cell = |row: &Row| Cell { before: Some(row.upd), now: Some(row.clone()), ..Cell::default() };
         let cells = rows.iter().map(|(key, row)| (key.clone(), cell(row))).collect();
-        Self { time, lead, value_bytes_max, cells, adopted: 0 }
+        Self { time, lead, value_bytes_max, cells, adopted: 0, messages: Vec::new(), message_bytes: 0 }
     }
 
     pub(super) fn time(&self) -> i64 {
@@ -145,6 +152,21 @@ impl Scratch {
         cell.keeps_expiry |= !cell.is_written;
         cell.is_written = true;
         cell.now = Some(Row { value: value.expiring(cell.now.as_ref().and_then(|row| row.value.expires())), upd });
+    }
+
+    pub(super) fn publish(&mut self, message: Message) -> Result<(), ApiError> {
+        self.message_bytes += message.weight();
+        if self.message_bytes > MESSAGES_BYTES_MAX {
+            return Err(ApiError::TooLarge(format!(
+                "a transaction or script publishes at most {MESSAGES_BYTES_MAX} bytes; nothing was written or published"
+            )));
+        }
+        self.messages.push(message);
+        Ok(())
+    }
+
+    pub(super) fn into_messages(self) -> Vec<Message> {
+        self.messages
     }
 
     /// What puts all of it into effect if the rows that made a difference are unchanged.

@@ -12,6 +12,7 @@ use super::command::{Address, Consistency, Get, Scope, Write};
 use super::error::{ApiError, Written};
 use super::fair::Places;
 use super::load::{Demand, Load, Pass};
+use super::messages::Hub;
 use super::metrics::Metrics;
 use super::room::BufferRoom;
 use super::turns::Queues;
@@ -77,6 +78,7 @@ pub struct Service {
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
     pub(super) lock_queues: Queues,
+    pub(crate) messages: Arc<Hub>,
     /// Of changes that are worked out here: those of one key would only come too late for each other.
     pub(super) turns: Queues,
     draining: AtomicBool,
@@ -120,6 +122,7 @@ impl Service {
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
+            messages: Hub::new(),
             turns: Queues::default(),
             draining: AtomicBool::new(false),
             in_flight: TaskTracker::new(),

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::Error;
 use super::directory::{is_marked, mark, reset_key};
 use super::files::{self, Offer};
 use super::view::{Replay, View};
-use crate::api::{self, Service, ServiceConfig};
+use crate::api::{self, Service, ServiceConfig, messages};
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::{self, Gossip};
 use crate::cluster::hello::{Local, PROTOCOL_VERSIONS};
@@ -26,7 +26,7 @@ use crate::replication::outbox::OutboxBounds;
 use crate::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, QuorumStatus, ScrubConfig};
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::{Store, StoreConfig, make_room_to_start};
-use crate::transport::{Inbox, Transport, alone, memory, quic};
+use crate::transport::{INBOX_CALLS_MAX, Inbox, Transport, alone, memory, quic};
 use crate::{blocking, telemetry};
 
 /// The longest time a client may name for one request.
@@ -130,22 +130,12 @@ impl Member {
         if !is_marked {
             mark(&*disk, data_dir, node);
         }
-        let Inbox { events, calls, gossip: gossip_inbox } = inbox;
-        let driver = QuorumConfig {
-            node: node.clone(),
-            max_skew: config.cluster.max_skew,
-            ceiling_lead: config.cluster.ceiling_lead,
-            propose_timeout: config.timeouts.propose,
-            value_bytes_max: config.store.value_size_max,
-            outbox: OutboxBounds {
-                entries_max: config.store.outbox_entries_max,
-                bytes_max: config.store.outbox_size_max,
-            },
-            tombstone_grace: config.store.tombstone_grace,
-            scrub: ScrubConfig { every: config.store.scrub_every, rate_bytes: config.store.scrub_rate as u64 },
-            unused_drop_after: config.store.unused_drop_after,
-            seed: rand::random(),
-        };
+        let Inbox { events, mut calls, gossip: gossip_inbox } = inbox;
+        // The relay of published messages takes its calls out, and hands the others to the driver. Simulated nodes have none.
+        let relayed = (!is_reached_within && !config.is_alone()).then(|| {
+            let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
+            (std::mem::replace(&mut calls, others), to_driver)
+        });
         let since_ms = u64::try_from(clock.now().wall / 1_000_000).unwrap_or(0);
         let foundations = Foundations {
             clock,
@@ -158,7 +148,7 @@ impl Member {
             recovered,
             installed,
         };
-        let replicator = QuorumReplicator::start(driver, foundations).await?;
+        let replicator = QuorumReplicator::start(driver_config(config), foundations).await?;
 
         let advertise = if is_reached_within || config.is_alone() {
             transport.local_addr()
@@ -184,17 +174,14 @@ impl Member {
             *view.gossip.write() = Some(gossip);
         }
 
-        let limits = ServiceConfig {
-            key_bytes_max: config.store.key_size_max,
-            value_bytes_max: config.store.value_size_max,
-            input_bytes_max: api::INPUT_BYTES_MAX,
-            timeout_default: config.timeouts.propose,
-            timeout_max: TIMEOUT_MAX,
-            max_skew: config.cluster.max_skew,
-        };
-        let service = Service::new(limits, view.manager.clone(), view.clone(), Some(view.clone()));
+        let service = Service::new(service_config(config), view.manager.clone(), view.clone(), Some(view.clone()));
         let mut housekeeping = JoinSet::new();
         housekeeping.spawn(keep_house(view.clone()));
+        if let Some((calls, to_driver)) = relayed {
+            let hub = &service.messages;
+            housekeeping.spawn(messages::serve_peers(hub.clone(), calls, to_driver));
+            housekeeping.spawn(messages::follow_peers(hub.clone(), view.transport.clone(), view.replicator.watch()));
+        }
         if let Some(gossip) = view.gossip.read().clone() {
             housekeeping.spawn(follow_leavers(gossip.clone(), view.replicator.clone()));
             housekeeping.spawn(follow_voters(gossip, view.replicator.clone()));
@@ -337,6 +324,32 @@ async fn open_journal(
     match blocking::spawn(open).await {
         Ok(opened) => Ok(opened?),
         Err(panic) => std::panic::resume_unwind(panic.into_panic()),
+    }
+}
+
+fn driver_config(config: &Config) -> QuorumConfig {
+    QuorumConfig {
+        node: config.node.name.clone(),
+        max_skew: config.cluster.max_skew,
+        ceiling_lead: config.cluster.ceiling_lead,
+        propose_timeout: config.timeouts.propose,
+        value_bytes_max: config.store.value_size_max,
+        outbox: OutboxBounds { entries_max: config.store.outbox_entries_max, bytes_max: config.store.outbox_size_max },
+        tombstone_grace: config.store.tombstone_grace,
+        scrub: ScrubConfig { every: config.store.scrub_every, rate_bytes: config.store.scrub_rate as u64 },
+        unused_drop_after: config.store.unused_drop_after,
+        seed: rand::random(),
+    }
+}
+
+fn service_config(config: &Config) -> ServiceConfig {
+    ServiceConfig {
+        key_bytes_max: config.store.key_size_max,
+        value_bytes_max: config.store.value_size_max,
+        input_bytes_max: api::INPUT_BYTES_MAX,
+        timeout_default: config.timeouts.propose,
+        timeout_max: TIMEOUT_MAX,
+        max_skew: config.cluster.max_skew,
     }
 }
 

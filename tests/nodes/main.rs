@@ -30,6 +30,7 @@ mod in_process;
 mod load;
 mod local_writes;
 mod locks;
+mod messages;
 mod operator;
 mod outcomes;
 mod placement;

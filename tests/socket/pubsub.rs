@@ -1,4 +1,4 @@
-//! Keyspace notifications, byte by byte.
+//! Messages and keyspace notifications on one node, byte by byte.
 
 use std::time::Duration;
 
@@ -169,25 +169,17 @@ async fn subscriptions_are_of_the_connections_shard() {
 }
 
 #[tokio::test]
-async fn other_channels_and_too_many_are_refused() {
+async fn too_many_channels_of_keys_are_refused() {
     let node = Node::start().await;
     let mut client = node.connect().await;
-    for words in [
-        &["SUBSCRIBE", "news"][..],
-        &["SUBSCRIBE", "__keyspace@0__:k", "news"],
-        &["SUBSCRIBE", "__keyspace@16__:k"],
-        &["SUBSCRIBE", "__keyevent@0__:evicted"],
-        &["PSUBSCRIBE", "news.*"],
-    ] {
-        let name = words.last().unwrap();
-        let refused = format!(
-            "-ERR there is no channel like '{name}': want __keyspace@0__:<key>, __keyevent@0__:set, __keyevent@0__:del or __keyevent@0__:expired, or a pattern of these\r\n"
-        );
-        say(&mut client, words, &refused).await;
-    }
     let names: Vec<String> = (0..257).map(|n| format!("__keyspace@0__:k{n}")).collect();
     let words: Vec<&str> = std::iter::once("SUBSCRIBE").chain(names.iter().map(String::as_str)).collect();
-    say(&mut client, &words, "-BUSY a connection may have 256 subscriptions; use a pattern\r\n").await;
+    say(
+        &mut client,
+        &words,
+        "-BUSY a connection may have 256 subscriptions that match keyspace notifications; use a pattern for many\r\n",
+    )
+    .await;
     // None of those was taken.
     say(&mut client, &["GET", "k"], "$-1\r\n").await;
     say(&mut client, &["SUBSCRIBE"], "-ERR wrong number of arguments for 'subscribe' command\r\n").await;
@@ -233,4 +225,62 @@ async fn subscribers_end_when_the_node_does() {
     let mut late = node.connect().await;
     late.send(&command(&["SUBSCRIBE", "__keyspace@0__:k"])).await;
     late.expect("-BUSY this node is shutting down").await;
+}
+
+#[tokio::test]
+async fn messages_reach_the_namespace_in_any_database_and_no_other() {
+    let node = Node::start().await;
+    let (mut listener, mut sender) = (node.connect().await, node.connect().await);
+    say(&mut listener, &["SUBSCRIBE", "news"], &message(&["subscribe", "news", ":1"])).await;
+    say(&mut listener, &["PSUBSCRIBE", "n*"], &message(&["psubscribe", "n*", ":2"])).await;
+    say(&mut listener, &["SSUBSCRIBE", "news"], &message(&["ssubscribe", "news", ":1"])).await;
+    for (words, answer) in [
+        (&["AUTH", "acme/other", "x"][..], "+OK\r\n"),
+        (&["PUBLISH", "news", "hidden"], ":0\r\n"),
+        (&["PUBSUB", "CHANNELS"], "*0\r\n"),
+        (&["RESET"], "+RESET\r\n"),
+        (&["SELECT", "3"], "+OK\r\n"),
+        (&["SPUBLISH", "news", "a"], ":1\r\n"),
+        (&["PUBLISH", "news", "b"], ":2\r\n"),
+        (&["PUBSUB", "CHANNELS", "n?ws"], &message(&["news"])),
+        (&["PUBSUB", "NUMSUB", "news", "n"], &message(&["news", ":1", "n", ":0"])),
+        (&["PUBSUB", "NUMPAT"], ":1\r\n"),
+    ] {
+        say(&mut sender, words, answer).await;
+    }
+    for parts in [&["smessage", "news", "a"][..], &["message", "news", "b"], &["pmessage", "n*", "news", "b"]] {
+        listener.expect(&message(parts)).await;
+    }
+    say(&mut listener, &["RESET"], "+RESET\r\n").await;
+    say(&mut sender, &["PUBLISH", "news", "c"], ":0\r\n").await;
+}
+
+#[tokio::test]
+async fn transactions_and_scripts_publish_once_and_only_if_they_take_effect() {
+    let node = Node::start().await;
+    let (mut listener, mut sender) = (node.connect().await, node.connect().await);
+    say(&mut listener, &["SUBSCRIBE", "c"], &message(&["subscribe", "c", ":1"])).await;
+    sender.send(b"WATCH k\r\nSET k 1\r\nMULTI\r\nPUBLISH c never\r\nEXEC\r\n").await;
+    sender.expect("+OK\r\n+OK\r\n+OK\r\n+QUEUED\r\n*-1\r\n").await;
+    sender.send(b"MULTI\r\nPUBLISH c first\r\nINCR k\r\nEXEC\r\n").await;
+    sender.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:2\r\n").await;
+    // Listing keys has a script begin anew.
+    let script = "redis.call('publish', 'c', 'second') return redis.call('publish', 'c', #redis.call('keys', '*'))";
+    say(&mut sender, &["EVAL", script, "0"], ":1\r\n").await;
+    for text in ["first", "second", "1"] {
+        listener.expect(&message(&["message", "c", text])).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_publisher_does_not_wait_for_a_subscriber_that_reads_nothing() {
+    let node = Node::start().await;
+    let (mut listener, mut sender) = (node.connect().await, node.connect().await);
+    say(&mut listener, &["SUBSCRIBE", "c"], &message(&["subscribe", "c", ":1"])).await;
+    let text = "x".repeat(crate::support::VALUE_BYTES_MAX);
+    for _ in 0..(40 << 20) / text.len() {
+        say(&mut sender, &["PUBLISH", "c", &text], ":1\r\n").await;
+    }
+    let heard = String::from_utf8(listener.rest().await).unwrap();
+    assert!(heard.len() < 8 << 20 && heard.lines().last().unwrap().contains("came faster than they were read"));
 }

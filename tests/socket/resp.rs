@@ -104,8 +104,8 @@ async fn every_command_answers_as_redis_does() {
         (&["MSET", "a", "1", "b"], "-ERR wrong number of arguments for 'mset' command\r\n"),
         (&["GET", ""], "-ERR the key is empty\r\n"),
         (
-            &["PUBLISH", "c"],
-            "-ERR unknown command 'PUBLISH', with args beginning with: 'c' (Outrigger has no channels but keyspace notifications: see COMMAND LIST, or docs/guide/redis.md)\r\n",
+            &["FCALL", "c"],
+            "-ERR unknown command 'FCALL', with args beginning with: 'c' (Outrigger has scripts (EVAL), but no functions: see COMMAND LIST, or docs/guide/redis.md)\r\n",
         ),
         (&["a\r\nb"], "-ERR unknown command 'a  b', with args beginning with: \r\n"),
         (&["ü", "\u{e4}\n"], "-ERR unknown command 'ü', with args beginning with: 'ä ' \r\n"),

@@ -33,7 +33,9 @@ const MAP: &str = "lib";
 const PURE: &[&str] = &[
     "src/api/access.rs",
     "src/api/http/conditions.rs",
+    "src/api/http/browsers.rs",
     "src/api/limits.rs",
+    "src/api/messages/table.rs",
     "src/cluster/timekeeping/mod.rs",
     "src/api/resp/commands",
     "src/api/resp/flight.rs",

@@ -140,7 +140,17 @@ impl Admission {
 
 /// Refuses what RESP2 has no words for between messages of subscriptions.
 fn check_while_subscribed(args: Args<'_>) -> Result<(), Refusal> {
-    const ALLOWED: [&str; 7] = ["subscribe", "psubscribe", "unsubscribe", "punsubscribe", "ping", "quit", "reset"];
+    const ALLOWED: [&str; 9] = [
+        "subscribe",
+        "psubscribe",
+        "ssubscribe",
+        "unsubscribe",
+        "punsubscribe",
+        "sunsubscribe",
+        "ping",
+        "quit",
+        "reset",
+    ];
     let name = spec_of(args)?.name;
     if ALLOWED.contains(&name) {
         return Ok(());

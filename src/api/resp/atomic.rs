@@ -11,6 +11,7 @@ use super::args::Refusal;
 use super::context::{Answered, Context};
 use super::keyspace::several_shards;
 use super::operation::{Operation, Several, Single, Workspace};
+use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, Call};
 use super::watched::Watched;
@@ -34,6 +35,7 @@ const EDIT_ON_TASK_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
 pub(super) enum BatchItem {
     Operation(Operation),
     Script(Call),
+    Publish(Publish),
     /// It asks for nothing that has to do with keys, or its arguments are wrong.
     Answered(BytesMut),
 }
@@ -49,7 +51,7 @@ impl BatchItem {
         match self {
             Self::Operation(operation) => operation.keys(),
             Self::Script(call) => call.keys.iter().collect(),
-            Self::Answered(_) => Vec::new(),
+            Self::Publish(_) | Self::Answered(_) => Vec::new(),
         }
     }
 }
@@ -84,6 +86,9 @@ impl CommandBatch {
             match item {
                 BatchItem::Operation(operation) => operation.apply(work, reply)?,
                 BatchItem::Script(call) => script::run(call, work, copy, guest, reply)?,
+                BatchItem::Publish(publish) => {
+                    work.budget.pay(publish.clone().defer(work.scratch, work.keyspace, guest, reply)?)?;
+                }
                 BatchItem::Answered(answer) => {
                     work.budget.pay(copy_steps(answer.len()))?;
                     reply.encoded(answer);
@@ -166,6 +171,10 @@ impl Context {
             match attempts.settle(&scratch).await? {
                 // An error among its answers is none of `EXEC`.
                 Settled::Done => {
+                    let messages = scratch.into_messages();
+                    if !messages.is_empty() {
+                        Box::pin(self.guest.messages().publish_all(messages)).await;
+                    }
                     return Ok(Answered {
                         out,
                         error: error.filter(|_| !batch.is_multi),

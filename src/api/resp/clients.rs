@@ -63,6 +63,7 @@ pub(super) struct Activity {
     pub(super) last: Duration,
     pub(super) channels: usize,
     pub(super) patterns: usize,
+    pub(super) shard_channels: usize,
     pub(super) is_in_multi: bool,
     pub(super) input_bytes: usize,
     pub(super) input_bytes_free: usize,
@@ -137,12 +138,13 @@ impl Clients {
             .for_each(|(_, flag)| flags.push(*flag));
         let (age, idle) = (now.saturating_sub(client.opened).as_secs(), now.saturating_sub(activity.last).as_secs());
         let multi = if activity.is_in_multi { 0 } else { -1 };
-        let Activity { channels, patterns, input_bytes, input_bytes_free, in_flight_bytes, .. } = activity;
+        let Activity { channels, patterns, shard_channels, input_bytes, input_bytes_free, in_flight_bytes, .. } =
+            activity;
         let Activity { output_bytes, held_replies, held_bytes, .. } = activity;
         let total = input_bytes + input_bytes_free + in_flight_bytes + output_bytes + held_bytes;
         format!(
             "id={id} addr={address} laddr={address} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} sub={channels} \
-             psub={patterns} ssub=0 multi={multi} qbuf={input_bytes} qbuf-free={input_bytes_free} \
+             psub={patterns} ssub={shard_channels} multi={multi} qbuf={input_bytes} qbuf-free={input_bytes_free} \
              argv-mem={in_flight_bytes} multi-mem=0 rbs={output_bytes} rbp={output_bytes} obl={output_bytes} \
              oll={held_replies} omem={held_bytes} tot-mem={total} events=r cmd={command} user={user} redir=-1 resp={proto} \
              lib-name={library} lib-ver={version}\n",
@@ -182,6 +184,6 @@ impl Client {
 
 impl Activity {
     fn kind(&self) -> ClientKind {
-        if self.channels + self.patterns > 0 { ClientKind::Pubsub } else { ClientKind::Normal }
+        if self.channels + self.patterns + self.shard_channels > 0 { ClientKind::Pubsub } else { ClientKind::Normal }
     }
 }

@@ -24,7 +24,7 @@ use super::flight::{Flight, Weight};
 use super::inline::Words;
 use super::input::{Input, READ_BYTES};
 use super::parse::{ARGS_MANY, Parser, Step};
-use super::pubsub::{Pubsub, Subscriptions};
+use super::pubsub::{Publish, Pubsub, Subscriptions};
 use super::replies::Replies;
 use super::reply::{Reply, Version};
 use super::request::Request;
@@ -35,6 +35,7 @@ use crate::api::budget::{ITEM_STEPS, Slice, copy_steps};
 use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
+use crate::api::messages::By;
 use crate::api::metrics::{Class, DialectMetrics};
 use crate::api::room::Share;
 use crate::types::Key;
@@ -97,7 +98,9 @@ pub(super) struct Connection {
     /// Why the command being read is thrown away, where it is not for its size.
     turned_away: Option<ApiError>,
     pub(super) busy_keys: HashSet<Address>,
-    pub(super) subscriptions: Subscriptions,
+    pub(super) subscriptions: Option<Box<Subscriptions>>,
+    /// The peers are to take in what this connection has subscribed to or published, before it goes on.
+    pub(super) waits_for_peers: bool,
     pub(super) admission: Admission,
     pub(super) watched: SharedWatched,
     /// A command that runs alone is running.
@@ -146,7 +149,8 @@ impl Connection {
             answer_share: None,
             turned_away: None,
             busy_keys: HashSet::new(),
-            subscriptions: Subscriptions::default(),
+            subscriptions: None,
+            waits_for_peers: false,
             admission: Admission::default(),
             watched: SharedWatched::default(),
             alone: false,
@@ -171,12 +175,13 @@ impl Connection {
         if has_begun {
             self.last = self.guest.monotonic();
         }
-        let (channels, patterns) = self.subscriptions.counts();
+        let count = |by| self.subscriptions.as_ref().map_or(0, |subscriptions| subscriptions.count(by));
         let (held_replies, held_bytes) = self.replies.held();
         let activity = Activity {
             last: self.last,
-            channels,
-            patterns,
+            channels: count(By::Channel),
+            patterns: count(By::Pattern),
+            shard_channels: count(By::ShardChannel),
             is_in_multi: self.admission.is_in_multi(),
             input_bytes: self.input.len(),
             input_bytes_free: self.input.capacity() - self.input.len(),
@@ -370,40 +375,58 @@ impl Connection {
 
     /// True where RESP2 has no way to tell a reply from a message.
     pub(super) fn is_subscribed(&self) -> bool {
-        self.session.version == Version::Resp2 && !self.subscriptions.is_empty()
+        self.session.version == Version::Resp2 && self.subscriptions.is_some()
     }
 
-    pub(super) fn pubsub(&mut self, pubsub: Pubsub) {
-        let (guest, keyspace) = (self.guest.clone(), self.session.keyspace.clone());
-        let mut subscriptions = std::mem::take(&mut self.subscriptions);
-        let (mut refused, room) = (Ok(()), Arc::clone(&self.shared.subscriptions));
-        self.answer(|reply| match pubsub {
-            Pubsub::Subscribe(by, names) => {
-                refused = subscriptions.subscribe(by, names, &keyspace, &guest, &room, reply);
-            }
-            Pubsub::Unsubscribe(by, names) => subscriptions.unsubscribe(by, names, &guest, reply),
+    pub(super) fn pubsub(&mut self, mut change: Pubsub) -> Begun {
+        if change.ends_some() {
+            // What has arrived comes before the confirmation.
+            self.deliver_portion();
+        }
+        let Self { guest, shared, session, slice, .. } = self;
+        let first =
+            || Subscriptions::new(guest.messages(), shared.subscriptions.share_for(&session.keyspace.shard.org));
+        let (subscriptions, mut outcome) = (self.subscriptions.get_or_insert_with(|| Box::new(first())), Ok(()));
+        self.replies.write(session.version, |reply| {
+            outcome = subscriptions.change(&mut change, &session.keyspace, guest, slice, reply);
         });
-        self.subscriptions = subscriptions;
-        if let Err(refusal) = refused {
-            self.refuse(&refusal);
+        self.subscriptions.take_if(|subscriptions| subscriptions.len() == 0);
+        self.waits_for_peers = true;
+        match outcome {
+            Err(refusal) => self.refuse(&refusal),
+            Ok(()) if change.is_done() => {}
+            Ok(()) => return Begun::NotYet(Request::Pubsub(change)),
+        }
+        Begun::Yes
+    }
+
+    pub(super) fn publish(&mut self, publish: Publish) {
+        let message = publish.allowed(&self.session.keyspace, &self.guest);
+        match message.and_then(|message| self.guest.messages().publish(message, &mut self.slice)) {
+            Ok(published) => {
+                self.waits_for_peers |= published.is_crowded;
+                self.answer(|reply| reply.count(published.subscribers));
+            }
+            Err(why) => self.fail(&why),
         }
     }
 
     /// Puts the messages that there are behind the replies that there are, as far as there is room.
     pub(super) fn deliver(&mut self) {
-        while self.subscriptions.is_rung && !self.is_full() && !self.session.ended {
-            let mut subscriptions = std::mem::take(&mut self.subscriptions);
-            let (mut cut, mut slice) = (Ok(()), std::mem::take(&mut self.slice));
-            let guest = self.guest.clone();
-            self.answer(|reply| cut = subscriptions.deliver(&guest, &mut slice, reply));
-            self.slice = slice;
-            self.subscriptions = subscriptions;
-            if let Err(cut) = cut {
-                // What Redis does to a subscriber that it has no room for, with a word more.
-                self.fail(&cut);
-                self.subscriptions.clear();
-                self.session.ended = true;
-            }
+        while self.subscriptions.as_ref().is_some_and(|some| some.is_rung) && !self.is_full() && !self.session.ended {
+            self.deliver_portion();
+        }
+    }
+
+    fn deliver_portion(&mut self) {
+        let Some(subscriptions) = &mut self.subscriptions else { return };
+        let mut cut = Ok(());
+        self.replies
+            .write(self.session.version, |reply| cut = subscriptions.deliver(&self.guest, &mut self.slice, reply));
+        if let Err(cut) = cut {
+            // What Redis does to a subscriber that it has no room for, with a word more.
+            self.give_up(&cut);
+            self.subscriptions = None;
         }
     }
 

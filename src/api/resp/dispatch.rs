@@ -30,7 +30,11 @@ impl Connection {
                 Err(error) => self.fail(&error),
             },
             Request::AtOnce(at_once) => self.answer_at_once(at_once),
-            Request::Alone(_) if !self.running.is_empty() => return Begun::NotYet(request),
+            Request::Alone(_) | Request::Pubsub(_) | Request::Publish(_) if !self.running.is_empty() => {
+                return Begun::NotYet(request);
+            }
+            Request::Pubsub(change) => return self.pubsub(change),
+            Request::Publish(publish) => self.publish(publish),
             Request::Alone(alone) => self.begin_alone(alone, bytes),
         }
         Begun::Yes
@@ -81,7 +85,7 @@ impl Connection {
             }
             AtOnce::Reset => {
                 *self.watched.lock() = Watched::default();
-                self.subscriptions.clear();
+                self.subscriptions = None;
                 self.admission = Admission::default();
                 self.guest = self.guest.showing(None);
                 self.session.reset();
@@ -137,7 +141,6 @@ impl Connection {
             },
             Alone::Job(job) if job.may_write => self.start(None, Class::Other, bytes, (job.run)(context)),
             Alone::Job(job) => self.start_read(Class::Other, bytes, (job.run)(context)),
-            Alone::Pubsub(pubsub) => self.pubsub(pubsub),
             Alone::Watch(keys) => {
                 let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
                 self.start(None, Class::Read, bytes, context.watch(keys, watched, is_pipelined));

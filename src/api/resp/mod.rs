@@ -28,10 +28,10 @@ mod context;
 mod dispatch;
 mod faulty;
 mod flight;
-mod glob;
 mod inline;
 mod input;
 mod keyspace;
+mod notifications;
 mod operation;
 mod parse;
 mod pubsub;
@@ -49,7 +49,7 @@ mod watched;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use self::clients::Clients;
@@ -68,6 +68,8 @@ pub(super) struct Shared {
     pub(super) connections: AtomicUsize,
     connections_max: usize,
     path: String,
+    /// The TCP port, or 0.
+    pub(super) port: AtomicU16,
     started: Duration,
     /// Commands that were begun.
     commands: AtomicU64,
@@ -85,7 +87,17 @@ impl Shared {
         let (connections, commands) = (AtomicUsize::new(0), AtomicU64::new(0));
         let scripts = Scripts::default();
         let subscriptions = BufferRoom::new(pubsub::ROOM_BYTES_MAX);
-        Self { connections, connections_max, path, started, commands, clients, scripts, subscriptions }
+        Self {
+            connections,
+            connections_max,
+            path,
+            port: AtomicU16::new(0),
+            started,
+            commands,
+            clients,
+            scripts,
+            subscriptions,
+        }
     }
 }
 

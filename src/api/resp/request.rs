@@ -11,7 +11,7 @@ use super::faulty::{Faulty, Unless};
 use super::inline::Words;
 use super::keyspace::Keyspace;
 use super::operation::{Answer, Several, Single, View, Workspace};
-use super::pubsub::Pubsub;
+use super::pubsub::{Publish, Pubsub};
 use super::reply::Reply;
 use super::script::Call;
 use super::session::Session;
@@ -31,6 +31,10 @@ pub(super) enum Request {
     AtOnce(AtOnce),
     /// Waits for all earlier commands, and all later ones wait for it.
     Alone(Alone),
+    /// Waits for all earlier commands, and is carried out on the spot.
+    Pubsub(Pubsub),
+    /// In the order of `Pubsub`: a message may tell of the writes before it.
+    Publish(Publish),
 }
 
 /// Commands about the connection or the server.
@@ -52,7 +56,6 @@ pub(super) enum Alone {
     Keys(Several),
     Script(Call),
     Job(Job),
-    Pubsub(Pubsub),
     Watch(Vec<Key>),
     /// What came since `MULTI`.
     Exec(Queue),
@@ -154,7 +157,8 @@ impl Request {
     /// Whether it can be carried out with others at one moment.
     pub(super) fn fits_transaction(&self) -> bool {
         match self {
-            Self::OnKey(..) => true,
+            Self::OnKey(..) | Self::Publish(_) => true,
+            Self::Pubsub(_) => false,
             Self::AtOnce(at_once) => !matches!(at_once, AtOnce::Action(..) | AtOnce::Reset),
             Self::Alone(alone) => matches!(alone, Alone::Keys(_) | Alone::Script(_)),
         }

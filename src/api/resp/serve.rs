@@ -56,6 +56,9 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             has_more |= connection.slice.is_overdrawn();
             connection.slice.pause(0).await;
         }
+        if std::mem::take(&mut connection.waits_for_peers) {
+            Box::pin(connection.guest.messages().flush()).await;
+        }
         let begun = connection.session.commands - commands_before;
         if begun > 0 {
             connection.count_commands(begun);
@@ -106,7 +109,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                     connection.give_up(&why);
                 }
             }
-            () = rung(&connection.subscriptions) => connection.subscriptions.is_rung = true,
+            () = rung(&mut connection.subscriptions) => {}
             () = elapsed(stranger.as_mut()) => {
                 connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
                 connection.session.ended = true;
@@ -148,11 +151,11 @@ async fn found_room(room: &mut Option<BoxFuture<'static, Result<(), ApiError>>>)
 }
 
 /// Waits until there is something to deliver that was not known of; for ever where there is no subscription.
-async fn rung(subscriptions: &Subscriptions) {
-    if subscriptions.is_empty() || subscriptions.is_rung {
-        return std::future::pending().await;
+async fn rung(subscriptions: &mut Option<Box<Subscriptions>>) {
+    match subscriptions {
+        Some(subscriptions) => subscriptions.rung().await,
+        None => std::future::pending().await,
     }
-    subscriptions.bell.notified().await;
 }
 
 /// Waits for the timer, for ever where there is none.

@@ -83,6 +83,7 @@ impl Context {
             Request::OnKey(key, single) => return Ok(BatchItem::Operation(Operation::Single(key, single))),
             Request::Alone(Alone::Keys(several)) => return Ok(several.into()),
             Request::Alone(Alone::Script(call)) => return self.find_script(call).map(BatchItem::Script),
+            Request::Publish(publish) => return Ok(BatchItem::Publish(publish)),
             Request::AtOnce(AtOnce::Constant(answer)) => self.answer(answer),
             Request::AtOnce(AtOnce::Question(answer)) => self.answer(|reply| answer(caller, reply)),
             Request::AtOnce(AtOnce::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
@@ -92,7 +93,7 @@ impl Context {
             }
             Request::AtOnce(AtOnce::Unwatch) => self.answer(|reply| reply.ok()),
             // `admission.rs` has kept these out of the queue.
-            Request::AtOnce(_) | Request::Alone(_) => {
+            Request::AtOnce(_) | Request::Alone(_) | Request::Pubsub(_) => {
                 return Err(Refusal::new("ERR Command not allowed inside a transaction"));
             }
         };

@@ -1,32 +1,138 @@
-//! `SUBSCRIBE` and its kin. `pubsub.rs` keeps the subscriptions and delivers their messages.
+//! `PUBLISH`, `SUBSCRIBE` and their kin. `pubsub.rs` keeps the subscriptions and delivers their messages.
 
-use super::spec::look_up_steps;
-use super::spec::{NO_KEY, O_NAMES, Spec};
-use crate::api::resp::args::{Args, Limits, Refusal, copy};
-use crate::api::resp::pubsub::{By, Pubsub};
-use crate::api::resp::request::{Alone, Request};
+use bytes::{Bytes, BytesMut};
+
+use super::introspection::help;
+use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
+use crate::api::access::Want;
+use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Stop};
+use crate::api::error::ApiError;
+use crate::api::glob::Glob;
+use crate::api::messages::{By, Hub, Topic};
+use crate::api::resp::args::{Args, Limits, Refusal, copy, syntax};
+use crate::api::resp::context::{Answered, Context};
+use crate::api::resp::pubsub::{Publish, Pubsub};
+use crate::api::resp::reply::{Reply, Version, check_reply_bytes};
+use crate::api::resp::request::{Job, Request};
+use crate::types::ShardId;
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
+    Spec::new("publish", 3, "pubsub", NO_KEY, |a, l| publish(a, l, By::Channel))
+        .about("pubsub", "2.0.0", O_SUBSCRIBERS, "Sends a message to the subscribers on all nodes")
+        .in_scripts(true),
+    Spec::new("spublish", 3, "pubsub", NO_KEY, |a, l| publish(a, l, By::ShardChannel))
+        .about("pubsub", "7.0.0", O_SUBSCRIBERS, "Sends a message on a shard channel")
+        .in_scripts(true),
     Spec::new("subscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::Channel))
-        .about("pubsub", "2.0.0", O_NAMES, "Tells of changes, by channel")
-        .costs(look_up_steps),
-    Spec::new("psubscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::Pattern))
-        .about("pubsub", "2.0.0", O_NAMES, "Tells of changes, by pattern of channels")
+        .about("pubsub", "2.0.0", O_NAMES, "Listens to channels")
         .costs(look_up_steps),
     Spec::new("unsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, By::Channel)))
         .about("pubsub", "2.0.0", O_NAMES, "Ends subscriptions to channels")
         .costs(look_up_steps),
-    Spec::new("punsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, By::Pattern)))
-        .about("pubsub", "2.0.0", O_NAMES, "Ends subscriptions to patterns")
+    Spec::new("psubscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::Pattern))
+        .about("pubsub", "2.0.0", O_NAMES, "Listens to patterns of channels")
         .costs(look_up_steps),
+    Spec::new("punsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, By::Pattern)))
+        .about("pubsub", "2.0.0", O_NAMES, "Ends subscriptions to patterns of channels")
+        .costs(look_up_steps),
+    Spec::new("ssubscribe", -2, "pubsub", NO_KEY, |a, l| subscribe(a, l, By::ShardChannel))
+        .about("pubsub", "7.0.0", O_NAMES, "Listens to shard channels")
+        .costs(look_up_steps),
+    Spec::new("sunsubscribe", -1, "pubsub", NO_KEY, |a, _| Ok(unsubscribe(a, By::ShardChannel)))
+        .about("pubsub", "7.0.0", O_NAMES, "Ends subscriptions to shard channels")
+        .costs(look_up_steps),
+    Spec::new("pubsub", -2, "pubsub", NO_KEY, |_, _| Err(syntax()))
+        .about("pubsub", "2.8.0", "Depends on the subcommand", "Commands about the subscriptions on all nodes"),
+    Spec::new("pubsub|channels", -2, "pubsub", NO_KEY, |a, l| channels(a, l, By::Channel))
+        .about("pubsub", "2.8.0", O_NAMES, "The channels that have subscribers"),
+    Spec::new("pubsub|numsub", -2, "pubsub", NO_KEY, |a, _| Ok(subscribers(a, By::Channel)))
+        .about("pubsub", "2.8.0", O_NAMES, "How many subscribers these channels have"),
+    Spec::new("pubsub|shardchannels", -2, "pubsub", NO_KEY, |a, l| channels(a, l, By::ShardChannel))
+        .about("pubsub", "7.0.0", O_NAMES, "The shard channels that have subscribers"),
+    Spec::new("pubsub|shardnumsub", -2, "pubsub", NO_KEY, |a, _| Ok(subscribers(a, By::ShardChannel)))
+        .about("pubsub", "7.0.0", O_NAMES, "How many subscribers these shard channels have"),
+    Spec::new("pubsub|numpat", 2, "pubsub", NO_KEY, |_, _| Ok(Job::reading(patterns).into()))
+        .about("pubsub", "2.8.0", O_NAMES, "How many patterns have subscribers"),
+    Spec::new("pubsub|help", 2, "pubsub", NO_KEY, |_, _| Ok(help("pubsub")))
+        .about("pubsub", "6.2.0", O_1, "The subcommands of PUBSUB"),
 ];
+
+const O_SUBSCRIBERS: &str = "O(N) where N is the number of subscribers";
+
+fn publish(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
+    Ok(Request::Publish(Publish { by, channel: limits.pattern(args.at(1))?, payload: copy(args.at(2)) }))
+}
 
 fn subscribe(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
     let names = args.from(1).map(|name| limits.pattern(name)).collect::<Result<_, _>>()?;
-    Ok(Request::Alone(Alone::Pubsub(Pubsub::Subscribe(by, names))))
+    Ok(Request::Pubsub(Pubsub::subscribe(by, names)))
 }
 
 fn unsubscribe(args: Args<'_>, by: By) -> Request {
-    Request::Alone(Alone::Pubsub(Pubsub::Unsubscribe(by, args.from(1).map(copy).collect())))
+    Request::Pubsub(Pubsub::unsubscribe(by, args.from(1).map(copy).collect()))
+}
+
+fn channels(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refusal> {
+    let glob = match args.len() {
+        2 => Glob::new(b"*"),
+        3 => Glob::new(&limits.pattern(args.at(2))?),
+        _ => return Err(syntax()),
+    };
+    let job = Job::reading(move |context| {
+        survey(context, move |hub, scope, budget, reply| {
+            let (mut names, mut count) = (BytesMut::new(), 0);
+            for topic in hub.topics(scope, by) {
+                if glob.matches(&topic.name, budget)? {
+                    Reply::new(&mut names, Version::Resp2).bulk(&topic.name);
+                    check_reply_bytes(names.len())?;
+                    count += 1;
+                }
+            }
+            reply.array(count);
+            reply.encoded(&names);
+            Ok(())
+        })
+    });
+    Ok(job.into())
+}
+
+fn subscribers(args: Args<'_>, by: By) -> Request {
+    let names: Vec<Bytes> = args.from(2).map(copy).collect();
+    Request::from(Job::reading(move |context| {
+        survey(context, move |hub, scope, budget, reply| {
+            reply.array(2 * names.len());
+            for name in &names {
+                budget.pay(ITEM_STEPS + name.len())?;
+                reply.bulk(name);
+                reply.count(hub.subscribers(&Topic::new(scope.clone(), by, name.clone())));
+            }
+            Ok(())
+        })
+    }))
+}
+
+async fn patterns(context: Context) -> Result<Answered, ApiError> {
+    let count = survey(context, |hub, scope, budget, reply| {
+        reply.count(hub.topics(scope, By::Pattern).try_fold(0, |count, _| budget.pay(ITEM_STEPS).map(|()| count + 1))?);
+        Ok(())
+    });
+    count.await
+}
+
+/// Answers from the subscriptions of the caller's namespace.
+async fn survey(
+    context: Context,
+    answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static,
+) -> Result<Answered, ApiError> {
+    let (guest, scope, version) = (context.guest.clone(), context.keyspace.home(), context.version);
+    guest.check(Want::Read(&scope))?;
+    guest.charge_request(&scope.org)?;
+    let mut share = guest.answer_share(&scope.org);
+    let work = move |budget: &Budget| {
+        Answered::unless_stopped(version, |reply| answer(guest.messages(), &scope, budget, reply))
+    };
+    let answered = context.compute_read(SLICE_STEPS, work).await?;
+    share.resize(answered.out.len())?;
+    Ok(Answered { share: Some(share), ..answered })
 }

@@ -11,8 +11,6 @@ const TYPES: &str = "\
     zintercard zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore \
     zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore \
     zrevrank zscan zscore zunion zunionstore";
-const CHANNELS: &str = "\
-    publish pubsub spublish ssubscribe sunsubscribe";
 const FUNCTIONS: &str = "\
     fcall fcall_ro function";
 const OTHERS: &str = "\
@@ -21,9 +19,8 @@ const OTHERS: &str = "\
     config|set debug failover lastsave latency lolwut memory migrate module monitor move psync replconf replicaof \
     restore-asking role save script|debug script|kill shutdown slaveof slowlog swapdb sync";
 
-const REASONS: [(&str, &str); 5] = [
+const REASONS: [(&str, &str); 4] = [
     (TYPES, "keeps strings only"),
-    (CHANNELS, "has no channels but keyspace notifications"),
     (FUNCTIONS, "has scripts (EVAL), but no functions"),
     ("wait waitaof", "answers a write once a majority has it, unless it is local"),
     (OTHERS, "does not have this command of Redis"),

@@ -10,9 +10,9 @@ use super::spec::{NO_KEY, O_1, O_NAMES, Spec};
 use crate::api::access::Want;
 use crate::api::budget::Budget;
 use crate::api::error::ApiError;
+use crate::api::glob::Glob;
 use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
-use crate::api::resp::glob::Glob;
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{Job, Request};
@@ -96,7 +96,7 @@ fn server(guest: &Guest, shared: &Shared) -> Section {
         format!("os:{} {}", std::env::consts::OS, std::env::consts::ARCH),
         format!("arch_bits:{}", usize::BITS),
         format!("process_id:{}", std::process::id()),
-        "tcp_port:0".to_owned(),
+        format!("tcp_port:{}", shared.port.load(Ordering::Relaxed)),
         format!("uptime_in_seconds:{uptime_seconds}"),
         format!("uptime_in_days:{}", uptime_seconds / (24 * 60 * 60)),
     ];
@@ -162,6 +162,7 @@ fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Repl
     let bulk_bytes_max = guest.config().value_bytes_max.to_string();
     let connections_max = shared.connections_max.to_string();
     let databases = DATABASES.to_string();
+    let port = shared.port.load(Ordering::Relaxed).to_string();
     let settings = [
         ("appendonly", "yes"),
         ("cluster-enabled", "no"),
@@ -170,7 +171,7 @@ fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Repl
         ("maxmemory", "0"),
         ("maxmemory-policy", "noeviction"),
         ("notify-keyspace-events", "g$xKE"),
-        ("port", "0"),
+        ("port", port.as_str()),
         ("proto-max-bulk-len", bulk_bytes_max.as_str()),
         ("save", ""),
         ("timeout", "0"),

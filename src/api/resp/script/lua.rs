@@ -54,6 +54,9 @@ impl Desk<'_> {
             Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
                 search(self.copy, &Workspace { scratch: self.scratch, budget, keyspace: self.keyspace }, &mut reply)?;
             }
+            Ok(Request::Publish(publish)) => {
+                budget.pay(publish.defer(self.scratch, self.keyspace, self.guest, &mut reply)?)?;
+            }
             Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
             Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
             Ok(Request::AtOnce(AtOnce::Select(database))) if database == self.keyspace.database() => reply.ok(),
@@ -107,7 +110,7 @@ impl Desk<'_> {
         if !spec.is_for_scripts {
             return Err(Refusal::new(NOT_ALLOWED));
         }
-        if self.is_read_only && spec.flag == "write" {
+        if self.is_read_only && (spec.flag == "write" || spec.flag == "pubsub") {
             return Err(Refusal::new("ERR Write commands are not allowed from read-only scripts."));
         }
         Ok(spec)

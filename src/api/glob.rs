@@ -45,11 +45,6 @@ impl Glob {
         }
     }
 
-    /// How much memory it takes.
-    pub(super) fn bytes(&self) -> usize {
-        self.elements.capacity() * size_of::<Element>() + self.classes.capacity() * size_of::<Class>()
-    }
-
     /// True where it matches all of `text`. Only the last `*` is ever gone back to, so that takes the square of the text's length at
     /// worst.
     pub(super) fn matches(&self, text: &[u8], budget: &Budget) -> Result<bool, Stop> {

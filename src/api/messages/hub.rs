@@ -1,0 +1,240 @@
+//! Where the publishers, subscribers and peers of one node meet.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::RwLock;
+
+use super::mailbox::{Delivery, Mailbox, Message, Posted};
+use super::outlet::{Item, Outlet};
+use super::table::{Audience, By, Entry, Table, Topic};
+use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, copy_steps};
+use crate::api::error::ApiError;
+use crate::types::{NodeId, ShardId};
+
+/// What the patterns may take over one message.
+const MATCH_STEPS_MAX: usize = 8 * SLICE_STEPS;
+/// How many patterns of a namespace may be the same up to their first wildcard: each is tried on each such message.
+const PATTERNS_ALIKE_MAX: usize = 4096;
+/// How many topics are looked at under the lock at once.
+const PAGE_TOPICS: usize = 512;
+/// What it takes to change the table.
+const CHANGE_STEPS: usize = 8 * ITEM_STEPS;
+
+#[derive(Debug)]
+pub(crate) struct Hub {
+    routes: RwLock<Routes>,
+    /// Of the messages in all mailboxes.
+    bytes: Arc<AtomicUsize>,
+}
+
+/// Under one lock, so that a peer hears of the changes of a topic in their order.
+#[derive(Debug)]
+struct Routes {
+    table: Table<Arc<Mailbox>, NodeId>,
+    outlets: BTreeMap<NodeId, Arc<Outlet>>,
+}
+
+impl Routes {
+    fn matching(&self, channel: &Topic, slice: &mut Slice) -> Result<Vec<Entry<'_, Arc<Mailbox>, NodeId>>, ApiError> {
+        let budget = Budget::of_steps(MATCH_STEPS_MAX);
+        let found = self.table.matching(channel, &budget);
+        slice.spend(MATCH_STEPS_MAX - budget.steps_left());
+        found.map_err(|_| {
+            ApiError::TooLarge(format!(
+                "the subscribed patterns take more than {MATCH_STEPS_MAX} steps over this channel's name, so nothing was published: \
+                 use a shorter name, or fewer or simpler patterns"
+            ))
+        })
+    }
+
+    fn change_local(&mut self, topic: &Topic, change: impl FnOnce(&mut Vec<Arc<Mailbox>>)) {
+        let count = self.table.change(topic, |audience| change(&mut audience.local));
+        for outlet in self.outlets.values() {
+            outlet.put(Item::subscribers(topic, count));
+        }
+    }
+}
+
+pub(in crate::api) struct Published {
+    /// On all nodes.
+    pub(in crate::api) subscribers: usize,
+    /// The way to a peer is crowded: the publisher should [flush](Hub::flush) before it goes on.
+    pub(in crate::api) is_crowded: bool,
+}
+
+/// For this node's clients.
+impl Hub {
+    pub(crate) fn new() -> Arc<Self> {
+        let routes = Routes { table: Table::new(), outlets: BTreeMap::new() };
+        Arc::new(Self { routes: RwLock::new(routes), bytes: Arc::default() })
+    }
+
+    pub(in crate::api) fn publish(&self, message: Message, slice: &mut Slice) -> Result<Published, ApiError> {
+        let routes = self.routes.read();
+        let found = routes.matching(&message.channel, slice)?;
+        let mut is_crowded = false;
+        for (peer, outlet) in &routes.outlets {
+            if found.iter().any(|(_, audience)| audience.remote.iter().any(|(node, _)| node == peer)) {
+                outlet.put(Item::Message(message.clone()));
+                is_crowded |= outlet.is_crowded();
+            }
+        }
+        self.post(message, &found, slice);
+        Ok(Published { subscribers: found.iter().map(|(_, audience)| audience.count()).sum(), is_crowded })
+    }
+
+    /// For messages whose [reach](Self::reach) was found before.
+    pub(in crate::api) async fn publish_all(&self, messages: Vec<Message>) {
+        let mut slice = Slice::default();
+        for message in messages {
+            if self.publish(message, &mut slice).is_ok_and(|published| published.is_crowded) {
+                self.flush().await;
+            }
+            slice.pause(0).await;
+        }
+    }
+
+    /// How many subscribers a message would reach now.
+    pub(in crate::api) fn reach(&self, channel: &Topic, slice: &mut Slice) -> Result<usize, ApiError> {
+        Ok(self.routes.read().matching(channel, slice)?.iter().map(|(_, audience)| audience.count()).sum())
+    }
+
+    fn post(&self, message: Message, found: &[Entry<'_, Arc<Mailbox>, NodeId>], slice: &mut Slice) {
+        let deliveries: usize = found.iter().map(|(_, audience)| audience.local.len()).sum();
+        slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
+        let posted = Posted::new(message, deliveries, &self.bytes);
+        for (topic, audience) in found {
+            for mailbox in &audience.local {
+                let pattern = (topic.by == By::Pattern).then(|| topic.name.clone());
+                mailbox.put(Delivery { posted: Arc::clone(&posted), pattern });
+            }
+        }
+    }
+
+    /// For a mailbox that is not subscribed to the topic yet.
+    pub(in crate::api) fn subscribe(
+        &self,
+        topic: &Topic,
+        mailbox: &Arc<Mailbox>,
+        slice: &mut Slice,
+    ) -> Result<(), ApiError> {
+        let mut routes = self.routes.write();
+        let is_new_pattern = topic.by == By::Pattern && routes.table.get(topic).is_none();
+        let alike = if is_new_pattern { routes.table.of_stem(topic).count() } else { 0 };
+        slice.spend(CHANGE_STEPS + topic.weight() + alike * 32);
+        if alike >= PATTERNS_ALIKE_MAX {
+            return Err(ApiError::Busy(format!(
+                "a namespace may have {PATTERNS_ALIKE_MAX} patterns that are the same up to their first wildcard; put what differs first"
+            )));
+        }
+        routes.change_local(topic, |local| local.push(Arc::clone(mailbox)));
+        Ok(())
+    }
+
+    pub(in crate::api) fn unsubscribe(&self, topic: &Topic, mailbox: &Arc<Mailbox>, slice: &mut Slice) {
+        slice.spend(CHANGE_STEPS + topic.weight());
+        self.routes.write().change_local(topic, |local| local.retain(|other| !Arc::ptr_eq(other, mailbox)));
+    }
+
+    /// Waits until the peers have taken in what this node has for them so far.
+    pub(in crate::api) async fn flush(&self) {
+        let outlets: Vec<_> = self.routes.read().outlets.values().cloned().collect();
+        join_all(outlets.iter().map(|outlet| outlet.flush())).await;
+    }
+
+    /// Of exactly this channel or pattern, on all nodes.
+    pub(in crate::api) fn subscribers(&self, topic: &Topic) -> usize {
+        self.routes.read().table.get(topic).map_or(0, Audience::count)
+    }
+
+    /// Those that have subscribers on some node. The lock is taken for a page at a time.
+    pub(in crate::api) fn topics(&self, scope: &ShardId, by: By) -> impl Iterator<Item = Topic> {
+        let first = Topic::new(scope.clone(), by, Bytes::new());
+        let mut next = Some(Bound::Included(first.clone()));
+        let pages = std::iter::from_fn(move || {
+            let mut page = Vec::new();
+            next = self.visit(next.take()?.as_ref(), |topic, _| page.push(topic.clone()));
+            Some(page)
+        });
+        pages.flatten().take_while(move |topic| topic.is_beside(&first))
+    }
+}
+
+/// For the relay.
+impl Hub {
+    /// Takes the place of the outlet that the peer had.
+    pub(super) fn open(&self, peer: &NodeId) -> Arc<Outlet> {
+        let outlet = Arc::default();
+        if let Some(before) = self.routes.write().outlets.insert(peer.clone(), Arc::clone(&outlet)) {
+            before.close();
+        }
+        outlet
+    }
+
+    pub(super) fn close(&self, outlet: &Arc<Outlet>) {
+        self.routes.write().outlets.retain(|_, other| !Arc::ptr_eq(other, outlet));
+        outlet.close();
+    }
+
+    /// Tells a new outlet of a page of this node's subscriptions. Returns where to go on.
+    pub(super) fn introduce(&self, outlet: &Outlet, from: Bound<&Topic>) -> Option<Bound<Topic>> {
+        self.visit(from, |topic, audience| {
+            if !audience.local.is_empty() {
+                outlet.put(Item::subscribers(topic, audience.local.len()));
+            }
+        })
+    }
+
+    fn visit(
+        &self,
+        from: Bound<&Topic>,
+        mut visit: impl FnMut(&Topic, &Audience<Arc<Mailbox>, NodeId>),
+    ) -> Option<Bound<Topic>> {
+        let routes = self.routes.read();
+        let mut entries = routes.table.from(from);
+        entries.by_ref().take(PAGE_TOPICS).for_each(|(topic, audience)| visit(topic, audience));
+        entries.next().map(|(topic, _)| Bound::Included(topic.clone()))
+    }
+
+    pub(super) fn take_in(&self, peer: &NodeId, item: Item, slice: &mut Slice) {
+        let outlet = || self.routes.read().outlets.get(peer).cloned();
+        match item {
+            Item::Message(message) => {
+                if let Ok(found) = self.routes.read().matching(&message.channel, slice) {
+                    self.post(message, &found, slice);
+                }
+            }
+            Item::Subscribers(topic, count) => {
+                slice.spend(CHANGE_STEPS + topic.weight());
+                self.set_remote(peer, &topic, count);
+            }
+            Item::Mark(mark) => outlet().iter().for_each(|outlet| outlet.put(Item::Confirmed(mark))),
+            Item::Confirmed(mark) => outlet().iter().for_each(|outlet| outlet.confirm(mark)),
+        }
+    }
+
+    fn set_remote(&self, peer: &NodeId, topic: &Topic, count: u32) {
+        self.routes.write().table.change(topic, |audience| {
+            audience.remote.retain(|(node, _)| node != peer);
+            audience.remote.extend((count > 0).then(|| (peer.clone(), count)));
+        });
+    }
+
+    /// Forgets the subscribers of a peer whose stream has ended.
+    pub(super) async fn forget(&self, peer: &NodeId) {
+        let mut next = Some(Bound::Unbounded);
+        while let Some(from) = next {
+            let mut topics = Vec::new();
+            next = self.visit(from.as_ref(), |topic, audience| {
+                topics.extend(audience.remote.iter().any(|(node, _)| node == peer).then(|| topic.clone()));
+            });
+            topics.iter().for_each(|topic| self.set_remote(peer, topic, 0));
+            tokio::task::yield_now().await;
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! What waits to go to one peer, in order.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Notify, watch};
+
+use super::mailbox::Message;
+use super::table::Topic;
+use crate::telemetry;
+
+/// From here on a publisher lets the peer catch up before it goes on.
+const CROWDED_BYTES: usize = 1024 * 1024;
+/// From here on messages are dropped.
+const MESSAGES_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// No change of subscriptions may be dropped. So here the stream ends, and the peer hears of all of them anew.
+const BYTES_MAX: usize = 4 * MESSAGES_BYTES_MAX;
+const BATCH_BYTES_SOFT_MAX: usize = 128 * 1024;
+/// A peer that takes longer to confirm a mark is not waited for again until it has confirmed one.
+const CONFIRM_WITHIN: Duration = Duration::from_millis(500);
+
+/// What nodes tell each other. A list of them in MessagePack is one answer of the call.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Item {
+    Message(Message),
+    /// So many connections of the sender are subscribed now.
+    Subscribers(Topic, u32),
+    /// To be confirmed, once all before it is taken in.
+    Mark(u64),
+    Confirmed(u64),
+}
+
+impl Item {
+    pub(super) fn subscribers(topic: &Topic, count: usize) -> Self {
+        Self::Subscribers(topic.clone(), u32::try_from(count).unwrap_or(u32::MAX))
+    }
+
+    fn weight(&self) -> usize {
+        match self {
+            Self::Message(message) => message.weight(),
+            Self::Subscribers(topic, _) => size_of::<Self>() + topic.name.len(),
+            Self::Mark(_) | Self::Confirmed(_) => size_of::<Self>(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Outlet {
+    waiting: Mutex<Items>,
+    pub(super) bell: Notify,
+    confirmed: watch::Sender<u64>,
+    is_lagging: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Items {
+    queue: VecDeque<Item>,
+    bytes: usize,
+    marks: u64,
+    is_closed: bool,
+}
+
+impl Outlet {
+    pub(super) fn is_crowded(&self) -> bool {
+        self.waiting.lock().bytes > CROWDED_BYTES
+    }
+
+    pub(super) fn put(&self, item: Item) {
+        self.put_into(&mut self.waiting.lock(), item);
+    }
+
+    fn put_into(&self, waiting: &mut Items, item: Item) {
+        waiting.is_closed |= waiting.bytes > BYTES_MAX;
+        if matches!(item, Item::Message(_)) && waiting.bytes > MESSAGES_BYTES_MAX {
+            metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
+        } else if !waiting.is_closed {
+            waiting.bytes += item.weight();
+            waiting.queue.push_back(item);
+            self.bell.notify_one();
+        }
+    }
+
+    /// The next batch, which may be empty. None once the stream is to end.
+    pub(super) fn take(&self) -> Option<Vec<Item>> {
+        let mut waiting = self.waiting.lock();
+        let (mut batch, left) = (Vec::new(), waiting.bytes.saturating_sub(BATCH_BYTES_SOFT_MAX));
+        while waiting.bytes > left
+            && let Some(item) = waiting.queue.pop_front()
+        {
+            waiting.bytes -= item.weight();
+            batch.push(item);
+        }
+        if batch.is_empty() {
+            waiting.queue.shrink_to(BATCH_BYTES_SOFT_MAX / size_of::<Item>());
+        }
+        (!waiting.is_closed).then_some(batch)
+    }
+
+    pub(super) fn close(&self) {
+        self.waiting.lock().is_closed = true;
+        self.bell.notify_one();
+        self.confirm(u64::MAX);
+    }
+
+    /// Waits until the peer has taken in all that was put here so far, unless it lags.
+    pub(super) async fn flush(&self) {
+        let mark = {
+            let waiting = &mut *self.waiting.lock();
+            waiting.marks += 1;
+            self.put_into(waiting, Item::Mark(waiting.marks));
+            waiting.marks
+        };
+        let mut confirmed = self.confirmed.subscribe();
+        let confirmed = tokio::time::timeout(CONFIRM_WITHIN, confirmed.wait_for(|confirmed| *confirmed >= mark));
+        if !self.is_lagging.load(Ordering::Relaxed) && confirmed.await.is_err() {
+            self.is_lagging.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn confirm(&self, mark: u64) {
+        self.is_lagging.store(false, Ordering::Relaxed);
+        self.confirmed.send_replace(mark);
+    }
+}

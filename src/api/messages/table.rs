@@ -1,0 +1,175 @@
+//! Which connections of this node, and how many of each peer, are subscribed to what. Pure.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::api::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::glob::{self, Glob};
+use crate::types::ShardId;
+
+/// How a subscription names its channels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(in crate::api) enum By {
+    Channel,
+    Pattern,
+    /// Of `SSUBSCRIBE`: a set of names apart, which no pattern matches.
+    ShardChannel,
+}
+
+/// A channel or a pattern of one org and namespace.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(in crate::api) struct Topic {
+    pub(in crate::api) scope: ShardId,
+    pub(in crate::api) by: By,
+    /// A pattern up to its first wildcard. Patterns are sorted by it, so a message meets only those that begin as its channel does.
+    stem: Bytes,
+    pub(in crate::api) name: Bytes,
+}
+
+impl Topic {
+    pub(in crate::api) fn new(scope: ShardId, by: By, name: Bytes) -> Self {
+        let stem = if by == By::Pattern { glob::literal_prefix(&name).into() } else { Bytes::new() };
+        Self { scope, by, stem, name }
+    }
+
+    /// About the memory that a subscription to it takes.
+    pub(in crate::api) fn weight(&self) -> usize {
+        // A class of three bytes is read into 40.
+        1024 + self.name.len() * if self.by == By::Pattern { 24 } else { 1 }
+    }
+
+    pub(super) fn is_beside(&self, other: &Self) -> bool {
+        self.by == other.by && self.scope == other.scope
+    }
+}
+
+/// The subscribers of one topic: connections `C` of this node, and counts by peer `P`.
+#[derive(Debug)]
+pub(super) struct Audience<C, P> {
+    pub(super) local: Vec<C>,
+    pub(super) remote: Vec<(P, u32)>,
+    glob: Option<Box<Glob>>,
+}
+
+impl<C, P> Audience<C, P> {
+    pub(super) fn count(&self) -> usize {
+        self.local.len() + self.remote.iter().map(|(_, count)| *count as usize).sum::<usize>()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Table<C, P>(BTreeMap<Topic, Audience<C, P>>);
+
+pub(super) type Entry<'a, C, P> = (&'a Topic, &'a Audience<C, P>);
+
+impl<C, P> Table<C, P> {
+    pub(super) fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    pub(super) fn get(&self, topic: &Topic) -> Option<&Audience<C, P>> {
+        self.0.get(topic)
+    }
+
+    pub(super) fn from(&self, first: Bound<&Topic>) -> impl Iterator<Item = Entry<'_, C, P>> + use<'_, C, P> {
+        self.0.range((first, Bound::Unbounded))
+    }
+
+    /// Returns how many local subscribers the topic has then. One without any subscriber is forgotten.
+    pub(super) fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience<C, P>)) -> usize {
+        let glob = || (topic.by == By::Pattern).then(|| Box::new(Glob::new(&topic.name)));
+        let empty = || Audience { local: Vec::new(), remote: Vec::new(), glob: glob() };
+        let audience = self.0.entry(topic.clone()).or_insert_with(empty);
+        change(audience);
+        let local = audience.local.len();
+        if audience.count() == 0 {
+            self.0.remove(topic);
+        }
+        local
+    }
+
+    /// The patterns that have the stem of this one.
+    pub(super) fn of_stem(&self, pattern: &Topic) -> impl Iterator<Item = Entry<'_, C, P>> + use<'_, C, P> {
+        let first = Topic { name: Bytes::new(), ..pattern.clone() };
+        self.from(Bound::Included(&first))
+            .take_while(move |(topic, _)| topic.stem == first.stem && topic.is_beside(&first))
+    }
+
+    /// The channel itself, then the patterns that match it.
+    pub(super) fn matching(&self, channel: &Topic, budget: &Budget) -> Result<Vec<Entry<'_, C, P>>, Stop> {
+        let mut found = Vec::from_iter(self.0.get_key_value(channel));
+        if channel.by != By::Channel {
+            return Ok(found);
+        }
+        // Tries the beginnings of the name from the longest on. The stem before one tells which is worth trying next.
+        let mut probe =
+            Topic { scope: channel.scope.clone(), by: By::Pattern, stem: channel.name.clone(), name: Bytes::new() };
+        loop {
+            budget.pay(ITEM_STEPS + probe.stem.len())?;
+            for (pattern, audience) in self.of_stem(&probe) {
+                if let Some(glob) = &audience.glob
+                    && glob.matches(&channel.name, budget)?
+                {
+                    found.push((pattern, audience));
+                }
+            }
+            let before = self.0.range(..&probe).next_back().filter(|(topic, _)| topic.is_beside(&probe));
+            let Some((before, _)) = before else { return Ok(found) };
+            let shared = before.stem.iter().zip(&probe.stem).take_while(|(one, other)| one == other).count();
+            probe.stem.truncate(shared);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
+
+    use super::*;
+
+    fn topic(namespace: &str, by: By, name: impl Into<Bytes>) -> Topic {
+        Topic::new(ShardId::parse("acme", namespace).unwrap(), by, name.into())
+    }
+
+    fn table<'a>(topics: impl IntoIterator<Item = &'a Topic>) -> Table<(), ()> {
+        let mut table = Table::new();
+        for topic in topics {
+            table.change(topic, |audience| audience.local.push(()));
+        }
+        table
+    }
+
+    #[test]
+    fn the_index_finds_what_trying_every_pattern_finds() {
+        let (mut random, budget) = (StdRng::seed_from_u64(1), Budget::of_steps(usize::MAX));
+        let mut draw = |by| {
+            let name: Vec<u8> =
+                (0..random.random_range(0..5)).map(|_| b"aab*?\\[]"[random.random_range(0..8)]).collect();
+            topic(["x", "y"][random.random_range(0..2)], by, name)
+        };
+        let patterns: BTreeSet<_> = (0..300).map(|_| draw(By::Pattern)).collect();
+        let table = table(&patterns);
+        for channel in (0..500).map(|_| draw(By::Channel)) {
+            let mut found: Vec<_> =
+                table.matching(&channel, &budget).unwrap().into_iter().map(|(topic, _)| topic).collect();
+            found.sort();
+            let is_match = |pattern: &&Topic| {
+                pattern.scope == channel.scope && Glob::new(&pattern.name).matches(&channel.name, &budget).unwrap()
+            };
+            assert_eq!(found, Vec::from_iter(patterns.iter().filter(is_match)), "{channel:?}");
+        }
+    }
+
+    #[test]
+    fn patterns_that_begin_otherwise_cost_nothing() {
+        let patterns: Vec<_> = (0..10_000).map(|n| topic("x", By::Pattern, format!("user:{n}:*"))).collect();
+        let (channel, budget) = (topic("x", By::Channel, "user:5000:mail"), Budget::of_steps(10 * ITEM_STEPS));
+        assert_eq!(table(&patterns).matching(&channel, &budget).unwrap().len(), 1);
+    }
+}

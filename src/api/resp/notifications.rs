@@ -1,0 +1,333 @@
+//! A shard's changes as Redis' keyspace notifications.
+//!
+//! | channel | message | when |
+//! | --- | --- | --- |
+//! | `__keyspace@0__:<key>` | `set`, `del` or `expired` | this key was written, deleted, or has expired |
+//! | `__keyevent@0__:set`, `…:del`, `…:expired` | the key | any key of the connection's shard was |
+//!
+//! The 0 is the database. A pattern that leaves it open tells of the selected one.
+//!
+//! A subscription stays with the shard that the connection had chosen when it was made; a channel or pattern that spells out
+//! a key of the canonical layout, with the namespace that the key names. As in Redis, what happens while nobody is subscribed
+//! is not told later, and a subscriber that reads too slowly is cut off.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use super::args::{Refusal, database};
+use super::keyspace::Keyspace;
+use super::reply::Reply;
+use super::spelling::{bytes_of, key_of};
+use crate::api::access::Want;
+use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
+use crate::api::error::{ApiError, Written};
+use crate::api::glob::{self, Glob};
+use crate::api::guest::Guest;
+use crate::api::messages::By;
+use crate::api::watch::PORTION_BYTES_SOFT_MAX;
+use crate::store::feed::{Event, Taken, Watch};
+use crate::store::update::Op;
+use crate::types::ShardId;
+
+/// The most channels and patterns of one connection that may tell of changes.
+const SUBSCRIPTIONS_MAX: usize = 256;
+/// The most messages that a portion of changes becomes before they leave: a change may be told once for each subscription.
+const PORTION_MESSAGES_SOFT_MAX: usize = 512;
+/// The store picks changes by so much of a key's beginning at most, as all of a connection's prefixes are told anew when one changes.
+const PREFIX_BYTES_MAX: usize = 256;
+/// The most that one pattern may take over one key. None can take as much where keys have at most 4 KiB.
+const MATCH_STEPS_MAX: usize = 16 * SLICE_STEPS;
+
+const KEYSPACE: &str = "__keyspace@";
+const KEYEVENT: &str = "__keyevent@";
+const EVENTS: [&str; 3] = ["set", "del", "expired"];
+
+/// A shard, and the number that its channels have.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Origin {
+    shard: ShardId,
+    database: u8,
+}
+
+/// Where to look for what one channel or pattern tells of.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Source {
+    origin: Origin,
+    prefix: String,
+    /// Empty for a channel.
+    glob: Glob,
+}
+
+/// A message, for every subscription that it matches.
+#[derive(Debug)]
+struct Notice {
+    origin: Origin,
+    channel: Vec<u8>,
+    message: Vec<u8>,
+    /// The last pattern that was tried, where a slice ended before all were.
+    after: Option<Bytes>,
+}
+
+/// Those of a connection's subscriptions that may tell of changes.
+#[derive(Debug, Default)]
+pub(super) struct Notifications {
+    channels: BTreeMap<Bytes, Source>,
+    patterns: BTreeMap<Bytes, Source>,
+    watches: BTreeMap<Origin, Watch>,
+    /// Of one portion of changes of each watch.
+    notices: VecDeque<Notice>,
+}
+
+impl Notifications {
+    fn len(&self) -> usize {
+        self.channels.len() + self.patterns.len()
+    }
+
+    pub(super) fn has(&mut self, by: By, name: &Bytes) -> bool {
+        by != By::ShardChannel && self.of(by).contains_key(name)
+    }
+
+    fn of(&mut self, by: By) -> &mut BTreeMap<Bytes, Source> {
+        if by == By::Pattern { &mut self.patterns } else { &mut self.channels }
+    }
+
+    /// Subscribes to all of `names` that may tell of changes, or to none. The `bell` rings when there are some.
+    pub(super) fn subscribe<'a>(
+        &mut self,
+        by: By,
+        names: impl Iterator<Item = &'a Bytes>,
+        keyspace: &Keyspace,
+        guest: &Guest,
+        bell: &Arc<Notify>,
+    ) -> Result<(), Refusal> {
+        let (mut count, mut sources) = (self.len(), BTreeMap::new());
+        for name in names.filter(|_| by != By::ShardChannel) {
+            if !sources.contains_key(name)
+                && let Some(source) = source(by, name, keyspace)?
+            {
+                count += usize::from(!self.of(by).contains_key(name));
+                sources.insert(name.clone(), source);
+            }
+            if count > SUBSCRIPTIONS_MAX {
+                let why = format!(
+                    "a connection may have {SUBSCRIPTIONS_MAX} subscriptions that match keyspace notifications; use a pattern for many"
+                );
+                return Err(ApiError::Busy(why).into());
+            }
+        }
+        if sources.is_empty() {
+            return Ok(());
+        }
+        let before: Vec<_> =
+            sources.into_iter().map(|(name, source)| (name.clone(), self.of(by).insert(name, source))).collect();
+        let Err(why) = self.watch(guest, bell) else { return Ok(()) };
+        for (name, source) in before {
+            self.of(by).remove(&name);
+            self.of(by).extend(source.map(|source| (name, source)));
+        }
+        // What there was before fits.
+        let _ = self.watch(guest, bell);
+        Err(why.into())
+    }
+
+    /// Ends the subscriptions that are not to be kept.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(By, &Bytes) -> bool, guest: &Guest, bell: &Arc<Notify>) {
+        let before = self.len();
+        for by in [By::Channel, By::Pattern] {
+            self.of(by).retain(|name, _| is_kept(by, name));
+        }
+        if self.len() < before {
+            // Fewer than before always fit.
+            let _ = self.watch(guest, bell);
+        }
+    }
+
+    /// Watches what is subscribed to, and nothing else.
+    fn watch(&mut self, guest: &Guest, bell: &Arc<Notify>) -> Result<(), ApiError> {
+        let mut wanted: BTreeMap<Origin, Vec<String>> = BTreeMap::new();
+        for source in self.channels.values().chain(self.patterns.values()) {
+            wanted.entry(source.origin.clone()).or_default().push(source.prefix.clone());
+        }
+        self.watches.retain(|origin, _| wanted.contains_key(origin));
+        for (origin, mut prefixes) in wanted {
+            prefixes.sort_unstable();
+            prefixes.dedup();
+            let failed = |error| ApiError::from_store(error, Written::No);
+            match self.watches.get(&origin) {
+                Some(watch) => watch.set_prefixes(prefixes).map_err(failed)?,
+                None => {
+                    let watch = guest.subscribe(&origin.shard, prefixes, bell)?;
+                    self.watches.insert(origin, watch);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the messages of some changes, for as long as the slice lasts. True where there may be more.
+    /// An error is the end of all subscriptions.
+    pub(super) fn deliver(
+        &mut self,
+        guest: &Guest,
+        slice: &mut Slice,
+        reply: &mut Reply<'_>,
+    ) -> Result<bool, ApiError> {
+        let has_more = !self.notices.is_empty() || self.take(guest, slice)?;
+        while !slice.is_overdrawn()
+            && let Some(mut notice) = self.notices.pop_front()
+        {
+            notice.after = self.tell(&notice, slice, reply)?;
+            if notice.after.is_some() {
+                self.notices.push_front(notice);
+            }
+        }
+        Ok(has_more || !self.notices.is_empty())
+    }
+
+    /// Takes a portion of changes from each watch. True where one has more.
+    fn take(&mut self, guest: &Guest, slice: &mut Slice) -> Result<bool, ApiError> {
+        let mut has_more = false;
+        // By key and by event, each to its channel and to every pattern.
+        let events_max = (PORTION_MESSAGES_SOFT_MAX / (2 * (self.watches.len() + self.patterns.len()).max(1))).max(1);
+        slice.spend(self.len() * ITEM_STEPS);
+        for (origin, watch) in &self.watches {
+            // A token may have been taken back meanwhile.
+            guest.check(Want::Read(&origin.shard))?;
+            let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
+            has_more |= more;
+            self.notices.extend(events.iter().flat_map(|event| notices(origin, event)));
+        }
+        Ok(has_more)
+    }
+
+    /// Tells the subscriptions that match. Where the slice ends first, returns the last pattern that was tried.
+    fn tell(&self, notice: &Notice, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<Option<Bytes>, ApiError> {
+        let (name, message) = (&*notice.channel, &*notice.message);
+        slice.spend(ITEM_STEPS + name.len());
+        if notice.after.is_none() && self.channels.get(name).is_some_and(|source| source.origin == notice.origin) {
+            reply.push(3);
+            [b"message", name, message].iter().for_each(|part| reply.bulk(part));
+        }
+        let from = notice.after.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        for (pattern, source) in
+            self.patterns.range((from, Bound::Unbounded)).filter(|(_, source)| source.origin == notice.origin)
+        {
+            let budget = Budget::of_steps(MATCH_STEPS_MAX);
+            let too_costly = |_| {
+                ApiError::TooLarge(format!(
+                    "a pattern took more than {MATCH_STEPS_MAX} steps over one key: use a simpler one"
+                ))
+            };
+            if source.glob.matches(name, &budget).map_err(too_costly)? {
+                reply.push(4);
+                [b"pmessage", &**pattern, name, message].iter().for_each(|part| reply.bulk(part));
+            }
+            slice.spend(MATCH_STEPS_MAX - budget.steps_left());
+            if slice.is_overdrawn() {
+                return Ok(Some(pattern.clone()));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// A change by its key, and by what happened.
+fn notices(origin: &Origin, event: &Event) -> [Notice; 2] {
+    let key = &*bytes_of(&event.key);
+    let what = match event.op {
+        Op::Put(_) => "set",
+        Op::Del if event.has_expired => "expired",
+        Op::Del => "del",
+    };
+    [(KEYSPACE, key, what.as_bytes()), (KEYEVENT, what.as_bytes(), key)].map(|(kind, subject, message)| Notice {
+        origin: origin.clone(),
+        channel: [channel_head(kind, origin.database).as_bytes(), subject].concat(),
+        message: message.to_owned(),
+        after: None,
+    })
+}
+
+fn channel_head(kind: &str, database: u8) -> String {
+    format!("{kind}{database}__:")
+}
+
+/// The database that the beginning of a channel names.
+fn named_database(literal: &[u8]) -> Option<u8> {
+    let rest = [KEYSPACE, KEYEVENT].iter().find_map(|kind| literal.strip_prefix(kind.as_bytes()))?;
+    database(rest.split(|byte| *byte == b'_').next()?).ok()
+}
+
+/// Where to look for what `name` tells of, on a connection with this keyspace.
+fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Refusal> {
+    let literal = if by == By::Pattern { glob::literal_prefix(name) } else { name.to_vec() };
+    if literal.first().is_some_and(|first| *first != b'_') {
+        return Ok(None);
+    }
+    let database = named_database(&literal).unwrap_or(keyspace.database());
+    let keyspace = keyspace.select(database)?;
+    let [by_key, by_event] = [KEYSPACE, KEYEVENT].map(|kind| channel_head(kind, database));
+    let source = |shard, prefix: &str| Source {
+        origin: Origin { shard, database },
+        prefix: prefix.split_at(prefix.floor_char_boundary(PREFIX_BYTES_MAX)).0.to_owned(),
+        glob: if by == By::Pattern { Glob::new(name) } else { Glob::default() },
+    };
+    if let Some(key) = literal.strip_prefix(by_key.as_bytes()) {
+        if by == By::Channel {
+            let key = key_of(key, crate::types::KEY_BYTES_LIMIT).map_err(ApiError::from)?;
+            let shard = keyspace.shard_of(key.as_str())?.into_owned();
+            return Ok(Some(source(shard, key.as_str())));
+        }
+        let (shard, prefix) = keyspace.of_pattern(key)?;
+        return Ok(Some(source(shard, &prefix)));
+    }
+    let could_be = |channel: &str| {
+        if by == By::Pattern { channel.as_bytes().starts_with(&literal) } else { literal == channel.as_bytes() }
+    };
+    let is_event = EVENTS.iter().any(|event| could_be(&format!("{by_event}{event}")));
+    let may_be_keyspace = by == By::Pattern && by_key.as_bytes().starts_with(&literal);
+    Ok((is_event || may_be_keyspace).then(|| source(keyspace.shard.clone(), "")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found(by: By, name: &str) -> Option<(String, String)> {
+        let keyspace = Keyspace::of_user(b"acme/*").unwrap().unwrap();
+        let source = source(by, name.as_bytes(), &keyspace).ok()??;
+        Some((source.origin.shard.namespace.to_string(), source.prefix))
+    }
+
+    #[test]
+    fn channels_and_patterns_say_where_to_look() {
+        let at = |namespace: &str, prefix: &str| Some((namespace.to_owned(), prefix.to_owned()));
+        for (by, name, expected) in [
+            (By::Channel, "__keyspace@0__:a", at("default", "a")),
+            (By::Channel, "__keyspace@0__:a*", at("default", "a*")),
+            (By::Channel, "__keyspace@0__:wf/mail/1", at("mail", "wf/mail/1")),
+            (By::Channel, "__keyspace@0__:", None),
+            (By::Channel, "__keyspace@1__:a", at("default.1", "a")),
+            (By::Channel, "__keyspace@16__:a", None),
+            (By::Channel, "__keyevent@0__:set", at("default", "")),
+            (By::Channel, "__keyevent@0__:del", at("default", "")),
+            (By::Channel, "__keyevent@0__:expired", at("default", "")),
+            (By::Channel, "news", None),
+            (By::Pattern, "__keyspace@0__:a*", at("default", "a")),
+            (By::Pattern, "__keyspace@0__:wf/mail/*", at("mail", "wf/mail/")),
+            (By::Pattern, "__keyspace@0__:wf/ma*", at("default", "wf/ma")),
+            (By::Pattern, "__keyspace@0__:a\\*", at("default", "a*")),
+            (By::Pattern, "__key*", at("default", "")),
+            (By::Pattern, "*", at("default", "")),
+            (By::Pattern, "__keyevent@0__:*", at("default", "")),
+            (By::Pattern, "__keyevent@0__:s?t", at("default", "")),
+            (By::Pattern, "__keyevent@0__:x*", None),
+            (By::Pattern, "news*", None),
+        ] {
+            assert_eq!(found(by, name), expected, "{by:?} {name}");
+        }
+    }
+}

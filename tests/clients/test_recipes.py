@@ -1,0 +1,52 @@
+"""The programs of docs/guide/connect.md, over TCP."""
+
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+import redis
+
+HERE = pathlib.Path(__file__).parent
+PAGE = (HERE / "../../docs/guide/connect.md").read_text()
+RECIPES = re.findall(r"^(\S+):\n\n```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+COMMANDS = {"python": [sys.executable], "js": ["node", "--input-type=module"], "ruby": ["ruby"]}
+
+Nodes = list[tuple[str, str]]
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    """The process and URL of each node, as `dev` prints them. A cluster apart, as the last test kills one."""
+    command = [os.environ["OUTRIGGER"], "dev", "--dir", str(tmp_path_factory.mktemp("r") / "d")]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dev:
+        try:
+            rows = (line.split() for line in dev.stdout if "redis://" in line)
+            yield [(row[1], row[-1]) for row in (next(rows), next(rows), next(rows))]
+        finally:
+            dev.terminate()
+
+
+def run(language: str, program: str, *arguments: str, url: str = "") -> None:
+    command = COMMANDS[language]
+    folder = os.environ.get("NODE_PACKAGES", "") if language == "js" else "."
+    if not shutil.which(command[0]) or not os.path.isdir(folder):
+        pytest.skip(f"needs {command[0]}, and the packages that tests/clients/run installs")
+    env = os.environ | {"REDIS_URL": url}
+    subprocess.run([*command, "-", *arguments], input=program, text=True, cwd=folder, env=env, timeout=120, check=True)
+
+
+@pytest.mark.parametrize("name", ["redis-py", "node-redis", "ioredis", "redis-rb"])
+def test_recipe(nodes: Nodes, name: str) -> None:
+    [(language, program)] = [recipe for title, *recipe in RECIPES if title == name]
+    url = nodes[0][1].replace("//", f"//acme%2F{name}:any@") + "/3"
+    run(language, program, url=url)
+    assert redis.from_url(url).get("visits") == b"1"
+
+
+def test_socket_io_goes_on_when_a_node_is_killed(nodes: Nodes) -> None:
+    run("js", (HERE / "socket_io.mjs").read_text(), nodes[-1][0], *(url for _, url in nodes))

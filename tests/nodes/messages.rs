@@ -1,0 +1,93 @@
+//! Published messages between real nodes.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
+
+use crate::common::{Cluster, Node, PATIENCE, Signal, until};
+use crate::operator::raw;
+
+struct Listener(BufReader<UnixStream>);
+
+impl Listener {
+    fn on(node: &Node, channels: &[String]) -> Self {
+        let stream = UnixStream::connect(node.socket()).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut listener = Self(BufReader::new(stream));
+        let names: String = channels.iter().map(|name| format!("${}\r\n{name}\r\n", name.len())).collect();
+        write!(listener.0.get_mut(), "*{}\r\n$9\r\nSUBSCRIBE\r\n{names}", channels.len() + 1).unwrap();
+        (1..=channels.len()).for_each(|count| assert_eq!(listener.line(6), format!(":{count}")));
+        listener
+    }
+
+    fn line(&mut self, number: usize) -> String {
+        (&mut self.0).lines().nth(number - 1).unwrap().unwrap()
+    }
+
+    fn message(&mut self) -> String {
+        self.line(7)
+    }
+}
+
+async fn counts(node: &Node, channel: &str, count: usize) {
+    let ask = format!("PUBSUB NUMSUB {channel}\r\n");
+    until("the subscribers are known", async || raw(node, &ask).ends_with(&format!(":{count}\r\n"))).await;
+}
+
+/// Three nodes, each with a subscriber of `all`.
+async fn start() -> (Cluster, Vec<Listener>) {
+    let cluster = Cluster::start(3).await;
+    let listeners = cluster.nodes.iter().map(|node| Listener::on(node, &["all".to_owned()])).collect();
+    for node in &cluster.nodes {
+        counts(node, "all", 3).await;
+    }
+    (cluster, listeners)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_come_once_and_in_order_to_every_node_from_the_confirmation_on() {
+    let (cluster, mut listeners) = start().await;
+    let pipeline: String = (0..5_000).map(|n| format!("PUBLISH all {n}\r\n")).collect();
+    assert_eq!(raw(&cluster.nodes[0], &pipeline), ":3\r\n".repeat(5_000));
+    for listener in &mut listeners {
+        (0..5_000).for_each(|n| assert_eq!(listener.message(), n.to_string()));
+    }
+    for n in 0..50 {
+        let began = std::time::Instant::now();
+        let mut listener = Listener::on(&cluster.nodes[n % 3], &[format!("reply-{n}")]);
+        if began.elapsed().as_millis() >= 500 {
+            // A peer stood still for longer than it is waited for.
+            break;
+        }
+        assert_eq!(raw(&cluster.nodes[(n + 1) % 3], &format!("PUBLISH reply-{n} done\r\n")), ":1\r\n");
+        assert_eq!(listener.message(), "done");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_stand_still_or_die_hold_up_no_other_and_are_forgotten() {
+    let (mut cluster, mut listeners) = start().await;
+    cluster.nodes[1].kill();
+    cluster.nodes[2].signal(Signal::STOP);
+    let mut late = Listener::on(&cluster.nodes[0], &["all".to_owned()]);
+    raw(&cluster.nodes[0], "PUBLISH all alone\r\n");
+    assert_eq!([late.message(), listeners[0].message()], ["alone"; 2]);
+    counts(&cluster.nodes[0], "all", 2).await;
+    cluster.nodes[2].signal(Signal::CONT);
+    counts(&cluster.nodes[0], "all", 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_starts_learns_of_a_hundred_thousand_subscriptions() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.nodes[1].terminate();
+    let channels: Vec<_> = (0..100_000).map(|n| format!("user-{n}")).collect();
+    let mut listener = Listener::on(&cluster.nodes[0], &channels);
+    cluster.nodes[1].start();
+    cluster.nodes[1].ready().await;
+    counts(&cluster.nodes[1], "user-99999", 1).await;
+    assert_eq!(raw(&cluster.nodes[1], "PUBLISH user-5 hello\r\n"), ":1\r\n");
+    assert_eq!(listener.message(), "hello");
+    drop(listener);
+    counts(&cluster.nodes[1], "user-99999", 0).await;
+    assert_eq!(raw(&cluster.nodes[1], "PUBSUB CHANNELS\r\n"), "*0\r\n");
+}
