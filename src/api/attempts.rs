@@ -179,6 +179,8 @@ impl Attempts<'_> {
         };
         let found = tokio::time::timeout(self.deadline.left(), found).await;
         self.listable = Listable::CaughtUp(found.map_err(|_| given_up(self.made, &self.deadline))??);
+        // The list may be newer than the rows.
+        self.is_proved = false;
         Ok(())
     }
 

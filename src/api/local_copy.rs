@@ -63,15 +63,15 @@ impl LocalCopy {
         scratch.written_keys().filter(|key| key.as_str().starts_with(&query.prefix)).cloned().try_for_each(each)
     }
 
-    /// Some keys from a cursor on. Those that were written on the scratch come on the last page, too.
+    /// Some keys from a cursor on. Those that the scratch has added come on the last page.
     pub(super) fn page(&self, cursor: u64, limit: usize, scratch: &Scratch) -> Result<Walked, Stop> {
         let walked = self.caught_up()?.map(|shard| shard.walk_keys(cursor, limit)).transpose();
         let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
+        walked.keys.retain(|key| !scratch.is_deleted(key));
         if walked.cursor == 0 {
-            walked.keys.retain(|key| !scratch.is_written(key));
-            walked.keys.extend(scratch.written_keys().cloned());
-        } else {
-            walked.keys.retain(|key| !scratch.is_deleted(key));
+            let shard = self.caught_up()?;
+            let is_new = |key: &&Key| shard.is_none_or(|shard| !matches!(shard.read(key), Ok(Some(_))));
+            walked.keys.extend(scratch.written_keys().filter(is_new).cloned());
         }
         Ok(walked)
     }

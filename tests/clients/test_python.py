@@ -1,6 +1,8 @@
 """redis-py, and what is built on it."""
 
 import asyncio
+import concurrent.futures
+import contextlib
 import os
 import threading
 import time
@@ -239,3 +241,19 @@ def test_quorum_reads_by_the_url(cluster):
     reader = redis.Redis.from_url(cluster.url("fresh~quorum", "b") + "?db=2")
     for n in range(50):
         assert writer.set(b"\0tags\0", n) and int(reader.get(b"\0tags\0")) == n
+
+
+def test_a_key_that_all_writers_count_up_fits_a_scripts_list(cluster):
+    """A script that only read was answered with a list that was newer than its keys."""
+    write = "return redis.call('SET', 'item:' .. redis.call('INCR', KEYS[1]), 1)"
+    read = "return (redis.call('GET', KEYS[1]) or 0) - #redis.call('KEYS', 'item:*')"
+
+    def answers(node, script):
+        client, got = cluster.client("guarded", node), set()
+        for _ in range(60):
+            with contextlib.suppress(redis.ResponseError):
+                got.add(client.eval(script, 1, "count"))
+        return got
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        assert list(pool.map(answers, "ba", [write, read])) == [{b"OK"}, {0}]

@@ -342,3 +342,13 @@ async fn keys_that_were_not_given_take_the_same_rights() {
     let got = tenants.node.typed(&format!("AUTH acme/pay {READER}; {scripts}")).await;
     assert!(got.starts_with("+OK $1 v -NOPERM"), "{got}");
 }
+
+/// The last page repeated all keys that the script had written, so it changed each twice.
+#[tokio::test]
+async fn a_script_that_writes_while_it_scans_meets_each_key_once() {
+    let node = Node::start().await;
+    node.typed(r#"EVAL "for n = 1, 30 do redis.call('set', n, 0) end" 0"#).await;
+    let script = "local at, met = '0', 0 repeat local page = redis.call('scan', at) at = page[1] \
+        for _, key in ipairs(page[2]) do met = met + redis.call('incr', key) end until at == '0' return met";
+    assert_eq!(node.typed(&format!(r#"EVAL "{script}" 0"#)).await, ":30");
+}

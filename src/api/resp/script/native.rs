@@ -89,7 +89,11 @@ impl<'a> Given<'a> {
             Some((names.name?.into_owned(), names.name_what == Some("method")))
         });
         let (name, is_method) = called.flatten().unwrap_or_else(|| ("?".to_owned(), false));
-        self.error(format!("bad argument #{} to '{name}' ({why})", place.saturating_sub(usize::from(is_method))))
+        // The error's traceback keeps the whole name, where Lua does not count it.
+        if let Err(spent) = self.meter.charge(4 * name.len()) {
+            return spent;
+        }
+        self.error(format!("bad argument #{} to '{name:.128}' ({why})", place.saturating_sub(usize::from(is_method))))
     }
 
     pub(super) fn error(self, why: impl Display) -> mlua::Error {
