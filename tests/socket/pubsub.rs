@@ -284,3 +284,20 @@ async fn a_publisher_does_not_wait_for_a_subscriber_that_reads_nothing() {
     let heard = String::from_utf8(listener.rest().await).unwrap();
     assert!(heard.len() < 8 << 20 && heard.lines().last().unwrap().contains("came faster than they were read"));
 }
+
+/// Messages that their publisher had been told of as delivered were thrown away.
+#[tokio::test]
+async fn messages_that_wait_come_before_the_end_of_their_subscription() {
+    let node = Node::start().await;
+    let (mut listener, mut sender) = (node.connect().await, node.connect().await);
+    say(&mut listener, &["SUBSCRIBE", "c"], &message(&["subscribe", "c", ":1"])).await;
+    let text = "x".repeat(4000);
+    for _ in 0..2000 {
+        say(&mut sender, &["PUBLISH", "c", &text], ":1\r\n").await;
+    }
+    listener.send(b"UNSUBSCRIBE\r\n").await;
+    for _ in 0..2000 {
+        listener.expect(&message(&["message", "c", &text])).await;
+    }
+    listener.expect(&message(&["unsubscribe", "c", ":0"])).await;
+}

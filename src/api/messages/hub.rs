@@ -77,15 +77,17 @@ impl Hub {
     pub(in crate::api) fn publish(&self, message: Message, slice: &mut Slice) -> Result<Published, ApiError> {
         let routes = self.routes.read();
         let found = routes.matching(&message.channel, slice)?;
-        let mut is_crowded = false;
+        let (mut subscribers, mut is_crowded) = (0, false);
         for (peer, outlet) in &routes.outlets {
-            if found.iter().any(|(_, audience)| audience.remote.iter().any(|(node, _)| node == peer)) {
-                outlet.put(Item::Message(message.clone()));
-                is_crowded |= outlet.is_crowded();
+            let there = found.iter().flat_map(|(_, audience)| &audience.remote).filter(|(node, _)| node == peer);
+            if let there @ 1.. = there.map(|(_, count)| *count as usize).sum() {
+                is_crowded |= outlet.put_message(message.clone(), there);
+                subscribers += there;
             }
         }
-        self.post(message, &found, slice);
-        Ok(Published { subscribers: found.iter().map(|(_, audience)| audience.count()).sum(), is_crowded })
+        slice.spend(subscribers * ITEM_STEPS);
+        subscribers += self.post(message, &found, slice);
+        Ok(Published { subscribers, is_crowded })
     }
 
     /// For messages whose [reach](Self::reach) was found before.
@@ -104,7 +106,8 @@ impl Hub {
         Ok(self.routes.read().matching(channel, slice)?.iter().map(|(_, audience)| audience.count()).sum())
     }
 
-    fn post(&self, message: Message, found: &[Entry<'_, Arc<Mailbox>, NodeId>], slice: &mut Slice) {
+    /// Returns the number of deliveries.
+    fn post(&self, message: Message, found: &[Entry<'_, Arc<Mailbox>, NodeId>], slice: &mut Slice) -> usize {
         let deliveries: usize = found.iter().map(|(_, audience)| audience.local.len()).sum();
         slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
         let posted = Posted::new(message, deliveries, &self.bytes);
@@ -114,6 +117,7 @@ impl Hub {
                 mailbox.put(Delivery { posted: Arc::clone(&posted), pattern });
             }
         }
+        deliveries
     }
 
     /// For a mailbox that is not subscribed to the topic yet.

@@ -15,9 +15,9 @@ use crate::telemetry;
 
 /// What may wait for one subscriber. As in Redis.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
-/// What may wait for all subscribers. A message for many counts once.
-const TOTAL_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// A subscriber with less waiting is not cut off for the others' sake.
+/// Once so much waits for all subscribers, less may wait for each. A message for many counts once.
+const TOTAL_BYTES_SOFT_MAX: usize = 256 * 1024 * 1024;
+/// A subscriber with less waiting is never cut off.
 const ALLOWANCE_BYTES: usize = 64 * 1024;
 /// A queue that has run empty keeps room for so many.
 const KEPT_MAX: usize = 256;
@@ -40,16 +40,22 @@ pub(super) struct Posted {
     pub(super) message: Message,
     total: Arc<AtomicUsize>,
     bytes: usize,
-    /// The total was over its bound when this came.
-    is_excess: bool,
+    /// What may wait before it in a mailbox.
+    ahead_bytes_max: usize,
 }
 
 impl Posted {
     pub(super) fn new(message: Message, deliveries: usize, total: &Arc<AtomicUsize>) -> Arc<Self> {
         let bytes = message.weight() + deliveries * size_of::<Delivery>();
-        let is_excess = total.fetch_add(bytes, Ordering::Relaxed) > TOTAL_BYTES_MAX;
-        Arc::new(Self { message, total: Arc::clone(total), bytes, is_excess })
+        let ahead_bytes_max = bytes_max(total.fetch_add(bytes, Ordering::Relaxed));
+        Arc::new(Self { message, total: Arc::clone(total), bytes, ahead_bytes_max })
     }
+}
+
+/// What may wait for one subscriber. It halves as the total grows, so that those furthest behind are cut off first.
+fn bytes_max(total: usize) -> usize {
+    let halvings = total.saturating_sub(TOTAL_BYTES_SOFT_MAX).div_ceil(BYTES_MAX);
+    (BYTES_MAX >> halvings.min(16)).max(ALLOWANCE_BYTES)
 }
 
 impl Drop for Posted {
@@ -91,7 +97,7 @@ impl Mailbox {
         if waiting.is_cut {
             return;
         }
-        if waiting.bytes > if delivery.posted.is_excess { ALLOWANCE_BYTES } else { BYTES_MAX } {
+        if waiting.bytes > delivery.posted.ahead_bytes_max {
             metrics::counter!(telemetry::SUBSCRIBERS_CUT).increment(1);
             *waiting = Deliveries { is_cut: true, ..Deliveries::default() };
         } else {
@@ -103,13 +109,17 @@ impl Mailbox {
         }
     }
 
+    pub(in crate::api) fn waiting(&self) -> usize {
+        self.waiting.lock().queue.len()
+    }
+
     /// The next messages, up to about so many bytes, and whether more wait.
     pub(in crate::api) fn take(&self, bytes_soft_max: usize) -> Result<(Vec<Delivery>, bool), ApiError> {
         let mut waiting = self.waiting.lock();
         if waiting.is_cut {
             return Err(ApiError::SlowClient(format!(
                 "messages came faster than they were read, and some are lost: {BYTES_MAX} bytes may wait for one subscriber, \
-                 {TOTAL_BYTES_MAX} for all; connect and subscribe again"
+                 less while {TOTAL_BYTES_SOFT_MAX} wait for all; connect and subscribe again"
             )));
         }
         let (mut taken, left) = (Vec::new(), waiting.bytes.saturating_sub(bytes_soft_max));
@@ -123,5 +133,17 @@ impl Mailbox {
             waiting.queue.shrink_to(KEPT_MAX);
         }
         Ok((taken, !waiting.queue.is_empty()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One org's subscribers that read nothing had another's cut off for a burst of 160 KB.
+    #[test]
+    fn the_bound_for_one_subscriber_falls_step_by_step() {
+        let kib = [0, 256, 257, 300, 600, 1 << 20].map(|total_mib| bytes_max(total_mib << 20) >> 10);
+        assert_eq!(kib, [32_768, 32_768, 16_384, 8_192, 64, 64]);
     }
 }

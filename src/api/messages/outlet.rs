@@ -14,6 +14,8 @@ use crate::telemetry;
 
 /// From here on a publisher lets the peer catch up before it goes on.
 const CROWDED_BYTES: usize = 1024 * 1024;
+/// So it does once the peer has been given so many deliveries to make: all other messages wait behind those.
+const CROWDED_DELIVERIES: usize = 8 * 1024;
 /// From here on messages are dropped.
 const MESSAGES_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// No change of subscriptions may be dropped. So here the stream ends, and the peer hears of all of them anew.
@@ -59,6 +61,8 @@ pub(super) struct Outlet {
 struct Items {
     queue: VecDeque<Item>,
     bytes: usize,
+    /// Of the messages since the last confirmation.
+    deliveries: usize,
     marks: u64,
     is_closed: bool,
 }
@@ -70,6 +74,14 @@ impl Outlet {
 
     pub(super) fn put(&self, item: Item) {
         self.put_into(&mut self.waiting.lock(), item);
+    }
+
+    /// For a message with so many subscribers at the peer. True where its publisher should [flush](Self::flush).
+    pub(super) fn put_message(&self, message: Message, deliveries: usize) -> bool {
+        let waiting = &mut *self.waiting.lock();
+        self.put_into(waiting, Item::Message(message));
+        waiting.deliveries += deliveries;
+        waiting.bytes > CROWDED_BYTES || waiting.deliveries >= CROWDED_DELIVERIES
     }
 
     fn put_into(&self, waiting: &mut Items, item: Item) {
@@ -121,6 +133,7 @@ impl Outlet {
     }
 
     pub(super) fn confirm(&self, mark: u64) {
+        self.waiting.lock().deliveries = 0;
         self.is_lagging.store(false, Ordering::Relaxed);
         self.confirmed.send_replace(mark);
     }

@@ -379,8 +379,10 @@ impl Connection {
     }
 
     pub(super) fn pubsub(&mut self, mut change: Pubsub) -> Begun {
-        if change.ends_some() {
-            // What has arrived comes before the confirmation.
+        while self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.owes_before(&mut change)) {
+            if self.is_full() {
+                return Begun::NotYet(Request::Pubsub(change));
+            }
             self.deliver_portion();
         }
         let Self { guest, shared, session, slice, .. } = self;

@@ -36,6 +36,7 @@ pub(super) struct Pubsub {
 enum PubsubStep {
     Check,
     Subscribe,
+    Drain,
     Unsubscribe,
 }
 
@@ -46,15 +47,15 @@ impl Pubsub {
 
     /// From all of the kind where none is named.
     pub(super) fn unsubscribe(by: By, names: VecDeque<Bytes>) -> Self {
-        Self { by, names, step: PubsubStep::Unsubscribe }
+        Self { by, names, step: PubsubStep::Drain }
     }
 
     pub(super) fn is_done(&self) -> bool {
         self.names.is_empty()
     }
 
-    pub(super) fn ends_some(&self) -> bool {
-        self.step == PubsubStep::Unsubscribe
+    fn ends_some(&self) -> bool {
+        matches!(self.step, PubsubStep::Drain | PubsubStep::Unsubscribe)
     }
 
     fn word(&self) -> &'static [u8] {
@@ -110,6 +111,8 @@ pub(super) struct Subscriptions {
     notifications: Notifications,
     bytes: usize,
     share: Share,
+    /// How many messages have to leave before subscriptions end.
+    owed: usize,
     /// There may be something to deliver.
     pub(super) is_rung: bool,
 }
@@ -117,7 +120,7 @@ pub(super) struct Subscriptions {
 impl Subscriptions {
     pub(super) fn new(hub: &Arc<Hub>, share: Share) -> Self {
         let (mailbox, scopes, notifications) = Default::default();
-        Self { hub: Arc::clone(hub), mailbox, scopes, notifications, bytes: 0, share, is_rung: false }
+        Self { hub: Arc::clone(hub), mailbox, scopes, notifications, bytes: 0, share, owed: 0, is_rung: false }
     }
 
     pub(super) fn count(&self, by: By) -> usize {
@@ -139,6 +142,14 @@ impl Subscriptions {
         }
         self.mailbox.bell.notified().await;
         self.is_rung = true;
+    }
+
+    /// True while messages wait that had arrived before a `change` that ends subscriptions.
+    pub(super) fn owes_before(&mut self, change: &mut Pubsub) -> bool {
+        if change.step == PubsubStep::Drain {
+            (change.step, self.owed) = (PubsubStep::Unsubscribe, self.mailbox.waiting());
+        }
+        self.owed > 0
     }
 
     /// Goes through the names for as long as the slice lasts, and confirms each. A refusal is for all that are left.
@@ -233,6 +244,7 @@ impl Subscriptions {
     /// Writes a portion of messages. An error is the end of all subscriptions.
     pub(super) fn deliver(&mut self, guest: &Guest, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<(), ApiError> {
         let (deliveries, has_more) = self.mailbox.take(PORTION_BYTES_SOFT_MAX)?;
+        self.owed = self.owed.saturating_sub(deliveries.len());
         for delivery in deliveries {
             let Message { channel, payload } = delivery.message();
             slice.spend(ITEM_STEPS + copy_steps(payload.len()));
