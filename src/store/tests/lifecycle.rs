@@ -149,7 +149,7 @@ async fn open_files_are_bounded() {
 async fn a_shard_whose_frames_gather_gives_up_its_place() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { open_shards_max: 4, ..StoreConfig::at(dir.path()) };
-    // Its clock stands still: nothing is applied before somebody waits for it.
+    // Its clock stands still: nothing is applied before a caller waits for it.
     let manager = Store::with_config(config, ManualClock::new(WALL)).unwrap();
     manager.with_replicator(Arc::new(super::Durable));
     for n in 0..16 {

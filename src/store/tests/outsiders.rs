@@ -74,7 +74,7 @@ impl Visited {
     }
 }
 
-/// Whoever closed a file last brought in its log and removed it, and the node took its disk for broken: three SELECTs ended a
+/// The last program to close a file brought in its log and removed it, and the node took its disk for broken: three SELECTs ended a
 /// cluster.
 #[test]
 fn closed_files_may_be_opened_by_anybody() {
