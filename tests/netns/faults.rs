@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::common::Signal;
 use crate::load::now;
+use crate::network::BURST_BYTES;
 use crate::trial::Trial;
 
 /// How long a flapping link is cut, and then whole, and how often that happens.
@@ -139,6 +140,8 @@ async fn links_are_slow() {
     if !trial.network.limit(SLOW_KILOBITS) {
         return;
     }
+    // On a busy machine the load alone stays below the limit. This write is more than a link lets through at once, whatever its outcome.
+    let _ = trial.cluster.nodes[0].client().put("ballast", vec![0; BURST_BYTES as usize]).await;
     trial.endure(&[0, 1, 2], tokio::time::sleep(ENDURE)).await;
     trial.network.unlimit();
     trial.end().await;

@@ -28,7 +28,7 @@ const PEER_PORT: u16 = 7117;
 /// The port for admins, on each host's own loopback.
 const ADMIN_PORT: u16 = 9464;
 /// How much a limited link sends at once, in bytes: two full packets.
-const BURST_BYTES: u32 = 3_100;
+pub(crate) const BURST_BYTES: u32 = 3_100;
 /// How long a packet may wait for a limited link before it is dropped, in milliseconds.
 const QUEUE_MS: u32 = 100;
 

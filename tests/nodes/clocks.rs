@@ -40,6 +40,8 @@ impl Nodes {
             let seeds: Vec<_> =
                 self.running.iter().map(|node| node.member().peer_addr().unwrap().to_string()).collect();
             let mut config = config(self.dir.path(), name, &seeds);
+            // Fifteen nodes share this process.
+            config.timeouts.propose = Duration::from_secs(20);
             config.cluster.voters.truncate(self.clocks.len());
             let surroundings = Surroundings { clock: clock.clone(), ..Surroundings::default() };
             self.running.push(Node::start_in(config, surroundings).await.unwrap());

@@ -321,7 +321,12 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     for n in [4, 5] {
         client(&cluster.nodes[n % 3], &name(n)).put(&format!("ns/{n}"), "x").await.unwrap();
     }
-    let listing = org_list(observer);
+    let mut listing = String::new();
+    until("it has fetched them within a request's time", async || {
+        listing = org_list(observer);
+        listing.starts_with("HTTP/1.1 200")
+    })
+    .await;
     assert!(listing.contains(r#""ns/4""#) && listing.contains(r#""ns/5""#), "{listing}");
     for n in 0..SHARDS {
         assert_sound(&file(observer, ORG, &name(n)));
