@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::{CallError, Inbox, InboxSender, Link, Refusal, SendError, Transport};
+use crate::telemetry;
 use crate::types::NodeId;
 
 struct Alone {
@@ -16,6 +17,8 @@ struct Alone {
 }
 
 pub(crate) fn start() -> (Arc<dyn Transport>, Inbox) {
+    // A node alone shows it too, as zero.
+    metrics::counter!(telemetry::PEERS_REFUSED).increment(0);
     let (sender, inbox) = Inbox::channel();
     (Arc::new(Alone { _inbox: sender }), inbox)
 }
