@@ -87,6 +87,7 @@ scaling:
 config: {}
 
 # A TCP port on 127.0.0.1 for the pod's own containers, such as 6379. The application finds it in REDIS_URL. 0: none.
+# The image of the first release does not know it.
 redisPort: 0
 
 # Where nodes and the admin port listen: "0.0.0.0", or "[::]" for IPv6.

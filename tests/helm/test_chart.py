@@ -363,3 +363,11 @@ def test_kubectl_can_be_named_and_the_version_of_a_vendor_is_read() -> None:
     job = render({"scaling": {"kubectlImage": "mine:1"}}).one("Job")
     assert job["spec"]["template"]["spec"]["containers"][0]["image"] == "mine:1"
     assert sdk.lint(CHART, {}, strict=True, kube_version="v1.29.7-eks-a18cd3a")["errors"] == []
+
+
+def test_a_redis_port_is_on_loopback_and_told_to_the_application():
+    manifests = render({"redisPort": 6379})
+    check(manifests)
+    assert 'listen = "127.0.0.1:6379"' in manifests.toml()
+    [application] = manifests.of("StatefulSet")[0]["spec"]["template"]["spec"]["containers"]
+    assert {"name": "REDIS_URL", "value": "redis://127.0.0.1:6379"} in application["env"]

@@ -1,6 +1,6 @@
 apiVersion: v1
 data:
-  outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  listen = \"127.0.0.1:6379\"\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
+  outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
 kind: ConfigMap
 metadata:
   labels:
@@ -606,7 +606,7 @@ spec:
     metadata:
       annotations:
         kubectl.kubernetes.io/default-container: application
-        outrigger/config-sha256: 50a6d24d89d7acb25ca34fc99b65bb81772bb4711fd860949857f8dccb6802d9
+        outrigger/config-sha256: 099239fa3350871c03b9e6fc70cd7591ade8deab2db5b19806d6508dcbb98bbd
         team: shop
       labels:
         app.kubernetes.io/instance: app
@@ -632,8 +632,6 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        - name: REDIS_URL
-          value: redis://127.0.0.1:6379
         - name: LEVEL
           value: debug
         envFrom:
@@ -773,8 +771,6 @@ spec:
               fieldPath: metadata.name
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        - name: REDIS_URL
-          value: redis://127.0.0.1:6379
         image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
         imagePullPolicy: IfNotPresent
         name: outrigger-join

@@ -33,4 +33,3 @@ networkPolicy:
   prometheus: [{ namespaceSelector: {}, podSelector: { matchLabels: { app: prometheus } } }]
   extraIngress: [{ from: [{ podSelector: { matchLabels: { app: probe } } }], ports: [{ port: 9464, protocol: TCP }] }]
 monitoring: { podMonitor: { enabled: true, labels: { release: prometheus } }, prometheusRule: { enabled: true }, dashboard: { enabled: true } }
-redisPort: 6379
