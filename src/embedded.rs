@@ -68,8 +68,6 @@ impl Store {
         update: Update,
         timeout: Option<Duration>,
     ) -> Result<Outcome, Error> {
-        let shard = self.shard(id);
-        let _held_open = if shard.recall(key).is_none() { Some(self.get(id).await?) } else { None };
-        shard.update(key, update, timeout).await
+        self.shard(id).update(key, update, timeout).await
     }
 }
