@@ -70,7 +70,6 @@ pub async fn timed<T>(work: impl FnOnce() -> T) -> T {
 pub struct Worker(Option<std::thread::JoinHandle<()>>);
 
 impl Worker {
-    /// Starts it.
     pub fn start(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<Self> {
         if is_inline() {
             tokio::spawn(work);

@@ -153,7 +153,7 @@ impl Lead {
         date.saturating_add(self.nanos())
     }
 
-    /// The reverse.
+    /// The date at a moment of the cluster's time.
     pub(crate) fn date_at(self, time: i64) -> i64 {
         time.saturating_sub(self.nanos())
     }

@@ -60,7 +60,7 @@ fn raise_file_limit() {
 async fn serve_until_told(setup: Setup, reader: Reader, exit_with_parent: bool) -> Result<(), Failure> {
     raise_file_limit();
     let mut start = Node::start(setup.config.clone()).boxed_local();
-    while serve(start, &setup, reader.clone(), exit_with_parent).await? == Ended::StartsOver {
+    while serve(start, &setup, reader.clone(), exit_with_parent).await? == StopCause::StartsOver {
         tokio::time::sleep(START_OVER_PAUSE).await;
         start = Node::start_over(setup.config.clone()).boxed_local();
     }
@@ -69,7 +69,7 @@ async fn serve_until_told(setup: Setup, reader: Reader, exit_with_parent: bool) 
 
 /// Why a node stopped.
 #[derive(Debug, PartialEq, Eq)]
-enum Ended {
+enum StopCause {
     /// It was told to.
     Told,
     /// Its disk must not vote any more, and the others can put another one in its place: the same, under another id.
@@ -81,7 +81,7 @@ async fn serve(
     Setup { config, listen, .. }: &Setup,
     reader: Reader,
     exit_with_parent: bool,
-) -> Result<Ended, Failure> {
+) -> Result<StopCause, Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Failure::other)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::other)?;
     let parent = cli::parent_gone(exit_with_parent);
@@ -89,8 +89,8 @@ async fn serve(
     let (name, socket) = (config.node.name.clone(), config.socket.path.clone());
     let mut node = tokio::select! {
         node = start => node.map_err(|why| Failure::start(&why))?,
-        _ = terminate.recv() => return Ok(Ended::Told),
-        _ = interrupt.recv() => return Ok(Ended::Told),
+        _ = terminate.recv() => return Ok(StopCause::Told),
+        _ = interrupt.recv() => return Ok(StopCause::Told),
     };
     let tcp = match listen.map(|address| node.listen(address)).transpose() {
         Ok(bound) => bound.map(tracing::field::display),
@@ -105,7 +105,7 @@ async fn serve(
 
     let mut ready = false;
     tokio::pin!(parent);
-    let mut ended = Ended::Told;
+    let mut ended = StopCause::Told;
     let failed = loop {
         tokio::select! {
             () = node.member().wait_ready(), if !ready => {
@@ -114,7 +114,7 @@ async fn serve(
             }
             () = node.member().must_start_over() => {
                 warn!(node = %name, "this disk must not vote any more: it starts over as another one");
-                ended = Ended::StartsOver;
+                ended = StopCause::StartsOver;
                 break None;
             }
             _ = terminate.recv() => break None,
@@ -134,11 +134,11 @@ async fn serve(
         },
         _ = terminate.recv() => {
             warn!(node = %name, "signal while draining, ending now");
-            ended = Ended::Told;
+            ended = StopCause::Told;
         }
         _ = interrupt.recv() => {
             warn!(node = %name, "signal while draining, ending now");
-            ended = Ended::Told;
+            ended = StopCause::Told;
         }
     }
     failed.map_or(Ok(ended), |reason| Err(Failure::Other(format!("node {name} failed: {reason}"))))

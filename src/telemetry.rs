@@ -10,11 +10,9 @@ pub enum Kind {
     Counter,
     /// Goes up and down.
     Gauge,
-    /// Buckets.
     Histogram,
 }
 
-/// One metric.
 #[derive(Debug, Clone, Copy)]
 pub struct Metric {
     /// Its name, with the unit at its end.

@@ -133,13 +133,13 @@ pub fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
 
 /// A line with a token.
 #[derive(Debug)]
-struct Line {
+struct TokenLine {
     token: Token,
     /// All of the line, where that could be a token too: a client that sends `$(cat FILE)` shows this.
     verbatim: Option<Token>,
 }
 
-fn read_lines(path: &Path) -> Result<Vec<Line>, Error> {
+fn read_lines(path: &Path) -> Result<Vec<TokenLine>, Error> {
     let unreadable = |source| Error::Unreadable { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
     // Of what was opened, not of what the name may lead to by now.
@@ -152,7 +152,7 @@ fn read_lines(path: &Path) -> Result<Vec<Line>, Error> {
     parse_file(&bytes).map_err(|what| Error::Malformed { path: path.to_owned(), what })
 }
 
-fn parse_file(bytes: &[u8]) -> Result<Vec<Line>, String> {
+fn parse_file(bytes: &[u8]) -> Result<Vec<TokenLine>, String> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("larger than {FILE_BYTES_MAX} bytes"));
     }
@@ -173,15 +173,15 @@ fn parse_file(bytes: &[u8]) -> Result<Vec<Line>, String> {
 }
 
 /// An error says what the line has, and nothing of a secret.
-fn parse_line(line: &str) -> Result<Line, String> {
+fn parse_line(line: &str) -> Result<TokenLine, String> {
     let bare = bare(line);
     let mut parts = bare.split([',', ';', ' ', '\t']).filter(|part| !part.is_empty());
     if parts.clone().count() > 1 && parts.all(|part| generated(part).is_some()) {
         return Err("several tokens".to_owned());
     }
     match (Token::parse(bare), Token::parse(line)) {
-        (Some(token), verbatim) => Ok(Line { token, verbatim: verbatim.filter(|_| bare != line) }),
-        (None, Some(token)) => Ok(Line { token, verbatim: None }),
+        (Some(token), verbatim) => Ok(TokenLine { token, verbatim: verbatim.filter(|_| bare != line) }),
+        (None, Some(token)) => Ok(TokenLine { token, verbatim: None }),
         (None, None) => Err(match Stray::within(line) {
             Some(stray) => stray.to_string(),
             None if bare.contains(char::is_whitespace) => "a space in it".to_owned(),

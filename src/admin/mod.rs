@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::seats::{Seat, Seats};
-use self::socket::Socket;
+use self::socket::SocketProbe;
 use crate::cluster::status::{ClusterReport, Observe};
 use crate::telemetry::{self, Kind, METRICS};
 
@@ -104,12 +104,12 @@ pub struct Admin {
     tasks: TaskTracker,
 }
 
-struct Door {
+struct AdminState {
     observe: Arc<dyn Observe>,
     metrics: PrometheusHandle,
     ready: Gauge,
     seats: Arc<Seats>,
-    socket: Option<Socket>,
+    socket: Option<SocketProbe>,
 }
 
 impl Admin {
@@ -134,12 +134,12 @@ impl Admin {
         let listener = TcpListener::bind(listen).await.map_err(|source| Error::Listen { listen, source })?;
         let local_addr = listener.local_addr().map_err(|source| Error::Listen { listen, source })?;
         let ready = metrics::gauge!(telemetry::READY);
-        let door = Arc::new(Door {
+        let door = Arc::new(AdminState {
             observe,
             metrics,
             ready,
             seats: Seats::new(connections_max),
-            socket: socket.map(Socket::at),
+            socket: socket.map(SocketProbe::at),
         });
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         tasks.spawn(upkeep(door.metrics.clone(), stop.clone()));
@@ -176,7 +176,7 @@ async fn upkeep(metrics: PrometheusHandle, stop: CancellationToken) {
     }
 }
 
-async fn accept(listener: TcpListener, door: Arc<Door>, stop: CancellationToken, tasks: TaskTracker) {
+async fn accept(listener: TcpListener, door: Arc<AdminState>, stop: CancellationToken, tasks: TaskTracker) {
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, _)) => admit(stream, &door, &stop, &tasks),
@@ -188,7 +188,7 @@ async fn accept(listener: TcpListener, door: Arc<Door>, stop: CancellationToken,
     }
 }
 
-fn admit(stream: TcpStream, door: &Arc<Door>, stop: &CancellationToken, tasks: &TaskTracker) {
+fn admit(stream: TcpStream, door: &Arc<AdminState>, stop: &CancellationToken, tasks: &TaskTracker) {
     let seat = Arc::new(door.seats.take());
     let (door, stop) = (door.clone(), stop.clone());
     tasks.spawn(async move {
@@ -204,7 +204,7 @@ fn admit(stream: TcpStream, door: &Arc<Door>, stop: &CancellationToken, tasks: &
 
 async fn serve(
     stream: TcpStream,
-    door: Arc<Door>,
+    door: Arc<AdminState>,
     seat: Arc<Seat>,
     stop: CancellationToken,
 ) -> Result<(), hyper::Error> {
@@ -234,7 +234,7 @@ struct Status {
     waits_for: Option<String>,
 }
 
-impl Door {
+impl AdminState {
     async fn answer(&self, method: &Method, uri: &Uri) -> Response<Full<Bytes>> {
         let path = uri.path();
         if !matches!(path, "/" | "/status.json" | "/metrics" | "/livez" | "/readyz") {
@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_are_installed_once_whoever_asks() {
+    fn metrics_are_installed_once_for_all_callers() {
         let [first, second] = [install_metrics().unwrap(), install_metrics().unwrap()];
         metrics::counter!(telemetry::REQUESTS, "dialect" => "only here").increment(3);
         for handle in [first, second] {

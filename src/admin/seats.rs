@@ -14,18 +14,18 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug)]
 pub(super) struct Seats {
     max: usize,
-    taken: Mutex<Taken>,
+    taken: Mutex<TakenSeats>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct TakenSeats {
     /// Counts what happened: it orders connections by their last sign of life.
     events: u64,
-    by_id: HashMap<u64, Place>,
+    by_id: HashMap<u64, Occupant>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct Occupant {
     has_asked: bool,
     last: u64,
     leave: CancellationToken,
@@ -55,7 +55,7 @@ impl Seats {
         }
         taken.events += 1;
         let (id, leave) = (taken.events, CancellationToken::new());
-        taken.by_id.insert(id, Place { has_asked: false, last: id, leave: leave.clone() });
+        taken.by_id.insert(id, Occupant { has_asked: false, last: id, leave: leave.clone() });
         Seat { seats: Arc::clone(self), id, leave }
     }
 }

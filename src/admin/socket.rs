@@ -14,9 +14,9 @@ const WITHIN: Duration = Duration::from_secs(3);
 
 /// The node's socket. Probes take turns, so the admin port uses one of its connections at most.
 #[derive(Debug)]
-pub(super) struct Socket(Mutex<PathBuf>);
+pub(super) struct SocketProbe(Mutex<PathBuf>);
 
-impl Socket {
+impl SocketProbe {
     pub(super) fn at(path: PathBuf) -> Self {
         Self(Mutex::new(path))
     }

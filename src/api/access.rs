@@ -224,7 +224,6 @@ pub(crate) fn may_listen(rules: &[Rule], address: SocketAddr) -> bool {
         || (rules.iter().any(is_by_token) && !rules.iter().any(Rule::is_for_anyone))
 }
 
-/// Decides.
 pub fn check(rules: &[Rule], tokens: &Tokens, who: &Who, want: Want<'_>) -> Result<(), Denial> {
     let holds = |rule: &&Rule| rule.is_for(who, tokens);
     if rules.is_empty() || rules.iter().filter(|rule| rule.allows(want)).any(|rule| holds(&rule)) {

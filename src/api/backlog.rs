@@ -35,7 +35,7 @@ pub(super) enum Bound {
 }
 
 /// All replies of a node that wait.
-pub(super) struct Replies {
+pub(super) struct WaitingReplies {
     waiting: AtomicUsize,
     connection_max: usize,
     total_max: usize,
@@ -43,7 +43,7 @@ pub(super) struct Replies {
     met: [Counter; 2],
 }
 
-impl Replies {
+impl WaitingReplies {
     pub(super) fn new(connection_max: usize, total_max: usize) -> Arc<Self> {
         let met = ["connection", "all"].map(|bound| counter!(telemetry::REPLIES_BOUND_MET, "bound" => bound));
         let gauge = gauge!(telemetry::REPLIES_WAITING);
@@ -75,7 +75,7 @@ impl Replies {
 
 /// The replies of one connection that wait: figures that its stream and its dialect share.
 pub(super) struct Backlog {
-    replies: Arc<Replies>,
+    replies: Arc<WaitingReplies>,
     /// Bytes in the stream's queue.
     queued: AtomicUsize,
     /// Bytes that the dialect has not handed to the stream yet.
@@ -199,13 +199,13 @@ impl Drop for Backlog {
 mod tests {
     use super::*;
 
-    fn waiting(replies: &Replies) -> usize {
+    fn waiting(replies: &WaitingReplies) -> usize {
         replies.waiting.load(Ordering::Relaxed)
     }
 
     #[test]
     fn bounds_are_met_by_one_and_by_all_and_everything_is_given_back() {
-        let replies = Replies::new(4 * ALLOWANCE_BYTES, 6 * ALLOWANCE_BYTES);
+        let replies = WaitingReplies::new(4 * ALLOWANCE_BYTES, 6 * ALLOWANCE_BYTES);
         let (a, b) = (replies.backlog(), replies.backlog());
         a.queue(3 * ALLOWANCE_BYTES);
         assert_eq!(a.met(), None);
@@ -225,7 +225,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_takes_something_or_sends_nothing_is_not_stuck() {
-        let replies = Replies::new(100, 1000);
+        let replies = WaitingReplies::new(100, 1000);
         let slow = replies.backlog();
         slow.queue(200);
         slow.set_sending(true);

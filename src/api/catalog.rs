@@ -7,7 +7,7 @@ use super::error::ApiError;
 use super::service::Service;
 use crate::cluster::status::ShardStatus;
 use crate::store::error::Error as StoreError;
-use crate::store::{Figures, Store};
+use crate::store::{ShardFigures, Store};
 use crate::types::{Org, SYSTEM_ORG, ShardId};
 
 impl Service {
@@ -72,7 +72,7 @@ impl Service {
         for id in self.filled_shards(org).await?.into_iter().filter(shows) {
             let (store, shard) = (Arc::clone(self.store()), id.clone());
             let figures = self.blocking(Some(&id.org), move |_| store.figures(&shard)).await?;
-            let Some(Figures { stats, scrubbed }) = figures else { continue };
+            let Some(ShardFigures { stats, scrubbed }) = figures else { continue };
             statuses.push(ShardStatus {
                 org: id.org.to_string(),
                 namespace: id.namespace.to_string(),

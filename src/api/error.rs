@@ -190,9 +190,9 @@ pub(super) fn date(Expiry(nanos): Expiry) -> Option<String> {
 
 /// The first `bytes_max` bytes of `text`, and `...` where it has more. The rest is never written out.
 pub(super) fn shortened(text: &dyn fmt::Display, bytes_max: usize) -> String {
-    struct Start(String, usize);
+    struct TextStart(String, usize);
 
-    impl fmt::Write for Start {
+    impl fmt::Write for TextStart {
         fn write_str(&mut self, more: &str) -> fmt::Result {
             let (fits, rest) = more.split_at(more.floor_char_boundary(self.1 - self.0.len()));
             self.0.push_str(fits);
@@ -200,7 +200,7 @@ pub(super) fn shortened(text: &dyn fmt::Display, bytes_max: usize) -> String {
         }
     }
 
-    let mut start = Start(String::new(), bytes_max);
+    let mut start = TextStart(String::new(), bytes_max);
     if write!(start, "{text}").is_ok() { start.0 } else { start.0 + "..." }
 }
 

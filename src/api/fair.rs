@@ -39,7 +39,7 @@ struct OrgLine {
 }
 
 /// A place, or the claim to one. Dropping it gives it up.
-pub(super) struct Place {
+pub(super) struct FairPlace {
     state: Arc<Mutex<Occupancy>>,
     org: Option<Org>,
     ticket: u64,
@@ -58,7 +58,7 @@ impl Places {
     }
 
     /// Waits for a place for work of `org`, or of the node itself.
-    pub(super) async fn take(&self, org: Option<&Org>) -> Place {
+    pub(super) async fn take(&self, org: Option<&Org>) -> FairPlace {
         self.take_many(org, 1).await
     }
 
@@ -67,10 +67,10 @@ impl Places {
     }
 
     /// Waits for `count` places, at least one, that are given up together.
-    pub(super) async fn take_many(&self, org: Option<&Org>, count: usize) -> Place {
+    pub(super) async fn take_many(&self, org: Option<&Org>, count: usize) -> FairPlace {
         let (grant, granted) = oneshot::channel();
         let ticket = self.0.lock().join(org.cloned(), count, grant);
-        let place = Place { state: Arc::clone(&self.0), org: org.cloned(), ticket, count };
+        let place = FairPlace { state: Arc::clone(&self.0), org: org.cloned(), ticket, count };
         // The sender stays in its line until it has sent, or `place` is dropped.
         let _ = granted.await;
         place
@@ -101,7 +101,7 @@ impl Occupancy {
     }
 }
 
-impl Place {
+impl FairPlace {
     /// Gives it up, and changes how many places one org may hold from now on.
     pub(super) fn leave(self, org_max: impl FnOnce(usize) -> usize) {
         let mut state = self.state.lock();
@@ -109,7 +109,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for FairPlace {
     fn drop(&mut self) {
         let state = &mut *self.state.lock();
         let Some(line) = state.lines.get_mut(&self.org) else { return };

@@ -6,7 +6,7 @@ use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Glob {
     elements: Vec<Element>,
-    classes: Vec<Class>,
+    classes: Vec<ByteSet>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +20,7 @@ enum Element {
 
 /// A bit for each byte: of those below 128, and of the others.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Class(u128, u128);
+struct ByteSet(u128, u128);
 
 impl Glob {
     pub(super) fn new(mut pattern: &[u8]) -> Self {
@@ -32,7 +32,7 @@ impl Glob {
                 [b'*', rest @ ..] => (Element::Star, rest),
                 [b'?', rest @ ..] => (Element::Any, rest),
                 [b'[', rest @ ..] => {
-                    let (class, rest) = Class::read(rest);
+                    let (class, rest) = ByteSet::read(rest);
                     let place = u32::try_from(glob.classes.len()).unwrap_or(u32::MAX);
                     glob.classes.push(class);
                     (Element::Class(place), rest)
@@ -76,7 +76,7 @@ impl Glob {
     }
 }
 
-impl Class {
+impl ByteSet {
     /// Reads what follows a `[`, and returns what is behind it. One that is never closed ends with the pattern, as in Redis.
     fn read(pattern: &[u8]) -> (Self, &[u8]) {
         let negated = pattern.strip_prefix(b"^");

@@ -14,7 +14,7 @@ use super::batch::Replaced;
 use super::budget::{Budget, Deadline, Stop};
 use super::command::{Address, Batch, BatchOp, Consistency, Get, List, Scope, Write};
 use super::error::{ApiError, Written};
-use super::fair::Place;
+use super::fair::FairPlace;
 use super::gate::Gate;
 use super::limits::growth;
 use super::list::{Listing, Whole};
@@ -150,7 +150,7 @@ impl Guest {
     }
 
     /// Waits for the org's turn to parse a large body.
-    pub(super) async fn parser_place(&self, org: &Org) -> Place {
+    pub(super) async fn parser_place(&self, org: &Org) -> FairPlace {
         self.service.parsers.take(Some(org)).await
     }
 

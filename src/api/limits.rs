@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_let_in_counts_until_somebody_looks_again() {
+    fn what_was_let_in_counts_until_the_next_measurement() {
         let (mut usage, a) = (Usage::default(), org("a"));
         let at = Duration::from_millis;
         assert_eq!(usage.of(&a, at(0)), None);

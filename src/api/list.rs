@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::budget::{Budget, Stop, Wanted};
 use super::command::{List, Scope};
 use super::error::{ApiError, Written};
-use super::fair::Place;
+use super::fair::FairPlace;
 use super::service::Service;
 use crate::clock::Clock;
 use crate::store::error::Error as StoreError;
@@ -57,7 +57,7 @@ impl Listing {
 /// A shard that is kept open for a snapshot, which is read at its client's pace.
 pub(super) struct HeldShard {
     pub(super) shard: Arc<Shard>,
-    _place: Place,
+    _place: FairPlace,
 }
 
 impl std::fmt::Debug for HeldShard {

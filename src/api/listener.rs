@@ -18,16 +18,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::access::Peer;
-use super::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, Replies};
+use super::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
 use super::gate::Gate;
 use super::guest::{Guest, STRANGER_TIMEOUT};
 use super::metrics::Dialect;
-use super::place::{Error, Place};
+use super::place::{Error, SocketFile};
 use super::port::{self, PortError};
 use super::resp::{self, Shared};
 use super::service::Service;
 use super::socket::Stream;
-use super::stream::{Ending, Guarded, Patience};
+use super::stream::{GracefulStream, Guarded, Patience};
 use super::{ApiError, dialect, http};
 use crate::telemetry;
 
@@ -102,7 +102,7 @@ pub struct Server {
 /// The file of a process that is gone is replaced; that of one that answers is an error. A file that is removed or replaced
 /// later is noticed within a second, and listened on anew once its place is free; see [`Server::obstacle`].
 pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Error> {
-    let (place, listener) = Place::take(config.path.clone(), config.mode).await?;
+    let (place, listener) = SocketFile::take(config.path.clone(), config.mode).await?;
     let (stop, abort, connections) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
     connections.spawn(Arc::clone(&config.gate).follow_files(stop.clone()));
     let (blocked, obstacle) = watch::channel(None);
@@ -111,7 +111,7 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         service,
         gate: config.gate,
         shared: Arc::new(shared),
-        replies: Replies::new(config.replies_bytes_max, config.replies_total_bytes_max),
+        replies: WaitingReplies::new(config.replies_bytes_max, config.replies_total_bytes_max),
         places_max: config.connections_max,
         places: Arc::new(Semaphore::new(config.connections_max)),
         strangers: Arc::new(Semaphore::new(config.connections_max.div_ceil(STRANGERS_ONE_IN))),
@@ -170,7 +170,7 @@ struct Door {
     service: Arc<Service>,
     gate: Arc<Gate>,
     shared: Arc<Shared>,
-    replies: Arc<Replies>,
+    replies: Arc<WaitingReplies>,
     places_max: usize,
     places: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
@@ -187,7 +187,7 @@ impl std::fmt::Debug for Door {
 }
 
 impl Door {
-    async fn accept(self, mut place: Place, mut listener: UnixListener, blocked: watch::Sender<Option<String>>) {
+    async fn accept(self, mut place: SocketFile, mut listener: UnixListener, blocked: watch::Sender<Option<String>>) {
         let mut looks = tokio::time::interval(LOOK_INTERVAL);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -268,7 +268,7 @@ impl Door {
             Stream::Left(unix) => unix.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() }),
             Stream::Right(_) => None,
         };
-        let stream = Ending::new(stream, self.stop.clone());
+        let stream = GracefulStream::new(stream, self.stop.clone());
         let guest = Guest::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());
         if let Some(place) = self.place(&guest) {
             let door = self.clone();
@@ -307,7 +307,7 @@ impl Door {
         places.map(|places| Arc::clone(places).try_acquire_owned().ok()).collect()
     }
 
-    async fn serve(self, mut stream: Ending, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
+    async fn serve(self, mut stream: GracefulStream, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
         let _counted = Counted::new(&self);
         let mut first = BytesMut::with_capacity(4 * 1024);
         let within = if guest.is_stranger() { STRANGER_TIMEOUT } else { Duration::MAX };
@@ -322,7 +322,7 @@ impl Door {
                 ended => ended == resp::Ended::Unread,
             }
         } else {
-            http::serve(&mut guarded, guest, backlog).await == http::Ended::Unread
+            http::serve(&mut guarded, guest, backlog).await == http::HttpEnd::Unread
         };
         // What waits for the client goes out first.
         if guarded.shutdown().await.is_ok() && has_unread {
@@ -354,7 +354,7 @@ async fn listen(stream: &mut (impl AsyncRead + Unpin), first: &mut BytesMut) -> 
 }
 
 /// Looks whether the socket's file is still ours. Where it is not, says so, and listens anew if that is possible.
-async fn look_after(place: &mut Place, blocked: &watch::Sender<Option<String>>) -> Option<UnixListener> {
+async fn look_after(place: &mut SocketFile, blocked: &watch::Sender<Option<String>>) -> Option<UnixListener> {
     let path = place.path().display().to_string();
     if place.is_ours() {
         if blocked.send_replace(None).is_some() {
@@ -402,7 +402,7 @@ impl Drop for Counted {
 }
 
 /// Tells a client that it is one too many, in its own dialect.
-async fn refuse(mut stream: Ending, why: ApiError) -> io::Result<()> {
+async fn refuse(mut stream: GracefulStream, why: ApiError) -> io::Result<()> {
     let answer = match listen(&mut stream, &mut BytesMut::new()).await? {
         Dialect::Resp => Bytes::from(format!("-{}\r\n", why.resp_line())),
         Dialect::Http => http::raw_answer(&why, None),

@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::budget::Deadline;
 use super::command::Consistency;
 use super::error::{ApiError, Written};
-use super::fair::{Place, Places};
+use super::fair::{FairPlace, Places};
 use crate::clock::Clock;
 use crate::replication::Replicator;
 use crate::store::Store;
@@ -68,7 +68,7 @@ pub(super) struct Demand<'a> {
 /// Lets a command be under way, and counts its bytes until it is dropped.
 pub(super) struct Pass {
     /// Of a heavy command.
-    place: Option<Place>,
+    place: Option<FairPlace>,
     /// When its agreement counts as slow. None while it computes, which says nothing of links and disks.
     quick: Option<Deadline>,
     bytes: usize,
@@ -200,7 +200,7 @@ impl Load {
         })
     }
 
-    async fn place(&self, demand: Demand<'_>, bytes: usize, patience: &Deadline) -> Result<Place, ApiError> {
+    async fn place(&self, demand: Demand<'_>, bytes: usize, patience: &Deadline) -> Result<FairPlace, ApiError> {
         let places = match demand.consistency {
             Consistency::Quorum => &self.quorum,
             Consistency::Local => &self.local,

@@ -34,7 +34,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// A lock that was taken or renewed.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Taken {
+pub(super) struct TakenLock {
     /// Its key's version. Tokens of one lock only rise.
     pub(super) token: Ballot,
     /// The date from which another may have it.
@@ -60,7 +60,7 @@ impl Guest {
         holder: Value,
         ttl: Duration,
         wait: Duration,
-    ) -> Result<Taken, ApiError> {
+    ) -> Result<TakenLock, ApiError> {
         let began = self.monotonic();
         let left = || (began + wait).saturating_sub(self.monotonic());
         let place = self.lock_queues().join(at);
@@ -122,7 +122,7 @@ impl Guest {
     }
 
     /// Has a lock expire later, for a caller that shows its latest token.
-    pub(super) async fn renew_lock(&self, at: &Address, token: Ballot, ttl: Duration) -> Result<Taken, ApiError> {
+    pub(super) async fn renew_lock(&self, at: &Address, token: Ballot, ttl: Duration) -> Result<TakenLock, ApiError> {
         let lease = self.lease(at, ttl)?;
         let renewed = self.write_lock(at, Condition::UpdIs(token), Change::Expire(Some(lease.expires))).await?;
         renewed
@@ -174,13 +174,13 @@ impl Guest {
     }
 
     /// For a request that came at `asked`, by the monotonic clock.
-    fn taken(&self, token: Ballot, Lease { since, ttl, expires }: Lease, asked: Duration) -> Taken {
+    fn taken(&self, token: Ballot, Lease { since, ttl, expires }: Lease, asked: Duration) -> TakenLock {
         // A node may join whose clock is ahead, and the lock expires by that.
         let margin = self.config().max_skew.min(ttl / 2);
         // A machine that stood still finds out only during the round how late it is.
         let left = expires.after(self.time().max(token.nanos()));
         let skipped = Duration::from_secs((since + ttl).saturating_sub(self.monotonic() + left).as_secs());
-        Taken {
+        TakenLock {
             token,
             expires: self.lead().shown(expires),
             valid: (since + ttl).saturating_sub(asked + margin + skipped),

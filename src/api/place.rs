@@ -18,19 +18,19 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKLOG_MAX: u32 = i32::MAX.unsigned_abs();
 
 /// What names a file however its path is used later: device and inode.
-type Identity = (u64, u64);
+type FileId = (u64, u64);
 
 /// A socket's path, and which file there is ours.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct SocketFile {
     path: PathBuf,
     mode: u32,
-    ours: Option<Identity>,
+    ours: Option<FileId>,
     /// A file that was found to be a gone process's when it was last looked.
-    stale: Option<Identity>,
+    stale: Option<FileId>,
 }
 
-impl Place {
+impl SocketFile {
     /// Listens at `path`. The file of a process that is gone is replaced; that of one that answers is an error.
     pub(super) async fn take(path: PathBuf, mode: u32) -> Result<(Self, UnixListener), Error> {
         let mut place = Self { path, mode, ours: None, stale: None };
@@ -73,7 +73,7 @@ impl Place {
     }
 
     /// The socket file of a process that is gone; none where nothing is in the way. An error where something else is.
-    async fn find(&self) -> Result<Option<Identity>, Error> {
+    async fn find(&self) -> Result<Option<FileId>, Error> {
         let path = &self.path;
         let found = match fs::symlink_metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -117,7 +117,7 @@ impl Place {
     }
 }
 
-fn identity(path: &Path) -> io::Result<Identity> {
+fn identity(path: &Path) -> io::Result<FileId> {
     let file = fs::symlink_metadata(path)?;
     Ok((file.dev(), file.ino()))
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::error::ApiError;
-use super::messages::Message;
+use super::messages::Publication;
 use crate::clock::Lead;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -43,7 +43,7 @@ pub(super) struct Scratch {
     value_bytes_max: usize,
     cells: BTreeMap<Key, Cell>,
     /// To be published once the rest has taken effect.
-    messages: Vec<Message>,
+    messages: Vec<Publication>,
     message_bytes: usize,
     /// How many of them came while commands ran.
     adopted: usize,
@@ -154,7 +154,7 @@ impl Scratch {
         cell.now = Some(Row { value: value.expiring(cell.now.as_ref().and_then(|row| row.value.expires())), upd });
     }
 
-    pub(super) fn publish(&mut self, message: Message) -> Result<(), ApiError> {
+    pub(super) fn publish(&mut self, message: Publication) -> Result<(), ApiError> {
         self.message_bytes += message.weight();
         if self.message_bytes > MESSAGES_BYTES_MAX {
             return Err(ApiError::TooLarge(format!(
@@ -165,7 +165,7 @@ impl Scratch {
         Ok(())
     }
 
-    pub(super) fn into_messages(self) -> Vec<Message> {
+    pub(super) fn into_messages(self) -> Vec<Publication> {
         self.messages
     }
 

@@ -13,7 +13,7 @@ use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio_util::either::Either;
 
 pub(super) type Stream = Either<UnixStream, TcpStream>;
-pub(super) type Reader = Either<unix::OwnedReadHalf, tcp::OwnedReadHalf>;
+pub(super) type ReadHalf = Either<unix::OwnedReadHalf, tcp::OwnedReadHalf>;
 
 /// All of a connection but its reading. It can be shared.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ macro_rules! on_stream {
 }
 
 impl Socket {
-    pub(super) fn split(stream: Stream) -> (Reader, Self) {
+    pub(super) fn split(stream: Stream) -> (ReadHalf, Self) {
         let (reader, writer) = match stream {
             Either::Left(stream) => {
                 let (reader, writer) = stream.into_split();

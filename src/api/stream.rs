@@ -19,7 +19,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::backlog::{ALLOWANCE_BYTES, Backlog};
 use super::presence::Presence;
-use super::socket::{Reader, Socket, Stream};
+use super::socket::{ReadHalf, Socket, Stream};
 
 /// Replies that wait are put together up to this many bytes, so that memory is given back piece by piece.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
@@ -34,13 +34,13 @@ const DISCARD_PIECE_BYTES: usize = 8 * 1024;
 /// stop, the receiving side is shut down first: from then on the client's writes fail, so that it knows of each request
 /// whether it was sent; what had been sent is still read, up to an end like that of a client which sends no more.
 /// Over TCP the client's writes do not fail. It finds the connection closed instead.
-pub(super) struct Ending {
-    reader: Reader,
+pub(super) struct GracefulStream {
+    reader: ReadHalf,
     socket: Arc<Socket>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl Ending {
+impl GracefulStream {
     pub(super) fn new(stream: Stream, stop: CancellationToken) -> Self {
         let (reader, socket) = Socket::split(stream);
         Self { reader, socket: Arc::new(socket), stop: Box::pin(stop.cancelled_owned()) }
@@ -61,7 +61,7 @@ impl Ending {
     }
 }
 
-impl AsyncRead for Ending {
+impl AsyncRead for GracefulStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !self.socket.is_deaf() && self.stop.as_mut().poll(context).is_ready() {
             self.socket.end_input();
@@ -70,7 +70,7 @@ impl AsyncRead for Ending {
     }
 }
 
-impl AsyncWrite for Ending {
+impl AsyncWrite for GracefulStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_send(context, || self.socket.try_write(buf))
     }
@@ -102,7 +102,7 @@ pub(super) trait Incoming {
     fn poll_is_sending(&mut self, context: &mut Context<'_>) -> bool;
 }
 
-impl Incoming for Ending {
+impl Incoming for GracefulStream {
     fn poll_is_sending(&mut self, context: &mut Context<'_>) -> bool {
         // What the runtime knows may be older than what is there: where nothing is, it is told, and asked once more.
         for _ in 0..2 {
@@ -336,7 +336,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;
-    use crate::api::backlog::Replies;
+    use crate::api::backlog::WaitingReplies;
 
     const PATIENCE: Patience = Patience { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
 
@@ -347,7 +347,7 @@ mod tests {
     }
 
     fn guarded(inner: DuplexStream, connection_max: usize) -> (Guarded<DuplexStream>, Arc<Backlog>) {
-        let backlog = Replies::new(connection_max, 2 * connection_max).backlog();
+        let backlog = WaitingReplies::new(connection_max, 2 * connection_max).backlog();
         (Guarded::new(inner, Bytes::from_static(b"first"), Arc::clone(&backlog), PATIENCE), backlog)
     }
 

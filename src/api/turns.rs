@@ -10,29 +10,29 @@ use super::command::Address;
 
 /// The queues, and how many places each has.
 #[derive(Debug, Default)]
-pub(super) struct Queues(parking_lot::Mutex<HashMap<Address, (KeyQueue, usize)>>);
+pub(super) struct Queues(parking_lot::Mutex<HashMap<Address, (KeyMutex, usize)>>);
 
-type KeyQueue = Arc<Mutex<()>>;
+type KeyMutex = Arc<Mutex<()>>;
 
 /// A place in the queue for one key. Dropping it leaves the queue.
-pub(super) struct Place<'a> {
+pub(super) struct QueuePlace<'a> {
     queues: &'a Queues,
     at: Address,
-    pub(super) queue: KeyQueue,
+    pub(super) queue: KeyMutex,
 }
 
 /// The first place in a queue.
 pub(super) struct Turn<'a> {
     _first: OwnedMutexGuard<()>,
-    _place: Place<'a>,
+    _place: QueuePlace<'a>,
 }
 
 impl Queues {
-    pub(super) fn join(&self, at: &Address) -> Place<'_> {
+    pub(super) fn join(&self, at: &Address) -> QueuePlace<'_> {
         let mut queues = self.0.lock();
         let (queue, places) = queues.entry(at.clone()).or_default();
         *places += 1;
-        Place { queues: self, at: at.clone(), queue: Arc::clone(queue) }
+        QueuePlace { queues: self, at: at.clone(), queue: Arc::clone(queue) }
     }
 
     pub(super) async fn of(&self, at: &Address) -> Turn<'_> {
@@ -51,7 +51,7 @@ impl Queues {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueuePlace<'_> {
     fn drop(&mut self) {
         let mut queues = self.queues.0.lock();
         match queues.get_mut(&self.at) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::budget::{Budget, Deadline, Stop, Wanted};
 use super::error::{ApiError, Written};
-use super::fair::Place;
+use super::fair::FairPlace;
 use super::service::Service;
 use crate::store::error::Error as StoreError;
 use crate::types::Org;
@@ -49,7 +49,10 @@ impl Service {
     }
 }
 
-async fn run<T: Send + 'static>(place: Place, job: impl FnOnce(&Wanted) -> T + Send + 'static) -> Result<T, ApiError> {
+async fn run<T: Send + 'static>(
+    place: FairPlace,
+    job: impl FnOnce(&Wanted) -> T + Send + 'static,
+) -> Result<T, ApiError> {
     let waiting = Arc::new(());
     let wanted = Wanted::as_long_as(&waiting);
     let ended = crate::blocking::spawn(move || {

@@ -13,8 +13,8 @@ use super::stderr;
 #[command(next_help_heading = "Logging")]
 pub(super) struct Options {
     /// What log lines on standard error look like; json is an object per line
-    #[arg(long, global = true, value_enum, default_value_t = Format::Text, value_name = "FORMAT")]
-    log_format: Format,
+    #[arg(long, global = true, value_enum, default_value_t = LogFormat::Text, value_name = "FORMAT")]
+    log_format: LogFormat,
     /// error, warn, info, debug, trace, or directives as in warn,outrigger::transport=debug
     /// [default: info for serve, warn otherwise]
     #[arg(long, global = true, value_name = "LEVEL", env = "OUTRIGGER_LOG", hide_env_values = true)]
@@ -22,7 +22,7 @@ pub(super) struct Options {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Format {
+enum LogFormat {
     Text,
     Json,
 }
@@ -44,15 +44,15 @@ impl Options {
         // Complaining on standard error that standard error is closed would end the process.
         let builder = builder.log_internal_errors(false);
         let installed = match self.log_format {
-            Format::Text => builder.with_ansi(std::io::stderr().is_terminal()).with_target(false).try_init(),
-            Format::Json => builder.json().flatten_event(true).try_init(),
+            LogFormat::Text => builder.with_ansi(std::io::stderr().is_terminal()).with_target(false).try_init(),
+            LogFormat::Json => builder.json().flatten_event(true).try_init(),
         };
         installed.map_err(Failure::other)
     }
 
     /// The same options for a child process.
     pub(super) fn as_flags(&self) -> Vec<String> {
-        let format = if matches!(self.log_format, Format::Json) { "json" } else { "text" };
+        let format = if matches!(self.log_format, LogFormat::Json) { "json" } else { "text" };
         let mut flags = vec!["--log-format".to_owned(), format.to_owned()];
         if let Some(level) = &self.log_level {
             flags.extend(["--log-level".to_owned(), level.clone()]);

@@ -29,14 +29,14 @@ EXAMPLES
   outrigger migrate --org acme --namespace payments --back   where its name says")]
 pub(super) struct Migrate {
     #[command(flatten)]
-    target: Target,
+    target: MigrationTarget,
     #[command(flatten)]
     wait: Wait,
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Target {
+struct MigrationTarget {
     /// Who is to replicate it: voters, at most as many as it has replicas
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = NodeId::parse)]
     to: Vec<NodeId>,

@@ -68,7 +68,7 @@ fn parse_prefix(text: &str) -> Result<String, String> {
 }
 
 /// A row in the namespace that its key names.
-struct Row {
+struct MisplacedRow {
     from: Namespace,
     key: String,
     upd: Ballot,
@@ -148,7 +148,7 @@ impl Mover<'_> {
     }
 
     /// The rows of all other shards of the org, also of those that this node does not replicate.
-    async fn find(&self) -> Result<Vec<Row>, Failure> {
+    async fn find(&self) -> Result<Vec<MisplacedRow>, Failure> {
         let mut shards = self.builder.clone().build().copyable(Some(&self.to.org)).await?.shards;
         shards.retain(|shard| *shard != self.to);
         let done = Cell::new(0);
@@ -159,7 +159,7 @@ impl Mover<'_> {
         progress::show(|| format!("{} of {} shards listed", done.get(), shards.len()), all).await
     }
 
-    async fn find_in(&self, from: &Namespace) -> Result<Vec<Row>, Failure> {
+    async fn find_in(&self, from: &Namespace) -> Result<Vec<MisplacedRow>, Failure> {
         let lister = self.at(from)?.consistency(Consistency::Local).build();
         let (source, target) = (self.at(from)?.build(), self.at(&self.to.namespace)?.build());
         let is_wanted = |key: &String| {
@@ -175,7 +175,7 @@ impl Mover<'_> {
                     let Some(old) = retried(|| source.get(&key)).await? else { continue };
                     let stays = obstacle(&old, retried(|| target.get(&key)).await?.as_ref());
                     self.count(&key)?;
-                    rows.push(Row { from: from.clone(), key, upd: old.upd, stays });
+                    rows.push(MisplacedRow { from: from.clone(), key, upd: old.upd, stays });
                 }
                 after = page.next;
                 if after.is_none() {
@@ -187,7 +187,7 @@ impl Mover<'_> {
     }
 
     fn count(&self, key: &str) -> Result<(), Failure> {
-        self.list_bytes.set(self.list_bytes.get() + size_of::<Row>() + key.len());
+        self.list_bytes.set(self.list_bytes.get() + size_of::<MisplacedRow>() + key.len());
         if self.list_bytes.get() > LIST_BYTES_MAX {
             let max = output::bytes(LIST_BYTES_MAX as u64);
             return Err(Failure::Other(format!("the list takes more than {max}: name longer prefixes, as in id/1")));
@@ -195,7 +195,7 @@ impl Mover<'_> {
         Ok(())
     }
 
-    fn show(&self, Row { from, key, upd, stays }: &Row) -> std::io::Result<()> {
+    fn show(&self, MisplacedRow { from, key, upd, stays }: &MisplacedRow) -> std::io::Result<()> {
         let org = &self.to.org;
         if self.json {
             let line = json!({ "org": org, "namespace": from, "key": key, "upd": upd, "stays": stays });
@@ -205,12 +205,12 @@ impl Mover<'_> {
         output::print(&format!("{org}/{from}  {}{stays}\n", escape::one_line(key)))
     }
 
-    async fn move_all(&self, rows: &[Row], done: &Cell<u64>) -> Result<(), Failure> {
+    async fn move_all(&self, rows: &[MisplacedRow], done: &Cell<u64>) -> Result<(), Failure> {
         let groups = rows.chunk_by(|a, b| a.from == b.from).flat_map(|rows| rows.chunks(GROUP_ROWS_MAX));
         stream::iter(groups).map(|group| self.move_group(group, done)).buffer_unordered(JOBS).try_collect().await
     }
 
-    async fn move_group(&self, group: &[Row], done: &Cell<u64>) -> Result<(), Failure> {
+    async fn move_group(&self, group: &[MisplacedRow], done: &Cell<u64>) -> Result<(), Failure> {
         let Some(first) = group.first() else { return Ok(()) };
         let (source, target) = (self.at(&first.from)?.build(), self.at(&self.to.namespace)?.build());
         for row in group {
@@ -218,7 +218,7 @@ impl Mover<'_> {
             match moved.map_err(|error| Failure::from(error).map(|why| format!("key {:?}: {why}", row.key)))? {
                 None => done.set(done.get() + 1),
                 stays => {
-                    let row = Row { from: row.from.clone(), key: row.key.clone(), upd: row.upd, stays };
+                    let row = MisplacedRow { from: row.from.clone(), key: row.key.clone(), upd: row.upd, stays };
                     self.show(&row).map_err(Failure::other)?;
                 }
             }
@@ -231,7 +231,7 @@ impl Mover<'_> {
         &self,
         source: &Client,
         target: &Client,
-        row: &Row,
+        row: &MisplacedRow,
     ) -> Result<Option<&'static str>, client::Error> {
         let Some(old) = retried(|| source.get(&row.key)).await?.filter(|old| old.upd == row.upd) else {
             return Ok(Some(HAS_CHANGED));

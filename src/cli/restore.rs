@@ -88,12 +88,12 @@ struct Counts {
     /// No node can hold it.
     left_out: AtomicU64,
     /// The first of these: where, and why.
-    named: Mutex<Vec<LeftOut>>,
+    named: Mutex<Vec<SkippedRow>>,
 }
 
 /// A row that was not written.
 #[derive(Debug, Clone, Serialize)]
-struct LeftOut {
+struct SkippedRow {
     shard: String,
     key: String,
     why: String,
@@ -108,7 +108,7 @@ impl Counts {
         self.left_out.fetch_add(1, Ordering::Relaxed);
         let mut named = self.named.lock();
         if named.len() < LEFT_OUT_NAMED_MAX {
-            named.push(LeftOut { shard: shard.to_string(), key, why });
+            named.push(SkippedRow { shard: shard.to_string(), key, why });
         }
     }
 
@@ -118,7 +118,7 @@ impl Counts {
         if count == 0 {
             return Ok(());
         }
-        for LeftOut { shard, key, why } in named.iter() {
+        for SkippedRow { shard, key, why } in named.iter() {
             output::tell(&format!("left out: shard {shard}, key {key:?}: {why}\n"));
         }
         let more = if count > named.len() as u64 {
@@ -239,7 +239,8 @@ impl Restore {
         let mut working: JoinSet<Result<(), Failure>> = JoinSet::new();
         for _ in 0..jobs {
             let builder = global.client()?.consistency(Consistency::Quorum);
-            let job = Job { builder, if_absent: self.if_absent, retry_for: self.retry_for, counts: counts.clone() };
+            let job =
+                RestoreJob { builder, if_absent: self.if_absent, retry_for: self.retry_for, counts: counts.clone() };
             let chunks = chunks.clone();
             working.spawn(async move {
                 loop {
@@ -329,7 +330,7 @@ fn read(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts
 }
 
 /// What each of the jobs knows.
-struct Job {
+struct RestoreJob {
     builder: client::Builder,
     if_absent: bool,
     retry_for: Duration,
@@ -339,7 +340,7 @@ struct Job {
 /// Why a round left rows undone.
 struct Undone(client::Error);
 
-impl Job {
+impl RestoreJob {
     /// Restores all rows but those that no node can hold. As one of these has its whole batch refused, that is halved until it is
     /// alone.
     async fn restore(&self, chunk: Chunk) -> Result<(), Failure> {
@@ -415,11 +416,11 @@ impl Job {
         let results = put_all(client, &writes, expect).await;
         for (mut row, result) in writes.into_iter().zip(results) {
             match result {
-                Ok(Put::Written) => {
+                Ok(PutResult::Written) => {
                     self.counts.written.fetch_add(1, Ordering::Relaxed);
                 }
                 // Another client was first: the next round tells with what.
-                Ok(Put::Mismatch) => left.push(row),
+                Ok(PutResult::Mismatch) => left.push(row),
                 Err(error) => {
                     row.tried |= may_have_happened(&error);
                     first = first.and(Err(Undone(error)));
@@ -463,13 +464,13 @@ async fn value_of(
     }
 }
 
-enum Put {
+enum PutResult {
     Written,
     Mismatch,
 }
 
 /// Writes rows, as one batch where they fit; one result for each.
-async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<Result<Put, client::Error>> {
+async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<Result<PutResult, client::Error>> {
     let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
     if bytes > BATCH_BYTES_SOFT_MAX {
         // A chunk ends with the row that fills it, so these are few.
@@ -510,15 +511,15 @@ fn no_result(unknown: bool) -> client::Error {
     })
 }
 
-fn put_of(result: Result<BatchDone, Problem>) -> Result<Put, client::Error> {
+fn put_of(result: Result<BatchDone, Problem>) -> Result<PutResult, client::Error> {
     match result {
-        Ok(_) => Ok(Put::Written),
-        Err(problem) if problem.status == 412 => Ok(Put::Mismatch),
+        Ok(_) => Ok(PutResult::Written),
+        Err(problem) if problem.status == 412 => Ok(PutResult::Mismatch),
         Err(problem) => Err(client::Error::Problem(problem)),
     }
 }
 
-async fn put_one(client: &Client, row: &Row, expect: Option<Expect>) -> Result<Put, client::Error> {
+async fn put_one(client: &Client, row: &Row, expect: Option<Expect>) -> Result<PutResult, client::Error> {
     let ttl = row.expires.map(|expires| expires.after(OsClock::shared().now().wall));
     let value = row.value.clone();
     let written = match (expect, ttl) {
@@ -528,8 +529,8 @@ async fn put_one(client: &Client, row: &Row, expect: Option<Expect>) -> Result<P
         (Some(expect), Some(ttl)) => client.cas_for(&row.key, expect, value, ttl).await,
     };
     Ok(match written? {
-        Cas::Written(_) => Put::Written,
-        Cas::Mismatch(_) => Put::Mismatch,
+        Cas::Written(_) => PutResult::Written,
+        Cas::Mismatch(_) => PutResult::Mismatch,
     })
 }
 

@@ -16,10 +16,10 @@ const QUEUE_BYTES_MAX: usize = 1024 * 1024;
 /// How long a process that ends waits for the reader.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 
-static QUEUE: OnceLock<Queue> = OnceLock::new();
+static QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
 #[derive(Default)]
-struct Queue {
+struct LogQueue {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -55,7 +55,7 @@ pub(super) fn detach() -> io::Result<()> {
         return Ok(());
     }
     std::thread::Builder::new().name("log".to_owned()).spawn(|| QUEUE.wait().write_out())?;
-    let queue = QUEUE.get_or_init(Queue::default);
+    let queue = QUEUE.get_or_init(LogQueue::default);
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if queue.flush() { report(panic) } else { queue.push(format!("{panic}\n").as_bytes()) }
@@ -70,7 +70,7 @@ pub(crate) fn flush_log() {
     }
 }
 
-impl Queue {
+impl LogQueue {
     fn push(&self, lines: &[u8]) {
         let mut state = self.state.lock();
         if state.waiting.len() + lines.len() > QUEUE_BYTES_MAX {
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_drops_whole_lines_and_counts_them() {
-        let queue = Queue::default();
+        let queue = LogQueue::default();
         for _ in 0..QUEUE_BYTES_MAX / 1000 + 7 {
             queue.push(&[b'x'; 1000]);
         }

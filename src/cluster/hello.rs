@@ -28,9 +28,7 @@ pub(crate) const VERSION_WITH_STEADY_TIME: u16 = 3;
 /// The protocol versions that a program speaks, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versions {
-    /// The oldest.
     pub min: u16,
-    /// The newest.
     pub max: u16,
 }
 
@@ -194,7 +192,7 @@ pub enum Refusal {
     #[error(
         "the voters of epoch {epoch} differ: {node} has [{}], {us} has [{}]: [cluster] voters must be the same on every \
          node that it names, and stay as they were at first (see `outrigger cluster --help`)",
-        List(.theirs), List(.ours)
+        NodeList(.theirs), NodeList(.ours)
     )]
     VotersDiffer {
         node: NodeId,
@@ -236,9 +234,9 @@ pub enum Refusal {
     },
 }
 
-struct List<'a>(&'a [NodeId]);
+struct NodeList<'a>(&'a [NodeId]);
 
-impl fmt::Display for List<'_> {
+impl fmt::Display for NodeList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (n, node) in self.0.iter().enumerate() {
             if n > 0 {

@@ -37,9 +37,9 @@ impl<T> OneOrMany<T> {
 /// A whole number. Also one that is written as `1000.0`, as Helm writes all numbers.
 #[derive(Deserialize)]
 #[serde(try_from = "toml::Value")]
-struct Whole(u32);
+struct WholeNumber(u32);
 
-impl TryFrom<toml::Value> for Whole {
+impl TryFrom<toml::Value> for WholeNumber {
     type Error = String;
 
     #[expect(clippy::cast_possible_truncation, reason = "what is cut off shows when it is compared")]
@@ -59,8 +59,8 @@ impl TryFrom<toml::Value> for Whole {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RuleTable {
-    uid: Option<OneOrMany<Whole>>,
-    gid: Option<OneOrMany<Whole>>,
+    uid: Option<OneOrMany<WholeNumber>>,
+    gid: Option<OneOrMany<WholeNumber>>,
     token_file: Option<String>,
     #[serde(default)]
     anyone: bool,
@@ -76,7 +76,7 @@ struct RuleTable {
 struct LimitTable {
     org: String,
     bytes_max: Option<String>,
-    requests_per_second_max: Option<Whole>,
+    requests_per_second_max: Option<WholeNumber>,
 }
 
 pub(super) fn rules(layers: &Layers) -> Result<Vec<Rule>, ConfigError> {
@@ -151,13 +151,13 @@ fn rule(table: RuleTable) -> Result<Rule, String> {
     }
 }
 
-fn ids(name: &str, ids: Option<OneOrMany<Whole>>) -> Result<Vec<u32>, String> {
+fn ids(name: &str, ids: Option<OneOrMany<WholeNumber>>) -> Result<Vec<u32>, String> {
     let Some(ids) = ids.map(OneOrMany::into_vec) else { return Ok(Vec::new()) };
     // An empty list would mean no condition, where its author meant nobody.
     if ids.is_empty() || ids.len() > RULE_ITEMS_MAX {
         return Err(format!("{name}: want 1 to {RULE_ITEMS_MAX} numbers"));
     }
-    Ok(ids.into_iter().map(|Whole(id)| id).collect())
+    Ok(ids.into_iter().map(|WholeNumber(id)| id).collect())
 }
 
 fn patterns(
@@ -188,7 +188,7 @@ fn limit(table: LimitTable) -> Result<OrgLimit, String> {
         bytes.map_err(|_| format!("bytes_max = {text:?}: want a size, as in \"10GiB\""))
     };
     let bytes_max = table.bytes_max.map(size).transpose()?;
-    let requests_per_second_max = table.requests_per_second_max.map(|Whole(number)| number);
+    let requests_per_second_max = table.requests_per_second_max.map(|WholeNumber(number)| number);
     if requests_per_second_max == Some(0) {
         return Err("requests_per_second_max = 0: want 1 or more".to_owned());
     }

@@ -6,7 +6,7 @@ pub enum ConfigError {
     /// The file could not be read.
     #[error("configuration file {path}: {reason}")]
     Unreadable {
-        /// Which.
+        /// The file.
         path: String,
         /// What the system said.
         reason: String,
@@ -14,7 +14,7 @@ pub enum ConfigError {
     /// The file is not TOML.
     #[error("configuration file {path}, line {line}: not TOML: {reason}")]
     NotToml {
-        /// Which.
+        /// The file.
         path: String,
         /// Where, from 1.
         line: usize,
@@ -24,7 +24,7 @@ pub enum ConfigError {
     /// A key that means nothing here.
     #[error("{origin}: unknown key {key}{hint}")]
     UnknownKey {
-        /// Which.
+        /// The key as it was written.
         key: String,
         /// The file or variable that it stands in.
         origin: String,

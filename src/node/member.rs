@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::Error;
 use super::directory::{is_marked, mark, reset_key};
 use super::files::{self, Offer};
-use super::view::{Replay, View};
+use super::view::{NodeView, ReplayProgress};
 use crate::api::{self, Service, ServiceConfig, messages};
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::{self, Gossip};
@@ -42,9 +42,9 @@ const DIRECTORY_LOOK: Duration = Duration::from_millis(250);
 
 /// What surrounds a node: the machine by default, or what a test has in its place.
 pub struct Surroundings {
-    /// Time.
+    /// The source of all its time.
     pub clock: Arc<dyn Clock>,
-    /// Files.
+    /// The file system under its journal and shards.
     pub disk: Arc<dyn Disk>,
     /// The way to the peers.
     pub network: Network,
@@ -83,7 +83,7 @@ pub(super) enum Start {
 
 /// A voter that runs. Dropping it without [`Member::close`] is as abrupt as a crash, for all but its files.
 pub struct Member {
-    view: Arc<View>,
+    view: Arc<NodeView>,
     service: Arc<Service>,
     /// Ends with the node.
     _housekeeping: JoinSet<()>,
@@ -155,7 +155,7 @@ impl Member {
         } else {
             resolve(config, transport.local_addr()).await?
         };
-        let view = Arc::new(View {
+        let view = Arc::new(NodeView {
             cluster: config.cluster.id.clone(),
             node: node.clone(),
             advertise,
@@ -164,7 +164,7 @@ impl Member {
             replicator,
             transport,
             gossip: parking_lot::RwLock::new(None),
-            replay: Replay::default(),
+            replay: ReplayProgress::default(),
             draining: AtomicBool::new(false),
             obstacle: parking_lot::RwLock::new(None),
         });
@@ -365,7 +365,7 @@ fn store_config(config: &Config, disk: &Arc<dyn Disk>, open_shards_max: usize) -
     }
 }
 
-fn gossip_config(config: &Config, view: &View, since_ms: u64) -> gossip::Config {
+fn gossip_config(config: &Config, view: &NodeView, since_ms: u64) -> gossip::Config {
     gossip::Config {
         node: config.node.name.clone(),
         advertise: view.advertise,
@@ -433,7 +433,7 @@ async fn follow_voters(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) {
 }
 
 /// Who votes, as metrics.
-fn show_votes(view: &View) {
+fn show_votes(view: &NodeView) {
     let (membership, role) = (view.greeter.membership(), view.me(&view.replicator.status()).role);
     metrics::gauge!(telemetry::EPOCH).set(membership.epoch() as f64);
     metrics::gauge!(telemetry::JOINT).set(f64::from(u8::from(membership.is_joint())));
@@ -443,7 +443,7 @@ fn show_votes(view: &View) {
 }
 
 /// Renews the card, has the peers' compared with it, closes idle shards, shows round trips.
-async fn keep_house(view: Arc<View>) {
+async fn keep_house(view: Arc<NodeView>) {
     let mut tick = tokio::time::interval(HOUSEKEEPING);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let ready = metrics::gauge!(telemetry::READY);

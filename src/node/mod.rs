@@ -180,7 +180,7 @@ impl Node {
         }
         match socket.gate.rules() {
             0 => tracing::info!(
-                "there are no rules in [access]: whoever can open the socket may read and write everything"
+                "there are no rules in [access]: any process that can open the socket may read and write everything"
             ),
             rules => tracing::info!(rules, "what no rule of [access] allows is denied on the socket"),
         }

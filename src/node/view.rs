@@ -20,7 +20,7 @@ use crate::transport::{self, Transport};
 use crate::types::{NodeId, ShardId, Slot};
 
 /// All that is needed for it.
-pub(super) struct View {
+pub(super) struct NodeView {
     pub(super) cluster: String,
     pub(super) node: NodeId,
     pub(super) advertise: SocketAddr,
@@ -29,7 +29,7 @@ pub(super) struct View {
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
-    pub(super) replay: Replay,
+    pub(super) replay: ReplayProgress,
     pub(super) draining: AtomicBool,
     /// Why nobody gets in by the socket, where there is one.
     pub(super) obstacle: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,
@@ -37,11 +37,11 @@ pub(super) struct View {
 
 /// A start may find more changes in the journal than may wait for their files. Writes are refused until enough are filed.
 #[derive(Default)]
-pub(super) struct Replay {
+pub(super) struct ReplayProgress {
     is_over: AtomicBool,
 }
 
-impl Replay {
+impl ReplayProgress {
     /// Later overload is no matter of health: a burst of writes would take all nodes out of service at once.
     fn check(&self, is_overloaded: bool) -> Result<(), String> {
         if !self.is_over.fetch_or(!is_overloaded, Ordering::Relaxed) && is_overloaded {
@@ -51,7 +51,7 @@ impl Replay {
     }
 }
 
-impl View {
+impl NodeView {
     pub(super) fn card(&self) -> Card {
         let figures = self.greeter.figures();
         Card {
@@ -147,7 +147,7 @@ fn pin(shard: &ShardId, nodes: Vec<NodeId>) -> Pin {
 }
 
 #[async_trait]
-impl Govern for View {
+impl Govern for NodeView {
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
         self.replicator.change(change).await
     }
@@ -161,7 +161,7 @@ impl Govern for View {
     }
 }
 
-impl Observe for View {
+impl Observe for NodeView {
     fn cluster(&self) -> ClusterStatus {
         let status = self.replicator.status();
         let membership = self.greeter.membership();
@@ -265,7 +265,7 @@ mod tests {
     /// A node that restarted with a long journal said that it was healthy, and refused writes.
     #[test]
     fn only_the_overload_of_the_start_is_unhealthy() {
-        let replay = Replay::default();
+        let replay = ReplayProgress::default();
         let is_healthy = [true, true, false, true].map(|is_overloaded| replay.check(is_overloaded).is_ok());
         assert_eq!(is_healthy, [false, false, true, true]);
     }

@@ -52,7 +52,7 @@ pub(crate) use manager::tear::Tear;
 pub use manager::{Store, Store as Manager};
 pub use memory::overlay::GATHERED_FRAMES_MAX;
 pub use rejection::Rejection;
-pub(crate) use rows::Figures;
+pub(crate) use rows::ShardFigures;
 pub use rows::{
     Item, PAGE_BYTES_MAX, PAGE_ITEMS_MAX, Page, PageQuery, ShardStats, Stored, StoredRow, Tombstones, is_forgotten,
     is_missed,

@@ -134,7 +134,7 @@ pub struct ShardStats {
 
 /// What a list of shards shows of one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Figures {
+pub(crate) struct ShardFigures {
     pub(crate) stats: ShardStats,
     /// When it was last scrubbed; 0 for never.
     pub(crate) scrubbed: i64,

@@ -11,7 +11,7 @@ use super::{CallError, Inbox, InboxSender, Link, Refusal, SendError, Transport};
 use crate::telemetry;
 use crate::types::NodeId;
 
-struct Alone {
+struct NoPeers {
     /// Keeps the inbox open: its readers take its end for the node's.
     _inbox: InboxSender,
 }
@@ -20,11 +20,11 @@ pub(crate) fn start() -> (Arc<dyn Transport>, Inbox) {
     // A node alone shows it too, as zero.
     metrics::counter!(telemetry::PEERS_REFUSED).increment(0);
     let (sender, inbox) = Inbox::channel();
-    (Arc::new(Alone { _inbox: sender }), inbox)
+    (Arc::new(NoPeers { _inbox: sender }), inbox)
 }
 
 #[async_trait]
-impl Transport for Alone {
+impl Transport for NoPeers {
     fn local_addr(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, 0).into()
     }

@@ -1,4 +1,4 @@
-//! A bank in one shard: money is moved between random accounts on all nodes at once, and whoever adds the accounts up, at whatever
+//! A bank in one shard: money is moved between random accounts on all nodes at once, and a client that adds the accounts up, at whatever
 //! moment, finds as much as there was at first.
 //!
 //! Each transfer leaves a receipt in the same transaction, so the accounts can be worked out anew: a transfer that was lost, made by

@@ -53,7 +53,7 @@ pub(crate) struct Cluster {
     pub(crate) dir: tempfile::TempDir,
 }
 
-/// A port for peers and admins that no other node of this process has. It lies below those that the system hands out to whoever
+/// A port for peers and admins that no other node of this process has. It lies below those that the system hands out to a program that
 /// connects: a node that came to listen after that had happened to its port ended at once, and its cluster never got ready.
 fn free_port() -> u16 {
     const FIRST: u16 = 10_000;

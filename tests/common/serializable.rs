@@ -10,7 +10,7 @@
 //!   who had an answer          ─► who asked after that
 //! ```
 //!
-//! **Limits.** Transactions whose end is unknown take part where somebody saw what they wrote. Keys that are deleted do not tell the
+//! **Limits.** Transactions whose end is unknown take part where a client saw what they wrote. Keys that are deleted do not tell the
 //! version of that: leave them out.
 
 use std::collections::{BTreeMap, HashMap};
@@ -37,7 +37,7 @@ pub(crate) struct Answered {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Place {
     Answered(usize),
-    /// Whoever wrote this version, and was not told.
+    /// The transaction that wrote this version, and was not told.
     Unknown(i64),
     /// The return of this number has happened.
     Returned(usize),

@@ -201,7 +201,7 @@ def test_a_key_is_made_of_enough_chance_and_anew_for_every_release():
 
 
 @pytest.mark.parametrize("replicas", range(1, 10))
-def test_the_budget_keeps_a_majority_whoever_of_the_pods_votes(replicas):
+def test_the_budget_keeps_a_majority_whichever_pods_vote(replicas):
     budgets = render({"replicas": replicas}).of("PodDisruptionBudget")
     gone = [budget["spec"]["maxUnavailable"] for budget in budgets]
     assert gone == ([1] if replicas >= 3 else [])
@@ -244,7 +244,7 @@ def test_votes_are_taken_away_before_pods_go_and_at_no_other_time():
     manifests = render(case("scale-down"), upgrade=True)
     container, = manifests.one("Job")["spec"]["template"]["spec"]["containers"]
     assert container["args"][-5:] == ["cluster", "remove", "app-outrigger-3", "--and-higher", "--within=270s"]
-    # Whoever has its token may run commands in that one pod and nothing else.
+    # The holder of its token may run commands in that one pod and nothing else.
     assert container["args"][2] == "app-outrigger-0"
     for rule in manifests.one("Role")["rules"]:
         assert rule["resourceNames"] == ["app-outrigger-0"] and rule["resources"][0].startswith("pods")

@@ -346,7 +346,7 @@ def test_three_pods_become_five_and_three_again(pods):
         assert pods.voters() == {0, 1, 2, 3, 4}
         pods.ready()
         writer.goes_on()
-        # Theirs are votes: of five, two may be away, and whoever is merely away keeps its vote.
+        # Theirs are votes: of five, two may be away, and a node that is merely away keeps its vote.
         before = pods.epoch()
         for number in (1, 2):
             pods.stop(number)

@@ -93,7 +93,7 @@ def test_votes_are_taken_away_before_pods_go(helm, cluster):
         cluster.log.clear()
         helm.upgrade(CHART, "app", values)
         assert taken_away(cluster) is None
-    # Where somebody else made more pods of them meanwhile, these are what counts.
+    # Where another tool made more pods of them meanwhile, these are what counts.
     cluster.get(*STATEFUL_SET)["spec"]["replicas"] = 6
     cluster.log.clear()
     helm.upgrade(CHART, "app", {"replicas": 5})

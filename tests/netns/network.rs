@@ -130,7 +130,7 @@ impl Network {
         assert!(self.mend() > 0, "no packet was dropped");
     }
 
-    /// Likewise; how many packets were dropped since the last time.
+    /// Ends all cuts and losses; how many packets were dropped since the last time.
     pub(crate) fn mend(&self) -> u64 {
         let mut dropped = 0;
         for host in 0..self.hosts {

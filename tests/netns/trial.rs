@@ -45,7 +45,7 @@ impl Trial {
         Self::start_with(nodes, |_, _| ()).await
     }
 
-    /// Likewise, after `prepare` made of each node what it wants.
+    /// As `start`, after `prepare` made of each node what it wants.
     pub(crate) async fn start_with(nodes: usize, mut prepare: impl FnMut(usize, &mut Node)) -> Option<Self> {
         let network = Network::new(nodes)?;
         let mut cluster = Cluster::prepare_at(&network.places());

@@ -387,7 +387,7 @@ async fn a_backup_that_breaks_off_is_none() {
     for n in 0..96 {
         client.put(&format!("k{n}"), vec![b'x'; 1 << 20]).await.unwrap();
     }
-    // A file size limit is a full disk to whoever writes.
+    // A file size limit is a full disk to the writing process.
     let full = cluster.dir.path().join("full");
     let limited = format!(
         "ulimit -f 20480; trap '' XFSZ; exec {} backup {} --socket {}",

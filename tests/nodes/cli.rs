@@ -473,7 +473,7 @@ fn health_of_an_admin_port_is_its_readiness() {
 
 /// What a start anew would not cure must not end a process: that it is busy, or has no quorum.
 #[test]
-fn alive_is_whoever_answers_at_the_socket_whatever_it_says() {
+fn alive_is_a_node_that_answers_at_the_socket_whatever_it_says() {
     let fake = Fake::start();
     for answer in [problem(503, "unhealthy", "no"), problem(401, "token-needed", "no"), Answer::CutOff(Vec::new())] {
         fake.dictate(answer);
@@ -513,7 +513,7 @@ fn check_config_prints_what_counts_or_the_first_error() {
         exits(&checked, code);
         assert!(code == 0 || err(&checked).contains(&format!("k has mode {mode:04o}")), "{}", err(&checked));
     }
-    // Likewise a token that is too short. Tokens that are not on this machine are no error.
+    // A token that is too short is an error. Tokens that are not on this machine are no error.
     let tokens = dir.path().join("tokens");
     let rule = format!("{{ token_file = {tokens:?}, orgs = [\"*\"], allow = \"read\" }}");
     std::fs::write(file, format!("[access]\nrules = [{rule}]\n")).unwrap();
@@ -585,7 +585,7 @@ fn dev_shows_the_log_of_a_node_that_does_not_start() {
 }
 
 #[test]
-fn a_node_alone_serves_until_told_whoever_reads_its_log() {
+fn a_node_alone_serves_until_told_whether_or_not_its_log_is_read() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = command(&["serve", "--admin", "127.0.0.1:0"]);
     let mut node = command.current_dir(dir.path()).stderr(Stdio::piped()).spawn().unwrap();

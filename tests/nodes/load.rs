@@ -26,7 +26,7 @@ struct Told {
     slowest: Duration,
     /// Errors after which a write was tried again, and how often.
     refused: BTreeMap<String, u64>,
-    /// Errors that left a write's fate open, likewise.
+    /// Errors that left a write's fate open, and how often.
     left_open: BTreeMap<String, u64>,
 }
 

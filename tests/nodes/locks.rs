@@ -37,7 +37,7 @@ async fn fifty_who_want_one_lock_have_it_one_after_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_renewed_and_whoever_watches_it_knows_who_leads() {
+async fn a_lock_is_renewed_and_a_watcher_knows_who_leads() {
     let cluster = Cluster::start(3).await;
     let [a, b] = [0, 1].map(|n| cluster.nodes[n].client());
     let mut holders = b.holders("leader").await.unwrap();
@@ -136,7 +136,7 @@ fn tokens(log: &Path) -> Vec<i64> {
     text.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-/// Waits until somebody with a later token than `before` works.
+/// Waits until a holder with a later token than `before` works.
 async fn successor(log: &Path, before: i64) -> i64 {
     until("another works", async || tokens(log).last().is_some_and(|token| *token > before)).await;
     *tokens(log).last().unwrap()

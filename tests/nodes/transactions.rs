@@ -11,7 +11,7 @@ use crate::bank::Bank;
 use crate::common::{Cluster, Node};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_transfer_is_lost_halved_or_doubled_whoever_is_killed() {
+async fn no_transfer_is_lost_halved_or_doubled_whichever_node_is_killed() {
     let mut cluster = Cluster::start(3).await;
     let bank = Bank::open(cluster.nodes.iter().map(Node::socket).collect()).await;
     for victim in [2, 0, 1] {

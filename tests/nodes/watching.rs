@@ -314,7 +314,7 @@ async fn the_command_ends_with_its_reader() {
     let mut child = command(&cluster.nodes[0], &["watch"]);
     let mut read = lines(&mut child);
     while !read.next().unwrap().starts_with("snapshot-end") {}
-    assert!(child.try_wait().unwrap().is_none(), "it goes on while somebody reads");
+    assert!(child.try_wait().unwrap().is_none(), "it goes on while its output is read");
     drop(read);
     until("the watch ends", async || child.try_wait().unwrap().is_some()).await;
     assert_eq!(ended(child), (Some(0), String::new()));

@@ -1,4 +1,4 @@
-//! Clients that move money between the accounts of a bank, several keys at once. Whoever reads all accounts at one moment finds as
+//! Clients that move money between the accounts of a bank, several keys at once. A client that reads all accounts at one moment finds as
 //! much as there was at first, which is nothing: what one has, others owe. Each transfer counts itself in the same step, so that
 //! one which is lost, or made twice, shows.
 

@@ -178,7 +178,7 @@ fn visit(world: &mut World, machine: usize) {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let visited = Connection::open_with_flags_and_vfs(file, flags, disk.sqlite_vfs().unwrap())
         .and_then(|theirs| theirs.execute_batch(deed));
-    tell!("somebody does {deed:?} to {} of {}: {visited:?}", file.display(), world.machines[machine].host.name);
+    tell!("another program does {deed:?} to {} of {}: {visited:?}", file.display(), world.machines[machine].host.name);
     sometimes!(visited.is_ok(), "another program was in a shard's file");
 }
 

@@ -59,7 +59,7 @@ pub(crate) async fn run(number: u32, service: Arc<Service>, handle: Handle, log:
         let written = service.write(Write { at, update, consistency: Consistency::Quorum, timeout }).await;
         let written = written.map_or_else(|error| failed(&error), |told| outcome(&op, told));
         sometimes!(matches!(written, Outcome::Written(Some(_))), "a lease was taken");
-        sometimes!(matches!(written, Outcome::ConditionFailed(Some(_))), "a lease was somebody else's");
+        sometimes!(matches!(written, Outcome::ConditionFailed(Some(_))), "a lease was another client's");
         tell!("client {number}: {name}: {op} until {expires:?} -> {written}");
         log.with(|log| log.returns(id, written));
     }

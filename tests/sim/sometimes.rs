@@ -40,7 +40,7 @@ pub(crate) const DECLARED: &[&str] = &[
     "a condition failed",
     "a local write was accepted",
     "a lease was taken",
-    "a lease was somebody else's",
+    "a lease was another client's",
     "a lease was found expired",
     "a local write was overtaken",
     "a restart found local writes",

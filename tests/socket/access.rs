@@ -148,7 +148,7 @@ async fn the_uid_that_the_kernel_tells_decides() {
     assert!(others.manager.orgs().unwrap().is_empty(), "nothing was made on the way");
 }
 
-/// The same node as two users: needs to be root, to become somebody else.
+/// The same node as two users: needs to be root, to become another user.
 #[tokio::test]
 async fn another_user_of_the_machine_is_not_this_one() {
     if my_uid() != 0 {
@@ -466,7 +466,7 @@ async fn a_key_is_judged_where_it_goes() {
     let mut client = org_wide(ACME).await;
     say(&mut client, &["READWRITE"], "+OK\r\n").await;
     refused(&mut client, &["GET", "wf/mail/1"], "-NOPERM ").await;
-    // Whoever may see that namespace reaches it.
+    // A client that may see that namespace reaches it.
     let mut reader = org_wide(READER).await;
     say(&mut reader, &["GET", "ns/b"], "$-1\r\n").await;
     say(&mut reader, &["KEYS", "wf/mail/*"], "*0\r\n").await;
@@ -482,7 +482,7 @@ async fn a_cursor_leads_nowhere_else() {
     let mail = tenants.node.manager.get(&ShardId::parse("acme", "mail").unwrap()).await.unwrap();
     mail.put("secret", "v").await.unwrap();
     mail.put("secret 2", "v").await.unwrap();
-    // Whatever a cursor of that shard is, and whatever somebody makes up.
+    // Whatever a cursor of that shard is, and whatever a client makes up.
     let mut acme = tenants.logged_in(ACME).await;
     for cursor in ["0", "1", "2", "3", "4", "18446744073709551615"] {
         acme.send(&command(&["SCAN", cursor, "COUNT", "1"])).await;
@@ -640,7 +640,7 @@ async fn an_org_stores_its_bytes_and_may_always_delete() {
     tokio::time::timeout(PATIENCE, room).await.expect("deletions make no room");
 }
 
-/// Whoever has to show a token first has half of the places, and a minute.
+/// Clients that have to show a token first have half of the places, and a minute.
 #[tokio::test]
 async fn strangers_leave_places_to_those_who_are_known() {
     let dir = tempfile::tempdir().unwrap();

@@ -79,7 +79,7 @@ async fn a_connection_that_is_killed_ends_whatever_it_does() {
     let address = format!("{}:0", node.path().display());
     say(&mut me, &["CLIENT", "KILL", "ADDR", &address], ":0\r\n").await;
     say(&mut me, &["CLIENT", "KILL", &address], "+OK\r\n").await;
-    assert_eq!(me.rest().await, b"", "the old form takes whoever asks, too");
+    assert_eq!(me.rest().await, b"", "the old form takes the caller, too");
 }
 
 /// Of other tenants' connections nobody is told, and who may only read a shard ends no connection of it.

@@ -82,7 +82,7 @@ async fn every_command_about_expiry_answers_as_redis_does() {
         client.send(&command(words)).await;
         client.expect(reply).await;
     }
-    // Whoever waits for the lock gets it once it has expired.
+    // A client that waits for the lock gets it once it has expired.
     for _ in 0..1_000 {
         if node.resp(&[&["SET", "lock", "you", "NX", "EX", "100"]]).await == "+OK\r\n" {
             return assert_eq!(node.resp(&[&["GET", "lock"]]).await, "$3\r\nyou\r\n");

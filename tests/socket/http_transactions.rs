@@ -56,7 +56,7 @@ async fn all_is_written_under_the_versions_seen_or_nothing() {
     assert_eq!(done["results"][3], json!({"status": 204}), "a deletion has no version");
     assert_eq!((value(&node, "alice").await, value(&node, "bob").await), (Some("90".into()), Some("15".into())));
 
-    // The same again: somebody was faster.
+    // The same again: another client was faster.
     let refused = transact(&node, transfer).await;
     assert_eq!((&refused["succeeded"], refused.get("upd")), (&json!(false), None), "nothing was written: {refused}");
     assert_eq!((&refused["results"][0]["value"], &refused["results"][0]["upd"]), (&json!("OTA="), &done["upd"]));

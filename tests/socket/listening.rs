@@ -58,7 +58,7 @@ async fn answered(path: &std::path::Path) {
     }
 }
 
-/// Somebody removed the socket's file: the node lived on, called itself ready, and nobody got in any more.
+/// Another program removed the socket's file: the node lived on, called itself ready, and nobody got in any more.
 #[tokio::test(start_paused = true)]
 async fn a_socket_whose_file_was_removed_is_listened_on_anew() {
     let node = Node::start().await;

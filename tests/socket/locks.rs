@@ -47,7 +47,7 @@ async fn a_lock_is_taken_renewed_and_released_by_its_token() {
 }
 
 #[tokio::test]
-async fn whoever_waits_gets_the_lock_once_it_is_released_or_has_expired() {
+async fn a_waiter_gets_the_lock_once_it_is_released_or_has_expired() {
     let node = Node::start().await;
     let first = token(&node.http_owned(format!("POST {LOCK}?ttl=1h"), b"worker-1").await);
     let waiting = node.http_owned(format!("POST {LOCK}?ttl=300ms&wait=1m"), b"worker-2");

@@ -392,7 +392,7 @@ async fn inline_commands_are_commands() {
         ("PING", ""),
     ] {
         let mut client = node.connect().await;
-        // In pieces, as somebody types.
+        // In pieces, as a person types.
         for byte in sent.as_bytes() {
             if client.0.write_all(&[*byte]).await.is_err() {
                 break;

@@ -9,6 +9,7 @@
 )]
 
 mod circles;
+mod names;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -49,7 +49,7 @@ pub struct BatchDone {
 }
 
 #[derive(Serialize)]
-struct Body<'a> {
+struct BatchRequest<'a> {
     ops: Vec<Op<'a>>,
 }
 
@@ -113,7 +113,7 @@ impl Single {
 }
 
 pub(super) fn body(ops: &[BatchOp]) -> Result<Bytes, Error> {
-    let body = Body { ops: ops.iter().map(Op::from).collect() };
+    let body = BatchRequest { ops: ops.iter().map(Op::from).collect() };
     let bytes = rmp_serde::to_vec_named(&body);
     bytes
         .map(Bytes::from)

@@ -133,13 +133,13 @@ impl Listing {
 fn parse_line(line: &[u8]) -> Result<Item, Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Line {
+    enum ListingLine {
         Item(Item),
         Problem(Problem),
     }
     match serde_json::from_slice(line) {
-        Ok(Line::Item(item)) => Ok(item),
-        Ok(Line::Problem(problem)) if problem.status != 0 => Err(Error::Problem(problem)),
+        Ok(ListingLine::Item(item)) => Ok(item),
+        Ok(ListingLine::Problem(problem)) if problem.status != 0 => Err(Error::Problem(problem)),
         _ => Err(Error::Unreadable(format!("a line of {} bytes is not an item", line.len()))),
     }
 }

@@ -32,7 +32,7 @@ const PIECE_BYTES: u64 = 256 * 1024;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ListOptions {
+struct BackupListOptions {
     org: Option<String>,
     consistency: Option<String>,
 }
@@ -47,7 +47,7 @@ struct CopyOptions {
 
 /// What there is to copy.
 pub(super) async fn list(guest: Guest, request: Request) -> Result<Response, ApiError> {
-    let options: ListOptions = request::query(request.uri())?;
+    let options: BackupListOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
     let org = options.org.map(|org| named_org(&org)).transpose()?;
     let shards = guest.shards_to_copy(org, consistency).await?;

@@ -38,7 +38,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 
-use super::entries::{self, Entry, Gap};
+use super::entries::{self, ListEntry, Placeholder};
 use super::format::{Blob, Format, at, content};
 use super::kv::check;
 use super::node::shard_in;
@@ -62,20 +62,20 @@ const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 #[serde(deny_unknown_fields)]
 struct BatchBody {
     #[serde(deserialize_with = "at_most::<_, _, OPS_MAX>")]
-    ops: Vec<OpBody>,
+    ops: Vec<BatchOpBody>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
-enum OpBody {
-    Put(PutBody),
+enum BatchOpBody {
+    Put(BatchPutBody),
     Get(GetBody),
     Del(DelBody),
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PutBody {
+struct BatchPutBody {
     key: String,
     value: Option<Blob>,
     if_upd: Option<Ballot>,
@@ -104,7 +104,7 @@ struct DelBody {
 
 #[derive(Debug, Serialize)]
 struct ResultsBody {
-    results: Gap,
+    results: Placeholder,
 }
 
 /// What became of one operation.
@@ -127,7 +127,7 @@ pub(super) struct ResultBody {
     written: Option<Written>,
 }
 
-impl Entry for ResultBody {
+impl ListEntry for ResultBody {
     fn value(&mut self) -> Option<&mut Blob> {
         self.value.as_mut()
     }
@@ -158,7 +158,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     }
     let results: Vec<_> =
         results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, is_get, guest.lead())).collect();
-    Ok(entries::answer(answer_format, &ResultsBody { results: Gap::default() }, results, share))
+    Ok(entries::answer(answer_format, &ResultsBody { results: Placeholder::default() }, results, share))
 }
 
 fn parse(format: Format, body: &[u8], guest: &Guest) -> Result<Vec<BatchOp>, ApiError> {
@@ -172,16 +172,16 @@ fn parse(format: Format, body: &[u8], guest: &Guest) -> Result<Vec<BatchOp>, Api
     batch.ops.into_iter().enumerate().map(placed).collect()
 }
 
-fn checked(op: OpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
+fn checked(op: BatchOpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
     let config = guest.config();
     let parse_key = |key: String| Key::parse_bytes(key.as_bytes(), config.key_bytes_max);
     Ok(match op {
-        OpBody::Get(get) => BatchOp::Get(parse_key(get.key)?),
-        OpBody::Del(del) => {
+        BatchOpBody::Get(get) => BatchOp::Get(parse_key(get.key)?),
+        BatchOpBody::Del(del) => {
             let condition = del.if_upd.map_or(Condition::Always, Condition::UpdIs);
             BatchOp::Write(parse_key(del.key)?, Update { condition, change: Change::Del })
         }
-        OpBody::Put(put) => {
+        BatchOpBody::Put(put) => {
             let condition = match (put.if_upd, put.if_absent) {
                 (None, false) => Condition::Always,
                 (None, true) => Condition::Absent,

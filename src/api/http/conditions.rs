@@ -12,13 +12,13 @@ use crate::types::Ballot;
 /// The conditions of one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Conditions {
-    if_match: Option<Versions>,
-    if_none_match: Option<Versions>,
+    if_match: Option<TaggedVersions>,
+    if_none_match: Option<TaggedVersions>,
 }
 
 /// The versions that a header names. Tags that no version is written as match nothing, so they are left out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Versions {
+enum TaggedVersions {
     /// `*`
     Any,
     Listed(Vec<Ballot>),
@@ -26,7 +26,7 @@ enum Versions {
 
 /// What becomes of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Read {
+pub(super) enum ReadVerdict {
     /// It is answered.
     Whole,
     /// The client has this version.
@@ -45,19 +45,19 @@ impl Conditions {
     }
 
     /// Of a read that found `upd`. One that finds nothing has no conditions (section 13.2.1).
-    pub(super) fn of_read(&self, upd: Ballot) -> Read {
+    pub(super) fn of_read(&self, upd: Ballot) -> ReadVerdict {
         if self.if_match.as_ref().is_some_and(|wanted| !wanted.have(upd)) {
-            Read::Failed
+            ReadVerdict::Failed
         } else if self.if_none_match.as_ref().is_some_and(|known| known.have(upd)) {
-            Read::NotModified
+            ReadVerdict::NotModified
         } else {
-            Read::Whole
+            ReadVerdict::Whole
         }
     }
 
     /// Of a write, as the one condition that its round decides on.
     pub(super) fn of_write(self) -> Condition {
-        use Versions::{Any, Listed};
+        use TaggedVersions::{Any, Listed};
         let among = |upds, except, or_absent| Condition::UpdAmong { upds, except, or_absent };
         match (self.if_match, self.if_none_match) {
             (None, None) => Condition::Always,
@@ -79,7 +79,7 @@ impl Conditions {
     }
 }
 
-impl Versions {
+impl TaggedVersions {
     fn have(&self, upd: Ballot) -> bool {
         match self {
             Self::Any => true,
@@ -89,7 +89,7 @@ impl Versions {
 }
 
 /// What a header names, on however many lines; `weak` tags count, or not.
-fn versions(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option<Versions>, ApiError> {
+fn versions(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option<TaggedVersions>, ApiError> {
     let bad =
         || ApiError::Invalid(format!("{name}: want * or versions in quotes, as ETag gives them, with commas between"));
     let (mut tags, mut is_any, mut upds) = (0, false, Vec::new());
@@ -98,8 +98,8 @@ fn versions(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option
         while let Some(element) = next_element(&mut rest) {
             tags += 1;
             match element.ok_or_else(bad)? {
-                Element::Any => is_any = true,
-                Element::Tag { is_weak, text } => upds.extend(version(text).filter(|_| weak || !is_weak)),
+                TagElement::Any => is_any = true,
+                TagElement::Tag { is_weak, text } => upds.extend(version(text).filter(|_| weak || !is_weak)),
             }
         }
     }
@@ -109,8 +109,8 @@ fn versions(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option
     match (is_any, tags) {
         (false, 0) if headers.contains_key(name) => Err(bad()),
         (false, 0) => Ok(None),
-        (false, _) => Ok(Some(Versions::Listed(upds))),
-        (true, 1) => Ok(Some(Versions::Any)),
+        (false, _) => Ok(Some(TaggedVersions::Listed(upds))),
+        (true, 1) => Ok(Some(TaggedVersions::Any)),
         (true, _) => Err(bad()),
     }
 }
@@ -121,13 +121,13 @@ fn version(tag: &[u8]) -> Option<Ballot> {
     tag.parse().ok().filter(|upd: &i64| upd.to_string() == tag).map(Ballot)
 }
 
-enum Element<'a> {
+enum TagElement<'a> {
     Any,
     Tag { is_weak: bool, text: &'a [u8] },
 }
 
 /// Takes the next element off a list: none at its end, and none within where it is malformed. Empty elements are passed over.
-fn next_element<'a>(rest: &mut &'a [u8]) -> Option<Option<Element<'a>>> {
+fn next_element<'a>(rest: &mut &'a [u8]) -> Option<Option<TagElement<'a>>> {
     let is_between = |byte: &u8| matches!(byte, b' ' | b'\t' | b',');
     let start = rest.iter().position(|byte| !is_between(byte))?;
     let (element, after) = match element(rest.get(start..)?) {
@@ -140,15 +140,15 @@ fn next_element<'a>(rest: &mut &'a [u8]) -> Option<Option<Element<'a>>> {
     Some(is_ended.then_some(element))
 }
 
-fn element(text: &[u8]) -> Option<(Element<'_>, &[u8])> {
+fn element(text: &[u8]) -> Option<(TagElement<'_>, &[u8])> {
     if let Some(after) = text.strip_prefix(b"*") {
-        return Some((Element::Any, after));
+        return Some((TagElement::Any, after));
     }
     let (is_weak, text) = text.strip_prefix(b"W/").map_or((false, text), |text| (true, text));
     let text = text.strip_prefix(b"\"")?;
     let (tag, after) = text.split_at_checked(text.iter().position(|byte| *byte == b'"')?)?;
     let is_tag = tag.iter().all(|byte| *byte > b' ' && *byte != 0x7f);
-    is_tag.then_some((Element::Tag { is_weak, text: tag }, after.get(1..)?))
+    is_tag.then_some((TagElement::Tag { is_weak, text: tag }, after.get(1..)?))
 }
 
 #[cfg(test)]
@@ -179,9 +179,9 @@ mod tests {
     /// read of version 1 comes to.
     #[test]
     fn conditions_are_evaluated_as_the_standard_says() {
-        use Read::{Failed, NotModified, Whole};
+        use ReadVerdict::{Failed, NotModified, Whole};
         let (m, n) = (&IF_MATCH, &IF_NONE_MATCH);
-        let rows: &[(Lines<'_>, [bool; 3], Read)] = &[
+        let rows: &[(Lines<'_>, [bool; 3], ReadVerdict)] = &[
             (&[], [true, true, true], Whole),
             (&[(m, "*")], [true, true, false], Whole),
             (&[(m, "\"1\"")], [true, false, false], Whole),

@@ -24,17 +24,17 @@ const ARRAY_16: u8 = 0xdc;
 const ARRAY_32: u8 = 0xdd;
 
 /// One of the list.
-pub(super) trait Entry: Serialize + Send + 'static {
+pub(super) trait ListEntry: Serialize + Send + 'static {
     /// Its value, whose encoded length is known without encoding it.
     fn value(&mut self) -> Option<&mut Blob>;
 }
 
 /// Stands for the entries in the frame of an answer. In JSON no `[` comes before it; in MessagePack nothing comes after it.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Gap([(); 0]);
+pub(super) struct Placeholder([(); 0]);
 
-/// Answers `frame` with `entries` in its [`Gap`]. `share` is given back once the last is encoded.
-pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl Entry>, share: Share) -> Response {
+/// Answers `frame` with `entries` in its [`Placeholder`]. `share` is given back once the last is encoded.
+pub(super) fn answer(format: Format, frame: &impl Serialize, entries: Vec<impl ListEntry>, share: Share) -> Response {
     let begun = Pieces::new(format, frame, entries, share).and_then(Pieces::into_response);
     accept::varying(begun.unwrap_or_else(|why| {
         let detail = format!("the answer cannot be encoded: {why}");
@@ -51,7 +51,7 @@ struct Pieces<T> {
     _share: Share,
 }
 
-impl<T: Entry> Pieces<T> {
+impl<T: ListEntry> Pieces<T> {
     fn new(format: Format, frame: &impl Serialize, entries: Vec<T>, share: Share) -> io::Result<Self> {
         let mut head = Vec::new();
         format.write(&mut head, frame)?;
@@ -149,7 +149,7 @@ mod tests {
         entries: T,
     }
 
-    impl Entry for Option<Blob> {
+    impl ListEntry for Option<Blob> {
         fn value(&mut self) -> Option<&mut Blob> {
             self.as_mut()
         }
@@ -164,7 +164,7 @@ mod tests {
                 let mut whole = Vec::new();
                 format.write(&mut whole, &Frame { is_good: true, entries: &entries }).unwrap();
 
-                let frame = Frame { is_good: true, entries: Gap::default() };
+                let frame = Frame { is_good: true, entries: Placeholder::default() };
                 let mut pieces = Pieces::new(format, &frame, entries, BufferRoom::for_answers().share()).unwrap();
                 let mut all = vec![pieces.next_piece().unwrap()];
                 assert_eq!(all[0].len() + pieces.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");

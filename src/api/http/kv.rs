@@ -15,8 +15,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::accept;
-use super::conditions::{Conditions, Read};
-use super::entries::{self, Entry, Gap};
+use super::conditions::{Conditions, ReadVerdict};
+use super::entries::{self, ListEntry, Placeholder};
 use super::format::{Blob, Format};
 use super::request::{self, Options, PutOptions};
 use crate::api::access::Want;
@@ -90,9 +90,9 @@ async fn get(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiEr
     let row = row.ok_or(not_found)?;
     let expires = row.value.expires().map(|expires| guest.lead().shown(expires));
     let mut response = match conditions.of_read(row.upd) {
-        Read::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
-        Read::NotModified => StatusCode::NOT_MODIFIED.into_response(),
-        Read::Whole => {
+        ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
+        ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        ReadVerdict::Whole => {
             ([(CONTENT_TYPE, "application/octet-stream")], share.kept_by(row.value.into_bytes())).into_response()
         }
     };
@@ -212,7 +212,7 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
     let mut share = guest.answer_share(org);
     share.resize(listing.bytes())?;
     let items: Vec<_> = listing.items.into_iter().map(|(_, item)| ItemBody::new(item, guest.lead())).collect();
-    Ok(entries::answer(Format::Json, &PageBody { items: Gap::default(), next: listing.next }, items, share))
+    Ok(entries::answer(Format::Json, &PageBody { items: Placeholder::default(), next: listing.next }, items, share))
 }
 
 /// One row of a list, or one change of it.
@@ -233,11 +233,11 @@ pub(super) struct ItemBody {
 /// One page of a list.
 #[derive(Debug, Serialize)]
 struct PageBody {
-    items: Gap,
+    items: Placeholder,
     next: Option<Key>,
 }
 
-impl Entry for ItemBody {
+impl ListEntry for ItemBody {
     fn value(&mut self) -> Option<&mut Blob> {
         self.value.as_mut()
     }

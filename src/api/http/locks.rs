@@ -19,7 +19,7 @@ use crate::api::access::Want;
 use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
-use crate::api::locks::{HOLDER_BYTES_MAX, PREFIX, Taken, WAIT_MAX};
+use crate::api::locks::{HOLDER_BYTES_MAX, PREFIX, TakenLock, WAIT_MAX};
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
 
 /// How long a lock lasts where nobody says so.
@@ -94,7 +94,7 @@ fn address(guest: &Guest, path: &str) -> Result<Address, ApiError> {
     Ok(Address { shard, key: Key::parse_bytes(key.as_bytes(), guest.config().key_bytes_max)? })
 }
 
-fn taken(Taken { token, expires, valid }: Taken) -> Response {
+fn taken(TakenLock { token, expires, valid }: TakenLock) -> Response {
     json(&TakenBody { token, expires, valid_ms: u64::try_from(valid.as_millis()).unwrap_or(u64::MAX) })
 }
 

@@ -62,7 +62,7 @@ static ROUTER: LazyLock<TowerToHyperService<Router>> = LazyLock::new(|| TowerToH
 
 /// Why a connection ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum HttpEnd {
     /// Both sides are done, or the client is gone.
     Done,
     /// The client was told that its request cannot be read, or that it sends too much and reads nothing; there may be more
@@ -71,7 +71,7 @@ pub(super) enum Ended {
 }
 
 /// Serves one connection until either side ends it.
-pub(super) async fn serve<S>(stream: &mut S, guest: Guest, backlog: Arc<Backlog>) -> Ended
+pub(super) async fn serve<S>(stream: &mut S, guest: Guest, backlog: Arc<Backlog>) -> HttpEnd
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
@@ -89,13 +89,13 @@ where
         tracing::debug!(%error, "an HTTP connection ended early");
     }
     let Some(refusal) = tap.refusal() else {
-        return if backlog.is_over() { Ended::Unread } else { Ended::Done };
+        return if backlog.is_over() { HttpEnd::Unread } else { HttpEnd::Done };
     };
     guest.metrics().http.requests.increment(1);
     guest.metrics().http.count_error(refusal.row().label);
     // hyper has not, where the refusal is none of its own.
     let _ = tap.flush().await;
-    Ended::Unread
+    HttpEnd::Unread
 }
 
 fn router() -> Router {

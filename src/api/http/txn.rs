@@ -26,7 +26,7 @@ use axum::response::Response;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::batch::{ResultBody, result_body};
-use super::entries::{self, Entry as _, Gap};
+use super::entries::{self, ListEntry as _, Placeholder};
 use super::format::{Blob, Format, at, content};
 use super::node::shard_in;
 use super::request::{self, Lifetime, Options};
@@ -142,7 +142,7 @@ struct TransactedBody {
     succeeded: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     upd: Option<Ballot>,
-    results: Gap,
+    results: Placeholder,
 }
 
 /// Carries out one transaction.
@@ -159,7 +159,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     // Whether it writes is known once it is read.
     guest.check(Want::Read(&shard))?;
     let body = request::body(&guest, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
-    let parse = move |body: &[u8], guest: &Guest| Parser { guest, keys: BTreeSet::new() }.transaction(format, body);
+    let parse = move |body: &[u8], guest: &Guest| TxnParser { guest, keys: BTreeSet::new() }.transaction(format, body);
     let (transaction, _input) = body.parse(&guest, &shard.org, parse).await?;
     let [then, otherwise] = [&transaction.then, &transaction.otherwise]
         .map(|branch| branch.iter().map(|(_, change)| *change == Change::Read).collect::<Vec<_>>());
@@ -189,17 +189,20 @@ fn told(
         let fits = if row.is_some() { check_read(reply_bytes) } else { Ok(()) };
         result_body(fits.map(|()| outcome), *is_get, lead)
     };
-    (TransactedBody { succeeded, upd, results: Gap::default() }, outcomes.into_iter().zip(is_get).map(result).collect())
+    (
+        TransactedBody { succeeded, upd, results: Placeholder::default() },
+        outcomes.into_iter().zip(is_get).map(result).collect(),
+    )
 }
 
 /// Turns what was read into what can be done.
-struct Parser<'a> {
+struct TxnParser<'a> {
     guest: &'a Guest,
     /// All so far.
     keys: BTreeSet<Key>,
 }
 
-impl Parser<'_> {
+impl TxnParser<'_> {
     fn transaction(mut self, format: Format, body: &[u8]) -> Result<Transaction, ApiError> {
         let TxnBody { when, then, otherwise } = format.read(body, "the transaction")?;
         let when = when.into_iter().enumerate().map(|(n, body)| self.condition(&format!("if[{n}]"), body));

@@ -37,7 +37,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 
-use super::entries::Entry as _;
+use super::entries::ListEntry as _;
 use super::kv::ItemBody;
 use super::node::shard_in;
 use super::request;

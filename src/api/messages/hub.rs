@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::RwLock;
 
-use super::mailbox::{Delivery, Mailbox, Message, Posted};
-use super::outlet::{Item, Outlet};
-use super::table::{Audience, By, Entry, Table, Topic};
+use super::mailbox::{Delivery, Mailbox, Posted, Publication};
+use super::outlet::{Outlet, RelayItem};
+use super::table::{Audience, By, Topic, TopicEntry, TopicTable};
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, copy_steps};
 use crate::api::error::ApiError;
 use crate::types::{NodeId, ShardId};
@@ -35,12 +35,16 @@ pub(crate) struct Hub {
 /// Under one lock, so that a peer hears of the changes of a topic in their order.
 #[derive(Debug)]
 struct Routes {
-    table: Table<Arc<Mailbox>, NodeId>,
+    table: TopicTable<Arc<Mailbox>, NodeId>,
     outlets: BTreeMap<NodeId, Arc<Outlet>>,
 }
 
 impl Routes {
-    fn matching(&self, channel: &Topic, slice: &mut Slice) -> Result<Vec<Entry<'_, Arc<Mailbox>, NodeId>>, ApiError> {
+    fn matching(
+        &self,
+        channel: &Topic,
+        slice: &mut Slice,
+    ) -> Result<Vec<TopicEntry<'_, Arc<Mailbox>, NodeId>>, ApiError> {
         let budget = Budget::of_steps(MATCH_STEPS_MAX);
         let found = self.table.matching(channel, &budget);
         slice.spend(MATCH_STEPS_MAX - budget.steps_left());
@@ -55,7 +59,7 @@ impl Routes {
     fn change_local(&mut self, topic: &Topic, change: impl FnOnce(&mut Vec<Arc<Mailbox>>)) {
         let count = self.table.change(topic, |audience| change(&mut audience.local));
         for outlet in self.outlets.values() {
-            outlet.put(Item::subscribers(topic, count));
+            outlet.put(RelayItem::subscribers(topic, count));
         }
     }
 }
@@ -70,11 +74,11 @@ pub(in crate::api) struct Published {
 /// For this node's clients.
 impl Hub {
     pub(crate) fn new() -> Arc<Self> {
-        let routes = Routes { table: Table::new(), outlets: BTreeMap::new() };
+        let routes = Routes { table: TopicTable::new(), outlets: BTreeMap::new() };
         Arc::new(Self { routes: RwLock::new(routes), bytes: Arc::default() })
     }
 
-    pub(in crate::api) fn publish(&self, message: Message, slice: &mut Slice) -> Result<Published, ApiError> {
+    pub(in crate::api) fn publish(&self, message: Publication, slice: &mut Slice) -> Result<Published, ApiError> {
         let routes = self.routes.read();
         let found = routes.matching(&message.channel, slice)?;
         let (mut subscribers, mut is_crowded) = (0, false);
@@ -91,7 +95,7 @@ impl Hub {
     }
 
     /// For messages whose [reach](Self::reach) was found before.
-    pub(in crate::api) async fn publish_all(&self, messages: Vec<Message>) {
+    pub(in crate::api) async fn publish_all(&self, messages: Vec<Publication>) {
         let mut slice = Slice::default();
         for message in messages {
             if self.publish(message, &mut slice).is_ok_and(|published| published.is_crowded) {
@@ -107,7 +111,7 @@ impl Hub {
     }
 
     /// Returns the number of deliveries.
-    fn post(&self, message: Message, found: &[Entry<'_, Arc<Mailbox>, NodeId>], slice: &mut Slice) -> usize {
+    fn post(&self, message: Publication, found: &[TopicEntry<'_, Arc<Mailbox>, NodeId>], slice: &mut Slice) -> usize {
         let deliveries: usize = found.iter().map(|(_, audience)| audience.local.len()).sum();
         slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
         let posted = Posted::new(message, deliveries, &self.bytes);
@@ -189,7 +193,7 @@ impl Hub {
     pub(super) fn introduce(&self, outlet: &Outlet, from: Bound<&Topic>) -> Option<Bound<Topic>> {
         self.visit(from, |topic, audience| {
             if !audience.local.is_empty() {
-                outlet.put(Item::subscribers(topic, audience.local.len()));
+                outlet.put(RelayItem::subscribers(topic, audience.local.len()));
             }
         })
     }
@@ -205,20 +209,20 @@ impl Hub {
         entries.next().map(|(topic, _)| Bound::Included(topic.clone()))
     }
 
-    pub(super) fn take_in(&self, peer: &NodeId, item: Item, slice: &mut Slice) {
+    pub(super) fn take_in(&self, peer: &NodeId, item: RelayItem, slice: &mut Slice) {
         let outlet = || self.routes.read().outlets.get(peer).cloned();
         match item {
-            Item::Message(message) => {
+            RelayItem::Message(message) => {
                 if let Ok(found) = self.routes.read().matching(&message.channel, slice) {
                     self.post(message, &found, slice);
                 }
             }
-            Item::Subscribers(topic, count) => {
+            RelayItem::Subscribers(topic, count) => {
                 slice.spend(CHANGE_STEPS + topic.weight());
                 self.set_remote(peer, &topic, count);
             }
-            Item::Mark(mark) => outlet().iter().for_each(|outlet| outlet.put(Item::Confirmed(mark))),
-            Item::Confirmed(mark) => outlet().iter().for_each(|outlet| outlet.confirm(mark)),
+            RelayItem::Mark(mark) => outlet().iter().for_each(|outlet| outlet.put(RelayItem::Confirmed(mark))),
+            RelayItem::Confirmed(mark) => outlet().iter().for_each(|outlet| outlet.confirm(mark)),
         }
     }
 

@@ -23,12 +23,12 @@ const ALLOWANCE_BYTES: usize = 64 * 1024;
 const KEPT_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::api) struct Message {
+pub(in crate::api) struct Publication {
     pub(in crate::api) channel: Topic,
     pub(in crate::api) payload: Bytes,
 }
 
-impl Message {
+impl Publication {
     pub(in crate::api) fn weight(&self) -> usize {
         size_of::<Self>() + self.channel.name.len() + self.payload.len()
     }
@@ -37,7 +37,7 @@ impl Message {
 /// A message, counted in the node's total until its last subscriber has it.
 #[derive(Debug)]
 pub(super) struct Posted {
-    pub(super) message: Message,
+    pub(super) message: Publication,
     total: Arc<AtomicUsize>,
     bytes: usize,
     /// What may wait before it in a mailbox.
@@ -45,7 +45,7 @@ pub(super) struct Posted {
 }
 
 impl Posted {
-    pub(super) fn new(message: Message, deliveries: usize, total: &Arc<AtomicUsize>) -> Arc<Self> {
+    pub(super) fn new(message: Publication, deliveries: usize, total: &Arc<AtomicUsize>) -> Arc<Self> {
         let bytes = message.weight() + deliveries * size_of::<Delivery>();
         let ahead_bytes_max = bytes_max(total.fetch_add(bytes, Ordering::Relaxed));
         Arc::new(Self { message, total: Arc::clone(total), bytes, ahead_bytes_max })
@@ -72,7 +72,7 @@ pub(in crate::api) struct Delivery {
 }
 
 impl Delivery {
-    pub(in crate::api) fn message(&self) -> &Message {
+    pub(in crate::api) fn message(&self) -> &Publication {
         &self.posted.message
     }
 }

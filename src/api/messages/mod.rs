@@ -15,6 +15,6 @@ mod relay;
 mod table;
 
 pub(crate) use hub::Hub;
-pub(super) use mailbox::{Mailbox, Message};
+pub(super) use mailbox::{Mailbox, Publication};
 pub(crate) use relay::{follow_peers, serve_peers};
 pub(super) use table::{By, Topic};

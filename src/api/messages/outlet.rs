@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use super::mailbox::Message;
+use super::mailbox::Publication;
 use super::table::Topic;
 use crate::telemetry;
 
@@ -26,8 +26,8 @@ const CONFIRM_WITHIN: Duration = Duration::from_millis(500);
 
 /// What nodes tell each other. A list of them in MessagePack is one answer of the call.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Item {
-    Message(Message),
+pub(super) enum RelayItem {
+    Message(Publication),
     /// So many connections of the sender are subscribed now.
     Subscribers(Topic, u32),
     /// To be confirmed, once all before it is taken in.
@@ -35,7 +35,7 @@ pub(super) enum Item {
     Confirmed(u64),
 }
 
-impl Item {
+impl RelayItem {
     pub(super) fn subscribers(topic: &Topic, count: usize) -> Self {
         Self::Subscribers(topic.clone(), u32::try_from(count).unwrap_or(u32::MAX))
     }
@@ -59,7 +59,7 @@ pub(super) struct Outlet {
 
 #[derive(Debug, Default)]
 struct Items {
-    queue: VecDeque<Item>,
+    queue: VecDeque<RelayItem>,
     bytes: usize,
     /// Of the messages since the last confirmation.
     deliveries: usize,
@@ -72,21 +72,21 @@ impl Outlet {
         self.waiting.lock().bytes > CROWDED_BYTES
     }
 
-    pub(super) fn put(&self, item: Item) {
+    pub(super) fn put(&self, item: RelayItem) {
         self.put_into(&mut self.waiting.lock(), item);
     }
 
     /// For a message with so many subscribers at the peer. True where its publisher should [flush](Self::flush).
-    pub(super) fn put_message(&self, message: Message, deliveries: usize) -> bool {
+    pub(super) fn put_message(&self, message: Publication, deliveries: usize) -> bool {
         let waiting = &mut *self.waiting.lock();
-        self.put_into(waiting, Item::Message(message));
+        self.put_into(waiting, RelayItem::Message(message));
         waiting.deliveries += deliveries;
         waiting.bytes > CROWDED_BYTES || waiting.deliveries >= CROWDED_DELIVERIES
     }
 
-    fn put_into(&self, waiting: &mut Items, item: Item) {
+    fn put_into(&self, waiting: &mut Items, item: RelayItem) {
         waiting.is_closed |= waiting.bytes > BYTES_MAX;
-        if matches!(item, Item::Message(_)) && waiting.bytes > MESSAGES_BYTES_MAX {
+        if matches!(item, RelayItem::Message(_)) && waiting.bytes > MESSAGES_BYTES_MAX {
             metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
         } else if !waiting.is_closed {
             waiting.bytes += item.weight();
@@ -96,7 +96,7 @@ impl Outlet {
     }
 
     /// The next batch, which may be empty. None once the stream is to end.
-    pub(super) fn take(&self) -> Option<Vec<Item>> {
+    pub(super) fn take(&self) -> Option<Vec<RelayItem>> {
         let mut waiting = self.waiting.lock();
         let (mut batch, left) = (Vec::new(), waiting.bytes.saturating_sub(BATCH_BYTES_SOFT_MAX));
         while waiting.bytes > left
@@ -106,7 +106,7 @@ impl Outlet {
             batch.push(item);
         }
         if batch.is_empty() {
-            waiting.queue.shrink_to(BATCH_BYTES_SOFT_MAX / size_of::<Item>());
+            waiting.queue.shrink_to(BATCH_BYTES_SOFT_MAX / size_of::<RelayItem>());
         }
         (!waiting.is_closed).then_some(batch)
     }
@@ -122,7 +122,7 @@ impl Outlet {
         let mark = {
             let waiting = &mut *self.waiting.lock();
             waiting.marks += 1;
-            self.put_into(waiting, Item::Mark(waiting.marks));
+            self.put_into(waiting, RelayItem::Mark(waiting.marks));
             waiting.marks
         };
         let mut confirmed = self.confirmed.subscribe();

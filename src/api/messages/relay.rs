@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::hub::Hub;
-use super::outlet::{Item, Outlet};
+use super::outlet::{Outlet, RelayItem};
 use crate::api::budget::Slice;
 use crate::messagepack;
 use crate::transport::{Call, Transport};
@@ -84,7 +84,7 @@ async fn follow(hub: Arc<Hub>, transport: Arc<dyn Transport>, peer: NodeId) -> N
     let Ok(mut answers) = transport.call(&peer, Bytes::from_static(REQUEST)).await else { return peer };
     let (mut slice, mut has_heard) = (Slice::default(), false);
     while let Some(Ok(answer)) = answers.recv().await {
-        let Ok(batch) = messagepack::decode::<Vec<Item>>(&answer) else {
+        let Ok(batch) = messagepack::decode::<Vec<RelayItem>>(&answer) else {
             tokio::time::sleep(REFUSED_PAUSE).await;
             break;
         };

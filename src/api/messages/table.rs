@@ -61,11 +61,11 @@ impl<C, P> Audience<C, P> {
 }
 
 #[derive(Debug)]
-pub(super) struct Table<C, P>(BTreeMap<Topic, Audience<C, P>>);
+pub(super) struct TopicTable<C, P>(BTreeMap<Topic, Audience<C, P>>);
 
-pub(super) type Entry<'a, C, P> = (&'a Topic, &'a Audience<C, P>);
+pub(super) type TopicEntry<'a, C, P> = (&'a Topic, &'a Audience<C, P>);
 
-impl<C, P> Table<C, P> {
+impl<C, P> TopicTable<C, P> {
     pub(super) fn new() -> Self {
         Self(BTreeMap::new())
     }
@@ -74,7 +74,7 @@ impl<C, P> Table<C, P> {
         self.0.get(topic)
     }
 
-    pub(super) fn from(&self, first: Bound<&Topic>) -> impl Iterator<Item = Entry<'_, C, P>> + use<'_, C, P> {
+    pub(super) fn from(&self, first: Bound<&Topic>) -> impl Iterator<Item = TopicEntry<'_, C, P>> + use<'_, C, P> {
         self.0.range((first, Bound::Unbounded))
     }
 
@@ -92,14 +92,14 @@ impl<C, P> Table<C, P> {
     }
 
     /// The patterns that have the stem of this one.
-    pub(super) fn of_stem(&self, pattern: &Topic) -> impl Iterator<Item = Entry<'_, C, P>> + use<'_, C, P> {
+    pub(super) fn of_stem(&self, pattern: &Topic) -> impl Iterator<Item = TopicEntry<'_, C, P>> + use<'_, C, P> {
         let first = Topic { name: Bytes::new(), ..pattern.clone() };
         self.from(Bound::Included(&first))
             .take_while(move |(topic, _)| topic.stem == first.stem && topic.is_beside(&first))
     }
 
     /// The channel itself, then the patterns that match it.
-    pub(super) fn matching(&self, channel: &Topic, budget: &Budget) -> Result<Vec<Entry<'_, C, P>>, Stop> {
+    pub(super) fn matching(&self, channel: &Topic, budget: &Budget) -> Result<Vec<TopicEntry<'_, C, P>>, Stop> {
         let mut found = Vec::from_iter(self.0.get_key_value(channel));
         if channel.by != By::Channel {
             return Ok(found);
@@ -137,8 +137,8 @@ mod tests {
         Topic::new(ShardId::parse("acme", namespace).unwrap(), by, name.into())
     }
 
-    fn table<'a>(topics: impl IntoIterator<Item = &'a Topic>) -> Table<(), ()> {
-        let mut table = Table::new();
+    fn table<'a>(topics: impl IntoIterator<Item = &'a Topic>) -> TopicTable<(), ()> {
+        let mut table = TopicTable::new();
         for topic in topics {
             table.change(topic, |audience| audience.local.push(()));
         }

@@ -11,7 +11,7 @@
 
 use super::args::{Args, Limits, Refusal};
 use super::commands::{EXEC, Parsed, Spec, parse, spec_of};
-use super::inline::Words;
+use super::inline::LineWords;
 use super::request::{Alone, Queue, Request};
 
 /// The most commands between `MULTI` and `EXEC`.
@@ -39,7 +39,7 @@ impl Queue {
              about the connection or the server"
             )));
         }
-        let words = Words::copy(args);
+        let words = LineWords::copy(args);
         self.bytes += words.weight();
         if self.commands.len() >= QUEUE_MAX || self.bytes > QUEUE_BYTES_MAX {
             return Err(Refusal::new(format!(
@@ -175,7 +175,7 @@ mod tests {
     /// Sends these commands, one after the other; what became of each: `ok`, `queued`, or the first word of the error.
     fn told(admission: &mut Admission, commands: &[&str]) -> Vec<String> {
         let limits = Limits { key_bytes_max: 100, value_bytes_max: 100, clock: &Default::default };
-        let tell = |command: &&str| match admission.admit(Words::of(command.as_bytes()).unwrap().args(), limits) {
+        let tell = |command: &&str| match admission.admit(LineWords::of(command.as_bytes()).unwrap().args(), limits) {
             Ok((_, Request::AtOnce(AtOnce::Constant(answer)))) => {
                 String::from_utf8_lossy(&Answered::new(Version::Resp2, answer).out[1..]).trim().to_lowercase()
             }

@@ -13,7 +13,7 @@ use super::keyspace::several_shards;
 use super::operation::{Operation, Several, Single, Workspace};
 use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
-use super::script::{self, Call};
+use super::script::{self, ScriptCall};
 use super::watched::Watched;
 use crate::api::access::Want;
 use crate::api::attempts::{Attempts, Settled};
@@ -34,7 +34,7 @@ const EDIT_ON_TASK_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
 
 pub(super) enum BatchItem {
     Operation(Operation),
-    Script(Call),
+    Script(ScriptCall),
     Publish(Publish),
     /// It asks for nothing that has to do with keys, or its arguments are wrong.
     Answered(BytesMut),
@@ -210,7 +210,7 @@ impl Context {
     }
 
     /// The call with the text of its script. One that is sent along is kept, so strangers may not send any.
-    pub(super) fn find_script(&self, call: Call) -> Result<Call, Refusal> {
+    pub(super) fn find_script(&self, call: ScriptCall) -> Result<ScriptCall, Refusal> {
         self.guest.check(Want::Anything)?;
         self.shared.scripts.resolve(&self.keyspace.shard.org, call)
     }

@@ -21,8 +21,8 @@ use super::clients::{Activity, Client};
 use super::commands::parse_steps;
 use super::context::{Answered, Context};
 use super::flight::{Flight, Weight};
-use super::inline::Words;
-use super::input::{Input, READ_BYTES};
+use super::inline::LineWords;
+use super::input::{READ_BYTES, ReadBuffer};
 use super::parse::{ARGS_MANY, Parser, Step};
 use super::pubsub::{Publish, Pubsub, Subscriptions};
 use super::replies::Replies;
@@ -84,7 +84,7 @@ pub(super) struct Connection {
     pub(super) key_bytes_max: usize,
     pub(super) value_bytes_max: usize,
     parser: Parser,
-    pub(super) input: Input,
+    pub(super) input: ReadBuffer,
     /// What was done since other tasks last had their turn.
     pub(super) slice: Slice,
     pub(super) replies: Replies,
@@ -139,7 +139,7 @@ impl Connection {
             key_bytes_max,
             value_bytes_max,
             parser,
-            input: Input::new(input.into()),
+            input: ReadBuffer::new(input.into()),
             slice: Slice::default(),
             replies: Replies::default(),
             backlog,
@@ -314,7 +314,7 @@ impl Connection {
                 }
                 Ok(Step::Command(bytes)) => (bytes, Args::new(&self.input, self.parser.args())),
                 Ok(Step::Inline(bytes)) => {
-                    let Some(words) = self.input.get(..bytes).and_then(Words::of) else {
+                    let Some(words) = self.input.get(..bytes).and_then(LineWords::of) else {
                         self.end_as_garbage("ERR Protocol error: unbalanced quotes in request");
                         return None;
                     };

@@ -9,13 +9,13 @@ use super::args::Args;
 
 /// The words of a line, or of a command that was sent some other way and is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Words {
+pub(super) struct LineWords {
     /// One behind the other, without their quotes.
     text: Vec<u8>,
     places: Vec<Range<usize>>,
 }
 
-impl Words {
+impl LineWords {
     /// Cuts a line into words; none where a quote has no end, or something right behind it.
     pub(super) fn of(line: &[u8]) -> Option<Self> {
         let mut words = Self::default();
@@ -158,7 +158,7 @@ mod tests {
             (br#"it's"#, None),
         ];
         for (line, expected) in cases {
-            let words = Words::of(line);
+            let words = LineWords::of(line);
             let words = words.as_ref().map(|words| words.args().from(0).collect::<Vec<_>>());
             assert_eq!(words.as_deref(), expected, "{}", line.escape_ascii());
         }

@@ -9,13 +9,13 @@ const SPARE_BYTES_MIN: usize = READ_BYTES / 4;
 /// A length that a client claims is believed up to so many times what it has sent.
 const GROWTH_MAX: usize = 16;
 
-pub(super) struct Input {
+pub(super) struct ReadBuffer {
     buffer: Vec<u8>,
     /// What lies before is done with.
     start: usize,
 }
 
-impl std::ops::Deref for Input {
+impl std::ops::Deref for ReadBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -23,7 +23,7 @@ impl std::ops::Deref for Input {
     }
 }
 
-impl Input {
+impl ReadBuffer {
     pub(super) fn new(buffer: Vec<u8>) -> Self {
         Self { buffer, start: 0 }
     }
@@ -72,7 +72,7 @@ mod tests {
     /// Half-sent commands took three times their bound: a buffer doubled, and kept its size when its command was thrown away.
     #[test]
     fn a_buffer_is_little_larger_than_its_command_and_shrinks_behind_it() {
-        let mut input = Input::new(vec![0; 30]);
+        let mut input = ReadBuffer::new(vec![0; 30]);
         assert!(input.wanted(Some(1_100_000)) < 2 * READ_BYTES, "a claim alone takes nothing");
         for _ in 0..3 {
             let capacity = input.wanted(Some(1_100_000));

@@ -14,7 +14,7 @@ use crate::api::access::Want;
 use crate::api::budget::{ITEM_STEPS, Slice, Stop, copy_steps};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
-use crate::api::messages::{By, Hub, Mailbox, Message, Topic};
+use crate::api::messages::{By, Hub, Mailbox, Publication, Topic};
 use crate::api::room::Share;
 use crate::api::scratch::Scratch;
 use crate::api::watch::PORTION_BYTES_SOFT_MAX;
@@ -80,11 +80,11 @@ pub(super) struct Publish {
 
 impl Publish {
     /// The message, if the caller may publish it.
-    pub(super) fn allowed(self, keyspace: &Keyspace, guest: &Guest) -> Result<Message, ApiError> {
+    pub(super) fn allowed(self, keyspace: &Keyspace, guest: &Guest) -> Result<Publication, ApiError> {
         let scope = keyspace.home();
         guest.check(Want::Write(&scope))?;
         guest.charge_request(&scope.org)?;
-        Ok(Message { channel: Topic::new(scope, self.by, self.channel), payload: self.payload })
+        Ok(Publication { channel: Topic::new(scope, self.by, self.channel), payload: self.payload })
     }
 
     /// In a transaction or a script: the message waits in the scratch until that has taken effect. Returns the steps taken.
@@ -246,7 +246,7 @@ impl Subscriptions {
         let (deliveries, has_more) = self.mailbox.take(PORTION_BYTES_SOFT_MAX)?;
         self.owed = self.owed.saturating_sub(deliveries.len());
         for delivery in deliveries {
-            let Message { channel, payload } = delivery.message();
+            let Publication { channel, payload } = delivery.message();
             slice.spend(ITEM_STEPS + copy_steps(payload.len()));
             let (by, name) =
                 delivery.pattern.as_ref().map_or((channel.by, &channel.name), |pattern| (By::Pattern, pattern));

@@ -31,7 +31,7 @@ pub(super) enum Version {
 
 /// The replies of one line that a script can make.
 #[derive(Clone, Copy)]
-pub(super) enum Line {
+pub(super) enum LineReply {
     Status,
     Error,
     Double,
@@ -203,13 +203,13 @@ impl<'a> Reply<'a> {
     }
 
     /// A line of any bytes; line ends in it become blanks. Numbers are bulk strings in RESP2.
-    pub(super) fn line_of(&mut self, kind: Line, text: &[u8]) {
+    pub(super) fn line_of(&mut self, kind: LineReply, text: &[u8]) {
         match (kind, self.version) {
-            (Line::Status, _) => self.out.put_u8(b'+'),
-            (Line::Error, _) => self.out.put_u8(b'-'),
+            (LineReply::Status, _) => self.out.put_u8(b'+'),
+            (LineReply::Error, _) => self.out.put_u8(b'-'),
             (_, Version::Resp2) => self.length(b'$', text.len()),
-            (Line::Double, _) => self.out.put_u8(b','),
-            (Line::BigNumber, _) => self.out.put_u8(b'('),
+            (LineReply::Double, _) => self.out.put_u8(b','),
+            (LineReply::BigNumber, _) => self.out.put_u8(b'('),
         }
         self.out.extend(text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }));
         self.out.put_slice(b"\r\n");

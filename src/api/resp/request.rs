@@ -8,12 +8,12 @@ use super::args::Refusal;
 use super::clients::Client;
 use super::context::{Answered, Context};
 use super::faulty::{Faulty, Unless};
-use super::inline::Words;
+use super::inline::LineWords;
 use super::keyspace::Keyspace;
 use super::operation::{Answer, Several, Single, View, Workspace};
 use super::pubsub::{Publish, Pubsub};
 use super::reply::Reply;
-use super::script::Call;
+use super::script::ScriptCall;
 use super::session::Session;
 use crate::api::budget::Stop;
 use crate::api::error::ApiError;
@@ -54,7 +54,7 @@ pub(super) enum AtOnce {
 
 pub(super) enum Alone {
     Keys(Several),
-    Script(Call),
+    Script(ScriptCall),
     Job(Job),
     Watch(Vec<Key>),
     /// What came since `MULTI`.
@@ -217,7 +217,7 @@ pub(super) struct Login {
 /// The commands behind `MULTI`, as they were sent: what they mean may depend on when they are carried out.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Queue {
-    pub(super) commands: Vec<Words>,
+    pub(super) commands: Vec<LineWords>,
     pub(super) bytes: usize,
     /// A command was refused, so that none is carried out.
     pub(super) is_spoilt: bool,

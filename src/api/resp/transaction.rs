@@ -8,7 +8,7 @@ use super::clients::Client;
 use super::commands::{parse, parse_steps};
 use super::connection::COMMAND_BYTES_MAX;
 use super::context::{Answered, Context};
-use super::inline::Words;
+use super::inline::LineWords;
 use super::keyspace::{Keyspace, one_database};
 use super::operation::Operation;
 use super::parse::ARGS_MANY;
@@ -24,7 +24,7 @@ impl Context {
     /// `session` and `client` are for the questions among the commands.
     pub(super) async fn exec(
         self,
-        commands: Vec<Words>,
+        commands: Vec<LineWords>,
         watched: Watched,
         mut session: Session,
         client: Arc<Client>,
@@ -39,7 +39,7 @@ impl Context {
     /// The commands, and the database of those that are on keys.
     async fn items(
         &self,
-        commands: Vec<Words>,
+        commands: Vec<LineWords>,
         caller: &mut Caller<'_>,
     ) -> Result<(Vec<BatchItem>, Option<Keyspace>), ApiError> {
         let (time, config, mut slice) = (self.guest.time(), self.guest.config(), Slice::default());

@@ -76,22 +76,22 @@ impl From<Failed> for Failure {
 mod tests {
     use outrigger::api::error::{ApiError, PROBLEM_TYPE_PREFIX, Written};
 
-    use super::super::failed::Kind;
+    use super::super::failed::FailureKind;
 
     /// The node's own table of errors comes to the same kinds in both dialects.
     #[test]
     fn both_dialects_name_the_same_kinds() {
         let text = String::new;
         for (error, kind) in [
-            (ApiError::Busy(text()), Kind::Busy),
-            (ApiError::NoQuorum(text()), Kind::NoQuorum),
-            (ApiError::Timeout(Written::Unknown), Kind::Timeout),
-            (ApiError::Rejected(text()), Kind::Rejected),
-            (ApiError::DiskFull(text()), Kind::DiskFull),
-            (ApiError::TooLarge(text()), Kind::Other),
+            (ApiError::Busy(text()), FailureKind::Busy),
+            (ApiError::NoQuorum(text()), FailureKind::NoQuorum),
+            (ApiError::Timeout(Written::Unknown), FailureKind::Timeout),
+            (ApiError::Rejected(text()), FailureKind::Rejected),
+            (ApiError::DiskFull(text()), FailureKind::DiskFull),
+            (ApiError::TooLarge(text()), FailureKind::Other),
         ] {
             let row = error.row();
-            assert_eq!((Kind::of_problem(row.label), Kind::of_resp(row.resp)), (kind, kind), "{row:?}");
+            assert_eq!((FailureKind::of_problem(row.label), FailureKind::of_resp(row.resp)), (kind, kind), "{row:?}");
             assert_eq!(kind.is_unavailable(), row.exit == 69, "{row:?}");
         }
         assert!(PROBLEM_TYPE_PREFIX.ends_with(':'));

@@ -4,7 +4,7 @@ use outrigger::client;
 
 /// What kind of thing went wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FailureKind {
     Busy,
     NoQuorum,
     Timeout,
@@ -14,7 +14,7 @@ pub(super) enum Kind {
     Other,
 }
 
-impl Kind {
+impl FailureKind {
     pub(super) const ALL: [Self; 7] =
         [Self::Busy, Self::NoQuorum, Self::Timeout, Self::Rejected, Self::DiskFull, Self::Connection, Self::Other];
 
@@ -67,7 +67,7 @@ impl Kind {
 /// A request that did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Failed {
-    pub(super) kind: Kind,
+    pub(super) kind: FailureKind,
     pub(super) reason: String,
 }
 
@@ -75,11 +75,13 @@ impl From<client::Error> for Failed {
     fn from(error: client::Error) -> Self {
         let kind = match &error {
             client::Error::NotReachable { .. } | client::Error::Broken { .. } | client::Error::WatchEnded { .. } => {
-                Kind::Connection
+                FailureKind::Connection
             }
-            client::Error::Problem(problem) => Kind::of_problem(problem.kind.rsplit(':').next().unwrap_or_default()),
+            client::Error::Problem(problem) => {
+                FailureKind::of_problem(problem.kind.rsplit(':').next().unwrap_or_default())
+            }
             client::Error::Unreadable(_) | client::Error::Invalid(_) | client::Error::MalformedRequest { .. } => {
-                Kind::Other
+                FailureKind::Other
             }
         };
         Self { kind, reason: error.to_string() }

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{Connection, Target};
-use super::failed::{Failed, Kind};
+use super::failed::{Failed, FailureKind};
 use super::report::Tallies;
 use crate::cli::failure::Failure;
 
@@ -174,7 +174,7 @@ impl Load {
             // What comes now would be taken for the answer to the next request.
             connection.close();
             let within = humantime::format_duration(self.within);
-            Err(Failed { kind: Kind::Timeout, reason: format!("no answer in {within}") })
+            Err(Failed { kind: FailureKind::Timeout, reason: format!("no answer in {within}") })
         })
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use super::Bench;
-use super::failed::{Failed, Kind};
+use super::failed::{Failed, FailureKind};
 use crate::cli::failure::Failure;
 use crate::cli::global::Consistency;
 use crate::cli::output::{self, Tone, milliseconds};
@@ -25,8 +25,8 @@ pub(super) struct Tallies {
     writes: Histogram<u64>,
     /// Reads that succeeded and found no value.
     found_nothing: u64,
-    /// By kind, in the order of [`Kind::ALL`], with what the first one said.
-    errors: [(u64, Option<String>); Kind::ALL.len()],
+    /// By kind, in the order of [`FailureKind::ALL`], with what the first one said.
+    errors: [(u64, Option<String>); FailureKind::ALL.len()],
     /// When the last success came, on the clients' clock.
     pub(super) last_success: Duration,
 }
@@ -47,7 +47,7 @@ impl Tallies {
     }
 
     pub(super) fn failed(&mut self, failed: Failed) {
-        for (kind, (count, first)) in Kind::ALL.into_iter().zip(&mut self.errors) {
+        for (kind, (count, first)) in FailureKind::ALL.into_iter().zip(&mut self.errors) {
             if kind == failed.kind {
                 *count += 1;
                 first.get_or_insert(failed.reason);
@@ -86,8 +86,8 @@ impl Tallies {
     }
 
     /// The kinds that came up, how often, and what the first one said.
-    fn kinds(&self) -> impl Iterator<Item = (Kind, u64, Option<&str>)> {
-        let all = Kind::ALL.into_iter().zip(&self.errors);
+    fn kinds(&self) -> impl Iterator<Item = (FailureKind, u64, Option<&str>)> {
+        let all = FailureKind::ALL.into_iter().zip(&self.errors);
         all.filter(|(_, (count, _))| *count > 0).map(|(kind, (count, first))| (kind, *count, first.as_deref()))
     }
 
@@ -173,8 +173,8 @@ impl Report<'_> {
             json!({ "done": side.len(), "per_second": per_second(side.len(), self.took), "p50_us": p50,
                 "p99_us": p99, "p999_us": p999, "max_us": max })
         };
-        let name = |kind: Kind| kind.name().replace(' ', "_");
-        let counts = Kind::ALL.into_iter().zip(&self.tallies.errors);
+        let name = |kind: FailureKind| kind.name().replace(' ', "_");
+        let counts = FailureKind::ALL.into_iter().zip(&self.tallies.errors);
         let errors: Map<String, Value> = counts.map(|(kind, (count, _))| (name(kind), json!(count))).collect();
         let firsts = self.tallies.kinds().map(|(kind, _, first)| (name(kind), json!(first)));
         let firsts: Map<String, Value> = firsts.collect();
@@ -220,17 +220,17 @@ mod tests {
         let mut all = [Tallies::new().unwrap(), Tallies::new().unwrap()];
         let ms = Duration::from_millis;
         all[0].succeeded(true, true, ms(10), ms(12));
-        all[0].failed(Failed { kind: Kind::Busy, reason: "first".to_owned() });
+        all[0].failed(Failed { kind: FailureKind::Busy, reason: "first".to_owned() });
         all[1].succeeded(true, false, ms(10), ms(14));
         all[1].succeeded(false, true, ms(5), ms(500_000));
-        all[1].failed(Failed { kind: Kind::Busy, reason: "second".to_owned() });
-        all[1].failed(Failed { kind: Kind::Rejected, reason: "third".to_owned() });
+        all[1].failed(Failed { kind: FailureKind::Busy, reason: "second".to_owned() });
+        all[1].failed(Failed { kind: FailureKind::Rejected, reason: "third".to_owned() });
         let sum = Tallies::sum(&all.map(Mutex::new)).unwrap();
         assert_eq!((sum.reads.len(), sum.writes.len(), sum.found_nothing, sum.failures()), (2, 1, 1, 3));
         assert_eq!(sum.last_success, ms(500_000));
         assert!(sum.writes.max() >= LATENCY_US_MAX, "a longer one is kept as the longest");
         let kinds: Vec<_> = sum.kinds().collect();
-        assert_eq!(kinds, [(Kind::Busy, 2, Some("first")), (Kind::Rejected, 1, Some("third"))]);
+        assert_eq!(kinds, [(FailureKind::Busy, 2, Some("first")), (FailureKind::Rejected, 1, Some("third"))]);
         let line = sum.progress(Duration::from_secs(2), Duration::from_secs(10));
         assert!(
             line.starts_with("bench: 2 of 10 s, 3 operations, 2/s, p99 ") && line.ends_with(", 3 errors"),

@@ -9,7 +9,7 @@ use outrigger::token::Token;
 use outrigger::types::{ShardId, VALUE_BYTES_LIMIT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::failed::{Failed, Kind};
+use super::failed::{Failed, FailureKind};
 
 /// The longest line of an answer, in bytes.
 const LINE_BYTES_MAX: usize = 64 * 1024;
@@ -72,11 +72,14 @@ impl Resp {
         match reply {
             Reply::Error(line) => {
                 let word = line.split(' ').next().unwrap_or_default();
-                Failed { kind: Kind::of_resp(word), reason: line }
+                Failed { kind: FailureKind::of_resp(word), reason: line }
             }
             other => {
                 self.close();
-                Failed { kind: Kind::Other, reason: format!("an answer of another sort than was asked for: {other:?}") }
+                Failed {
+                    kind: FailureKind::Other,
+                    reason: format!("an answer of another sort than was asked for: {other:?}"),
+                }
             }
         }
     }
@@ -133,7 +136,7 @@ impl Resp {
     }
 
     fn broken(&self, error: &io::Error) -> Failed {
-        Failed { kind: Kind::Connection, reason: format!("over the socket {}: {error}", self.socket.display()) }
+        Failed { kind: FailureKind::Connection, reason: format!("over the socket {}: {error}", self.socket.display()) }
     }
 }
 

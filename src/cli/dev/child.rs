@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::layout::Place;
+use super::layout::NodePlace;
 use crate::cli::failure::Failure;
 use crate::cli::logging;
 
@@ -30,14 +30,14 @@ enum Order {
 
 /// How a node ended.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct ChildExit {
     /// Its place in the layout.
     pub(super) index: usize,
     pid: Option<u32>,
     status: std::io::Result<ExitStatus>,
 }
 
-impl Ended {
+impl ChildExit {
     pub(super) fn how(&self) -> String {
         use std::os::unix::process::ExitStatusExt as _;
         let pid = self.pid.map_or_else(String::new, |pid| format!(" (pid {pid})"));
@@ -56,7 +56,7 @@ impl Ended {
 #[derive(Debug)]
 pub(super) struct Children {
     order: watch::Sender<Order>,
-    tasks: JoinSet<Ended>,
+    tasks: JoinSet<ChildExit>,
     pids: Vec<(usize, Option<u32>)>,
 }
 
@@ -71,7 +71,7 @@ impl Children {
     pub(super) fn start(
         &mut self,
         index: usize,
-        place: &Place,
+        place: &NodePlace,
         program: &str,
         log: &logging::Options,
     ) -> Result<(), Failure> {
@@ -99,7 +99,7 @@ impl Children {
     }
 
     /// Returns when a node ends; never where none runs.
-    pub(super) async fn next_ended(&mut self) -> Ended {
+    pub(super) async fn next_ended(&mut self) -> ChildExit {
         loop {
             match self.tasks.join_next().await {
                 Some(Ok(ended)) => return ended,
@@ -130,7 +130,7 @@ impl Children {
 
 /// Waits for one process and passes orders on. Only here is its id used, and only before it was waited for: it cannot
 /// have become another's.
-async fn attend(index: usize, mut child: Child, mut orders: watch::Receiver<Order>) -> Ended {
+async fn attend(index: usize, mut child: Child, mut orders: watch::Receiver<Order>) -> ChildExit {
     let pid = child.id();
     // The node watches the other end: should this process die, whatever the cause, the node hears of it.
     let _lifeline = child.stdin.take();
@@ -146,7 +146,7 @@ async fn attend(index: usize, mut child: Child, mut orders: watch::Receiver<Orde
             let _ = kill_process(pid, signal);
         }
         tokio::select! {
-            status = child.wait() => return Ended { index, pid, status },
+            status = child.wait() => return ChildExit { index, pid, status },
             Ok(()) = orders.changed() => {}
         }
     }

@@ -31,13 +31,13 @@ pub(super) struct Layout {
     /// This program, by an absolute path.
     pub(super) program: String,
     /// In name order.
-    pub(super) nodes: Vec<Place>,
+    pub(super) nodes: Vec<NodePlace>,
     _lock: File,
 }
 
 /// Where one node is; all paths absolute.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct NodePlace {
     pub(super) name: String,
     pub(super) admin: SocketAddr,
     /// For clients. It has the number of the peers' port, which is one of UDP.
@@ -202,10 +202,10 @@ fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
 }
 
 /// Writes a node's configuration, by the same checks that the node will make.
-fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<Place, Failure> {
+fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePlace, Failure> {
     let home = dir.join(&ports.name);
     fs::create_dir_all(&home).map_err(|error| failed("create", &home, &error))?;
-    let place = Place {
+    let place = NodePlace {
         name: ports.name.clone(),
         admin: ports.admin,
         tcp: ports.peer,

@@ -23,8 +23,8 @@ use super::failure::Failure;
 use super::logging;
 use super::output::{self, Tone, shell_word};
 use super::progress;
-use child::{Children, Ended};
-use layout::{Layout, NODES_MAX, Place};
+use child::{ChildExit, Children};
+use layout::{Layout, NODES_MAX, NodePlace};
 
 /// How long the nodes may take until they all agree.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -193,7 +193,7 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
     let mut suggest = |comment: String, command: String| {
         text += &format!("\n{}\n{command}\n", output::paint(&format!("# {comment}"), Tone::Good, colours));
     };
-    let client = |place: &Place, rest: &str| {
+    let client = |place: &NodePlace, rest: &str| {
         let socket = shell_word(&place.socket.display().to_string());
         format!("{} --socket {socket} {rest}", shell_word(&layout.program))
     };
@@ -224,7 +224,7 @@ impl Listener {
     }
 }
 
-async fn who_listens(place: &Place) -> Option<Listener> {
+async fn who_listens(place: &NodePlace) -> Option<Listener> {
     let stream = UnixStream::connect(&place.socket).await.ok()?;
     Some(Listener { pid: stream.peer_cred().ok().and_then(|peer| peer.pid()) })
 }
@@ -256,7 +256,7 @@ impl StopSignals {
 
 impl Layout {
     /// What to say when a node ended before all were ready; always something.
-    fn failed_start(&self, ended: &Ended) -> Option<Failure> {
+    fn failed_start(&self, ended: &ChildExit) -> Option<Failure> {
         let place = self.nodes.get(ended.index)?;
         let mut message =
             format!("node {} {} while starting; its log, {}, ends:", place.name, ended.how(), place.log.display());
@@ -266,7 +266,7 @@ impl Layout {
         Some(Failure::Other(message))
     }
 
-    fn start_command(&self, place: &Place) -> String {
+    fn start_command(&self, place: &NodePlace) -> String {
         format!("{} serve --config {}", shell_word(&self.program), shell_word(&place.config.display().to_string()))
     }
 }

@@ -17,14 +17,14 @@ const REST_ENDS_WITHIN: Duration = Duration::from_secs(30);
 /// No event tells that a group is empty.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-pub(super) struct Job {
+pub(super) struct LockedCommand {
     child: Child,
     group: Pid,
     /// How long its group is still waited for; none unless it was asked to end.
     patience: Option<Duration>,
 }
 
-impl Job {
+impl LockedCommand {
     /// For the main thread: the kernel kills the command when the thread ends that started it.
     pub(super) fn start(words: &[OsString], token: Ballot) -> Result<Self, Failure> {
         let Some((program, arguments)) = words.split_first() else {

@@ -12,7 +12,7 @@ use clap::Args;
 use outrigger::client::{Client, Lock as Held};
 use rustix::process::{Signal, getpid, kill_process};
 
-use self::job::Job;
+use self::job::LockedCommand;
 use self::signals::Signals;
 use self::watchdog::Watchdog;
 use super::failure::Failure;
@@ -101,7 +101,7 @@ impl Lock {
                 self.name
             )));
         }
-        let (mut job, mut signals) = Signals::around(|| Job::start(&self.command, held.token()))?;
+        let (mut job, mut signals) = Signals::around(|| LockedCommand::start(&self.command, held.token()))?;
         let time_to_stop = held.time_left() / 4;
         loop {
             watchdog.allow(job.group(), held.time_left().saturating_sub(KILL_BEFORE));
@@ -118,7 +118,7 @@ impl Lock {
 }
 
 /// Tells the command what this process is told.
-fn pass_on(signal: Signal, job: &mut Job, held: &Held) {
+fn pass_on(signal: Signal, job: &mut LockedCommand, held: &Held) {
     match signal {
         // Process 1 cannot stop itself.
         Signal::TSTP if getpid().is_init() => {}

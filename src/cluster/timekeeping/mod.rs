@@ -49,7 +49,7 @@ impl Reading {
 
 /// What a node knows of the cluster at one moment.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct TimeEvidence {
     /// The other voters in reach.
     pub(crate) voters: Vec<Reading>,
     /// The nodes in reach that have no vote.
@@ -63,7 +63,7 @@ pub(crate) struct Seen {
     pub(crate) has_older: bool,
 }
 
-impl Seen {
+impl TimeEvidence {
     /// The nodes that have the cluster's time. A voter takes none from an observer, which may have stood still unnoticed.
     fn running(&self) -> impl Iterator<Item = &Reading> {
         self.voters.iter().chain(self.observers.iter().filter(|_| !self.is_voter)).filter(|other| other.is_agreed)
@@ -106,7 +106,7 @@ impl Timekeeper {
     }
 
     /// Returns the cluster's time.
-    pub(crate) fn look(&mut self, date: Now, seen: &Seen) -> Now {
+    pub(crate) fn look(&mut self, date: Now, seen: &TimeEvidence) -> Now {
         let passed = self.passed(date);
         let mut time = self.last.wall.saturating_add(passed);
         if seen.has_older {
@@ -128,7 +128,7 @@ impl Timekeeper {
     }
 
     /// A node that starts takes the time of those that run, whatever its own clock shows.
-    fn lead_of_running(&self, date: i64, seen: &Seen) -> Option<Lead> {
+    fn lead_of_running(&self, date: i64, seen: &TimeEvidence) -> Option<Lead> {
         let time = nth_lowest(seen.running().map(|other| other.time), seen.running().count() / 2 + 1)?;
         let known = nearest(seen.running().map(|other| other.lead).chain([self.lead, Lead::NONE]), date, time);
         let known = known.filter(|lead| self.is_near(lead.time_at(date), time));
@@ -136,24 +136,24 @@ impl Timekeeper {
     }
 
     /// Where none runs, it takes a majority that agrees on the date. Of two leads the lower counts: it ends no lock early.
-    fn lead_of_starting(&self, date: Now, seen: &Seen) -> Option<Lead> {
+    fn lead_of_starting(&self, date: Now, seen: &TimeEvidence) -> Option<Lead> {
         let agreeing = || self.voters(date, seen).filter(|one| self.is_near(one.lead.date_at(one.time), date.wall));
         let count = agreeing().count();
         nth_lowest(agreeing().map(|one| one.lead), count.div_ceil(2)).filter(|_| count >= seen.majority)
     }
 
-    fn voters<'a>(&self, date: Now, seen: &'a Seen) -> impl Iterator<Item = Reading> + use<'a> {
+    fn voters<'a>(&self, date: Now, seen: &'a TimeEvidence) -> impl Iterator<Item = Reading> + use<'a> {
         seen.voters.iter().copied().chain(seen.is_voter.then(|| self.reading(date)))
     }
 
     /// The earliest time that no voter of some majority is past. Of two it is the later: a machine that stood still is behind.
-    fn middle(&self, date: Now, seen: &Seen) -> Option<i64> {
+    fn middle(&self, date: Now, seen: &TimeEvidence) -> Option<i64> {
         let times = self.voters(date, seen).filter(|one| one.is_agreed).map(|one| one.time);
         nth_lowest(times, seen.majority).filter(|_| self.is_agreed)
     }
 
     /// Takes the lead that brings this node nearest to the `middle`, unless the voters' disks are far past that.
-    fn choose_lead(&mut self, date: i64, middle: i64, time: i64, seen: &Seen) {
+    fn choose_lead(&mut self, date: i64, middle: i64, time: i64, seen: &TimeEvidence) {
         let earliest = seen.horizon.saturating_sub(self.max_skew);
         let off = |lead: Lead| lead.time_at(date).abs_diff(middle);
         let leads = seen.voters.iter().filter(|other| other.is_agreed).map(|other| other.lead).chain([Lead::NONE]);
@@ -168,7 +168,7 @@ impl Timekeeper {
 
     /// The time of the node that is furthest ahead, of those whose ballots a majority takes. Values expire by it, so their lives
     /// have to be counted from it.
-    fn fastest(&self, date: i64, middle: i64, seen: &Seen) -> i64 {
+    fn fastest(&self, date: i64, middle: i64, seen: &TimeEvidence) -> i64 {
         let own = self.lead.time_at(date);
         let others = seen.voters.iter().chain(&seen.observers).filter(|other| other.is_agreed);
         let taken = others.filter(|other| self.is_near(own, middle) && self.is_near(other.time, middle));

@@ -49,7 +49,13 @@ impl Voters {
         let others = (0..count).filter(|other| *other != n && self.away.is_none_or(|away| away != n && away != *other));
         let voters = others.map(|other| self.keepers[other].reading(self.date(other)));
         let voters = voters.map(|reading| Reading { time: reading.time - late, ..reading }).collect();
-        let seen = Seen { voters, is_voter: true, majority: count / 2 + 1, horizon: self.horizon, ..Seen::default() };
+        let seen = TimeEvidence {
+            voters,
+            is_voter: true,
+            majority: count / 2 + 1,
+            horizon: self.horizon,
+            ..TimeEvidence::default()
+        };
         let date = self.date(n);
         self.keepers[n].look(date, &seen).wall - self.truth()
     }
@@ -199,5 +205,5 @@ fn beside_an_older_node_time_is_the_date() {
     all.set(0, HOUR);
     assert_eq!(all.run(1), [0]);
     let date = all.date(0);
-    assert_eq!(all.keepers[0].look(date, &Seen { has_older: true, ..Seen::default() }), date);
+    assert_eq!(all.keepers[0].look(date, &TimeEvidence { has_older: true, ..TimeEvidence::default() }), date);
 }

@@ -80,9 +80,12 @@ impl Handles {
     }
 
     /// Asks the driver; none where it lets the question go, as it may not do what was asked, or not now.
-    pub(super) async fn ask<T>(&self, input: impl FnOnce(oneshot::Sender<T>) -> Input) -> Result<Option<T>, Error> {
+    pub(super) async fn ask<T>(
+        &self,
+        input: impl FnOnce(oneshot::Sender<T>) -> Input,
+    ) -> Result<Option<T>, HelperError> {
         let (reply, answer) = oneshot::channel();
-        self.inputs.send(input(reply)).await.map_err(|_| Error::Stopping)?;
+        self.inputs.send(input(reply)).await.map_err(|_| HelperError::Stopping)?;
         Ok(answer.await.ok())
     }
 
@@ -90,11 +93,11 @@ impl Handles {
     pub(super) async fn settled(
         &self,
         input: impl FnOnce(oneshot::Sender<()>) -> Input,
-        let_go: Error,
-    ) -> Result<(), Error> {
+        let_go: HelperError,
+    ) -> Result<(), HelperError> {
         match tokio::time::timeout(SETTLE_WITHIN, self.ask(input)).await {
             Ok(asked) => asked?.ok_or(let_go),
-            Err(_) => Err(Error::Unsettled),
+            Err(_) => Err(HelperError::Unsettled),
         }
     }
 
@@ -138,7 +141,7 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 pub(super) const SHARDS_MAX: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
+pub(super) enum HelperError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]
@@ -184,8 +187,8 @@ pub(super) enum Error {
 
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, store::Error> + Send + 'static,
-) -> Result<T, Error> {
-    crate::blocking::spawn(work).await.map_err(|_| Error::Stopping)?.map_err(Error::Store)
+) -> Result<T, HelperError> {
+    crate::blocking::spawn(work).await.map_err(|_| HelperError::Stopping)?.map_err(HelperError::Store)
 }
 
 /// The slots of the nodes that are connected, this one included.

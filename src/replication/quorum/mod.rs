@@ -54,7 +54,7 @@ use tokio::task::JoinSet;
 use self::catch_up::{level, lost, roots, torn, used_shards};
 pub use self::config::{QuorumConfig, ScrubConfig};
 use self::copies::Copies;
-use self::core::{Core, Disk, Time};
+use self::core::{Appender, Core, Time};
 use self::garbage::{collect, expire};
 pub use self::greeter::Greeter;
 use self::handles::{Handles, Subscribers};
@@ -168,7 +168,7 @@ impl QuorumReplicator {
         let (acceptor, proposer) = registers(&config, &handles, restored.clone());
         let open = acceptor.all_pending().collect();
         let mut core =
-            Core::new(config.clone(), installed, handles.clone(), acceptor, proposer, Disk::new(writer), time);
+            Core::new(config.clone(), installed, handles.clone(), acceptor, proposer, Appender::new(writer), time);
         core.recover(chosen, open);
         for shard in torn::torn_at_start(&restored, &handles.manager).await {
             core.recover_torn(handles.clock.now(), &shard);

@@ -34,7 +34,7 @@ use tokio::sync::{mpsc, watch};
 use super::Input;
 use super::catch_up::rows::{Heard, With, verify};
 use super::config::ScrubConfig;
-use super::handles::{Error, Handles, blocking};
+use super::handles::{Handles, HelperError, blocking};
 use crate::clock::Clock as _;
 use crate::cluster::membership::majority;
 use crate::cluster::status::ScrubStatus;
@@ -325,7 +325,7 @@ impl Scrubber {
     }
 
     /// None where the shard is here no more.
-    async fn scrub(&self, shard: &ShardId) -> Result<Option<Findings>, Error> {
+    async fn scrub(&self, shard: &ShardId) -> Result<Option<Findings>, HelperError> {
         let mut findings = Findings::default();
         let Some(open) = self.handles.manager.find(shard).await? else { return Ok(None) };
         let bytes = open.bytes_on_disk();
@@ -359,10 +359,10 @@ impl Scrubber {
         Ok(Some(findings))
     }
 
-    async fn jury(&self, shard: &ShardId) -> Result<Jury, Error> {
-        let voters = self.handles.ask(|reply| Input::Voters { reply }).await?.ok_or(Error::Stopping)?;
+    async fn jury(&self, shard: &ShardId) -> Result<Jury, HelperError> {
+        let voters = self.handles.ask(|reply| Input::Voters { reply }).await?.ok_or(HelperError::Stopping)?;
         if voters.membership.is_joint() {
-            return Err(Error::Change("a change of voters is under way".to_owned()));
+            return Err(HelperError::Change("a change of voters is under way".to_owned()));
         }
         let replicas = voters.membership.new_replicas(shard);
         let votes = self.handles.me().is_some_and(|me| replicas.contains(&me));
@@ -372,7 +372,7 @@ impl Scrubber {
     }
 
     /// Compares all rows with the other replicas', and mends. False where the shard is here no more.
-    async fn compare(&self, shard: &ShardId, jury: &Jury, findings: &mut Findings) -> Result<bool, Error> {
+    async fn compare(&self, shard: &ShardId, jury: &Jury, findings: &mut Findings) -> Result<bool, HelperError> {
         let mut after: Option<Key> = None;
         loop {
             let Some(open) = self.handles.manager.find(shard).await? else { return Ok(false) };
@@ -394,7 +394,7 @@ impl Scrubber {
             let answers = jury.peers.iter().cloned().zip(join_all(ask).await);
             let heard: Vec<(NodeId, Heard)> = answers.filter_map(|(peer, heard)| Some((peer, heard.ok()?))).collect();
             if heard.len() + usize::from(jury.votes) < majority(jury.replicas) {
-                return Err(Error::TooFewAsked);
+                return Err(HelperError::TooFewAsked);
             }
             let bytes = page.bytes;
             after.clone_from(&page.next);
@@ -417,7 +417,7 @@ impl Scrubber {
         heard: Vec<(NodeId, Heard)>,
         jury: &Jury,
         findings: &mut Findings,
-    ) -> Result<(), Error> {
+    ) -> Result<(), HelperError> {
         let (own, replicas, votes) = (open.clone(), jury.replicas, jury.votes);
         let (verdicts, heard) = blocking(move || {
             let verdicts = verdicts(&own, floor, page, &heard, replicas, votes)?;
@@ -484,7 +484,7 @@ impl Scrubber {
         floor: Ballot,
         node: &NodeId,
         rows: Vec<RowRepair>,
-    ) -> Result<Vec<Mend>, Error> {
+    ) -> Result<Vec<Mend>, HelperError> {
         let mut wanted: BTreeMap<Key, RowRepair> = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
         let mut mends = Vec::new();
         for keys in portions(wanted.keys().cloned().collect()) {
@@ -500,7 +500,7 @@ impl Scrubber {
         Ok(mends)
     }
 
-    async fn mend(&self, open: &Arc<Shard>, mends: Vec<Mend>) -> Result<u64, Error> {
+    async fn mend(&self, open: &Arc<Shard>, mends: Vec<Mend>) -> Result<u64, HelperError> {
         let open = open.clone();
         blocking(move || {
             let mut mended = 0;

@@ -7,7 +7,7 @@ use super::catch_up::level::settle;
 use super::catch_up::rows::fetches_ended;
 use super::catch_up::{level, roots};
 use super::garbage::floors;
-use super::handles::{Error, Handles, LevelWith, PRINTS_MAX, blocking};
+use super::handles::{Handles, HelperError, LevelWith, PRINTS_MAX, blocking};
 use super::parcels::ParcelPiece;
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changes;
@@ -45,7 +45,7 @@ pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles) {
     }
 }
 
-async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
+async fn answer(call: &Call, handles: &Handles) -> Result<(), HelperError> {
     let manager = &handles.manager;
     let request = match wire::decode(&call.request) {
         Ok(request) => request,
@@ -80,8 +80,8 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
             say(call, &Answer::Scanned(epoch, with)).await
         }
         Request::Level(next) => {
-            let next = Membership::decode(next.as_bytes()).map_err(|why| Error::Change(why.to_string()))?;
-            level::all(handles, &next).await.map_err(|why| Error::Change(why.to_string()))
+            let next = Membership::decode(next.as_bytes()).map_err(|why| HelperError::Change(why.to_string()))?;
+            level::all(handles, &next).await.map_err(|why| HelperError::Change(why.to_string()))
         }
         Request::Follow { shards, anew } => {
             handles.copies.follow(&call.node, shards, anew);
@@ -89,7 +89,7 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
         }
         Request::Root => say(call, &Answer::Root(roots::shared(handles, &call.node).await?.0)).await,
         Request::Register(disk) => {
-            changes::register(handles, &call.node, disk).await.map_err(|why| Error::Change(why.to_string()))
+            changes::register(handles, &call.node, disk).await.map_err(|why| HelperError::Change(why.to_string()))
         }
         Request::DiskOf(node) => say(call, &Answer::Disk(handles.greeter.connected(&node))).await,
         Request::Refuse(collection) => {
@@ -106,31 +106,31 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), Error> {
 }
 
 /// Takes in a piece of a large message, and hands that to the driver once it is whole.
-async fn piece(call: &Call, handles: &Handles, piece: ParcelPiece) -> Result<(), Error> {
+async fn piece(call: &Call, handles: &Handles, piece: ParcelPiece) -> Result<(), HelperError> {
     let (arrivals, from) = (handles.arrivals.clone(), call.node.clone());
-    let add = move || -> Result<Option<Input>, Error> {
+    let add = move || -> Result<Option<Input>, HelperError> {
         let Some(whole) = arrivals.add(&from, &piece)? else { return Ok(None) };
         Ok(Some(Input::Parcel { from, batch: wire::decode(&whole)? }))
     };
-    match crate::blocking::spawn(add).await.map_err(|_| Error::Stopping)?? {
-        Some(parcel) => handles.inputs.send(parcel).await.map_err(|_| Error::Stopping),
+    match crate::blocking::spawn(add).await.map_err(|_| HelperError::Stopping)?? {
+        Some(parcel) => handles.inputs.send(parcel).await.map_err(|_| HelperError::Stopping),
         None => Ok(()),
     }
 }
 
 /// Waits until this node's own driver knows the peer and all that was chosen before is visible: what is chosen from
 /// then on is told, so that nothing falls between the comparison and that.
-async fn meet(call: &Call, handles: &Handles) -> Result<(), Error> {
+async fn meet(call: &Call, handles: &Handles) -> Result<(), HelperError> {
     tokio::select! {
-        met = handles.ask(|met| Input::Meet { peer: call.node.clone(), met }) => met?.ok_or(Error::Stopping),
+        met = handles.ask(|met| Input::Meet { peer: call.node.clone(), met }) => met?.ok_or(HelperError::Stopping),
         // It may never come back, and a call that waits takes a place from others.
-        () = call.answers.closed() => Err(Error::TurnedAway),
+        () = call.answers.closed() => Err(HelperError::TurnedAway),
     }
 }
 
 /// Waits for rows that are being fetched: what they replace would be listed and compared in vain. The wait ends in any
 /// case, as nothing that a fetch asks for waits in turn.
-async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), Error> {
+async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     fetches_ended(handles, None).await;
     let digest = match handles.manager.find(shard).await? {
         Some(open) => blocking(move || open.digest()).await?,
@@ -139,7 +139,7 @@ async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), E
     say(call, &Answer::Digest(digest)).await
 }
 
-async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), Error> {
+async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
     let mut place = Place::Start;
     while place != Place::End {
@@ -158,7 +158,7 @@ async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) 
     Ok(())
 }
 
-async fn raised(call: &Call, manager: &Store, shard: &ShardId) -> Result<(), Error> {
+async fn raised(call: &Call, manager: &Store, shard: &ShardId) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
     let mut after = None;
     loop {
@@ -170,7 +170,7 @@ async fn raised(call: &Call, manager: &Store, shard: &ShardId) -> Result<(), Err
     }
 }
 
-async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<(), Error> {
+async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<(), HelperError> {
     let Some(open) = handles.manager.find(shard).await? else { return Ok(()) };
     let mut keys = keys.into_iter().take(KEYS_PER_REQUEST_MAX).peekable();
     while keys.peek().is_some() {
@@ -191,7 +191,7 @@ async fn rows(call: &Call, handles: &Handles, shard: &ShardId, keys: Vec<Key>) -
         .await?;
         keys = rest;
         let rows = handles.ask(|reply| Input::Records { shard: shard.clone(), rows, reply }).await?;
-        say(call, &Answer::Rows(rows.ok_or(Error::Stopping)?)).await?;
+        say(call, &Answer::Rows(rows.ok_or(HelperError::Stopping)?)).await?;
     }
     Ok(())
 }
@@ -203,7 +203,7 @@ async fn prints(
     shard: &ShardId,
     (after, upto): (Option<Key>, Option<Key>),
     sum: Fingerprint,
-) -> Result<(), Error> {
+) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else {
         return say(call, &Answer::Prints(Ballot::ZERO, Vec::new())).await;
     };
@@ -214,7 +214,7 @@ async fn prints(
         let page = blocking(move || shard.agreed(after.as_ref(), upto.as_ref(), PAGE_ROWS_MAX, PAGE_BYTES_MAX)).await?;
         rows += page.rows.len();
         if rows > PRINTS_MAX {
-            return Err(Error::TooManyRows);
+            return Err(HelperError::TooManyRows);
         }
         from = page.next.clone();
         pages.push(page);
@@ -240,7 +240,7 @@ async fn prints(
     Ok(())
 }
 
-async fn say(call: &Call, answer: &Answer) -> Result<(), Error> {
+async fn say(call: &Call, answer: &Answer) -> Result<(), HelperError> {
     let broken = |_| CallError::Broken(call.node.clone(), "it stopped listening".to_owned());
     Ok(call.answers.send(wire::encode(answer)?).await.map_err(broken)?)
 }

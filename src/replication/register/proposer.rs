@@ -10,8 +10,8 @@ use super::bundles::Transactions;
 use super::message::{Address, Body, Message, Refusal};
 use super::record::Record;
 use super::round::{
-    Attempt, Ballotting, Base, Carried, Fate, KeyQueue, OpId, Pending, Phase, Round, Tally, Try, WithoutWrite,
-    decisions, fold,
+    Attempt, AttemptFate, Ballotting, Base, Carried, KeyQueue, OpId, Pending, Phase, Round, Try, VoteTally,
+    WithoutWrite, decisions, fold,
 };
 use crate::clock::{HybridClock, Now};
 use crate::cluster::placement::{Electorate, Electors};
@@ -333,7 +333,7 @@ impl Proposer {
 
     fn read(&mut self, now: Now, address: &Address, round: &mut Round) {
         round.ballot = self.clock.issue(now.wall);
-        round.phase = Phase::Reading(Tally::default());
+        round.phase = Phase::Reading(VoteTally::default());
         self.ask(now, address, round, |round, holds| Body::Read { round, holds });
     }
 
@@ -344,7 +344,7 @@ impl Proposer {
             let _ = self.clock.merge(held.ballot, now.wall);
         }
         round.ballot = self.clock.issue_for(RoundKind::Single, now.wall);
-        round.phase = Phase::Preparing(Tally::default());
+        round.phase = Phase::Preparing(VoteTally::default());
         self.ask_to_promise(now, address, round);
     }
 
@@ -370,17 +370,17 @@ impl Proposer {
     fn build_on(&mut self, now: Now, address: &Address, round: &mut Round, base: &Base) -> bool {
         let mut attempt = round.attempt.take().unwrap_or_default();
         match attempt.fate(base) {
-            Fate::TookEffect(index) if base.proven => {
+            AttemptFate::TookEffect(index) if base.proven => {
                 self.chosen(address, base, attempt.outcomes(index));
                 return false;
             }
-            Fate::TookEffect(index) => return self.resume(now, address, round, base, attempt, index),
-            Fate::Unknown => {
+            AttemptFate::TookEffect(index) => return self.resume(now, address, round, base, attempt, index),
+            AttemptFate::Unknown => {
                 let ids = attempt.updates().into_iter().map(|pending| pending.id);
                 self.actions.extend(ids.map(|id| Action::Decide(id, Decision::Timeout)));
                 return false;
             }
-            Fate::Bypassed => {}
+            AttemptFate::Bypassed => {}
         }
         let updates = if attempt.tries.is_empty() { std::mem::take(&mut round.updates) } else { attempt.updates() };
         attempt = attempt.still_open_after(base);

@@ -42,12 +42,12 @@ pub(super) struct Base {
 
 /// Votes of distinct voters for one question.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Tally {
+pub(super) struct VoteTally {
     pub(super) votes: BTreeMap<usize, Vote>,
     pub(super) refused: BTreeMap<usize, Refusal>,
 }
 
-impl Tally {
+impl VoteTally {
     pub(super) fn add(&mut self, voter: usize, vote: Vote) {
         self.votes.insert(voter, vote);
     }
@@ -216,7 +216,7 @@ pub(super) struct Attempt {
 
 /// What a new majority tells of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum AttemptFate {
     /// The base is this try itself, or builds on it: once the base is chosen, so is the try.
     TookEffect(usize),
     /// No try is in the base: what is written on it now is the only one to count.
@@ -227,16 +227,16 @@ pub(super) enum Fate {
 
 impl Attempt {
     /// Rule 4: looks at every ballot that went out, never at the latest alone.
-    pub(super) fn fate(&self, base: &Base) -> Fate {
+    pub(super) fn fate(&self, base: &Base) -> AttemptFate {
         if let Some(index) = self.took_effect {
-            return Fate::TookEffect(index);
+            return AttemptFate::TookEffect(index);
         }
-        let mut fate = Fate::Bypassed;
+        let mut fate = AttemptFate::Bypassed;
         for (index, one) in self.tries.iter().enumerate() {
             // A version that is kept from round to round does not tell which of them wrote it.
             let is_own = one.ballots.contains(&one.upd);
             if is_own && base.record.as_ref().is_some_and(|(upd, _)| *upd == one.upd) {
-                return Fate::TookEffect(index);
+                return AttemptFate::TookEffect(index);
             }
             for ballot in one.ballots.iter().filter(|ballot| **ballot <= base.ballot) {
                 // Absent as of a floor: what became of rounds before it has been forgotten.
@@ -245,8 +245,8 @@ impl Attempt {
                     None => Descent::Unknown,
                 };
                 match descent {
-                    Descent::Descends => return Fate::TookEffect(index),
-                    Descent::Unknown => fate = Fate::Unknown,
+                    Descent::Descends => return AttemptFate::TookEffect(index),
+                    Descent::Unknown => fate = AttemptFate::Unknown,
                     Descent::Bypassed => {}
                 }
             }
@@ -257,7 +257,7 @@ impl Attempt {
     /// Learns from a chosen record what cannot change any more, before others have written so much that no lineage tells: which try
     /// took effect, and which never will.
     fn look_back(&mut self, chosen: &Base) {
-        if let Fate::TookEffect(index) = self.fate(chosen) {
+        if let AttemptFate::TookEffect(index) = self.fate(chosen) {
             self.took_effect = Some(index);
         }
         let Base { ballot, lineage, .. } = chosen;
@@ -337,9 +337,9 @@ pub(super) enum Phase {
     /// Lost to another; waits a random while.
     BackingOff,
     /// Asks what is held, promising nothing: all updates are reads.
-    Reading(Tally),
+    Reading(VoteTally),
     /// Asks for promises.
-    Preparing(Tally),
+    Preparing(VoteTally),
     /// Asks for votes.
     Accepting(Ballotting),
 }
@@ -475,10 +475,10 @@ mod tests {
             proven: true,
             flagged: true,
         };
-        assert_eq!(attempt(5, 30).fate(&base(5, &[20, 0])), Fate::Bypassed, "written by round 20");
-        assert_eq!(attempt(5, 30).fate(&base(5, &[30, 0])), Fate::TookEffect(0));
-        assert_eq!(attempt(5, 30).fate(&base(5, &[])), Fate::Unknown);
-        assert_eq!(attempt(30, 30).fate(&base(30, &[])), Fate::TookEffect(0), "a version of its own does");
+        assert_eq!(attempt(5, 30).fate(&base(5, &[20, 0])), AttemptFate::Bypassed, "written by round 20");
+        assert_eq!(attempt(5, 30).fate(&base(5, &[30, 0])), AttemptFate::TookEffect(0));
+        assert_eq!(attempt(5, 30).fate(&base(5, &[])), AttemptFate::Unknown);
+        assert_eq!(attempt(30, 30).fate(&base(30, &[])), AttemptFate::TookEffect(0), "a version of its own does");
     }
 
     /// Six clients counted up with `WATCH`. A client that lost waited while the others wrote more than a lineage names, and one transaction
@@ -496,8 +496,8 @@ mod tests {
             attempt.look_back(&chosen(40, lineage));
             (attempt.fate(&chosen(900, &[800, 700])), attempt.is_open())
         };
-        assert_eq!(fate(&[20, 0]), (Fate::Bypassed, false));
-        assert_eq!(fate(&[30, 20]), (Fate::TookEffect(0), true));
-        assert_eq!(fate(&[]), (Fate::Unknown, true), "a row without its lineage tells nothing");
+        assert_eq!(fate(&[20, 0]), (AttemptFate::Bypassed, false));
+        assert_eq!(fate(&[30, 20]), (AttemptFate::TookEffect(0), true));
+        assert_eq!(fate(&[]), (AttemptFate::Unknown, true), "a row without its lineage tells nothing");
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Store;
 use crate::store::Error;
 use crate::store::directory::files;
-use crate::store::rows::{Figures, Page, PageQuery, ShardStats};
+use crate::store::rows::{Page, PageQuery, ShardFigures, ShardStats};
 use crate::store::shard::Shard;
 use crate::types::{Org, ShardId};
 
@@ -98,7 +98,7 @@ impl Store {
     }
 
     /// None where the shard is not stored here, or its file cannot be read: that must not cost the list of all others. Blocking.
-    pub(crate) fn figures(&self, id: &ShardId) -> Result<Option<Figures>, Error> {
+    pub(crate) fn figures(&self, id: &ShardId) -> Result<Option<ShardFigures>, Error> {
         match self.count(id) {
             Err(error @ (Error::Sqlite { .. } | Error::Io { .. } | Error::UnusableFile { .. })) => {
                 tracing::warn!(shard = %id, %error, "this shard is left out of the list of shards");
@@ -109,7 +109,7 @@ impl Store {
     }
 
     /// One that was closed is left closed, so that a list of many shards does not take the places of those in use.
-    fn count(&self, id: &ShardId) -> Result<Option<Figures>, Error> {
+    fn count(&self, id: &ShardId) -> Result<Option<ShardFigures>, Error> {
         self.context.check_open()?;
         let summaries = &self.context.summaries;
         let is_all_filed = || self.resident(id).is_none_or(|shard| !shard.has_pending() && shard.poisoned().is_ok());
@@ -119,14 +119,14 @@ impl Store {
         {
             // The log of a closed file may have been brought in since.
             let bytes = files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id));
-            return Ok(Some(Figures { stats: ShardStats { bytes, ..kept.stats }, ..kept }));
+            return Ok(Some(ShardFigures { stats: ShardStats { bytes, ..kept.stats }, ..kept }));
         }
         if !self.exists(id) {
             return Ok(None);
         }
         let shard = self.open(id)?;
         let slot = summaries.slot_for_figures(id);
-        let figures = Figures { stats: shard.stats()?, scrubbed: shard.scrubbed()? };
+        let figures = ShardFigures { stats: shard.stats()?, scrubbed: shard.scrubbed()? };
         if was_all_filed && is_all_filed() {
             *slot.lock() = Some(figures);
         }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 
 use crate::store::digest::{Digest, Root, Sum, Summary};
-use crate::store::rows::Figures;
+use crate::store::rows::ShardFigures;
 use crate::types::{Ballot, ShardId};
 
 /// What the writer of a file knows of its digest.
@@ -66,7 +66,7 @@ impl Tracked {
 pub(crate) struct Summaries {
     all: Mutex<All>,
     /// Of the files that were counted, until they are opened or changed.
-    figures: Mutex<HashMap<ShardId, Arc<Mutex<Option<Figures>>>>>,
+    figures: Mutex<HashMap<ShardId, Arc<Mutex<Option<ShardFigures>>>>>,
     /// Every shard with a file is in it: looked for once, as later ones come through [`Summaries::set`].
     pub(crate) is_complete: AtomicBool,
 }
@@ -111,12 +111,12 @@ impl Summaries {
         self.all.lock().by_shard.get(shard).copied().flatten()
     }
 
-    pub(crate) fn figures(&self, shard: &ShardId) -> Option<Figures> {
+    pub(crate) fn figures(&self, shard: &ShardId) -> Option<ShardFigures> {
         *self.figures.lock().get(shard)?.lock()
     }
 
     /// Where to put figures, taken before they are counted: a change meanwhile forgets the slot, and so what is put there.
-    pub(crate) fn slot_for_figures(&self, shard: &ShardId) -> Arc<Mutex<Option<Figures>>> {
+    pub(crate) fn slot_for_figures(&self, shard: &ShardId) -> Arc<Mutex<Option<ShardFigures>>> {
         Arc::clone(self.figures.lock().entry(shard.clone()).or_default())
     }
 

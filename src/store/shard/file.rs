@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use super::Shard;
 use crate::blocking;
 use crate::store::digest::Sum;
-use crate::store::sqlite::readers::{Reader, Readers};
+use crate::store::sqlite::readers::{LentReader, Readers};
 use crate::store::sqlite::writer::{LeftLog, Writer};
 use crate::store::sqlite::{queries, schema};
 use crate::store::{Error, Rejection};
@@ -56,12 +56,12 @@ impl ShardFile {
         self.closed.get().cloned().map_or(Ok(()), Err)
     }
 
-    pub(in crate::store) fn reader(&self) -> Result<Reader<'_>, Error> {
+    pub(in crate::store) fn reader(&self) -> Result<LentReader<'_>, Error> {
         self.readers.lend().map_err(|error| self.closed_or(error))
     }
 
     /// A reader for many rows.
-    pub(super) fn scanner(&self) -> Result<Reader<'_>, Error> {
+    pub(super) fn scanner(&self) -> Result<LentReader<'_>, Error> {
         self.readers.lend_for_scan().map_err(|error| self.closed_or(error))
     }
 

@@ -15,7 +15,7 @@ use crate::store::Error;
 use crate::store::memory::overlay::{Eyes, Moment};
 use crate::store::rows::{Stored, StoredRow};
 use crate::store::sqlite::queries;
-use crate::store::sqlite::readers::Reader;
+use crate::store::sqlite::readers::LentReader;
 use crate::store::update::Row;
 use crate::types::{Ballot, Key, Value};
 
@@ -26,7 +26,7 @@ pub type Shown<'a> = Option<(&'a Value, Ballot)>;
 pub struct Reads<'a> {
     shard: &'a Shard,
     /// Lent once the file has to be asked.
-    reader: Option<Reader<'a>>,
+    reader: Option<LentReader<'a>>,
     began: Began,
 }
 

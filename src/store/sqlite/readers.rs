@@ -41,7 +41,7 @@ struct Pool {
 }
 
 /// A connection on loan.
-pub(crate) struct Reader<'a> {
+pub(crate) struct LentReader<'a> {
     readers: &'a Readers,
     conn: Option<Connection>,
     scan: Option<ScanPlace<'a>>,
@@ -64,14 +64,14 @@ impl Readers {
     }
 
     /// Lends a connection; blocks only while [`READERS_MAX`] are lent.
-    pub(crate) fn lend(&self) -> Result<Reader<'_>, Error> {
+    pub(crate) fn lend(&self) -> Result<LentReader<'_>, Error> {
         let mut pool = self.pool.lock();
         loop {
             if pool.closed {
                 return Err(Error::Closed);
             }
             if let Some(conn) = pool.idle.pop() {
-                return Ok(Reader { readers: self, conn: Some(conn), scan: None });
+                return Ok(LentReader { readers: self, conn: Some(conn), scan: None });
             }
             if pool.open < READERS_MAX {
                 pool.open += 1;
@@ -80,13 +80,13 @@ impl Readers {
             self.returned.wait(&mut pool);
         }
         drop(pool);
-        let mut reader = Reader { readers: self, conn: None, scan: None };
+        let mut reader = LentReader { readers: self, conn: None, scan: None };
         reader.conn = Some(schema::open_reader(&*self.disk, &self.path)?);
         Ok(reader)
     }
 
     /// Lends a connection for a read of many rows; also blocks while [`SCAN_READERS_MAX`] such are under way.
-    pub(crate) fn lend_for_scan(&self) -> Result<Reader<'_>, Error> {
+    pub(crate) fn lend_for_scan(&self) -> Result<LentReader<'_>, Error> {
         let mut pool = self.pool.lock();
         self.scan_ended.wait_while(&mut pool, |pool| pool.scans >= SCAN_READERS_MAX && !pool.closed);
         pool.scans += 1;
@@ -109,13 +109,13 @@ impl Readers {
     }
 }
 
-impl Reader<'_> {
+impl LentReader<'_> {
     pub(crate) fn run<T>(&self, read: impl FnOnce(&Connection) -> Result<T, Error>) -> Result<T, Error> {
         self.conn.as_ref().map_or(Err(Error::Closed), read)
     }
 }
 
-impl Drop for Reader<'_> {
+impl Drop for LentReader<'_> {
     fn drop(&mut self) {
         let mut pool = self.readers.pool.lock();
         match self.conn.take() {

@@ -79,7 +79,7 @@ async fn a_shard_moves_there_and_back_under_load() {
     until("all have the same rows", async || (1..5).all(|n| rows(n) == rows(0))).await;
 }
 
-/// Whoever drives a move may die at any moment: another voter ends what was begun, or it was not begun and can be asked for
+/// The node that drives a move may die at any moment: another voter ends what was begun, or it was not begun and can be asked for
 /// again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_move_outlives_the_node_that_drives_it() {

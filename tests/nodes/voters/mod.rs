@@ -78,7 +78,7 @@ async fn three_become_five_and_three_again_under_load() {
     outcome.is_on(&cluster.nodes[2..]).await;
 }
 
-/// Whoever drives a change may die at any moment: another voter ends what was begun, or it was not begun and can be asked for
+/// The node that drives a change may die at any moment: another voter ends what was begun, or it was not begun and can be asked for
 /// again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_outlives_the_node_that_drives_it() {

@@ -16,7 +16,7 @@ use super::{Doing, SimDisk};
 
 /// The bytes of a disk that was not told otherwise.
 const QUOTA_BYTES: u64 = 1 << 40;
-/// What a sync takes, likewise.
+/// What a sync takes on such a disk.
 const SYNC_TAKES: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(2));
 
 /// The faults that are on.

@@ -125,7 +125,7 @@ impl Debug for Memory {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        // SAFETY: it was allocated with this layout, and whoever looked into it had a share of the memory.
+        // SAFETY: it was allocated with this layout, and each user of it had a share of the memory.
         unsafe { dealloc(self.start.as_ptr(), self.layout) };
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Anew {
 }
 
 impl Anew {
-    /// Somebody was told of this version, which a majority has.
+    /// A client was told of this version, which a majority has.
     pub(crate) fn told(&mut self, key: &str, upd: i64) {
         let known = self.acknowledged.entry(key.to_owned()).or_insert(upd);
         *known = upd.max(*known);
@@ -35,7 +35,7 @@ impl Anew {
         self.before.insert(node.clone(), self.acknowledged.clone());
     }
 
-    /// A disk was harmed, and not lost: what it says it has it may not have, and whoever asks a majority may ask it.
+    /// A disk was harmed, and not lost: what it says it has it may not have, and a node that asks a majority may ask it.
     pub(crate) fn harmed(&mut self) {
         self.before.clear();
     }

@@ -1,5 +1,5 @@
 //! A local write that was acknowledged is in the end on every node, or something of a higher version is: whatever became of
-//! its node meanwhile, as long as the disk is sound. And whoever reads it, wherever, finds it under the version that its client
+//! its node meanwhile, as long as the disk is sound. And a client that reads it, wherever, finds it under the version that its client
 //! was told: it is never made anew.
 
 use std::collections::{BTreeMap, HashMap};
@@ -34,7 +34,7 @@ impl Acknowledged {
         self.newest.retain(|(of, _), _| of != node);
     }
 
-    /// Somebody has read this.
+    /// A client has read this.
     pub(crate) fn seen(&self, key: &str, value: &[u8], upd: i64) {
         if let Some(own) = self.versions.get(value).filter(|own| **own != upd) {
             story::fail(format!("the local write of {key} @{own} is read @{upd}"));

@@ -10,17 +10,17 @@ use crate::api::access::Want;
 use crate::api::budget::Budget;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowered, syntax};
 use crate::api::resp::request::{Alone, Job, Request};
-use crate::api::resp::script::{self, Call, Source, no_script};
+use crate::api::resp::script::{self, ScriptCall, ScriptSource, no_script};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("eval", -3, "", NO_KEY, |a, l| eval(a, l, Source::Text))
+    Spec::new("eval", -3, "", NO_KEY, |a, l| eval(a, l, ScriptSource::Text))
         .about("scripting", "2.6.0", O_SCRIPT, "Runs a script in Lua"),
-    Spec::new("eval_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, Source::Text))
+    Spec::new("eval_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, ScriptSource::Text))
         .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that writes nothing"),
-    Spec::new("evalsha", -3, "", NO_KEY, |a, l| eval(a, l, Source::Digest))
+    Spec::new("evalsha", -3, "", NO_KEY, |a, l| eval(a, l, ScriptSource::Digest))
         .about("scripting", "2.6.0", O_SCRIPT, "Runs a script that the node knows, by its SHA-1"),
-    Spec::new("evalsha_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, Source::Digest))
+    Spec::new("evalsha_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, ScriptSource::Digest))
         .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that the node knows and that writes nothing"),
     Spec::new("script", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("scripting", "2.6.0", "Depends on the subcommand", "Commands about scripts that the node knows"),
@@ -38,9 +38,9 @@ pub(super) static COMMANDS: &[Spec] = &[
 const O_SCRIPT: &str = "Depends on the script";
 const DIGEST_BYTES: usize = 40;
 
-fn eval(args: Args<'_>, limits: Limits<'_>, source: fn(Bytes) -> Source) -> Result<Request, Refusal> {
+fn eval(args: Args<'_>, limits: Limits<'_>, source: fn(Bytes) -> ScriptSource) -> Result<Request, Refusal> {
     let source = source(copy(args.at(1)));
-    if matches!(&source, Source::Digest(digest) if digest.len() != DIGEST_BYTES) {
+    if matches!(&source, ScriptSource::Digest(digest) if digest.len() != DIGEST_BYTES) {
         return Err(no_script());
     }
     let count = integer(args.at(2))?;
@@ -53,7 +53,7 @@ fn eval(args: Args<'_>, limits: Limits<'_>, source: fn(Bytes) -> Source) -> Resu
     let keys = args.from(3).take(count).map(|key| limits.key(key)).collect::<Result<_, _>>()?;
     let arguments = args.from(3 + count).map(copy).collect();
     let is_read_only = args.at(0).to_ascii_lowercase().ends_with(b"_ro");
-    Ok(Request::Alone(Alone::Script(Call { source, keys, arguments, is_read_only })))
+    Ok(Request::Alone(Alone::Script(ScriptCall { source, keys, arguments, is_read_only })))
 }
 
 fn exist(digests: Vec<Bytes>) -> Request {

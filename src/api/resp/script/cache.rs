@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
-use super::call::{Call, Source, no_script};
+use super::call::{ScriptCall, ScriptSource, no_script};
 use crate::api::error::ApiError;
 use crate::api::resp::args::Refusal;
 use crate::types::Org;
@@ -78,16 +78,16 @@ impl Scripts {
     }
 
     /// Finds the script of a call, and keeps one that is sent along.
-    pub(in super::super) fn resolve(&self, org: &Org, call: Call) -> Result<Call, Refusal> {
+    pub(in super::super) fn resolve(&self, org: &Org, call: ScriptCall) -> Result<ScriptCall, Refusal> {
         let text = match &call.source {
-            Source::Text(text) => {
+            ScriptSource::Text(text) => {
                 // One that is too long for that runs all the same.
                 let _ = self.keep(org, text.clone());
                 text.clone()
             }
-            Source::Digest(digest) => self.find(org, digest).ok_or_else(no_script)?,
+            ScriptSource::Digest(digest) => self.find(org, digest).ok_or_else(no_script)?,
         };
-        Ok(Call { source: Source::Text(text), ..call })
+        Ok(ScriptCall { source: ScriptSource::Text(text), ..call })
     }
 }
 

@@ -120,7 +120,7 @@ fn unpack(given: Given<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue>
         return Err(given.error(format!("Invalid request to unpack with offset of {offset} and limit of {length}.")));
     };
     let beyond = || given.error(format!("Start offset {offset} greater than input length {length}."));
-    let mut unpacker = Unpacker { given, rest: text.get(from..).ok_or_else(beyond)? };
+    let mut unpacker = LuaUnpacker { given, rest: text.get(from..).ok_or_else(beyond)? };
     let mut values = MultiValue::new();
     while !unpacker.rest.is_empty() && (is_all || values.len() < limit) {
         if values.len() == RESULTS_MAX {
@@ -138,13 +138,13 @@ fn unpack(given: Given<'_>, limit: i64, offset: i64) -> mlua::Result<MultiValue>
 }
 
 /// What a marker begins.
-enum Item {
+enum Marked {
     Whole(Value),
-    Open(Open),
+    Open(UnpackingTable),
 }
 
 /// A table that is partly read.
-struct Open {
+struct UnpackingTable {
     table: Table,
     is_map: bool,
     entries: u64,
@@ -153,7 +153,7 @@ struct Open {
     key: Option<Value>,
 }
 
-impl Open {
+impl UnpackingTable {
     fn take(&mut self, value: Value) -> mlua::Result<()> {
         match self.key.take() {
             None if self.is_map => {
@@ -170,35 +170,35 @@ impl Open {
     }
 }
 
-struct Unpacker<'a> {
+struct LuaUnpacker<'a> {
     given: Given<'a>,
     rest: &'a [u8],
 }
 
-impl<'a> Unpacker<'a> {
+impl<'a> LuaUnpacker<'a> {
     /// Does not recurse, so nesting takes no room on the thread's stack.
     fn value(&mut self) -> mlua::Result<Value> {
-        let (mut above, mut item) = (Vec::<Open>::new(), self.item()?);
+        let (mut above, mut item) = (Vec::<UnpackingTable>::new(), self.item()?);
         loop {
             item = match item {
-                Item::Open(_) if above.len() == DEPTH_MAX => {
+                Marked::Open(_) if above.len() == DEPTH_MAX => {
                     return Err(self.given.error(format!("the input is nested more than {DEPTH_MAX} deep")));
                 }
-                Item::Open(open) if open.entries == open.length => Item::Whole(Value::Table(open.table)),
-                Item::Open(open) => {
+                Marked::Open(open) if open.entries == open.length => Marked::Whole(Value::Table(open.table)),
+                Marked::Open(open) => {
                     above.push(open);
                     self.item()?
                 }
-                Item::Whole(value) => {
+                Marked::Whole(value) => {
                     let Some(mut open) = above.pop() else { return Ok(value) };
                     open.take(value)?;
-                    Item::Open(open)
+                    Marked::Open(open)
                 }
             };
         }
     }
 
-    fn item(&mut self) -> mlua::Result<Item> {
+    fn item(&mut self) -> mlua::Result<Marked> {
         let marker = self.number(1)?;
         let length = match marker {
             0x80..=0x9f => marker & 0xf,
@@ -208,7 +208,7 @@ impl<'a> Unpacker<'a> {
             0xdb | 0xdd | 0xdf => self.number(4)?,
             _ => 0,
         };
-        Ok(Item::Whole(match marker {
+        Ok(Marked::Whole(match marker {
             ..0x80 | 0xe0.. => Value::Integer((marker as i8).into()),
             0xc0 => Value::Nil,
             0xc2 | 0xc3 => Value::Boolean(marker == 0xc3),
@@ -220,7 +220,7 @@ impl<'a> Unpacker<'a> {
             0xa0..=0xbf | 0xd9..=0xdb => Value::String(self.given.lua.create_string(self.bytes(length)?)?),
             0x80..=0x9f | 0xdc..=0xdf => {
                 let (table, is_map) = (self.given.lua.create_table()?, !(0x90..=0xdd).contains(&marker));
-                return Ok(Item::Open(Open { table, is_map, entries: 0, length, key: None }));
+                return Ok(Marked::Open(UnpackingTable { table, is_map, entries: 0, length, key: None }));
             }
             _ => return Err(self.given.error("Bad data format in input.")),
         }))

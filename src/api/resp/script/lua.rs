@@ -6,12 +6,12 @@ use std::rc::Rc;
 use bytes::BytesMut;
 use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
 
-use super::super::inline::Words;
+use super::super::inline::LineWords;
 use super::super::operation::{Operation, Workspace};
 use super::super::reply::{Reply, Version};
 use super::super::request::{Alone, AtOnce, Job, Request};
 use super::cache::sha1hex;
-use super::call::{Call, Source};
+use super::call::{ScriptCall, ScriptSource};
 use super::meter::{INSTRUCTIONS_CHECKED_MIN, Meter, NAME};
 use super::source::{MEMORY_BYTES_MAX, failed, not_compiled, out_of_memory, without_shebang};
 use super::{compile, tools, values};
@@ -71,7 +71,7 @@ impl Desk<'_> {
         if arguments.is_empty() {
             return Err(Refusal::new("ERR Please specify at least one argument for this redis lib call"));
         }
-        let mut words = Words::default();
+        let mut words = LineWords::default();
         for argument in arguments {
             let word = values::argument(argument);
             let not_text = || Refusal::new("ERR Lua redis lib command arguments must be strings or integers");
@@ -119,7 +119,7 @@ impl Desk<'_> {
 
 /// Runs a script on the scratch, and answers. An error where it was stopped: then nothing of it may take effect.
 pub(in super::super) fn run(
-    call: &Call,
+    call: &ScriptCall,
     Workspace { scratch, budget, keyspace }: &mut Workspace<'_>,
     copy: &LocalCopy,
     guest: &Guest,
@@ -129,7 +129,7 @@ pub(in super::super) fn run(
         return Err(Stop::Spent);
     }
     // `EVALSHA` has found its script before it comes here.
-    let (Source::Text(text) | Source::Digest(text)) = &call.source;
+    let (ScriptSource::Text(text) | ScriptSource::Digest(text)) = &call.source;
     let (text, is_read_only) = match without_shebang(text) {
         Ok((text, flagged)) => (text, call.is_read_only || flagged),
         Err(refusal) => {
@@ -150,8 +150,14 @@ pub(in super::super) fn run(
     }
 }
 
-fn perform(call: &Call, text: &[u8], desk: Desk<'_>, meter: &Rc<Meter>, reply: &mut Reply<'_>) -> mlua::Result<()> {
-    let (Source::Text(whole) | Source::Digest(whole)) = &call.source;
+fn perform(
+    call: &ScriptCall,
+    text: &[u8],
+    desk: Desk<'_>,
+    meter: &Rc<Meter>,
+    reply: &mut Reply<'_>,
+) -> mlua::Result<()> {
+    let (ScriptSource::Text(whole) | ScriptSource::Digest(whole)) = &call.source;
     let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
     lua.set_memory_limit(MEMORY_BYTES_MAX)?;
     let desk = RefCell::new(desk);

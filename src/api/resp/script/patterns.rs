@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_pays_decides_how_long_it_takes() {
+    fn the_budget_decides_how_long_it_takes() {
         let (subject, mut left) = ("a".repeat(1_000), 100_000_usize);
         let mut pay = |steps| {
             left = left.saturating_sub(steps);

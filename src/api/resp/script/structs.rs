@@ -22,7 +22,7 @@ pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum PackKind {
     Signed,
     Unsigned,
     Float,
@@ -37,50 +37,50 @@ enum Kind {
     Setting(u8),
 }
 
-struct Field {
-    kind: Kind,
+struct PackField {
+    kind: PackKind,
     size: usize,
     /// Bytes before it, so that it is aligned.
     padding: usize,
 }
 
 /// A format, as far as it has been read.
-struct Format<'a> {
+struct PackFormat<'a> {
     given: Given<'a>,
     rest: &'a [u8],
     is_big_endian: bool,
     alignment: usize,
 }
 
-impl<'a> Format<'a> {
+impl<'a> PackFormat<'a> {
     fn new(given: Given<'a>, text: &'a [u8]) -> mlua::Result<Self> {
         given.meter.charge(text.len())?;
         Ok(Self { given, rest: until_nul(text), is_big_endian: false, alignment: 1 })
     }
 
     /// The field that follows `offset` bytes of data.
-    fn field(&mut self, offset: usize) -> mlua::Result<Option<Field>> {
+    fn field(&mut self, offset: usize) -> mlua::Result<Option<PackField>> {
         self.given.meter.charge(1)?;
         let Some(&letter) = self.rest.split_off_first() else { return Ok(None) };
-        let integer = if letter.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
+        let integer = if letter.is_ascii_lowercase() { PackKind::Signed } else { PackKind::Unsigned };
         let (kind, size) = match letter {
             b'b' | b'B' => (integer, 1),
             b'h' | b'H' => (integer, 2),
             b'i' | b'I' => (integer, self.count_or(4)?),
             b'l' | b'L' | b'T' => (integer, 8),
-            b'f' => (Kind::Float, 4),
-            b'd' => (Kind::Double, 8),
-            b'x' => (Kind::Gap, 1),
-            b'c' => (Kind::Text, self.count_or(1)?),
-            b's' => (Kind::Terminated, 0),
-            _ => (Kind::Setting(letter), 0),
+            b'f' => (PackKind::Float, 4),
+            b'd' => (PackKind::Double, 8),
+            b'x' => (PackKind::Gap, 1),
+            b'c' => (PackKind::Text, self.count_or(1)?),
+            b's' => (PackKind::Terminated, 0),
+            _ => (PackKind::Setting(letter), 0),
         };
         if kind == integer && size > INTEGER_BYTES_MAX {
             return Err(self.given.error(format!("integral size {size} is larger than limit of {INTEGER_BYTES_MAX}")));
         }
         // Redis masks with sizes that are no power of two as well, and data has to lie where it puts it.
-        let mask = if kind == Kind::Text { 0 } else { size.min(self.alignment).saturating_sub(1) };
-        Ok(Some(Field { kind, size, padding: (mask + 1 - (offset & mask)) & mask }))
+        let mask = if kind == PackKind::Text { 0 } else { size.min(self.alignment).saturating_sub(1) };
+        Ok(Some(PackField { kind, size, padding: (mask + 1 - (offset & mask)) & mask }))
     }
 
     fn count_or(&mut self, default: usize) -> mlua::Result<usize> {
@@ -118,24 +118,24 @@ fn pack(given: Given<'_>) -> mlua::Result<LuaString> {
     // Redis calls a missing value nil here.
     let values = [given.values, &[Value::Nil]].concat();
     let given = Given { values: &values, ..given };
-    let (mut format, mut out, mut place) = (Format::new(given, &text)?, Vec::new(), 1);
-    while let Some(Field { kind, size, padding }) = format.field(out.len())? {
+    let (mut format, mut out, mut place) = (PackFormat::new(given, &text)?, Vec::new(), 1);
+    while let Some(PackField { kind, size, padding }) = format.field(out.len())? {
         given.append(&mut out, &vec![0; padding])?;
         match kind {
-            Kind::Setting(setting) => format.set(setting)?,
-            Kind::Gap => given.append(&mut out, &[0])?,
-            Kind::Text | Kind::Terminated => {
+            PackKind::Setting(setting) => format.set(setting)?,
+            PackKind::Gap => given.append(&mut out, &[0])?,
+            PackKind::Text | PackKind::Terminated => {
                 place += 1;
                 let text = given.text(place)?;
                 let text = text.as_bytes();
                 let part = if size == 0 { Some(&*text) } else { text.get(..size) };
                 // Redis blames the next argument.
                 given.append(&mut out, part.ok_or_else(|| given.bad(place + 1, "string too short"))?)?;
-                if kind == Kind::Terminated {
+                if kind == PackKind::Terminated {
                     given.append(&mut out, &[0])?;
                 }
             }
-            Kind::Signed | Kind::Unsigned | Kind::Float | Kind::Double => {
+            PackKind::Signed | PackKind::Unsigned | PackKind::Float | PackKind::Double => {
                 place += 1;
                 given.append(&mut out, &format.turned(big_endian(given.number(place)?, kind, size)))?;
             }
@@ -144,10 +144,10 @@ fn pack(given: Given<'_>) -> mlua::Result<LuaString> {
     given.lua.create_string(out)
 }
 
-fn big_endian(number: f64, kind: Kind, size: usize) -> Vec<u8> {
+fn big_endian(number: f64, kind: PackKind, size: usize) -> Vec<u8> {
     let bits = match kind {
-        Kind::Float => (number as f32).to_bits().into(),
-        Kind::Double => number.to_bits(),
+        PackKind::Float => (number as f32).to_bits().into(),
+        PackKind::Double => number.to_bits(),
         _ if number < 0.0 => (number as i64).cast_unsigned(),
         _ => number as u64,
     };
@@ -160,33 +160,34 @@ fn unpack(given: Given<'_>) -> mlua::Result<MultiValue> {
     let (text, data) = (text.as_bytes(), data.as_bytes());
     let first = usize::try_from(given.integer_or(3, 1)?).unwrap_or(usize::MAX);
     let mut offset = first.checked_sub(1).ok_or_else(|| given.bad(3, "offset must be 1 or greater"))?;
-    let (mut format, mut values) = (Format::new(given, &text)?, MultiValue::new());
+    let (mut format, mut values) = (PackFormat::new(given, &text)?, MultiValue::new());
     let too_short = || given.bad(2, "data string too short");
-    while let Some(Field { kind, size, padding }) = format.field(offset)? {
+    while let Some(PackField { kind, size, padding }) = format.field(offset)? {
         let rest = data.get(offset.saturating_add(padding)..).ok_or_else(too_short)?;
         let size = match kind {
-            Kind::Text if size == 0 => {
+            PackKind::Text if size == 0 => {
                 let size = given.lua.coerce_number(values.pop_back().unwrap_or_default())?;
                 let size = size.ok_or_else(|| given.error("format 'c0' needs a previous size"))?;
                 usize::try_from(size as i64).unwrap_or(usize::MAX)
             }
-            Kind::Terminated => until_nul(rest).len() + 1,
+            PackKind::Terminated => until_nul(rest).len() + 1,
             _ => size,
         };
         given.meter.charge(size.min(rest.len()))?;
-        let missing = || if kind == Kind::Terminated { given.error("unfinished string in data") } else { too_short() };
+        let missing =
+            || if kind == PackKind::Terminated { given.error("unfinished string in data") } else { too_short() };
         let bytes = rest.get(..size).ok_or_else(missing)?;
         offset += padding + size;
         let number = || format.turned(bytes.to_vec());
         values.extend(match kind {
-            Kind::Setting(setting) => format.set(setting).map(|()| None)?,
-            Kind::Gap => None,
-            Kind::Text => Some(Value::String(given.lua.create_string(bytes)?)),
-            Kind::Terminated => Some(Value::String(given.lua.create_string(until_nul(bytes))?)),
-            Kind::Signed => Some(Value::Integer(signed(&number()))),
-            Kind::Unsigned => Some(Value::Number(unsigned(&number()) as f64)),
-            Kind::Float => Some(Value::Number(f32::from_bits(unsigned(&number()) as u32).into())),
-            Kind::Double => Some(Value::Number(f64::from_bits(unsigned(&number())))),
+            PackKind::Setting(setting) => format.set(setting).map(|()| None)?,
+            PackKind::Gap => None,
+            PackKind::Text => Some(Value::String(given.lua.create_string(bytes)?)),
+            PackKind::Terminated => Some(Value::String(given.lua.create_string(until_nul(bytes))?)),
+            PackKind::Signed => Some(Value::Integer(signed(&number()))),
+            PackKind::Unsigned => Some(Value::Number(unsigned(&number()) as f64)),
+            PackKind::Float => Some(Value::Number(f32::from_bits(unsigned(&number()) as u32).into())),
+            PackKind::Double => Some(Value::Number(f64::from_bits(unsigned(&number())))),
         });
         if values.len() > RESULTS_MAX {
             return Err(given.error(format!("more than {RESULTS_MAX} values to return: unpack a part at a time")));
@@ -199,13 +200,13 @@ fn unpack(given: Given<'_>) -> mlua::Result<MultiValue> {
 fn size(given: Given<'_>) -> mlua::Result<usize> {
     let text = given.text(1)?;
     let text = text.as_bytes();
-    let (mut format, mut total) = (Format::new(given, &text)?, 0_usize);
-    while let Some(Field { kind, size, padding }) = format.field(total)? {
+    let (mut format, mut total) = (PackFormat::new(given, &text)?, 0_usize);
+    while let Some(PackField { kind, size, padding }) = format.field(total)? {
         match kind {
-            Kind::Terminated => return Err(given.bad(1, "option 's' has no fixed size")),
-            Kind::Text if size == 0 => return Err(given.bad(1, "option 'c0' has no fixed size")),
+            PackKind::Terminated => return Err(given.bad(1, "option 's' has no fixed size")),
+            PackKind::Text if size == 0 => return Err(given.bad(1, "option 'c0' has no fixed size")),
             // Only here Redis passes over letters that mean nothing.
-            Kind::Setting(setting) if !setting.is_ascii_alphanumeric() => format.set(setting)?,
+            PackKind::Setting(setting) if !setting.is_ascii_alphanumeric() => format.set(setting)?,
             _ => total = total.saturating_add(padding + size),
         }
     }

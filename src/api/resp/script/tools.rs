@@ -6,7 +6,7 @@ use std::rc::Rc;
 use mlua::{Function, Lua, LuaString, MultiValue, Table, Value, Variadic};
 
 use super::cache::sha1hex;
-use super::call::Call;
+use super::call::ScriptCall;
 use super::meter::{Meter, NAME, line};
 use super::native::{Given, Library};
 use super::patterns::{Capture, Found, find, find_plain};
@@ -23,14 +23,14 @@ const UNFINISHED: Value = Value::Boolean(false);
 /// An error in the words of a reply.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refused(String);
+struct ErrorReply(String);
 
 pub(super) fn refused(line: impl Into<String>) -> mlua::Error {
-    mlua::Error::external(Refused(line.into()))
+    mlua::Error::external(ErrorReply(line.into()))
 }
 
 /// Everything but what the keys are needed for.
-pub(super) fn all(lua: &Lua, call: &Call, meter: &Rc<Meter>) -> mlua::Result<Table> {
+pub(super) fn all(lua: &Lua, call: &ScriptCall, meter: &Rc<Meter>) -> mlua::Result<Table> {
     let library = Library::new(lua, meter)?;
     let node = &library.table;
     let texts = |texts: &mut dyn Iterator<Item = &[u8]>| {
@@ -91,7 +91,7 @@ fn reason(why: &Value) -> (String, bool) {
     }
     match why {
         mlua::Error::RuntimeError(why) => (why.clone(), false),
-        mlua::Error::ExternalError(why) if why.is::<Refused>() => (why.to_string(), true),
+        mlua::Error::ExternalError(why) if why.is::<ErrorReply>() => (why.to_string(), true),
         why => (why.to_string(), false),
     }
 }

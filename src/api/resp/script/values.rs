@@ -3,7 +3,7 @@
 use mlua::{Lua, LuaString, Table, Value};
 
 use super::super::args::until_nul;
-use super::super::reply::{Line, REPLY_BYTES_MAX, Reply, Version};
+use super::super::reply::{LineReply, REPLY_BYTES_MAX, Reply, Version};
 use super::meter::{Meter, exceeded};
 use super::native::{TABLE_INSTRUCTIONS, number_of};
 use super::numbers::shortest;
@@ -70,18 +70,18 @@ pub(super) fn argument(value: &Value) -> Option<Vec<u8>> {
 
 /// Writes what a script returned. `chosen` is the version that the script has asked for, whichever its client speaks.
 pub(super) fn write(value: &Value, chosen: Version, meter: &Meter, reply: &mut Reply<'_>) -> mlua::Result<()> {
-    Writer { reply, chosen, meter, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
+    ValueWriter { reply, chosen, meter, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
 }
 
 /// A table may hold another many times, so a reply can be far larger than the memory that it is made of.
-struct Writer<'a, 'b> {
+struct ValueWriter<'a, 'b> {
     reply: &'a mut Reply<'b>,
     chosen: Version,
     meter: &'a Meter,
     room: usize,
 }
 
-impl Writer<'_, '_> {
+impl ValueWriter<'_, '_> {
     fn take(&mut self, bytes: usize) -> mlua::Result<()> {
         let too_long = || self.meter.stop(exceeded(&format!("{REPLY_BYTES_MAX} bytes for its reply")));
         self.room = self.room.checked_sub(bytes).ok_or_else(too_long)?;
@@ -107,7 +107,7 @@ impl Writer<'_, '_> {
         Ok(())
     }
 
-    fn line(&mut self, kind: Line, text: &[u8]) -> mlua::Result<()> {
+    fn line(&mut self, kind: LineReply, text: &[u8]) -> mlua::Result<()> {
         self.take(text.len()).map(|()| self.reply.line_of(kind, text))
     }
 
@@ -120,13 +120,13 @@ impl Writer<'_, '_> {
             while let [rest @ .., b'\r' | b'\n'] = text {
                 text = rest;
             }
-            self.line(Line::Error, text)
+            self.line(LineReply::Error, text)
         } else if let Value::String(text) = table.raw_get("ok")? {
-            self.line(Line::Status, until_nul(&text.as_bytes()))
+            self.line(LineReply::Status, until_nul(&text.as_bytes()))
         } else if let Some(number) = number_of(&table.raw_get("double")?) {
-            self.line(Line::Double, shortest(number).as_bytes())
+            self.line(LineReply::Double, shortest(number).as_bytes())
         } else if let Value::String(digits) = table.raw_get("big_number")? {
-            self.line(Line::BigNumber, &digits.as_bytes())
+            self.line(LineReply::BigNumber, &digits.as_bytes())
         } else if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
             && let Value::String(format) = verbatim.raw_get("format")?
             && let Value::String(text) = verbatim.raw_get("string")?

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::rows::With;
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Error, Handles};
+use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::input::Voters;
 use crate::store::Rejection;
 use crate::types::{NodeId, ShardId};
@@ -108,7 +108,7 @@ async fn shards(handles: &Handles) -> Result<Vec<ShardId>, Rejection> {
 async fn of_majority<T>(
     handles: &Handles,
     on: Option<&ShardId>,
-    each: impl Fn(NodeId) -> BoxFuture<'static, Result<T, Error>>,
+    each: impl Fn(NodeId) -> BoxFuture<'static, Result<T, HelperError>>,
 ) -> Result<Vec<T>, Rejection> {
     let stopping = || Rejection::Busy("this node is shutting down".to_owned());
     let voters = handles.ask(|reply| Input::Voters { reply }).await.ok().flatten();
@@ -145,6 +145,6 @@ async fn of_majority<T>(
 }
 
 /// Waits until all of `shard` that this node had accepted before is committed here, and visible.
-pub(in crate::replication::quorum) async fn settle(handles: &Handles, shard: ShardId) -> Result<(), Error> {
-    handles.settled(|done| Input::Settle { shard, done }, Error::TurnedAway).await
+pub(in crate::replication::quorum) async fn settle(handles: &Handles, shard: ShardId) -> Result<(), HelperError> {
+    handles.settled(|done| Input::Settle { shard, done }, HelperError::TurnedAway).await
 }

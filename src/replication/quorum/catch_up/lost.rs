@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::rows::With;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Error, Handles, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{Lost, Voters};
 use crate::types::ShardId;
 
@@ -29,7 +29,7 @@ pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
         for shard in &shards {
             match regain(shard, &handles).await {
                 Ok(()) => tracing::info!(%shard, "what the lost file of this shard held is here again"),
-                Err(Error::Stopping) => return,
+                Err(HelperError::Stopping) => return,
                 Err(error) if told_of.insert(shard.clone()) => {
                     tracing::warn!(%shard, %error, "what the lost file of this shard held cannot be had now; it is asked for again");
                 }
@@ -46,16 +46,16 @@ pub(in crate::replication::quorum) async fn regain_lost(handles: Handles) {
     }
 }
 
-async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), Error> {
+async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     // Before the journal may forget what was in the file.
-    handles.ask(|done| Input::Lost(Lost::Noted { done })).await?.ok_or(Error::Stopping)?;
+    handles.ask(|done| Input::Lost(Lost::Noted { done })).await?.ok_or(HelperError::Stopping)?;
     let voters = handles.ask(|reply| Input::Voters { reply }).await?;
-    let Voters { me, peers, membership } = voters.ok_or(Error::Stopping)?;
+    let Voters { me, peers, membership } = voters.ok_or(HelperError::Stopping)?;
     let (quorums, epoch) = (membership.quorums_on(shard), membership.epoch());
     let replicas = quorums.replicas();
     if replicas.iter().all(|slot| me == Some(*slot)) {
         // The file stays as it is: there is no other.
-        return Err(Error::NobodyElse);
+        return Err(HelperError::NobodyElse);
     }
     let (manager, of) = (handles.manager.clone(), shard.clone());
     blocking(move || manager.renew(&of)).await?;
@@ -68,14 +68,14 @@ async fn regain(shard: &ShardId, handles: &Handles) -> Result<(), Error> {
         }
     }
     if !quorums.is_met(|slot| told.contains(&slot)) {
-        return Err(why.unwrap_or(Error::TooFewAsked));
+        return Err(why.unwrap_or(HelperError::TooFewAsked));
     }
     let regained = |done| Input::Lost(Lost::Regained { shard: shard.clone(), epoch, told, done });
-    handles.ask(regained).await?.ok_or(Error::TooFewAsked)
+    handles.ask(regained).await?.ok_or(HelperError::TooFewAsked)
 }
 
 /// Fetches what this peer has, with what it had only accepted before.
-async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), Error> {
+async fn fetch(peer: &crate::types::NodeId, shard: &ShardId, handles: &Handles) -> Result<(), HelperError> {
     let mut with = With::new(peer, handles);
     with.level(shard).await?;
     // One that was chosen again has the version that it had, and outranks what came in between.

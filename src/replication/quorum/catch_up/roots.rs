@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 
 use super::rows::With;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Error, Handles, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::digest::{Root, Summary};
 use crate::types::{NodeId, ShardId};
 
@@ -18,11 +18,11 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The root of all shards that this node and that one hold, by what is known here.
-pub(in crate::replication::quorum) async fn shared(handles: &Handles, peer: &NodeId) -> Result<Root, Error> {
+pub(in crate::replication::quorum) async fn shared(handles: &Handles, peer: &NodeId) -> Result<Root, HelperError> {
     Ok(of_both(&summaries(handles).await?, handles, peer))
 }
 
-async fn summaries(handles: &Handles) -> Result<BTreeMap<ShardId, Summary>, Error> {
+async fn summaries(handles: &Handles) -> Result<BTreeMap<ShardId, Summary>, HelperError> {
     let manager = handles.manager.clone();
     blocking(move || manager.summaries()).await
 }

@@ -18,7 +18,7 @@ use crate::clock::Clock as _;
 use crate::cluster::membership::Membership;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::garbage::floors;
-use crate::replication::quorum::handles::{Error, Handles, LevelWith, PRINTS_MAX, SHARDS_MAX, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, LevelWith, PRINTS_MAX, SHARDS_MAX, blocking};
 use crate::replication::register::{Address, Record};
 use crate::replication::repair::{Comparison, KEYS_PER_REQUEST_MAX, Next, portions};
 use crate::replication::wire::{self, Answer, Collection, Refused, Request, SHARDS_PER_ANSWER_MAX};
@@ -102,7 +102,7 @@ impl<'a> With<'a> {
 
     /// True where both turn out to hold the same. `on_level` is told how many rows were fetched once nothing is missing
     /// here that was there in the beginning.
-    async fn compare(&mut self, on_level: impl AsyncFnOnce(u64)) -> Result<bool, Error> {
+    async fn compare(&mut self, on_level: impl AsyncFnOnce(u64)) -> Result<bool, HelperError> {
         self.follow(&self.handles.followed(), true).await?;
         let mut comparison = Comparison::default();
         let differing = {
@@ -129,7 +129,7 @@ impl<'a> With<'a> {
         shard: &ShardId,
         (after, upto): (Option<&Key>, Option<&Key>),
         sum: Fingerprint,
-    ) -> Result<Heard, Error> {
+    ) -> Result<Heard, HelperError> {
         let (after, upto) = (after.cloned(), upto.cloned());
         let mut answers = self.ask(&Request::Prints { shard: shard.clone(), after, upto, sum }).await?;
         let mut heard = Heard::default();
@@ -141,11 +141,11 @@ impl<'a> With<'a> {
                     rows.extend(told.into_iter().map(|(key, upd, print)| (key, Seen { upd, print })));
                     // As many deletions as rows, and more are not heard of.
                     if rows.len() > 2 * PRINTS_MAX {
-                        return Err(Error::TooManyRows);
+                        return Err(HelperError::TooManyRows);
                     }
                     heard.floor = floor;
                 }
-                _ => return Err(Error::Incomplete),
+                _ => return Err(HelperError::Incomplete),
             }
         }
         Ok(heard)
@@ -156,17 +156,17 @@ impl<'a> With<'a> {
         &self,
         shard: &ShardId,
         keys: Vec<Key>,
-    ) -> Result<Vec<(Key, Record)>, Error> {
+    ) -> Result<Vec<(Key, Record)>, HelperError> {
         let (mut answers, mut rows) = (self.ask(&Request::Rows(shard.clone(), keys)).await?, Vec::new());
         while let Some(answer) = answers.next().await? {
-            let Answer::Rows(some) = answer else { return Err(Error::Incomplete) };
+            let Answer::Rows(some) = answer else { return Err(HelperError::Incomplete) };
             rows.extend(some);
         }
         Ok(rows)
     }
 
     /// Fetches all rows of `shard` that are newer there, with what the peer had only accepted before.
-    pub(super) async fn level(&mut self, shard: &ShardId) -> Result<(), Error> {
+    pub(super) async fn level(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         self.ask(&Request::Settle(shard.clone())).await?.end().await?;
         let _turn = self.turn().await;
         self.fetch_newer(&mut Comparison::default(), shard).await
@@ -179,7 +179,7 @@ impl<'a> With<'a> {
         epoch: u64,
         slot: usize,
         is_meant: impl Fn(&ShardId) -> bool,
-    ) -> Result<Ballot, Error> {
+    ) -> Result<Ballot, HelperError> {
         self.inherited(epoch, slot).await?;
         self.fetch_all(&is_meant).await?;
         // A record that was voted for again is above any vote between, which may yet be open here.
@@ -190,17 +190,17 @@ impl<'a> With<'a> {
         self.inherited(epoch, slot).await
     }
 
-    async fn inherited(&self, epoch: u64, slot: usize) -> Result<Ballot, Error> {
+    async fn inherited(&self, epoch: u64, slot: usize) -> Result<Ballot, HelperError> {
         match self.ask_once(&Request::Inherited { epoch, slot }).await? {
             Answer::Ceiling(ceiling) => Ok(ceiling),
-            _ => Err(Error::Incomplete),
+            _ => Err(HelperError::Incomplete),
         }
     }
 
-    pub(super) async fn fetch_raised(&mut self, shard: &ShardId) -> Result<(), Error> {
+    pub(super) async fn fetch_raised(&mut self, shard: &ShardId) -> Result<(), HelperError> {
         let mut answers = self.ask(&Request::Raised(shard.clone())).await?;
         while let Some(answer) = answers.next().await? {
-            let Answer::Pairs(pairs) = answer else { return Err(Error::Incomplete) };
+            let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
             let open = self.handles.manager.get(shard).await?;
             let below = move || {
                 let is_below = |(key, ballot): (Key, Ballot)| -> Option<Result<Key, store::Error>> {
@@ -222,21 +222,21 @@ impl<'a> With<'a> {
     pub(in crate::replication::quorum) async fn fetch_all(
         &mut self,
         is_meant: impl Fn(&ShardId) -> bool,
-    ) -> Result<(), Error> {
+    ) -> Result<(), HelperError> {
         let shards = self.differing_shards(is_meant).await?;
         self.look(&mut Comparison::default(), shards).await.map(drop)
     }
 
     /// With whom the peer has compared its rows in a joint epoch.
-    pub(in crate::replication::quorum) async fn level_with(&self) -> Result<LevelWith, Error> {
+    pub(in crate::replication::quorum) async fn level_with(&self) -> Result<LevelWith, HelperError> {
         match self.ask_once(&Request::Scanned).await? {
             Answer::Scanned(epoch, with) => Ok(LevelWith { epoch, with }),
-            _ => Err(Error::Incomplete),
+            _ => Err(HelperError::Incomplete),
         }
     }
 
     /// Has the peer tell of what is chosen in these shards from now on, and, where this begins `anew`, in no others.
-    pub(super) async fn follow(&self, shards: &[ShardId], anew: bool) -> Result<(), Error> {
+    pub(super) async fn follow(&self, shards: &[ShardId], anew: bool) -> Result<(), HelperError> {
         let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
         self.ask(&Request::Follow { shards: first.to_vec(), anew }).await?.end().await?;
         for shards in rest.chunks(SHARDS_PER_ANSWER_MAX).map(<[ShardId]>::to_vec) {
@@ -246,50 +246,53 @@ impl<'a> With<'a> {
     }
 
     /// The shards that both hold, in one number, as the peer sees it.
-    pub(super) async fn root(&self) -> Result<Root, Error> {
+    pub(super) async fn root(&self) -> Result<Root, HelperError> {
         match self.ask_once(&Request::Root).await? {
             Answer::Root(root) => Ok(Root(root)),
-            _ => Err(Error::Incomplete),
+            _ => Err(HelperError::Incomplete),
         }
     }
 
     /// Waits until the peer has all that a majority has of what it is to replicate by `next`.
-    pub(in crate::replication::quorum) async fn wait_level(&self, next: &Membership) -> Result<(), Error> {
+    pub(in crate::replication::quorum) async fn wait_level(&self, next: &Membership) -> Result<(), HelperError> {
         self.ask(&Request::Level(Value::from(next.encode()))).await?.end().await
     }
 
     /// Has the peer give this disk a slot.
-    pub(in crate::replication::quorum) async fn register(&self, disk: StorageId) -> Result<(), Error> {
+    pub(in crate::replication::quorum) async fn register(&self, disk: StorageId) -> Result<(), HelperError> {
         self.ask(&Request::Register(disk)).await?.end().await
     }
 
     /// The disk with which `node` is connected to the peer.
-    pub(in crate::replication::quorum) async fn disk_of(&self, node: &NodeId) -> Result<Option<StorageId>, Error> {
+    pub(in crate::replication::quorum) async fn disk_of(
+        &self,
+        node: &NodeId,
+    ) -> Result<Option<StorageId>, HelperError> {
         match self.ask_once(&Request::DiskOf(node.clone())).await? {
             Answer::Disk(disk) => Ok(disk),
-            _ => Err(Error::Incomplete),
+            _ => Err(HelperError::Incomplete),
         }
     }
 
     /// The shards that the peer stores, once all that was chosen before is visible there.
-    pub(in crate::replication::quorum) async fn shards(&self) -> Result<BTreeMap<ShardId, Summary>, Error> {
+    pub(in crate::replication::quorum) async fn shards(&self) -> Result<BTreeMap<ShardId, Summary>, HelperError> {
         let mut theirs = BTreeMap::new();
         let mut answers = self.ask(&Request::Shards).await?;
         while let Some(answer) = answers.next().await? {
-            let Answer::Shards(some) = answer else { return Err(Error::Incomplete) };
+            let Answer::Shards(some) = answer else { return Err(HelperError::Incomplete) };
             theirs.extend(some);
             if theirs.len() > SHARDS_MAX {
-                return Err(Error::TooManyShards);
+                return Err(HelperError::TooManyShards);
             }
         }
         Ok(theirs)
     }
 
     /// Has the peer refuse what is below a floor.
-    pub(in crate::replication::quorum) async fn refuse(&self, collection: &Collection) -> Result<Refused, Error> {
+    pub(in crate::replication::quorum) async fn refuse(&self, collection: &Collection) -> Result<Refused, HelperError> {
         match self.ask_once(&Request::Refuse(collection.clone())).await? {
             Answer::Refused(refused) => Ok(refused),
-            _ => Err(Error::Incomplete),
+            _ => Err(HelperError::Incomplete),
         }
     }
 
@@ -298,7 +301,7 @@ impl<'a> With<'a> {
         &self,
         collection: &Collection,
         above: Ballot,
-    ) -> Result<Digest, Error> {
+    ) -> Result<Digest, HelperError> {
         self.ask_digest(&Request::Old(collection.clone(), above)).await
     }
 
@@ -307,11 +310,11 @@ impl<'a> With<'a> {
         &self,
         collection: &Collection,
         storage_id: StorageId,
-    ) -> Result<(), Error> {
+    ) -> Result<(), HelperError> {
         self.ask(&Request::Forget(collection.clone(), storage_id)).await?.end().await
     }
 
-    async fn differing_shards(&self, is_meant: impl Fn(&ShardId) -> bool) -> Result<Vec<ShardId>, Error> {
+    async fn differing_shards(&self, is_meant: impl Fn(&ShardId) -> bool) -> Result<Vec<ShardId>, HelperError> {
         let mut theirs = self.shards().await?;
         let manager = self.handles.manager.clone();
         let mut mine = blocking(move || manager.summaries()).await?;
@@ -320,13 +323,13 @@ impl<'a> With<'a> {
         Ok(Comparison::begin(&mine, &theirs))
     }
 
-    async fn look(&mut self, comparison: &mut Comparison, shards: Vec<ShardId>) -> Result<Next, Error> {
+    async fn look(&mut self, comparison: &mut Comparison, shards: Vec<ShardId>) -> Result<Next, HelperError> {
         let mut looked = Ok(());
         for shard in shards {
             let _turn = self.turn().await;
             match self.fetch_newer(comparison, &shard).await {
                 // What is wrong with one file, here or there, keeps no other shard from catching up.
-                Err(error @ (Error::Store(_) | Error::Peer(_) | Error::NotTakenIn)) => {
+                Err(error @ (HelperError::Store(_) | HelperError::Peer(_) | HelperError::NotTakenIn)) => {
                     self.installing.clear();
                     looked = looked.and(Err(error));
                 }
@@ -336,7 +339,7 @@ impl<'a> With<'a> {
         looked.map(|()| comparison.end_look())
     }
 
-    async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), Error> {
+    async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
         let before = if comparison.is_first_look() { None } else { Some(self.own_digest(shard).await?) };
         let theirs = self.digest(shard).await?;
         let mine = self.own_digest(shard).await?;
@@ -374,13 +377,13 @@ impl<'a> With<'a> {
         shard: &ShardId,
         floor: Ballot,
         buckets: Buckets,
-    ) -> Result<(), Error> {
+    ) -> Result<(), HelperError> {
         let (mut forgotten, mut left) = (Vec::new(), buckets);
         while !left.is_empty() {
             let mut theirs = Versions::out_of(left.clone());
             let mut answers = self.ask(&Request::Pairs(shard.clone(), left.clone())).await?;
             while let Some(answer) = answers.next().await? {
-                let Answer::Pairs(pairs) = answer else { return Err(Error::Incomplete) };
+                let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
                 theirs.add(&pairs, VERSIONS_MAX);
             }
             theirs.sort();
@@ -388,7 +391,7 @@ impl<'a> With<'a> {
             let own = open.clone();
             forgotten.extend(blocking(move || deleted_since(&own, &theirs, floor)).await?);
             if listed.is_empty() || forgotten.len() > FORGOTTEN_MAX {
-                return Err(Error::TooFarBehind);
+                return Err(HelperError::TooFarBehind);
             }
             left = left.and(&listed.not());
         }
@@ -400,24 +403,24 @@ impl<'a> With<'a> {
         tokio::time::timeout(TURN_MAX, self.handles.fetching.clone().lock_owned()).await.ok()
     }
 
-    async fn own_digest(&self, shard: &ShardId) -> Result<Digest, Error> {
+    async fn own_digest(&self, shard: &ShardId) -> Result<Digest, HelperError> {
         match self.handles.manager.find(shard).await? {
             Some(open) => blocking(move || open.digest()).await,
             None => Ok(Digest::new(Ballot::ZERO)),
         }
     }
 
-    async fn digest(&self, shard: &ShardId) -> Result<Digest, Error> {
+    async fn digest(&self, shard: &ShardId) -> Result<Digest, HelperError> {
         self.ask_digest(&Request::Digest(shard.clone())).await
     }
 
-    async fn fetch_missed(&mut self, open: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), Error> {
+    async fn fetch_missed(&mut self, open: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
         let mut answers = self.ask(&Request::Pairs(shard.clone(), buckets.clone())).await?;
         let own = open.clone();
         let versions = Arc::new(blocking(move || own.versions(&buckets, VERSIONS_MAX)).await?);
         let mut wanted = Vec::new();
         while let Some(answer) = answers.next().await? {
-            let Answer::Pairs(pairs) = answer else { return Err(Error::Incomplete) };
+            let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
             self.compared.increment(pairs.len() as u64);
             let (open, versions) = (open.clone(), versions.clone());
             wanted.extend(blocking(move || missed(&open, &versions, pairs)).await?);
@@ -435,10 +438,10 @@ impl<'a> With<'a> {
         Ok(())
     }
 
-    async fn fetch(&mut self, shard: &ShardId, keys: Vec<Key>) -> Result<(), Error> {
+    async fn fetch(&mut self, shard: &ShardId, keys: Vec<Key>) -> Result<(), HelperError> {
         let mut answers = self.ask(&Request::Rows(shard.clone(), keys)).await?;
         while let Some(answer) = answers.next().await? {
-            let Answer::Rows(rows) = answer else { return Err(Error::Incomplete) };
+            let Answer::Rows(rows) = answer else { return Err(HelperError::Incomplete) };
             self.rows += rows.len() as u64;
             self.install(shard, rows).await?;
         }
@@ -446,7 +449,7 @@ impl<'a> With<'a> {
     }
 
     /// Hands rows to the register, a few parts at a time: what is fetched never waits for the disk in heaps.
-    async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), Error> {
+    async fn install(&mut self, shard: &ShardId, rows: Vec<(Key, Record)>) -> Result<(), HelperError> {
         while self.handles.manager.apply_backlog() > store::GATHERED_FRAMES_MAX {
             tokio::time::sleep(APPLY_BACKLOG_POLL).await;
         }
@@ -454,42 +457,42 @@ impl<'a> With<'a> {
         let address = |key| Address { shard: shard.clone(), key };
         let rows = rows.into_iter().map(|(key, record)| (address(key), record)).collect();
         let (done, durable) = oneshot::channel();
-        self.handles.inputs.send(Input::Install { rows, done }).await.map_err(|_| Error::Stopping)?;
+        self.handles.inputs.send(Input::Install { rows, done }).await.map_err(|_| HelperError::Stopping)?;
         self.installing.push_back(durable);
         Ok(())
     }
 
     /// Waits until no more than so many parts that were handed to the register are not on the disk yet.
-    async fn wait_installed(&mut self, parts_max: usize) -> Result<(), Error> {
+    async fn wait_installed(&mut self, parts_max: usize) -> Result<(), HelperError> {
         while self.installing.len() > parts_max
             && let Some(durable) = self.installing.pop_front()
         {
-            durable.await.map_err(|_| Error::NotTakenIn)?;
+            durable.await.map_err(|_| HelperError::NotTakenIn)?;
         }
         Ok(())
     }
 
-    async fn ask_digest(&self, request: &Request) -> Result<Digest, Error> {
+    async fn ask_digest(&self, request: &Request) -> Result<Digest, HelperError> {
         match self.ask_once(request).await? {
             Answer::Digest(digest) => Ok(digest),
-            _ => Err(Error::Incomplete),
+            _ => Err(HelperError::Incomplete),
         }
     }
 
     /// Says what needs no answer but that it was heard.
-    pub(in crate::replication::quorum) async fn tell(&self, news: &impl Serialize) -> Result<(), Error> {
+    pub(in crate::replication::quorum) async fn tell(&self, news: &impl Serialize) -> Result<(), HelperError> {
         self.ask(news).await?.end().await
     }
 
     /// Asks for what is answered in one part.
-    async fn ask_once(&self, request: &Request) -> Result<Answer, Error> {
+    async fn ask_once(&self, request: &Request) -> Result<Answer, HelperError> {
         let mut answers = self.ask(request).await?;
-        let answer = answers.next().await?.ok_or(Error::Incomplete)?;
+        let answer = answers.next().await?.ok_or(HelperError::Incomplete)?;
         answers.end().await?;
         Ok(answer)
     }
 
-    async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, Error> {
+    async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, HelperError> {
         let parts = self.handles.transport.call(self.node, wire::encode(request)?).await?;
         Ok(PeerAnswers { parts, bytes: self.bytes.clone() })
     }
@@ -555,17 +558,17 @@ struct PeerAnswers {
 
 impl PeerAnswers {
     /// There must be no further part.
-    async fn end(mut self) -> Result<(), Error> {
-        self.next().await?.map_or(Ok(()), |_| Err(Error::Incomplete))
+    async fn end(mut self) -> Result<(), HelperError> {
+        self.next().await?.map_or(Ok(()), |_| Err(HelperError::Incomplete))
     }
 
     /// The next part; `None` after the last, which must have said that it was.
-    async fn next(&mut self) -> Result<Option<Answer>, Error> {
-        let part = self.parts.recv().await.ok_or(Error::Incomplete)??;
+    async fn next(&mut self) -> Result<Option<Answer>, HelperError> {
+        let part = self.parts.recv().await.ok_or(HelperError::Incomplete)??;
         self.bytes.increment(part.len() as u64);
         match wire::decode(&part)? {
             Answer::Done => Ok(None),
-            Answer::Failed(reason) => Err(Error::Peer(reason)),
+            Answer::Failed(reason) => Err(HelperError::Peer(reason)),
             answer => Ok(Some(answer)),
         }
     }
@@ -596,7 +599,7 @@ pub(super) async fn suspect(handles: &Handles, shards: Vec<ShardId>) {
 }
 
 /// Verifies a shard's digest; true where it was wrong.
-pub(in crate::replication::quorum) async fn verify(open: &Arc<Shard>) -> Result<bool, Error> {
+pub(in crate::replication::quorum) async fn verify(open: &Arc<Shard>) -> Result<bool, HelperError> {
     let own = open.clone();
     let wrong = blocking(move || own.verify_digest()).await?;
     if !wrong.is_empty() {

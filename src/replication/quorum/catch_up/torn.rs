@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::level;
 use super::rows::{With, fetches_ended};
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Error, Handles, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Mending;
 use crate::replication::register::{Bundle, Restored};
 use crate::store::Store;
@@ -51,7 +51,7 @@ pub(in crate::replication::quorum) async fn torn_at_start(restored: &Restored, m
     torn
 }
 
-async fn holds_a_part(bundle: &Bundle, manager: &Store) -> Result<bool, Error> {
+async fn holds_a_part(bundle: &Bundle, manager: &Store) -> Result<bool, HelperError> {
     let Some(open) = manager.find(&bundle.shard).await? else { return Ok(false) };
     let (keys, name): (Vec<_>, _) = (bundle.keys().cloned().collect(), bundle.id);
     let held = move || keys.iter().map(|key| Ok(open.known(key)?.ballot() >= name)).collect();

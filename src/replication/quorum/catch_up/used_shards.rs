@@ -12,7 +12,7 @@ use super::rows::With;
 use crate::cluster::membership::{Membership, Quorums};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::copies::{USED_MAX, UsedCopy};
-use crate::replication::quorum::handles::{Error, Handles, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::{Rejection, Store};
 use crate::types::{NodeId, ShardId};
 
@@ -253,7 +253,7 @@ async fn give_up(handles: &Handles, known: &Membership) {
                 tracing::info!(%shard, "this node's copy was given up: it neither replicates nor uses the shard");
             }
             Ok(false) => {}
-            Err(Error::Stopping) => return,
+            Err(HelperError::Stopping) => return,
             Err(error) => tracing::warn!(%shard, %error, "a copy could not be given up; it is tried again"),
         }
     }

@@ -34,7 +34,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram};
 
 use self::effect::Effect;
-pub(super) use self::files::Disk;
+pub(super) use self::files::Appender;
 use self::files::{Files, Task};
 use self::members::Members;
 pub(super) use self::members::Time;
@@ -74,7 +74,7 @@ impl Core {
         handles: Handles,
         acceptor: Acceptor,
         proposer: Proposer,
-        disk: Disk,
+        disk: Appender,
         time: Time,
     ) -> Self {
         Self {

@@ -17,7 +17,7 @@ use super::floors;
 use crate::clock::Clock as _;
 use crate::replication::collection::{Agreement, LOOKS_MAX, Schedule};
 use crate::replication::quorum::catch_up::rows::With;
-use crate::replication::quorum::handles::{Error, Handles, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::Replicas;
 use crate::replication::wire::Collection;
 use crate::store;
@@ -91,7 +91,7 @@ impl Collector {
             };
             match counted {
                 Ok(tombstones) => self.schedule.count(shard, sum, tombstones),
-                Err(Error::Store(store::Error::Closed) | Error::Stopping) => {}
+                Err(HelperError::Store(store::Error::Closed) | HelperError::Stopping) => {}
                 Err(error) => tracing::debug!(%shard, %error, "deletions could not be counted"),
             }
         }
@@ -122,7 +122,7 @@ impl Collector {
         }
     }
 
-    async fn collect(&self, shard: &ShardId, floor: Ballot, replicas: Replicas) -> Result<Collected, Error> {
+    async fn collect(&self, shard: &ShardId, floor: Ballot, replicas: Replicas) -> Result<Collected, HelperError> {
         let Replicas { peers, epoch } = replicas;
         let collection = Collection { shard: shard.clone(), floor, epoch };
         match tokio::time::timeout(COLLECT_WITHIN, self.forget(&collection, &peers)).await {
@@ -131,7 +131,7 @@ impl Collector {
         }
     }
 
-    async fn forget(&self, collection: &Collection, peers: &[NodeId]) -> Result<Collected, Error> {
+    async fn forget(&self, collection: &Collection, peers: &[NodeId]) -> Result<Collected, HelperError> {
         let with = || peers.iter().map(|peer| With::new(peer, &self.handles));
         let mine = floors::refuse(&self.handles, collection).await?;
         let theirs = try_join_all(with().map(async |with| with.refuse(collection).await)).await?;

@@ -25,7 +25,7 @@ use super::rota::Rota;
 use crate::clock::Clock as _;
 use crate::replication::Decision;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::store::Room;
 use crate::store::expiry::Expired;
 use crate::store::transaction::Transaction;
@@ -120,7 +120,7 @@ pub(in crate::replication::quorum) async fn delete_expired(handles: Handles) {
 }
 
 /// Deletes the expired values of a shard where they are few. Where it only looks, it returns what it found.
-async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<ExpiredKeys>, Error> {
+async fn first_turn(handles: &Handles, shard: &ShardId) -> Result<Option<ExpiredKeys>, HelperError> {
     let found = look(handles, shard, BACKLOG_MIN).await?;
     if found.has_more || !(1..=FIRST_GROUPS_MAX).contains(&found.groups.len()) {
         return Ok(Some(found));
@@ -138,7 +138,7 @@ async fn backlog_turn(
     shard: &ShardId,
     found: Option<ExpiredKeys>,
     limit: usize,
-) -> Result<ExpiredKeys, Error> {
+) -> Result<ExpiredKeys, HelperError> {
     let mut found = match found {
         Some(found) => found,
         None => look(handles, shard, limit).await?,
@@ -150,7 +150,7 @@ async fn backlog_turn(
     Ok(found)
 }
 
-async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, Error> {
+async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, HelperError> {
     let Some(open) = handles.manager.find(shard).await? else { return Ok(ExpiredKeys::default()) };
     let mut expired = blocking(move || open.expired(limit)).await?;
     let Some(first) = expired.first() else { return Ok(ExpiredKeys::default()) };
@@ -165,7 +165,7 @@ async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<Expire
 }
 
 /// How long it took; none where it was not agreed on.
-async fn delete(handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<Option<Duration>, Error> {
+async fn delete(handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<Option<Duration>, HelperError> {
     let (began, count) = (handles.clock.now().monotonic, keys.len());
     let (shard, transaction) = (shard.clone(), nothing_on(keys));
     let deletion = |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), reply };

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Error, Handles, blocking};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::replication::quorum::input::{Floors, Replicas};
 use crate::replication::wire::{Collection, Refused};
 use crate::store::Shard;
@@ -19,15 +19,15 @@ use crate::types::{Ballot, Key, ShardId, StorageId};
 pub(in crate::replication::quorum) async fn refuse(
     handles: &Handles,
     Collection { shard, floor, epoch }: &Collection,
-) -> Result<Refused, Error> {
+) -> Result<Refused, HelperError> {
     refuse_upto(handles, shard, *floor, Some(*epoch)).await?;
     let floor = handles.manager.find(shard).await?.map_or(Ballot::ZERO, |open| open.gc_floor());
     Ok(Refused { floor, storage_id: handles.greeter.figures().storage_id })
 }
 
-async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: Option<u64>) -> Result<(), Error> {
+async fn refuse_upto(handles: &Handles, shard: &ShardId, floor: Ballot, epoch: Option<u64>) -> Result<(), HelperError> {
     let asked = |done| Input::Floors(Floors::Refuse { shard: shard.clone(), floor, epoch, done });
-    handles.settled(asked, Error::NotRefused).await
+    handles.settled(asked, HelperError::NotRefused).await
 }
 
 /// The digest of what is here up to the floor, but for deletions up to `above`.
@@ -35,7 +35,7 @@ pub(in crate::replication::quorum) async fn old(
     handles: &Handles,
     collection: &Collection,
     above: Ballot,
-) -> Result<Digest, Error> {
+) -> Result<Digest, HelperError> {
     vouch(handles, collection).await?;
     let upto = collection.floor;
     match handles.manager.find(&collection.shard).await? {
@@ -49,9 +49,9 @@ pub(in crate::replication::quorum) async fn forget(
     handles: &Handles,
     collection: &Collection,
     storage_id: StorageId,
-) -> Result<(), Error> {
+) -> Result<(), HelperError> {
     if storage_id != handles.greeter.figures().storage_id {
-        return Err(Error::NotRefused);
+        return Err(HelperError::NotRefused);
     }
     let open = handles.manager.get(&collection.shard).await?;
     if open.gc_floor() < collection.floor {
@@ -68,7 +68,7 @@ pub(in crate::replication::quorum) async fn adopt(
     shard: &ShardId,
     floor: Ballot,
     forgotten: Vec<Key>,
-) -> Result<(), Error> {
+) -> Result<(), HelperError> {
     refuse_upto(handles, shard, floor, None).await?;
     let rows = forgotten.len();
     raise(handles, open, shard, floor, forgotten).await?;
@@ -76,9 +76,9 @@ pub(in crate::replication::quorum) async fn adopt(
     Ok(())
 }
 
-async fn vouch(handles: &Handles, Collection { shard, floor, epoch }: &Collection) -> Result<(), Error> {
+async fn vouch(handles: &Handles, Collection { shard, floor, epoch }: &Collection) -> Result<(), HelperError> {
     let asked = |done| Input::Floors(Floors::Vouch { shard: shard.clone(), floor: *floor, epoch: *epoch, done });
-    handles.ask(asked).await?.ok_or(Error::NotRefused)
+    handles.ask(asked).await?.ok_or(HelperError::NotRefused)
 }
 
 async fn raise(
@@ -87,16 +87,16 @@ async fn raise(
     shard: &ShardId,
     floor: Ballot,
     forgotten: Vec<Key>,
-) -> Result<(), Error> {
+) -> Result<(), HelperError> {
     let dropped = blocking(move || open.raise_floor(floor, &forgotten)).await?;
     metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped);
     raised(handles, shard.clone(), floor).await
 }
 
 /// A restart finds refusals in the journal that floors had taken over: these need not be kept any more.
-pub(super) async fn let_go_of_refusals(handles: &Handles) -> Result<(), Error> {
+pub(super) async fn let_go_of_refusals(handles: &Handles) -> Result<(), HelperError> {
     let refusals = handles.ask(|reply| Input::Floors(Floors::Refusals { reply })).await?;
-    for shard in refusals.ok_or(Error::Stopping)? {
+    for shard in refusals.ok_or(HelperError::Stopping)? {
         if let Some(open) = handles.manager.find(&shard).await? {
             raised(handles, shard, open.gc_floor()).await?;
         }
@@ -104,12 +104,12 @@ pub(super) async fn let_go_of_refusals(handles: &Handles) -> Result<(), Error> {
     Ok(())
 }
 
-async fn raised(handles: &Handles, shard: ShardId, floor: Ballot) -> Result<(), Error> {
-    handles.inputs.send(Input::Floors(Floors::Raised { shard, floor })).await.map_err(|_| Error::Stopping)
+async fn raised(handles: &Handles, shard: ShardId, floor: Ballot) -> Result<(), HelperError> {
+    handles.inputs.send(Input::Floors(Floors::Raised { shard, floor })).await.map_err(|_| HelperError::Stopping)
 }
 
 /// All other replicas, where this node is to see to the shard and all can be asked.
-pub(super) async fn replicas(handles: &Handles, shard: &ShardId) -> Result<Option<Replicas>, Error> {
+pub(super) async fn replicas(handles: &Handles, shard: &ShardId) -> Result<Option<Replicas>, HelperError> {
     let asked = |reply| Input::Floors(Floors::Replicas { shard: shard.clone(), reply });
-    handles.ask(asked).await?.ok_or(Error::Stopping)
+    handles.ask(asked).await?.ok_or(HelperError::Stopping)
 }

@@ -447,7 +447,7 @@ async fn a_change_whose_driver_is_gone_is_ended_by_another() {
 
 /// Two of three that came back with empty disks took themselves for a new cluster, until they met the third.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_majority_with_empty_disks_is_no_new_cluster_while_somebody_may_know_better() {
+async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_better() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("v")).await;
     cluster.nodes[2].has("k", "v").await;

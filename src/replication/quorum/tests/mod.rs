@@ -423,7 +423,7 @@ async fn a_contended_key_is_written_at_its_home() {
     let sum: usize = std::str::from_utf8(read.value.as_bytes()).unwrap().parse().unwrap();
     assert!((accepted..=accepted + unknown).contains(&sum), "{sum}, {accepted} accepted, {unknown} unknown");
     let forwarded = || cluster.nodes.iter().map(|node| node.replicator.status().forwarded).sum::<u64>();
-    until(&format!("somebody goes home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
+    until(&format!("a write goes home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

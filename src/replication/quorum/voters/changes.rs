@@ -26,7 +26,7 @@ use crate::cluster::membership::{FIRST_EPOCH, Membership};
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::catch_up;
 use crate::replication::quorum::catch_up::rows::With;
-use crate::replication::quorum::handles::{Error, Handles, connected};
+use crate::replication::quorum::handles::{Handles, HelperError, connected};
 use crate::types::{NodeId, ShardId, StorageId};
 
 /// Orders that wait.
@@ -205,7 +205,7 @@ async fn found(handles: &Handles, membership: &Membership) {
     let asked = voters.into_iter().map(async |peer| {
         let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&peer, handles).fetch_all(ShardId::is_system)).await;
         asked
-            .unwrap_or(Err(Error::Unsettled))
+            .unwrap_or(Err(HelperError::Unsettled))
             .inspect_err(|error| tracing::debug!(%peer, %error, "asking for the configuration"))
     });
     let has_heard_all = futures_util::future::join_all(asked).await.iter().all(Result::is_ok);

@@ -22,7 +22,7 @@ use crate::cluster::recovery::listed;
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::rows::With;
-use crate::replication::quorum::handles::{Error, Handles, blocking, connected};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::quorum::input::{Lost, Voters};
 use crate::store::{self, Rejection};
 use crate::types::{NodeId, ShardId};
@@ -49,9 +49,9 @@ pub(in crate::replication::quorum) struct GivenUp {
 }
 
 impl GivenUp {
-    pub(in crate::replication::quorum) async fn note(self, handles: &Handles) -> Result<(), Error> {
+    pub(in crate::replication::quorum) async fn note(self, handles: &Handles) -> Result<(), HelperError> {
         let input = Input::Lost(Lost::Voters { epoch: self.epoch, slots: self.given_up });
-        handles.inputs.send(input).await.map_err(|_| Error::Stopping)
+        handles.inputs.send(input).await.map_err(|_| HelperError::Stopping)
     }
 }
 
@@ -125,7 +125,7 @@ impl Recovery<'_> {
 
     async fn voters(&self) -> Result<Voters, ChangeError> {
         let voters = self.handles.ask(|reply| Input::Voters { reply }).await.map_err(unavailable)?;
-        voters.ok_or_else(|| unavailable(Error::Stopping))
+        voters.ok_or_else(|| unavailable(HelperError::Stopping))
     }
 
     /// The connected nodes with a voter's name. One whose disk has no vote may still have its rows.
@@ -277,7 +277,7 @@ impl Recovery<'_> {
             With::new(peer, self.handles).fetch_all(|shard| lost.contains(shard)).await.map_err(unavailable)?;
         }
         let taken = self.handles.ask(|done| Input::Lost(Lost::TakenAsIs { done })).await.map_err(unavailable)?;
-        taken.ok_or_else(|| unavailable(Error::Stopping))?;
+        taken.ok_or_else(|| unavailable(HelperError::Stopping))?;
         self.give_up(format!(
             "The files of {} failed here. Rows that were only in them are missing: restore a backup with --if-absent, or see \
              <namespace>.db.lost",
@@ -296,7 +296,7 @@ impl Recovery<'_> {
                 let (manager, shard) = (self.handles.manager.clone(), shard.clone());
                 match blocking(move || manager.renew_if_damaged(&shard)).await {
                     Ok(_) => break,
-                    Err(Error::Store(store::Error::Rejected(Rejection::Busy(_)))) if looks_left > 0 => {
+                    Err(HelperError::Store(store::Error::Rejected(Rejection::Busy(_)))) if looks_left > 0 => {
                         tokio::time::sleep(LOOK).await;
                     }
                     Err(error) => return Err(unavailable(error)),

@@ -7,7 +7,7 @@ use crate::cluster::change::ChangeError;
 use crate::cluster::membership::Membership;
 use crate::cluster::status::ChangeStatus;
 use crate::replication::quorum::Input;
-use crate::replication::quorum::handles::{Error, Handles};
+use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::register::{Address, Lineage, Record};
 use crate::replication::{Decision, Proposal};
 use crate::store::update::{self, Condition, Op, Update, Verdict};
@@ -89,7 +89,7 @@ async fn propose(handles: &Handles, update: Update) -> Result<update::Outcome, C
     let Address { shard, key } = configuration_address();
     let proposal = Proposal { shard, key, update, timeout: Some(REGISTER_TIMEOUT) };
     let decision = handles.ask(|reply| Input::Propose { proposal, reply }).await.map_err(unavailable)?;
-    match decision.ok_or_else(|| unavailable(Error::Stopping))? {
+    match decision.ok_or_else(|| unavailable(HelperError::Stopping))? {
         Decision::Accept(outcome) => Ok(outcome),
         Decision::Reject(why) => Err(unavailable(why)),
         Decision::Timeout => Err(unavailable("no answer in time; it may have been written all the same")),

@@ -18,7 +18,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use crate::cluster::membership::{Member, Membership};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::catch_up::rows::With;
-use crate::replication::quorum::handles::{Error, Handles, LevelWith};
+use crate::replication::quorum::handles::{Handles, HelperError, LevelWith};
 use crate::types::{Ballot, ShardId};
 
 /// How long after a failed comparison the next is tried.
@@ -89,7 +89,7 @@ async fn compare_with(
     membership: &Membership,
     me: Option<usize>,
     handles: &Handles,
-) -> Result<(), Error> {
+) -> Result<(), HelperError> {
     let comes_here = |shard: &ShardId| {
         let is_new = || me.is_some_and(|me| membership.new_replicas(shard).contains(&me));
         membership.moves(shard) && membership.old_replicas(shard).contains(&old.replica()) && is_new()
@@ -103,13 +103,13 @@ pub(in crate::replication::quorum) async fn settle_inherited(
     handles: &Handles,
     epoch: u64,
     slot: usize,
-) -> Result<(), Error> {
-    handles.settled(|done| Input::Inherited { epoch, slot, done }, Error::OtherEpoch { epoch, slot }).await
+) -> Result<(), HelperError> {
+    handles.settled(|done| Input::Inherited { epoch, slot, done }, HelperError::OtherEpoch { epoch, slot }).await
 }
 
 /// Promises nothing up to this ballot from now on, also after a restart.
-async fn promise_above(handles: &Handles, ballot: Ballot) -> Result<(), Error> {
-    handles.ask(|done| Input::PromiseAbove { ballot, done }).await?.ok_or(Error::Ahead(ballot))
+async fn promise_above(handles: &Handles, ballot: Ballot) -> Result<(), HelperError> {
+    handles.ask(|done| Input::PromiseAbove { ballot, done }).await?.ok_or(HelperError::Ahead(ballot))
 }
 
 /// What the new voters say of how far they are.
@@ -125,7 +125,7 @@ async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, LevelWith)> 
         return Some((slot, handles.level_with.lock().clone()));
     }
     let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).level_with()).await;
-    let error = match asked.unwrap_or(Err(Error::Unsettled)) {
+    let error = match asked.unwrap_or(Err(HelperError::Unsettled)) {
         Ok(level_with) => return Some((slot, level_with)),
         Err(error) => error,
     };

@@ -114,7 +114,7 @@ pub struct Restored {
 
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) struct Pending {
+pub(super) struct PendingVote {
     pub(super) record: Record,
     pub(super) lsn: Lsn,
     pub(super) chosen: bool,
@@ -125,7 +125,7 @@ pub(super) struct Pending {
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct KeyState {
     pub(super) promised: Ballot,
-    pub(super) pending: Option<Pending>,
+    pub(super) pending: Option<PendingVote>,
 }
 
 /// The acceptor of one node, for all its keys.
@@ -181,7 +181,7 @@ impl Acceptor {
             is_waited_for: false,
         };
         for (address, record) in restored.pending {
-            let pending = Pending { record, lsn: Lsn(0), chosen: false, since: Duration::ZERO };
+            let pending = PendingVote { record, lsn: Lsn(0), chosen: false, since: Duration::ZERO };
             acceptor.keys.insert(address, KeyState { promised: Ballot::ZERO, pending: Some(pending) });
         }
         acceptor
@@ -389,7 +389,7 @@ impl Acceptor {
         self.cover(ballot, now);
         let lsn = self.append(Entry::Accepted(address.clone(), record.clone()));
         self.promise(address, ballot)?;
-        self.set_pending(address, Pending { record, lsn, chosen: false, since: now.monotonic });
+        self.set_pending(address, PendingVote { record, lsn, chosen: false, since: now.monotonic });
         Ok(Sealed::new(lsn, Body::Accepted { ballot, granted: false }))
     }
 
@@ -435,7 +435,7 @@ impl Acceptor {
         if voted.is_none_or(|(ballot, _)| ballot <= record.ballot) {
             // One that was voted for here is on the disk from then on.
             let on_disk = voted.filter(|(ballot, _)| *ballot == record.ballot).map_or(lsn, |(_, lsn)| lsn);
-            let pending = Pending { record: record.clone(), lsn: on_disk, chosen: true, since: now.monotonic };
+            let pending = PendingVote { record: record.clone(), lsn: on_disk, chosen: true, since: now.monotonic };
             self.set_pending(address, pending);
         }
         Some(Sealed::new(lsn, Commit { address: address.clone(), record }))
@@ -534,7 +534,7 @@ impl Acceptor {
         self.keys.retain(|_, state| state.pending.is_some() || state.promised > upto);
     }
 
-    pub(super) fn set_pending(&mut self, address: &Address, pending: Pending) {
+    pub(super) fn set_pending(&mut self, address: &Address, pending: PendingVote) {
         let state = self.keys.entry(address.clone()).or_default();
         self.oldest_open = self.oldest_open.min(pending.since);
         self.pending_bytes += pending.record.op.weight();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Acceptor, Entry, KeyState, Pending};
+use super::{Acceptor, Entry, KeyState, PendingVote};
 use crate::replication::register::message::Address;
 use crate::types::{Ballot, ShardId};
 
@@ -11,7 +11,7 @@ impl Acceptor {
     /// them there still when this node decides again, it might be above what was chosen meanwhile.
     /// Returns the keys, and what was voted for. What is known to be chosen stays until it is applied.
     pub fn let_go(&mut self, decides: impl Fn(&ShardId) -> bool) -> Vec<(Address, Ballot)> {
-        let is_vain = |address: &Address, pending: &Pending| !pending.chosen && !decides(&address.shard);
+        let is_vain = |address: &Address, pending: &PendingVote| !pending.chosen && !decides(&address.shard);
         let mut gone = self.let_bundles_go(&decides);
         for (address, state) in &mut self.keys {
             let Some(pending) = state.pending.take_if(|pending| is_vain(address, pending)) else { continue };
@@ -60,7 +60,7 @@ impl Acceptor {
     /// Every pending record and every refusal, for a journal that gives up its old segments.
     pub fn kept_entries(&self) -> Vec<Entry> {
         let entry = |(address, state): (&Address, &KeyState)| {
-            let Pending { record, chosen, .. } = state.pending.as_ref()?;
+            let PendingVote { record, chosen, .. } = state.pending.as_ref()?;
             let (address, record) = (address.clone(), record.clone());
             Some(if *chosen { Entry::Chosen(address, record) } else { Entry::Accepted(address, record) })
         };

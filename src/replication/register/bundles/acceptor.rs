@@ -7,7 +7,7 @@ use super::heavy::journey;
 use super::index::Lying;
 use super::{Bundle, BundleBody, address};
 use crate::clock::Now;
-use crate::replication::register::acceptor::{Acceptor, Commit, Entry, Pending};
+use crate::replication::register::acceptor::{Acceptor, Commit, Entry, PendingVote};
 use crate::replication::register::message::{Address, Refusal};
 use crate::replication::register::record::Record;
 use crate::replication::register::rules::BrokenRule;
@@ -223,7 +223,10 @@ impl Acceptor {
             let address = Address { shard: bundle.shard.clone(), key };
             // A later vote stays. It is not shown, so the part beneath it has to be.
             if self.voted_alone(&address) < record.ballot {
-                self.set_pending(&address, Pending { record: record.clone(), lsn, chosen: true, since: now.monotonic });
+                self.set_pending(
+                    &address,
+                    PendingVote { record: record.clone(), lsn, chosen: true, since: now.monotonic },
+                );
             }
             commits.push(Commit { address, record });
         }

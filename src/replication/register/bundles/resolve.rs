@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Bundle;
 use crate::cluster::membership::Quorums;
 use crate::replication::register::record::Vote;
-use crate::replication::register::round::{Base, Tally};
+use crate::replication::register::round::{Base, VoteTally};
 use crate::types::{Ballot, Key};
 
 /// What one replica said when it promised.
@@ -33,7 +33,7 @@ pub(super) fn snapshot(
     let base = |(place, key): (usize, &Key)| {
         let votes = held.iter().filter(|(voter, _)| agrees(voter));
         let votes = votes.filter_map(|(voter, votes)| Some((*voter, votes.get(place)?.clone()))).collect();
-        Some((key.clone(), Tally { votes, refused: BTreeMap::new() }.base(quorums, None, None)?))
+        Some((key.clone(), VoteTally { votes, refused: BTreeMap::new() }.base(quorums, None, None)?))
     };
     keys.iter().enumerate().map(base).collect()
 }
@@ -100,7 +100,7 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     let mut bases = BTreeMap::new();
     for (place, key) in keys.iter().enumerate() {
         let votes = promises.iter().filter_map(|(voter, promise)| Some((*voter, promise.votes.get(place)?.clone())));
-        let tally = Tally { votes: votes.collect(), refused: BTreeMap::new() };
+        let tally = VoteTally { votes: votes.collect(), refused: BTreeMap::new() };
         bases.insert(key.clone(), tally.base(quorums, None, None)?);
     }
     let told = told(promises);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::node::{EXPIRY, Node, WALL, address, chosen};
 use super::scenario::collect;
 use crate::clock::Now;
-use crate::replication::register::acceptor::{Acceptor, Pending};
+use crate::replication::register::acceptor::{Acceptor, PendingVote};
 use crate::replication::register::proposer::Proposer;
 use crate::replication::register::{
     Address, Body, BrokenRule, Durable, Entry, Lineage, LocalWrite, Lsn, Message, Record, Restored, Sealed, Vote,
@@ -329,7 +329,7 @@ pub(super) fn forget(fault: Option<Fault>, acceptor: &mut Acceptor) {
 }
 
 fn copied(from: &Node) -> Option<(&Address, &Record)> {
-    let unchosen = |pending: &&Pending| !pending.chosen && pending.lsn <= from.sealed.durable.lsn();
+    let unchosen = |pending: &&PendingVote| !pending.chosen && pending.lsn <= from.sealed.durable.lsn();
     let (address, key) = from.acceptor.keys.iter().next()?;
     Some((address, &key.pending.as_ref().filter(unchosen)?.record))
 }
@@ -347,13 +347,13 @@ pub(super) fn merge(node: &mut Node, write: &LocalWrite) {
     let LocalWrite { upd, op } = write.clone();
     let record = Record { ballot: upd, upd, op, lineage: Lineage::default() };
     let lsn = node.acceptor.append(Entry::Accepted(address(), record.clone()));
-    let pending = Pending { record, lsn, chosen: false, since: Duration::ZERO };
+    let pending = PendingVote { record, lsn, chosen: false, since: Duration::ZERO };
     node.acceptor.set_pending(&address(), pending);
 }
 
 pub(super) fn copy_vote(from: &Node, to: &mut Node) {
     let Some((address, record)) = copied(from) else { return };
     let lsn = to.acceptor.append(Entry::Accepted(address.clone(), record.clone()));
-    let pending = Pending { record: record.clone(), lsn, chosen: false, since: Duration::ZERO };
+    let pending = PendingVote { record: record.clone(), lsn, chosen: false, since: Duration::ZERO };
     to.acceptor.set_pending(address, pending);
 }

@@ -9,7 +9,7 @@ use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::register::acceptor::{Acceptor, KeyState};
 use crate::replication::register::proposer::Proposer;
-use crate::replication::register::round::{Attempt, Carried, KeyQueue, Pending, Phase, Round, Tally};
+use crate::replication::register::round::{Attempt, Carried, KeyQueue, Pending, Phase, Round, VoteTally};
 use crate::replication::register::{Address, Entry, Lsn};
 use crate::store::StoredRow;
 use crate::store::update::{Outcome, Row};
@@ -225,7 +225,7 @@ fn hash_round(round: &Round, into: &mut Fingerprint) {
     }
 }
 
-fn hash_tally(phase: u8, tally: &Tally, into: &mut Fingerprint) {
+fn hash_tally(phase: u8, tally: &VoteTally, into: &mut Fingerprint) {
     (phase, &tally.votes, &tally.refused).hash(into);
 }
 

@@ -100,7 +100,7 @@ async fn refused_when_dialled(what: &str, ours: &Authority, papers: &Papers) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn papers_that_are_not_in_order_are_refused_whoever_dialled() {
+async fn papers_that_are_not_in_order_are_refused_whichever_side_dialled() {
     let (ours, others) = (Authority::new(), Authority::new());
     let both = [
         ("of another CA", others.papers(|_| ())),

@@ -8,7 +8,7 @@ use super::super::native::{DEPTH_MAX, Given};
 use super::super::numbers::{begins, leading};
 use super::settings::Settings;
 
-enum Token {
+enum JsonToken {
     /// One of `{}[],:`.
     Mark(u8),
     Scalar(Value),
@@ -16,7 +16,7 @@ enum Token {
     Invalid(&'static str),
 }
 
-impl Token {
+impl JsonToken {
     /// What Redis' errors call it.
     fn name(&self) -> &'static str {
         match self {
@@ -37,7 +37,7 @@ impl Token {
 }
 
 /// A table that is partly read.
-struct Open {
+struct DecodingTable {
     table: Table,
     /// The mark that ends it.
     end: u8,
@@ -52,7 +52,7 @@ struct Decoder<'a> {
     at: usize,
     /// Where the last token began, or went wrong.
     blamed: usize,
-    open: Vec<Open>,
+    open: Vec<DecodingTable>,
 }
 
 pub(super) fn value(given: Given<'_>, settings: Settings, text: &[u8]) -> mlua::Result<Value> {
@@ -67,22 +67,22 @@ pub(super) fn value(given: Given<'_>, settings: Settings, text: &[u8]) -> mlua::
         decoder.resume(open)?;
     }
     match decoder.token()? {
-        Token::End => Ok(value),
+        JsonToken::End => Ok(value),
         other => Err(decoder.expected("the end", &other)),
     }
 }
 
 impl<'a> Decoder<'a> {
-    fn expected(&self, wanted: &str, found: &Token) -> mlua::Error {
+    fn expected(&self, wanted: &str, found: &JsonToken) -> mlua::Error {
         self.given.error(format!("Expected {wanted} but found {} at character {}", found.name(), self.blamed + 1))
     }
 
     /// The value that begins with this token. A table is filled later.
-    fn begin(&mut self, token: Token) -> mlua::Result<Value> {
+    fn begin(&mut self, token: JsonToken) -> mlua::Result<Value> {
         let end = match token {
-            Token::Scalar(value) => return Ok(value),
-            Token::Mark(b'[') => b']',
-            Token::Mark(b'{') => b'}',
+            JsonToken::Scalar(value) => return Ok(value),
+            JsonToken::Mark(b'[') => b']',
+            JsonToken::Mark(b'{') => b'}',
             other => return Err(self.expected("value", &other)),
         };
         let (depth, at) = (self.open.len() + 1, self.at);
@@ -90,21 +90,21 @@ impl<'a> Decoder<'a> {
             return Err(self.given.error(format!("Found too many nested data structures ({depth}) at character {at}")));
         }
         let table = self.given.lua.create_table()?;
-        self.open.push(Open { table: table.clone(), end, entries: 0 });
+        self.open.push(DecodingTable { table: table.clone(), end, entries: 0 });
         Ok(Value::Table(table))
     }
 
     /// Begins the next entry of a table, unless that ends.
-    fn resume(&mut self, Open { table, end, entries }: Open) -> mlua::Result<()> {
+    fn resume(&mut self, DecodingTable { table, end, entries }: DecodingTable) -> mlua::Result<()> {
         let is_list = end == b']';
         let token = match self.token()? {
-            Token::Mark(mark) if mark == end => return Ok(()),
+            JsonToken::Mark(mark) if mark == end => return Ok(()),
             token if entries == 0 => token,
-            Token::Mark(b',') => self.token()?,
+            JsonToken::Mark(b',') => self.token()?,
             other if is_list => return Err(self.expected("comma or array end", &other)),
             other => return Err(self.expected("comma or object end", &other)),
         };
-        self.open.push(Open { table: table.clone(), end, entries: entries + 1 });
+        self.open.push(DecodingTable { table: table.clone(), end, entries: entries + 1 });
         if is_list {
             return table.raw_set(entries + 1, self.begin(token)?);
         }
@@ -113,10 +113,12 @@ impl<'a> Decoder<'a> {
     }
 
     /// The key that this token is. Its colon is read, too.
-    fn name(&mut self, token: Token) -> mlua::Result<LuaString> {
-        let Token::Scalar(Value::String(name)) = token else { return Err(self.expected("object key string", &token)) };
+    fn name(&mut self, token: JsonToken) -> mlua::Result<LuaString> {
+        let JsonToken::Scalar(Value::String(name)) = token else {
+            return Err(self.expected("object key string", &token));
+        };
         match self.token()? {
-            Token::Mark(b':') => Ok(name),
+            JsonToken::Mark(b':') => Ok(name),
             other => Err(self.expected("colon", &other)),
         }
     }
@@ -125,24 +127,24 @@ impl<'a> Decoder<'a> {
         self.text.get(self.at..).unwrap_or_default()
     }
 
-    fn token(&mut self) -> mlua::Result<Token> {
+    fn token(&mut self) -> mlua::Result<JsonToken> {
         self.given.meter.charge(1)?;
         self.at += self.rest().iter().take_while(|byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\r')).count();
         self.blamed = self.at;
         let (token, length) = match self.rest() {
-            [] | [0, ..] => (Token::End, 0),
-            [mark @ (b'{' | b'}' | b'[' | b']' | b',' | b':'), ..] => (Token::Mark(*mark), 1),
+            [] | [0, ..] => (JsonToken::End, 0),
+            [mark @ (b'{' | b'}' | b'[' | b']' | b',' | b':'), ..] => (JsonToken::Mark(*mark), 1),
             [b'"', ..] => return self.string(),
-            rest if rest.starts_with(b"true") => (Token::Scalar(Value::Boolean(true)), 4),
-            rest if rest.starts_with(b"false") => (Token::Scalar(Value::Boolean(false)), 5),
-            rest if rest.starts_with(b"null") => (Token::Scalar(Value::NULL), 4),
+            rest if rest.starts_with(b"true") => (JsonToken::Scalar(Value::Boolean(true)), 4),
+            rest if rest.starts_with(b"false") => (JsonToken::Scalar(Value::Boolean(false)), 5),
+            rest if rest.starts_with(b"null") => (JsonToken::Scalar(Value::NULL), 4),
             rest => number(rest, self.settings.reads_any_number),
         };
         self.at += length;
         Ok(token)
     }
 
-    fn string(&mut self) -> mlua::Result<Token> {
+    fn string(&mut self) -> mlua::Result<JsonToken> {
         let mut text = Vec::new();
         self.at += 1;
         let why = loop {
@@ -153,7 +155,7 @@ impl<'a> Decoder<'a> {
             let (character, length) = match self.rest() {
                 [b'"', ..] => {
                     self.at += 1;
-                    return Ok(Token::Scalar(Value::String(self.given.lua.create_string(text)?)));
+                    return Ok(JsonToken::Scalar(Value::String(self.given.lua.create_string(text)?)));
                 }
                 [b'\\', b'u', ..] => match unicode(self.rest()) {
                     Some(character) => (character, 6 * character.len_utf16()),
@@ -172,22 +174,22 @@ impl<'a> Decoder<'a> {
             self.at += length;
         };
         self.blamed = self.at;
-        Ok(Token::Invalid(why))
+        Ok(JsonToken::Invalid(why))
     }
 }
 
 /// The number that a text begins with, and its length.
-fn number(text: &[u8], reads_any: bool) -> (Token, usize) {
+fn number(text: &[u8], reads_any: bool) -> (JsonToken, usize) {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let is_foreign = matches!(digits, [b'+', ..] | [b'0', b'0'..=b'9' | b'x' | b'X', ..])
         || begins(digits, "inf")
         || begins(digits, "nan");
     if !(matches!(text, [b'-' | b'0'..=b'9', ..]) || is_foreign && reads_any) {
-        return (Token::Invalid("invalid token"), 0);
+        return (JsonToken::Invalid("invalid token"), 0);
     }
     match leading(text).filter(|_| reads_any || !is_foreign) {
-        Some((number, length)) => (Token::Scalar(Value::Number(number)), length),
-        None => (Token::Invalid("invalid number"), 0),
+        Some((number, length)) => (JsonToken::Scalar(Value::Number(number)), length),
+        None => (JsonToken::Invalid("invalid number"), 0),
     }
 }
 

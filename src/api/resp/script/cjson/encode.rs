@@ -7,7 +7,7 @@ use super::super::numbers::rounded;
 use super::settings::{NotFinite, Settings};
 
 /// A table that is partly written.
-enum Open {
+enum EncodingTable {
     List {
         table: Table,
         written: usize,
@@ -25,7 +25,7 @@ struct Encoder<'a> {
     settings: Settings,
     /// Lua's `next`.
     next: Function,
-    open: Vec<Open>,
+    open: Vec<EncodingTable>,
     out: Vec<u8>,
 }
 
@@ -61,18 +61,18 @@ impl Encoder<'_> {
     }
 
     /// Begins the next entry of a table, or ends the table.
-    fn resume(&mut self, open: Open) -> mlua::Result<()> {
+    fn resume(&mut self, open: EncodingTable) -> mlua::Result<()> {
         match open {
-            Open::List { written, length, .. } if written == length => self.put(b"]"),
-            Open::List { table, written, length } => {
+            EncodingTable::List { written, length, .. } if written == length => self.put(b"]"),
+            EncodingTable::List { table, written, length } => {
                 if written > 0 {
                     self.put(b",")?;
                 }
                 let value = table.raw_get(written + 1)?;
-                self.open.push(Open::List { table, written: written + 1, length });
+                self.open.push(EncodingTable::List { table, written: written + 1, length });
                 self.begin(&value)
             }
-            Open::Object { table, last } => {
+            EncodingTable::Object { table, last } => {
                 let (key, value): (Value, Value) = self.next.call((&table, &last))?;
                 if key.is_nil() {
                     return self.put(b"}");
@@ -81,7 +81,7 @@ impl Encoder<'_> {
                     self.put(b",")?;
                 }
                 self.key(&key)?;
-                self.open.push(Open::Object { table, last: key });
+                self.open.push(EncodingTable::Object { table, last: key });
                 self.begin(&value)
             }
         }
@@ -99,10 +99,10 @@ impl Encoder<'_> {
             return Err(self.refused("table", "excessively sparse array"));
         }
         if is_sparse || length == 0 {
-            self.open.push(Open::Object { table, last: Value::Nil });
+            self.open.push(EncodingTable::Object { table, last: Value::Nil });
             return self.put(b"{");
         }
-        self.open.push(Open::List { table, written: 0, length });
+        self.open.push(EncodingTable::List { table, written: 0, length });
         self.put(b"[")
     }
 

@@ -32,7 +32,7 @@ enum Compaction {
 }
 
 #[derive(Debug)]
-pub(in crate::replication::quorum) struct Disk {
+pub(in crate::replication::quorum) struct Appender {
     journal: JournalWriter,
     /// The journal has the [`mark`] of values that expire.
     is_marked: bool,
@@ -57,7 +57,7 @@ pub(in crate::replication::quorum) struct Disk {
     dead: bool,
 }
 
-impl Disk {
+impl Appender {
     pub(in crate::replication::quorum) fn new(journal: JournalWriter) -> Self {
         Self {
             is_marked: journal.was_marked,
@@ -87,7 +87,7 @@ impl Disk {
         self.full().filter(|_| self.is_blocked)
     }
 
-    /// Where `room_is_wanted`, old segments go however few they are. Returns what [`Disk::on_durable`] does.
+    /// Where `room_is_wanted`, old segments go however few they are. Returns what [`Appender::on_durable`] does.
     pub(super) fn on_slow_tick(&mut self, now: Now, room_is_wanted: bool) -> Option<u64> {
         self.is_blocked = self.full.as_ref().is_some_and(|(_, since)| now.monotonic >= *since + BLOCKED_AFTER);
         let is_time = room_is_wanted && now.monotonic >= self.compacted_at + COMPACT_TIGHT_EVERY;
@@ -251,7 +251,7 @@ mod tests {
         let old = [Entry::Ceiling(ceiling), Entry::Accepted(address("k"), vote.clone()), refused, own.clone()];
         journal.append(&old, Lsn(4)).unwrap();
         let (events, mut written) = tokio::sync::mpsc::unbounded_channel();
-        let mut disk = Disk::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
+        let mut disk = Appender::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
         let refused = [(address("k").shard, Ballot(5))].into();
         let restored = Restored { ceiling, pending: vec![(address("k"), vote)], refused, bundles: Vec::new() };
         let mut acceptor = Acceptor::new(AcceptorConfig::default(), restored);
@@ -276,7 +276,7 @@ mod tests {
             JournalConfig { segment_bytes: 1 << 16, durability: Durability::Os, ..JournalConfig::at(dir.path()) };
         let (journal, _) = Journal::open(config, 1).unwrap();
         let (events, _written) = tokio::sync::mpsc::unbounded_channel();
-        let mut disk = Disk::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
+        let mut disk = Appender::new(JournalWriter::spawn(journal, OsClock::shared(), events).unwrap());
         let mut acceptor = Acceptor::new(AcceptorConfig::default(), Restored::default());
         let at = |seconds| Now { wall: 0, monotonic: Duration::from_secs(seconds) };
         assert_eq!(disk.on_durable(at(0), None, COMPACT_AT_SEGMENTS), None);

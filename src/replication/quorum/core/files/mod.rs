@@ -12,7 +12,7 @@ use std::sync::Arc;
 use metrics::Gauge;
 use tokio::sync::{mpsc, watch};
 
-pub(in crate::replication::quorum) use self::disk::Disk;
+pub(in crate::replication::quorum) use self::disk::Appender;
 use self::parked::Parked;
 pub(super) use self::parked::Task;
 use crate::replication::quorum::handles::{Handles, Subscribers};
@@ -27,7 +27,7 @@ pub(super) struct Files {
     subscribers: Subscribers,
     /// Work on other threads reports its end here.
     inputs: mpsc::Sender<Input>,
-    disk: Disk,
+    disk: Appender,
     /// The number of the last frame.
     seq: u64,
     parked: KeyMap<ShardId, Parked>,
@@ -44,7 +44,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(crate) fn new(disk: Disk, handles: &Handles) -> Self {
+    pub(crate) fn new(disk: Appender, handles: &Handles) -> Self {
         Self {
             manager: handles.manager.clone(),
             subscribers: handles.subscribers.clone(),

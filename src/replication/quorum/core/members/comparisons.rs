@@ -2,7 +2,7 @@
 
 use tokio::task::Id;
 
-use super::peer::{Level, LinkState, Peer};
+use super::peer::{Level, LinkState, PeerState};
 use super::{Files, Members};
 use crate::clock::Now;
 use crate::replication::quorum::catch_up::rows::catch_up;
@@ -42,7 +42,7 @@ impl Members {
     }
 
     pub(crate) fn stop_comparing(&mut self) {
-        self.peers.values_mut().for_each(Peer::stop_comparing);
+        self.peers.values_mut().for_each(PeerState::stop_comparing);
     }
 
     /// What a peer had and this node had missed is here.
@@ -77,7 +77,7 @@ impl Members {
     /// True where rows have been compared, since this node came to replicate what it does, with so many voters that they include
     /// a majority of the replicas of any shard.
     fn is_level_since_it_gained(&self) -> bool {
-        let is_level = |peer: &Peer| peer.level == Level::Yes;
+        let is_level = |peer: &PeerState| peer.level == Level::Yes;
         let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
         self.membership().placement().is_enough(has)
     }
@@ -86,7 +86,8 @@ impl Members {
     pub(crate) fn not_compared(&self) -> Option<String> {
         let (quorums, is_everywhere) = (self.membership().quorums(), self.membership().is_everywhere());
         // Where not every voter has everything, any change may give all of them something, and none waits for that but its reads.
-        let is_level = |peer: &Peer| peer.level == Level::Yes || (peer.level == Level::BeforeGain && !is_everywhere);
+        let is_level =
+            |peer: &PeerState| peer.level == Level::Yes || (peer.level == Level::BeforeGain && !is_everywhere);
         let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
         (!quorums.is_met(has)).then(|| format!("comparing rows with the other replicas: {}", quorums.tell(has)))
     }
@@ -100,7 +101,7 @@ impl Members {
     }
 
     /// The peer, unless what is said is of a comparison over a connection that has since been lost, which says nothing.
-    fn compared_by(&mut self, peer: usize, task: Id) -> Option<&mut Peer> {
+    fn compared_by(&mut self, peer: usize, task: Id) -> Option<&mut PeerState> {
         let peer = self.peers.get_mut(&peer)?;
         let is_current = peer.comparing.as_ref().is_some_and(|current| current.id() == task);
         is_current.then_some(peer)

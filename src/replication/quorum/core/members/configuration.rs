@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::peer::{Level, LinkState, Peer};
+use super::peer::{Level, LinkState, PeerState};
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
@@ -113,7 +113,7 @@ impl Members {
         let was_new = self.handles.greeter.founding().is_some();
         self.handles.greeter.set_membership(self.membership().clone());
         if epoch != former.epoch() {
-            self.peers.values_mut().for_each(Peer::forget_votes);
+            self.peers.values_mut().for_each(PeerState::forget_votes);
             self.local.retain(|message| !message.body.is_of_epoch());
             self.local_bundles.retain(|message| !message.is_of_epoch());
             rounds.inherit_votes(self.membership());
@@ -134,7 +134,7 @@ impl Members {
             let disk = connected.filter(|disk| membership.slot_of(&member.node, *disk) == Some(member.slot));
             let kept = before.remove(&member.replica());
             let mut peer =
-                kept.filter(|peer| peer.node == member.node).unwrap_or_else(|| Peer::new(member.node.clone()));
+                kept.filter(|peer| peer.node == member.node).unwrap_or_else(|| PeerState::new(member.node.clone()));
             if disk.is_none() {
                 peer.down();
             }
@@ -145,7 +145,7 @@ impl Members {
                 self.connect(now, &member.node, disk, None, rounds, files);
             }
         }
-        before.values_mut().for_each(Peer::down);
+        before.values_mut().for_each(PeerState::down);
         before.into_keys().collect()
     }
 

@@ -1,6 +1,6 @@
 //! Messages on their way to the members, this node included, and which members are told of a chosen record.
 
-use super::peer::{Peer, Stamp};
+use super::peer::{PeerState, Stamp};
 use super::{Members, Rounds};
 use crate::clock::Now;
 use crate::replication::register::{Address, Body, BundleMessage, Message};
@@ -60,12 +60,12 @@ impl Members {
 
     /// True while something is held back that has to leave soon.
     pub(crate) fn holds_back(&self) -> bool {
-        self.peers.values().any(Peer::holds_back)
+        self.peers.values().any(PeerState::holds_back)
     }
 
     /// The numbers of forwarded updates that never left.
     pub(crate) fn take_unsent(&mut self) -> Vec<u64> {
-        self.peers.values_mut().flat_map(Peer::take_unsent).collect()
+        self.peers.values_mut().flat_map(PeerState::take_unsent).collect()
     }
 
     /// Tells the peers that hold the shard of what this node had chosen.
@@ -78,7 +78,7 @@ impl Members {
     /// The peers that are told of all that is chosen in the shard.
     pub(crate) fn told_of(&self, shard: &ShardId, rounds: &Rounds) -> Vec<usize> {
         let (electors, copies) = (rounds.proposer().electors(shard), &self.handles.copies);
-        let holds = |(slot, peer): (&usize, &Peer)| {
+        let holds = |(slot, peer): (&usize, &PeerState)| {
             let holds =
                 shard.is_system() || electors.replicas.contains(slot) || copies.is_followed_by(&peer.node, shard);
             holds.then_some(*slot)

@@ -17,7 +17,7 @@ use metrics::Gauge;
 use tokio::sync::oneshot;
 
 use self::configuration::Configuration;
-use self::peer::Peer;
+use self::peer::PeerState;
 pub(super) use self::room::IS_FULL;
 pub(in crate::replication::quorum) use self::time::Time;
 use super::files::Files;
@@ -39,7 +39,7 @@ pub(super) struct Members {
     /// Why this node must not vote.
     barred: Option<String>,
     /// The other members, by their slots.
-    peers: BTreeMap<usize, Peer>,
+    peers: BTreeMap<usize, PeerState>,
     /// The connected nodes, members or not, and their disks.
     connected: BTreeMap<NodeId, StorageId>,
     /// Nodes that compare rows with this one before the driver has heard of their connection; bounded by the calls served at once.
@@ -61,7 +61,7 @@ impl Members {
         Self {
             me: handles.me(),
             barred: None,
-            peers: others.map(|member| (member.replica(), Peer::new(member.node.clone()))).collect(),
+            peers: others.map(|member| (member.replica(), PeerState::new(member.node.clone()))).collect(),
             configuration: Configuration::new(membership, row),
             connected: BTreeMap::new(),
             unmet: Vec::new(),
@@ -128,7 +128,7 @@ impl Members {
     }
 
     pub(crate) fn on_slow_tick(&mut self, now: Now, rounds: &mut Rounds) {
-        self.peers.values_mut().for_each(Peer::unblock);
+        self.peers.values_mut().for_each(PeerState::unblock);
         self.note_votes();
         self.correct_date(now, rounds);
         self.keep_time(rounds);

@@ -32,7 +32,7 @@ const COMMITS_HELD_MAX: Duration = Duration::from_millis(2);
 pub(super) const TIME_IS_GOOD_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct PeerState {
     pub(super) node: NodeId,
     pub(super) link: LinkState,
     pub(super) level: Level,
@@ -95,7 +95,7 @@ pub(super) enum LinkState {
     Forgot,
 }
 
-impl Peer {
+impl PeerState {
     pub(super) fn new(node: NodeId) -> Self {
         let label = node.as_str().to_owned();
         Self {
@@ -141,7 +141,7 @@ impl Peer {
         self.skew_seconds.set(Duration::from_nanos(nanos.unsigned_abs()).as_secs_f64() * nanos.signum() as f64);
     }
 
-    /// Learns what its clock shows at this moment; as for [`Peer::set_skew`].
+    /// Learns what its clock shows at this moment; as for [`PeerState::set_skew`].
     pub(super) fn hear_date(&mut self, now: Now, wall: i64, correction: i64) {
         self.heard_date_at = now.monotonic;
         self.set_skew(wall.saturating_sub(now.wall), correction);
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_was_told_long_ago_does_not_count() {
-        let mut peer = Peer::new(NodeId::parse("b").unwrap());
+        let mut peer = PeerState::new(NodeId::parse("b").unwrap());
         let at = |seconds| Now { wall: 0, monotonic: Duration::from_secs(seconds) };
         peer.hear_date(at(100), 3_600, 0);
         assert_eq!(peer.system_skew_now(at(105).monotonic), Some(3_600));
@@ -345,9 +345,9 @@ mod tests {
     }
 
     /// A peer that is connected, as far as we know, and takes nothing.
-    fn connected() -> (Peer, Arc<dyn Transport>) {
+    fn connected() -> (PeerState, Arc<dyn Transport>) {
         let (transport, _inbox) = Network::new().join(NodeId::parse("a").unwrap(), Arc::new(Silent));
-        let mut peer = Peer::new(NodeId::parse("b").unwrap());
+        let mut peer = PeerState::new(NodeId::parse("b").unwrap());
         peer.link = LinkState::Up;
         (peer, transport)
     }
@@ -356,7 +356,7 @@ mod tests {
     #[tokio::test]
     async fn a_commit_that_could_not_be_sent_is_kept() {
         let (mut peer, transport) = connected();
-        let queue = |peer: &mut Peer, body| peer.queue(message(body), STAMP, &*transport);
+        let queue = |peer: &mut PeerState, body| peer.queue(message(body), STAMP, &*transport);
         queue(&mut peer, Body::Read { round: Ballot(1), holds: None });
         queue(&mut peer, Body::Commit { ballot: Ballot(1) });
         peer.flush(STAMP, &*transport);

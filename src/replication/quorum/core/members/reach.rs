@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::peer::{Level, LinkState, Peer};
+use super::peer::{Level, LinkState, PeerState};
 use super::{Members, Rounds};
 use crate::cluster::membership::{Member, NO_EPOCH};
 use crate::replication::quorum::input::{Replicas, Voters};
@@ -30,7 +30,7 @@ impl Members {
 
     /// Whether this is a peer whose votes can be had now.
     pub(crate) fn peer_votes(&self, slot: usize) -> bool {
-        self.peers.get(&slot).is_some_and(Peer::votes)
+        self.peers.get(&slot).is_some_and(PeerState::votes)
     }
 
     /// The slots of the connected peers.
@@ -57,7 +57,8 @@ impl Members {
         // Observers take the floor over when they compare rows.
         let electors = rounds.proposer().electors(shard);
         let others = electors.replicas.iter().filter(|slot| Some(**slot) != self.me);
-        let peers: Option<Vec<&Peer>> = others.map(|slot| self.peers.get(slot).filter(|peer| peer.votes())).collect();
+        let peers: Option<Vec<&PeerState>> =
+            others.map(|slot| self.peers.get(slot).filter(|peer| peer.votes())).collect();
         let is_settled = self.barred.is_none() && !membership.is_joint();
         let peers = peers.filter(|_| is_home && is_settled)?;
         Some(Replicas { peers: peers.into_iter().map(|peer| peer.node.clone()).collect(), epoch: membership.epoch() })
@@ -65,7 +66,7 @@ impl Members {
 
     /// True where this node, of the replicas of a shard, is the one that does once what all of them could; a hint. `is_fit` says
     /// which others could.
-    pub(super) fn is_home(&self, shard: &ShardId, is_fit: impl Fn(&Peer) -> bool) -> bool {
+    pub(super) fn is_home(&self, shard: &ShardId, is_fit: impl Fn(&PeerState) -> bool) -> bool {
         let is_fit = |member: &Member| self.peers.get(&member.replica()).is_none_or(&is_fit);
         let home = Key::parse(ALL_KEYS).ok().and_then(|key| self.membership().home(shard, &key, is_fit));
         home.is_some_and(|home| self.me == Some(home.replica()))
@@ -159,7 +160,7 @@ impl Members {
     }
 
     pub(crate) fn peer_statuses(&self) -> Vec<PeerStatus> {
-        let peer = |(slot, peer): (&usize, &Peer)| PeerStatus {
+        let peer = |(slot, peer): (&usize, &PeerState)| PeerStatus {
             node: peer.node.clone(),
             slot: *slot,
             is_voter: self.membership().is_voter(*slot),

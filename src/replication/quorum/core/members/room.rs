@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::peer::Peer;
+use super::peer::PeerState;
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
 use crate::replication::register::{Address, Body, Message, Refusal};
@@ -54,7 +54,7 @@ impl Members {
     }
 
     fn has_quorum_with_room(&self, shard: &ShardId, rounds: &Rounds, files: &Files) -> bool {
-        let has_room = |peer: &Peer| peer.votes() && peer.full_until.is_none();
+        let has_room = |peer: &PeerState| peer.votes() && peer.full_until.is_none();
         let here = self.me.filter(|_| !files.is_full());
         rounds
             .proposer()

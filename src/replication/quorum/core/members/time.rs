@@ -9,13 +9,13 @@ use metrics::Gauge;
 use tokio::sync::watch;
 
 use super::date::Date;
-use super::peer::{Peer, TIME_IS_GOOD_FOR};
+use super::peer::{PeerState, TIME_IS_GOOD_FOR};
 use super::{Members, Rounds};
 use crate::clock::{Clock, Lead, Now, nanos};
 use crate::cluster::hello::{VERSION_WITH_STEADY_TIME, Versions};
 use crate::cluster::horizon::{Horizon, Known};
 use crate::cluster::membership::{Member, majority};
-use crate::cluster::timekeeping::{Reading, Seen, Timekeeper};
+use crate::cluster::timekeeping::{Reading, TimeEvidence, Timekeeper};
 use crate::messagepack;
 use crate::replication::wire;
 use crate::telemetry;
@@ -119,15 +119,15 @@ impl Members {
         }
     }
 
-    fn seen(&self, now: Now, horizon: Ballot) -> Seen {
+    fn seen(&self, now: Now, horizon: Ballot) -> TimeEvidence {
         let is_voter = |slot: Option<usize>| slot.is_some_and(|slot| self.membership().is_voter(slot));
-        let mut seen = Seen {
+        let mut seen = TimeEvidence {
             is_voter: is_voter(self.me),
             majority: majority(self.membership().voters().count()),
             // Ceilings are reserved ahead of time.
             horizon: horizon.nanos().saturating_sub(nanos(self.config.ceiling_lead)),
             has_older: !self.time.older.is_empty(),
-            ..Seen::default()
+            ..TimeEvidence::default()
         };
         for (node, (reading, at)) in &self.time.heard {
             let passed = now.monotonic.saturating_sub(*at);
@@ -160,7 +160,7 @@ impl Members {
             Known {
                 slot,
                 ceiling: if is_me { rounds.acceptor().ceiling() } else { of_peer() },
-                in_reach: is_me || peer.is_some_and(Peer::votes),
+                in_reach: is_me || peer.is_some_and(PeerState::votes),
                 is_off: peer.and_then(|peer| peer.skew).is_some_and(|nanos| nanos.saturating_abs() > limit),
             }
         };

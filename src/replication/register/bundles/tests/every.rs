@@ -320,7 +320,7 @@ fn small_worlds_of_transactions_hold_in_every_state_too() {
 fn what_is_left_out_of_the_rule_is_noticed_in_small_worlds() {
     for (fault, name) in [(Fault::Overlooked, "beside a single write"), (Fault::Halved, "a snapshot meanwhile")] {
         let world = worlds().into_iter().find(|world| world.name == name).unwrap();
-        let why = explore(&Scenario { fault: Some(fault), ..world }, STATES_MAX).expect_err("somebody notices");
+        let why = explore(&Scenario { fault: Some(fault), ..world }, STATES_MAX).expect_err("a check notices");
         println!("{fault:?}, in {name:?}: {why}");
     }
 }
