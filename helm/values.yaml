@@ -34,6 +34,13 @@ application:
   envFrom: []
   # As in a container. The NetworkPolicy lets anybody in to these.
   ports: []
+  # A Service of the release's full name. Off by default: Helm refuses an upgrade where you have one of that name.
+  service:
+    enabled: false
+    type: ClusterIP
+    annotations: {}
+    # As in a Service, such as [{port: 80, targetPort: 8080}]. Empty: each of `ports` under its own number.
+    ports: []
   resources: {}
   livenessProbe: {}
   readinessProbe: {}
@@ -86,9 +93,27 @@ scaling:
 # (docs/operations.md, On how many voters each shard is).
 config: {}
 
+# Who may do what, as [access] of outrigger.toml. No rules: every container of the pod, everything. To any rules the chart adds one
+# for its own containers (README.md, Access and limits).
+access:
+  # Such as [{uid: 1000, orgs: ["*"], allow: write}, {token_file: acme, orgs: [acme], allow: write}].
+  rules: []
+  # A Secret of yours. A token_file that is no absolute path is one of its keys, with a token on each line.
+  tokensSecret: ""
+
+# What an org may use of each node, as [limits] of outrigger.toml.
+limits:
+  # Such as [{org: "*", bytes_max: 5GiB, requests_per_second_max: 2000}].
+  orgs: []
+
 # A TCP port on 127.0.0.1 for the pod's own containers, such as 6379. The application finds it in REDIS_URL. 0: none.
 # The image of the first release does not know it.
 redisPort: 0
+# Opens that port to pods without a sidecar, such as those of a Deployment or a Job. It takes a rule with tokens, and has no TLS.
+redisService:
+  enabled: false
+  # Whom the NetworkPolicy lets in, as NetworkPolicyPeers. Empty: the pods of this namespace.
+  from: []
 
 # Where nodes and the admin port listen: "0.0.0.0", or "[::]" for IPv6.
 bindAddress: "0.0.0.0"
@@ -153,7 +178,9 @@ containerSecurityContext:
 # a control plane or a cordoned one, do not count. So where fewer are left than there are pods, pods share a machine; a required
 # podAntiAffinity in `affinity` keeps them pending instead.
 topologySpread:
+  # A machine without room does count, and can keep a pod pending. ScheduleAnyway never does, and may put two voters on one machine.
   hostname: DoNotSchedule
+  # "": none. Set that with hostname: ScheduleAnyway where machines have no zone label, or the scheduler ignores both.
   zone: ScheduleAnyway
 
 # Lets one pod be evicted at a time, whatever their number: that holds at every moment of a change of voters, which no number made of
@@ -178,3 +205,5 @@ monitoring:
   dashboard: { enabled: false, labels: { grafana_dashboard: "1" } }
   # The label `job` that Prometheus gives these pods. Empty: what the PodMonitor makes it.
   job: ""
+  # Where docs/operations.md can be read in a browser. Each alert gets a runbook_url that leads to its section. Empty: none.
+  runbookUrl: ""

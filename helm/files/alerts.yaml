@@ -1,8 +1,9 @@
 groups:
   - name: outrigger
     rules:
+      # Pods without an address are no targets: where all are gone, `up` has no series.
       - alert: OutriggerNoQuorum
-        expr: (sum(outrigger_ready{job="@JOB@"}) or vector(0)) < floor(count(up{job="@JOB@"}) / 2) + 1
+        expr: (sum(outrigger_ready{job="@JOB@"}) or vector(0)) < floor((count(up{job="@JOB@"}) or vector(0)) / 2) + 1
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -55,7 +56,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Nobody scrapes @JOB@
-          description: None of the other alerts can fire.
+          description: All pods are gone, or Prometheus does not find them.
           runbook: docs/operations.md#outriggernotscraped
       - alert: OutriggerPeersMissing
         expr: outrigger_peers_live{job="@JOB@"} < scalar(count(up{job="@JOB@"} == 1)) - 1
@@ -156,6 +157,22 @@ groups:
           summary: Node {{ $labels.pod }} cannot use its changed key or certificate files
           description: It goes on with the former ones, and would not start with those that are there. Its log says why.
           runbook: docs/operations.md#outriggeridentityoutdated
+      - alert: OutriggerAccessOutdated
+        expr: outrigger_access_outdated{job="@JOB@"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.pod }} cannot use its changed configuration
+          description: The former rules of access and limits still count. Its log says why.
+          runbook: docs/operations.md#outriggeraccessoutdated
+      - alert: OutriggerOutboxStuck
+        expr: outrigger_outbox_oldest_seconds{job="@JOB@"} > 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A local write has waited on {{ $labels.pod }} for {{ $value | humanizeDuration }}
+          description: It is on that node's disk alone. A full outbox refuses further local writes.
+          runbook: docs/operations.md#outriggeroutboxstuck
       - alert: OutriggerMessagesMalformed
         expr: increase(outrigger_peer_messages_malformed_total{job="@JOB@"}[10m]) > 0
         labels: { severity: warning }

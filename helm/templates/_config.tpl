@@ -62,7 +62,14 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
   "admin" (dict "listen" (printf "%s:9464" .Values.bindAddress))
   "cluster" $cluster -}}
 {{- with .Values.redisPort -}}
-{{- $_ := set $own.socket "listen" (printf "127.0.0.1:%d" (int .)) -}}
+{{- $host := empty ($.Values.redisService).enabled | ternary "127.0.0.1" $.Values.bindAddress -}}
+{{- $_ := set $own.socket "listen" (printf "%s:%d" $host (int .)) -}}
+{{- end -}}
+{{- if (.Values.access).rules -}}
+{{- $_ := set $own "access" (include "outrigger.access" . | fromJson) -}}
+{{- end -}}
+{{- with (.Values.limits).orgs -}}
+{{- $_ := set $own "limits" (dict "orgs" .) -}}
 {{- end -}}
 {{- toToml (mergeOverwrite (deepCopy .Values.config) $own) | trim -}}
 {{- end -}}

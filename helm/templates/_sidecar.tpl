@@ -14,6 +14,7 @@ dependency and `workload: {create: false, name: NAME}` among its values:
         initContainers: {{- include "outrigger.sidecar" .Subcharts.outrigger | nindent 8 }}
         containers:
           - name: app
+            securityContext: {{- include "outrigger.applicationSecurityContext" .Subcharts.outrigger | nindent 14 }}
             env: {{- include "outrigger.applicationEnv" .Subcharts.outrigger | nindent 12 }}
             volumeMounts: {{- include "outrigger.applicationVolumeMounts" .Subcharts.outrigger | nindent 12 }}
         volumes: {{- include "outrigger.volumes" .Subcharts.outrigger | nindent 8 }}
@@ -74,6 +75,9 @@ Pods are started in parallel: none is ready before a majority is there.
     - { name: {{ include "outrigger.dataVolumeName" . }}, mountPath: /var/lib/outrigger }
     - { name: outrigger-config, mountPath: /etc/outrigger/config, readOnly: true }
     - { name: outrigger-identity, mountPath: /etc/outrigger/identity, readOnly: true }
+    {{- if (.Values.access).tokensSecret }}
+    - { name: outrigger-tokens, mountPath: /etc/outrigger/tokens, readOnly: true }
+    {{- end }}
     {{- with .Values.sidecar.volumeMounts }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
@@ -99,12 +103,14 @@ terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
 topologySpreadConstraints:
   {{- range $key, $when := dict "kubernetes.io/hostname" .Values.topologySpread.hostname "topology.kubernetes.io/zone" .Values.topologySpread.zone }}
+  {{- if $when }}
   - maxSkew: 1
     topologyKey: {{ $key }}
     whenUnsatisfiable: {{ $when }}
     nodeTaintsPolicy: Honor
     labelSelector:
       matchLabels: {{- include "outrigger.selectorLabels" $ | nindent 8 }}
+  {{- end }}
   {{- end }}
 {{- end -}}
 
@@ -150,6 +156,10 @@ outrigger-data
   # 0440
   secret: { secretName: {{ include "outrigger.secretName" . }}, defaultMode: 288 }
   {{- end }}
+{{- with (.Values.access).tokensSecret }}
+- name: outrigger-tokens
+  secret: { secretName: {{ quote . }}, defaultMode: 288 }
+{{- end }}
 {{- if not .Values.persistence.enabled }}
 - name: {{ include "outrigger.dataVolumeName" . }}
   emptyDir: {{ with .Values.persistence.emptyDirSizeLimit }}{ sizeLimit: {{ . }} }{{ else }}{}{{ end }}

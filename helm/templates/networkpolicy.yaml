@@ -33,6 +33,12 @@ spec:
         - { port: {{ .containerPort }}, protocol: {{ default "TCP" .protocol }} }
         {{- end }}
     {{- end }}
+    {{- if (.Values.redisService).enabled }}
+    # Clients without a sidecar. An empty list would let all namespaces in.
+    - from: {{- toYaml (default (list (dict "podSelector" dict)) .Values.redisService.from) | nindent 8 }}
+      ports:
+        - { port: {{ int .Values.redisPort }}, protocol: TCP }
+    {{- end }}
     {{- with .Values.networkPolicy.extraIngress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -11,5 +11,11 @@ metadata:
     {{- end }}
 spec:
   {{- /* The file's own {{ }} are Prometheus': it is not a template of Helm's. */}}
-  {{- .Files.Get "files/alerts.yaml" | replace "@JOB@" (include "outrigger.job" .) | replace "@WORKLOAD@" (include "outrigger.workloadName" .) | replace "@NAMESPACE@" .Release.Namespace | nindent 2 }}
+  {{- $rules := .Files.Get "files/alerts.yaml" | replace "@JOB@" (include "outrigger.job" .) | replace "@WORKLOAD@" (include "outrigger.workloadName" .) | replace "@NAMESPACE@" .Release.Namespace | fromYaml }}
+  {{- with $url := .Values.monitoring.runbookUrl }}
+  {{- range (first $rules.groups).rules }}
+  {{- $_ := set .annotations "runbook_url" (printf "%s#%s" $url (lower .alert)) }}
+  {{- end }}
+  {{- end }}
+  {{- toYaml $rules | nindent 2 }}
 {{- end }}

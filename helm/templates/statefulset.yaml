@@ -53,7 +53,9 @@ spec:
           {{- with .command }}
           command: {{- toYaml . | nindent 12 }}
           {{- end }}
-          {{- with (or .args (and (not .image) (not .command) (list "watch"))) }}
+          {{- /* Under rules of access the placeholder prints no client's data into the log. */}}
+          {{- $watch := empty ($.Values.access).rules | ternary (list "watch") (list "watch" "--ns=placeholder") }}
+          {{- with (or .args (and (not .image) (not .command) $watch)) }}
           args: {{- toYaml . | nindent 12 }}
           {{- end }}
           env:
@@ -66,7 +68,7 @@ spec:
           {{ $key }}: {{- toYaml . | nindent 12 }}
           {{- end }}
           {{- end }}
-          securityContext: {{- toYaml (mergeOverwrite (deepCopy $.Values.containerSecurityContext) .securityContext) | nindent 12 }}
+          securityContext: {{- include "outrigger.applicationSecurityContext" $ | nindent 12 }}
           volumeMounts:
             {{- include "outrigger.applicationVolumeMounts" $ | nindent 12 }}
             {{- with .volumeMounts }}

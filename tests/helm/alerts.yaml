@@ -36,6 +36,8 @@ fine:
   - { series: 'outrigger_identity_outdated{job="J", pod="p-0"}', values: '0x60' }
   - { series: 'kubelet_volume_stats_available_bytes{namespace="prod", persistentvolumeclaim="outrigger-data-app-outrigger-0"}', values: '50x60' }
   - { series: 'kubelet_volume_stats_capacity_bytes{namespace="prod", persistentvolumeclaim="outrigger-data-app-outrigger-0"}', values: '100x60' }
+  - { series: 'outrigger_access_outdated{job="J", pod="p-0"}', values: '0x60' }
+  - { series: 'outrigger_outbox_oldest_seconds{job="J", pod="p-0"}', values: '1x60' }
 cases:
   - alert: OutriggerNoQuorum
     series:
@@ -51,6 +53,19 @@ cases:
       - { series: 'up{job="J", pod="p-0"}', values: '1x10 0x60' }
       - { series: 'up{job="J", pod="p-1"}', values: '1x10 0x60' }
       - { series: 'up{job="J", pod="p-2"}', values: '1x10 0x60' }
+      - { series: 'outrigger_ready{job="J", pod="p-0"}', values: '1x10 stale' }
+      - { series: 'outrigger_ready{job="J", pod="p-1"}', values: '1x10 stale' }
+      - { series: 'outrigger_ready{job="J", pod="p-2"}', values: '1x10 stale' }
+    quiet: 11m
+    fires: 13m
+    labels: { severity: critical }
+    summary: Most nodes of J do not serve
+  # No pod has an address, as where volumes do not attach.
+  - alert: OutriggerNoQuorum
+    series:
+      - { series: 'up{job="J", pod="p-0"}', values: '1x10 stale' }
+      - { series: 'up{job="J", pod="p-1"}', values: '1x10 stale' }
+      - { series: 'up{job="J", pod="p-2"}', values: '1x10 stale' }
       - { series: 'outrigger_ready{job="J", pod="p-0"}', values: '1x10 stale' }
       - { series: 'outrigger_ready{job="J", pod="p-1"}', values: '1x10 stale' }
       - { series: 'outrigger_ready{job="J", pod="p-2"}', values: '1x10 stale' }
@@ -210,3 +225,15 @@ cases:
     fires: 22m
     labels: { severity: warning, namespace: prod, persistentvolumeclaim: outrigger-data-app-outrigger-0 }
     summary: outrigger-data-app-outrigger-0 has 10% left
+  - alert: OutriggerAccessOutdated
+    series: [{ series: 'outrigger_access_outdated{job="J", pod="p-0"}', values: '0x10 1x60' }]
+    quiet: 20m
+    fires: 22m
+    labels: { severity: warning, job: J, pod: p-0 }
+    summary: Node p-0 cannot use its changed configuration
+  - alert: OutriggerOutboxStuck
+    series: [{ series: 'outrigger_outbox_oldest_seconds{job="J", pod="p-0"}', values: '0x10 60+60x60' }]
+    quiet: 16m
+    fires: 18m
+    labels: { severity: warning, job: J, pod: p-0 }
+    summary: A local write has waited on p-0 for 8m 0s

@@ -36,14 +36,14 @@ set -e
 pod="$1"; shift
 mount --make-rprivate /
 mount -t tmpfs -o mode=0755 root "$pod/tree"
-for there in bin lib lib64 usr dev etc proc tmp run/outrigger var/lib/outrigger etc/outrigger/config etc/outrigger/identity; do mkdir -p "$pod/tree/$there"; done
+for there in bin lib lib64 usr dev etc proc tmp run/outrigger var/lib/outrigger etc/outrigger/config etc/outrigger/identity etc/outrigger/tokens; do mkdir -p "$pod/tree/$there"; done
 for there in bin lib lib64 usr dev; do mount --bind "/$there" "$pod/tree/$there"; mount -o remount,bind,ro "$pod/tree/$there"; done
 mount -t proc proc "$pod/tree/proc"
 for there in hosts host.conf nsswitch.conf; do touch "$pod/tree/etc/$there"; mount --bind "$pod/../$there" "$pod/tree/etc/$there"; done
 touch "$pod/tree/outrigger"; mount --bind "$OUTRIGGER" "$pod/tree/outrigger"
 mount -t tmpfs -o mode=2770,gid=65532,size=1m socket "$pod/tree/run/outrigger"
 mount --bind "$pod/data" "$pod/tree/var/lib/outrigger"
-for there in config identity; do mount --bind "$pod/../$there" "$pod/tree/etc/outrigger/$there"; mount -o remount,bind,ro "$pod/tree/etc/outrigger/$there"; done
+for there in config identity tokens; do mount --bind "$pod/../$there" "$pod/tree/etc/outrigger/$there"; mount -o remount,bind,ro "$pod/tree/etc/outrigger/$there"; done
 mount -o remount,ro "$pod/tree"
 unset OUTRIGGER
 exec chroot "$pod/tree" "$@"
@@ -83,9 +83,10 @@ def missing():
 class Pods:
     """A StatefulSet of the rendered chart, and the names that its headless Service would answer with."""
 
-    def __init__(self, work, program):
+    def __init__(self, work, program, values):
+        self.values = values
         self.work, self.program = work, program
-        self.manifests = render()
+        self.manifests = render(values)
         spec = self.manifests.one("StatefulSet")["spec"]
         self.context = spec["template"]["spec"]["securityContext"]
         self.service = spec["serviceName"]
@@ -99,12 +100,13 @@ class Pods:
         (self.work / "hosts").write_text("")
         (self.work / "host.conf").write_text("multi on\n")
         (self.work / "nsswitch.conf").write_text("hosts: files\n")
-        for folder in ("config", "identity"):
+        for folder in ("config", "identity", "tokens"):
             (self.work / folder).mkdir()
         (self.work / "config/outrigger.toml").write_text(self.manifests.toml())
-        for name, value in self.manifests.one("Secret")["data"].items():
-            file = self.work / "identity" / name
-            file.write_bytes(base64.b64decode(value))
+        secrets = {f"identity/{name}": base64.b64decode(value) for name, value in self.manifests.one("Secret")["data"].items()}
+        for name, value in {**secrets, "tokens/acme": b"a-token-of-acme-for-tests\n"}.items():
+            file = self.work / name
+            file.write_bytes(value)
             os.chown(file, 0, self.context["fsGroup"])
             file.chmod(0o440)
         ip("netns", "add", f"{self.prefix}-bridge")
@@ -160,12 +162,12 @@ class Pods:
         del self.addresses[number]
         self.publish()
 
-    def inside(self, number, *arguments, user=1000):
+    def inside(self, number, *arguments, user=1000, group=None):
         """The program in the application's container: another user, who shares the pod's group."""
         process = self.processes[number]
         variables = ["OUTRIGGER_SOCKET=/run/outrigger/outrigger.sock"]
         command = ["nsenter", f"--target={process.pid}", "--mount", "--net", "--root", "/usr/bin/env", "-i", *variables]
-        command += ["/usr/bin/setpriv", f"--reuid={user}", f"--regid={user}", f"--groups={self.context['fsGroup']}", *UNPRIVILEGED, "/outrigger", *arguments]
+        command += ["/usr/bin/setpriv", f"--reuid={user}", f"--regid={group or user}", f"--groups={self.context['fsGroup']}", *UNPRIVILEGED, "/outrigger", *arguments]
         return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
 
     def join(self, *numbers):
@@ -192,7 +194,7 @@ class Pods:
     def render(self, replicas):
         """The chart with so many pods in place of those that run: for the pods that stay nothing may be another."""
         values = {"replicas": replicas, "cluster": {"initialReplicas": PODS}, "scaling": {"previousReplicas": len(self.processes)}}
-        manifests = render(values, upgrade=True)
+        manifests = render({**self.values, **values}, upgrade=True)
         for kind, name in [("ConfigMap", None), ("ConfigMap", "app-outrigger-founding"), ("StatefulSet", None)]:
             before, after = ([made for made in each.of(kind) if name in (None, made["metadata"]["name"])] for each in (self.manifests, manifests))
             for made in before + after:
@@ -266,11 +268,11 @@ class Pods:
 
 
 @pytest.fixture
-def pods(tmp_path, program):
+def pods(tmp_path, program, request):
     why = missing()
     if why:
         pytest.skip(f"pods were not tried: {why}")
-    pods = Pods(tmp_path, program)
+    pods = Pods(tmp_path, program, getattr(request, "param", {}))
     try:
         pods.build()
         pods.start_all(*range(PODS))
@@ -434,3 +436,31 @@ def test_a_pod_may_write_nothing_but_its_volumes(pods):
     stranger = ["nsenter", f"--target={process.pid}", "--mount", "--root", "/usr/bin/setpriv", "--reuid=1000", "--regid=1000", "--clear-groups"]
     refused = subprocess.run([*stranger, "/outrigger", "--socket", "/run/outrigger/outrigger.sock", "get", "k"], capture_output=True, text=True)
     assert refused.returncode == 69 and "ermission denied" in refused.stderr
+
+
+GUARDED = {
+    "application": {"image": "shop"},
+    "access": {"tokensSecret": "tokens", "rules": [{"uid": 65532, "orgs": ["shop"], "allow": "write"}, {"token_file": "acme", "orgs": ["acme"], "allow": "write"}]},
+    "redisPort": 6379,
+    "redisService": {"enabled": True},
+}
+
+
+@pytest.mark.parametrize("pods", [GUARDED], indirect=True)
+def test_under_rules_pods_join_and_leave_and_the_application_is_no_administrator(pods):
+    """With any rule of access outrigger-join was refused, and no application started."""
+    (application,) = pods.manifests.one("StatefulSet")["spec"]["template"]["spec"]["containers"]
+    context = {**pods.context, **application["securityContext"]}
+    ids = {"user": context["runAsUser"], "group": context["runAsGroup"]}
+    assert pods.inside(0, "--org=shop", "put", "k", "v", **ids).returncode == 0
+    for denied in (["--org=acme", "get", "k"], ["cluster", "remove", pods.names[2]]):
+        assert "HTTP 40" in pods.inside(0, *denied, **ids).stderr
+    # From another pod, as through redisService.
+    remote = [f"--socket=tcp://{pods.addresses[0]}:6379", "--org=acme", "put", "k", "v"]
+    assert "HTTP 40" in pods.inside(1, *remote).stderr
+    pods.said(1, "--token-file=/etc/outrigger/tokens/acme", *remote)
+    pods.render(4)
+    pods.start_all(3)
+    assert pods.voters() == {0, 1, 2, 3}
+    pods.render(3)
+    assert pods.take_votes().returncode == 0 and pods.voters() == {0, 1, 2}

@@ -166,7 +166,7 @@ spec:
         description: Only {{ $value }} nodes are ready. Writes and quorum reads are refused; local reads go on.
         runbook: docs/operations.md#outriggernoquorum
         summary: Most nodes of prod/shop do not serve
-      expr: (sum(outrigger_ready{job="prod/shop"}) or vector(0)) < floor(count(up{job="prod/shop"}) / 2) + 1
+      expr: (sum(outrigger_ready{job="prod/shop"}) or vector(0)) < floor((count(up{job="prod/shop"}) or vector(0)) / 2) + 1
       for: 1m
       labels:
         severity: critical
@@ -217,7 +217,7 @@ spec:
         severity: warning
     - alert: OutriggerNotScraped
       annotations:
-        description: None of the other alerts can fire.
+        description: All pods are gone, or Prometheus does not find them.
         runbook: docs/operations.md#outriggernotscraped
         summary: Nobody scrapes prod/shop
       expr: absent(up{job="prod/shop"})
@@ -329,6 +329,24 @@ spec:
         runbook: docs/operations.md#outriggeridentityoutdated
         summary: Node {{ $labels.pod }} cannot use its changed key or certificate files
       expr: outrigger_identity_outdated{job="prod/shop"} == 1
+      for: 5m
+      labels:
+        severity: warning
+    - alert: OutriggerAccessOutdated
+      annotations:
+        description: The former rules of access and limits still count. Its log says why.
+        runbook: docs/operations.md#outriggeraccessoutdated
+        summary: Node {{ $labels.pod }} cannot use its changed configuration
+      expr: outrigger_access_outdated{job="prod/shop"} == 1
+      for: 10m
+      labels:
+        severity: warning
+    - alert: OutriggerOutboxStuck
+      annotations:
+        description: It is on that node's disk alone. A full outbox refuses further local writes.
+        runbook: docs/operations.md#outriggeroutboxstuck
+        summary: A local write has waited on {{ $labels.pod }} for {{ $value | humanizeDuration }}
+      expr: outrigger_outbox_oldest_seconds{job="prod/shop"} > 60
       for: 5m
       labels:
         severity: warning

@@ -23,9 +23,7 @@ spec:
         - name: shop
           image: registry.example/shop:1.2
           securityContext:
-            readOnlyRootFilesystem: true
-            allowPrivilegeEscalation: false
-            capabilities: { drop: [ALL] }
+            {{- include "outrigger.applicationSecurityContext" .Subcharts.outrigger | nindent 12 }}
           env:
             {{- include "outrigger.applicationEnv" .Subcharts.outrigger | nindent 12 }}
           volumeMounts:

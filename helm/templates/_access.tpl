@@ -1,0 +1,53 @@
+{{/*
+Rules of access. `helm upgrade --reuse-values` brings no defaults for values that the release's chart lacked, hence `(.Values.access).rules`.
+*/}}
+
+{{/* As JSON: the user and group of the sidecar, and so of outrigger-join, the job that scales down, and `kubectl exec`. */}}
+{{- define "outrigger.administrator" -}}
+{{- $context := mergeOverwrite (deepCopy .Values.podSecurityContext) .Values.containerSecurityContext -}}
+{{- if kindIs "invalid" $context.runAsGroup -}}
+{{- fail "podSecurityContext.runAsGroup: got nothing, want a number: with access.rules the chart's own containers are known by it" -}}
+{{- end -}}
+{{- $ids := dict "gid" $context.runAsGroup -}}
+{{- /* Some platforms choose the user themselves. */ -}}
+{{- if not (kindIs "invalid" $context.runAsUser) -}}
+{{- $_ := set $ids "uid" $context.runAsUser -}}
+{{- end -}}
+{{- toJson $ids -}}
+{{- end -}}
+
+{{/* As JSON: [access]. The chart's rule includes writing, for `restore`; the sidecar's container has the files anyway. */}}
+{{- define "outrigger.access" -}}
+{{- range .Values.sidecar.env -}}
+{{- if eq .name "OUTRIGGER__ACCESS__RULES" -}}
+{{- fail "sidecar.env: OUTRIGGER__ACCESS__RULES would replace access.rules; move its rules there" -}}
+{{- end -}}
+{{- end -}}
+{{- $rules := deepCopy .Values.access.rules -}}
+{{- range $rule := $rules -}}
+{{- if and $rule.token_file (not (isAbs $rule.token_file)) -}}
+{{- $_ := required (printf "access.tokensSecret: got nothing, want the name of a Secret with the key %q" $rule.token_file) $.Values.access.tokensSecret -}}
+{{- $_ = set $rule "token_file" (printf "/etc/outrigger/tokens/%s" $rule.token_file) -}}
+{{- end -}}
+{{- end -}}
+{{- $own := merge (include "outrigger.administrator" . | fromJson) (dict "admin" true "allow" "write" "orgs" (list "*")) -}}
+{{- toJson (dict "rules" (append $rules $own)) -}}
+{{- end -}}
+
+{{/* An application of the sidecar's user gets another primary group, or the chart's rule would let it do everything. */}}
+{{- define "outrigger.applicationSecurityContext" -}}
+{{- $application := .Values.application -}}
+{{- $context := mergeOverwrite (deepCopy .Values.containerSecurityContext) $application.securityContext -}}
+{{- $isPlaceholder := and .Values.workload.create (not $application.image) (not $application.command) (not $application.args) -}}
+{{- if and (.Values.access).rules (not $isPlaceholder) -}}
+{{- $own := include "outrigger.administrator" . | fromJson -}}
+{{- $runs := mergeOverwrite (deepCopy .Values.podSecurityContext) $context -}}
+{{- if and (eq (int $runs.runAsGroup) (int $own.gid)) (or (not (hasKey $own "uid")) (eq (int $runs.runAsUser) (int $own.uid))) -}}
+{{- if hasKey $application.securityContext "runAsGroup" -}}
+{{- fail "application.securityContext.runAsGroup: got the sidecar's user and group, which may do everything; want another group, or none" -}}
+{{- end -}}
+{{- $_ := set $context "runAsGroup" (eq (int $own.gid) 65533 | ternary 65532 65533) -}}
+{{- end -}}
+{{- end -}}
+{{- toYaml $context -}}
+{{- end -}}

@@ -1,0 +1,128 @@
+"""Access, limits, Services and links: what these values render, and what is refused before a pod could fail of it."""
+
+import json
+import re
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from conftest import CHART, MONITORED, ROOT, merged, render
+from helm_python.errors import HelmError
+from test_chart import check, pod_environment
+
+Values = dict[str, Any]
+RECIPES = [yaml.safe_load(text) for text in re.findall(r"```yaml\n(.*?)```", (CHART / "README.md").read_text(), re.S)]
+READ = {"orgs": ["*"], "allow": "read"}
+OPEN = {"redisPort": 6379, "redisService": {"enabled": True}}
+
+
+def rules(*given: Values) -> Values:
+    return {"access": {"rules": list(given)}}
+
+
+RULED = rules({"uid": 1000, **READ})
+
+
+def pod(values: Values) -> Values:
+    return render(values).one("StatefulSet")["spec"]["template"]["spec"]
+
+
+# Helm writes numbers as floats, and large ones with an exponent.
+@pytest.mark.parametrize("values", [*RECIPES, rules({"uid": [0, 1000680000], **READ})])
+def test_the_recipes_of_the_readme_work_also_on_reused_values(values: Values, program: str, tmp_path: Path) -> None:
+    reused = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(ROOT / "tests/released/a84aa74/defaults.yaml", reused / "values.yaml")
+    for chart in (CHART, reused):
+        manifests = render(values, chart=chart)
+        check(manifests)
+        (tmp_path / "pod.toml").write_text(manifests.toml())
+        environment = pod_environment(manifests, "app-outrigger-0", "10.0.0.7")
+        read = tomllib.loads(subprocess.check_output([program, "check-config", tmp_path / "pod.toml"], env=environment, text=True))
+        assert read.get("limits") == values.get("limits")
+        given = values.get("access", {}).get("rules", [])
+        assert len(read.get("access", {}).get("rules", [])) == len(given) + bool(given)
+        mounts = {mount["mountPath"] for mount in manifests.sidecar()["volumeMounts"]}
+        assert set(re.findall(r'token_file = "(.*)/', manifests.toml())) <= mounts
+
+
+@pytest.mark.parametrize(
+    ("values", "ids", "group"),
+    [
+        ({}, {"uid": 65532, "gid": 65532}, 65533),
+        ({"application": {"securityContext": {"runAsUser": 1000}}}, {"uid": 65532, "gid": 65532}, None),
+        ({"containerSecurityContext": {"runAsUser": 7, "runAsGroup": 0}}, {"uid": 7, "gid": 0}, 65533),
+        ({"podSecurityContext": {"runAsUser": None, "runAsGroup": 65533}}, {"gid": 65533}, 65532),
+    ],
+)
+def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values, ids: Values, group: int | None) -> None:
+    values = merged(RULED, {"application": {"image": "shop"}}, values)
+    own = tomllib.loads(render(values).toml())["access"]["rules"][-1]
+    assert own == {**ids, "admin": True, "allow": "write", "orgs": ["*"]}
+    assert pod(values)["containers"][0]["securityContext"].get("runAsGroup") == group
+
+
+@pytest.mark.parametrize(
+    ("values", "word"),
+    [
+        ({"config": {"store": {"value_sizemax": "1MiB"}}}, "value_sizemax"),
+        ({"config": {"timeouts": {"proposal": "1s"}}}, "proposal"),
+        (rules(READ), "uid"),
+        (rules({"uid": 1}), "allow"),
+        (rules({"uid": 1, "allow": "read"}), "orgs"),
+        (rules({"uid": 1, **READ, "orgs": ["acme/shop"]}), "orgs"),
+        (rules({"uid": 1, "anyone": True, **READ}), "rules"),
+        (rules({"token_file": "acme", **READ}), "tokensSecret"),
+        ({**RULED, "sidecar": {"env": [{"name": "OUTRIGGER__ACCESS__RULES", "value": "[]"}]}}, "sidecar.env"),
+        ({**RULED, "podSecurityContext": {"runAsGroup": None}}, "runAsGroup"),
+        ({**RULED, "application": {"image": "shop", "securityContext": {"runAsGroup": 65532}}}, "another group"),
+        ({"limits": {"orgs": [{"org": "*"}]}}, "bytes_max"),
+        ({"limits": {"orgs": [{"org": "*", "bytes_max": "much"}]}}, "bytes_max"),
+        ({"application": {"service": {"enabled": True}}}, "application.ports"),
+        ({"redisService": {"enabled": True}}, "redisPort"),
+        ({**OPEN, **RULED}, "token_file"),
+        ({**OPEN, **rules({"token_file": "/t", **READ}, {"anyone": True, **READ})}, "anyone"),
+        ({"monitoring": {"runbookUrl": "docs/operations.md"}}, "runbookUrl"),
+    ],
+)
+def test_what_would_fail_later_is_refused_by_name(values: Values, word: str) -> None:
+    with pytest.raises(HelmError, match=word):
+        render(values)
+
+
+def test_every_key_of_the_program_is_in_the_schema_or_set_by_the_chart() -> None:
+    keys = re.findall(r'^    \w+\("([\w.]+)"', (ROOT / "src/config/layers.rs").read_text(), re.M)
+    own = r"(node|peer|access|limits)\.|socket\.(path|mode|listen)|cluster\.(id|voters|key_file|tls)|admin\.listen"
+    sections = json.loads((CHART / "values.schema.json").read_text())["properties"]["config"]["properties"]
+    named = {f"{name}.{key}" for name, section in sections.items() for key in section["properties"]}
+    assert named == {key for key in keys if not re.match(own, key)}
+
+
+def test_the_applications_service_names_each_port() -> None:
+    def ports(**service: object) -> list[Values]:
+        given = [{"name": "http", "containerPort": 8080}, {"containerPort": 53, "protocol": "UDP"}]
+        manifests = render({"application": {"ports": given, "service": {"enabled": True, **service}}})
+        return manifests.one("Service", "app-outrigger")["spec"]["ports"]
+
+    assert [(port["name"], port["port"], port["protocol"]) for port in ports()] == [("http", 8080, "TCP"), ("udp-53", 53, "UDP")]
+    assert ports(ports=[{"port": 80, "targetPort": "http"}]) == [{"port": 80, "targetPort": "http"}]
+
+
+def test_the_clients_port_is_open_to_this_namespace_alone() -> None:
+    policy = render({**OPEN, **rules({"token_file": "/t", **READ})}).one("NetworkPolicy")
+    assert policy["spec"]["ingress"][-1] == {"from": [{"podSelector": {}}], "ports": [{"port": 6379, "protocol": "TCP"}]}
+
+
+def test_pods_can_spread_without_zones() -> None:
+    [constraint] = pod({"topologySpread": {"hostname": "ScheduleAnyway", "zone": ""}})["topologySpreadConstraints"]
+    assert (constraint["topologyKey"], constraint["whenUnsatisfiable"]) == ("kubernetes.io/hostname", "ScheduleAnyway")
+
+
+def test_every_alert_links_to_its_section() -> None:
+    [group] = render(merged(MONITORED, {"monitoring": {"runbookUrl": "https://git.example/docs/operations.md"}})).alerts()["groups"]
+    for rule in group["rules"]:
+        assert rule["annotations"]["runbook_url"] == "https://git.example/" + rule["annotations"]["runbook"]
+    assert "runbookUrl" in render(MONITORED).notes
