@@ -32,7 +32,7 @@ use crate::store::feed::{EventId, Watch};
 use crate::store::update::{Change, Outcome, Row};
 use crate::store::{ListQuery, Page, PageQuery, Shard, Walked};
 use crate::token::TokenDigest;
-use crate::types::{Key, Org, ShardId};
+use crate::types::{Key, Kind, Org, ShardId};
 
 /// How long a connection that no rule lets in may take to show a token.
 pub(super) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -387,9 +387,15 @@ impl Guest {
         self.service.keys_where(shard, prefix, bytes_max, is_wanted).await
     }
 
-    pub(super) async fn walk_keys(&self, shard: &ShardId, cursor: u64, limit: usize) -> Result<Walked, ApiError> {
+    pub(super) async fn walk_keys(
+        &self,
+        shard: &ShardId,
+        only: Option<Kind>,
+        cursor: u64,
+        limit: usize,
+    ) -> Result<Walked, ApiError> {
         self.admit(Want::Read(shard), &shard.org)?;
-        self.service.walk_keys(shard, cursor, limit).await
+        self.service.walk_keys(shard, only, cursor, limit).await
     }
 
     pub(super) async fn any_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {

@@ -21,7 +21,7 @@ use super::service::Service;
 use crate::clock::Clock;
 use crate::store::error::Error as StoreError;
 use crate::store::{CROSS_NAMESPACE_KINDS, Item, LIST_WAIT_MAX, ListQuery, Page, PageQuery, Rows, Shard, Walked};
-use crate::types::{Key, Namespace, ShardId};
+use crate::types::{Key, Kind, Namespace, ShardId};
 
 /// The most keys on one page.
 pub const PAGE_KEYS_MAX: usize = 10_000;
@@ -207,9 +207,15 @@ impl Service {
 
     /// Some keys of a shard from a cursor on, for a walk through all of them: see [`Shard::walk_keys`](crate::store::Shard::walk_keys).
     /// A shard that is not stored here has none.
-    pub(super) async fn walk_keys(&self, shard: &ShardId, cursor: u64, limit: usize) -> Result<Walked, ApiError> {
+    pub(super) async fn walk_keys(
+        &self,
+        shard: &ShardId,
+        only: Option<Kind>,
+        cursor: u64,
+        limit: usize,
+    ) -> Result<Walked, ApiError> {
         let Some(found) = self.find(shard).await? else { return Ok(Walked::default()) };
-        self.blocking(Some(&shard.org), move |_| found.walk_keys(cursor, limit)).await
+        self.blocking(Some(&shard.org), move |_| found.walk_keys_of(only, cursor, limit)).await
     }
 
     /// Some key of a shard, any of them with about the same chance.

@@ -12,7 +12,7 @@ use super::guest::Guest;
 use super::scratch::Scratch;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{ListQuery, Shard, Walked};
-use crate::types::{Key, ShardId};
+use crate::types::{Key, Kind, ShardId};
 
 /// What it takes to look a key up in a file.
 const READ_STEPS: usize = 32 * ITEM_STEPS;
@@ -64,13 +64,25 @@ impl LocalCopy {
     }
 
     /// Some keys from a cursor on. Those that the scratch has added come on the last page.
-    pub(super) fn page(&self, cursor: u64, limit: usize, scratch: &Scratch) -> Result<Walked, Stop> {
-        let walked = self.caught_up()?.map(|shard| shard.walk_keys(cursor, limit)).transpose();
+    pub(super) fn page(
+        &self,
+        only: Option<Kind>,
+        cursor: u64,
+        limit: usize,
+        scratch: &Scratch,
+    ) -> Result<Walked, Stop> {
+        let walked = self.caught_up()?.map(|shard| shard.walk_keys_of(only, cursor, limit)).transpose();
         let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
-        walked.keys.retain(|key| !scratch.is_deleted(key));
+        let is_wanted = |kind| only.is_none_or(|only| only == kind);
+        let is_left = |key: &Key| !scratch.is_written(key) || scratch.peek_kind(key).is_some_and(is_wanted);
+        walked.keys.retain(is_left);
         if walked.cursor == 0 {
             let shard = self.caught_up()?;
-            let is_new = |key: &&Key| shard.is_none_or(|shard| !matches!(shard.read(key), Ok(Some(_))));
+            let is_new = |key: &&Key| {
+                is_left(key)
+                    && shard
+                        .is_none_or(|shard| !matches!(shard.read(key), Ok(Some(row)) if is_wanted(row.value.kind())))
+            };
             walked.keys.extend(scratch.written_keys().filter(is_new).cloned());
         }
         Ok(walked)

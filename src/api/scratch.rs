@@ -4,13 +4,14 @@
 //! that its [`Transaction`] takes effect where these are still the same, and not otherwise.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use super::error::ApiError;
 use super::messages::Publication;
 use crate::clock::Lead;
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
-use crate::types::{Ballot, Key, Value};
+use crate::types::{Ballot, Causes, Key, Kind, Value};
 
 const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 
@@ -32,6 +33,7 @@ struct Cell {
     is_written: bool,
     /// Only its bytes were written.
     keeps_expiry: bool,
+    causes: Causes,
 }
 
 /// See the [module](self).
@@ -47,6 +49,8 @@ pub(super) struct Scratch {
     message_bytes: usize,
     /// How many of them came while commands ran.
     adopted: usize,
+    /// How many random numbers were drawn.
+    draws: u64,
 }
 
 impl Scratch {
@@ -57,7 +61,7 @@ impl Scratch {
         let time = ends.fold(time, i64::min);
         let cell = |row: &Row| Cell { before: Some(row.upd), now: Some(row.clone()), ..Cell::default() };
         let cells = rows.iter().map(|(key, row)| (key.clone(), cell(row))).collect();
-        Self { time, lead, value_bytes_max, cells, adopted: 0, messages: Vec::new(), message_bytes: 0 }
+        Self { time, lead, value_bytes_max, cells, adopted: 0, draws: 0, messages: Vec::new(), message_bytes: 0 }
     }
 
     pub(super) fn time(&self) -> i64 {
@@ -98,8 +102,9 @@ impl Scratch {
         self.cells.get(key).is_some_and(|cell| cell.is_written)
     }
 
-    pub(super) fn is_deleted(&self, key: &Key) -> bool {
-        self.cells.get(key).is_some_and(|cell| cell.is_written && cell.now.is_none())
+    /// The type of the value that there is now, without making the transaction depend on it.
+    pub(super) fn peek_kind(&self, key: &Key) -> Option<Kind> {
+        self.cells.get(key)?.now.as_ref().map(|row| row.value.kind())
     }
 
     /// The keys that were written, and have a value now.
@@ -154,6 +159,20 @@ impl Scratch {
         cell.now = Some(Row { value: value.expiring(cell.now.as_ref().and_then(|row| row.value.expires())), upd });
     }
 
+    /// Names the keyspace event of what a command has done to a collection: one of [`Causes::NAMES`].
+    #[allow(dead_code, reason = "for the commands on collections")]
+    pub(super) fn note(&mut self, key: &Key, event: &str) {
+        let cell = self.cell(key, false);
+        cell.causes = cell.causes.and(event);
+    }
+
+    /// Another number with each call. It follows from the time, so it is good for picking members and for no secret.
+    #[allow(dead_code, reason = "for the commands on collections")]
+    pub(super) fn random(&mut self) -> u64 {
+        self.draws += 1;
+        BuildHasherDefault::<DefaultHasher>::default().hash_one((self.time, self.draws))
+    }
+
     pub(super) fn publish(&mut self, message: Publication) -> Result<(), ApiError> {
         self.message_bytes += message.weight();
         if self.message_bytes > MESSAGES_BYTES_MAX {
@@ -177,9 +196,9 @@ impl Scratch {
                 transaction.when.push((key.clone(), unchanged_since(cell.before)));
             }
             if cell.is_written {
-                let change = match &cell.now {
-                    Some(row) if cell.keeps_expiry => Change::PutKeepingExpiry(row.value.clone().expiring(None)),
-                    Some(row) => Change::Put(row.value.clone()),
+                let change = match cell.now.as_ref().map(|row| row.value.clone().caused_by(cell.causes)) {
+                    Some(value) if cell.keeps_expiry => Change::PutKeepingExpiry(value.expiring(None)),
+                    Some(value) => Change::Put(value),
                     None => Change::Del,
                 };
                 transaction.then.push((key.clone(), change));

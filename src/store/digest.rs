@@ -106,7 +106,9 @@ impl Fingerprint {
         // No key holds a NUL, and a version is of one length: no two rows of one version read the same.
         let expires = value.expires().map(|expires| expires.0.to_le_bytes());
         let expires = expires.as_ref().map_or(&[][..], |expires| expires);
-        let bytes = sha256(&[key.as_bytes(), &[0], &upd.0.to_le_bytes(), value.as_bytes(), expires]);
+        // Nor is a key empty: what begins with a NUL is a collection.
+        let [mark, kind] = if value.is_collection() { ["\0", value.kind().name()] } else { [""; 2] }.map(str::as_bytes);
+        let bytes = sha256(&[mark, kind, key.as_bytes(), &[0], &upd.0.to_le_bytes(), value.as_bytes(), expires]);
         let number = |from: usize| {
             let bytes = bytes.as_ref().iter().skip(from).take(8);
             bytes.fold(0, |number, byte| (number << 8) | u64::from(*byte))

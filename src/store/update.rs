@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use crate::messagepack::at_most;
-use crate::types::{Ballot, Expiry, Value};
+use crate::types::{Ballot, Causes, Expiry, Value};
 
 /// The most versions that one condition names.
 pub const VERSIONS_MAX: usize = 100;
@@ -44,9 +44,9 @@ pub enum Condition {
         /// Or the key has no value.
         or_absent: bool,
     },
-    /// The key has exactly these bytes, whenever they expire.
+    /// The key has a string of exactly these bytes, whenever they expire.
     ValueIs(Value),
-    /// The key has other bytes, or no value.
+    /// The key has a string of other bytes, or no value.
     ValueIsNot(Value),
     /// The key has a value that expires so.
     Expires(ExpiryIs),
@@ -94,8 +94,12 @@ impl Condition {
             Self::UpdAmong { upds, except, or_absent } => {
                 row.map_or(*or_absent, |row| upds.contains(&row.upd) != *except)
             }
-            Self::ValueIs(value) => row.is_some_and(|row| row.value.as_bytes() == value.as_bytes()),
-            Self::ValueIsNot(value) => row.is_none_or(|row| row.value.as_bytes() != value.as_bytes()),
+            Self::ValueIs(value) => {
+                row.is_some_and(|row| !row.value.is_collection() && row.value.as_bytes() == value.as_bytes())
+            }
+            Self::ValueIsNot(value) => {
+                row.is_none_or(|row| !row.value.is_collection() && row.value.as_bytes() != value.as_bytes())
+            }
             Self::Expires(expiry) => row.is_some_and(|row| expiry.is_of(row.value.expires())),
             Self::Below(upd) => version < *upd,
         }
@@ -194,7 +198,7 @@ pub enum Verdict {
 /// Why a change makes no sense for the value there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum InvalidChange {
-    /// `Add` on something else than a decimal `i64`.
+    /// `Add` on something else than a decimal `i64`, or `Append` on a collection. The row before tells which.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
     /// `Add` past the range of `i64`.
@@ -317,9 +321,12 @@ impl Update {
             Change::Put(value) => Ok(value.clone()),
             Change::PutKeepingExpiry(value) => Ok(value.clone().expiring(expires)),
             Change::Expire(to) => match &before {
-                Some(row) if *to != expires => Ok(row.value.clone().expiring(*to)),
+                Some(row) if *to != expires => Ok(row.value.clone().expiring(*to).caused_by(Causes::default())),
                 _ => return unwritten(Verdict::Unchanged, before),
             },
+            Change::Append(_) | Change::Add(_) if before.as_ref().is_some_and(|row| row.value.is_collection()) => {
+                Err(InvalidChange::NotAnInteger)
+            }
             Change::Append(tail) => {
                 append(current, tail.as_bytes(), value_bytes_max).map(|value| value.expiring(expires))
             }

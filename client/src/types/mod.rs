@@ -3,7 +3,9 @@
 //! Each is parsed once, at the edge, and cannot hold anything invalid afterwards. Cloning one is cheap: all are numbers,
 //! short texts that lie in place, or reference-counted.
 
+mod causes;
 mod flaw;
+mod kind;
 mod map;
 mod value;
 
@@ -12,7 +14,9 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use smol_str::SmolStr;
 
+pub use causes::Causes;
 pub use flaw::Flaw;
+pub use kind::Kind;
 pub use map::{KeyMap, Seeded};
 pub use value::{Expiry, Value};
 

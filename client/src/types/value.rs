@@ -1,13 +1,14 @@
-//! A value, and when it expires.
+//! A value, its type, and when it expires.
 
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::de::{Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Ballot, InvalidInput};
+use super::{Ballot, Causes, InvalidInput, Kind};
 
 /// When a value expires, in Unix nanoseconds: from then on its key counts as absent.
 ///
@@ -55,11 +56,29 @@ impl Expiry {
     }
 }
 
-/// A value: bytes, never looked into except by the read-modify-write commands. It may expire.
-#[derive(Clone, PartialEq, Eq, Hash, Default)]
+/// A value: bytes of some [type](Kind), never looked into except by the read-modify-write commands. It may expire.
+#[derive(Clone, Default)]
 pub struct Value {
     bytes: Bytes,
-    expires: Option<Expiry>,
+    /// With `does_expire` an `Option<Expiry>`, taken apart so that the other fields fit into its padding.
+    expires_at: i64,
+    does_expire: bool,
+    kind: Kind,
+    causes: Causes,
+}
+
+impl PartialEq for Value {
+    fn eq(&self, other: &Self) -> bool {
+        (self.kind, self.expires(), &self.bytes) == (other.kind, other.expires(), &other.bytes)
+    }
+}
+
+impl Eq for Value {}
+
+impl Hash for Value {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (&self.bytes, self.expires()).hash(state);
+    }
 }
 
 impl Value {
@@ -86,25 +105,57 @@ impl Value {
     /// When it expires; never where there is none.
     #[must_use]
     pub fn expires(&self) -> Option<Expiry> {
-        self.expires
+        self.does_expire.then_some(Expiry(self.expires_at))
     }
 
     /// The same bytes, which expire then.
     #[must_use]
     pub fn expiring(self, expires: Option<Expiry>) -> Self {
-        Self { expires, ..self }
+        Self { expires_at: expires.map_or(0, |Expiry(nanos)| nanos), does_expire: expires.is_some(), ..self }
+    }
+
+    /// Its type.
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// Whether it is of another type than string.
+    #[must_use]
+    pub fn is_collection(&self) -> bool {
+        !self.kind.is_string()
+    }
+
+    /// The same bytes as a value of this type, whose encoding they have to be in.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn of_kind(self, kind: Kind) -> Self {
+        Self { kind, ..self }
+    }
+
+    #[must_use]
+    #[doc(hidden)]
+    pub fn causes(&self) -> Causes {
+        self.causes
+    }
+
+    /// Only a collection keeps them.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn caused_by(self, causes: Causes) -> Self {
+        if self.is_collection() { Self { causes, ..self } } else { self }
     }
 
     /// Whether it has expired at `time`, in Unix nanoseconds.
     #[must_use]
     pub fn has_expired(&self, time: i64) -> bool {
-        self.expires.is_some_and(|expires| expires.is_past(time))
+        self.expires().is_some_and(|expires| expires.is_past(time))
     }
 }
 
 impl From<Bytes> for Value {
     fn from(bytes: Bytes) -> Self {
-        Self { bytes, expires: None }
+        Self { bytes, expires_at: 0, does_expire: false, kind: Kind::String, causes: Causes::default() }
     }
 }
 
@@ -122,19 +173,26 @@ impl From<&'static str> for Value {
 
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_collection() {
+            write!(f, "{} ", self.kind)?;
+        }
         if self.bytes.len() <= 64 {
             write!(f, "b\"{}\"", self.bytes.escape_ascii())?;
         } else {
             write!(f, "<{} bytes>", self.bytes.len())?;
         }
-        self.expires.map_or(Ok(()), |Expiry(nanos)| write!(f, " until {nanos}"))
+        self.expires().map_or(Ok(()), |Expiry(nanos)| write!(f, " until {nanos}"))
     }
 }
 
-/// A value that never expires is its bytes alone, as it was before values could; any other is a pair.
+/// A string that never expires is its bytes alone, as it was before values could; any other is a pair. A collection is a map from
+/// its type to the rest: builds before collections cannot decode that, and so never take it for a string.
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.expires {
+        match self.expires() {
+            expires if self.is_collection() => {
+                serializer.collect_map([(self.kind, (&self.bytes, expires, self.causes))])
+            }
             None => self.bytes.serialize(serializer),
             Some(expires) => (&self.bytes, expires).serialize(serializer),
         }
@@ -143,13 +201,13 @@ impl Serialize for Value {
 
 impl<'de> Deserialize<'de> for Value {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct BytesOrPair;
+        struct ValueForms;
 
-        impl<'de> Visitor<'de> for BytesOrPair {
+        impl<'de> Visitor<'de> for ValueForms {
             type Value = Value;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("bytes, or bytes and when they expire")
+                f.write_str("bytes, bytes and when they expire, or a collection")
             }
 
             fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Value, E> {
@@ -164,11 +222,17 @@ impl<'de> Deserialize<'de> for Value {
                 let missing = || A::Error::custom("want bytes and when they expire");
                 let bytes: Bytes = pair.next_element()?.ok_or_else(missing)?;
                 let expires = pair.next_element()?.ok_or_else(missing)?;
-                Ok(Value { bytes, expires: Some(expires) })
+                Ok(Value::from(bytes).expiring(Some(expires)))
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+                let entry = map.next_entry::<Kind, (Bytes, Option<Expiry>, Causes)>()?;
+                let (kind, (bytes, expires, causes)) = entry.ok_or_else(|| A::Error::custom("want a type"))?;
+                Ok(Value::from(bytes).of_kind(kind).expiring(expires).caused_by(causes))
             }
         }
 
-        deserializer.deserialize_any(BytesOrPair)
+        deserializer.deserialize_any(ValueForms)
     }
 }
 
@@ -186,5 +250,18 @@ mod tests {
         }
         assert!(rmp_serde::from_slice::<Value>(&written(&Value::from("v").expiring(Some(Expiry(7))))[..3]).is_err());
         assert!(rmp_serde::from_slice::<Value>(b"\x91\xc4\x01v").is_err(), "half a pair");
+    }
+
+    #[test]
+    fn a_collection_keeps_its_type_and_takes_no_more_memory() {
+        let hash = Value::from("v").of_kind(Kind::Hash);
+        assert_eq!(rmp_serde::to_vec_named(&hash).unwrap(), b"\x81\xa4hash\x93\xc4\x01v\xc0\x00");
+        assert_ne!(hash, Value::from("v"));
+        let caused = hash.clone().caused_by(Causes::default().and("hset"));
+        assert_eq!(caused, hash, "a row that was read from its file is the same record");
+        let expiring = caused.expiring(Some(Expiry(0)));
+        let read: Value = rmp_serde::from_slice(&rmp_serde::to_vec_named(&expiring).unwrap()).unwrap();
+        assert_eq!((read.causes(), &read), (expiring.causes(), &expiring));
+        assert_eq!(size_of::<Option<Value>>(), size_of::<(Bytes, Option<Expiry>)>());
     }
 }

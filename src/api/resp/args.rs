@@ -120,6 +120,10 @@ pub(super) fn wrong_arity(name: &str) -> Refusal {
     Refusal::new(format!("ERR wrong number of arguments for '{name}' command"))
 }
 
+pub(super) fn wrong_type() -> Refusal {
+    Refusal::new("WRONGTYPE Operation against a key holding the wrong kind of value")
+}
+
 pub(super) fn syntax() -> Refusal {
     Refusal::new("ERR syntax error")
 }

@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use super::args::Refusal;
 use super::context::{Answered, Context};
 use super::keyspace::several_shards;
-use super::operation::{Operation, Several, Single, Workspace};
+use super::operation::{Fetch, Operation, Several, Single, Workspace};
 use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, ScriptCall};
@@ -153,7 +153,9 @@ impl Context {
             let copy = attempts.local_copy();
             let run = move |budget: &Budget| {
                 let mut scratch = rows.clone();
-                let mut work = Workspace { scratch: &mut scratch, budget, keyspace: &context.keyspace };
+                let fetch: Fetch<'_> = &|key, scratch| copy.load(key, &context.guest, scratch, budget);
+                let unnamed = Some((&copy.shard, fetch));
+                let mut work = Workspace { scratch: &mut scratch, budget, keyspace: &context.keyspace, unnamed };
                 let answered = Answered::unless_stopped(context.version, |reply| {
                     commands.run(&mut work, &copy, &context.guest, reply)
                 })?;

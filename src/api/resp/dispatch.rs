@@ -47,8 +47,12 @@ impl Connection {
     fn begin_on_key(&mut self, at: Address, single: Single, bytes: usize) {
         match single {
             Single::Read(view) => self.begin_read(at, view, bytes),
+            Single::Write(update, answer) if answer.needs == Needs::ValueBefore => {
+                let (weight, job) = (self.weigh(&at, bytes, true), self.context().exchange(at.clone(), update, answer));
+                self.start(Some(at), Class::Write, weight, job);
+            }
             Single::Write(update, answer) => {
-                let weight = self.weigh(&at, bytes, answer.needs == Needs::ValueBefore);
+                let weight = self.weigh(&at, bytes, false);
                 let job = self.context().write(at.clone(), update, answer);
                 self.start(Some(at), Class::Write, weight, job);
             }
@@ -156,7 +160,9 @@ impl Connection {
 
     fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize) {
         match several {
-            Several::Atomic(..) => self.start(None, Class::Write, bytes, context.atomically(CommandBatch::of(several))),
+            Several::Atomic(..) | Several::Blocking(_) => {
+                self.start(None, Class::Write, bytes, context.atomically(CommandBatch::of(several)))
+            }
             Several::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
             Several::ReadEach(keys, tally) => self.start_read(Class::Read, bytes, context.read_each(keys, tally)),
             Several::DeleteEach(keys) => self.start(None, Class::Write, bytes, context.delete_each(keys)),

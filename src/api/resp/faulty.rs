@@ -2,6 +2,7 @@
 
 use super::args::Refusal;
 use super::reply::Reply;
+use crate::types::Value;
 
 /// What `RESTORE` answers where it may not replace a value.
 pub(super) const BUSY_KEY: &str = "BUSYKEY Target key name already exists.";
@@ -22,11 +23,12 @@ pub(super) enum Unless {
 }
 
 impl Faulty {
-    pub(super) fn answer(&self, has_value: bool, reply: &mut Reply<'_>) {
-        match (self.unless, has_value) {
+    pub(super) fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
+        match (self.unless, value.is_some()) {
             (Unless::Absent(Some(number)), false) => reply.integer(number),
             (Unless::Absent(None), false) => reply.nil(),
             (Unless::Present, true) => reply.error(BUSY_KEY),
+            _ if value.is_some_and(Value::is_collection) => reply.wrong_type(),
             _ => reply.refusal(&self.refusal),
         }
     }

@@ -5,6 +5,9 @@
 //! | `__keyspace@0__:<key>` | `set`, `del` or `expired` | this key was written, deleted, or has expired |
 //! | `__keyevent@0__:set`, `…:del`, `…:expired` | the key | any key of the connection's shard was |
 //!
+//! A change of a collection is told by Redis' name for it, such as `hset` or `lpop`, where its record has brought that along. Commands
+//! that went as one record are told once for each name.
+//!
 //! The 0 is the database. A pattern that leaves it open tells of the selected one.
 //!
 //! A subscription stays with the shard that the connection had chosen when it was made; a channel or pattern that spells out
@@ -31,7 +34,7 @@ use crate::api::messages::By;
 use crate::api::watch::PORTION_BYTES_SOFT_MAX;
 use crate::store::feed::{Event, Taken, Watch};
 use crate::store::update::Op;
-use crate::types::ShardId;
+use crate::types::{Causes, ShardId};
 
 /// The most channels and patterns of one connection that may tell of changes.
 const SUBSCRIPTIONS_MAX: usize = 256;
@@ -199,7 +202,9 @@ impl Notifications {
             guest.check(Want::Read(&origin.shard))?;
             let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             has_more |= more;
-            self.notices.extend(events.iter().flat_map(|event| notices(origin, event)));
+            for event in &events {
+                self.notices.extend(event_names(event).into_iter().flat_map(|what| notices(origin, event, what)));
+            }
         }
         Ok(has_more)
     }
@@ -235,14 +240,18 @@ impl Notifications {
     }
 }
 
-/// A change by its key, and by what happened.
-fn notices(origin: &Origin, event: &Event) -> [Notice; 2] {
+fn event_names(event: &Event) -> Vec<&'static str> {
+    match &event.op {
+        Op::Put(value) if value.causes() != Causes::default() => value.causes().names().collect(),
+        Op::Put(_) => vec!["set"],
+        Op::Del if event.has_expired => vec!["expired"],
+        Op::Del => vec!["del"],
+    }
+}
+
+/// A change by its key, and by `what` happened.
+fn notices(origin: &Origin, event: &Event, what: &str) -> [Notice; 2] {
     let key = &*bytes_of(&event.key);
-    let what = match event.op {
-        Op::Put(_) => "set",
-        Op::Del if event.has_expired => "expired",
-        Op::Del => "del",
-    };
     [(KEYSPACE, key, what.as_bytes()), (KEYEVENT, what.as_bytes(), key)].map(|(kind, subject, message)| Notice {
         origin: origin.clone(),
         channel: [channel_head(kind, origin.database).as_bytes(), subject].concat(),
@@ -287,7 +296,7 @@ fn source(by: By, name: &[u8], keyspace: &Keyspace) -> Result<Option<Source>, Re
     let could_be = |channel: &str| {
         if by == By::Pattern { channel.as_bytes().starts_with(&literal) } else { literal == channel.as_bytes() }
     };
-    let is_event = EVENTS.iter().any(|event| could_be(&format!("{by_event}{event}")));
+    let is_event = EVENTS.iter().chain(Causes::NAMES).any(|event| could_be(&format!("{by_event}{event}")));
     let may_be_keyspace = by == By::Pattern && by_key.as_bytes().starts_with(&literal);
     Ok((is_event || may_be_keyspace).then(|| source(keyspace.shard.clone(), "")))
 }

@@ -3,17 +3,20 @@
 //! [`Operation::apply`] says what each shape means, in a transaction, in a script and alone. `shortcuts.rs` has faster ways to the
 //! same result for shapes that need no copy of the rows.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 
 use super::args::Refusal;
 use super::faulty::Faulty;
-use super::keyspace::Keyspace;
+use super::keyspace::{Keyspace, several_shards};
 use super::reply::{Reply, check_reply_bytes};
+use super::spelling::key_of;
 use crate::api::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
 use crate::api::error::ApiError;
 use crate::api::scratch::Scratch;
 use crate::store::update::{InvalidChange, Outcome, Update, Verdict};
-use crate::types::{Key, Value};
+use crate::types::{KEY_BYTES_LIMIT, Key, Kind, ShardId, Value};
 
 pub(super) enum Operation {
     Single(Key, Single),
@@ -25,7 +28,7 @@ pub(super) enum Single {
     Read(Box<dyn View>),
     /// What the replicas work out themselves, in one round.
     Write(Update, &'static Answer),
-    /// Any other change. It makes the value longer by `growth` bytes at most.
+    /// Any other change. It makes the value longer by `growth` bytes at most. Without any, an org that is at its quota may make it.
     Edit {
         growth: usize,
         program: Program,
@@ -43,6 +46,26 @@ pub(super) enum Several {
     DeleteEach(Vec<Key>),
     PutEach(Vec<(Key, Value)>),
     Faulty(Key, Faulty),
+    /// Waits until there is an element to take, unless it is part of a transaction or a script.
+    Blocking(Box<BlockingPop>),
+}
+
+/// What a blocking command waits for.
+#[allow(dead_code, reason = "for the commands on collections")]
+pub(super) struct Wait {
+    /// One of these has to have a value of `kind`.
+    pub(super) keys: Vec<Key>,
+    pub(super) kind: Kind,
+    /// Where it puts what it takes.
+    pub(super) target: Option<Key>,
+    /// None waits for ever.
+    pub(super) timeout: Option<Duration>,
+}
+
+pub(super) struct BlockingPop {
+    pub(super) wait: Wait,
+    /// The command as it is where it may not wait. False where it has found nothing.
+    pub(super) program: Program<bool>,
 }
 
 /// What to answer of many keys.
@@ -55,7 +78,7 @@ pub(super) enum Tally {
 
 /// What a command does. It may run many times, and pays for long work before it does it. An error of the command goes into the
 /// reply; a [`Stop`] ends the whole transaction.
-pub(super) type Program = Box<dyn Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync>;
+pub(super) type Program<T = ()> = Box<dyn Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<T, Stop> + Send + Sync>;
 
 /// What to answer of one value. A view without fields takes no allocation.
 pub(super) trait View: Send + Sync {
@@ -78,17 +101,24 @@ impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> View for F {
     }
 }
 
-/// The value, or nil.
+/// The string, or nil.
 pub(super) struct WholeValue;
 
 impl View for WholeValue {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
-        reply.bulk_or_nil(value.map(Value::as_bytes));
+        if !reply.refuses_collection(value) {
+            reply.bulk_or_nil(value.map(Value::as_bytes));
+        }
     }
 
     fn sends_value(&self) -> bool {
         true
     }
+}
+
+/// One of the values of `MGET`, to which a collection is none.
+pub(super) fn string_or_nil(value: Option<&Value>, reply: &mut Reply<'_>) {
+    reply.bulk_or_nil(value.filter(|value| !value.is_collection()).map(Value::as_bytes));
 }
 
 /// What to answer of an update's outcome.
@@ -103,6 +133,7 @@ pub(super) enum Needs {
     /// Only whether the update's condition held.
     Condition,
     Outcome,
+    /// The string that was there. The update must leave a collection alone.
     ValueBefore,
 }
 
@@ -111,10 +142,14 @@ impl Answer {
         needs: Needs::Condition,
         write: |outcome, reply| if outcome.verdict == Verdict::ConditionFailed { reply.nil() } else { reply.ok() },
     };
-    pub(super) const BEFORE: &Self = &Self {
-        needs: Needs::ValueBefore,
-        write: |outcome, reply| reply.bulk_or_nil(outcome.before.as_ref().map(|row| row.value.as_bytes())),
-    };
+    pub(super) const BEFORE: &Self =
+        &Self { needs: Needs::ValueBefore, write: |outcome, reply| WholeValue.answer(value_before(outcome), reply) };
+    /// Of an update whose condition compares strings.
+    pub(super) const OK_IF_COMPARED: &Self = &Self::of(|outcome, reply| {
+        if !reply.refuses_collection(value_before(outcome)) {
+            Self::OK_OR_NIL.write(outcome, reply);
+        }
+    });
     pub(super) const ONE_IF_WRITTEN: &Self =
         &Self::of(|outcome, reply| reply.count(usize::from(outcome.verdict == Verdict::Written)));
 
@@ -124,20 +159,46 @@ impl Answer {
 
     pub(super) fn write(&self, outcome: &Outcome, reply: &mut Reply<'_>) {
         match outcome.verdict {
+            Verdict::Invalid(_) if value_before(outcome).is_some_and(Value::is_collection) => reply.wrong_type(),
             Verdict::Invalid(why) => reply.refusal(&Refusal::new(format!("ERR {why}"))),
             _ => (self.write)(outcome, reply),
         }
     }
 }
 
+pub(super) fn value_before(outcome: &Outcome) -> Option<&Value> {
+    outcome.before.as_ref().map(|row| &row.value)
+}
+
+/// Brings the row of a key that no command has named into the scratch.
+pub(super) type Fetch<'a> = &'a dyn Fn(&Key, &mut Scratch) -> Result<(), Stop>;
+
 /// All that a [`Program`] may touch.
 pub(super) struct Workspace<'a> {
     pub(super) scratch: &'a mut Scratch,
     pub(super) budget: &'a Budget,
     pub(super) keyspace: &'a Keyspace,
+    /// The shard of the scratch, and the way to its other keys. Edits and queries have none.
+    pub(super) unnamed: Option<(&'a ShardId, Fetch<'a>)>,
 }
 
 impl Workspace<'_> {
+    /// The value of a key that the command has not named. What cannot be a key has none.
+    #[allow(dead_code, reason = "for the commands on collections")]
+    pub(super) fn load(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
+        let Ok(key) = key_of(name, KEY_BYTES_LIMIT) else { return Ok(None) };
+        if !self.scratch.covers(&key) {
+            let of_key = self.keyspace.shard_of(key.as_str())?;
+            let (_, fetch) = self.unnamed.filter(|(shard, _)| **shard == *of_key).ok_or_else(several_shards)?;
+            // It may wait for a file, so not on a task that serves.
+            if !self.budget.has_time() {
+                return Err(Stop::Spent);
+            }
+            fetch(&key, self.scratch)?;
+        }
+        Ok(self.scratch.get(&key))
+    }
+
     /// Changes the bytes of a value, which zeros first fill up to `length`. It expires when it would have.
     pub(super) fn patch(
         &mut self,
@@ -147,6 +208,9 @@ impl Workspace<'_> {
         change: impl FnOnce(&mut BytesMut, &mut Reply<'_>),
     ) -> Result<(), Stop> {
         let before = self.scratch.get(key).unwrap_or_default();
+        if reply.refuses_collection(Some(&before)) {
+            return Ok(());
+        }
         let length = length.max(before.as_bytes().len());
         if let Err(why) = self.check_length(length) {
             reply.failure(&why);
@@ -172,6 +236,7 @@ impl Operation {
     pub(super) fn keys(&self) -> Vec<&Key> {
         match self {
             Self::Single(key, _) | Self::Several(Several::Faulty(key, _)) => vec![key],
+            Self::Several(Several::Blocking(pop)) => pop.wait.keys.iter().chain(&pop.wait.target).collect(),
             Self::Several(Several::PutEach(pairs)) => pairs.iter().map(|(key, _)| key).collect(),
             Self::Several(
                 Several::Atomic(keys, _)
@@ -205,6 +270,9 @@ impl Single {
             }
             Self::Write(update, answer) => {
                 work.budget.pay(copy_steps(length + update.change.weight()))?;
+                if answer.needs == Needs::ValueBefore && reply.refuses_collection(work.scratch.get(key).as_ref()) {
+                    return Ok(());
+                }
                 answer.write(&work.scratch.update(key, update, answer.needs != Needs::Condition), reply);
             }
             Self::Edit { program, .. } => program(work, reply)?,
@@ -223,7 +291,7 @@ impl Several {
                 check_reply_bytes(bytes)?;
                 work.budget.pay(copy_steps(bytes))?;
                 reply.array(keys.len());
-                keys.iter().for_each(|key| WholeValue.answer(scratch.get(key).as_ref(), reply));
+                keys.iter().for_each(|key| string_or_nil(scratch.get(key).as_ref(), reply));
             }
             Self::ReadEach(keys, Tally::Count) => reply.count(keys.iter().filter_map(|key| scratch.get(key)).count()),
             Self::DeleteEach(keys) => {
@@ -233,7 +301,8 @@ impl Several {
                 pairs.iter().for_each(|(key, value)| scratch.put(key, Some(value.clone())));
                 reply.ok();
             }
-            Self::Faulty(key, faulty) => faulty.answer(scratch.get(key).is_some(), reply),
+            Self::Faulty(key, faulty) => faulty.answer(scratch.get(key).as_ref(), reply),
+            Self::Blocking(pop) => (pop.program)(work, reply).map(drop)?,
         }
         Ok(())
     }

@@ -5,8 +5,9 @@ use std::io::Write as _;
 
 use bytes::{BufMut, BytesMut};
 
-use super::args::Refusal;
+use super::args::{Refusal, wrong_type};
 use crate::api::error::ApiError;
+use crate::types::Value;
 
 /// The largest reply of a command of many keys, of a transaction and of a script, in bytes.
 pub(super) const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -128,6 +129,15 @@ impl<'a> Reply<'a> {
     pub(super) fn refusal(&mut self, refusal: &Refusal) {
         self.error_label = Some(refusal.label);
         self.error(&refusal.line);
+    }
+
+    pub(super) fn wrong_type(&mut self) {
+        self.refusal(&wrong_type());
+    }
+
+    /// Answers `WRONGTYPE` where a command on strings has found a collection, and tells whether it has.
+    pub(super) fn refuses_collection(&mut self, found: Option<&Value>) -> bool {
+        found.filter(|value| value.is_collection()).inspect(|_| self.wrong_type()).is_some()
     }
 
     pub(super) fn pong(&mut self, text: Option<&[u8]>) {

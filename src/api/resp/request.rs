@@ -10,7 +10,7 @@ use super::context::{Answered, Context};
 use super::faulty::{Faulty, Unless};
 use super::inline::LineWords;
 use super::keyspace::Keyspace;
-use super::operation::{Answer, Several, Single, View, Workspace};
+use super::operation::{Answer, BlockingPop, Several, Single, View, Wait, Workspace};
 use super::pubsub::{Publish, Pubsub};
 use super::reply::Reply;
 use super::script::ScriptCall;
@@ -109,6 +109,15 @@ impl Request {
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + 'static,
     ) -> Self {
         Several::Query(keys.into(), Box::new(program)).into()
+    }
+
+    /// `program` is the command as it is where it may not wait, and returns false where it has found nothing.
+    #[allow(dead_code, reason = "for the commands on collections")]
+    pub(super) fn blocking(
+        wait: Wait,
+        program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop> + Send + Sync + 'static,
+    ) -> Self {
+        Several::Blocking(Box::new(BlockingPop { wait, program: Box::new(program) })).into()
     }
 
     pub(super) fn faulty(key: Key, refusal: Refusal, unless: Unless) -> Self {

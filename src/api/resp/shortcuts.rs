@@ -10,15 +10,15 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
 use super::atomic::CommandBatch;
 use super::context::{Answered, Context};
-use super::faulty::{Faulty, Unless};
-use super::operation::{Answer, Needs, Program, Several, Tally, View, WholeValue, Workspace};
+use super::faulty::Faulty;
+use super::operation::{Answer, Program, Several, Single, Tally, View, Workspace, string_or_nil, value_before};
 use super::reply::{Reply, check_reply_bytes};
 use crate::api::budget::{Budget, ITEM_STEPS, SMALL_STEPS_MAX, Slice};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
 use crate::api::service::not_blind;
 use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
-use crate::store::update::{Change, Outcome, Row, Update};
+use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Key, Value};
 
 /// The most keys of one command under way at once.
@@ -57,18 +57,49 @@ impl Context {
     }
 
     pub(super) async fn write(self, at: Address, update: Update, answer: &Answer) -> Result<Answered, ApiError> {
-        // What was there before is for a quorum to say.
-        if self.writes == Consistency::Local && answer.needs == Needs::ValueBefore {
-            return Err(not_blind());
-        }
         let outcome = self.guest.write(Write { at, update, consistency: self.writes, timeout: None }).await?;
         Ok(self.answer(|reply| answer.write(&outcome, reply)))
     }
 
+    /// An update that answers with the string before, and so must not touch a collection.
+    ///
+    /// No condition says just "a string", but comparisons hold of strings alone. "Not the empty string" takes one round, which folds
+    /// with those of other nodes. The cases that it leaves out are edits.
+    pub(super) async fn exchange(
+        self,
+        at: Address,
+        update: Update,
+        answer: &'static Answer,
+    ) -> Result<Answered, ApiError> {
+        // What was there before is for a quorum to say.
+        if self.writes == Consistency::Local {
+            return Err(not_blind());
+        }
+        match update.condition {
+            Condition::Absent | Condition::ValueIs(_) | Condition::ValueIsNot(_) => {
+                return self.write(at, update, answer).await;
+            }
+            Condition::Always => {
+                let guarded =
+                    Update { condition: Condition::ValueIsNot(Value::default()), change: update.change.clone() };
+                let outcome = self.write_to(at.key.clone(), guarded).await?;
+                if outcome.verdict != Verdict::ConditionFailed
+                    || value_before(&outcome).is_some_and(Value::is_collection)
+                {
+                    return Ok(self.answer(|reply| answer.write(&outcome, reply)));
+                }
+            }
+            _ => {}
+        }
+        Box::pin(self.edit(at, update.change.weight(), Single::Write(update, answer))).await
+    }
+
     pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Result<Answered, ApiError> {
         // Where the key cannot be read, the fault is the more useful answer.
-        let has_value = self.get(key).await.map_or(faulty.unless != Unless::Present, |row| row.is_some());
-        Ok(self.answer(|reply| faulty.answer(has_value, reply)))
+        Ok(match self.get(key).await {
+            Ok(row) => self.answer(|reply| faulty.answer(value_of(row.as_ref()), reply)),
+            Err(_) => self.answer(|reply| reply.refusal(&faulty.refusal)),
+        })
     }
 }
 
@@ -79,7 +110,7 @@ impl Context {
         let rows = keys.into_iter().zip(rows).filter_map(|(key, row)| Some((key, row?))).collect();
         let (scratch, version, keyspace) = (self.guest.scratch(&rows), self.version, self.keyspace.clone());
         let work = move |budget: &Budget| {
-            let mut work = Workspace { scratch: &mut scratch.clone(), budget, keyspace: &keyspace };
+            let mut work = Workspace { scratch: &mut scratch.clone(), budget, keyspace: &keyspace, unnamed: None };
             Answered::unless_stopped(version, |reply| program(&mut work, reply))
         };
         self.compute_read(SMALL_STEPS_MAX, work).await
@@ -109,7 +140,7 @@ impl Context {
             check_reply_bytes(*bytes)?;
             share.resize(*bytes).map(|()| row)
         };
-        self.read_all(keys, keep, |row| WholeValue.answer(value_of(row.as_ref()), &mut reply)).await?;
+        self.read_all(keys, keep, |row| string_or_nil(value_of(row.as_ref()), &mut reply)).await?;
         Ok(Answered { out, share: Some(held.into_inner().1), ..Answered::default() })
     }
 

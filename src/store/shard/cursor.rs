@@ -19,7 +19,7 @@ use crate::store::Error;
 use crate::store::memory::overlay::Eyes;
 use crate::store::sqlite::queries::{self, KeyRange};
 use crate::store::update::Op;
-use crate::types::Key;
+use crate::types::{Key, Kind};
 
 /// How many keys one is picked from.
 const SAMPLE_KEYS: usize = 16;
@@ -38,13 +38,19 @@ pub struct Walked {
 impl Shard {
     /// About `limit` keys from `cursor` on, which is zero at the beginning; fewer or none where values have expired. Blocking.
     pub fn walk_keys(&self, cursor: u64, limit: usize) -> Result<Walked, Error> {
+        self.walk_keys_of(None, cursor, limit)
+    }
+
+    /// [`Shard::walk_keys`] without the keys of another type than `only`.
+    pub(crate) fn walk_keys_of(&self, only: Option<Kind>, cursor: u64, limit: usize) -> Result<Walked, Error> {
         let time = self.check()?.time();
-        let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(time));
+        let is_wanted = |kind| only.is_none_or(|only| only == kind);
+        let is_live = |op: &Op| op.value().is_some_and(|value| is_wanted(value.kind()) && !value.has_expired(time));
         let limit = limit.max(1);
         self.check_settled(&KeyRange::new("", None), None)?;
         if !self.query("looking at", queries::has_rowids)? {
             // A file that another program made so.
-            return self.all_keys();
+            return self.all_keys(only);
         }
         // In this order: what leaves memory meanwhile is in the file by then.
         let overlay = &self.state.overlay;
@@ -56,8 +62,8 @@ impl Shard {
         let from = if cursor == 0 { i64::MAX } else { number(cursor) };
         let moment = overlay.moment();
         let (found, next) = self.query("scanning", |conn| queries::keys_lying(conn, from, limit))?;
-        for (key, expires) in found {
-            let is_live_in_file = expires.is_none_or(|expires| !expires.is_past(time));
+        for (key, expires, kind) in found {
+            let is_live_in_file = is_wanted(kind) && expires.is_none_or(|expires| !expires.is_past(time));
             let is_there = match overlay.get(Eyes::Client, &key) {
                 Some(pending) if is_live_in_file && is_live(&pending.op) => true,
                 None if is_live_in_file || overlay.moment() == moment => is_live_in_file,
@@ -96,11 +102,13 @@ impl Shard {
         }
     }
 
-    fn all_keys(&self) -> Result<Walked, Error> {
+    fn all_keys(&self, only: Option<Kind>) -> Result<Walked, Error> {
         let mut keys = Vec::new();
-        let query = ListQuery { prefix: String::new(), after: None, keys_only: true };
+        let query = ListQuery { prefix: String::new(), after: None, keys_only: only.is_none() };
         self.walk(&query, |item| {
-            keys.push(item.key);
+            if item.value.map(|value| value.kind()) == only {
+                keys.push(item.key);
+            }
             std::ops::ControlFlow::Continue(())
         })?;
         Ok(Walked { keys, cursor: 0 })

@@ -29,6 +29,7 @@ const TABLES: [&str; 2] = [
     "SELECT rowid, key, upd, 0, NULL FROM tombstone WHERE rowid >= ?1 ORDER BY rowid",
 ];
 const EXPIRES: &str = "SELECT expires FROM outrigger_expiry WHERE key = ?1 AND upd = ?2";
+const TYPE: &str = "SELECT type FROM outrigger_type WHERE key = ?1 AND upd = ?2";
 
 /// Behind damage so many row numbers are tried one by one, which is more than a page holds. Then the steps grow with the distance,
 /// so that about 40,000 tries reach the last number there is.
@@ -143,7 +144,13 @@ fn frame(from: &Connection, row: &rusqlite::Row<'_>) -> Option<(Key, PendingFram
     let upd = Ballot(row.get(2).ok()?);
     let expires =
         || from.prepare_cached(EXPIRES).ok()?.query_row((key.as_str(), upd.0), |row| row.get(0)).ok().map(Expiry);
+    let named = |row: &rusqlite::Row<'_>| row.get_ref(0).map(queries::kind);
+    let kind = from.prepare_cached(TYPE).and_then(|mut find| find.query_row((key.as_str(), upd.0), named));
     let is_live: bool = row.get(3).ok()?;
-    let op = if is_live { Op::Put(queries::value(row.get_ref(4).ok()?).expiring(expires())) } else { Op::Del };
+    let op = if is_live {
+        Op::Put(queries::value(row.get_ref(4).ok()?).of_kind(kind.unwrap_or_default()).expiring(expires()))
+    } else {
+        Op::Del
+    };
     Some((key, PendingFrame { op, upd, ballot: upd, tops_file: AtomicBool::new(false) }))
 }

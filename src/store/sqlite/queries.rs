@@ -19,16 +19,17 @@ use crate::store::memory::overlay::{Excerpt, Eyes, Overlay, PendingFrame};
 use crate::store::rows::{Item, StoredRow, supersedes};
 use crate::store::update::Op;
 use crate::store::{Rejection, keys};
-use crate::types::{Ballot, Expiry, Key, Value};
+use crate::types::{Ballot, Expiry, Key, Kind, Value};
 
 /// How often a snapshot is opened again before the shard counts as too busy.
 const SNAPSHOT_TRIES_MAX: usize = 64;
 
 const POINT: &str = "\
     SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
-        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd) FROM kv WHERE key = ?1 \
+        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd), \
+        (SELECT type FROM outrigger_type AS t WHERE t.key = ?1 AND t.upd = kv.upd) FROM kv WHERE key = ?1 \
     UNION ALL \
-    SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL \
+    SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, NULL \
         FROM tombstone WHERE key = ?1 \
     LIMIT 1";
 /// A row with its value's length, which is in the row's header. Neither a large value is read, nor `upd`, which lies behind it.
@@ -36,17 +37,20 @@ const WEIGH: &str = "\
     SELECT 1, iif(octet_length(value) > ?2, NULL, value), iif(octet_length(value) > ?2, NULL, upd), \
         (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
         iif(octet_length(value) > ?2, NULL, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd)), \
+        iif(octet_length(value) > ?2, NULL, (SELECT type FROM outrigger_type AS t WHERE t.key = ?1 AND t.upd = kv.upd)), \
         octet_length(value) FROM kv WHERE key = ?1 \
     UNION ALL \
-    SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, 0 \
+    SELECT 0, NULL, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), NULL, NULL, 0 \
         FROM tombstone WHERE key = ?1 \
     LIMIT 1";
 const POINT_AT: &str = "\
     SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
-        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd) \
+        (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd), \
+        (SELECT type FROM outrigger_type AS t WHERE t.key = ?1 AND t.upd = kv.upd) \
         FROM kv WHERE rowid = ?2 AND key = ?1";
 const ROWS: &str = "\
-    SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), value \
+    SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), value, \
+        (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
     FROM kv WHERE key >= ?1 AND key < ?2 ORDER BY key";
 const KEYS: &str = "\
     SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
@@ -127,14 +131,15 @@ pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
     conn.query_row(count, [], |row| Ok(row.get::<_, i64>(0)? == 2))
 }
 
-/// Keys, and when their values expire.
-type Lives = Vec<(Key, Option<Expiry>)>;
+/// Keys, when their values expire, and their types.
+type Lives = Vec<(Key, Option<Expiry>, Kind)>;
 
 /// Up to `limit` keys as they lie in the file, from the row numbered `from` downwards, and where to go on; none where the file
 /// ends with them.
 pub(crate) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite::Result<(Lives, Option<i64>)> {
     let mut statement = conn.prepare_cached(
-        "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
+        "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), \
+         (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
          FROM kv WHERE rowid <= ?1 ORDER BY rowid DESC LIMIT ?2",
     )?;
     let mut rows = statement.query((from, i64::try_from(limit).unwrap_or(i64::MAX)))?;
@@ -145,7 +150,7 @@ pub(crate) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite
         if let Ok(key) = row.get_ref(1)?.as_str()
             && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
         {
-            keys.push((key, expires(row.get_ref(2)?)));
+            keys.push((key, expires(row.get_ref(2)?), kind(row.get_ref(3)?)));
         }
     }
     Ok((keys, last.checked_sub(1).filter(|_| seen == limit)))
@@ -226,7 +231,7 @@ pub(crate) enum Weighed {
 
 /// Reads a row as [`point`] does, unless the value has more than `bytes_max`.
 pub(crate) fn weigh(conn: &Connection, key: &Key, bytes_max: u32) -> rusqlite::Result<Weighed> {
-    let weighed = |row: &rusqlite::Row<'_>| match row.get::<_, Option<u32>>(5)? {
+    let weighed = |row: &rusqlite::Row<'_>| match row.get::<_, Option<u32>>(6)? {
         Some(bytes) if bytes > bytes_max => Ok(Weighed::Large(bytes as usize)),
         _ => stored_row(row).map(Some).map(Weighed::Small),
     };
@@ -246,7 +251,11 @@ pub(crate) fn point_at(conn: &Connection, key: &Key, place: i64) -> rusqlite::Re
 
 fn stored_row(row: &rusqlite::Row<'_>) -> rusqlite::Result<StoredRow> {
     let live: bool = row.get(0)?;
-    let op = if live { Op::Put(value(row.get_ref(1)?).expiring(expires(row.get_ref(4)?))) } else { Op::Del };
+    let op = if live {
+        Op::Put(value(row.get_ref(1)?).of_kind(kind(row.get_ref(5)?)).expiring(expires(row.get_ref(4)?)))
+    } else {
+        Op::Del
+    };
     let upd = version(row.get_ref(2)?);
     let beside: Option<i64> = row.get(3)?;
     Ok(StoredRow { op, upd, ballot: upd.max(Ballot(beside.unwrap_or(0))) })
@@ -301,6 +310,11 @@ pub(crate) fn value(stored: ValueRef<'_>) -> Value {
         ValueRef::Real(number) => Value::from(number.to_string().into_bytes()),
         ValueRef::Null => Value::default(),
     }
+}
+
+/// The type of a value: a string, unless the table of types knows another.
+pub(crate) fn kind(stored: ValueRef<'_>) -> Kind {
+    stored.as_bytes().ok().and_then(Kind::named).unwrap_or_default()
 }
 
 /// When a value expires, where the table of that knows it.
@@ -483,7 +497,7 @@ impl<'a> Snapshot<'a> {
         let upd = version(row.get_ref(1).map_err(failed())?);
         let expires = expires(row.get_ref(2).map_err(failed())?);
         let value = matches!(want, ScanFor::Rows | ScanFor::Agreed)
-            .then(|| row.get_ref(3).map(|stored| value(stored).expiring(expires)))
+            .then(|| Ok(value(row.get_ref(3)?).of_kind(kind(row.get_ref(4)?)).expiring(expires)))
             .transpose()
             .map_err(failed())?;
         Ok(FoundRow { item: Item { key, value, upd }, expires })

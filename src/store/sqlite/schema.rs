@@ -18,8 +18,10 @@ use crate::types::{Ballot, StorageId};
 
 /// How long SQLite waits for a lock that another program holds.
 pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The format that this version writes; it refuses a higher one.
-const FORMAT: i64 = 1;
+/// The format of a new file.
+const FORMAT_STRINGS: i64 = 1;
+/// The format of a file that has held a collection, which builds before would serve as a string. A higher one is refused.
+const FORMAT: i64 = 2;
 /// A log that is used anew is cut to this size, in bytes.
 const WAL_BYTES_KEPT: i64 = 4 * 1024 * 1024;
 /// Prepared statements that a connection keeps.
@@ -27,7 +29,7 @@ const STATEMENTS_MAX: usize = 32;
 /// How much of its file a connection keeps in memory, in KiB. What a transaction changes beyond that is written to the log early.
 const CACHE_KIB: i64 = 1024;
 
-const TABLES: [(&str, &str); 5] = [
+const TABLES: [(&str, &str); 6] = [
     ("kv", "CREATE TABLE kv(key TEXT PRIMARY KEY, value BLOB NOT NULL, upd INTEGER NOT NULL)"),
     ("tombstone", "CREATE TABLE tombstone(key TEXT PRIMARY KEY, upd INTEGER NOT NULL)"),
     ("outrigger_meta", "CREATE TABLE outrigger_meta(key TEXT PRIMARY KEY, value NOT NULL)"),
@@ -37,6 +39,11 @@ const TABLES: [(&str, &str); 5] = [
         "outrigger_expiry",
         "CREATE TABLE outrigger_expiry(key TEXT PRIMARY KEY, upd INTEGER NOT NULL, expires INTEGER NOT NULL);
          CREATE INDEX outrigger_expiry_due ON outrigger_expiry(expires)",
+    ),
+    // The type of the value of this version. Any other is a string.
+    (
+        "outrigger_type",
+        "CREATE TABLE outrigger_type(key TEXT PRIMARY KEY, upd INTEGER NOT NULL, type TEXT NOT NULL) WITHOUT ROWID",
     ),
 ];
 
@@ -236,7 +243,7 @@ fn create_tables(conn: &mut Connection) -> rusqlite::Result<()> {
     for create in missing_tables(&tx)? {
         tx.execute_batch(create)?;
     }
-    tx.execute("INSERT INTO outrigger_meta(key, value) VALUES('format', ?1) ON CONFLICT DO NOTHING", [FORMAT])?;
+    tx.execute("INSERT INTO outrigger_meta(key, value) VALUES('format', ?1) ON CONFLICT DO NOTHING", [FORMAT_STRINGS])?;
     tx.execute("INSERT INTO outrigger_meta(key, value) VALUES('epoch', 0) ON CONFLICT DO NOTHING", [])?;
     tx.commit()
 }
@@ -259,6 +266,11 @@ fn check_format(conn: &Connection, path: &Path) -> Result<(), Error> {
         return Err(Error::UnusableFile { path: path.to_owned(), why });
     }
     Ok(())
+}
+
+/// Keeps builds before collections off the file, in the transaction that writes one.
+pub(crate) fn raise_format(conn: &Connection) -> rusqlite::Result<()> {
+    if meta(conn, "format")? < FORMAT { set_meta(conn, "format", FORMAT) } else { Ok(()) }
 }
 
 /// A number of the meta table; 0 where it was never set.

@@ -18,6 +18,8 @@ pub(crate) const UPSERT: &str = "INSERT INTO kv(key, value, upd) VALUES(?1, ?2, 
 pub(crate) const BURY: &str = "INSERT OR REPLACE INTO tombstone(key, upd) VALUES(?1, ?2)";
 const EXPIRE: &str = "INSERT OR REPLACE INTO outrigger_expiry(key, upd, expires) VALUES(?1, ?2, ?3)";
 pub(crate) const DROP_EXPIRY: &str = "DELETE FROM outrigger_expiry WHERE key = ?1";
+const SET_TYPE: &str = "INSERT OR REPLACE INTO outrigger_type(key, upd, type) VALUES(?1, ?2, ?3)";
+pub(crate) const DROP_TYPE: &str = "DELETE FROM outrigger_type WHERE key = ?1";
 pub(crate) const RAISE: &str = "INSERT OR REPLACE INTO outrigger_ballot(key, ballot) VALUES(?1, ?2)";
 
 /// A frame, and the number of the row that it writes over, where that is known.
@@ -99,7 +101,7 @@ pub(crate) fn apply_one(
         }
     }
     if !same {
-        set_expiry(conn, key, Some(&pending.to_stored()), stored.as_ref())?;
+        set_attributes(conn, key, Some(&pending.to_stored()), stored.as_ref())?;
     }
     if pending.ballot > pending.upd {
         conn.prepare_cached(RAISE)?.execute((key.as_str(), pending.ballot.0))?;
@@ -109,13 +111,33 @@ pub(crate) fn apply_one(
     Ok(Some(change))
 }
 
-/// Notes when what the key has from now on expires.
-pub(crate) fn set_expiry(
+/// Notes the type of what the key has from now on, and when that expires.
+pub(crate) fn set_attributes(
     conn: &Connection,
     key: &Key,
     to: Option<&StoredRow>,
     from: Option<&StoredRow>,
 ) -> rusqlite::Result<()> {
+    set_type(conn, key, to, from)?;
+    set_expiry(conn, key, to, from)
+}
+
+fn set_type(conn: &Connection, key: &Key, to: Option<&StoredRow>, from: Option<&StoredRow>) -> rusqlite::Result<()> {
+    let typed =
+        |row: &StoredRow| row.op.value().filter(|value| value.is_collection()).map(|value| (row.upd, value.kind()));
+    match (to.and_then(typed), from.and_then(typed)) {
+        (Some((upd, kind)), before) => {
+            if before.is_none() {
+                schema::raise_format(conn)?;
+            }
+            conn.prepare_cached(SET_TYPE)?.execute((key.as_str(), upd.0, kind.name())).map(drop)
+        }
+        (None, Some(_)) => conn.prepare_cached(DROP_TYPE)?.execute([key.as_str()]).map(drop),
+        (None, None) => Ok(()),
+    }
+}
+
+fn set_expiry(conn: &Connection, key: &Key, to: Option<&StoredRow>, from: Option<&StoredRow>) -> rusqlite::Result<()> {
     let expires = |row: &StoredRow| row.op.value().and_then(Value::expires);
     match to.and_then(|row| Some((row.upd, expires(row)?))) {
         Some((upd, Expiry(at))) => conn.prepare_cached(EXPIRE)?.execute((key.as_str(), upd.0, at)).map(drop),

@@ -26,6 +26,9 @@ fn bit_field(args: Args<'_>, limits: Limits<'_>, only_reads: bool) -> Result<Req
         return Ok(Request::query([key.clone()], move |work, reply| {
             work.budget.pay(fields.len() * ITEM_STEPS)?;
             let value = work.scratch.get(&key).unwrap_or_default();
+            if reply.refuses_collection(Some(&value)) {
+                return Ok(());
+            }
             reply.array(fields.len());
             fields.iter().for_each(|field| reply.integer(answer(field.get(value.as_bytes()))));
             Ok(())

@@ -102,6 +102,9 @@ fn combine(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let from: Vec<_> = args.from(3).map(|key| limits.key(key)).collect::<Result<_, _>>()?;
     let to = limits.key(args.at(2))?;
     Ok(Request::atomic(from.iter().chain([&to]).cloned().collect(), move |work, reply| {
+        if from.iter().any(|key| reply.refuses_collection(work.scratch.get(key).as_ref())) {
+            return Ok(());
+        }
         let combined = operator.combine(&from, |key| work.scratch.get(key).unwrap_or_default(), work.budget)?;
         let length = combined.as_bytes().len();
         work.scratch.put(&to, Some(combined).filter(|_| length > 0));
@@ -157,6 +160,9 @@ impl View for BitQuery {
     }
 
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
+        if reply.refuses_collection(value) {
+            return;
+        }
         let bytes = value.map(Value::as_bytes).unwrap_or_default();
         let answer = match *self {
             Self::At(place) => Some(usize::from(bit(bytes, place))),

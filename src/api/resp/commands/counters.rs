@@ -50,6 +50,9 @@ fn decrby(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn add_float(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let more = Float::parse(args.at(2)).ok_or_else(not_a_float)?;
     Ok(Request::edit(limits.key(args.at(1))?, FLOAT_BYTES, move |key, work, reply| {
+        if reply.refuses_collection(work.scratch.get(key).as_ref()) {
+            return Ok(());
+        }
         // Any other sum may have thousands of digits.
         let is_modest = more.is_modest() && Float::looks_modest(work.scratch.peek(key));
         work.budget.pay(if is_modest { 8 * ITEM_STEPS } else { 16 * SLICE_STEPS })?;

@@ -15,7 +15,7 @@ use crate::api::resp::keyspace::{Keyspace, several_shards};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::api::resp::request::{Job, KeySearch, Request};
 use crate::api::resp::spelling::bytes_of;
-use crate::types::Key;
+use crate::types::{Key, Kind};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
@@ -106,12 +106,13 @@ struct Scan {
     pattern: Option<Bytes>,
     count: usize,
     /// False where `TYPE` asks for something that no key here is.
-    strings: bool,
+    is_type_known: bool,
+    only: Option<Kind>,
 }
 
 fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let cursor = cursor(until_nul(args.at(1))).ok_or_else(|| Refusal::new("ERR invalid cursor"))?;
-    let mut scan = Scan { cursor, pattern: None, count: 10, strings: true };
+    let mut scan = Scan { cursor, pattern: None, count: 10, is_type_known: true, only: None };
     let mut place = 2;
     while place < args.len() {
         if place + 1 >= args.len() {
@@ -123,7 +124,8 @@ fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         } else if args.is(place, "COUNT") {
             scan.count = usize::try_from(integer(argument)?).ok().filter(|count| *count > 0).ok_or_else(syntax)?;
         } else if args.is(place, "TYPE") {
-            scan.strings = argument.eq_ignore_ascii_case(b"string");
+            scan.only = Kind::named(argument);
+            scan.is_type_known = scan.only.is_some();
         } else {
             return Err(syntax());
         }
@@ -149,8 +151,8 @@ fn cursor(text: &[u8]) -> Option<u64> {
 async fn scan_page(context: Context, scan: Scan) -> Result<Answered, ApiError> {
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
     let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
-    let walked = context.guest.walk_keys(&shard, scan.cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
-    let keys = if scan.strings { walked.keys } else { Vec::new() };
+    let walked = context.guest.walk_keys(&shard, scan.only, scan.cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
+    let keys = if scan.is_type_known { walked.keys } else { Vec::new() };
     let keys = context.compute_read(SLICE_STEPS, move |budget| matching(&keys, &glob, budget)).await?;
     let head = context.answer(|reply| {
         reply.array(2);
@@ -164,8 +166,9 @@ fn scan_in_script(scan: Scan) -> KeySearch {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         prefix_in(copy, work.keyspace, pattern)?;
         work.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
-        let walked = copy.page(scan.cursor, limit, work.scratch)?;
-        let keys = if scan.strings { matching(&walked.keys, &Glob::new(pattern), work.budget)? } else { Vec::new() };
+        let walked = copy.page(scan.only, scan.cursor, limit, work.scratch)?;
+        let keys =
+            if scan.is_type_known { matching(&walked.keys, &Glob::new(pattern), work.budget)? } else { Vec::new() };
         reply.array(2);
         reply.bulk(walked.cursor.to_string().as_bytes());
         reply.array(keys.len());

@@ -21,7 +21,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("touch", -2, "readonly", ALL_KEYS, exists)
         .about("generic", "3.2.1", O_KEYS, "How many of the keys there are, as EXISTS does"),
     Spec::new("type", 2, "readonly", ONE_KEY, type_of)
-        .about("generic", "1.0.0", O_1, "The type of a key: string or none"),
+        .about("generic", "1.0.0", O_1, "The type of a key: string, hash, list, set, zset or none"),
     Spec::new("rename", 3, "write", TWO_KEYS, |a, l| rename(a, l, true))
         .about("generic", "1.0.0", O_1, "Gives a key another name, whatever had it"),
     Spec::new("renamenx", 3, "write", TWO_KEYS, |a, l| rename(a, l, false))
@@ -66,7 +66,9 @@ fn exists(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    Ok(Request::read(limits.key(args.at(1))?, |value, reply| reply.simple(value.map_or("none", |_| "string"))))
+    Ok(Request::read(limits.key(args.at(1))?, |value, reply| {
+        reply.simple(value.map_or("none", |value| value.kind().name()))
+    }))
 }
 
 fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request, Refusal> {

@@ -74,6 +74,9 @@ fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::query(keys.clone(), move |work, reply| {
         let [one, other] = keys.each_ref().map(|key| work.scratch.get(key).unwrap_or_default());
         match check(one.as_bytes(), other.as_bytes()) {
+            _ if one.is_collection() || other.is_collection() => {
+                reply.error("ERR The specified keys must contain string values")
+            }
             Ok(()) => Common::of(one.as_bytes(), other.as_bytes(), form, work.budget)?.answer(form, reply),
             Err(why) => reply.failure(&why),
         }

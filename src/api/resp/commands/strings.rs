@@ -6,7 +6,8 @@ use super::spec::{ALL_KEYS, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
 use crate::api::budget::{ITEM_STEPS, copy_steps};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, keys, syntax, wrong_arity};
 use crate::api::resp::faulty::Unless;
-use crate::api::resp::operation::{Answer, Several, Tally, WholeValue};
+use crate::api::resp::operation::{Answer, Needs, Several, Tally, WholeValue};
+use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::store::update::{Change, Condition, Update};
 use crate::types::{Key, Value};
@@ -86,6 +87,9 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             life.take(args, place, "KEEPTTL")?
         };
     }
+    if matches!(condition, Condition::ValueIs(_) | Condition::ValueIsNot(_)) && answer.needs != Needs::ValueBefore {
+        answer = Answer::OK_IF_COMPARED;
+    }
     let change = match life.0 {
         None => Change::Put(value),
         Some(place) if args.is(place, "KEEPTTL") => Change::PutKeepingExpiry(value),
@@ -139,9 +143,13 @@ fn get_and_delete(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal
 }
 
 fn length(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    Ok(Request::read(limits.key(args.at(1))?, |value, reply| {
+    Ok(Request::read(limits.key(args.at(1))?, answer_length))
+}
+
+fn answer_length(value: Option<&Value>, reply: &mut Reply<'_>) {
+    if !reply.refuses_collection(value) {
         reply.count(value.map_or(0, |value| value.as_bytes().len()));
-    }))
+    }
 }
 
 fn append(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
@@ -156,6 +164,9 @@ fn append(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn get_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let span = Span { first: integer(args.at(2))?, last: integer(args.at(3))? };
     Ok(Request::read(limits.key(args.at(1))?, move |value, reply| {
+        if reply.refuses_collection(value) {
+            return;
+        }
         let bytes = value.map(Value::as_bytes).unwrap_or_default();
         reply.bulk(span.of(bytes.len()).and_then(|span| bytes.get(span)).unwrap_or_default());
     }))
@@ -170,7 +181,7 @@ fn set_range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let end = if bytes.is_empty() { 0 } else { offset + bytes.len() };
     Ok(Request::edit(limits.key(args.at(1))?, end, move |key, work, reply| {
         if bytes.is_empty() {
-            reply.count(work.scratch.get(key).map_or(0, |value| value.as_bytes().len()));
+            answer_length(work.scratch.get(key).as_ref(), reply);
             return Ok(());
         }
         work.patch(key, end, reply, |value, reply| {

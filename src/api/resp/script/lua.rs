@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
 
 use super::super::inline::LineWords;
-use super::super::operation::{Operation, Workspace};
+use super::super::operation::{Fetch, Operation, Workspace};
 use super::super::reply::{Reply, Version};
 use super::super::request::{Alone, AtOnce, Job, Request};
 use super::cache::sha1hex;
@@ -52,7 +52,11 @@ impl Desk<'_> {
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
-                search(self.copy, &Workspace { scratch: self.scratch, budget, keyspace: self.keyspace }, &mut reply)?;
+                search(
+                    self.copy,
+                    &Workspace { scratch: self.scratch, budget, keyspace: self.keyspace, unnamed: None },
+                    &mut reply,
+                )?;
             }
             Ok(Request::Publish(publish)) => {
                 budget.pay(publish.defer(self.scratch, self.keyspace, self.guest, &mut reply)?)?;
@@ -97,7 +101,9 @@ impl Desk<'_> {
                 }
             }
         }
-        operation.apply(&mut Workspace { scratch: self.scratch, budget, keyspace: self.keyspace }, reply)
+        let fetch: Fetch<'_> = &|key, scratch| self.copy.load(key, self.guest, scratch, budget);
+        let unnamed = Some((&self.copy.shard, fetch));
+        operation.apply(&mut Workspace { scratch: self.scratch, budget, keyspace: self.keyspace, unnamed }, reply)
     }
 
     fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
@@ -120,7 +126,7 @@ impl Desk<'_> {
 /// Runs a script on the scratch, and answers. An error where it was stopped: then nothing of it may take effect.
 pub(in super::super) fn run(
     call: &ScriptCall,
-    Workspace { scratch, budget, keyspace }: &mut Workspace<'_>,
+    Workspace { scratch, budget, keyspace, .. }: &mut Workspace<'_>,
     copy: &LocalCopy,
     guest: &Guest,
     reply: &mut Reply<'_>,

@@ -15,7 +15,7 @@ pub(crate) use self::low_space::Shrunk;
 use super::deletions::{self, Dropped};
 use super::queries;
 use super::schema::{self, FileMeta};
-use super::upserts::{self, BURY, DROP_EXPIRY, PlacedFrame, RAISE, UPSERT, apply_one, set_expiry};
+use super::upserts::{self, BURY, DROP_EXPIRY, DROP_TYPE, PlacedFrame, RAISE, UPSERT, apply_one, set_attributes};
 use crate::disk::Disk;
 use crate::store::digest::{Digest, Fingerprint, Sum, Summary, bucket_of};
 use crate::store::directory::files;
@@ -266,6 +266,7 @@ impl Writer {
                 tx.prepare_cached("DELETE FROM kv WHERE key = ?1")?.execute([key.as_str()])?;
                 tx.prepare_cached("DELETE FROM outrigger_ballot WHERE key = ?1")?.execute([key.as_str()])?;
                 tx.prepare_cached(DROP_EXPIRY)?.execute([key.as_str()])?;
+                tx.prepare_cached(DROP_TYPE)?.execute([key.as_str()])?;
             }
         }
         deletions::sum(&tx, before, floor, &mut gone)?;
@@ -360,7 +361,7 @@ impl Writer {
                 run("DELETE FROM tombstone WHERE key = ?1")?;
             }
         }
-        set_expiry(&tx, key, to.as_ref(), stored.as_ref())?;
+        set_attributes(&tx, key, to.as_ref(), stored.as_ref())?;
         // A ballot never sinks, be it that of what was changed.
         let ballot = to.as_ref().map(|row| row.ballot).max(stored.as_ref().map(|row| row.ballot));
         match (to, ballot) {
