@@ -239,13 +239,16 @@ pub struct ClusterReport {
     /// The version of the program on each node that tells it. Nodes of the first release do not.
     #[serde(default)]
     pub versions: BTreeMap<NodeId, String>,
+    /// The oldest version of the peers' protocol that a member may speak. Absent where the answering node is older than levels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protocol_level: Option<u16>,
 }
 
 impl ClusterReport {
     #[doc(hidden)]
     #[must_use]
     pub fn new(status: ClusterStatus, versions: BTreeMap<NodeId, String>) -> Self {
-        Self { status, versions }
+        Self { status, versions, protocol_level: None }
     }
 }
 

@@ -281,7 +281,7 @@ impl AdminState {
     }
 
     fn status(&self) -> Response<Full<Bytes>> {
-        let cluster = ClusterReport::new(self.observe.cluster().showing(|_| false), self.observe.versions());
+        let cluster = self.observe.report(self.observe.cluster().showing(|_| false));
         let status = Status { cluster, waits_for: self.observe.ready().err() };
         match serde_json::to_vec(&status) {
             Ok(json) => reply(StatusCode::OK, "application/json", json),

@@ -161,7 +161,7 @@ impl Guest {
     }
 
     pub(super) fn cluster_report(&self) -> ClusterReport {
-        ClusterReport::new(self.cluster(), self.service.observe().versions())
+        self.service.observe().report(self.cluster())
     }
 
     pub(super) fn health(&self) -> Result<(), ApiError> {

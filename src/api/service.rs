@@ -17,6 +17,7 @@ use super::metrics::Metrics;
 use super::room::BufferRoom;
 use super::turns::Queues;
 use crate::clock::{Clock, OsClock};
+use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{Govern, Observe};
 use crate::replication::writes::{self, AckBy};
 use crate::replication::{LocalReplicator, Proposal, Replicator};
@@ -209,6 +210,20 @@ impl Service {
     /// The timeout to use where a client asked for `wanted`.
     pub(super) fn timeout(&self, wanted: Option<Duration>) -> Duration {
         wanted.unwrap_or(self.config.timeout_default).min(self.config.timeout_max)
+    }
+
+    /// Sees to it that the cluster is at `level`, before `what` is proposed. The first request that needs a level raises it.
+    pub async fn require_protocol(&self, level: ProtocolLevel, what: &str) -> Result<(), ApiError> {
+        if self.replicator.protocol_level() >= level {
+            return Ok(());
+        }
+        let raising = Box::pin(tokio::time::timeout(self.timeout(None), self.replicator.raise_protocol(level)));
+        let needs = |why: &str| format!("{what} needs protocol level {level}: {why}");
+        match raising.await {
+            Ok(Err(Rejection::Refused(why))) => Err(ApiError::Rejected(needs(&why))),
+            Ok(raised) => Ok(raised?),
+            Err(_) => Err(ApiError::NoQuorum(needs("no majority has agreed to it in time; try again"))),
+        }
     }
 
     /// The shard, if it can be read without waiting for it to be opened.

@@ -76,7 +76,7 @@ impl Status {
     }
 }
 
-fn render_status(ClusterReport { status, versions, .. }: &ClusterReport, colours: bool) -> String {
+fn render_status(ClusterReport { status, versions, protocol_level, .. }: &ClusterReport, colours: bool) -> String {
     let voting = |node: &&NodeStatus| node.live && node.role == Role::Voter && status.voters.contains(&node.node);
     let live = status.nodes.iter().filter(voting).count();
     let needed = majority(status.voters.len());
@@ -99,6 +99,9 @@ fn render_status(ClusterReport { status, versions, .. }: &ClusterReport, colours
         status.version
     );
     out += &render_replicas(status);
+    if let Some(level @ 2..) = protocol_level {
+        let _ = writeln!(out, "protocol level {level}: builds that do not know it cannot join");
+    }
     if let Some(reason) = &status.unready {
         let _ = writeln!(out, "{}", paint(&format!("not ready: {reason}"), Tone::Bad, colours));
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::membership::{Membership, NO_EPOCH, VOTERS_MAX};
 use super::memory::{Figures, Remembered};
+use super::protocol::ProtocolLevel;
 use crate::messagepack;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
 
@@ -19,7 +20,7 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// What this program speaks.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: 1, max: 3 };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: ProtocolLevel::NEWEST.0 };
 /// From this version on a ballot tells its kind, and a row comes with its lineage: gaps can be told (rule 17).
 pub(crate) const VERSION_WITH_GAPS: u16 = 2;
 /// From this version on a node keeps the cluster's time. Its reading follows its hello, and each batch that tells only the time.
@@ -366,8 +367,9 @@ mod tests {
 
     #[test]
     fn every_difference_is_refused_with_both_values() {
+        let ours = format!("1 to {}", ProtocolLevel::NEWEST);
         let cases: [(String, &[&str]); 7] = [
-            (refused(|h| h.versions = Versions { min: 4, max: 5 }), &["4 to 5", "1 to 3"]),
+            (refused(|h| h.versions = Versions { min: 40, max: 50 }), &["40 to 50", &ours]),
             (refused(|h| h.cluster = "green".into()), &["\"green\"", "\"blue\""]),
             (refused(|h| h.voters = nodes(&["a", "b", "x"])), &["[a, b, x]", "[a, b, c]"]),
             (refused(|h| h.voters = nodes(&["b"])), &["[b]", "[a, b, c]"]),

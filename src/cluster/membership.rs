@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::protocol::ProtocolLevel;
 use super::quorums::{PINS_MAX, Placement, score};
 pub use super::quorums::{Quorums, majority};
 use crate::types::{Key, NodeId, ShardId, Slot, StorageId};
@@ -106,6 +107,7 @@ pub struct Membership {
     pub(super) next: Option<Placement>,
     /// Where the search for a free slot begins: the longer ago one was in use the better.
     pub(super) next_slot: u16,
+    pub(super) protocol_level: ProtocolLevel,
 }
 
 /// What a [`Membership`] is written and read as.
@@ -118,20 +120,22 @@ struct Unchecked {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     next: Option<Placement>,
     next_slot: u16,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    protocol_level: Option<ProtocolLevel>,
 }
 
 impl TryFrom<Unchecked> for Membership {
     type Error = InvalidMembership;
     fn try_from(read: Unchecked) -> Result<Self, Self::Error> {
-        let Unchecked { epoch, members, now, next, next_slot } = read;
-        Self { epoch, members, now, next, next_slot }.checked()
+        let Unchecked { epoch, members, now, next, next_slot, protocol_level } = read;
+        Self { epoch, members, now, next, next_slot, protocol_level: protocol_level.unwrap_or_default() }.checked()
     }
 }
 
 impl From<Membership> for Unchecked {
     fn from(membership: Membership) -> Self {
-        let Membership { epoch, members, now, next, next_slot } = membership;
-        Self { epoch, members, now, next, next_slot }
+        let Membership { epoch, members, now, next, next_slot, protocol_level } = membership;
+        Self { epoch, members, now, next, next_slot, protocol_level: protocol_level.if_raised() }
     }
 }
 
@@ -139,7 +143,14 @@ impl Membership {
     /// That of a node that has not heard of any: nobody decides.
     #[must_use]
     pub fn unknown() -> Self {
-        Self { epoch: NO_EPOCH, members: Vec::new(), now: Placement::default(), next: None, next_slot: 0 }
+        Self {
+            epoch: NO_EPOCH,
+            members: Vec::new(),
+            now: Placement::default(),
+            next: None,
+            next_slot: 0,
+            protocol_level: ProtocolLevel::BASE,
+        }
     }
 
     /// The configuration that the `voters` list makes, in whatever order it names them. A voter's slot is its place in the
@@ -154,13 +165,17 @@ impl Membership {
             return Err(InvalidMembership::Twice(twice.node.to_string()));
         }
         let now = Placement { voters: (0..members.len()).collect(), ..Placement::default() };
-        Self { epoch: FIRST_EPOCH, members, now, next: None, next_slot }.checked()
+        Self { epoch: FIRST_EPOCH, members, now, next_slot, ..Self::unknown() }.checked()
     }
 
     pub(super) fn checked(mut self) -> Result<Self, InvalidMembership> {
         self.members.sort_unstable_by_key(|member| member.slot);
         if self.epoch < FIRST_EPOCH {
             return Err(InvalidMembership::NoEpoch);
+        }
+        if self.protocol_level > ProtocolLevel::NEWEST {
+            let (level, newest) = (self.protocol_level, ProtocolLevel::NEWEST);
+            return Err(InvalidMembership::Unreadable(format!("protocol level {level}; this build knows {newest}")));
         }
         if self.members.len() > MEMBERS_MAX {
             return Err(InvalidMembership::TooManyMembers(self.members.len()));
@@ -208,6 +223,15 @@ impl Membership {
     pub fn with_replication_factor(mut self, factor: Option<usize>) -> Result<Self, InvalidMembership> {
         self.now.replication_factor = factor;
         self.checked()
+    }
+
+    pub(crate) fn protocol_level(&self) -> ProtocolLevel {
+        self.protocol_level
+    }
+
+    /// This configuration at `level` or higher. No vote changes, so the epoch stays.
+    pub(crate) fn raised_to(&self, level: ProtocolLevel) -> Self {
+        Self { protocol_level: self.protocol_level.max(level), ..self.clone() }
     }
 
     /// The configuration as the value of the register that holds it.
@@ -420,6 +444,7 @@ mod tests {
             ("\"voters\":[0,1]", "\"voters\":[0,1],\"replication_factor\":0"),
             ("\"voters\":[0,1]", "\"voters\":[0,1],\"pins\":[[{\"o\":\"a\",\"n\":\"b\"},[2]]]"),
             ("\"voters\":[0,1]", "\"voters\":[0,1],\"of_a_later_version\":1"),
+            ("\"next_slot\"", "\"protocol_level\":999,\"next_slot\""),
             ("\"epoch\":1", "\"epoch\":0"),
             ("\"slot\":1", "\"slot\":0"),
             ("\"slot\":1", "\"slot\":4095"),

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::protocol::{ProtocolLevel, Spoken};
 use crate::types::{Ballot, NodeId, StorageId};
 
 /// What a node says of its own disk; everything in it is already on that disk.
@@ -76,12 +77,15 @@ struct Memory {
     /// Once set, it stays until the node is replaced.
     #[serde(default)]
     forgot: Option<String>,
+    /// Its last hello. The name is short, as all peers share the node header's 64 KiB.
+    #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
+    spoken: Option<Spoken>,
 }
 
 impl Memory {
     fn first(seen: &Figures) -> Self {
         let Figures { storage_id, run, ceiling, position } = *seen;
-        Self { storage_id, ceiling, position, run: Some(run), forgot: None }
+        Self { storage_id, ceiling, position, run: Some(run), forgot: None, spoken: None }
     }
 
     fn raise(&mut self, seen: &Figures) {
@@ -101,6 +105,9 @@ impl Memory {
 #[serde(transparent)]
 pub struct PeerMemory {
     peers: BTreeMap<NodeId, Memory>,
+    /// What every peer has to speak: the highest level that this disk has known. The node header has a field for it.
+    #[serde(skip)]
+    pub(crate) required: ProtocolLevel,
 }
 
 impl PeerMemory {
@@ -158,6 +165,17 @@ impl PeerMemory {
         {
             memory.ceiling = memory.ceiling.max(at);
         }
+    }
+
+    /// Notes the hello of `node` on this disk. True where its version is news, which must outlive this process.
+    pub(crate) fn spoke(&mut self, node: &NodeId, disk: StorageId, spoken: Spoken) -> bool {
+        let memory = self.peers.get_mut(node).filter(|memory| memory.storage_id == disk);
+        memory.is_some_and(|memory| memory.spoken.replace(spoken).map(Spoken::version) != Some(spoken.version()))
+    }
+
+    /// The last hello of `node`, and its disk.
+    pub(crate) fn spoken(&self, node: &NodeId) -> Option<(StorageId, Spoken)> {
+        self.peers.get(node).and_then(|memory| Some((memory.storage_id, memory.spoken?)))
     }
 
     /// How `node` stands; a node never seen stands well.

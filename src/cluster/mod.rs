@@ -8,6 +8,7 @@
 //!   founding     PURE: whether first voters on new disks are a new cluster
 //!   placement    PURE: which voters replicate which shard
 //!   hello        PURE: what two nodes say first, and whether they may go on
+//!   protocol     PURE: which version of the protocol all members speak
 //!   memory       PURE: what a node remembers of its peers' disks, to notice one that forgot
 //!   horizon      PURE: how far the voters' numbers have come, where that is ahead of time
 //!   timekeeping  PURE: the cluster's time, which runs on when clocks are set
@@ -26,6 +27,7 @@ pub mod horizon;
 pub mod membership;
 pub mod memory;
 pub mod placement;
+pub mod protocol;
 mod quorums;
 pub(crate) mod recovery;
 pub mod status;

@@ -32,6 +32,18 @@ pub trait Observe: Send + Sync + 'static {
         BTreeMap::new()
     }
 
+    /// The cluster's protocol level, as far as this node knows.
+    fn protocol_level(&self) -> Option<u16> {
+        None
+    }
+
+    /// All of the answer to `GET /v1/cluster`, around the `status` that its caller may see.
+    fn report(&self, status: ClusterStatus) -> ClusterReport {
+        let mut report = ClusterReport::new(status, self.versions());
+        report.protocol_level = self.protocol_level();
+        report
+    }
+
     /// The configuration installed here, which says which voters replicate which shard.
     fn membership(&self) -> Membership;
 

@@ -213,6 +213,10 @@ impl Observe for NodeView {
         versions
     }
 
+    fn protocol_level(&self) -> Option<u16> {
+        Some(self.greeter.protocol_level().0)
+    }
+
     fn membership(&self) -> Membership {
         self.greeter.membership()
     }

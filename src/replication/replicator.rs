@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::protocol::ProtocolLevel;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Outcome, Update};
 use crate::store::{Rejection, Subscriber};
@@ -64,6 +65,16 @@ pub trait Replicator: Send + Sync + 'static {
     /// True where [`Replicator::accept`] keeps what it accepts apart until it is agreed on.
     fn has_outbox(&self) -> bool {
         false
+    }
+
+    /// The newest version of the protocol whose messages and formats may be used. Cheap enough to ask for each request.
+    fn protocol_level(&self) -> ProtocolLevel {
+        ProtocolLevel::NEWEST
+    }
+
+    /// Raises [`Replicator::protocol_level`] to `level`, for good. [`Rejection::Refused`] names the members that do not know it.
+    async fn raise_protocol(&self, _level: ProtocolLevel) -> Result<(), Rejection> {
+        Ok(())
     }
 
     /// Adds a receiver of committed frames, from the next commit on.

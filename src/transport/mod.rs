@@ -194,6 +194,9 @@ pub trait Transport: Send + Sync + 'static {
     /// Dials `addr` no more; a connection that stands is left alone.
     fn forget(&self, addr: SocketAddr);
 
+    /// Ends the connection to `node`, so that its hello is judged anew on the next one.
+    fn greet_again(&self, _node: &NodeId) {}
+
     /// Queues a protocol message; returns at once.
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError>;
 

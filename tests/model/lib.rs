@@ -21,6 +21,7 @@ pub mod cluster {
     pub mod horizon;
     pub mod membership;
     pub mod placement;
+    pub mod protocol;
     mod quorums;
 }
 

@@ -65,7 +65,7 @@ fn hello(bytes: &[u8]) -> Result<Bytes, String> {
     if hello.versions.max <= PROTOCOL_VERSIONS.max || common != Some(PROTOCOL_VERSIONS.max) {
         return Err(format!("it speaks {}, of which {common:?} is taken", hello.versions));
     }
-    hello.versions = PROTOCOL_VERSIONS;
+    hello.versions.max = PROTOCOL_VERSIONS.max;
     Ok(hello.encode())
 }
 

@@ -54,6 +54,7 @@ const PURE: &[&str] = &[
     "src/cluster/hello.rs",
     "src/cluster/horizon.rs",
     "src/cluster/memory.rs",
+    "src/cluster/protocol.rs",
     "src/cluster/quorums.rs",
     "src/cluster/recovery.rs",
     "src/store/feed/ring.rs",

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::segment::settle;
 use super::{JournalError, full_or_io, io};
 use crate::cluster::memory::PeerMemory;
+use crate::cluster::protocol::ProtocolLevel;
 use crate::disk::{Disk, File};
 use crate::messagepack;
 use crate::types::{Ballot, StorageId};
@@ -19,7 +20,9 @@ use crate::types::{Ballot, StorageId};
 const MAGIC: &[u8; 8] = b"OUTRNODE";
 const SLOT_BYTES: usize = 64 * 1024;
 const PREFIX_BYTES: usize = 24;
-const FORMAT: u16 = 1;
+const FIRST_FORMAT: u16 = 1;
+/// That of a header which names a protocol level. Builds before levels refuse it.
+const FORMAT: u16 = 2;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct HeaderBody {
@@ -49,6 +52,8 @@ struct HeaderBody {
     level: Option<u64>,
     #[serde(default)]
     peers: PeerMemory,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    protocol_level: Option<ProtocolLevel>,
 }
 
 /// The node header of an open data directory.
@@ -96,7 +101,13 @@ impl Header {
         settle(&*file).map_err(io("sync", &path))?;
         match [0, 1].into_iter().filter_map(|slot| read_slot(&*file, slot)).max_by_key(|(at, _)| *at) {
             Some((_, body)) if body.format > FORMAT => Err(JournalError::Newer { path, what: "the node header" }),
-            Some((generation, body)) => Ok(Self { path, file, generation, body }),
+            Some((_, body)) if body.protocol_level > Some(ProtocolLevel::NEWEST) => {
+                Err(JournalError::Newer { path, what: "the protocol level" })
+            }
+            Some((generation, mut body)) => {
+                body.peers.required = body.protocol_level.unwrap_or_default();
+                Ok(Self { path, file, generation, body })
+            }
             None => Err(JournalError::HeaderLost(path)),
         }
     }
@@ -114,7 +125,7 @@ impl Header {
         // All of its room at once: a full disk must not keep a node from noting down that it may not vote.
         file.reserve(2 * SLOT_BYTES as u64).map_err(io("reserve room in", &unfinished))?;
         let body = HeaderBody {
-            format: FORMAT,
+            format: FIRST_FORMAT,
             storage_id: StorageId(fresh_storage_id),
             boot: 0,
             ceiling: Ballot::ZERO,
@@ -127,6 +138,7 @@ impl Header {
             needs_configuration: true,
             level: Some(0),
             peers: PeerMemory::default(),
+            protocol_level: None,
         };
         let mut header = Self { path: unfinished, file, generation: 0, body };
         header.write()?;
@@ -248,6 +260,9 @@ impl Header {
 
     /// Makes what is remembered of the peers' disks durable.
     pub fn set_peers(&mut self, peers: PeerMemory) -> Result<(), JournalError> {
+        if let Some(level) = peers.required.if_raised() {
+            (self.body.format, self.body.protocol_level) = (FORMAT, Some(level));
+        }
         self.body.peers = peers;
         self.write()
     }
@@ -381,6 +396,20 @@ mod tests {
         assert!(!header.was_level(1));
         let other = Header::displaced_from(&OsDisk, dir.path(), 9, "it has forgotten").unwrap();
         assert_eq!([1, 3].map(|epoch| other.was_level(epoch)), [false, false], "another disk");
+    }
+
+    #[test]
+    fn only_a_raised_protocol_level_shuts_earlier_builds_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let reopened_at = |level| {
+            let mut peers = PeerMemory::default();
+            peers.required = level;
+            open(&dir).unwrap().set_peers(peers).unwrap();
+            open(&dir).map(|header| (header.body.format, header.peers().required))
+        };
+        assert_eq!(reopened_at(ProtocolLevel::BASE).unwrap(), (1, ProtocolLevel::BASE));
+        assert_eq!(reopened_at(ProtocolLevel::NEWEST).unwrap(), (2, ProtocolLevel::NEWEST));
+        assert!(matches!(reopened_at(ProtocolLevel(999)), Err(JournalError::Newer { .. })));
     }
 
     /// The format was written and never looked at.

@@ -2,6 +2,7 @@
 //! because connections are made on other tasks, and a hello must tell what is durable at that very moment.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use crate::cluster::founding::{Founding, founding};
 use crate::cluster::hello::{self, Hello, Local, Refusal};
 use crate::cluster::membership::Membership;
 use crate::cluster::memory::{Figures, PeerMemory, Standing, self_standing};
+use crate::cluster::protocol::{ProtocolLevel, Spoken};
 use crate::cluster::timekeeping::Reading;
 use crate::replication::journal::Header;
 use crate::replication::wire;
@@ -25,6 +27,8 @@ pub struct Greeter {
     was_level: bool,
     level_epoch: Option<u64>,
     clock: std::sync::Arc<dyn crate::clock::Clock>,
+    /// [`GreeterState::protocol_level`], which requests read without the lock.
+    protocol_level: AtomicU16,
     state: Mutex<GreeterState>,
 }
 
@@ -35,8 +39,8 @@ struct GreeterState {
     memory: PeerMemory,
     /// The memory holds something that is not on disk yet and must be before a vote of that peer counts.
     unsaved: bool,
-    /// Which nodes are connected, with which disk.
-    connected: BTreeMap<NodeId, StorageId>,
+    /// Which nodes are connected, with which disk and version.
+    connected: BTreeMap<NodeId, (StorageId, Spoken)>,
     /// Those of them that are new, as they said.
     new: BTreeSet<NodeId>,
     /// This disk votes only by a configuration that the cluster has written down.
@@ -60,7 +64,29 @@ impl GreeterState {
                 self.unsaved |= self.memory.expect(&member.node, disk);
             }
         }
+        // Founders and newcomers are connected before their disks are remembered.
+        for (peer, (disk, spoken)) in &self.connected {
+            self.unsaved |= self.memory.spoke(peer, *disk, *spoken);
+        }
+        self.require(membership.protocol_level());
         self.local.membership = membership;
+    }
+
+    /// Speaks nothing below `level` from now on. Earlier builds read that in the hello, and refuse this node in turn.
+    fn require(&mut self, level: ProtocolLevel) {
+        self.unsaved |= level > self.memory.required;
+        self.memory.required = self.memory.required.max(level);
+        self.local.versions.min = self.local.versions.min.max(self.memory.required.0);
+    }
+
+    /// True for the only voter of a cluster that has never had another member, and so has no written configuration.
+    fn is_lone(&self) -> bool {
+        let Local { node, membership, .. } = &self.local;
+        !membership.is_written() && matches!(membership.members(), [only] if only.node == *node)
+    }
+
+    fn protocol_level(&self) -> ProtocolLevel {
+        if self.is_lone() { self.memory.required } else { self.local.membership.protocol_level() }
     }
 
     fn slot(&self) -> Option<Slot> {
@@ -109,7 +135,15 @@ impl Greeter {
         };
         let was_level = header.was_level(membership.epoch());
         state.go_by(membership);
-        Self { boot: header.boot(), was_level, level_epoch: header.level(), clock, state: Mutex::new(state) }
+        let protocol_level = AtomicU16::new(state.protocol_level().0);
+        Self {
+            boot: header.boot(),
+            was_level,
+            level_epoch: header.level(),
+            clock,
+            protocol_level,
+            state: Mutex::new(state),
+        }
     }
 
     /// The configuration that is installed.
@@ -127,7 +161,43 @@ impl Greeter {
 
     /// Goes by this configuration from now on.
     pub(super) fn set_membership(&self, membership: Membership) {
-        self.state.lock().go_by(membership);
+        let mut state = self.state.lock();
+        state.go_by(membership);
+        self.protocol_level.store(state.protocol_level().0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn protocol_level(&self) -> ProtocolLevel {
+        ProtocolLevel(self.protocol_level.load(Ordering::Relaxed))
+    }
+
+    /// Raises the level of a lone node; false for any other. A written configuration would tie it to its name and disk.
+    pub(super) fn raise_if_lone(&self, level: ProtocolLevel) -> bool {
+        let mut state = self.state.lock();
+        if state.is_lone() {
+            state.require(level);
+            self.protocol_level.store(state.protocol_level().0, Ordering::Relaxed);
+        }
+        state.is_lone()
+    }
+
+    /// The connected nodes whose hello would be refused by now.
+    pub(super) fn outdated(&self) -> Vec<NodeId> {
+        let state = self.state.lock();
+        let outdated = state.connected.iter().filter(|(_, (_, spoken))| !spoken.knows(state.memory.required));
+        outdated.map(|(peer, _)| peer.clone()).collect()
+    }
+
+    /// The last hello that this node has seen of each member, and its own.
+    pub(super) fn spoken(&self) -> Vec<(NodeId, StorageId, Spoken)> {
+        let state = self.state.lock();
+        let of = |node: &NodeId| {
+            if *node == state.local.node {
+                return Some((state.mine.storage_id, Spoken(self.boot, state.local.versions.max)));
+            }
+            state.connected.get(node).copied().or_else(|| state.memory.spoken(node))
+        };
+        let nodes = state.local.membership.members().iter().map(|member| &member.node);
+        nodes.filter_map(|node| of(node).map(|(disk, spoken)| (node.clone(), disk, spoken))).collect()
     }
 
     /// The number under which this node proposes; none as long as it is no member.
@@ -223,11 +293,12 @@ impl Greeter {
         self.state.lock().memory.voted(peer, disk, at);
     }
 
-    /// `peer` is connected with this disk, which is new or not, as it says.
-    pub(super) fn met(&self, peer: &NodeId, disk: StorageId, is_new: bool) {
-        let mut state = self.state.lock();
-        state.connected.insert(peer.clone(), disk);
-        if is_new {
+    /// `peer` is connected, and has said this.
+    pub(super) fn met(&self, peer: &NodeId, hello: &Hello) {
+        let (mut state, spoken) = (self.state.lock(), Spoken(hello.boot, hello.versions.max));
+        state.connected.insert(peer.clone(), (hello.storage_id, spoken));
+        state.unsaved |= state.memory.spoke(peer, hello.storage_id, spoken);
+        if hello.is_new {
             state.new.insert(peer.clone());
         } else {
             state.new.remove(peer);
@@ -238,13 +309,14 @@ impl Greeter {
     pub(super) fn founding(&self) -> Option<Founding> {
         let state = self.state.lock();
         let Local { node, membership, .. } = &state.local;
-        let new_disk = |peer: &NodeId| state.connected.get(peer).filter(|_| state.new.contains(peer)).copied();
+        let new_disk =
+            |peer: &NodeId| state.connected.get(peer).filter(|_| state.new.contains(peer)).map(|(disk, _)| *disk);
         state.is_new().then(|| founding(membership, (node, state.mine.storage_id), new_disk))
     }
 
     /// The disk with which `peer` is connected; none where it is not.
     pub(super) fn connected(&self, peer: &NodeId) -> Option<StorageId> {
-        self.state.lock().connected.get(peer).copied()
+        self.state.lock().connected.get(peer).map(|(disk, _)| *disk)
     }
 
     /// `peer` is connected no more.
@@ -288,6 +360,12 @@ impl transport::Greeter for Greeter {
     fn check(&self, peer: &NodeId, hello: &[u8]) -> Result<(), String> {
         let theirs = Hello::decode(hello).map_err(|bad| bad.to_string())?;
         let mut state = self.state.lock();
+        if let Some(level) = state.memory.required.if_raised().filter(|level| theirs.versions.max < level.0) {
+            return Err(format!(
+                "{peer} speaks protocol versions {}, and cluster {:?} is at protocol level {level} for good: upgrade {peer}",
+                theirs.versions, state.local.cluster
+            ));
+        }
         hello::judge(&state.local, &theirs, peer).map_err(|refusal| refusal.to_string())?;
         if let Some(lead) = state.lead_to_keep.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME) {
             return Err(format!(
@@ -296,7 +374,7 @@ impl transport::Greeter for Greeter {
                 lead.seconds()
             ));
         }
-        if state.connected.get(peer).is_some_and(|disk| *disk != theirs.storage_id) {
+        if state.connected.get(peer).is_some_and(|(disk, _)| *disk != theirs.storage_id) {
             // Each of two that run under one name would have itself put in the other's place, without end.
             return Err(Refusal::Twin { node: peer.clone(), us: state.local.node.clone() }.to_string());
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::cluster::membership::Membership;
+use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::{Address, Record};
 use crate::replication::wire::Batch;
 use crate::replication::{Decision, Proposal};
@@ -84,6 +85,8 @@ pub(super) enum Input {
         ballot: Ballot,
         done: oneshot::Sender<()>,
     },
+    /// Raises the protocol level if this node has never had a peer, and says whether it did.
+    RaiseIfLone(ProtocolLevel, oneshot::Sender<bool>),
     Connected {
         reply: oneshot::Sender<BTreeSet<usize>>,
     },

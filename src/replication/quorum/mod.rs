@@ -61,13 +61,14 @@ use self::handles::{Handles, Subscribers};
 use self::input::Input;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
-use self::voters::{changes, scan};
+use self::voters::{changes, protocol_level, scan};
 use super::journal::{Journal, JournalWriter, Recovered, WriterEvent};
 use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};
 use crate::clock::{Clock, HybridClock, Lead, SteadyClock};
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
+use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
@@ -118,6 +119,8 @@ pub struct QuorumReplicator {
     lost: watch::Receiver<BTreeSet<ShardId>>,
     levels: mpsc::Sender<level::LevelOrder>,
     orders: mpsc::Sender<changes::VoterOrder>,
+    greeter: Arc<Greeter>,
+    raises: mpsc::Sender<protocol_level::RaiseOrder>,
     copies: Arc<Copies>,
     first_copies: mpsc::Sender<used_shards::CopyOrder>,
     scrubs: mpsc::Sender<scrub::ScrubOrder>,
@@ -129,6 +132,7 @@ pub struct QuorumReplicator {
 struct HelperChannels {
     wanted: mpsc::Receiver<level::LevelOrder>,
     ordered: mpsc::Receiver<changes::VoterOrder>,
+    raise_orders: mpsc::Receiver<protocol_level::RaiseOrder>,
     wanted_copies: mpsc::Receiver<used_shards::CopyOrder>,
     scrub_orders: mpsc::Receiver<scrub::ScrubOrder>,
     scrub_shown: watch::Sender<ScrubStatus>,
@@ -195,6 +199,7 @@ impl QuorumReplicator {
     ) -> (Arc<Self>, HelperChannels) {
         let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
         let (orders, ordered) = mpsc::channel(changes::ORDERS_MAX);
+        let (raises, raise_orders) = mpsc::channel(protocol_level::ORDERS_MAX);
         let (first_copies, wanted_copies) = mpsc::channel(used_shards::WANTED_MAX);
         let (scrubs, scrub_orders) = mpsc::channel(scrub::ORDERS_MAX);
         let scrub_shown = watch::Sender::new(ScrubStatus::every(scrub.every));
@@ -207,13 +212,15 @@ impl QuorumReplicator {
             lost: handles.lost.subscribe(),
             levels,
             orders,
+            greeter: handles.greeter.clone(),
+            raises,
             copies: handles.copies.clone(),
             first_copies,
             scrubs,
             scrubbed: scrub_shown.subscribe(),
             scrub_changed: Arc::default(),
         });
-        (this, HelperChannels { wanted, ordered, wanted_copies, scrub_orders, scrub_shown })
+        (this, HelperChannels { wanted, ordered, raise_orders, wanted_copies, scrub_orders, scrub_shown })
     }
 
     fn spawn_helpers(
@@ -224,12 +231,13 @@ impl QuorumReplicator {
         calls: mpsc::Receiver<Call>,
         leads: watch::Receiver<Lead>,
     ) -> JoinSet<()> {
-        let HelperChannels { wanted, ordered, wanted_copies, scrub_orders, scrub_shown } = channels;
+        let HelperChannels { wanted, ordered, raise_orders, wanted_copies, scrub_orders, scrub_shown } = channels;
         let mut helpers = JoinSet::new();
         helpers.spawn(serve::serve(calls, handles.clone()));
         helpers.spawn(level::serve(wanted, handles.clone()));
         helpers.spawn(scan::follow(handles.clone()));
         helpers.spawn(changes::serve(ordered, handles.clone()));
+        helpers.spawn(protocol_level::serve(raise_orders, handles.clone()));
         helpers.spawn(used_shards::serve(wanted_copies, handles.clone()));
         helpers.spawn(used_shards::follow(handles.clone(), self.first_copies.clone(), config.unused_drop_after));
         helpers.spawn(roots::ask(handles.clone()));
@@ -391,6 +399,14 @@ impl Replicator for QuorumReplicator {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
         self.hand_in(Input::Accept { proposal, reply }, decision).await
+    }
+
+    fn protocol_level(&self) -> ProtocolLevel {
+        self.greeter.protocol_level()
+    }
+
+    async fn raise_protocol(&self, level: ProtocolLevel) -> Result<(), Rejection> {
+        protocol_level::order(&self.raises, level).await
     }
 
     fn has_outbox(&self) -> bool {

@@ -11,6 +11,7 @@ use super::handles::{Handles, HelperError, LevelWith, PRINTS_MAX, blocking};
 use super::parcels::ParcelPiece;
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changes;
+use super::voters::protocol_level::{CensusRequest, HellosSeen};
 use super::voters::recovery::GivenUp;
 use super::voters::scan::settle_inherited;
 use crate::cluster::membership::Membership;
@@ -49,12 +50,7 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), HelperError> {
     let manager = &handles.manager;
     let request = match wire::decode(&call.request) {
         Ok(request) => request,
-        Err(malformed) => {
-            return match wire::decode(&call.request) {
-                Ok(part) => piece(call, handles, part).await,
-                Err(_) => wire::decode::<GivenUp>(&call.request).or(Err(malformed))?.note(handles).await,
-            };
-        }
+        Err(malformed) => return answer_later_kinds(call, handles, malformed).await,
     };
     match request {
         Request::Shards => {
@@ -103,6 +99,17 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), HelperError> {
         Request::Forget(collection, storage_id) => floors::forget(handles, &collection, storage_id).await,
         Request::Prints { shard, after, upto, sum } => prints(call, manager, &shard, (after, upto), sum).await,
     }
+}
+
+/// Answers the requests that versions after the first have brought.
+async fn answer_later_kinds(call: &Call, handles: &Handles, malformed: wire::Malformed) -> Result<(), HelperError> {
+    if let Ok(part) = wire::decode(&call.request) {
+        return piece(call, handles, part).await;
+    }
+    if let Ok(CensusRequest::HellosSeen) = wire::decode(&call.request) {
+        return say(call, &HellosSeen::here(handles)).await;
+    }
+    wire::decode::<GivenUp>(&call.request).or(Err(malformed))?.note(handles).await
 }
 
 /// Takes in a piece of a large message, and hands that to the driver once it is whole.
@@ -240,7 +247,7 @@ async fn prints(
     Ok(())
 }
 
-async fn say(call: &Call, answer: &Answer) -> Result<(), HelperError> {
+async fn say(call: &Call, answer: &impl serde::Serialize) -> Result<(), HelperError> {
     let broken = |_| CallError::Broken(call.node.clone(), "it stopped listening".to_owned());
     Ok(call.answers.send(wire::encode(answer)?).await.map_err(broken)?)
 }

@@ -324,6 +324,12 @@ impl Transport for MemoryTransport {
         self.shared.registry.forget(addr);
     }
 
+    fn greet_again(&self, node: &NodeId) {
+        if let Some(link) = self.shared.registry.get(node) {
+            link.wire.cut("its hello is to be judged anew");
+        }
+    }
+
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError> {
         let link = self.shared.registry.get(to).ok_or(SendError::NotConnected)?;
         link.queue(Lane::Protocol).push(self.shared.said(Words::Message, message))

@@ -113,6 +113,12 @@ impl Transport for QuicTransport {
         self.shared.registry.forget(addr);
     }
 
+    fn greet_again(&self, node: &NodeId) {
+        if let Some(link) = self.shared.registry.get(node) {
+            link.close(close::REPLACED, "its hello is to be judged anew");
+        }
+    }
+
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError> {
         self.shared.registry.get(to).ok_or(SendError::NotConnected)?.queue(Lane::Protocol).push(message)
     }

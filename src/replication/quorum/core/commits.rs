@@ -106,6 +106,7 @@ impl Core {
     fn install_configuration(&mut self, now: Now, membership: Membership) {
         let Self { files, rounds, members, requests, .. } = self;
         let former = members.begin_install(now, membership, rounds);
+        members.enforce_protocol_level(files);
         for gone in members.meet_members(now, rounds, files) {
             requests.home_lost(now, gone, members, rounds, files);
         }

@@ -58,6 +58,10 @@ impl Core {
             Input::Synced { result: Err(error), .. } if error.is_of_disk() => self.bar(error.without_path()),
             Input::Synced { before, result } => files.on_synced(now, before, result),
             Input::Connected { reply } => drop(reply.send(members.live().chain(members.me()).collect())),
+            Input::RaiseIfLone(level, reply) => {
+                let _ = reply.send(handles.greeter.raise_if_lone(level));
+                members.enforce_protocol_level(files);
+            }
             Input::Avoid(nodes) => members.avoid(&nodes),
             Input::Retire(done) => requests.retire(done),
             Input::Close(done) => requests.close(done),

@@ -10,6 +10,7 @@ mod lost;
 mod outbox;
 mod placement;
 mod played;
+mod protocol_level;
 mod repair;
 mod scrub;
 mod time;
@@ -27,7 +28,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::clock::{Now, OsClock};
-use crate::cluster::hello::{Local, PROTOCOL_VERSIONS};
+use crate::cluster::hello::{Local, PROTOCOL_VERSIONS, Versions};
 use crate::disk::{Disk, OsDisk};
 use crate::replication::journal::{Durability, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
@@ -97,11 +98,21 @@ struct How<'a> {
     seconds: i64,
     /// Where its journal is; the operating system's where none is given.
     journal_disk: Option<&'a Arc<dyn Disk>>,
+    /// What its hello claims.
+    versions: Versions,
 }
 
 impl Default for How<'_> {
     fn default() -> Self {
-        Self { voters: &NAMES, factor: None, grace: GRACE, unused_drop_after: GRACE, seconds: 0, journal_disk: None }
+        Self {
+            voters: &NAMES,
+            factor: None,
+            grace: GRACE,
+            unused_drop_after: GRACE,
+            seconds: 0,
+            journal_disk: None,
+            versions: PROTOCOL_VERSIONS,
+        }
     }
 }
 
@@ -136,7 +147,7 @@ impl Node {
         how: How<'_>,
         events: impl FnOnce(mpsc::Receiver<Event>) -> mpsc::Receiver<Event>,
     ) -> Self {
-        let How { voters, factor, grace, unused_drop_after, seconds, journal_disk } = how;
+        let How { voters, factor, grace, unused_drop_after, seconds, journal_disk, versions } = how;
         let clock = Arc::new(SettableClock { os: OsClock::shared(), off: AtomicI64::new(0) });
         clock.set_off(seconds);
         let segment_bytes = 64 * 1024;
@@ -151,12 +162,8 @@ impl Node {
         };
         let first = if voters.is_empty() { first } else { first.with_replication_factor(factor).unwrap() };
         let installed = Installed::read(&manager, &recovered, first).await.unwrap();
-        let local = Local {
-            versions: PROTOCOL_VERSIONS,
-            cluster: "test".to_owned(),
-            node: node(name),
-            membership: installed.membership.clone(),
-        };
+        let local =
+            Local { versions, cluster: "test".to_owned(), node: node(name), membership: installed.membership.clone() };
         let ceiling = recovered.restored.ceiling;
         let greeter = Greeter::new(local, journal.header(), ceiling, rand::random(), clock.clone());
         let greeter = Arc::new(greeter);

@@ -49,7 +49,7 @@ async fn install(handles: &Handles, address: Address, record: Record) -> Result<
 /// What is in the register, or what it begins with.
 pub(super) async fn read(handles: &Handles) -> Result<Registered, ChangeError> {
     let outcome = propose(handles, Update::read()).await?;
-    let first = handles.greeter.membership();
+    let first = handles.greeter.membership().raised_to(handles.greeter.protocol_level());
     match outcome.before {
         None => Ok(Registered { membership: first, upd: None }),
         Some(row) => {

@@ -23,21 +23,31 @@ impl Members {
         // The transport has decoded it before it said that the peer is there.
         let Ok(hello) = Hello::decode(said) else { return };
         self.connected.insert(node.clone(), hello.storage_id);
-        self.handles.greeter.met(node, hello.storage_id, hello.is_new);
+        self.handles.greeter.met(node, &hello);
+        self.enforce_protocol_level(files);
         rounds.on_peer_up(node, hello.versions);
         self.time.meet(node, hello.versions);
         self.hear_reading(node, said, rounds);
         let now = self.now(rounds);
         self.configuration.reconnected(node);
         self.see_epoch(now, node, hello.epoch);
-        if hello.slot.is_none() {
-            // It may have one by what is known here.
+        if hello.slot.is_none() || hello.versions.min < self.membership().protocol_level().0 {
+            // Slots are given and the protocol level is raised within an epoch.
             self.tell_configuration(now, node);
         }
         self.connect(now, node, hello.storage_id, Some(hello.wall), rounds, files);
         let known: Vec<_> = self.unmet.extract_if(.., |(unmet, _)| unmet == node).collect();
         for (_, met) in known {
             self.meet(node, met, rounds, files);
+        }
+    }
+
+    /// Has the level written to the node header, ahead of all later batches of the journal. Hangs up on older nodes whose hello
+    /// passed before it was raised.
+    pub(crate) fn enforce_protocol_level(&self, files: &mut Files) {
+        files.remember(self.handles.greeter.take_unsaved());
+        for node in self.handles.greeter.outdated() {
+            self.handles.transport.greet_again(&node);
         }
     }
 

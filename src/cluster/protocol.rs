@@ -1,0 +1,94 @@
+//! The cluster's protocol level: the oldest version of the peers' protocol that a member may speak, and so the newest whose
+//! messages and formats may be used (docs/protocol.md, *The protocol level*). Pure: no tokio, no I/O, no clocks.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::NodeId;
+
+/// A version of the peers' protocol that every member speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ProtocolLevel(pub(crate) u16);
+
+impl ProtocolLevel {
+    /// Where every cluster begins. Versions 2 and 3 need no level: each pair of nodes agrees on them.
+    pub(crate) const BASE: Self = Self(1);
+    /// Transactions of more than 128 keys or 4 MiB.
+    pub const LARGE_TRANSACTIONS: Self = Self(4);
+    /// The newest that this build knows.
+    pub(crate) const NEWEST: Self = Self::LARGE_TRANSACTIONS;
+
+    /// None for the base, which is never written down: builds before levels refuse what names one.
+    pub(crate) fn if_raised(self) -> Option<Self> {
+        (self > Self::BASE).then_some(self)
+    }
+}
+
+impl Default for ProtocolLevel {
+    fn default() -> Self {
+        Self::BASE
+    }
+}
+
+impl fmt::Display for ProtocolLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// What a node's hello showed: the boot counter of its disk, then its newest version. Of two, the greater is the later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Spoken(pub(crate) u64, pub(crate) u16);
+
+impl Spoken {
+    pub(crate) fn version(self) -> u16 {
+        self.1
+    }
+
+    pub(crate) fn knows(self, level: ProtocolLevel) -> bool {
+        self.version() >= level.0
+    }
+}
+
+/// The latest hello of each node that any of the nodes asked has seen.
+#[derive(Debug, Default)]
+pub(crate) struct VersionCensus(BTreeMap<NodeId, Spoken>);
+
+impl VersionCensus {
+    pub(crate) fn add(&mut self, node: NodeId, spoken: Spoken) {
+        self.0.entry(node).and_modify(|known| *known = spoken.max(*known)).or_insert(spoken);
+    }
+
+    /// Why this member keeps the cluster below `level`, if it does.
+    pub(crate) fn obstacle(&self, node: &NodeId, level: ProtocolLevel) -> Option<String> {
+        match self.0.get(node) {
+            Some(spoken) if spoken.knows(level) => None,
+            Some(spoken) => Some(format!("{node} speaks version {}", spoken.version())),
+            None => Some(format!("{node} has not been seen since the upgrade")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_latest_start_of_a_node_counts_in_whatever_order_it_is_told() {
+        let c = NodeId::parse("c").unwrap();
+        let obstacle = |told: &[Spoken]| {
+            let mut census = VersionCensus::default();
+            for spoken in told {
+                census.add(c.clone(), *spoken);
+            }
+            census.obstacle(&c, ProtocolLevel(4))
+        };
+        let (old, upgraded, rolled_back) = (Spoken(1, 1), Spoken(2, 4), Spoken(3, 3));
+        assert_eq!([obstacle(&[old, upgraded]), obstacle(&[upgraded, old])], [None, None]);
+        assert_eq!(obstacle(&[rolled_back, upgraded]).unwrap(), "c speaks version 3");
+        assert_eq!(obstacle(&[]).unwrap(), "c has not been seen since the upgrade");
+    }
+}

@@ -1,0 +1,114 @@
+//! Raising the protocol level, beside members that are older or away.
+
+use super::*;
+
+const LEVEL: ProtocolLevel = ProtocolLevel::LARGE_TRANSACTIONS;
+
+impl Cluster {
+    /// Starts a node whose hello claims version 3.
+    async fn start_older(&self, dir: &Path, name: &str) -> Node {
+        let how = How { versions: Versions { min: 1, max: 3 }, ..How::default() };
+        let older = Node::start_as(&self.network, dir, name, how, |events| events).await;
+        for known in &self.nodes {
+            older.transport.dial(known.transport.local_addr());
+        }
+        older
+    }
+}
+
+impl Node {
+    async fn is_raised(&self) {
+        until("the level is raised", async || self.replicator.protocol_level() == LEVEL).await;
+    }
+
+    async fn is_held_back_by(&self, obstacle: &str) {
+        let refused = self.replicator.raise_protocol(LEVEL).await;
+        assert!(matches!(&refused, Err(Rejection::Refused(why)) if why.starts_with(obstacle)), "{refused:?}");
+        assert_eq!(self.replicator.protocol_level(), ProtocolLevel::BASE);
+    }
+
+    async fn sees(&self, name: &str, live: bool) {
+        let is_so = |peer: &PeerStatus| peer.node == node(name) && peer.live == live;
+        self.status_is(name, |status| status.peers.iter().any(is_so)).await;
+    }
+
+    async fn refuses_for_the_level(&self) {
+        let has_refused = async || {
+            let mut reasons = self.transport.refusals().into_iter().map(|refusal| refusal.reason);
+            reasons.any(|why| why.contains("protocol level 4") || why.contains("versions 4 to"))
+        };
+        until("the older node is refused", has_refused).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_never_met_a_dead_voter_raises_the_level_by_what_restarted_ones_remember() {
+    let mut cluster = Cluster::start().await;
+    cluster.stop(2).await;
+    cluster.restart(0).await;
+    cluster.restart(1).await;
+    let d = cluster.join("d", &NAMES).await;
+    cluster.nodes[d].ready().await;
+    assert_eq!(cluster.nodes[d].replicator.protocol_level(), ProtocolLevel::BASE, "not before it is needed");
+    cluster.nodes[d].replicator.raise_protocol(LEVEL).await.unwrap();
+    cluster.start_off(2, 0).await;
+    for node in &cluster.nodes {
+        node.is_raised().await;
+        assert_eq!(node.replicator.membership().borrow().epoch(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_observer_holds_the_level_back_until_it_is_removed_and_is_refused_then() {
+    let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
+    let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
+    a.sees("d", true).await;
+    a.is_held_back_by("d speaks version 3;").await;
+    older.ready().await;
+    older.stop().await;
+    a.sees("d", false).await;
+    a.is_held_back_by("d speaks version 3;").await;
+    a.replicator.change(VoterChange::Remove(node("d"))).await.unwrap();
+    a.status_is("without d", |status| status.peers.len() == 2).await;
+    a.replicator.raise_protocol(LEVEL).await.unwrap();
+    cluster.start_older(dir.path(), "d").await.refuses_for_the_level().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_that_only_another_voter_saw_holds_the_level_back() {
+    let mut cluster = Cluster::start().await;
+    cluster.network.cut(&node("a"), &node("c"));
+    cluster.stop(2).await;
+    cluster.nodes[0].sees("c", false).await;
+    cluster.nodes[1].sees("c", false).await;
+    let _older = cluster.start_older(cluster.dirs[2].path(), "c").await;
+    cluster.nodes[1].sees("c", true).await;
+    cluster.nodes[0].is_held_back_by("c speaks version 3;").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_node_that_came_in_just_before_the_level_is_hung_up_on() {
+    let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
+    let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
+    a.sees("d", true).await;
+    // As a node writes it whose census was taken a moment earlier.
+    let update = Update::put(Value::from(a.replicator.membership().borrow().raised_to(LEVEL).encode()));
+    let proposal = Proposal { shard: ShardId::system(), key: Key::configuration(), update, timeout: Some(PATIENCE) };
+    assert!(matches!(a.replicator.propose(proposal).await, Decision::Accept(_)));
+    a.sees("d", false).await;
+    until("its next hello is refused", async || !older.transport.refusals().is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_node_keeps_its_level_without_a_configuration_and_hands_it_to_its_first_peer() {
+    let (network, dirs) = (Network::new(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let lone = Node::start(&network, dirs[0].path(), "a", &["a"]).await;
+    lone.replicator.raise_protocol(LEVEL).await.unwrap();
+    lone.stop().await;
+    let lone = Node::start(&network, dirs[0].path(), "a", &["a"]).await;
+    assert_eq!(lone.replicator.protocol_level(), LEVEL);
+    assert!(!lone.replicator.membership().borrow().is_written());
+    let peer = Node::start(&network, dirs[1].path(), "b", &["a"]).await;
+    peer.transport.dial(lone.transport.local_addr());
+    peer.is_raised().await;
+}

@@ -1,0 +1,154 @@
+//! Raising the protocol level, when the first request needs it (docs/protocol.md, *The protocol level*).
+//!
+//! ```text
+//!   hellos seen here ─► those seen by the voters, if a member is away ─► all know the level ─► one write of the configuration
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+
+use super::register::write;
+use crate::cluster::membership::{MEMBERS_MAX, Membership};
+use crate::cluster::protocol::{ProtocolLevel, Spoken, VersionCensus};
+use crate::cluster::recovery::listed;
+use crate::messagepack::at_most;
+use crate::replication::quorum::handles::Handles;
+use crate::replication::quorum::input::Input;
+use crate::replication::wire;
+use crate::store::Rejection;
+use crate::types::{NodeId, StorageId};
+
+/// Requests that wait for a level: as many as may wait for the driver.
+pub(in crate::replication::quorum) const ORDERS_MAX: usize = 16_384;
+/// How long a voter may take to tell of the hellos it has seen. A client waits meanwhile.
+const CENSUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(in crate::replication::quorum) type RaiseOrder = (ProtocolLevel, oneshot::Sender<Result<(), Rejection>>);
+
+/// The request of a call, answered by one [`HellosSeen`]. Versions before 4 refuse it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::replication::quorum) enum CensusRequest {
+    HellosSeen,
+}
+
+/// The last hello that a node has seen of each member.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::replication::quorum) struct HellosSeen {
+    #[serde(deserialize_with = "at_most::<_, _, MEMBERS_MAX>")]
+    hellos: Vec<(NodeId, StorageId, Spoken)>,
+}
+
+impl HellosSeen {
+    pub(in crate::replication::quorum) fn here(handles: &Handles) -> Self {
+        Self { hellos: handles.greeter.spoken() }
+    }
+
+    async fn by(voter: &NodeId, handles: &Handles) -> Option<Self> {
+        let mut answers = handles.transport.call(voter, wire::encode(&CensusRequest::HellosSeen).ok()?).await.ok()?;
+        wire::decode(&answers.recv().await?.ok()?).ok()
+    }
+
+    /// Boot counters of different disks do not compare, so only a node's newest disk counts.
+    fn add_to(self, census: &mut VersionCensus, membership: &Membership) {
+        for (node, disk, spoken) in self.hellos {
+            if membership.slot_of(&node, disk).is_some() {
+                census.add(node, spoken);
+            }
+        }
+    }
+}
+
+/// Waits until the level is raised, or known not to be.
+pub(in crate::replication::quorum) async fn order(
+    orders: &mpsc::Sender<RaiseOrder>,
+    level: ProtocolLevel,
+) -> Result<(), Rejection> {
+    let busy = || Rejection::Busy("too many requests wait already, or this node is shutting down".to_owned());
+    let (reply, raised) = oneshot::channel();
+    orders.try_send((level, reply)).map_err(|_| busy())?;
+    raised.await.map_err(|_| busy())?
+}
+
+/// Serves orders; those that wait together share one attempt. Ends with the driver.
+pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<RaiseOrder>, handles: Handles) {
+    let mut waiting = Vec::new();
+    while orders.recv_many(&mut waiting, ORDERS_MAX).await > 0 {
+        let mut by_level = BTreeMap::<_, Vec<_>>::new();
+        for (level, reply) in waiting.drain(..) {
+            by_level.entry(level).or_default().push(reply);
+        }
+        for (level, replies) in by_level {
+            let raised = raise(&handles, level).await;
+            for reply in replies {
+                // A client that has gone needs no answer.
+                let _ = reply.send(raised.clone());
+            }
+        }
+    }
+}
+
+async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection> {
+    if handles.greeter.protocol_level() >= level {
+        return Ok(());
+    }
+    if !matches!(handles.ask(|reply| Input::RaiseIfLone(level, reply)).await, Ok(Some(true))) {
+        let census = take_census(handles, level).await?;
+        let raised = |now: &Membership| Ok(check(&census, nodes(now), level).is_ok().then(|| now.raised_to(level)));
+        let written = write(handles, raised).await.map_err(|why| Rejection::NoQuorum(why.to_string()))?;
+        if written.protocol_level() < level {
+            return check(&census, nodes(&written), level);
+        }
+    }
+    tracing::info!(%level, "the protocol level is raised for good: builds that do not know it can no longer run here");
+    Ok(())
+}
+
+/// Finds out which version each member spoke last. Refuses at once where a connected one is too old.
+async fn take_census(handles: &Handles, level: ProtocolLevel) -> Result<VersionCensus, Rejection> {
+    let (membership, me, mut census) = (handles.greeter.membership(), handles.greeter.node(), VersionCensus::default());
+    HellosSeen::here(handles).add_to(&mut census, &membership);
+    let slot_of = |node: &NodeId| membership.slot_of(node, handles.greeter.connected(node)?);
+    let others = nodes(&membership).into_iter().filter(|node| **node != me);
+    let (connected, away): (BTreeSet<_>, BTreeSet<_>) = others.partition(|node| slot_of(node).is_some());
+    check(&census, connected, level)?;
+    if away.is_empty() {
+        return Ok(census);
+    }
+    let mut asked = FuturesUnordered::new();
+    for voter in membership.voters().filter(|voter| slot_of(&voter.node) == Some(voter.slot)) {
+        let seen = tokio::time::timeout(CENSUS_TIMEOUT, HellosSeen::by(&voter.node, handles));
+        asked.push(async move { (voter.replica(), seen.await) });
+    }
+    let mut heard: BTreeSet<usize> = handles.me().into_iter().collect();
+    while let Some((slot, seen)) = asked.next().await {
+        let Ok(Some(seen)) = seen else { continue };
+        seen.add_to(&mut census, &membership);
+        heard.insert(slot);
+        // A voter that has just died is not waited for.
+        if membership.quorums().is_met(|slot| heard.contains(&slot)) && check(&census, away.clone(), level).is_ok() {
+            break;
+        }
+    }
+    Ok(census)
+}
+
+fn nodes(membership: &Membership) -> BTreeSet<&NodeId> {
+    membership.members().iter().map(|member| &member.node).collect()
+}
+
+/// Refuses unless all of `nodes` have shown that they know `level`.
+fn check(census: &VersionCensus, nodes: BTreeSet<&NodeId>, level: ProtocolLevel) -> Result<(), Rejection> {
+    let obstacles: Vec<_> = nodes.into_iter().filter_map(|node| census.obstacle(node, level)).collect();
+    if obstacles.is_empty() {
+        return Ok(());
+    }
+    Err(Rejection::Refused(format!(
+        "{}; upgrade every member, or `outrigger cluster remove` those that are gone",
+        listed(obstacles)
+    )))
+}
