@@ -59,10 +59,10 @@ fn raise_file_limit() {
 
 async fn serve_until_told(setup: Setup, reader: Reader, exit_with_parent: bool) -> Result<(), Failure> {
     raise_file_limit();
-    let mut start = Node::start(setup.config.clone()).boxed_local();
+    let mut start = Node::start_with(setup.clone()).boxed_local();
     while serve(start, &setup, reader.clone(), exit_with_parent).await? == StopCause::StartsOver {
         tokio::time::sleep(START_OVER_PAUSE).await;
-        start = Node::start_over(setup.config.clone()).boxed_local();
+        start = Node::start_over_with(setup.clone()).boxed_local();
     }
     Ok(())
 }

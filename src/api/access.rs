@@ -77,6 +77,29 @@ impl fmt::Display for Pattern {
     }
 }
 
+/// Shards, written as `org/namespace` with a [`Pattern`] on either side.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardPattern(Pattern, Pattern);
+
+impl ShardPattern {
+    /// None where it is no such pattern.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let (org, namespace) = text.split_once('/')?;
+        Some(Self(Pattern::of_orgs(org)?, Pattern::of_namespaces(namespace)?))
+    }
+
+    pub(super) fn matches(&self, shard: &ShardId) -> bool {
+        self.0.matches(shard.org.as_str()) && self.1.matches(shard.namespace.as_str())
+    }
+}
+
+impl fmt::Display for ShardPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.0, self.1)
+    }
+}
+
 /// What a rule allows on the shards that it names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Grant {

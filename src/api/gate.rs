@@ -9,13 +9,14 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use super::access::{self, Denial, Rule, Tokens, Want, Who};
+use super::access::{self, Denial, Rule, ShardPattern, Tokens, Want, Who};
+use super::command::Consistency;
 use super::error::ApiError;
 use super::limits::{Buckets, DEBT_SECONDS_MAX, OrgLimit, Usage, limit_of};
 use super::port::PortError;
 use crate::blocking;
 use crate::token::{self, TokenDigest};
-use crate::types::Org;
+use crate::types::{Org, ShardId};
 
 /// How often the files of tokens are looked at for other tokens.
 pub const TOKENS_REREAD_EVERY: Duration = Duration::from_secs(2);
@@ -28,6 +29,7 @@ pub struct Gate {
     buckets: Mutex<Buckets>,
     usage: Mutex<Usage>,
     log: Mutex<Log>,
+    quorum_reads: Vec<ShardPattern>,
     /// The TCP ports that are open.
     ports: Mutex<Vec<SocketAddr>>,
 }
@@ -55,8 +57,22 @@ impl Gate {
 
     /// As `rules` and `limits` say. Reads the files of tokens: each has to be there now, with tokens in it.
     pub fn new(rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Result<Arc<Self>, token::Error> {
+        Self::with_quorum_reads(rules, limits, Vec::new())
+    }
+
+    /// [`Gate::new`], where the keys of some shards are always read through a quorum.
+    pub(crate) fn with_quorum_reads(
+        rules: Vec<Rule>,
+        limits: Vec<OrgLimit>,
+        quorum_reads: Vec<ShardPattern>,
+    ) -> Result<Arc<Self>, token::Error> {
         let tokens = tokens_of(&rules)?;
-        Ok(Arc::new(Self::of(rules, limits, tokens)))
+        Ok(Arc::new(Self { quorum_reads, ..Self::of(rules, limits, tokens) }))
+    }
+
+    /// How a key of the shard is read for a client that `asked` for this.
+    pub(super) fn reads(&self, shard: &ShardId, asked: Consistency) -> Consistency {
+        if self.quorum_reads.iter().any(|pattern| pattern.matches(shard)) { Consistency::Quorum } else { asked }
     }
 
     /// Goes by these from now on; false where they are the same. Reads the files of tokens as [`Gate::new`] does; where one cannot be
@@ -77,6 +93,7 @@ impl Gate {
             buckets: Mutex::default(),
             usage: Mutex::default(),
             log: Mutex::default(),
+            quorum_reads: Vec::new(),
             ports: Mutex::default(),
         }
     }

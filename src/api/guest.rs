@@ -235,14 +235,19 @@ fn unknown_token() -> ApiError {
 
 /// Keys.
 impl Guest {
-    pub(super) async fn get(&self, get: Get) -> Result<Option<Row>, ApiError> {
-        self.admit(Want::Read(&get.at.shard), &get.at.shard.org)?;
+    fn admit_get(&self, get: &mut Get) -> Result<(), ApiError> {
+        get.consistency = self.gate.reads(&get.at.shard, get.consistency);
+        self.admit(Want::Read(&get.at.shard), &get.at.shard.org)
+    }
+
+    pub(super) async fn get(&self, mut get: Get) -> Result<Option<Row>, ApiError> {
+        self.admit_get(&mut get)?;
         self.service.get(get).await
     }
 
     /// Reads a key, and reserves the room that the value takes until it is sent. Where there is none, it waits without the value.
-    pub(super) async fn get_to_send(&self, get: Get) -> Result<(Option<Row>, Share), ApiError> {
-        self.admit(Want::Read(&get.at.shard), &get.at.shard.org)?;
+    pub(super) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Share), ApiError> {
+        self.admit_get(&mut get)?;
         let (mut share, mut deadline) = (self.answer_share(&get.at.shard.org), None);
         loop {
             let row = self.service.get(get.clone()).await?;
@@ -260,11 +265,11 @@ impl Guest {
         self.service.write(write).await
     }
 
-    /// The shard, to be read, if that can be done without waiting for it to be opened. Each read of it is to be
+    /// The shard, to be read, if that can be done without waiting for its file or a quorum. Each read of it is to be
     /// [noted](Self::charge_request).
     pub(super) fn open_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.check(Want::Read(shard))?;
-        Ok(self.service.open_shard(shard))
+        Ok(self.service.open_shard(shard).filter(|_| self.gate.reads(shard, Consistency::Local) == Consistency::Local))
     }
 
     /// The bytes of a key's value, where that takes no waiting. Nothing is looked up for a caller without any right there.
@@ -318,7 +323,8 @@ impl Guest {
 
     /// Each operation is asked for by itself: those refused have that as their result, the others are carried out.
     /// The outcomes of writes have versions and no values. `share` grows by the values that are read.
-    pub(super) async fn batch(&self, batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
+    pub(super) async fn batch(&self, mut batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
+        batch.reads = self.gate.reads(&batch.shard, batch.reads);
         if self.gate.is_open() {
             return self.service.batch_within(batch, share, Replaced::Versions).await;
         }

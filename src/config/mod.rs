@@ -22,7 +22,7 @@ mod validate;
 use std::net::SocketAddr;
 use std::path::Path;
 
-pub use crate::api::access::Rule;
+pub use crate::api::access::{Rule, ShardPattern};
 pub use crate::api::limits::OrgLimit;
 pub use crate::replication::journal::Durability;
 pub use crate::transport::tls::Identity;
@@ -75,7 +75,7 @@ impl Config {
     /// contents never shown.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        render::to_toml(self, None)
+        Setup::from(self.clone()).to_toml()
     }
 }
 
@@ -87,6 +87,14 @@ pub struct Setup {
     pub config: Config,
     /// `socket.listen`, the TCP port for clients: for `Node::listen`.
     pub listen: Option<SocketAddr>,
+    /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::start_with`.
+    pub quorum_reads: Vec<ShardPattern>,
+}
+
+impl From<Config> for Setup {
+    fn from(config: Config) -> Self {
+        Self { config, listen: None, quorum_reads: Vec::new() }
+    }
 }
 
 impl Setup {
@@ -99,12 +107,16 @@ impl Setup {
         layers.add_environment(environment)?;
         layers.add_overrides(overrides);
         let config = validate::validate(&layers, environment.pod_ip())?;
-        Ok(Self { listen: validate::port(&layers, &config.access)?, config })
+        Ok(Self {
+            listen: validate::port(&layers, &config.access)?,
+            quorum_reads: validate::quorum_reads(&layers)?,
+            config,
+        })
     }
 
     /// A file that [`Setup::load`] reads back.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        render::to_toml(&self.config, self.listen)
+        render::to_toml(self)
     }
 }

@@ -1,15 +1,14 @@
 //! A [`Config`] as the file that makes it.
 
 use std::fmt::Display;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Config, Durability, Identity};
+use super::{Durability, Identity, Setup};
 use crate::api::access::{Grant, Rule};
 use crate::api::limits::OrgLimit;
 
-pub(super) fn to_toml(config: &Config, listen: Option<SocketAddr>) -> String {
+pub(super) fn to_toml(Setup { config, listen, quorum_reads }: &Setup) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
         if !out.is_empty() {
@@ -28,6 +27,7 @@ pub(super) fn to_toml(config: &Config, listen: Option<SocketAddr>) -> String {
         ("replies_total_size_max", text(size(config.socket.replies_total_size_max))),
     ];
     socket.extend(listen.map(|address| ("listen", text(address))));
+    socket.extend((!quorum_reads.is_empty()).then(|| ("quorum_reads", list(quorum_reads))));
     section("socket", &socket);
     if !config.access.is_empty() {
         section("access", &[("rules", tables(config.access.iter().map(show_rule)))]);

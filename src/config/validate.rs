@@ -12,7 +12,7 @@ use super::{
     AdminConfig, ClusterConfig, Config, ConfigError, Durability, Identity, NodeConfig, PeerConfig, REPLIES_BYTES_LIMIT,
     SEEDS_MAX, SOCKET_PATH_BYTES_MAX, SocketConfig, StoreConfig, TimeoutConfig,
 };
-use crate::api::access::{Rule, may_listen};
+use crate::api::access::{RULE_ITEMS_MAX, Rule, ShardPattern, may_listen};
 use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
 use crate::replication::outbox::{OUTBOX_BYTES_LIMIT, OUTBOX_ENTRIES_LIMIT};
@@ -67,6 +67,16 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, 
         timeouts: TimeoutConfig { propose: fields.duration("timeouts.propose", "2s", MILLISECOND..=MINUTE)? },
         node,
         cluster,
+    })
+}
+
+pub(super) fn quorum_reads(layers: &Layers) -> Result<Vec<ShardPattern>, ConfigError> {
+    const KEY: &str = "socket.quorum_reads";
+    let fields = Fields(layers);
+    let patterns =
+        fields.list(KEY, RULE_ITEMS_MAX)?.iter().map(|text| ShardPattern::parse(text)).collect::<Option<_>>();
+    patterns.ok_or_else(|| {
+        fields.wrong(KEY, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\"".to_owned())
     })
 }
 

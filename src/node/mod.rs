@@ -32,7 +32,7 @@ use crate::admin::{self, Admin};
 use crate::api::{self, Gate, Server};
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
-use crate::config::Config;
+use crate::config::{Config, Setup};
 use crate::replication::journal::JournalError;
 use crate::replication::quorum::StartError;
 use crate::store;
@@ -150,17 +150,28 @@ impl Node {
 
     /// Starts in surroundings of the caller's.
     pub async fn start_in(config: Config, surroundings: Surroundings) -> Result<Self, Error> {
-        Self::start_as(Start::First, config, surroundings).await
+        Self::start_as(Start::First, config.into(), surroundings).await
     }
 
     /// Starts again after [`Member::must_start_over`]. Such a node never founds a cluster, even on an empty disk.
     pub async fn start_over(config: Config) -> Result<Self, Error> {
-        Self::start_as(Start::Over, config, Surroundings::default()).await
+        Self::start_over_with(config.into()).await
     }
 
-    async fn start_as(start: Start, config: Config, surroundings: Surroundings) -> Result<Self, Error> {
+    /// [`Node::start`] with [`Setup::quorum_reads`].
+    pub async fn start_with(setup: Setup) -> Result<Self, Error> {
+        Self::start_as(Start::First, setup, Surroundings::default()).await
+    }
+
+    /// [`Node::start_over`] with [`Setup::quorum_reads`].
+    pub async fn start_over_with(setup: Setup) -> Result<Self, Error> {
+        Self::start_as(Start::Over, setup, Surroundings::default()).await
+    }
+
+    async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
+        let Setup { config, quorum_reads, .. } = setup;
         let metrics = admin::install_metrics()?;
-        let gate = Gate::new(config.access.clone(), config.limits.clone())?;
+        let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
         offer.tell(surroundings.open_files_max);
         let disk = Arc::clone(&surroundings.disk);
