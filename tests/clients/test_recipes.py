@@ -48,5 +48,24 @@ def test_recipe(nodes: Nodes, name: str) -> None:
     assert redis.from_url(url).get("visits") == b"1"
 
 
+def test_the_cache_of_node_redis_hears_of_another_node(nodes: Nodes) -> None:
+    program = """
+        import assert from "node:assert";
+        import { once } from "node:events";
+        import { BasicClientSideCache, createClient } from "redis";
+
+        const cache = new BasicClientSideCache();
+        const reader = await createClient({ url: process.argv[2], RESP: 3, clientSideCache: cache }).connect();
+        const writer = await createClient({ url: process.argv[3] }).connect();
+        await reader.set("cached", "old");
+        assert.deepEqual([await reader.get("cached"), await reader.get("cached")], ["old", "old"]);
+        assert.equal(cache.stats().hitCount, 1);
+        await Promise.all([once(cache, "invalidate"), writer.set("cached", "new")]);
+        assert.equal(await reader.get("cached"), "new");
+        await Promise.all([reader.close(), writer.close()]);
+    """
+    run("js", program, nodes[0][1], nodes[1][1])
+
+
 def test_socket_io_goes_on_when_a_node_is_killed(nodes: Nodes) -> None:
     run("js", (HERE / "socket_io.mjs").read_text(), nodes[-1][0], *(url for _, url in nodes))

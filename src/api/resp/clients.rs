@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::session::Session;
+use super::tracking::{Invalidations, Tracking};
 use crate::api::access::Want;
 use crate::api::guest::Guest;
 
@@ -54,6 +55,8 @@ pub(super) struct Client {
     opened: Duration,
     killed: CancellationToken,
     shown: Mutex<(Session, Activity)>,
+    pub(super) tracking: Mutex<Option<Tracking>>,
+    pub(super) invalidations: Arc<Invalidations>,
 }
 
 /// What a connection does.
@@ -84,7 +87,8 @@ impl Clients {
         known.last_id += 1;
         let id = known.last_id;
         let shown = Mutex::new((Session::new(id), Activity { last: now, ..Activity::default() }));
-        let client = Arc::new(Client { id, opened: now, killed: CancellationToken::new(), shown });
+        let (killed, tracking, invalidations) = Default::default();
+        let client = Arc::new(Client { id, opened: now, killed, shown, tracking, invalidations });
         known.clients.insert(id, Arc::clone(&client));
         client
     }
@@ -96,6 +100,17 @@ impl Clients {
     /// How many there were.
     pub(super) fn entered(&self) -> i64 {
         self.known.lock().last_id
+    }
+
+    /// How many track keys.
+    pub(super) fn tracking(&self) -> usize {
+        self.known.lock().clients.values().filter(|client| client.shown.lock().0.is_tracking).count()
+    }
+
+    /// The one of this number, if `me` may see it.
+    pub(super) fn visible(&self, id: i64, me: &Client, guest: &Guest) -> Option<Arc<Client>> {
+        let found = self.known.lock().clients.get(&id).cloned();
+        found.filter(|client| id == me.id || guest.may(Want::Read(&client.session().keyspace.home())))
     }
 
     /// Those that are meant, and that `me` may see or end.
@@ -129,13 +144,19 @@ impl Clients {
 
     /// What Redis 7.2 tells of a connection. Where nothing is like what a field is about, it has what Redis says for nothing.
     pub(super) fn line(&self, client: &Client, now: Duration) -> String {
+        let redirect = client.redirect();
         let (session, activity) = &*client.shown.lock();
         let address = &self.address;
         let mut flags = String::new();
-        [(activity.kind() == ClientKind::Pubsub, 'P'), (activity.is_in_multi, 'x'), (true, 'U')]
-            .iter()
-            .filter(|(is_so, _)| *is_so)
-            .for_each(|(_, flag)| flags.push(*flag));
+        [
+            (activity.kind() == ClientKind::Pubsub, 'P'),
+            (activity.is_in_multi, 'x'),
+            (session.is_tracking, 't'),
+            (true, 'U'),
+        ]
+        .iter()
+        .filter(|(is_so, _)| *is_so)
+        .for_each(|(_, flag)| flags.push(*flag));
         let (age, idle) = (now.saturating_sub(client.opened).as_secs(), now.saturating_sub(activity.last).as_secs());
         let multi = if activity.is_in_multi { 0 } else { -1 };
         let Activity { channels, patterns, shard_channels, input_bytes, input_bytes_free, in_flight_bytes, .. } =
@@ -146,7 +167,7 @@ impl Clients {
             "id={id} addr={address} laddr={address} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} sub={channels} \
              psub={patterns} ssub={shard_channels} multi={multi} qbuf={input_bytes} qbuf-free={input_bytes_free} \
              argv-mem={in_flight_bytes} multi-mem=0 rbs={output_bytes} rbp={output_bytes} obl={output_bytes} \
-             oll={held_replies} omem={held_bytes} tot-mem={total} events=r cmd={command} user={user} redir=-1 resp={proto} \
+             oll={held_replies} omem={held_bytes} tot-mem={total} events=r cmd={command} user={user} redir={redirect} resp={proto} \
              lib-name={library} lib-ver={version}\n",
             id = client.id,
             db = session.keyspace.database(),
@@ -174,6 +195,15 @@ impl Client {
         let mut shown = self.shown.lock();
         shown.0.command = command;
         shown.1 = activity;
+    }
+
+    /// The connection that gets its invalidations: 0 for itself, -1 where it does not track.
+    pub(super) fn redirect(&self) -> i64 {
+        self.tracking.lock().as_ref().map_or(-1, |tracking| tracking.redirect().map_or(0, |(id, _)| id))
+    }
+
+    pub(super) fn stop_tracking(&self, session: &mut Session) {
+        (*self.tracking.lock(), session.is_tracking) = (None, false);
     }
 
     /// Done once another connection has killed it.

@@ -29,6 +29,7 @@ use super::replies::Replies;
 use super::reply::{Reply, Version};
 use super::request::Request;
 use super::session::Session;
+use super::tracking::{self, Tracking};
 use super::watched::SharedWatched;
 use crate::api::backlog::Backlog;
 use crate::api::budget::{ITEM_STEPS, Slice, copy_steps};
@@ -415,9 +416,26 @@ impl Connection {
 
     /// Puts the messages that there are behind the replies that there are, as far as there is room.
     pub(super) fn deliver(&mut self) {
+        if self.session.is_tracking {
+            self.client.tracking.lock().iter().for_each(Tracking::catch_up);
+        }
+        if self.takes_invalidations()
+            && let Some(untold) = self.client.invalidations.take()
+        {
+            let version = self.session.version;
+            if version == Version::Resp3
+                || self.subscriptions.as_ref().is_some_and(|some| some.has_channel(tracking::CHANNEL))
+            {
+                self.answer(|reply| untold.write(version, reply));
+            }
+        }
         while self.subscriptions.as_ref().is_some_and(|some| some.is_rung) && !self.is_full() && !self.session.ended {
             self.deliver_portion();
         }
+    }
+
+    pub(super) fn takes_invalidations(&self) -> bool {
+        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && self.backlog.met().is_none() && !self.session.ended
     }
 
     fn deliver_portion(&mut self) {

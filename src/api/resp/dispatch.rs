@@ -23,6 +23,11 @@ impl Connection {
         if self.alone {
             return Begun::NotYet(request);
         }
+        if self.session.is_tracking && (self.running.is_empty() || matches!(request, Request::OnKey(..))) {
+            let Self { session, guest, shared, client, .. } = self;
+            let command = session.commands;
+            Caller { session, guest, shared, client }.track(&request, command);
+        }
         match request {
             Request::OnKey(key, single) => match self.session.keyspace.address(key) {
                 Ok(at) if self.is_busy(&at) => return Begun::NotYet(Request::OnKey(at.key, single)),
@@ -92,6 +97,7 @@ impl Connection {
                 self.subscriptions = None;
                 self.admission = Admission::default();
                 self.guest = self.guest.showing(None);
+                self.client.stop_tracking(&mut self.session);
                 self.session.reset();
                 self.handle(|_, reply| reply.simple("RESET"));
             }
@@ -110,7 +116,15 @@ impl Connection {
     pub(super) fn select(&mut self, database: u8) -> Result<(), ApiError> {
         self.session.keyspace = self.session.keyspace.select(database)?;
         self.client.choose(&self.session);
+        self.renew_tracking();
         Ok(())
+    }
+
+    /// A connection whose prefixes cannot be tracked in its new shard ends: clients empty their cache then.
+    fn renew_tracking(&mut self) {
+        if let Some(tracking) = &mut *self.client.tracking.lock() {
+            self.session.ended |= tracking.renew(&self.shared.trackers, &self.guest, &self.session.keyspace).is_err();
+        }
     }
 
     /// The number of the database stays, as in Redis.
@@ -120,6 +134,7 @@ impl Connection {
         let logged_in = guest.and_then(|guest| Ok((guest, named.unwrap_or(current).select(current.database())?)));
         self.admission.on_login(logged_in.is_ok());
         (self.guest, self.session.keyspace) = logged_in?;
+        self.renew_tracking();
         if login.wants_quorum_reads {
             self.session.consistency = Consistency::Quorum;
         }

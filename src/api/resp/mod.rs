@@ -44,6 +44,7 @@ mod serve;
 mod session;
 mod shortcuts;
 mod spelling;
+mod tracking;
 mod transaction;
 mod watched;
 
@@ -54,6 +55,7 @@ use std::time::Duration;
 
 use self::clients::Clients;
 use self::script::Scripts;
+use self::tracking::Trackers;
 use super::room::BufferRoom;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
@@ -75,6 +77,7 @@ pub(super) struct Shared {
     commands: AtomicU64,
     clients: Clients,
     scripts: Scripts,
+    trackers: Trackers,
     /// The memory for the channels and patterns of all connections.
     subscriptions: Arc<BufferRoom>,
 }
@@ -96,6 +99,7 @@ impl Shared {
             commands,
             clients,
             scripts,
+            trackers: Trackers::new(),
             subscriptions,
         }
     }

@@ -131,6 +131,10 @@ impl Subscriptions {
         self.scopes.values().map(BTreeMap::len).sum()
     }
 
+    pub(super) fn has_channel(&self, name: &'static [u8]) -> bool {
+        self.scope(By::Channel, &Bytes::from_static(name)).is_some()
+    }
+
     fn scope(&self, by: By, name: &Bytes) -> Option<&ShardId> {
         self.scopes.get(&by)?.get(name)
     }

@@ -72,7 +72,9 @@ impl Connection {
                 self.defer(Address { shard: shard.clone(), key: read.key }, read.view, deferred);
             }
             *next = match self.next_request() {
-                Some((Request::OnKey(key, Single::Read(view)), bytes)) if self.is_free(shard, &key) => {
+                Some((Request::OnKey(key, Single::Read(view)), bytes))
+                    if !self.session.is_tracking && self.is_free(shard, &key) =>
+                {
                     Some(PendingRead { key, view, bytes })
                 }
                 other => {

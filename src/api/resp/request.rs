@@ -73,6 +73,23 @@ pub(super) struct Caller<'a> {
     pub(super) client: &'a Client,
 }
 
+impl Caller<'_> {
+    /// Remembers the keys that a request is about to read, where the connection tracks. `command` is its number, or that of its `MULTI`.
+    pub(super) fn track(&self, request: &Request, command: u64) {
+        if let Some(tracking) = &mut *self.client.tracking.lock() {
+            let keys = match request {
+                Request::OnKey(key, Single::Read(_)) => vec![key],
+                Request::Alone(Alone::Keys(
+                    Several::Query(keys, _) | Several::ReadEach(keys, _) | Several::Atomic(keys, _),
+                )) => keys.iter().collect(),
+                Request::Alone(Alone::Script(call)) => call.keys.iter().collect(),
+                _ => return,
+            };
+            tracking.remember(&self.shared.trackers, &self.session.keyspace, command, &keys);
+        }
+    }
+}
+
 /// Commands on keys.
 impl Request {
     /// Answers from one value, at no more cost than a copy of it.

@@ -84,7 +84,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         } else if half_sent.is_none() || connection.session.commands != commands_before {
             half_sent.set(Some(tokio::time::sleep(HALF_SENT_TIMEOUT)));
         }
-        let may_read = connection.may_read();
+        let (may_read, takes_invalidations) = (connection.may_read(), connection.takes_invalidations());
         tokio::select! {
             biased;
             Some(finished) = connection.running.next(), if !connection.running.is_empty() => {
@@ -109,6 +109,7 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                     connection.give_up(&why);
                 }
             }
+            () = connection.client.invalidations.arrival(), if takes_invalidations => {}
             () = rung(&mut connection.subscriptions) => {}
             () = elapsed(stranger.as_mut()) => {
                 connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));

@@ -23,6 +23,8 @@ pub(super) struct Session {
     pub(super) command: &'static str,
     /// Commands read so far.
     pub(super) commands: u64,
+    /// `CLIENT TRACKING` is on.
+    pub(super) is_tracking: bool,
     /// True after `QUIT`: what was sent behind it is ignored.
     pub(super) ended: bool,
 }
@@ -40,6 +42,7 @@ impl Session {
             library_version: Bytes::new(),
             command: "NULL",
             commands: 0,
+            is_tracking: false,
             ended: false,
         }
     }

@@ -47,6 +47,7 @@ impl Context {
         let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
         let mut share = self.guest.answer_share(&self.keyspace.shard.org);
         let mut used = None;
+        let multi = caller.session.commands.saturating_sub(commands.len() as u64 + 1);
         for words in commands {
             let mut understand = || {
                 let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (time, self.guest.lead()) };
@@ -54,6 +55,7 @@ impl Context {
                 slice.spend(parse_steps(&parsed, words.weight()));
                 let (_, request) = parsed?;
                 value_bytes += request.value_bytes();
+                caller.track(&request, multi);
                 self.item(request, caller)
             };
             let item = if words.args().len() >= ARGS_MANY { blocking::in_place(understand) } else { understand() };

@@ -14,7 +14,7 @@ const TYPES: &str = "\
 const FUNCTIONS: &str = "\
     fcall fcall_ro function";
 const OTHERS: &str = "\
-    acl asking bgrewriteaof bgsave client|caching client|getredir client|pause client|tracking client|trackinginfo \
+    acl asking bgrewriteaof bgsave client|pause \
     client|unblock client|unpause cluster command|getkeys command|getkeysandflags config|resetstat config|rewrite \
     config|set debug failover lastsave latency lolwut memory migrate module monitor move psync replconf replicaof \
     restore-asking role save script|debug script|kill shutdown slaveof slowlog swapdb sync";

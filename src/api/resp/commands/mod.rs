@@ -24,6 +24,7 @@ mod server;
 mod span;
 mod spec;
 mod strings;
+mod tracking;
 mod transactions;
 
 use std::sync::LazyLock;
@@ -48,6 +49,7 @@ static FAMILIES: &[&[Spec]] = &[
     database::COMMANDS,
     connection::COMMANDS,
     client::COMMANDS,
+    tracking::COMMANDS,
     server::COMMANDS,
     introspection::COMMANDS,
     transactions::COMMANDS,

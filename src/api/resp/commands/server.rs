@@ -110,7 +110,7 @@ fn clients(shared: &Shared) -> Section {
         format!("connected_clients:{connected}"),
         format!("maxclients:{max}"),
         "blocked_clients:0".to_owned(),
-        "tracking_clients:0".to_owned(),
+        format!("tracking_clients:{}", shared.clients.tracking()),
     ];
     ("Clients", lines)
 }

@@ -1,0 +1,99 @@
+//! Which connections are to be told when a key of one shard changes. Pure.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::api::resp::spelling::bytes_of;
+use crate::types::Key;
+
+/// What a remembered read takes in memory beside its key, roughly.
+const READ_BYTES: usize = 96;
+
+/// Connections are named by their numbers.
+#[derive(Debug, Default)]
+pub(super) struct Interests {
+    /// Told once. Those of a connection that has gone stay until their key changes, or room is short.
+    reads: BTreeSet<(Key, i64)>,
+    bytes: usize,
+    /// Evictions go round the keys from here, so that none is always the first to go.
+    evicted: Option<(Key, i64)>,
+    /// Told of every change.
+    prefixes: Vec<(Bytes, i64)>,
+}
+
+fn weight(key: &Key) -> usize {
+    READ_BYTES + key.as_str().len()
+}
+
+impl Interests {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn prefixes(&self) -> usize {
+        self.prefixes.len()
+    }
+
+    pub(super) fn add_read(&mut self, key: &Key, id: i64) {
+        if self.reads.insert((key.clone(), id)) {
+            self.bytes += weight(key);
+        }
+    }
+
+    pub(super) fn add_prefix(&mut self, prefix: Bytes, id: i64) {
+        self.prefixes.push((prefix, id));
+    }
+
+    pub(super) fn remove_prefixes(&mut self, id: i64) {
+        self.prefixes.retain(|(_, of)| *of != id);
+    }
+
+    /// The connections to tell that the key has changed.
+    pub(super) fn changed(&mut self, key: &Key) -> Vec<i64> {
+        let readers = self.reads.extract_if((key.clone(), i64::MIN)..=(key.clone(), i64::MAX), |_| true);
+        let mut ids: Vec<_> = readers.map(|(_, id)| id).collect();
+        self.bytes -= ids.len() * weight(key);
+        let name = bytes_of(key);
+        ids.extend(self.prefixes.iter().filter(|(prefix, _)| name.starts_with(prefix)).map(|(_, id)| id));
+        ids
+    }
+
+    /// Forgets one read. Its connection has to be told as if the key had changed.
+    pub(super) fn evict(&mut self) -> Option<(Key, i64)> {
+        let later = self.evicted.as_ref().and_then(|last| self.reads.range(last..).find(|read| *read != last));
+        let read = later.or(self.reads.first())?.clone();
+        self.reads.remove(&read);
+        self.bytes -= weight(&read.0);
+        Some(self.evicted.insert(read).clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(name: &str) -> Key {
+        Key::parse(name).unwrap()
+    }
+
+    #[test]
+    fn a_read_is_told_once_and_a_prefix_each_time() {
+        let mut interests = Interests::default();
+        [1, 2, 1].into_iter().for_each(|id| interests.add_read(&key("ab"), id));
+        interests.add_prefix("a".into(), 3);
+        assert!(interests.changed(&key("b")).is_empty());
+        assert_eq!(interests.changed(&key("ab")), [1, 2, 3]);
+        assert_eq!((interests.changed(&key("ab")), interests.bytes()), (vec![3], 0));
+    }
+
+    #[test]
+    fn a_key_that_is_read_again_is_not_the_next_to_go() {
+        let mut interests = Interests::default();
+        ["a", "b", "c"].into_iter().for_each(|name| interests.add_read(&key(name), 1));
+        for name in ["a", "b", "c", "a"] {
+            assert_eq!(interests.evict(), Some((key(name), 1)));
+            interests.add_read(&key(name), 1);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! What waits to be told to one connection. Past a bound it becomes one message: forget everything.
+
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+
+use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
+
+use crate::api::resp::reply::{Reply, Version};
+use crate::api::resp::spelling::bytes_of;
+use crate::types::Key;
+
+/// What a connection that speaks RESP2 subscribes to, to be told.
+pub(in crate::api::resp) const CHANNEL: &[u8] = b"__redis__:invalidate";
+const BYTES_MAX: usize = 128 * 1024;
+
+#[derive(Debug, Default)]
+pub(in crate::api::resp) struct Invalidations {
+    untold: Mutex<Untold>,
+    /// Every connection looks at these two after every command, so they take no lock.
+    has_news: AtomicBool,
+    waker: AtomicWaker,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::api::resp) struct Untold {
+    keys: Vec<Key>,
+    bytes: usize,
+    is_everything: bool,
+    /// The connection that was to be told in the place of this one, and is gone.
+    broken_redirect: Option<i64>,
+}
+
+impl Invalidations {
+    /// Of one key, or of all.
+    pub(super) fn put(&self, key: Option<&Key>) {
+        self.change(|untold| match key {
+            Some(key) if !untold.is_everything && untold.bytes < BYTES_MAX => {
+                untold.bytes += size_of::<Key>() + key.as_str().len();
+                untold.keys.push(key.clone());
+            }
+            _ => (untold.keys, untold.is_everything) = (Vec::new(), true),
+        });
+    }
+
+    pub(super) fn put_broken_redirect(&self, id: i64) {
+        self.change(|untold| untold.broken_redirect = Some(id));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Untold)) {
+        change(&mut self.untold.lock());
+        self.has_news.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
+    /// Waits until there is something to take. For the connection's own task.
+    pub(in crate::api::resp) async fn arrival(&self) {
+        poll_fn(|context| {
+            self.waker.register(context.waker());
+            if self.has_news.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    pub(in crate::api::resp) fn take(&self) -> Option<Untold> {
+        let has_news = self.has_news.load(Ordering::Acquire) && self.has_news.swap(false, Ordering::AcqRel);
+        has_news.then(|| std::mem::take(&mut *self.untold.lock()))
+    }
+}
+
+impl Untold {
+    /// A message for each key: some clients look at no more than the first key of one.
+    pub(in crate::api::resp) fn write(self, version: Version, reply: &mut Reply<'_>) {
+        let head: &[&[u8]] = if version == Version::Resp3 { &[b"invalidate"] } else { &[b"message", CHANNEL] };
+        for key in self.keys.iter().map(Some).chain(self.is_everything.then_some(None)) {
+            reply.push(head.len() + 1);
+            head.iter().for_each(|part| reply.bulk(part));
+            match key {
+                Some(key) => {
+                    reply.array(1);
+                    reply.bulk(&bytes_of(key));
+                }
+                None => reply.nil(),
+            }
+        }
+        if let Some(id) = self.broken_redirect.filter(|_| version == Version::Resp3) {
+            reply.push(2);
+            reply.bulk(b"tracking-redir-broken");
+            reply.integer(id);
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! `CLIENT TRACKING`: a client keeps what it has read, and is told when to forget it.
+//!
+//! ```text
+//!   a read ─► Tracking ─► Tracker of the shard ◄─ the store's feed
+//!                              └─► Invalidations of the connection ─► behind its replies
+//! ```
+//!
+//! A key is remembered before it is read, and invalidations go behind the places of all replies under way. So a reply that has
+//! become old is always followed by one. Where a key cannot be remembered, it is invalidated at once: too many do no harm.
+
+mod interests;
+mod invalidations;
+mod tracker;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+
+pub(super) use self::invalidations::{CHANNEL, Invalidations};
+pub(super) use self::tracker::Trackers;
+use self::tracker::{Follower, Tracker};
+use super::keyspace::Keyspace;
+use crate::api::error::ApiError;
+use crate::api::guest::Guest;
+use crate::types::{Key, ShardId};
+
+/// The most keys of one command that are remembered.
+const KEYS_MAX: usize = 16_384;
+/// The most shards that one connection follows: each takes a watch.
+const SHARDS_MAX: usize = 64;
+
+/// Which keys a connection is told of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum TrackingMode {
+    #[default]
+    AllReads,
+    /// Those read right after `CLIENT CACHING YES`.
+    OptIn,
+    /// Those not read right after `CLIENT CACHING NO`.
+    OptOut,
+    /// All under its prefixes.
+    Broadcast,
+}
+
+/// Of one connection, while it is on.
+pub(super) struct Tracking {
+    id: i64,
+    pub(super) mode: TrackingMode,
+    pub(super) prefixes: BTreeSet<Bytes>,
+    /// The number of the command that came right after the last `CLIENT CACHING`.
+    pub(super) marked: u64,
+    follower: Follower,
+    shards: BTreeMap<ShardId, (Arc<Tracker>, Vec<Bytes>)>,
+}
+
+impl fmt::Debug for Tracking {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tracking").field("mode", &self.mode).finish_non_exhaustive()
+    }
+}
+
+impl Tracking {
+    pub(super) fn new(id: i64, guest: Guest, own: Arc<Invalidations>) -> Self {
+        let (mode, prefixes, shards) = Default::default();
+        Self { id, mode, prefixes, marked: 0, follower: Follower { guest, own, redirect: None }, shards }
+    }
+
+    /// The connection that is told in the place of this one, and whether that is still there.
+    pub(super) fn redirect(&self) -> Option<(i64, bool)> {
+        self.follower.redirect.as_ref().map(|(id, other)| (*id, other.strong_count() > 0))
+    }
+
+    pub(super) fn set_redirect(&mut self, redirect: Option<(i64, Weak<Invalidations>)>) {
+        self.follower.redirect = redirect;
+    }
+
+    /// Goes by the options, the database and the login of now. Shards that were followed before stay so.
+    pub(super) fn renew(&mut self, trackers: &Trackers, guest: &Guest, keyspace: &Keyspace) -> Result<(), ApiError> {
+        self.follower.guest = guest.clone();
+        for prefix in self.prefixes.clone() {
+            let (_, prefixes) = self.follow(trackers, &keyspace.of_pattern(&prefix)?.0)?;
+            if !prefixes.contains(&prefix) {
+                prefixes.push(prefix);
+            }
+        }
+        let mut shards = self.shards.values();
+        shards.try_for_each(|(tracker, prefixes)| tracker.enter(self.id, self.follower.clone(), prefixes.clone()))
+    }
+
+    fn follow(&mut self, trackers: &Trackers, shard: &ShardId) -> Result<&mut (Arc<Tracker>, Vec<Bytes>), ApiError> {
+        if !self.shards.contains_key(shard) && self.shards.len() < SHARDS_MAX {
+            let tracker = trackers.of(shard, &self.follower.guest)?;
+            tracker.enter(self.id, self.follower.clone(), Vec::new())?;
+            self.shards.insert(shard.clone(), (tracker, Vec::new()));
+        }
+        let too_many = || ApiError::Busy(format!("a connection may track keys of {SHARDS_MAX} namespaces"));
+        self.shards.get_mut(shard).ok_or_else(too_many)
+    }
+
+    /// The command of this number, or the transaction that began with it, is about to read these keys.
+    pub(super) fn remember(&mut self, trackers: &Trackers, keyspace: &Keyspace, command: u64, keys: &[&Key]) {
+        let is_wanted = match self.mode {
+            TrackingMode::AllReads => true,
+            TrackingMode::OptIn => command == self.marked,
+            TrackingMode::OptOut => command != self.marked,
+            TrackingMode::Broadcast => false,
+        };
+        if is_wanted && keys.len() > KEYS_MAX {
+            return self.follower.tell(None);
+        }
+        let id = self.id;
+        for key in keys.iter().filter(|_| is_wanted) {
+            match keyspace.shard_of(key.as_str()).and_then(|shard| self.follow(trackers, &shard)) {
+                Ok((tracker, _)) => tracker.remember(id, key),
+                Err(_) => self.follower.tell(Some(key)),
+            }
+        }
+    }
+
+    /// Does the trackers' work, so that the reply to a write leaves together with its invalidation.
+    pub(super) fn catch_up(&self) {
+        self.shards.values().for_each(|(tracker, _)| tracker.catch_up());
+    }
+}
+
+impl Drop for Tracking {
+    fn drop(&mut self) {
+        self.shards.values().for_each(|(tracker, _)| tracker.leave(self.id));
+    }
+}

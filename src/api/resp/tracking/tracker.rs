@@ -1,0 +1,172 @@
+//! One watch of a shard for all connections that track its keys: a write wakes only those that it concerns.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::interests::Interests;
+use super::invalidations::Invalidations;
+use crate::api::access::Want;
+use crate::api::error::ApiError;
+use crate::api::guest::Guest;
+use crate::api::room::{BufferRoom, Share};
+use crate::store::feed::{Cut, Watch};
+use crate::types::{Key, ShardId};
+
+/// The memory for the reads that are remembered, of all shards. An org gets half of it.
+const ROOM_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// The most prefixes of all connections to a shard: each is tried on each change.
+const PREFIXES_MAX: usize = 4096;
+/// How many changes are looked at before other tasks run.
+const PORTION_EVENTS: usize = 64;
+
+/// A connection that tracks.
+#[derive(Clone)]
+pub(super) struct Follower {
+    pub(super) guest: Guest,
+    pub(super) own: Arc<Invalidations>,
+    /// The connection that is told in its place.
+    pub(super) redirect: Option<(i64, Weak<Invalidations>)>,
+}
+
+impl Follower {
+    /// Of one key, or of all.
+    pub(super) fn tell(&self, key: Option<&Key>) {
+        match self.redirect.as_ref().map(|(id, other)| other.upgrade().ok_or(*id)) {
+            None => self.own.put(key),
+            Some(Ok(other)) => other.put(key),
+            Some(Err(id)) => self.own.put_broken_redirect(id),
+        }
+    }
+}
+
+/// The trackers of a node. Each ends with its last follower.
+#[derive(Debug)]
+pub(in crate::api::resp) struct Trackers {
+    shards: Mutex<HashMap<ShardId, Weak<Tracker>>>,
+    room: Arc<BufferRoom>,
+}
+
+impl Trackers {
+    pub(in crate::api::resp) fn new() -> Self {
+        Self { shards: Mutex::default(), room: BufferRoom::new(ROOM_BYTES_MAX) }
+    }
+
+    pub(super) fn of(&self, shard: &ShardId, guest: &Guest) -> Result<Arc<Tracker>, ApiError> {
+        guest.check(Want::Read(shard))?;
+        let mut shards = self.shards.lock();
+        if let Some(tracker) = shards.get(shard).and_then(Weak::upgrade) {
+            return Ok(tracker);
+        }
+        let bell = Arc::new(Notify::new());
+        let watch = guest.subscribe(shard, vec![String::new()], &bell)?;
+        let (interests, followers) = Default::default();
+        let state = TrackerState { shard: shard.clone(), interests, followers, share: self.room.share_for(&shard.org) };
+        let tracker = Arc::new(Tracker { watch, bell: Arc::clone(&bell), state: Mutex::new(state) });
+        shards.retain(|_, tracker| tracker.strong_count() > 0);
+        shards.insert(shard.clone(), Arc::downgrade(&tracker));
+        tokio::spawn(tell_all_changes(Arc::downgrade(&tracker), bell));
+        Ok(tracker)
+    }
+}
+
+async fn tell_all_changes(tracker: Weak<Tracker>, bell: Arc<Notify>) {
+    while let Some(has_more) = tracker.upgrade().map(|tracker| tracker.tell_changes()) {
+        if has_more {
+            tokio::task::yield_now().await;
+        } else {
+            bell.notified().await;
+        }
+    }
+}
+
+pub(super) struct Tracker {
+    watch: Watch,
+    bell: Arc<Notify>,
+    state: Mutex<TrackerState>,
+}
+
+struct TrackerState {
+    shard: ShardId,
+    interests: Interests,
+    followers: BTreeMap<i64, Follower>,
+    share: Share,
+}
+
+impl TrackerState {
+    fn tell(&self, id: i64, key: &Key) {
+        if let Some(follower) = self.followers.get(&id) {
+            // A token may have been taken back meanwhile: its holder learns no more names.
+            follower.tell(follower.guest.may(Want::Read(&self.shard)).then_some(key));
+        }
+    }
+}
+
+impl Tracker {
+    /// Adds a follower, or takes this in the place of what was known of it.
+    pub(super) fn enter(&self, id: i64, follower: Follower, prefixes: Vec<Bytes>) -> Result<(), ApiError> {
+        let mut state = self.state.lock();
+        if state.interests.prefixes() + prefixes.len() > PREFIXES_MAX {
+            let why = format!("the connections to a namespace may track {PREFIXES_MAX} prefixes together; use fewer");
+            return Err(ApiError::Busy(why));
+        }
+        state.interests.remove_prefixes(id);
+        prefixes.into_iter().for_each(|prefix| state.interests.add_prefix(prefix, id));
+        state.followers.insert(id, follower);
+        Ok(())
+    }
+
+    pub(super) fn leave(&self, id: i64) {
+        let mut state = self.state.lock();
+        state.interests.remove_prefixes(id);
+        state.followers.remove(&id);
+    }
+
+    pub(super) fn remember(&self, id: i64, key: &Key) {
+        let state = &mut *self.state.lock();
+        state.interests.add_read(key, id);
+        if self.watch.check_open().is_err() {
+            state.tell(id, key);
+        }
+        while state.share.resize(state.interests.bytes()).is_err()
+            && let Some((key, id)) = state.interests.evict()
+        {
+            state.tell(id, &key);
+        }
+    }
+
+    /// Tells of a portion of changes, unless the node stops.
+    pub(super) fn catch_up(&self) {
+        if self.watch.check_open().is_ok() {
+            self.tell_changes();
+        }
+    }
+
+    /// True where there are more.
+    fn tell_changes(&self) -> bool {
+        let state = &mut *self.state.lock();
+        let taken = self.watch.take(PORTION_EVENTS, usize::MAX).inspect_err(|cut| {
+            if *cut != Cut::Stopping {
+                self.watch.begin_now();
+            }
+            state.followers.values().for_each(|follower| follower.tell(None));
+        });
+        let Ok(taken) = taken else { return false };
+        for event in &taken.events {
+            state.interests.changed(&event.key).into_iter().for_each(|id| state.tell(id, &event.key));
+        }
+        // It only shrinks.
+        let _ = state.share.resize(state.interests.bytes());
+        taken.more
+    }
+}
+
+impl Drop for Tracker {
+    /// Ends its task.
+    fn drop(&mut self) {
+        self.bell.notify_one();
+    }
+}

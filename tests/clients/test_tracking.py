@@ -1,0 +1,99 @@
+"""Caches in the client (`CLIENT TRACKING`), while other nodes write."""
+
+import threading
+import time
+from collections.abc import Callable
+
+import pytest
+import redis
+from conftest import PATIENCE, Cluster
+
+
+def until(is_so: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not is_so():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+class Tracked:
+    """A connection to node a that shows its invalidations, and a writer on node b."""
+
+    def __init__(self, cluster: Cluster, namespace: str, options: str = "") -> None:
+        self.client = cluster.client(namespace, protocol=3, single_connection_client=True, socket_timeout=PATIENCE)
+        self.writer = cluster.client(namespace, "b")
+        self.told: list[bytes | None] = []
+        self.client.connection._parser.set_invalidation_push_handler(lambda push: self.told.extend(push[1] or [None]))
+        self.ask(f"CLIENT TRACKING ON {options}")
+
+    def ask(self, *commands: str) -> None:
+        for command in commands:
+            self.client.execute_command(*command.split())
+
+    def told_after_writes(self, *keys: bytes) -> list[bytes | None]:
+        """The last key has to be one that is told."""
+        self.told.clear()
+        for key in keys:
+            self.writer.incr(key)
+        until(lambda: self.client.ping() and keys[-1] in self.told)
+        return self.told
+
+
+def test_keys_that_were_read_are_told_once(cluster: Cluster) -> None:
+    tracked = Tracked(cluster, "tracked-once")
+    tracked.ask("GET a", "MGET b c", "MULTI", "PTTL d", "EXEC", "EVAL return(1) 1 e")
+    tracked.client.get(b"\xff")
+    read = [b"a", b"b", b"c", b"d", b"e", b"\xff"]
+    assert tracked.told_after_writes(b"unread", b"a", *read) == read
+
+
+@pytest.mark.parametrize(("mode", "word", "told"), [("OPTIN", "YES", b"ac"), ("OPTOUT", "NO", b"bd")])
+def test_caching_is_about_the_next_command_or_transaction(cluster: Cluster, mode: str, word: str, told: bytes) -> None:
+    tracked = Tracked(cluster, f"tracked-{word}", mode)
+    tracked.ask(f"CLIENT CACHING {word}", "GET a", "GET b")
+    tracked.ask(f"CLIENT CACHING {word}", "MULTI", "PING", "GET c", "EXEC", "GET d")
+    keys = sorted([b"a", b"b", b"c", b"d"], key=lambda key: key in told)
+    assert tracked.told_after_writes(*keys) == keys[2:]
+
+
+def test_prefixes_are_told_each_time_and_follow_the_database(cluster: Cluster) -> None:
+    tracked = Tracked(cluster, "tracked-prefix", "BCAST PREFIX u: PREFIX v:")
+    assert tracked.told_after_writes(b"u:1", b"w:1", b"u:1", b"v:1") == [b"u:1", b"u:1", b"v:1"]
+    tracked.ask("SELECT 3")
+    tracked.writer = cluster.client("tracked-prefix", "b", db=3)
+    assert tracked.told_after_writes(b"u:3") == [b"u:3"]
+    for options, words in [("BCAST PREFIX u:1", "overlaps"), ("", "switch BCAST"), ("REDIRECT 0", "does not exist")]:
+        with pytest.raises(redis.ResponseError, match=words):
+            tracked.ask(f"CLIENT TRACKING ON {options}")
+
+
+def test_an_own_write_an_expiry_and_too_many_keys_are_told(cluster: Cluster) -> None:
+    tracked = Tracked(cluster, "tracked-own")
+    tracked.ask("GET a", "SET a 1 PX 1500", "GET a")
+    assert tracked.told == [b"a"]
+    until(lambda: tracked.client.ping() and tracked.told == [b"a", b"a"])
+    tracked.client.exists(*range(16_385))
+    tracked.ask("PING")
+    assert tracked.told[-1] is None
+
+
+def test_resp2_is_told_on_another_connection(cluster: Cluster) -> None:
+    reader, listener = (cluster.client("tracked-resp2", protocol=2, single_connection_client=True) for _ in "ab")
+    reader.client_tracking_on(clientid=listener.client_id())
+    listener.execute_command("SUBSCRIBE", "__redis__:invalidate")
+    reader.get("k")
+    cluster.client("tracked-resp2", "c").set("k", 1)
+    assert listener.connection.can_read(PATIENCE)
+    assert listener.connection.read_response() == [b"message", b"__redis__:invalidate", [b"k"]]
+
+
+@pytest.mark.parametrize("reads", ["READONLY", "READWRITE"])
+def test_no_old_value_stays_in_a_cache(cluster: Cluster, reads: str) -> None:
+    tracked = Tracked(cluster, f"tracked-{reads}")
+    tracked.ask(reads)
+    writer = threading.Thread(target=lambda: [tracked.writer.incr("n") for _ in range(200)])
+    writer.start()
+    while tracked.client.get("n") != b"200":
+        tracked.told.clear()
+        until(lambda: tracked.client.ping() and bool(tracked.told))
+    writer.join()
