@@ -127,10 +127,9 @@ impl Guest {
         Ok(Attempts { pinned, ..self.begin_attempts(shard, keys, 0).await? })
     }
 
-    /// Begins a change of one value. It counts as one write of `growth` bytes, however large the value is.
+    /// Begins changes of one value that add `growth` bytes at most, and which the gate has let through.
     pub(super) async fn attempts_to_edit(&self, at: Address, growth: usize) -> Result<Attempts<'_>, ApiError> {
         let more = at.key.as_str().len().saturating_add(growth);
-        self.let_through(Want::Write(&at.shard), &at.shard, 1, Some(more as u64)).await?;
         let bytes = more.min(self.config().value_bytes_max);
         Ok(Attempts { is_charged: true, ..self.begin_attempts(at.shard, vec![at.key], bytes).await? })
     }

@@ -84,6 +84,11 @@ impl Scratch {
         self
     }
 
+    /// Forgets the other keys, and that commands have looked at them.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(&Key) -> bool) {
+        self.cells.retain(|key, _| is_kept(key));
+    }
+
     pub(super) fn covers(&self, key: &Key) -> bool {
         self.cells.contains_key(key)
     }

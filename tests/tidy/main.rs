@@ -41,6 +41,7 @@ const PURE: &[&str] = &[
     "src/api/resp/commands",
     "src/api/resp/flight.rs",
     "src/api/resp/operation.rs",
+    "src/api/resp/queue/streak.rs",
     "src/api/resp/spelling.rs",
     "src/api/scratch.rs",
     "src/replication/quorum/garbage/rota.rs",

@@ -1,4 +1,4 @@
-//! Commands that take effect at one moment: a transaction, a script, an edit, `RENAME` and the like.
+//! Commands that take effect at one moment: a transaction, a script, `RENAME` and the like.
 //!
 //! They run on a copy of the rows until what they leave is agreed on: see [`attempts`](crate::api::attempts).
 
@@ -10,15 +10,15 @@ use bytes::BytesMut;
 use super::args::Refusal;
 use super::context::{Answered, Context};
 use super::keyspace::several_shards;
-use super::operation::{Fetch, Operation, Several, Single, Workspace};
+use super::operation::{Fetch, Operation, Several, Workspace};
 use super::pubsub::Publish;
 use super::reply::{Reply, check_reply_bytes};
 use super::script::{self, ScriptCall};
 use super::watched::Watched;
 use crate::api::access::Want;
 use crate::api::attempts::{Attempts, Settled};
-use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Slice, Stop, copy_steps};
-use crate::api::command::{Address, Consistency};
+use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, Stop, copy_steps};
+use crate::api::command::Consistency;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;
@@ -28,9 +28,6 @@ use crate::types::{Key, ShardId};
 
 /// The most work of a transaction that is done on its connection's own task.
 const ON_TASK_STEPS_MAX: usize = 2 * SLICE_STEPS;
-
-/// The most work of an edit there: less, as many of them run side by side.
-const EDIT_ON_TASK_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
 
 pub(super) enum BatchItem {
     Operation(Operation),
@@ -125,28 +122,15 @@ impl Context {
         }
         let pinned = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();
         let attempts = self.guest.attempts(shard, keys, pinned).await?;
-        self.settle(batch, attempts, ON_TASK_STEPS_MAX).await
+        self.settle(batch, attempts).await
     }
 
-    /// Carries out an `edit` of one key, which makes its value longer by `growth` bytes at most.
-    pub(super) async fn edit(self, at: Address, growth: usize, edit: Single) -> Result<Answered, ApiError> {
-        self.check_quorum_writes()?;
-        let batch = CommandBatch::of(BatchItem::Operation(Operation::Single(at.key.clone(), edit)));
-        let attempts = self.guest.attempts_to_edit(at, growth).await?;
-        self.settle(batch, attempts, EDIT_ON_TASK_STEPS_MAX).await
-    }
-
-    fn check_quorum_writes(&self) -> Result<(), ApiError> {
+    pub(super) fn check_quorum_writes(&self) -> Result<(), ApiError> {
         if self.writes == Consistency::Local { Err(not_blind()) } else { Ok(()) }
     }
 
     /// Runs the batch until it has taken effect, or a watched key has changed.
-    async fn settle(
-        &self,
-        batch: CommandBatch,
-        mut attempts: Attempts<'_>,
-        steps_max: usize,
-    ) -> Result<Answered, ApiError> {
+    async fn settle(&self, batch: CommandBatch, mut attempts: Attempts<'_>) -> Result<Answered, ApiError> {
         let batch = Arc::new(batch);
         loop {
             let (commands, context, rows) = (Arc::clone(&batch), self.clone(), attempts.scratch());
@@ -161,7 +145,7 @@ impl Context {
                 })?;
                 Ok((scratch, answered))
             };
-            let ran = self.compute(steps_max, &attempts.deadline, run).await;
+            let ran = self.compute(ON_TASK_STEPS_MAX, &attempts.deadline, run).await;
             if matches!(ran, Err(Stop::NeedsList)) {
                 Box::pin(attempts.catch_up()).await?;
                 continue;
@@ -182,6 +166,7 @@ impl Context {
                         error: error.filter(|_| !batch.is_multi),
                         share: Some(share),
                         selects: batch.selects,
+                        has_blocked: false,
                     });
                 }
                 Settled::Overtaken => return Ok(self.answer(|reply| reply.nil_array())),

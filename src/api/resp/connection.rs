@@ -2,7 +2,7 @@
 //!
 //! [`Connection::dispatch`] makes all the decisions and never waits; [`serve`](super::serve) waits and decides nothing.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
@@ -99,6 +99,8 @@ pub(super) struct Connection {
     /// Why the command being read is thrown away, where it is not for its size.
     turned_away: Option<ApiError>,
     pub(super) busy_keys: HashSet<Address>,
+    /// How many edits are under way, of the busy keys that have nothing else.
+    pub(super) queued_edits: HashMap<Address, usize>,
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The peers are to take in what this connection has subscribed to or published, before it goes on.
     pub(super) waits_for_peers: bool,
@@ -150,6 +152,7 @@ impl Connection {
             answer_share: None,
             turned_away: None,
             busy_keys: HashSet::new(),
+            queued_edits: HashMap::new(),
             subscriptions: None,
             waits_for_peers: false,
             admission: Admission::default(),
@@ -504,7 +507,9 @@ impl Connection {
     /// Puts a finished reply in its place, and sends on what is now in order.
     pub(super) fn finish(&mut self, finished: Finished) {
         let took = self.guest.monotonic().saturating_sub(finished.started);
-        self.metrics().seconds(finished.class).record(took);
+        if !finished.answered.has_blocked {
+            self.metrics().seconds(finished.class).record(took);
+        }
         if let Some(label) = finished.answered.error {
             self.metrics().count_error(label);
         }
@@ -513,15 +518,25 @@ impl Connection {
             let _ = self.select(database);
         }
         match finished.key {
-            Some(key) => {
-                self.busy_keys.remove(&key);
-            }
+            Some(key) => self.release(&key),
             None => self.alone = false,
         }
         self.flight.remove(finished.weight, finished.class);
         self.slice.spend(copy_steps(finished.answered.out.len()));
         finished.answered.share.into_iter().for_each(|share| self.keep_room(share));
         self.replies.fill(finished.slot, finished.answered.out);
+    }
+
+    /// One command on the key has ended.
+    fn release(&mut self, key: &Address) {
+        if let Some(queued) = self.queued_edits.get_mut(key) {
+            *queued -= 1;
+            if *queued > 0 {
+                return;
+            }
+            self.queued_edits.remove(key);
+        }
+        self.busy_keys.remove(key);
     }
 
     /// Keeps the room of the largest reply until all are sent. The [`Backlog`] bounds how many there are.

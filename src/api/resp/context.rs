@@ -37,6 +37,8 @@ pub(super) struct Answered {
     pub(super) share: Option<Share>,
     /// The database in which a transaction leaves its connection.
     pub(super) selects: Option<u8>,
+    /// It has waited for an element, so its time says nothing of this node.
+    pub(super) has_blocked: bool,
 }
 
 impl Answered {

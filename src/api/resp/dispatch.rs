@@ -30,7 +30,9 @@ impl Connection {
         }
         match request {
             Request::OnKey(key, single) => match self.session.keyspace.address(key) {
-                Ok(at) if self.is_busy(&at) => return Begun::NotYet(Request::OnKey(at.key, single)),
+                Ok(at) if self.is_busy(&at) && !self.may_follow(&at, &single) => {
+                    return Begun::NotYet(Request::OnKey(at.key, single));
+                }
                 Ok(at) => self.begin_on_key(at, single, bytes),
                 Err(error) => self.fail(&error),
             },
@@ -49,6 +51,11 @@ impl Connection {
         !self.busy_keys.is_empty() && self.busy_keys.contains(at)
     }
 
+    /// Edits need not wait for each other here: their key's queue keeps them in order.
+    fn may_follow(&self, at: &Address, single: &Single) -> bool {
+        matches!(single, Single::Edit { .. }) && self.queued_edits.contains_key(at)
+    }
+
     fn begin_on_key(&mut self, at: Address, single: Single, bytes: usize) {
         match single {
             Single::Read(view) => self.begin_read(at, view, bytes),
@@ -62,9 +69,12 @@ impl Connection {
                 self.start(Some(at), Class::Write, weight, job);
             }
             Single::Edit { growth, .. } => {
-                // A few bytes may ask for a large value.
-                let weight = self.weigh(&at, bytes, false).at_least(growth.min(self.value_bytes_max));
-                let job = self.context().edit(at.clone(), growth, single);
+                let queued = self.queued_edits.entry(at.clone()).or_default();
+                *queued += 1;
+                // Edits of one key share its row. A few bytes may ask for a large value.
+                let weight = if *queued == 1 { self.weigh(&at, bytes, false) } else { bytes.into() };
+                let weight = weight.at_least(growth.min(self.value_bytes_max));
+                let job = self.context().edit(&at, growth, single);
                 self.start(Some(at), Class::Write, weight, job);
             }
         }
@@ -175,9 +185,8 @@ impl Connection {
 
     fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize) {
         match several {
-            Several::Atomic(..) | Several::Blocking(_) => {
-                self.start(None, Class::Write, bytes, context.atomically(CommandBatch::of(several)))
-            }
+            Several::Blocking(pop) => self.start(None, Class::Write, bytes, context.pop(pop, self.session.id)),
+            Several::Atomic(..) => self.start(None, Class::Write, bytes, context.atomically(CommandBatch::of(several))),
             Several::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
             Several::ReadEach(keys, tally) => self.start_read(Class::Read, bytes, context.read_each(keys, tally)),
             Several::DeleteEach(keys) => self.start(None, Class::Write, bytes, context.delete_each(keys)),

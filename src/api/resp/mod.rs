@@ -13,7 +13,8 @@
 //! whole keyspace runs alone, and so does one that changes subscriptions; messages come between replies.
 //!
 //! At one moment: what comes between `MULTI` and `EXEC` waits in `admission`. It runs on a copy of the rows (`transaction`, `atomic`),
-//! and so do scripts, edits and commands that write several keys. `DEL` of several keys is an update of each.
+//! and so do scripts and commands that write several keys. Edits and blocking pops go through their key's `queue`.
+//! `DEL` of several keys is an update of each.
 //!
 //! Long work: each command says what it takes. A connection lets other tasks run after each slice of that. What is too much for one
 //! slice, and cannot pause, runs beside the threads that serve, on a [`budget`](super::budget).
@@ -35,6 +36,7 @@ mod notifications;
 mod operation;
 mod parse;
 mod pubsub;
+mod queue;
 mod reads;
 mod replies;
 mod reply;
@@ -54,6 +56,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use self::clients::Clients;
+use self::queue::KeyQueues;
 use self::script::Scripts;
 use self::tracking::Trackers;
 use super::room::BufferRoom;
@@ -78,6 +81,7 @@ pub(super) struct Shared {
     clients: Clients,
     scripts: Scripts,
     trackers: Trackers,
+    queues: KeyQueues,
     /// The memory for the channels and patterns of all connections.
     subscriptions: Arc<BufferRoom>,
 }
@@ -100,6 +104,7 @@ impl Shared {
             clients,
             scripts,
             trackers: Trackers::new(),
+            queues: KeyQueues::default(),
             subscriptions,
         }
     }

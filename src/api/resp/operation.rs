@@ -3,6 +3,7 @@
 //! [`Operation::apply`] says what each shape means, in a transaction, in a script and alone. `shortcuts.rs` has faster ways to the
 //! same result for shapes that need no copy of the rows.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -47,11 +48,10 @@ pub(super) enum Several {
     PutEach(Vec<(Key, Value)>),
     Faulty(Key, Faulty),
     /// Waits until there is an element to take, unless it is part of a transaction or a script.
-    Blocking(Box<BlockingPop>),
+    Blocking(Arc<BlockingPop>),
 }
 
 /// What a blocking command waits for.
-#[allow(dead_code, reason = "for the commands on collections")]
 pub(super) struct Wait {
     /// One of these has to have a value of `kind`.
     pub(super) keys: Vec<Key>,
@@ -261,7 +261,7 @@ impl Operation {
 }
 
 impl Single {
-    fn apply(&self, key: &Key, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+    pub(super) fn apply(&self, key: &Key, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         let length = work.scratch.peek(key).len();
         match self {
             Self::Read(view) => {

@@ -134,7 +134,7 @@ impl Request {
         wait: Wait,
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop> + Send + Sync + 'static,
     ) -> Self {
-        Several::Blocking(Box::new(BlockingPop { wait, program: Box::new(program) })).into()
+        Several::Blocking(BlockingPop { wait, program: Box::new(program) }.into()).into()
     }
 
     pub(super) fn faulty(key: Key, refusal: Refusal, unless: Unless) -> Self {

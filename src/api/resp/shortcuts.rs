@@ -91,7 +91,7 @@ impl Context {
             }
             _ => {}
         }
-        Box::pin(self.edit(at, update.change.weight(), Single::Write(update, answer))).await
+        self.edit(&at, update.change.weight(), Single::Write(update, answer)).await
     }
 
     pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Result<Answered, ApiError> {

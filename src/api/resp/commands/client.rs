@@ -38,6 +38,8 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("connection", "7.2.0", O_1, "Names the client's library, or its version"),
     Spec::new("client|setname", 3, "", NO_KEY, set_name)
         .about("connection", "2.6.9", O_1, "Names this connection"),
+    Spec::new("client|unblock", -3, "admin", NO_KEY, unblock)
+        .about("connection", "5.0.0", O_1, "Ends the wait of a connection that is blocked"),
     Spec::new("client|writes", 3, "", NO_KEY, writes)
         .about("connection", "7.2.0", O_1, "Who must have this connection's writes: LOCAL or QUORUM"),
 ];
@@ -157,6 +159,17 @@ fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         }
     }
     Ok(Request::action(move |caller, reply| reply.count(end(&which, caller))))
+}
+
+fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
+    let is_error = args.is(3, "ERROR");
+    if args.len() > 3 + usize::from(is_error || args.is(3, "TIMEOUT")) {
+        return Err(Refusal::new("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"));
+    }
+    let id = integer(args.at(2))?;
+    Ok(Request::action(move |caller, reply| {
+        reply.count(caller.shared.queues.unblock(id, is_error, caller.guest).into())
+    }))
 }
 
 /// Ends connections, and counts them.

@@ -15,7 +15,7 @@ const FUNCTIONS: &str = "\
     fcall fcall_ro function";
 const OTHERS: &str = "\
     acl asking bgrewriteaof bgsave client|pause \
-    client|unblock client|unpause cluster command|getkeys command|getkeysandflags config|resetstat config|rewrite \
+    client|unpause cluster command|getkeys command|getkeysandflags config|resetstat config|rewrite \
     config|set debug failover lastsave latency lolwut memory migrate module monitor move psync replconf replicaof \
     restore-asking role save script|debug script|kill shutdown slaveof slowlog swapdb sync";
 

@@ -109,7 +109,7 @@ fn clients(shared: &Shared) -> Section {
     let lines = vec![
         format!("connected_clients:{connected}"),
         format!("maxclients:{max}"),
-        "blocked_clients:0".to_owned(),
+        format!("blocked_clients:{}", shared.queues.blocked_clients()),
         format!("tracking_clients:{}", shared.clients.tracking()),
     ];
     ("Clients", lines)

@@ -1,0 +1,116 @@
+//! A queue for each key that is being edited or waited for on this node.
+//!
+//! ```text
+//!   edits ───────────┐                       ┌─► all of them on one scratch ─► one record ─► answers
+//!                    ├─► table ─► runner ─► batch
+//!   blocked clients ─┘     ▲
+//!                          └─ the feed: the key has changed, through whichever node
+//! ```
+//!
+//! The first command for a key starts its *runner*, a task that ends once the queue has stayed empty for a moment. What arrives during
+//! one round goes into the next, so a hot key takes a round for many commands.
+//!
+//! A blocking pop first tries its keys in order, as an edit of each. Then it waits in all of their queues, and holds nothing else. A
+//! runner serves as many waiters as there are elements, in the record of the push if that came through this node.
+
+mod batch;
+mod entries;
+mod runner;
+mod streak;
+mod table;
+
+use std::sync::Arc;
+
+use self::entries::{EditKind, PendingAnswer, QueuedEdit};
+use self::runner::KeyRunner;
+pub(super) use self::table::KeyQueues;
+use super::context::{Answered, Context};
+use super::operation::{BlockingPop, Single};
+use crate::api::access::Want;
+use crate::api::command::Address;
+use crate::api::error::ApiError;
+use crate::api::presence::client_left;
+
+/// The most keys that one command waits for. Each takes a round to try, and a watcher of the feed.
+const WAITED_KEYS_MAX: usize = 128;
+
+impl Context {
+    /// Queues an `edit` that makes the value longer by `growth` bytes at most. It has its place on return, before the future is polled.
+    pub(super) fn edit(
+        self,
+        at: &Address,
+        growth: usize,
+        edit: Single,
+    ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
+        let queued = self.enqueue(at, growth, EditKind::Plain(edit));
+        // Only a pop can find nothing to answer.
+        async move { Ok(queued?.received().await?.unwrap_or_default()) }
+    }
+
+    fn enqueue(self, at: &Address, growth: usize, kind: EditKind) -> Result<PendingAnswer, ApiError> {
+        self.check_quorum_writes()?;
+        self.guest.check(Want::Write(&at.shard))?;
+        let (edit, answer) = QueuedEdit::new(self, growth, kind);
+        let command = Arc::clone(&edit.command);
+        command.context.shared.queues.push(at, edit, |bell| KeyRunner::spawn(&command.context, at, bell));
+        Ok(answer)
+    }
+
+    /// Carries out a blocking pop of the connection numbered `client`.
+    pub(super) async fn pop(self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
+        let (began, ticket) = (self.guest.monotonic(), self.shared.queues.ticket());
+        let sources = self.sources(&pop).await?;
+        for at in &sources {
+            if let Some(answered) =
+                self.clone().enqueue(at, 0, EditKind::FirstTry(Arc::clone(&pop)))?.received().await?
+            {
+                return Ok(answered);
+            }
+        }
+        let start = |at: &Address, bell| KeyRunner::spawn(&self, at, bell);
+        let (place, answer) = self.shared.queues.block(&self, &pop, sources, (ticket, client), start)?;
+        let time_over = async {
+            match pop.wait.timeout {
+                Some(timeout) => {
+                    tokio::time::sleep(timeout.saturating_sub(self.guest.monotonic().saturating_sub(began))).await
+                }
+                None => std::future::pending().await,
+            }
+        };
+        let give_up = async {
+            let ended = tokio::select! {
+                () = time_over => Ok(None),
+                () = self.guest.presence().left() => Err(client_left()),
+                answered = place.waiter.interrupted() => Ok(answered),
+            };
+            place.waiter.withdraw(ended).await;
+        };
+        let mut answer = std::pin::pin!(answer.received());
+        let ended = tokio::select! {
+            ended = &mut answer => ended,
+            () = give_up => answer.await,
+        };
+        let answered = match ended {
+            Ok(Some(answered)) => answered,
+            Ok(None) => self.answer(|reply| reply.nil_array()),
+            Err(why) => self.answer(|reply| reply.failure(&why)),
+        };
+        Ok(Answered { has_blocked: true, ..answered })
+    }
+
+    /// Where a pop looks for elements, each key once.
+    async fn sources(&self, pop: &BlockingPop) -> Result<Vec<Address>, ApiError> {
+        let keys = &pop.wait.keys;
+        if keys.len() > WAITED_KEYS_MAX {
+            let why = format!("a command waits for at most {WAITED_KEYS_MAX} keys; this one names {}", keys.len());
+            return Err(ApiError::TooLarge(why));
+        }
+        if let Some(target) = &pop.wait.target {
+            // Refuses a target in another shard.
+            self.gather(keys.iter().chain([target]).collect(), false).await?;
+        }
+        let firsts =
+            keys.iter().enumerate().filter(|(place, key)| !keys.iter().take(*place).any(|before| before == *key));
+        firsts.map(|(_, key)| self.keyspace.address(key.clone())).collect()
+    }
+}

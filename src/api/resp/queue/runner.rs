@@ -1,0 +1,238 @@
+//! The task that empties one key's queue, round by round.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::sync::Notify;
+
+use super::batch::{EditBatch, WorkedBatch};
+use super::entries::{QueuedEdit, ReservedWaiter, Waiter};
+use super::streak::Streak;
+use crate::api::access::Want;
+use crate::api::attempts::{Attempts, Settled};
+use crate::api::budget::{ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
+use crate::api::command::{Address, Consistency, Get};
+use crate::api::error::ApiError;
+use crate::api::guest::Guest;
+use crate::api::resp::context::Context;
+use crate::types::Key;
+
+/// The most edits of one round.
+const BATCH_EDITS_MAX: usize = 1_024;
+/// The most work for each command that is done on this task. Many runners work side by side.
+const COMMAND_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
+/// How long waiters are left alone after this node could not serve them.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// So many fruitless rounds without a rest count as a failure.
+const FRUITLESS_ROUNDS_MAX: u32 = 8;
+
+pub(super) struct KeyRunner {
+    /// Of the command that started it: the way to the service. Rights are those of each command.
+    context: Context,
+    at: Address,
+    bell: Arc<Notify>,
+    /// Those that the gate has let through.
+    edits: VecDeque<QueuedEdit>,
+    waiters: Vec<Arc<Waiter>>,
+    streak: Streak,
+    /// Rounds in a row that have answered no command, as the look at this node's copy had seen something else.
+    fruitless: u32,
+    /// When to look after the waiters again, where that has failed.
+    retry_at: Option<Duration>,
+}
+
+/// The command that a round is begun for. Others join it.
+struct RoundOpener {
+    guest: Guest,
+    target: Option<Key>,
+}
+
+impl KeyRunner {
+    pub(super) fn spawn(context: &Context, at: &Address, bell: Arc<Notify>) {
+        let (context, at, streak) = (context.clone(), at.clone(), Streak::default());
+        let mut runner = Self {
+            context,
+            at,
+            bell,
+            edits: VecDeque::new(),
+            waiters: Vec::new(),
+            streak,
+            fruitless: 0,
+            retry_at: None,
+        };
+        tokio::spawn(async move {
+            // A bug in one command must not leave its key without a runner.
+            while AssertUnwindSafe(runner.run()).catch_unwind().await.is_err() {
+                runner.edits.clear();
+                runner.retry_later();
+            }
+        });
+    }
+
+    fn now(&self) -> Duration {
+        self.context.guest.monotonic()
+    }
+
+    async fn run(&mut self) {
+        loop {
+            self.take_in().await;
+            if let Some(opener) = self.opener().await {
+                if let Some(pause) = Box::pin(self.round(opener)).await {
+                    // At random, so that nodes do not fall into a rhythm that leaves one out.
+                    tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
+                }
+                tokio::task::consume_budget().await;
+            } else if self.waiters.is_empty() {
+                // The next command of a client that sends one at a time belongs to the same streak.
+                let is_idle = tokio::time::timeout(self.streak.pause(), self.bell.notified()).await.is_err();
+                if is_idle && self.context.shared.queues.close(&self.at) {
+                    return;
+                }
+            } else if self.retry_at.is_some() {
+                let _ = tokio::time::timeout(RETRY_AFTER, self.bell.notified()).await;
+            } else {
+                self.fruitless = 0;
+                self.bell.notified().await;
+            }
+        }
+    }
+
+    /// Takes over what has come. Each edit counts as one write of its growth, however large the value is.
+    async fn take_in(&mut self) {
+        let (edits, waiters) = self.context.shared.queues.take(&self.at);
+        self.waiters = waiters;
+        let Address { shard, key } = &self.at;
+        for edit in edits {
+            let more = (edit.growth > 0).then(|| key.as_str().len().saturating_add(edit.growth) as u64);
+            match edit.command.context.guest.let_through(Want::Write(shard), shard, 1, more).await.map(drop) {
+                Ok(()) => self.edits.push_back(edit),
+                Err(why) => edit.end(Err(why)),
+            }
+        }
+    }
+
+    async fn opener(&mut self) -> Option<RoundOpener> {
+        if !self.waiters.is_empty()
+            && let Some(opener) = Box::pin(self.ready_waiter()).await
+        {
+            return Some(opener);
+        }
+        self.refuse_overdue(self.context.guest.config().timeout_max);
+        let first = self.edits.front()?;
+        Some(RoundOpener { guest: first.command.context.guest.clone(), target: first.target().cloned() })
+    }
+
+    /// The first waiter for which this node's copy has an element.
+    async fn ready_waiter(&mut self) -> Option<RoundOpener> {
+        let (service, now) = (self.context.guest.service(), self.now());
+        if let Err(why) = service.check_not_draining() {
+            self.waiters.iter().filter_map(Waiter::reserve).for_each(|waiter| waiter.end(Err(why.clone())));
+            return None;
+        }
+        self.retry_at.take_if(|at| *at <= now);
+        if self.retry_at.is_some() {
+            return None;
+        }
+        let get = Get { at: self.at.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
+        let found = service.get(get).await;
+        let row = found.inspect_err(|_| self.retry_later()).ok()??;
+        for waiter in self.waiters.iter().filter(|waiter| waiter.pop.wait.kind == row.value.kind()) {
+            let (Some(reserved), guest) = (waiter.reserve(), &waiter.context.guest) else { continue };
+            match guest.check(Want::Write(&self.at.shard)) {
+                Ok(()) => return Some(RoundOpener { guest: guest.clone(), target: waiter.pop.wait.target.clone() }),
+                Err(why) => reserved.end(Err(why)),
+            }
+        }
+        None
+    }
+
+    /// Answers some commands. Returns the pause to make before the next round.
+    async fn round(&mut self, opener: RoundOpener) -> Option<Duration> {
+        let target = opener.target.as_ref();
+        let mut attempts = match self.begin(&opener).await {
+            Ok(attempts) => attempts,
+            Err(why) => return self.fail(self.joining(target).count(), Vec::new(), &why),
+        };
+        loop {
+            self.take_in().await;
+            let began = self.now();
+            let WorkedBatch { scratch, results, served } = match self.work_out(&opener, &attempts).await {
+                Ok(worked) => worked,
+                Err(stop) => {
+                    return self.fail(self.joining(target).count(), Vec::new(), &attempts.stopped("the command", stop));
+                }
+            };
+            match attempts.settle(&scratch).await {
+                Ok(Settled::Done) => {}
+                Ok(Settled::Again | Settled::Overtaken) => {
+                    self.streak.lost();
+                    continue;
+                }
+                Err(why) => {
+                    return self.fail(results.len(), served.into_iter().map(|(waiter, _)| waiter).collect(), &why);
+                }
+            }
+            self.fruitless = if results.is_empty() && served.is_empty() { self.fruitless + 1 } else { 0 };
+            if self.fruitless >= FRUITLESS_ROUNDS_MAX {
+                self.retry_later();
+            }
+            served.into_iter().for_each(|(waiter, result)| waiter.end(result));
+            self.edits.drain(..results.len()).zip(results).for_each(|(edit, result)| edit.end(result));
+            return if scratch.is_written(&self.at.key) { self.streak.won(began, self.now()) } else { None };
+        }
+    }
+
+    async fn begin<'a>(&self, opener: &'a RoundOpener) -> Result<Attempts<'a>, ApiError> {
+        let Some(target) = &opener.target else {
+            let growth = self.joining(None).map(|edit| edit.growth).fold(0, usize::saturating_add);
+            return opener.guest.attempts_to_edit(self.at.clone(), growth).await;
+        };
+        let keys = BTreeSet::from([self.at.key.clone(), target.clone()]).into_iter().collect();
+        opener.guest.attempts(self.at.shard.clone(), keys, BTreeMap::new()).await
+    }
+
+    /// The edits of a round that moves elements to `target`, or nowhere.
+    fn joining(&self, target: Option<&Key>) -> impl Iterator<Item = &QueuedEdit> {
+        self.edits.iter().take(BATCH_EDITS_MAX).take_while(move |edit| edit.target() == target)
+    }
+
+    async fn work_out(&self, opener: &RoundOpener, attempts: &Attempts<'_>) -> Result<WorkedBatch, Stop> {
+        let batch = EditBatch {
+            at: self.at.clone(),
+            target: opener.target.clone(),
+            rows: attempts.scratch(),
+            edits: self.joining(opener.target.as_ref()).map(|edit| Arc::clone(&edit.command)).collect(),
+            // Edits do not wait behind waiters that cannot be served just now.
+            waiters: if self.retry_at.is_none() { self.waiters.clone() } else { Vec::new() },
+            guest: opener.guest.clone(),
+        };
+        let steps_max = ((batch.edits.len() + batch.waiters.len()) * COMMAND_STEPS_MAX).min(SLICE_STEPS);
+        self.context.compute(steps_max, &attempts.deadline, move |budget| batch.work_out(budget)).await
+    }
+
+    /// Ends the first `count` edits, and the waiters that the round would have served. No pause follows.
+    fn fail(&mut self, count: usize, served: Vec<ReservedWaiter>, why: &ApiError) -> Option<Duration> {
+        self.edits.drain(..count).for_each(|edit| edit.end(Err(why.clone())));
+        // Where the node is only busy nothing was taken, and they wait on.
+        if !matches!(why, ApiError::Busy(_)) {
+            served.into_iter().for_each(|waiter| waiter.end(Err(why.clone())));
+        }
+        self.refuse_overdue(self.context.guest.timeout(None));
+        self.retry_later();
+        None
+    }
+
+    fn retry_later(&mut self) {
+        self.retry_at = (!self.waiters.is_empty()).then(|| self.now() + RETRY_AFTER);
+    }
+
+    fn refuse_overdue(&mut self, patience: Duration) {
+        let now = self.now();
+        while let Some(edit) = self.edits.pop_front_if(|edit| now >= edit.since + patience) {
+            edit.end(Err(Stop::Waited.error("the command", patience)));
+        }
+    }
+}

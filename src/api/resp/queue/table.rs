@@ -1,0 +1,161 @@
+//! The queues of all keys. A key is in the table exactly while its runner lives.
+//!
+//! Connections bound its size: each has a limited number of commands under way, and one of them blocked at most.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::entries::{PendingAnswer, QueuedEdit, Waiter};
+use crate::api::access::Want;
+use crate::api::command::Address;
+use crate::api::error::ApiError;
+use crate::api::guest::Guest;
+use crate::api::resp::context::Context;
+use crate::api::resp::operation::BlockingPop;
+use crate::store::feed::Watch;
+use crate::types::KeyMap;
+
+#[derive(Default)]
+pub(in crate::api::resp) struct KeyQueues {
+    by_key: Mutex<KeyMap<Address, KeyLine>>,
+    /// By the number of their connection.
+    blocked: Mutex<HashMap<i64, Arc<Waiter>>>,
+    tickets: AtomicU64,
+}
+
+#[derive(Default)]
+struct KeyLine {
+    edits: Vec<QueuedEdit>,
+    /// By ticket.
+    waiters: BTreeMap<u64, Arc<Waiter>>,
+    /// Wakes the runner.
+    bell: Arc<Notify>,
+    /// Rings the bell when the key changes, while there are waiters.
+    watch: Option<Watch>,
+}
+
+impl fmt::Debug for KeyQueues {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KeyQueues").field("keys", &self.by_key.lock().len()).finish_non_exhaustive()
+    }
+}
+
+/// For connections. Where a key has no runner, they `start` one with its bell.
+impl KeyQueues {
+    pub(super) fn push(&self, at: &Address, edit: QueuedEdit, start: impl FnOnce(Arc<Notify>)) {
+        let mut by_key = self.by_key.lock();
+        if let Some(line) = by_key.get_mut(at) {
+            line.edits.push(edit);
+            return line.bell.notify_one();
+        }
+        let bell = Arc::new(Notify::new());
+        by_key.insert(
+            at.clone(),
+            KeyLine { edits: vec![edit], waiters: BTreeMap::new(), bell: Arc::clone(&bell), watch: None },
+        );
+        drop(by_key);
+        start(bell);
+    }
+
+    /// Waiters are served in the order of their tickets.
+    pub(super) fn ticket(&self) -> u64 {
+        self.tickets.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Has a pop wait in the queues of its `sources`.
+    pub(super) fn block(
+        &self,
+        context: &Context,
+        pop: &Arc<BlockingPop>,
+        sources: Vec<Address>,
+        (ticket, client): (u64, i64),
+        start: impl Fn(&Address, Arc<Notify>),
+    ) -> Result<(WaitingPlace<'_>, PendingAnswer), ApiError> {
+        let mut by_key = self.by_key.lock();
+        let is_new: Vec<_> = sources.iter().map(|at| !by_key.contains_key(at)).collect();
+        let bells: Vec<_> = sources.iter().map(|at| Arc::clone(&by_key.entry(at.clone()).or_default().bell)).collect();
+        let (waiter, answer) = Waiter::new(context.clone(), Arc::clone(pop), bells.clone());
+        // No runner may see a waiter that is about to be refused.
+        let watched = sources.iter().try_for_each(|at| {
+            let line = by_key.entry(at.clone()).or_default();
+            if line.watch.is_none() {
+                line.watch = Some(context.guest.subscribe(&at.shard, vec![at.key.to_string()], &line.bell)?);
+            }
+            Ok::<_, ApiError>(())
+        });
+        for at in sources.iter().filter(|_| watched.is_ok()) {
+            by_key.entry(at.clone()).or_default().waiters.insert(ticket, Arc::clone(&waiter));
+        }
+        drop(by_key);
+        for ((at, bell), is_new) in sources.iter().zip(bells).zip(is_new) {
+            if is_new { start(at, bell) } else { bell.notify_one() }
+        }
+        self.blocked.lock().insert(client, Arc::clone(&waiter));
+        let place = WaitingPlace { queues: self, sources, ticket, client, waiter };
+        watched.map(|()| (place, answer))
+    }
+
+    pub(in crate::api::resp) fn blocked_clients(&self) -> usize {
+        self.blocked.lock().len()
+    }
+
+    /// `CLIENT UNBLOCK`. False where that connection is not blocked in a shard that `guest` may write.
+    pub(in crate::api::resp) fn unblock(&self, client: i64, is_error: bool, guest: &Guest) -> bool {
+        let waiter = self.blocked.lock().get(&client).cloned();
+        let waiter = waiter.filter(|waiter| guest.may(Want::Write(&waiter.context.keyspace.shard)));
+        waiter.inspect(|waiter| waiter.interrupt(is_error)).is_some()
+    }
+}
+
+/// For runners.
+impl KeyQueues {
+    /// The edits that have come, and all waiters. A change of the key from now on rings the bell.
+    pub(super) fn take(&self, at: &Address) -> (Vec<QueuedEdit>, Vec<Arc<Waiter>>) {
+        let mut by_key = self.by_key.lock();
+        let Some(line) = by_key.get_mut(at) else { return Default::default() };
+        if let Some(watch) = &line.watch {
+            watch.begin_now();
+        }
+        (std::mem::take(&mut line.edits), line.waiters.values().cloned().collect())
+    }
+
+    /// Removes the key's queue if it is empty.
+    pub(super) fn close(&self, at: &Address) -> bool {
+        let mut by_key = self.by_key.lock();
+        let is_empty = by_key.get(at).is_none_or(|line| line.edits.is_empty() && line.waiters.is_empty());
+        if is_empty {
+            by_key.remove(at);
+        }
+        is_empty
+    }
+}
+
+/// A waiter's places in the queues. Dropping it leaves them.
+pub(super) struct WaitingPlace<'a> {
+    queues: &'a KeyQueues,
+    sources: Vec<Address>,
+    ticket: u64,
+    client: i64,
+    pub(super) waiter: Arc<Waiter>,
+}
+
+impl Drop for WaitingPlace<'_> {
+    fn drop(&mut self) {
+        self.queues.blocked.lock().remove(&self.client);
+        let mut by_key = self.queues.by_key.lock();
+        for at in &self.sources {
+            let Some(line) = by_key.get_mut(at) else { continue };
+            line.waiters.remove(&self.ticket);
+            if line.waiters.is_empty() {
+                line.watch = None;
+            }
+            // The next waiter may have its turn, or the runner nothing left to do.
+            line.bell.notify_one();
+        }
+    }
+}
