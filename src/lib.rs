@@ -52,6 +52,8 @@ pub mod blocking;
 pub mod clock;
 #[doc(hidden)]
 pub mod cluster;
+#[doc(hidden)]
+pub mod collections;
 pub mod config;
 #[doc(hidden)]
 pub mod disk;

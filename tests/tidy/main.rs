@@ -25,7 +25,7 @@ const STOREYS: &[&[&str]] = &[
     &["replication"],
     &["cluster"],
     &["store", "transport"],
-    &["allocator", "blocking", "clock", "disk", "messagepack", "status", "telemetry", "token"],
+    &["allocator", "blocking", "clock", "collections", "disk", "messagepack", "status", "telemetry", "token"],
     &["text", "types"],
 ];
 /// The map of the house: it names every room.
@@ -44,6 +44,7 @@ const PURE: &[&str] = &[
     "src/api/resp/queue/streak.rs",
     "src/api/resp/spelling.rs",
     "src/api/scratch.rs",
+    "src/collections",
     "src/replication/quorum/garbage/rota.rs",
     "src/replication/register",
     "src/replication/collection.rs",

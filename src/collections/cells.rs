@@ -1,0 +1,191 @@
+//! The stored form of every collection: a sequence of byte strings, any of which is found without reading the others.
+//!
+//! ```text
+//!   format: 1 │ n, 4 bytes │ n ends, 4 bytes each │ the bytes of the n cells
+//! ```
+//!
+//! Numbers are big-endian. An end is counted from the first byte of the first cell. Shard files and backups hold this form, and
+//! docs/guide/collections.md reads it in SQL: another layout needs another first byte.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+const FORMAT: u8 = 1;
+const HEADER_BYTES: usize = 5;
+/// What a cell takes beside its bytes.
+pub const CELL_OVERHEAD_BYTES: usize = 4;
+
+/// Why bytes are no collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the value is not a well-formed collection: {0}")]
+pub struct Malformed(pub(super) &'static str);
+
+pub(super) fn require(holds: bool, otherwise: &'static str) -> Result<(), Malformed> {
+    if holds { Ok(()) } else { Err(Malformed(otherwise)) }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Cells {
+    bytes: Bytes,
+    count: usize,
+}
+
+/// Takes out the cells at `places`, and puts at most one in their place.
+#[derive(Clone)]
+pub(super) struct Splice<'a> {
+    pub(super) places: Range<usize>,
+    /// The new cell begins with it.
+    pub(super) score: Option<f64>,
+    pub(super) cell: Option<&'a [u8]>,
+}
+
+impl<'a> Splice<'a> {
+    pub(super) fn insert(place: usize, cell: &'a [u8]) -> Self {
+        Self { places: place..place, score: None, cell: Some(cell) }
+    }
+
+    pub(super) fn remove(places: Range<usize>) -> Self {
+        Self { places, score: None, cell: None }
+    }
+
+    fn length(&self) -> usize {
+        self.score.map_or(0, |_| size_of::<f64>()) + self.cell.map_or(0, <[u8]>::len)
+    }
+}
+
+impl Cells {
+    pub(super) fn open(bytes: Bytes) -> Result<Self, Malformed> {
+        let [FORMAT, a, b, c, d, ref rest @ ..] = *bytes else { return Err(Malformed("its format is unknown")) };
+        let count = read([a, b, c, d]);
+        require(count <= rest.len() / CELL_OVERHEAD_BYTES, "it is cut short")?;
+        let cells = Self { bytes, count };
+        require(cells.start(count) == cells.data().len(), "its length is wrong")?;
+        Ok(cells)
+    }
+
+    pub(super) fn or_empty(bytes: &Bytes) -> Self {
+        Self::open(bytes.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn checked(self) -> Result<Self, Malformed> {
+        require(self.count > 0, "it is empty")?;
+        require(self.ends().is_sorted(), "its elements overlap")?;
+        Ok(self)
+    }
+
+    pub(super) fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.count
+    }
+
+    pub(super) fn get(&self, place: usize) -> &[u8] {
+        self.run(&(place..place.saturating_add(1)))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
+        let (data, mut start) = (self.data(), 0);
+        let cell = move |end| data.get(std::mem::replace(&mut start, end)..end).unwrap_or_default();
+        self.ends().iter().copied().map(read).map(cell)
+    }
+
+    fn ends(&self) -> &[[u8; CELL_OVERHEAD_BYTES]] {
+        self.bytes.get(HEADER_BYTES..HEADER_BYTES + CELL_OVERHEAD_BYTES * self.count).unwrap_or_default().as_chunks().0
+    }
+
+    fn data(&self) -> &[u8] {
+        self.bytes.get(HEADER_BYTES + CELL_OVERHEAD_BYTES * self.count..).unwrap_or_default()
+    }
+
+    fn start(&self, place: usize) -> usize {
+        self.ends().get(place.wrapping_sub(1)).copied().map_or(0, read)
+    }
+
+    /// The bytes of several cells in a row.
+    fn run(&self, places: &Range<usize>) -> &[u8] {
+        self.data().get(self.start(places.start)..self.start(places.end)).unwrap_or_default()
+    }
+
+    /// With these changes, which come in the order of their places. Allocates once, and no more than it needs.
+    pub(super) fn spliced<'a>(&self, splices: impl Iterator<Item = Splice<'a>> + Clone) -> Self {
+        // Each change with the cells that stay before it.
+        let steps = splices.chain([Splice::remove(self.count..self.count)]).scan(0, |next, splice| {
+            let kept = *next..splice.places.start.clamp(*next, self.count);
+            *next = splice.places.end.clamp(kept.end, self.count);
+            Some((kept, splice))
+        });
+        let (count, length) = steps.clone().fold((0, 0), |(count, length), (kept, splice)| {
+            (count + kept.len() + usize::from(splice.cell.is_some()), length + self.run(&kept).len() + splice.length())
+        });
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + CELL_OVERHEAD_BYTES * count + length);
+        bytes.push(FORMAT);
+        bytes.extend(narrow(count).to_be_bytes());
+        let mut end = 0;
+        for (kept, splice) in steps.clone() {
+            let shift = narrow(end).wrapping_sub(narrow(self.start(kept.start)));
+            end += self.run(&kept).len() + splice.length();
+            append_shifted(self.ends().get(kept).unwrap_or_default(), shift, &mut bytes);
+            if splice.cell.is_some() {
+                bytes.extend(narrow(end).to_be_bytes());
+            }
+        }
+        for (kept, splice) in steps {
+            bytes.extend_from_slice(self.run(&kept));
+            if let Some(score) = splice.score {
+                bytes.extend(score.to_be_bytes());
+            }
+            bytes.extend_from_slice(splice.cell.unwrap_or_default());
+        }
+        Self { bytes: bytes.into(), count }
+    }
+
+    /// Without the entries at `places`, in any order, each of `width` cells.
+    pub(super) fn without(&self, mut places: Vec<usize>, width: usize) -> Self {
+        places.sort_unstable();
+        self.spliced(places.iter().map(|place| Splice::remove(width * place..width * (place + 1))))
+    }
+}
+
+fn append_shifted(ends: &[[u8; CELL_OVERHEAD_BYTES]], shift: u32, bytes: &mut Vec<u8>) {
+    let from = bytes.len();
+    bytes.extend_from_slice(ends.as_flattened());
+    if shift != 0 {
+        for end in bytes.split_at_mut(from).1.as_chunks_mut().0 {
+            *end = u32::from_be_bytes(*end).wrapping_add(shift).to_be_bytes();
+        }
+    }
+}
+
+fn read(number: [u8; 4]) -> usize {
+    u32::from_be_bytes(number) as usize
+}
+
+/// The limit of a value is far below what four bytes hold.
+fn narrow(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// The first of `count` places that is not before what is looked for.
+pub(super) fn partition(count: usize, is_before: impl Fn(usize) -> bool) -> usize {
+    let (mut low, mut high) = (0, count);
+    while low < high {
+        let middle = low.midpoint(high);
+        (low, high) = if is_before(middle) { (middle + 1, high) } else { (low, middle) };
+    }
+    low
+}
+
+/// Where `name` is among `count` sorted names, or where it belongs.
+pub(super) fn search<'a>(count: usize, name_at: impl Fn(usize) -> &'a [u8], name: &[u8]) -> Result<usize, usize> {
+    let place = partition(count, |place| name_at(place) < name);
+    if place < count && name_at(place) == name { Ok(place) } else { Err(place) }
+}
+
+pub(super) fn are_distinct<'a>(names: impl Iterator<Item = &'a [u8]>) -> bool {
+    let mut names: Vec<_> = names.collect();
+    names.sort_unstable();
+    names.is_sorted_by(|one, next| one < next)
+}

@@ -1,0 +1,149 @@
+//! Collections as JSON, for HTTP and the command line.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::de::{self, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::cells::Cells;
+use super::{Collection as _, Hash, List, Set, SortedSet};
+use crate::types::Kind;
+
+/// A hash is an object, a list or a set an array, a sorted set an array of `{"member", "score"}`.
+///
+/// Bytes that are not UTF-8 are `{"base64": "…"}`. That cannot be a name in an object, so a hash with such a field is an array of
+/// `[field, value]`. A score is a string: JSON has no infinity, and its readers round numbers.
+pub fn to_json(kind: Kind, bytes: &Bytes) -> Vec<u8> {
+    let (cells, mut json) = (Cells::or_empty(bytes), serde_json::Serializer::new(Vec::new()));
+    // Writing into memory cannot fail, and every name in an object is a string.
+    let _ = match kind {
+        Kind::String => JsonBytes(bytes).serialize(&mut json),
+        Kind::List | Kind::Set => json.collect_seq(cells.iter().map(JsonBytes)),
+        Kind::Hash => {
+            let hash = Hash(cells);
+            let pairs = hash.pairs().map(|(field, value)| (JsonBytes(field), JsonBytes(value)));
+            let is_text = hash.names().all(|field| std::str::from_utf8(field).is_ok());
+            if is_text { json.collect_map(pairs) } else { json.collect_seq(pairs) }
+        }
+        Kind::SortedSet => json.collect_seq(
+            SortedSet(cells)
+                .entries()
+                .map(|(score, name)| JsonMember { member: JsonBytes(name), score: JsonScore(score) }),
+        ),
+    };
+    json.into_inner()
+}
+
+/// The way back from [`to_json`], without loss. The result is checked, and may be longer than the JSON.
+pub fn from_json(kind: Kind, json: &[u8]) -> serde_json::Result<Bytes> {
+    let elements = || serde_json::from_slice::<Vec<JsonText>>(json);
+    let bytes = match kind {
+        Kind::String => serde_json::from_slice::<JsonText>(json)?.0.into(),
+        Kind::List => List::default().spliced(0..0, elements()?.iter().map(JsonText::bytes)).bytes().clone(),
+        Kind::Set => Set::default().with(elements()?.iter().map(JsonText::bytes)).bytes().clone(),
+        Kind::Hash => {
+            let JsonPairs(pairs) = serde_json::from_slice(json)?;
+            Hash::default().with(pairs.iter().map(|(field, value)| (field.bytes(), value.bytes()))).bytes().clone()
+        }
+        Kind::SortedSet => {
+            let entries: Vec<JsonMember<JsonText>> = serde_json::from_slice(json)?;
+            SortedSet::default().with(entries.iter().map(|entry| (entry.score.0, entry.member.bytes()))).bytes().clone()
+        }
+    };
+    super::check(kind, &bytes).map(|()| bytes).map_err(de::Error::custom)
+}
+
+struct JsonBytes<'a>(&'a [u8]);
+
+impl Serialize for JsonBytes<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match std::str::from_utf8(self.0) {
+            Ok(text) => serializer.serialize_str(text),
+            Err(_) => serializer.collect_map([("base64", STANDARD.encode(self.0))]),
+        }
+    }
+}
+
+#[derive(Default)]
+struct JsonText(Vec<u8>);
+
+impl JsonText {
+    fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl<'de> Deserialize<'de> for JsonText {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for JsonText {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string, or an object with base64")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Self, E> {
+        Ok(Self(text.into()))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
+        let entry = map.next_entry::<String, String>()?.filter(|(name, _)| name == "base64");
+        let (_, text) = entry.ok_or_else(|| de::Error::missing_field("base64"))?;
+        STANDARD.decode(text).map(Self).map_err(de::Error::custom)
+    }
+}
+
+/// Fields and values, in their order.
+#[derive(Default)]
+struct JsonPairs(Vec<(JsonText, JsonText)>);
+
+impl<'de> Deserialize<'de> for JsonPairs {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for JsonPairs {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object, or an array of [field, value]")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
+        std::iter::from_fn(|| map.next_entry().transpose()).collect::<Result<_, _>>().map(Self)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut pairs: A) -> Result<Self, A::Error> {
+        std::iter::from_fn(|| pairs.next_element().transpose()).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonMember<T> {
+    member: T,
+    score: JsonScore,
+}
+
+struct JsonScore(f64);
+
+impl Serialize for JsonScore {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // `Display` would write all 300 digits of 1e300.
+        serializer.serialize_str(format!("{:?}", self.0).trim_end_matches(".0"))
+    }
+}
+
+impl<'de> Deserialize<'de> for JsonScore {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map(Self).map_err(de::Error::custom)
+    }
+}

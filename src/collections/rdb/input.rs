@@ -1,0 +1,111 @@
+//! Lengths, integers and strings of Redis' files.
+
+use std::borrow::Cow;
+
+/// Why an object is no value here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unreadable {
+    Malformed,
+    /// Such as a stream.
+    OtherType,
+    /// Reading stopped at so many bytes.
+    TooLarge {
+        bytes: usize,
+    },
+}
+
+/// What is still to be read.
+pub(super) struct RdbInput<'a>(pub(super) &'a [u8]);
+
+impl<'a> RdbInput<'a> {
+    pub(super) fn take(&mut self, length: usize) -> Result<&'a [u8], Unreadable> {
+        self.0.split_off(..length).ok_or(Unreadable::Malformed)
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Unreadable> {
+        self.take(N)?.try_into().map_err(|_| Unreadable::Malformed)
+    }
+
+    pub(super) fn end(&self) -> Result<(), Unreadable> {
+        if self.0.is_empty() { Ok(()) } else { Err(Unreadable::Malformed) }
+    }
+
+    /// Little-endian, in two's complement.
+    pub(super) fn integer(&mut self, width: usize) -> Result<i64, Unreadable> {
+        let bytes = self.take(width)?;
+        let sign = -i64::from(matches!(bytes, [.., 0x80..=0xff]));
+        Ok(bytes.iter().rfold(sign, |number, byte| number << 8 | i64::from(*byte)))
+    }
+
+    /// A number of two bytes, whose higher one has been read.
+    pub(super) fn below(&mut self, high: u8) -> Result<u16, Unreadable> {
+        self.array().map(|[low]| u16::from_be_bytes([high, low]))
+    }
+
+    pub(super) fn length(&mut self) -> Result<usize, Unreadable> {
+        match self.array()? {
+            [short @ ..0x40] => Ok(short.into()),
+            [high @ 0x40..0x80] => self.below(high & 0x3f).map(usize::from),
+            [0x80] => Ok(u32::from_be_bytes(self.array()?) as usize),
+            [0x81] => usize::try_from(u64::from_be_bytes(self.array()?)).map_err(|_| Unreadable::Malformed),
+            _ => Err(Unreadable::Malformed),
+        }
+    }
+
+    /// Bytes behind their length.
+    pub(super) fn plain(&mut self) -> Result<&'a [u8], Unreadable> {
+        self.length().and_then(|length| self.take(length))
+    }
+
+    /// Plain, a number, or compressed from at most `bytes_max`.
+    pub(super) fn string(&mut self, bytes_max: usize) -> Result<Cow<'a, [u8]>, Unreadable> {
+        let [form @ 0xc0..=0xc3, rest @ ..] = self.0 else { return self.plain().map(Cow::Borrowed) };
+        self.0 = rest;
+        if *form < 0xc3 {
+            return Ok(self.integer(1 << (form & 3))?.to_string().into_bytes().into());
+        }
+        let (packed, bytes) = (self.length()?, self.length()?);
+        let packed = self.take(packed)?;
+        if bytes > bytes_max {
+            return Err(Unreadable::TooLarge { bytes });
+        }
+        decompress(packed, bytes).map(Cow::Owned).ok_or(Unreadable::Malformed)
+    }
+
+    /// A score of Redis before 4.
+    pub(super) fn score_text(&mut self) -> Result<&'a [u8], Unreadable> {
+        match self.array()? {
+            [253] => Err(Unreadable::Malformed),
+            [254] => Ok(b"inf"),
+            [255] => Ok(b"-inf"),
+            [length] => self.take(length.into()),
+        }
+    }
+}
+
+/// Undoes LZF, with which Redis compresses longer strings: bytes as they are, and copies of what came before.
+fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(length);
+    while let Some((&control, rest)) = packed.split_first() {
+        let control = usize::from(control);
+        if control < 0x20 {
+            let (plain, rest) = rest.split_at_checked(control + 1)?;
+            bytes.extend_from_slice(plain);
+            packed = rest;
+        } else {
+            let (more, rest) = if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
+            let (low, rest) = rest.split_first()?;
+            let back = ((control & 0x1f) << 8 | usize::from(*low)) + 1;
+            let from = bytes.len().checked_sub(back)?;
+            for place in from..from + (control >> 5) + usize::from(*more) + 2 {
+                // It may reach into what it adds itself.
+                bytes.push(*bytes.get(place)?);
+            }
+            packed = rest;
+        }
+        if bytes.len() > length {
+            return None;
+        }
+    }
+    (bytes.len() == length).then_some(bytes)
+}

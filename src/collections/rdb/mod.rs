@@ -1,0 +1,143 @@
+//! Values as Redis' files keep them, for `DUMP` and `RESTORE`: a byte for the type, and the object.
+//!
+//! It writes the plain forms, which Redis 4 and later read. It reads those, and the packed forms of Redis 2.6 to 7.2.
+
+mod input;
+mod packed;
+
+use bytes::Bytes;
+
+use self::input::RdbInput;
+pub use self::input::Unreadable;
+use self::packed::Unpacked;
+use super::cells::Cells;
+use super::{Collection, Hash, List, Set, SortedSet};
+use crate::types::Kind;
+
+const STRING: u8 = 0;
+const LIST: u8 = 1;
+const SET: u8 = 2;
+const ZSET_TEXT: u8 = 3;
+const HASH: u8 = 4;
+const ZSET: u8 = 5;
+const LIST_ZIPLIST: u8 = 10;
+const SET_INTSET: u8 = 11;
+const ZSET_ZIPLIST: u8 = 12;
+const HASH_ZIPLIST: u8 = 13;
+const LIST_ZIPLISTS: u8 = 14;
+const HASH_LISTPACK: u8 = 16;
+const ZSET_LISTPACK: u8 = 17;
+const LIST_LISTPACKS: u8 = 18;
+const SET_LISTPACK: u8 = 20;
+
+/// What a node of `LIST_LISTPACKS` holds.
+const ONE_ELEMENT: usize = 1;
+const ONE_LISTPACK: usize = 2;
+
+pub fn write(kind: Kind, bytes: &Bytes) -> Vec<u8> {
+    let mut out = Vec::with_capacity(bytes.len() + 16);
+    out.push(match kind {
+        Kind::String => STRING,
+        Kind::Hash => HASH,
+        Kind::List => LIST,
+        Kind::Set => SET,
+        Kind::SortedSet => ZSET,
+    });
+    if kind == Kind::String {
+        write_string(bytes, &mut out);
+        return out;
+    }
+    write_length(super::len(kind, bytes), &mut out);
+    let cells = Cells::or_empty(bytes);
+    if kind == Kind::SortedSet {
+        for (score, member) in SortedSet(cells).entries() {
+            write_string(member, &mut out);
+            out.extend(score.to_le_bytes());
+        }
+    } else {
+        cells.iter().for_each(|cell| write_string(cell, &mut out));
+    }
+    out
+}
+
+fn write_string(bytes: &[u8], out: &mut Vec<u8>) {
+    write_length(bytes.len(), out);
+    out.extend_from_slice(bytes);
+}
+
+fn write_length(length: usize, out: &mut Vec<u8>) {
+    // The limit of a value is far below what four bytes hold.
+    match u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes() {
+        [0, 0, 0, low @ ..0x40] => out.push(low),
+        [0, 0, high @ ..0x40, low] => out.extend([0x40 | high, low]),
+        [a, b, c, d] => out.extend([0x80, a, b, c, d]),
+    }
+}
+
+/// The value in an object. Time and memory go by `bytes_max`, whatever the object claims.
+pub fn read(object: &[u8], bytes_max: usize) -> Result<(Kind, Bytes), Unreadable> {
+    let mut input = RdbInput(object);
+    let [form] = input.array()?;
+    let kind = match form {
+        STRING => Kind::String,
+        HASH | HASH_ZIPLIST | HASH_LISTPACK => Kind::Hash,
+        LIST | LIST_ZIPLIST | LIST_ZIPLISTS | LIST_LISTPACKS => Kind::List,
+        SET | SET_INTSET | SET_LISTPACK => Kind::Set,
+        ZSET | ZSET_TEXT | ZSET_ZIPLIST | ZSET_LISTPACK => Kind::SortedSet,
+        _ => return Err(Unreadable::OtherType),
+    };
+    let bytes = match kind {
+        Kind::String => input.string(bytes_max)?.into_owned().into(),
+        _ => assemble(kind, form, &unpack(form, &mut input, bytes_max)?).ok_or(Unreadable::Malformed)?,
+    };
+    input.end()?;
+    if bytes.len() > bytes_max { Err(Unreadable::TooLarge { bytes: bytes.len() }) } else { Ok((kind, bytes)) }
+}
+
+fn unpack(form: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Result<Unpacked, Unreadable> {
+    // A score as text takes up to three times the room that it takes here.
+    let room = bytes_max.saturating_mul(3).saturating_add(16);
+    let mut items = Unpacked::within(room);
+    let count = match form {
+        HASH => input.length()?.saturating_mul(2),
+        LIST | SET | ZSET | ZSET_TEXT | LIST_ZIPLISTS | LIST_LISTPACKS => input.length()?,
+        _ => 1,
+    };
+    for _ in 0..count {
+        let node = if form == LIST_LISTPACKS { Some(input.length()?) } else { None };
+        let string = input.string(room)?;
+        match (form, node) {
+            (HASH | LIST | SET | ZSET | ZSET_TEXT, _) | (_, Some(ONE_ELEMENT)) => items.push(&string)?,
+            (HASH_LISTPACK | SET_LISTPACK | ZSET_LISTPACK, _) | (_, Some(ONE_LISTPACK)) => items.listpack(&string)?,
+            (HASH_ZIPLIST | LIST_ZIPLIST | LIST_ZIPLISTS | ZSET_ZIPLIST, _) => items.ziplist(&string)?,
+            (SET_INTSET, _) => items.intset(&string)?,
+            _ => return Err(Unreadable::Malformed),
+        }
+        match form {
+            ZSET => items.push(input.take(size_of::<f64>())?)?,
+            ZSET_TEXT => items.push(input.score_text()?)?,
+            _ => {}
+        }
+    }
+    Ok(items)
+}
+
+/// None where the items make no collection, or name a field or member twice.
+fn assemble(kind: Kind, form: u8, items: &Unpacked) -> Option<Bytes> {
+    let pairs = items.iter().step_by(2).zip(items.iter().skip(1).step_by(2));
+    let score = |bytes: &[u8]| match form {
+        ZSET => bytes.try_into().ok().map(f64::from_le_bytes),
+        _ => std::str::from_utf8(bytes).ok()?.parse().ok(),
+    };
+    let (bytes, width) = match kind {
+        Kind::String => return None,
+        Kind::List => (List::default().spliced(0..0, items.iter()).bytes().clone(), 1),
+        Kind::Set => (Set::default().with(items.iter()).bytes().clone(), 1),
+        Kind::Hash => (Hash::default().with(pairs).bytes().clone(), 2),
+        Kind::SortedSet => {
+            let entries: Option<Vec<_>> = pairs.map(|(member, bytes)| Some((score(bytes)?, member))).collect();
+            (SortedSet::default().with(entries?).bytes().clone(), 2)
+        }
+    };
+    (width * super::len(kind, &bytes) == items.iter().len() && super::check(kind, &bytes).is_ok()).then_some(bytes)
+}
