@@ -84,9 +84,9 @@ impl Scratch {
         self
     }
 
-    /// Forgets the other keys, and that commands have looked at them.
+    /// Forgets the other keys that have no value, and that commands have looked at them.
     pub(super) fn retain(&mut self, is_kept: impl Fn(&Key) -> bool) {
-        self.cells.retain(|key, _| is_kept(key));
+        self.cells.retain(|key, cell| cell.now.is_some() || is_kept(key));
     }
 
     pub(super) fn covers(&self, key: &Key) -> bool {

@@ -226,6 +226,15 @@ impl Service {
         }
     }
 
+    /// Refuses to write a collection that some member could not read, or that would be handed on later without this check.
+    pub(super) async fn allow_collections(&self, consistency: Consistency) -> Result<(), ApiError> {
+        const WHAT: &str = "a hash, list, set or sorted set";
+        if consistency == Consistency::Local {
+            return Err(ApiError::Invalid(format!("{WHAT} needs a quorum: local writes take strings alone")));
+        }
+        self.require_protocol(ProtocolLevel::TYPED_VALUES, WHAT).await
+    }
+
     /// The shard, if it can be read without waiting for it to be opened.
     pub(super) fn open_shard(&self, shard: &ShardId) -> Option<Arc<Shard>> {
         if self.replicator.has_copy(shard) { self.store.cached(shard) } else { None }
@@ -276,6 +285,9 @@ impl Service {
             return Err(not_blind());
         }
         self.check_not_draining()?;
+        if update.change.brings_collection() {
+            self.allow_collections(consistency).await?;
+        }
         let pass = self.load.enter(demand(&at, &update, consistency, timeout)).await?;
         // After the wait, so that a drain refuses what has not begun.
         let _token = self.begin_unless_draining()?;
@@ -290,6 +302,9 @@ impl Service {
         update: Update,
         timeout: Duration,
     ) -> Result<Outcome, ApiError> {
+        if update.change.brings_collection() {
+            self.allow_collections(Consistency::Quorum).await?;
+        }
         self.load.grow(pass, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.begin_unless_draining()?;
         self.update(at, update, Consistency::Quorum, timeout, Written::Unknown).await

@@ -37,6 +37,9 @@ impl Service {
         timeout: Duration,
     ) -> Result<Transacted, ApiError> {
         self.load.grow(pass, demand(shard, &[], &transaction, None)).await?;
+        if transaction.then.iter().chain(&transaction.otherwise).any(|(_, change)| change.brings_collection()) {
+            self.allow_collections(Consistency::Quorum).await?;
+        }
         // Reads go on while the node drains, as those of one key do.
         let is_read = transaction.is_read();
         let _token = if is_read { None } else { Some(self.begin_unless_draining()?) };

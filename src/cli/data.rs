@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use outrigger::client::{self, Client, Expect, Item};
 use outrigger::clock::OsClock;
-use outrigger::types::{Ballot, VALUE_BYTES_LIMIT};
+use outrigger::types::{Ballot, Kind, VALUE_BYTES_LIMIT};
 use serde_json::json;
 
 use super::escape::{json_line, one_line};
@@ -53,7 +53,7 @@ pub(super) struct Ttl {
     key: String,
 }
 
-/// Print a value, byte for byte; exits 1 where there is none
+/// Print a value, byte for byte, or a collection as JSON; exits 1 where there is none
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
@@ -150,11 +150,11 @@ impl Ttl {
 
 impl Get {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
-        let Some(found) = client.get(&self.key).await? else { return Err(no_value(&self.key)) };
+        let Some((kind, found)) = client.get_typed(&self.key).await? else { return Err(no_value(&self.key)) };
         let mut out = io::stdout().lock();
         if json {
             let item = Item { key: self.key, value: Some(found.value), upd: found.upd, expires: found.expires };
-            writeln!(out, "{}", json_item(&item))?;
+            writeln!(out, "{}", json_item(kind, &item))?;
         } else {
             out.write_all(&found.value)?;
             // A prompt at the end of the value's last line helps nobody; a file wants the bytes alone.
@@ -212,16 +212,16 @@ impl List {
         let mut out = io::BufWriter::new(io::stdout().lock());
         let (mut first, is_terminal) = (true, io::stdout().is_terminal());
         loop {
-            let item = match listing.next().await {
+            let item = match listing.next_typed().await {
                 Ok(item) => item,
                 Err(error) => {
                     out.flush()?;
                     return Err(error.into());
                 }
             };
-            let Some(item) = item else { break };
+            let Some((kind, item)) = item else { break };
             if json {
-                writeln!(out, "{}", json_item(&item))?;
+                writeln!(out, "{}", json_item(kind, &item))?;
             } else if self.keys_only {
                 // A program that reads them needs the keys as they are.
                 writeln!(out, "{}", if is_terminal { one_line(&item.key) } else { item.key })?;
@@ -231,7 +231,13 @@ impl List {
                 }
                 let value = item.value.unwrap_or_default();
                 let size = output::bytes(value.len() as u64);
-                writeln!(out, "{:<19}  {size:>10}  {}  {}", item.upd.0, one_line(&item.key), preview(&value))?;
+                writeln!(
+                    out,
+                    "{:<19}  {size:>10}  {}  {}",
+                    item.upd.0,
+                    one_line(&item.key),
+                    typed_preview(kind, &value)
+                )?;
             }
         }
         Ok(out.flush()?)
@@ -250,7 +256,7 @@ fn parse_expect(text: &str) -> Result<Expect, String> {
     upd.map_err(|_| "want a version (the number that put, cas and get --json print) or `absent`".to_owned())
 }
 
-fn json_item(item: &Item) -> String {
+fn json_item(kind: Kind, item: &Item) -> String {
     let mut object = json!({ "key": item.key, "upd": item.upd });
     if let (Some(value), Some(fields)) = (&item.value, object.as_object_mut()) {
         fields.insert("value".to_owned(), STANDARD.encode(value).into());
@@ -258,7 +264,19 @@ fn json_item(item: &Item) -> String {
     if let (Some(expires), Some(fields)) = (item.expires, object.as_object_mut()) {
         fields.insert("expires".to_owned(), json!(expires));
     }
+    typed_line(kind, object)
+}
+
+/// The line of an object that has a value of this type.
+pub(super) fn typed_line(kind: Kind, mut object: serde_json::Value) -> String {
+    if let Some(fields) = object.as_object_mut().filter(|_| !kind.is_string()) {
+        fields.insert("type".to_owned(), kind.name().into());
+    }
     json_line(&object)
+}
+
+pub(super) fn typed_preview(kind: Kind, value: &[u8]) -> String {
+    if kind.is_string() { preview(value) } else { format!("({kind}) {}", preview(value)) }
 }
 
 /// The value as given, or what standard input holds, up to the largest that any node takes.

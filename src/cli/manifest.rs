@@ -25,11 +25,13 @@ use super::failure::Failure;
 pub(super) const MANIFEST: &str = "_manifest.json";
 /// Its second name, and its only one before 0.1. An org may have that name, so a directory says nothing.
 const MANIFEST_BEFORE: &str = "manifest.json";
-/// The layout that this version writes; it refuses a higher one.
+/// The layout of a backup of strings.
 const FORMAT: u32 = 1;
 /// What [`MANIFEST_BEFORE`] says of a backup with values that expire. Builds that would restore these to stay for ever read that file
 /// alone, and so refuse the backup. Builds that know expiry read [`MANIFEST`].
 const FORMAT_EXPIRING: u32 = 2;
+/// What both manifests say of a backup with a collection, which builds before would restore as a string. A higher one is refused.
+const FORMAT_TYPED: u32 = 3;
 /// No manifest is larger, in bytes: some hundred for each of a hundred thousand shards.
 const MANIFEST_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How much of a file is read at once.
@@ -125,15 +127,21 @@ impl Manifest {
         for org in &orgs {
             sync(org).map_err(|error| cannot("write", org, &error))?;
         }
+        let format = if self.has_rows_in(directory, "outrigger_type")? { FORMAT_TYPED } else { self.format };
+        let manifest = Self { format, ..self.clone() };
         if !directory.join(MANIFEST_BEFORE).is_dir() {
-            Self::write_as(&self.as_before(directory)?, directory, MANIFEST_BEFORE)?;
+            Self::write_as(&manifest.as_before(directory)?, directory, MANIFEST_BEFORE)?;
         }
-        Self::write_as(self, directory, MANIFEST)
+        Self::write_as(&manifest, directory, MANIFEST)
     }
 
     /// As readers of [`MANIFEST_BEFORE`] know it: versions are numbers.
     fn as_before(&self, directory: &Path) -> Result<serde_json::Value, Failure> {
-        let format = if self.has_expiring(directory)? { FORMAT_EXPIRING } else { self.format };
+        let format = if self.format == FORMAT && self.has_rows_in(directory, "outrigger_expiry")? {
+            FORMAT_EXPIRING
+        } else {
+            self.format
+        };
         let mut json = serde_json::to_value(Self { format, ..self.clone() }).map_err(Failure::other)?;
         for (index, entry) in self.shards.iter().enumerate() {
             if let Some(version) = json.pointer_mut(&format!("/shards/{index}/last_upd")) {
@@ -143,11 +151,11 @@ impl Manifest {
         Ok(json)
     }
 
-    /// Whether a value in one of its files expires.
-    fn has_expiring(&self, directory: &Path) -> Result<bool, Failure> {
-        let any = "SELECT 1 FROM outrigger_expiry CROSS JOIN kv USING (key, upd)";
+    /// Whether a value in one of its files has a row in `table`.
+    fn has_rows_in(&self, directory: &Path, table: &str) -> Result<bool, Failure> {
+        let any = format!("SELECT 1 FROM {table} CROSS JOIN kv USING (key, upd)");
         for path in self.shards.iter().map(|entry| entry.path(directory)) {
-            let found = open(&path).and_then(|file| Ok(knows_expiry(&file)? && file.prepare(any)?.exists([])?));
+            let found = open(&path).and_then(|file| Ok(has_table(&file, table)? && file.prepare(&any)?.exists([])?));
             if found.map_err(|why| Failure::Other(format!("cannot read {}: {why}", path.display())))? {
                 return Ok(true);
             }
@@ -195,9 +203,10 @@ impl Manifest {
         }
         let unreadable = |why: serde_json::Error| Failure::Other(format!("{} cannot be read: {why}", path.display()));
         let Head { format } = serde_json::from_slice(&text).map_err(unreadable)?;
-        if format != FORMAT && !(format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE)) {
+        if format != FORMAT && format != FORMAT_TYPED && !(format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE))
+        {
             let why = format!(
-                "is of format {format}, and this version reads {FORMAT}: restore with the version that wrote it"
+                "is of format {format}, and this version reads {FORMAT} and {FORMAT_TYPED}: restore with the version that wrote it"
             );
             return Err(Failure::Other(format!("{} {why}", path.display())));
         }
@@ -273,20 +282,19 @@ pub(super) fn open(path: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(uri, flags)
 }
 
-/// Files of earlier versions have no table of when values expire.
-fn knows_expiry(file: &Connection) -> rusqlite::Result<bool> {
-    file.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'outrigger_expiry'")?.exists([])
+/// Files of earlier versions lack some.
+fn has_table(file: &Connection, table: &str) -> rusqlite::Result<bool> {
+    file.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?1")?.exists([table])
 }
 
-/// Reads all rows: key, value, and when it expires.
-pub(super) fn rows(file: &Connection) -> rusqlite::Result<&'static str> {
-    Ok(match knows_expiry(file)? {
-        false => "SELECT key, value, NULL FROM kv ORDER BY key",
-        true => {
-            "SELECT key, value, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd) \
-             FROM kv ORDER BY key"
-        }
-    })
+/// Reads all rows: key, value, when it expires, and its type.
+pub(super) fn rows(file: &Connection) -> rusqlite::Result<String> {
+    let beside = |table, column| {
+        let select = format!("(SELECT {column} FROM {table} AS t WHERE t.key = kv.key AND t.upd = kv.upd)");
+        has_table(file, table).map(|has| if has { select } else { "NULL".to_owned() })
+    };
+    let (expires, kind) = (beside("outrigger_expiry", "expires")?, beside("outrigger_type", "type")?);
+    Ok(format!("SELECT key, value, {expires}, {kind} FROM kv ORDER BY key"))
 }
 
 /// Live keys, and the latest version in it, deletions included.

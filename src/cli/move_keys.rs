@@ -10,7 +10,7 @@ use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use outrigger::client::{self, Cas, Client, Consistency, Expect, Versioned};
 use outrigger::store::{CANONICAL_KINDS, ns_from_key};
-use outrigger::types::{Ballot, Namespace, ShardId};
+use outrigger::types::{Ballot, Kind, Namespace, ShardId};
 use serde_json::json;
 
 use super::failure::Failure;
@@ -78,13 +78,16 @@ struct MisplacedRow {
 
 const HAS_OTHER_VALUE: &str = "the key has another value in the clients' shard";
 const EXPIRES: &str = "it expires, so a later version wrote it";
+const IS_COLLECTION: &str = "it is no string, so a later version wrote it";
 const HAS_CHANGED: &str = "it has changed since it was listed";
 
 /// Why `old` must stay, where the clients' shard has `new`.
-fn obstacle(old: &Versioned, new: Option<&Versioned>) -> Option<&'static str> {
+fn obstacle(old: &Versioned, new: Option<&(Kind, Versioned)>) -> Option<&'static str> {
     match new {
         _ if old.expires.is_some() => Some(EXPIRES),
-        Some(new) if new.value != old.value || new.expires.is_some() => Some(HAS_OTHER_VALUE),
+        Some((kind, new)) if !kind.is_string() || new.value != old.value || new.expires.is_some() => {
+            Some(HAS_OTHER_VALUE)
+        }
         _ => None,
     }
 }
@@ -172,8 +175,9 @@ impl Mover<'_> {
             loop {
                 let page = retried(|| lister.page(start, after.as_deref(), client::PAGE_ITEMS_MAX, true)).await?;
                 for key in page.items.into_iter().map(|item| item.key).filter(is_wanted) {
-                    let Some(old) = retried(|| source.get(&key)).await? else { continue };
-                    let stays = obstacle(&old, retried(|| target.get(&key)).await?.as_ref());
+                    let Some((kind, old)) = retried(|| source.get_typed(&key)).await? else { continue };
+                    let new = retried(|| target.get_typed(&key)).await?;
+                    let stays = if kind.is_string() { obstacle(&old, new.as_ref()) } else { Some(IS_COLLECTION) };
                     self.count(&key)?;
                     rows.push(MisplacedRow { from: from.clone(), key, upd: old.upd, stays });
                 }
@@ -237,7 +241,7 @@ impl Mover<'_> {
             return Ok(Some(HAS_CHANGED));
         };
         if let Cas::Mismatch(_) = retried(|| target.cas(&row.key, Expect::Absent, old.value.clone())).await? {
-            let new = retried(|| target.get(&row.key)).await?;
+            let new = retried(|| target.get_typed(&row.key)).await?;
             if let Some(why) = new.map_or(Some(HAS_CHANGED), |new| obstacle(&old, Some(&new))) {
                 return Ok(Some(why));
             }

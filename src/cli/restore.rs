@@ -18,7 +18,8 @@ use outrigger::client::{
     self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Consistency, Expect, Problem, Written,
 };
 use outrigger::clock::OsClock;
-use outrigger::types::{Expiry, ShardId};
+use outrigger::collections;
+use outrigger::types::{Expiry, Kind, ShardId};
 use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
 use serde::Serialize;
@@ -139,6 +140,8 @@ struct Chunk {
 
 struct Row {
     key: String,
+    kind: Kind,
+    /// Of a collection its JSON.
     value: Bytes,
     expires: Option<Expiry>,
     /// A write of it may have happened.
@@ -281,7 +284,7 @@ fn read(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts
     let failed = |why: &dyn std::fmt::Display| Failure::Other(format!("cannot read {}: {why}", path.display()));
     let file = manifest::open(&path).map_err(|error| failed(&error))?;
     let now = OsClock::shared().now().wall;
-    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(sql)).map_err(|error| failed(&error))?;
+    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(|error| failed(&error))?;
     let mut stored = statement.query([]).map_err(|error| failed(&error))?;
     let (mut rows, mut bytes) = (Vec::new(), 0);
     while let Some(row) = stored.next().map_err(|error| failed(&error))? {
@@ -313,8 +316,15 @@ fn read(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts
             counts.locks.fetch_add(1, Ordering::Relaxed);
             continue;
         }
+        let (kind, value) = match as_sent(row.get_ref(3).map_err(|error| failed(&error))?, value.into()) {
+            Ok(typed) => typed,
+            Err(why) => {
+                counts.leave_out(&entry.shard(), key, why);
+                continue;
+            }
+        };
         bytes += value.len();
-        rows.push(Row { key, value: Bytes::from(value), expires, tried: false });
+        rows.push(Row { key, kind, value, expires, tried: false });
         if rows.len() == CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_SOFT_MAX {
             bytes = 0;
             if chunks.blocking_send(Chunk { shard: entry.shard(), rows: std::mem::take(&mut rows) }).is_err() {
@@ -327,6 +337,14 @@ fn read(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts
         let _ = chunks.blocking_send(Chunk { shard: entry.shard(), rows });
     }
     Ok(())
+}
+
+/// A stored value as clients send it, with the type that its file names.
+fn as_sent(type_name: ValueRef<'_>, stored: Bytes) -> Result<(Kind, Bytes), String> {
+    let Ok(name) = type_name.as_str() else { return Ok((Kind::String, stored)) };
+    let kind = Kind::named(name.as_bytes()).ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
+    collections::check(kind, &stored).map_err(|why| format!("it is no {kind}: {why}"))?;
+    Ok((kind, if kind.is_string() { stored } else { collections::to_json(kind, &stored).into() }))
 }
 
 /// What each of the jobs knows.
@@ -394,11 +412,13 @@ impl RestoreJob {
     /// that left some.
     async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), Undone> {
         let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
-        let found = client.batch(&gets).await.map_err(Undone)?;
+        let found = client.batch_typed(&gets, &[]).await.map_err(Undone)?;
         let (mut left, mut writes, mut first) = (Vec::new(), Vec::new(), Ok(()));
         for (row, found) in std::mem::take(rows).into_iter().zip(found) {
             match value_of(client, &row.key, found).await {
-                Ok(Some((value, expires))) if value == row.value && is_alike(expires, row.expires) => {
+                Ok(Some((kind, value, expires)))
+                    if kind == row.kind && value == row.value && is_alike(expires, row.expires) =>
+                {
                     let count = if row.tried { &self.counts.written } else { &self.counts.unchanged };
                     count.fetch_add(1, Ordering::Relaxed);
                 }
@@ -455,11 +475,13 @@ fn is_alike(there: Option<Expiry>, here: Option<Expiry>) -> bool {
 async fn value_of(
     client: &Client,
     key: &str,
-    found: Result<BatchDone, Problem>,
-) -> Result<Option<(Bytes, Option<Expiry>)>, client::Error> {
+    found: Result<(Kind, BatchDone), Problem>,
+) -> Result<Option<(Kind, Bytes, Option<Expiry>)>, client::Error> {
     match found {
-        Ok(BatchDone { value, expires, .. }) => Ok(value.map(|value| (value, expires))),
-        Err(problem) if problem.status == 413 => Ok(client.get(key).await?.map(|row| (row.value, row.expires))),
+        Ok((kind, BatchDone { value, expires, .. })) => Ok(value.map(|value| (kind, value, expires))),
+        Err(problem) if problem.status == 413 => {
+            Ok(client.get_typed(key).await?.map(|(kind, row)| (kind, row.value, row.expires)))
+        }
         Err(problem) => Err(client::Error::Problem(problem)),
     }
 }
@@ -489,7 +511,8 @@ async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<R
         BatchOp::Put { key: row.key.clone(), value: row.value.clone(), expect, ttl }
     };
     let ops: Vec<_> = rows.iter().map(put).collect();
-    match client.batch(&ops).await {
+    let kinds: Vec<_> = rows.iter().map(|row| row.kind).collect();
+    match client.batch_typed(&ops, &kinds).await {
         Ok(results) => results.into_iter().map(put_of).collect(),
         Err(error) => {
             // None of them has a result. The error is told once; what holds for it holds for all.
@@ -511,7 +534,7 @@ fn no_result(unknown: bool) -> client::Error {
     })
 }
 
-fn put_of(result: Result<BatchDone, Problem>) -> Result<PutResult, client::Error> {
+fn put_of(result: Result<(Kind, BatchDone), Problem>) -> Result<PutResult, client::Error> {
     match result {
         Ok(_) => Ok(PutResult::Written),
         Err(problem) if problem.status == 412 => Ok(PutResult::Mismatch),
@@ -521,14 +544,7 @@ fn put_of(result: Result<BatchDone, Problem>) -> Result<PutResult, client::Error
 
 async fn put_one(client: &Client, row: &Row, expect: Option<Expect>) -> Result<PutResult, client::Error> {
     let ttl = row.expires.map(|expires| expires.after(OsClock::shared().now().wall));
-    let value = row.value.clone();
-    let written = match (expect, ttl) {
-        (None, None) => client.put(&row.key, value).await.map(Cas::Written),
-        (None, Some(ttl)) => client.put_for(&row.key, value, ttl).await.map(Cas::Written),
-        (Some(expect), None) => client.cas(&row.key, expect, value).await,
-        (Some(expect), Some(ttl)) => client.cas_for(&row.key, expect, value, ttl).await,
-    };
-    Ok(match written? {
+    Ok(match client.put_typed(&row.key, row.kind, row.value.clone(), expect, ttl).await? {
         Cas::Written(_) => PutResult::Written,
         Cas::Mismatch(_) => PutResult::Mismatch,
     })

@@ -10,12 +10,13 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use futures_util::FutureExt as _;
 use outrigger::client::{self, Change, Client};
+use outrigger::types::Kind;
 use serde_json::json;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-use super::data::preview;
-use super::escape::{json_line, one_line};
+use super::data::{typed_line, typed_preview};
+use super::escape::one_line;
 use super::failure::Failure;
 use super::output;
 
@@ -71,17 +72,17 @@ impl Watch {
         let mut out = io::BufWriter::new(io::stdout().lock());
         let mut watch = client.watch(&self.prefix, self.since.as_deref()).await?;
         loop {
-            let next = match watch.next().now_or_never() {
+            let next = match watch.next_typed().now_or_never() {
                 Some(next) => next,
                 None => {
                     // Nothing more is here now: what is has to be seen.
                     out.flush()?;
-                    watch.next().await
+                    watch.next_typed().await
                 }
             };
             let error = match next {
-                Ok(change) => {
-                    write(&mut out, &change, watch.id(), json)?;
+                Ok((kind, change)) => {
+                    write(&mut out, kind, &change, watch.id(), json)?;
                     continue;
                 }
                 Err(error) => error,
@@ -122,7 +123,7 @@ async fn resume(watch: &mut client::Watch) -> Result<(), Failure> {
     }
 }
 
-fn write(out: &mut impl io::Write, change: &Change, id: Option<&str>, json: bool) -> io::Result<()> {
+fn write(out: &mut impl io::Write, kind: Kind, change: &Change, id: Option<&str>, json: bool) -> io::Result<()> {
     if json {
         let object = match change {
             Change::Snapshot => json!({ "event": "snapshot" }),
@@ -138,12 +139,14 @@ fn write(out: &mut impl io::Write, change: &Change, id: Option<&str>, json: bool
                 json!({ "event": "del", "key": key, "upd": upd, "reason": "expired", "id": id })
             }
         };
-        return writeln!(out, "{}", json_line(&object));
+        return writeln!(out, "{}", typed_line(kind, object));
     }
     match change {
         Change::Snapshot => writeln!(out, "snapshot"),
         Change::SnapshotEnd => writeln!(out, "snapshot-end  {}", id.unwrap_or_default()),
-        Change::Put { key, value, upd, .. } => writeln!(out, "put  {upd}  {}  {}", one_line(key), preview(value)),
+        Change::Put { key, value, upd, .. } => {
+            writeln!(out, "put  {upd}  {}  {}", one_line(key), typed_preview(kind, value))
+        }
         Change::Del { key, upd, has_expired } => {
             writeln!(out, "del  {upd}  {}{}", one_line(key), if *has_expired { "  (expired)" } else { "" })
         }

@@ -18,8 +18,10 @@ impl ProtocolLevel {
     pub(crate) const BASE: Self = Self(1);
     /// Transactions of more than 128 keys or 4 MiB.
     pub const LARGE_TRANSACTIONS: Self = Self(4);
+    /// Values that are hashes, lists, sets or sorted sets.
+    pub(crate) const TYPED_VALUES: Self = Self(5);
     /// The newest that this build knows.
-    pub(crate) const NEWEST: Self = Self::LARGE_TRANSACTIONS;
+    pub(crate) const NEWEST: Self = Self::TYPED_VALUES;
 
     /// None for the base, which is never written down: builds before levels refuse what names one.
     pub(crate) fn if_raised(self) -> Option<Self> {

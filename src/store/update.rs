@@ -158,6 +158,10 @@ impl Change {
         }
     }
 
+    pub(crate) fn brings_collection(&self) -> bool {
+        self.value().is_some_and(Value::is_collection)
+    }
+
     /// When it has the value expire, if it says so.
     #[must_use]
     pub fn expires(&self) -> Option<Expiry> {

@@ -40,6 +40,7 @@ mod tcp;
 mod telling;
 mod tombstones;
 mod transactions;
+mod typed;
 mod voters;
 mod watching;
 

@@ -37,4 +37,5 @@ mod support;
 #[path = "../common/told.rs"]
 mod told;
 mod transactions;
+mod typed;
 mod watch;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Error, Expect, Problem, Written};
 use crate::messagepack;
-use crate::types::{Ballot, Expiry};
+use crate::types::{Ballot, Expiry, Kind};
 
 /// The most operations of one batch.
 pub const BATCH_OPS_MAX: usize = 1_000;
@@ -56,13 +56,25 @@ struct BatchRequest<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Op<'a> {
-    Get { key: &'a str },
-    Put { key: &'a str, value: &'a Bytes, if_upd: Option<Ballot>, if_absent: bool, ttl: Option<String> },
-    Del { key: &'a str },
+    Get {
+        key: &'a str,
+    },
+    Put {
+        key: &'a str,
+        value: &'a Bytes,
+        if_upd: Option<Ballot>,
+        if_absent: bool,
+        ttl: Option<String>,
+        #[serde(rename = "type", skip_serializing_if = "Kind::is_string")]
+        kind: Kind,
+    },
+    Del {
+        key: &'a str,
+    },
 }
 
-impl<'a> From<&'a BatchOp> for Op<'a> {
-    fn from(op: &'a BatchOp) -> Self {
+impl<'a> Op<'a> {
+    fn new(op: &'a BatchOp, kind: Kind) -> Self {
         match op {
             BatchOp::Get(key) => Self::Get { key },
             BatchOp::Del(key) => Self::Del { key },
@@ -73,7 +85,7 @@ impl<'a> From<&'a BatchOp> for Op<'a> {
                     Some(Expect::Upd(upd)) => (Some(upd), false),
                 };
                 let ttl = ttl.map(|ttl| format!("{}ns", ttl.as_nanos()));
-                Self::Put { key, value, if_upd, if_absent, ttl }
+                Self::Put { key, value, if_upd, if_absent, ttl, kind }
             }
         }
     }
@@ -112,8 +124,9 @@ impl Single {
     }
 }
 
-pub(super) fn body(ops: &[BatchOp]) -> Result<Bytes, Error> {
-    let body = BatchRequest { ops: ops.iter().map(Op::from).collect() };
+pub(super) fn body(ops: &[BatchOp], kinds: &[Kind]) -> Result<Bytes, Error> {
+    let kinds = kinds.iter().copied().chain(std::iter::repeat(Kind::String));
+    let body = BatchRequest { ops: ops.iter().zip(kinds).map(|(op, kind)| Op::new(op, kind)).collect() };
     let bytes = rmp_serde::to_vec_named(&body);
     bytes
         .map(Bytes::from)
@@ -124,13 +137,18 @@ pub(super) fn set_format(headers: &mut hyper::HeaderMap) {
     headers.insert(CONTENT_TYPE, MSGPACK);
 }
 
+type TypedResult = Result<(Kind, BatchDone), Problem>;
+
 /// One result for each of `ops`, in their order.
-pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<Result<BatchDone, Problem>>, Error> {
+pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<TypedResult>, Error> {
     let unreadable = |why: String| Error::Unreadable(why);
     let Results { results } = messagepack::decode(body).map_err(|why| unreadable(why.to_string()))?;
     if results.len() != ops.len() {
         return Err(unreadable(format!("{} results of {} operations", results.len(), ops.len())));
     }
-    let result = |(single, op): (Single, &BatchOp)| single.result(matches!(op, BatchOp::Get(_)));
+    let result = |(single, op): (Single, &BatchOp)| {
+        let kind = Kind::named(single.kind.as_bytes()).unwrap_or_default();
+        single.result(matches!(op, BatchOp::Get(_))).map(|done| (kind, done))
+    };
     Ok(results.into_iter().zip(ops).map(result).collect())
 }

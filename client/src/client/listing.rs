@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::wire::{self, Body, Sender};
 use super::{Error, Problem};
-use crate::types::{Ballot, Expiry, KEY_BYTES_LIMIT, VALUE_BYTES_LIMIT};
+use crate::types::{Ballot, Expiry, KEY_BYTES_LIMIT, Kind, VALUE_BYTES_LIMIT};
 
 /// The longest line of a stream, in bytes: the largest value in base64, the longest key with every byte escaped.
 pub(super) const LINE_BYTES_MAX: usize = VALUE_BYTES_LIMIT / 3 * 4 + 6 * KEY_BYTES_LIMIT + 1024;
@@ -32,6 +32,15 @@ pub struct Item {
     /// When its value expires; never where there is none, and unknown where only keys were asked for.
     #[serde(default)]
     pub expires: Option<Expiry>,
+}
+
+/// An item as a node sends it.
+#[derive(Deserialize)]
+pub(super) struct TypedItem {
+    #[serde(rename = "type", default)]
+    pub(super) kind: Kind,
+    #[serde(flatten)]
+    pub(super) item: Item,
 }
 
 /// One page of a listing.
@@ -89,6 +98,11 @@ fn late(socket: &Path, within: Duration) -> Error {
 impl Listing {
     /// The next item; `None` after the last. An error ends the listing: it is incomplete.
     pub async fn next(&mut self) -> Result<Option<Item>, Error> {
+        Ok(self.next_typed().await?.map(|(_, item)| item))
+    }
+
+    /// [`Listing::next`] with the type of the value. An item without its value counts as a string.
+    pub async fn next_typed(&mut self) -> Result<Option<(Kind, Item)>, Error> {
         loop {
             if let Some(line) = self.take_line() {
                 if line.iter().all(u8::is_ascii_whitespace) {
@@ -130,15 +144,15 @@ impl Listing {
 }
 
 /// An item, or the problem that cut the stream short after its head had already promised success.
-fn parse_line(line: &[u8]) -> Result<Item, Error> {
+fn parse_line(line: &[u8]) -> Result<(Kind, Item), Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum ListingLine {
-        Item(Item),
+        Item(TypedItem),
         Problem(Problem),
     }
     match serde_json::from_slice(line) {
-        Ok(ListingLine::Item(item)) => Ok(item),
+        Ok(ListingLine::Item(TypedItem { kind, item })) => Ok((kind, item)),
         Ok(ListingLine::Problem(problem)) if problem.status != 0 => Err(Error::Problem(problem)),
         _ => Err(Error::Unreadable(format!("a line of {} bytes is not an item", line.len()))),
     }

@@ -23,7 +23,7 @@ use tokio::sync::Mutex;
 
 use crate::status::{ClusterReport, ClusterStatus, ScrubStatus, ShardStatus};
 use crate::token::Token;
-use crate::types::{Ballot, Expiry, InvalidInput, Namespace, NodeId, Org, ShardId};
+use crate::types::{Ballot, Expiry, InvalidInput, Kind, Namespace, NodeId, Org, ShardId};
 pub use backup::{COPY_BEGINS_WITHIN, Copy, Copyable};
 pub use batch::{BATCH_BYTES_SOFT_MAX, BATCH_OPS_MAX, BatchDone, BatchOp};
 pub use error::{Error, Problem, Written};
@@ -195,23 +195,31 @@ impl Client {
 
     /// Writes; returns the new version once a majority has it on disk, or this node where the client's writes are local.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<Ballot, Error> {
-        self.write("put", key, value.into(), None, None).await?.success()?.required_etag()
+        self.write("put", key, Kind::String, value.into(), None, None).await?.success()?.required_etag()
     }
 
     /// The same of a value that expires once `ttl` has passed.
     pub async fn put_for(&self, key: &str, value: impl Into<Bytes>, ttl: Duration) -> Result<Ballot, Error> {
-        self.write("put", key, value.into(), None, Some(ttl)).await?.success()?.required_etag()
+        self.write("put", key, Kind::String, value.into(), None, Some(ttl)).await?.success()?.required_etag()
     }
 
-    /// Reads; `None` where the key has no value.
+    /// Reads; `None` where the key has no value. The value of a hash, list, set or sorted set is its JSON.
     pub async fn get(&self, key: &str) -> Result<Option<Versioned>, Error> {
+        Ok(self.get_typed(key).await?.map(|(_, found)| found))
+    }
+
+    /// [`Client::get`] with the type of the value.
+    pub async fn get_typed(&self, key: &str) -> Result<Option<(Kind, Versioned)>, Error> {
         let request = self.request(Method::GET, &self.key_path(key)?, Bytes::new(), None)?;
         let answer = self.send("get", request).await?;
         if answer.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
         let answer = answer.success()?;
-        Ok(Some(Versioned { upd: answer.required_etag()?, expires: answer.expires()?, value: answer.body }))
+        Ok(Some((
+            answer.kind()?,
+            Versioned { upd: answer.required_etag()?, expires: answer.expires()?, value: answer.body },
+        )))
     }
 
     /// Deletes; succeeds whether there was a value or not.
@@ -229,7 +237,7 @@ impl Client {
 
     /// Writes if the key is as expected, atomically.
     pub async fn cas(&self, key: &str, expect: Expect, value: impl Into<Bytes>) -> Result<Cas, Error> {
-        cas_of(&self.write("cas", key, value.into(), Some(expect), None).await?)
+        cas_of(&self.write("cas", key, Kind::String, value.into(), Some(expect), None).await?)
     }
 
     /// The same of a value that expires once `ttl` has passed.
@@ -240,19 +248,34 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Cas, Error> {
-        cas_of(&self.write("cas", key, value.into(), Some(expect), Some(ttl)).await?)
+        cas_of(&self.write("cas", key, Kind::String, value.into(), Some(expect), Some(ttl)).await?)
+    }
+
+    /// Writes a whole value of any type, if the key is as expected. A collection is given as the JSON that [`Client::get`] returns.
+    pub async fn put_typed(
+        &self,
+        key: &str,
+        kind: Kind,
+        value: impl Into<Bytes>,
+        expect: Option<Expect>,
+        ttl: Option<Duration>,
+    ) -> Result<Cas, Error> {
+        cas_of(&self.write("put", key, kind, value.into(), expect, ttl).await?)
     }
 
     async fn write(
         &self,
         tried: &'static str,
         key: &str,
+        kind: Kind,
         value: Bytes,
         expect: Option<Expect>,
         ttl: Option<Duration>,
     ) -> Result<Answer, Error> {
         let ttl = ttl.map_or_else(String::new, |ttl| format!("&ttl={}ns", ttl.as_nanos()));
-        let path = self.key_path(key)? + &ttl;
+        // In the query: a node before collections refuses that, and would pass over a header.
+        let kind = if kind.is_string() { String::new() } else { format!("&type={kind}") };
+        let path = self.key_path(key)? + &ttl + &kind;
         self.send(tried, self.request(Method::PUT, &path, value, expect)?).await
     }
 
@@ -278,9 +301,20 @@ impl Client {
     /// Carries out up to [`BATCH_OPS_MAX`] operations in one round trip; one result for each, in their order. Not
     /// atomic. Those on the same key take effect in their order, others at the same time.
     pub async fn batch(&self, ops: &[BatchOp]) -> Result<Vec<Result<BatchDone, Problem>>, Error> {
+        let results = self.batch_typed(ops, &[]).await?;
+        Ok(results.into_iter().map(|result| result.map(|(_, done)| done)).collect())
+    }
+
+    /// [`Client::batch`] with types. A put writes the type at its place in `kinds`, and a string past their end. A get tells the
+    /// type that it found.
+    pub async fn batch_typed(
+        &self,
+        ops: &[BatchOp],
+        kinds: &[Kind],
+    ) -> Result<Vec<Result<(Kind, BatchDone), Problem>>, Error> {
         let ShardId { org, namespace } = &self.options.shard;
         let path = format!("/v1/batch/{}/{}?", escape(org.as_str()), escape(namespace.as_str()));
-        let mut request = self.request(Method::POST, &path, batch::body(ops)?, None)?;
+        let mut request = self.request(Method::POST, &path, batch::body(ops, kinds)?, None)?;
         batch::set_format(request.headers_mut());
         let answer = self.send("batch", request).await?.success()?;
         batch::results(&answer.body, ops)

@@ -10,10 +10,10 @@ use hyper::body::Incoming;
 use hyper::header::{ACCEPT, HeaderName, HeaderValue};
 use serde::Deserialize;
 
-use super::listing::{Item, LINE_BYTES_MAX};
+use super::listing::{Item, LINE_BYTES_MAX, TypedItem};
 use super::wire::{self, Body, Sender};
 use super::{Builder, Error, Problem, Versioned};
-use crate::types::{Ballot, Expiry};
+use crate::types::{Ballot, Expiry, Kind};
 
 /// A node says something every few seconds, if only that nothing happened. One that is silent for this long is not waited
 /// for any longer.
@@ -113,6 +113,11 @@ impl Watch {
     /// Waits for the next change. An error ends the connection; [`Watch::resume`] makes another. Dropping the future loses
     /// nothing.
     pub async fn next(&mut self) -> Result<Change, Error> {
+        Ok(self.next_typed().await?.1)
+    }
+
+    /// [`Watch::next`] with the type of the value that was put. Other changes count as those of a string.
+    pub async fn next_typed(&mut self) -> Result<(Kind, Change), Error> {
         match self.told().await {
             Ok(change) => Ok(change),
             Err(error) => {
@@ -122,18 +127,18 @@ impl Watch {
         }
     }
 
-    async fn told(&mut self) -> Result<Change, Error> {
+    async fn told(&mut self) -> Result<(Kind, Change), Error> {
         loop {
             let Some(connection) = &mut self.connection else { return Err(self.ended(&"it has ended")) };
             while let Some(event) = connection.events.next()? {
                 if let Some(id) = event.id {
                     self.id = Some(id);
                 }
-                if let Some(change) = read(&event.name, &event.data)? {
+                if let Some((kind, change)) = read(&event.name, &event.data)? {
                     if change == Change::Snapshot {
                         self.id = None;
                     }
-                    return Ok(change);
+                    return Ok((kind, change));
                 }
             }
             match tokio::time::timeout(WATCH_SILENCE_MAX, connection.body.frame()).await {
@@ -165,16 +170,16 @@ struct Deleted {
 }
 
 /// What an event tells; none where it is of a kind that only a later version knows.
-fn read(name: &str, data: &[u8]) -> Result<Option<Change>, Error> {
+fn read(name: &str, data: &[u8]) -> Result<Option<(Kind, Change)>, Error> {
     fn json<'a, T: Deserialize<'a>>(data: &'a [u8]) -> Result<T, Error> {
         serde_json::from_slice(data).map_err(|why| Error::Unreadable(why.to_string()))
     }
-    Ok(Some(match name {
+    let change = match name {
         "snapshot" => Change::Snapshot,
         "snapshot-end" => Change::SnapshotEnd,
         "put" => {
-            let Item { key, value, upd, expires } = json(data)?;
-            Change::Put { key, value: value.unwrap_or_default(), upd, expires }
+            let TypedItem { kind, item: Item { key, value, upd, expires } } = json(data)?;
+            return Ok(Some((kind, Change::Put { key, value: value.unwrap_or_default(), upd, expires })));
         }
         "del" => {
             let Deleted { key, upd, reason } = json(data)?;
@@ -182,7 +187,8 @@ fn read(name: &str, data: &[u8]) -> Result<Option<Change>, Error> {
         }
         "error" => return Err(Error::Problem(json::<Problem>(data)?)),
         _ => return Ok(None),
-    }))
+    };
+    Ok(Some((Kind::String, change)))
 }
 
 /// One of the Server-Sent Events.

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 
 use super::{ANSWER_BYTES_MAX, Error, Problem};
-use crate::types::{Ballot, Expiry};
+use crate::types::{Ballot, Expiry, Kind};
 
 pub(super) type Body = Full<Bytes>;
 pub(super) type Sender = http1::SendRequest<Body>;
@@ -25,6 +25,7 @@ pub(super) struct Answer {
     pub(super) body: Bytes,
     etag: Option<HeaderValue>,
     expires: Option<HeaderValue>,
+    kind: Option<HeaderValue>,
 }
 
 impl Answer {
@@ -67,6 +68,11 @@ impl Answer {
         let since = time.ok().and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
         let nanos = since.and_then(|since| i64::try_from(since.as_nanos()).ok());
         nanos.map(|nanos| Some(Expiry(nanos))).ok_or_else(|| Error::Unreadable(format!("{header:?} is not a time")))
+    }
+
+    pub(super) fn kind(&self) -> Result<Kind, Error> {
+        let Some(header) = &self.kind else { return Ok(Kind::String) };
+        Kind::named(header.as_bytes()).ok_or_else(|| Error::Unreadable(format!("the type {header:?} is unknown")))
     }
 
     pub(super) fn required_etag(&self) -> Result<Ballot, Error> {
@@ -147,8 +153,9 @@ pub(super) async fn whole(socket: &Path, tried: &'static str, response: Response
     let (head, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
     let body = body.map_err(|error| broken(socket, tried, &error))?.to_bytes();
-    let [etag, expires] = [ETAG.as_str(), "outrigger-expires"].map(|name| head.headers.get(name).cloned());
-    Ok(Answer { status: head.status, etag, expires, body })
+    let [etag, expires, kind] =
+        [ETAG.as_str(), "outrigger-expires", "outrigger-type"].map(|name| head.headers.get(name).cloned());
+    Ok(Answer { status: head.status, etag, expires, kind, body })
 }
 
 pub(super) fn broken(socket: &Path, tried: &'static str, why: &(impl std::fmt::Display + ?Sized)) -> Error {

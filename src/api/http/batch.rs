@@ -43,6 +43,7 @@ use super::format::{Blob, Format, at, content};
 use super::kv::check;
 use super::node::shard_in;
 use super::request::{self, Lifetime, Options};
+use super::typed::{self, JsonView};
 use crate::api::access::Want;
 use crate::api::command::{Batch, BatchOp, Consistency};
 use crate::api::error::{ApiError, Problem, Written};
@@ -51,7 +52,7 @@ use crate::api::service::not_blind;
 use crate::clock::Lead;
 use crate::messagepack::{TOO_LONG, at_most};
 use crate::store::update::{Change, Condition, Outcome, Update};
-use crate::types::{Ballot, Expiry, Key, Value};
+use crate::types::{Ballot, Expiry, Key, Kind};
 
 /// The most operations of one batch.
 const OPS_MAX: usize = 1_000;
@@ -84,9 +85,11 @@ struct BatchPutBody {
     ttl: Option<String>,
     #[serde(default)]
     keep_ttl: bool,
-    /// Last, and with a default: MessagePack may have the fields by their order.
+    /// These come last, and have a default: MessagePack may have the fields by their order.
     #[serde(default)]
     text: Option<String>,
+    #[serde(rename = "type", default)]
+    kind: Kind,
 }
 
 #[derive(Debug, Deserialize)]
@@ -117,6 +120,7 @@ pub(super) struct ResultBody {
     upd: Option<Ballot>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<Expiry>,
+    /// Of a collection that was read, or of a problem.
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     kind: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -151,13 +155,13 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
         return Err(not_blind());
     }
     let mut share = guest.answer_share(&shard.org);
-    let run = guest.batch(Batch { shard, ops, reads, writes, timeout }, &mut share);
-    let results = if is_get.contains(&false) { run.await } else { guest.presence().unless_left(run).await? };
+    let run = guest.batch(Batch { shard: shard.clone(), ops, reads, writes, timeout }, &mut share);
+    let mut results = if is_get.contains(&false) { run.await } else { guest.presence().unless_left(run).await? };
+    JsonView::new(&guest, &shard.org).show_reads(&mut results, &is_get).await;
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         guest.metrics().http.count_error(error.row().label);
     }
-    let results: Vec<_> =
-        results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, is_get, guest.lead())).collect();
+    let results = result_bodies(results, &is_get, guest.lead());
     Ok(entries::answer(answer_format, &ResultsBody { results: Placeholder::default() }, results, share))
 }
 
@@ -191,7 +195,7 @@ fn checked(op: BatchOpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
                 }
             };
             let (_, bytes) = content(put.text, put.value)?;
-            let value = Value::parse(bytes, config.value_bytes_max)?;
+            let value = typed::parse(put.kind, bytes, config.value_bytes_max)?;
             let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
             let change = lifetime.put(value, lifetime.expires(guest)?);
             BatchOp::Write(parse_key(put.key)?, Update { condition, change })
@@ -199,11 +203,16 @@ fn checked(op: BatchOpBody, guest: &Guest) -> Result<BatchOp, ApiError> {
     })
 }
 
-pub(super) fn result_body(result: Result<Outcome, ApiError>, is_get: bool, lead: Lead) -> ResultBody {
+pub(super) fn result_bodies(results: Vec<Result<Outcome, ApiError>>, is_get: &[bool], lead: Lead) -> Vec<ResultBody> {
+    results.into_iter().zip(is_get).map(|(result, is_get)| result_body(result, *is_get, lead)).collect()
+}
+
+fn result_body(result: Result<Outcome, ApiError>, is_get: bool, lead: Lead) -> ResultBody {
     let checked = result.and_then(|outcome| check(&outcome).map(|()| outcome));
     match checked {
         Ok(Outcome { after: Some(row), .. }) if is_get => ResultBody {
             status: 200,
+            kind: row.value.is_collection().then(|| row.value.kind().to_string()),
             expires: row.value.expires().map(|expires| lead.shown(expires)),
             value: Some(Blob(row.value.into_bytes())),
             upd: Some(row.upd),

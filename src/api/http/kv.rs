@@ -19,16 +19,17 @@ use super::conditions::{Conditions, ReadVerdict};
 use super::entries::{self, ListEntry, Placeholder};
 use super::format::{Blob, Format};
 use super::request::{self, Options, PutOptions};
+use super::typed::{self, JSON_TIMES_MAX, JsonView, TYPE};
 use crate::api::access::Want;
 use crate::api::command::{Address, Consistency, Get, List, Scope, Write};
 use crate::api::error::{ApiError, date};
 use crate::api::guest::Guest;
-use crate::api::list::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
+use crate::api::list::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, Whole};
 use crate::api::service::not_blind;
 use crate::clock::Lead;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::store::{Item, ListQuery};
-use crate::types::{Ballot, Expiry, Key, Org, ShardId, Value};
+use crate::types::{Ballot, Expiry, Key, Kind, Org, ShardId, Value};
 
 /// When the value expires. HTTP's own `Expires` is about copies in caches.
 const EXPIRES: HeaderName = HeaderName::from_static("outrigger-expires");
@@ -86,12 +87,18 @@ async fn get(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiEr
     let (consistency, timeout) = (options.read_consistency()?, options.timeout(guest)?);
     let conditions = Conditions::of(&head.headers)?;
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
+    let org = at.shard.org.clone();
     let (row, share) = guest.get_to_send(Get { at, consistency, timeout }).await?;
-    let row = row.ok_or(not_found)?;
+    let mut row = row.ok_or(not_found)?;
     let expires = row.value.expires().map(|expires| guest.lead().shown(expires));
     let mut response = match conditions.of_read(row.upd) {
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        ReadVerdict::Whole if row.value.is_collection() => {
+            JsonView::new(guest, &org).show(&mut row.value).await?;
+            ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.kind().name())], row.value.into_bytes())
+                .into_response()
+        }
         ReadVerdict::Whole => {
             ([(CONTENT_TYPE, "application/octet-stream")], share.kept_by(row.value.into_bytes())).into_response()
         }
@@ -105,21 +112,32 @@ async fn get(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiEr
 }
 
 async fn put(guest: &Guest, at: Address, head: &Parts, body: Body) -> Result<Response, ApiError> {
-    let (options, lifetime) = request::query::<PutOptions>(&head.uri)?.parts();
+    let options: PutOptions = request::query(&head.uri)?;
+    let kind = typed::kind_of_put(options.kind, &head.headers)?;
+    let (options, lifetime) = options.parts();
     let (consistency, timeout) = (options.write_consistency()?, options.timeout(guest)?);
     let condition = Conditions::of(&head.headers)?.of_write();
     check_blind(consistency, &condition)?;
     let expires = lifetime.expires(guest)?;
     // Before the body takes up room.
     guest.check(Want::Write(&at.shard))?;
-    let value = request::body(guest, body, guest.config().value_bytes_max, "the value").await;
-    let value = value.map_err(|why| match why {
+    let max = guest.config().value_bytes_max;
+    let sent = request::body(guest, body, if kind.is_string() { max } else { JSON_TIMES_MAX * max }, "the value").await;
+    let sent = sent.map_err(|why| match why {
         ApiError::TooLarge(why) => {
             ApiError::TooLarge(format!("{why} by store.value_size_max; split it, or raise that on all nodes"))
         }
         why => why,
     })?;
-    let update = Update { condition, change: lifetime.put(Value::from(value.bytes.clone()), expires) };
+    let bytes = sent.bytes.clone();
+    let (value, _input) = if kind.is_string() {
+        (Value::from(bytes), None)
+    } else {
+        let (value, input) =
+            Box::pin(sent.parse(guest, &at.shard.org, move |_, _| typed::parse(kind, bytes, max))).await?;
+        (value, Some(input))
+    };
+    let update = Update { condition, change: lifetime.put(value, expires) };
     let outcome = guest.write(Write { at, update, consistency, timeout }).await?;
     written(&outcome)
 }
@@ -207,10 +225,14 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
     }
     let scope = list.scope.clone();
     let page = tokio::time::timeout(timeout, guest.list(list));
-    let listing = page.await.map_err(|_| guest.late(&scope, timeout))??;
+    let mut listing = page.await.map_err(|_| guest.late(&scope, timeout))??;
     let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = &scope;
     let mut share = guest.answer_share(org);
     share.resize(listing.bytes())?;
+    let mut view = JsonView::new(guest, org);
+    for (_, item) in &mut listing.items {
+        view.show_item(item).await?;
+    }
     let items: Vec<_> = listing.items.into_iter().map(|(_, item)| ItemBody::new(item, guest.lead())).collect();
     Ok(entries::answer(Format::Json, &PageBody { items: Placeholder::default(), next: listing.next }, items, share))
 }
@@ -219,6 +241,8 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
 #[derive(Debug, Serialize)]
 pub(super) struct ItemBody {
     key: Key,
+    #[serde(rename = "type", skip_serializing_if = "Kind::is_string")]
+    kind: Kind,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Blob>,
     upd: Ballot,
@@ -244,10 +268,12 @@ impl ListEntry for ItemBody {
 }
 
 impl ItemBody {
+    /// Of an item that a [`JsonView`] has shown.
     pub(super) fn new(item: Item, lead: Lead) -> Self {
         let expires = item.value.as_ref().and_then(Value::expires).map(|expires| lead.shown(expires));
+        let kind = item.value.as_ref().map(Value::kind).unwrap_or_default();
         let value = item.value.map(|value| Blob(value.into_bytes()));
-        Self { key: item.key, value, upd: item.upd, expires, reason: None }
+        Self { key: item.key, kind, value, upd: item.upd, expires, reason: None }
     }
 }
 
@@ -267,7 +293,8 @@ pub(super) fn json(body: &impl Serialize) -> Response {
 async fn stream(guest: &Guest, list: List, rows_max: Option<usize>) -> Result<Response, ApiError> {
     let rows_max = rows_max.unwrap_or(usize::MAX);
     let query = ListQuery { prefix: list.prefix, after: list.after, keys_only: list.keys_only };
-    let mut whole = guest.whole(list.scope, query, rows_max).await?;
+    let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = list.scope.clone();
+    let mut whole = ShownRows { rows: guest.whole(list.scope, query, rows_max).await?, guest: guest.clone(), org };
     // The first rows decide on the status.
     let (first, lead) = (whole.next().await?, guest.lead());
     let pieces = futures_util::stream::unfold(Some((Ok(first), whole, rows_max)), move |state| async move {
@@ -283,6 +310,24 @@ async fn stream(guest: &Guest, list: List, rows_max: Option<usize>) -> Result<Re
         Some((Ok(piece), state))
     });
     Ok(([(CONTENT_TYPE, NDJSON)], Body::from_stream(pieces)).into_response())
+}
+
+/// The rows of a stream, with their collections as JSON.
+struct ShownRows {
+    rows: Whole,
+    guest: Guest,
+    org: Org,
+}
+
+impl ShownRows {
+    async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
+        let Some(mut items) = self.rows.next().await? else { return Ok(None) };
+        let mut view = JsonView::new(&self.guest, &self.org);
+        for item in &mut items {
+            view.show_item(item).await?;
+        }
+        Ok(Some(items))
+    }
 }
 
 fn last_line(error: &ApiError) -> Bytes {

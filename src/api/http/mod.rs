@@ -14,6 +14,7 @@ mod node;
 mod request;
 mod rules;
 mod txn;
+mod typed;
 mod unread;
 mod watch;
 

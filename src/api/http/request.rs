@@ -16,7 +16,7 @@ use crate::api::error::{ApiError, Written, shortened};
 use crate::api::guest::Guest;
 use crate::api::room::Share;
 use crate::store::update::Change;
-use crate::types::{Expiry, Org, Value};
+use crate::types::{Expiry, Kind, Org, Value};
 
 /// How long a client may take to send each further piece of a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,12 +61,14 @@ pub(super) struct PutOptions {
     ttl: Option<String>,
     #[serde(default)]
     keep_ttl: bool,
+    #[serde(rename = "type")]
+    pub(super) kind: Option<Kind>,
 }
 
 impl PutOptions {
     /// What any write may have, and how long the value lives.
     pub(super) fn parts(self) -> (Options, Lifetime) {
-        let Self { consistency, timeout, ttl, keep_ttl } = self;
+        let Self { consistency, timeout, ttl, keep_ttl, .. } = self;
         (Options { consistency, timeout }, Lifetime { ttl, keep_ttl })
     }
 }

@@ -25,23 +25,23 @@ use axum::extract::Request;
 use axum::response::Response;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-use super::batch::{ResultBody, result_body};
+use super::batch::{ResultBody, result_bodies};
 use super::entries::{self, ListEntry as _, Placeholder};
 use super::format::{Blob, Format, at, content};
 use super::node::shard_in;
 use super::request::{self, Lifetime, Options};
+use super::typed::{self, JsonView};
 use crate::api::access::Want;
 use crate::api::batch::check_read;
 use crate::api::command::Consistency;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
-use crate::clock::Lead;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
     TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transacted, Transaction,
 };
 use crate::store::update::{Change, Condition, Outcome, Verdict};
-use crate::types::{Ballot, Key, Value};
+use crate::types::{Ballot, Key, Kind, Value};
 
 /// The largest body, in bytes: base64 takes a third more than the values, and their frame has room.
 const BODY_BYTES_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
@@ -126,9 +126,11 @@ struct PutBody {
     ttl: Option<String>,
     #[serde(default)]
     keep_ttl: bool,
-    /// Last, and with a default: MessagePack may have the fields by their order.
+    /// These come last, and have a default: MessagePack may have the fields by their order.
     #[serde(default)]
     text: Option<String>,
+    #[serde(rename = "type", default)]
+    kind: Kind,
 }
 
 #[derive(Debug, Deserialize)]
@@ -165,7 +167,9 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
         .map(|branch| branch.iter().map(|(_, change)| *change == Change::Read).collect::<Vec<_>>());
     let transacted = guest.transact(&shard, transaction, timeout).await?;
     let is_get = if transacted.succeeded { then } else { otherwise };
-    let (frame, mut results) = told(transacted, &is_get, guest.lead());
+    let (frame, mut results) = told(transacted, &is_get);
+    JsonView::new(&guest, &shard.org).show_reads(&mut results, &is_get).await;
+    let mut results = result_bodies(results, &is_get, guest.lead());
     let mut share = guest.answer_share(&shard.org);
     let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
     // One that wrote is answered also where there is no room: what it read may be gone by now.
@@ -178,8 +182,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
 fn told(
     Transacted { succeeded, outcomes }: Transacted,
     is_get: &[bool],
-    lead: Lead,
-) -> (TransactedBody, Vec<ResultBody>) {
+) -> (TransactedBody, Vec<Result<Outcome, ApiError>>) {
     let written = outcomes.iter().filter(|outcome| outcome.verdict == Verdict::Written);
     let upd = written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next();
     let mut reply_bytes = 0;
@@ -187,7 +190,7 @@ fn told(
         let row = outcome.after.as_ref().filter(|_| *is_get);
         reply_bytes += row.map_or(0, |row| row.value.as_bytes().len());
         let fits = if row.is_some() { check_read(reply_bytes) } else { Ok(()) };
-        result_body(fits.map(|()| outcome), *is_get, lead)
+        fits.map(|()| outcome)
     };
     (
         TransactedBody { succeeded, upd, results: Placeholder::default() },
@@ -232,8 +235,8 @@ impl TxnParser<'_> {
                 OpBody::Put(put) => {
                     let place = format!("{name}[{n}].put");
                     let (field, bytes) = content(put.text, put.value).map_err(|why| at(&place, why))?;
-                    let value = Value::parse(bytes, self.guest.config().value_bytes_max);
-                    let value = value.map_err(|why| at(&format!("{place}.{field}"), why.into()))?;
+                    let value = typed::parse(put.kind, bytes, self.guest.config().value_bytes_max);
+                    let value = value.map_err(|why| at(&format!("{place}.{field}"), why))?;
                     let lifetime = Lifetime { ttl: put.ttl, keep_ttl: put.keep_ttl };
                     let expires = lifetime.expires(self.guest).map_err(|why| at(&format!("{place}.ttl"), why))?;
                     (place, put.key, lifetime.put(value, expires))
@@ -267,6 +270,7 @@ impl TxnParser<'_> {
 mod tests {
     use super::*;
     use crate::api::batch::BATCH_REPLY_BYTES_MAX;
+    use crate::clock::Lead;
     use crate::store::update::Row;
 
     /// What was written stays written, so the answer cannot be refused as a whole.
@@ -277,8 +281,9 @@ mod tests {
         let read = |row: &Option<Row>| Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row.clone() };
         let write = Outcome { verdict: Verdict::Written, before: None, after: row(1) };
         let outcomes = vec![read(&large), write, read(&large), read(&row(1)), read(&None)];
-        let (told, results) =
-            told(Transacted { succeeded: true, outcomes }, &[true, false, true, true, true], Lead::NONE);
+        let is_get = [true, false, true, true, true];
+        let (told, results) = told(Transacted { succeeded: true, outcomes }, &is_get);
+        let results = result_bodies(results, &is_get, Lead::NONE);
         let statuses: Vec<_> = results.iter().map(|result| result.status).collect();
         assert_eq!((told.upd, statuses), (Some(Ballot(7)), vec![200, 204, 200, 413, 404]));
     }

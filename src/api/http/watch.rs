@@ -41,6 +41,7 @@ use super::entries::ListEntry as _;
 use super::kv::ItemBody;
 use super::node::shard_in;
 use super::request;
+use super::typed::JsonView;
 use crate::api::access::Want;
 use crate::api::command::Consistency;
 use crate::api::error::{ApiError, Written};
@@ -49,6 +50,7 @@ use crate::api::watch::Told;
 use crate::clock::Lead;
 use crate::store::Item;
 use crate::store::feed::EventId;
+use crate::types::ShardId;
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const EVENT_STREAM: &str = "text/event-stream";
@@ -89,8 +91,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     let pieces = futures_util::stream::unfold(Some((watching, guest, shard)), |state| async {
         let (mut watching, guest, shard) = state?;
         let told = guest.presence().unless_left(watching.next()).await.ok()??;
-        // A token may have been taken back meanwhile.
-        Some(match told.and_then(|told| guest.check(Want::Read(&shard)).map(|()| told)) {
+        Some(match shown(told, &guest, &shard).await {
             Ok(told) => (written(told, guest.lead()), Some((watching, guest, shard))),
             Err(error) => (vec![Piece::Text(last_words(&error))], None),
         })
@@ -98,6 +99,18 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     let pieces = pieces.flat_map(futures_util::stream::iter).then(Piece::encoded);
     let headers = [(CONTENT_TYPE, EVENT_STREAM), (CACHE_CONTROL, "no-store")];
     Ok((headers, Body::from_stream(pieces)).into_response())
+}
+
+/// The changes with their collections as JSON, if the client may still see them: a token may have been taken back meanwhile.
+async fn shown(told: Result<Vec<Told>, ApiError>, guest: &Guest, shard: &ShardId) -> Result<Vec<Told>, ApiError> {
+    let (mut told, mut view) = (told?, JsonView::new(guest, &shard.org));
+    guest.check(Want::Read(shard))?;
+    for change in &mut told {
+        if let Told::Put { value, .. } = change {
+            view.show(value).await?;
+        }
+    }
+    Ok(told)
 }
 
 fn event_id(name: &str, text: &str) -> Result<Option<EventId>, ApiError> {

@@ -168,7 +168,7 @@ fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }
     let id = integer(args.at(2))?;
     Ok(Request::action(move |caller, reply| {
-        reply.count(caller.shared.queues.unblock(id, is_error, caller.guest).into())
+        reply.count(caller.shared.queues.unblock(id, is_error, caller.guest).into());
     }))
 }
 

@@ -8,7 +8,9 @@ use crate::api::resp::operation::{Answer, Several, Tally};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::collections::redis_encoding;
 use crate::store::update::Update;
+use crate::types::Value;
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
@@ -31,7 +33,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("object", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("generic", "2.2.3", "Depends on the subcommand", "Commands about how a value is kept"),
     Spec::new("object|encoding", 3, "readonly", SECOND, |a, l| object(a, l, encoding))
-        .about("generic", "2.2.3", O_1, "How Redis would keep the value: int, embstr or raw"),
+        .about("generic", "2.2.3", O_1, "How Redis would keep the value"),
     Spec::new("object|freq", 3, "readonly", SECOND, |a, l| object(a, l, |_, reply| reply.error(NO_FREQUENCY)))
         .about("generic", "4.0.0", O_1, "An error: nobody counts reads"),
     Spec::new("object|help", 2, "", NO_KEY, |_, _| Ok(help("object")))
@@ -67,7 +69,7 @@ fn exists(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::read(limits.key(args.at(1))?, |value, reply| {
-        reply.simple(value.map_or("none", |value| value.kind().name()))
+        reply.simple(value.map_or("none", |value| value.kind().name()));
     }))
 }
 
@@ -124,16 +126,17 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-fn object(args: Args<'_>, limits: Limits<'_>, answer: fn(&[u8], &mut Reply<'_>)) -> Result<Request, Refusal> {
+fn object(args: Args<'_>, limits: Limits<'_>, answer: fn(&Value, &mut Reply<'_>)) -> Result<Request, Refusal> {
     Ok(Request::read(limits.key(args.at(2))?, move |value, reply| match value {
-        Some(value) => answer(value.as_bytes(), reply),
+        Some(value) => answer(value, reply),
         None => reply.nil(),
     }))
 }
 
-fn encoding(value: &[u8], reply: &mut Reply<'_>) {
-    reply.bulk(match value.len() {
-        _ if parse_i64(value).is_some() => b"int",
+fn encoding(value: &Value, reply: &mut Reply<'_>) {
+    reply.bulk(match value.as_bytes().len() {
+        _ if value.is_collection() => redis_encoding(value.kind(), &value.clone().into_bytes()).as_bytes(),
+        _ if parse_i64(value.as_bytes()).is_some() => b"int",
         ..=EMBEDDED_BYTES_MAX => b"embstr",
         _ => b"raw",
     });

@@ -75,7 +75,7 @@ fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let [one, other] = keys.each_ref().map(|key| work.scratch.get(key).unwrap_or_default());
         match check(one.as_bytes(), other.as_bytes()) {
             _ if one.is_collection() || other.is_collection() => {
-                reply.error("ERR The specified keys must contain string values")
+                reply.error("ERR The specified keys must contain string values");
             }
             Ok(()) => Common::of(one.as_bytes(), other.as_bytes(), form, work.budget)?.answer(form, reply),
             Err(why) => reply.failure(&why),

@@ -72,7 +72,7 @@ impl Context {
         let time_over = async {
             match pop.wait.timeout {
                 Some(timeout) => {
-                    tokio::time::sleep(timeout.saturating_sub(self.guest.monotonic().saturating_sub(began))).await
+                    tokio::time::sleep(timeout.saturating_sub(self.guest.monotonic().saturating_sub(began))).await;
                 }
                 None => std::future::pending().await,
             }

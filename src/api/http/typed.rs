@@ -1,0 +1,127 @@
+//! Collections over HTTP: their value is JSON, both ways, and their type stands beside it.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, HeaderName};
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::request::ECHO_BYTES_MAX;
+use crate::api::batch::BATCH_REPLY_BYTES_MAX;
+use crate::api::budget::{SLICE_STEPS, Slice};
+use crate::api::error::{ApiError, shortened};
+use crate::api::guest::Guest;
+use crate::api::room::Share;
+use crate::collections;
+use crate::store::Item;
+use crate::store::update::Outcome;
+use crate::types::{Kind, Org, Value};
+
+pub(super) const TYPE: HeaderName = HeaderName::from_static("outrigger-type");
+
+/// JSON is so many times as long as its collection at most: a control character takes six bytes.
+pub(super) const JSON_TIMES_MAX: usize = 6;
+/// What it takes to turn one byte into JSON.
+const BYTE_STEPS: usize = 16;
+
+/// The type that a `PUT` names, in its query or in the header that a `GET` answers with.
+pub(super) fn kind_of_put(in_query: Option<Kind>, headers: &HeaderMap) -> Result<Kind, ApiError> {
+    let Some(header) = headers.get(TYPE) else { return Ok(in_query.unwrap_or_default()) };
+    Kind::named(header.as_bytes()).filter(|kind| in_query.is_none_or(|other| other == *kind)).ok_or_else(|| {
+        ApiError::Invalid(
+            "Outrigger-Type: want string, hash, list, set or zset, and no other type in the query".to_owned(),
+        )
+    })
+}
+
+/// The value that a client means by these bytes.
+pub(super) fn parse(kind: Kind, sent: Bytes, bytes_max: usize) -> Result<Value, ApiError> {
+    if kind.is_string() {
+        return Ok(Value::parse(sent, bytes_max)?);
+    }
+    let stored = collections::from_json(kind, &sent).map_err(|why| {
+        ApiError::Invalid(format!("want the JSON of a {kind} that is not empty: {}", shortened(&why, ECHO_BYTES_MAX)))
+    })?;
+    Ok(Value::parse(stored, bytes_max)?.of_kind(kind))
+}
+
+/// Turns the collections of one answer into JSON, which counts in the room for answers until it is sent.
+pub(super) struct JsonView<'a> {
+    guest: &'a Guest,
+    org: &'a Org,
+    slice: Slice,
+    bytes: usize,
+    share: Option<Arc<Mutex<Share>>>,
+    /// Once a value is refused, no further one is made.
+    refusal: Option<ApiError>,
+}
+
+struct CountedJson {
+    json: Vec<u8>,
+    _share: Arc<Mutex<Share>>,
+}
+
+impl AsRef<[u8]> for CountedJson {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
+}
+
+impl<'a> JsonView<'a> {
+    pub(super) fn new(guest: &'a Guest, org: &'a Org) -> Self {
+        Self { guest, org, slice: Slice::default(), bytes: 0, share: None, refusal: None }
+    }
+
+    /// Replaces the bytes of a collection by its JSON. Its type and its expiry stay.
+    pub(super) async fn show(&mut self, value: &mut Value) -> Result<(), ApiError> {
+        if value.is_collection() {
+            let json = Box::pin(self.json(value)).await.inspect_err(|why| self.refusal = Some(why.clone()))?;
+            *value = Value::from(json).of_kind(value.kind()).expiring(value.expires());
+        }
+        Ok(())
+    }
+
+    pub(super) async fn show_item(&mut self, item: &mut Item) -> Result<(), ApiError> {
+        match &mut item.value {
+            Some(value) => self.show(value).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Shows what the gets of a batch or a transaction have found. Each fails by itself, as the writes beside it stand.
+    pub(super) async fn show_reads(mut self, results: &mut [Result<Outcome, ApiError>], is_get: &[bool]) {
+        for (result, is_get) in results.iter_mut().zip(is_get) {
+            if *is_get
+                && let Ok(Outcome { after: Some(row), .. }) = result
+                && let Err(why) = self.show(&mut row.value).await
+            {
+                *result = Err(why);
+            }
+        }
+    }
+
+    async fn json(&mut self, value: &Value) -> Result<Bytes, ApiError> {
+        if let Some(why) = &self.refusal {
+            return Err(why.clone());
+        }
+        if self.bytes > BATCH_REPLY_BYTES_MAX {
+            let why =
+                format!("the collections read exceed {BATCH_REPLY_BYTES_MAX} bytes as JSON; read fewer keys at once");
+            return Err(ApiError::TooLarge(why));
+        }
+        let (kind, stored) = (value.kind(), value.clone().into_bytes());
+        let steps = stored.len() * BYTE_STEPS;
+        let json = if steps <= SLICE_STEPS {
+            self.slice.pause(steps).await;
+            collections::to_json(kind, &stored)
+        } else {
+            let deadline = self.guest.deadline(self.guest.config().timeout_max);
+            let made = self.guest.compute(self.org, &deadline, move |_| Ok(collections::to_json(kind, &stored))).await;
+            made.map_err(|stop| stop.error("the read", deadline.within))?
+        };
+        self.bytes += json.len();
+        let share = self.share.get_or_insert_with(|| Arc::new(Mutex::new(self.guest.answer_share(self.org))));
+        share.lock().resize(self.bytes)?;
+        Ok(Bytes::from_owner(CountedJson { json, _share: Arc::clone(share) }))
+    }
+}
