@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# What people would pick instead, on the same machine in the same minutes: a three-node dev cluster beside three nodes of etcd and
-# one redis-server, in turns, with the same clients, keys and sizes. Prints the median of ROUNDS, and the ratio to the peer.
+# What people would pick instead, on the same machine in the same minutes: a three-node dev cluster beside three nodes of etcd, one
+# redis-server, and a Redis with two replicas that syncs every write: in turns, with the same clients, keys and sizes.
+# Prints the median of ROUNDS, and the ratio to the peer.
 #
 #   cargo build --release && benches/peers.sh [--json]
 #
-# Needs redis-server and redis-benchmark. For etcd: `etcd`, `protoc` and, for its first run, a few minutes to build a client.
+# Needs redis-server, redis-benchmark and python3. For etcd: `etcd`, `protoc` and, for its first run, a few minutes to build a client.
 # What is not installed is left out, and said so. ROUNDS, SECONDS_EACH, KEYS, SIZE and BINARY may be set.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -23,6 +24,14 @@ pids+=($!)
 dev=$!
 redis-server --port 0 --unixsocket "$dir/redis.sock" --dir "$dir" --save '' >"$dir/redis.log" 2>&1 &
 pids+=($!)
+primary=()
+for n in 0 1 2; do
+  mkdir "$dir/r$n"
+  redis-server --bind 127.0.0.1 --port 2393$n --unixsocket "$dir/r$n.sock" --dir "$dir/r$n" --save '' \
+    --appendonly yes --appendfsync always --repl-diskless-sync-delay 0 "${primary[@]}" >"$dir/r$n.log" 2>&1 &
+  pids+=($!)
+  primary=(--replicaof 127.0.0.1 23930)
+done
 
 etcd_load=benches/etcd-load/target/release/examples/etcd-load
 if ! command -v etcd >/dev/null; then
@@ -45,6 +54,8 @@ fi
 socket="$dir/dev/a/outrigger.sock"
 wait_for curl -sf --unix-socket "$socket" http://o/v1/cluster/health || { cat "$dir/dev.log"; exit 1; }
 wait_for redis-cli -s "$dir/redis.sock" ping
+has_replicas() { [ "$(redis-cli -s "$dir/r0.sock" info replication | grep -c state=online)" = 2 ]; }
+wait_for has_replicas
 
 # Each prints "operations per second,median in ms".
 redis() { # socket test clients pipeline requests
@@ -104,6 +115,10 @@ for round in $(seq "$rounds"); do
   run set64 redis "$socket" set 64 1 $per_round
   echo "$((($(cpu) - before) / per_round))" >>"$dir/cpu"
   run set64.peer etcd_put 64
+  for clients in 1 16 64; do
+    run synced$clients benches/writers.py "$socket" $clients "$seconds" "$keys" "$size"
+    run synced$clients.peer benches/writers.py "$dir/r0.sock" $clients "$seconds" "$keys" "$size" wait
+  done
   run own spread own
   run same spread same
   run set1 redis "$socket" set 1 1 $((per_round / 8))
@@ -143,6 +158,7 @@ for spread in own same; do ln -sf set64.peer "$dir/$spread.peer"; done
 row 'SET, 63 clients on all nodes, own keys' own 1 /s 'etcd, 3 nodes'
 row 'SET, 63 clients on all nodes, same keys' same 1 /s 'etcd, 3 nodes'
 row 'SET, 1 client, median' set1 2 ms 'etcd, 3 nodes'
+for clients in 1 16 64; do row "SET, $clients at a time" synced$clients 1 /s 'Redis, 2 replicas, fsync, WAIT 1'; done
 row 'SET, 64 clients, 16 in a pipeline' set64x16 1 /s 'the same one by one'
 row 'MSET of two keys, 32 clients' pairs 1 /s 'two SETs in one pipeline'
 row 'GET, 50 clients' get50 1 /s redis-server
