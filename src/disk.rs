@@ -23,8 +23,8 @@ use rustix::io::Errno;
 /// Of directories that are made: what is in them is their owner's alone.
 const PRIVATE_DIRECTORY: u32 = 0o700;
 
-/// Zeros that are written at once, where room is reserved by writing.
-const ZEROS_BYTES: usize = 256 * 1024;
+/// What is written at once, where a range is filled.
+static ZEROS: [u8; 32 * 1024] = [0; _];
 
 /// What holds a lock for as long as it is kept.
 pub type Lock = Box<dyn Any + Send + Sync>;
@@ -97,6 +97,11 @@ pub trait File: Debug + Send + Sync {
     /// Makes the file at least this long, zeros at its end, with its blocks reserved where that can be done. A file system that
     /// copies on write promises nothing by it: every write may still find the disk full.
     fn reserve(&self, bytes: u64) -> io::Result<()>;
+
+    /// Advice that this reserved range, which holds zeros, is about to be written and synced in many small pieces. No byte changes.
+    fn expect_small_writes(&self, _zeros: Range<u64>) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Makes its bytes and its size durable.
     fn sync(&self) -> io::Result<()>;
@@ -234,11 +239,18 @@ impl File for OsFile {
         let reserved = rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.0, FallocateFlags::empty(), 0, bytes));
         match reserved.map_err(io::Error::from) {
             // ext2, ext3, NFS before 4.2. A hole would take no room, and NFS tells of a full disk only at the sync.
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                repeat(self, &vec![0; ZEROS_BYTES], self.bytes()?..bytes)
-            }
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => repeat(self, &ZEROS, self.bytes()?..bytes),
             done => done,
         }
+    }
+
+    /// ext4 and XFS mark reserved blocks as unwritten. The first write to each takes the mark off, so its sync has to write the
+    /// file system's own records too, and takes about twice as long. Zeros take the marks off many blocks in one sync. Other file
+    /// systems may copy on write, where that would only use up the reservation.
+    fn expect_small_writes(&self, zeros: Range<u64>) -> io::Result<()> {
+        // statfs(2): EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC.
+        let has_marks = rustix::fs::fstatfs(&self.0).is_ok_and(|found| matches!(found.f_type, 0xEF53 | 0x5846_5342));
+        if has_marks { repeat(self, &ZEROS, zeros) } else { Ok(()) }
     }
 
     fn sync(&self) -> io::Result<()> {

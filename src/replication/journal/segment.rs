@@ -19,8 +19,14 @@ use crate::replication::register::Entry;
 const MAGIC: [u8; 4] = *b"OUTJ";
 const PREFIX_BYTES: usize = 24;
 const ALIGNMENT: usize = 8;
+const USUAL_ENTRY_BYTES: usize = 320;
 /// Batches are numbered far below this; what bears a higher number is no batch.
 const NUMBER_MAX: u64 = u64::MAX / 2;
+
+/// How far ahead of a small batch the file is [readied](File::expect_small_writes).
+const READIED_BYTES: u64 = 256 * 1024;
+/// A larger batch gains less from that than writing its blocks twice costs.
+const SMALL_BATCH_BYTES_MAX: usize = 32 * 1024;
 
 /// A segment that is no longer written.
 #[derive(Debug)]
@@ -38,6 +44,7 @@ pub(super) struct Segment {
     file: Box<dyn File>,
     first: u64,
     end: u64,
+    readied: u64,
     capacity: u64,
 }
 
@@ -54,7 +61,7 @@ impl Segment {
             return Err(full_or_io("reserve room in", &path)(error));
         }
         disk.sync_directory(directory).map_err(io("sync", directory))?;
-        Ok(Self { path, file, first, end: 0, capacity })
+        Ok(Self { path, file, first, end: 0, readied: 0, capacity })
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -79,11 +86,16 @@ impl Segment {
     }
 
     pub(super) fn write(&mut self, batch: &[u8], durability: Durability) -> Result<(), JournalError> {
+        let end = self.end + batch.len() as u64;
+        if durability == Durability::Fsync && end > self.readied && batch.len() <= SMALL_BATCH_BYTES_MAX {
+            self.readied = (end + 1).next_multiple_of(READIED_BYTES).min(self.capacity);
+            self.file.expect_small_writes(end..self.readied).map_err(full_or_io("write", &self.path))?;
+        }
         self.file.write_at(batch, self.end).map_err(full_or_io("write", &self.path))?;
         if durability == Durability::Fsync {
             self.file.sync().map_err(io("sync", &self.path))?;
         }
-        self.end += batch.len() as u64;
+        self.end = end;
         Ok(())
     }
 
@@ -98,7 +110,8 @@ fn file_name(first: u64) -> String {
 
 /// The bytes of one batch.
 pub(super) fn encode(number: u64, entries: &[Entry]) -> Result<Vec<u8>, JournalError> {
-    let mut batch = vec![0; PREFIX_BYTES];
+    let mut batch = Vec::with_capacity((entries.len() + 1) * USUAL_ENTRY_BYTES);
+    batch.resize(PREFIX_BYTES, 0);
     rmp_serde::encode::write_named(&mut batch, entries).map_err(|error| JournalError::Encoding(error.to_string()))?;
     let length = batch.len() - PREFIX_BYTES;
     let length_field = u32::try_from(length).map_err(|_| JournalError::Encoding(format!("{length} bytes at once")))?;
