@@ -88,7 +88,7 @@ impl Store {
         self.context.feed.lose_shard(id);
         shard.begin_anew();
         if !shard.state.overlay.is_empty() {
-            self.context.queue.push(&shard, self.context.gathered_at());
+            self.context.queue.push(&shard, || self.context.gathered_at());
         }
         Ok(true)
     }

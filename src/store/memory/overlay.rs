@@ -15,7 +15,7 @@
 //! Beside them are the mutations that this node accepted on its own: shown to its clients above everything committed until
 //! their version or a higher one is committed, never applied, and unknown to the protocol.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -29,7 +29,7 @@ use crate::store::Frame;
 use crate::store::digest::Sum;
 use crate::store::rows::StoredRow;
 use crate::store::update::Op;
-use crate::types::{Ballot, Key};
+use crate::types::{Ballot, Key, KeyMap};
 
 /// What a frame costs in memory beside its key and value, roughly.
 const FRAME_OVERHEAD_BYTES: u64 = 160;
@@ -129,7 +129,9 @@ struct KeySlot {
 
 #[derive(Debug)]
 struct Slots {
-    by_key: BTreeMap<Key, KeySlot>,
+    by_key: KeyMap<Key, KeySlot>,
+    /// The keys of `by_key`, for lists.
+    in_order: BTreeSet<Key>,
     /// Slots not in flight by `since`; an entry whose number is no longer its slot's is void.
     waiting: VecDeque<(u64, Key)>,
     /// The lowest `since` of the batch in flight.
@@ -156,7 +158,8 @@ pub(crate) struct Moment {
 impl Slots {
     fn new(edition: Edition, is_empty: bool) -> Self {
         Self {
-            by_key: BTreeMap::new(),
+            by_key: KeyMap::default(),
+            in_order: BTreeSet::new(),
             waiting: VecDeque::new(),
             in_flight: None,
             batch: 0,
@@ -283,6 +286,7 @@ impl Overlay {
         } else {
             let slot = KeySlot { pending: Arc::new(pending(false)), since: number, in_flight: false };
             slots.by_key.insert(frame.key.clone(), slot);
+            slots.in_order.insert(frame.key.clone());
             slots.waiting.push_back((number, frame.key.clone()));
             1
         };
@@ -408,9 +412,10 @@ impl Overlay {
         also();
         let nothing = end.is_some_and(|end| end <= start);
         let bounds = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
-        let range = (!nothing).then(|| slots.by_key.range::<str, _>(bounds)).into_iter().flatten();
+        let range = (!nothing).then(|| slots.in_order.range::<str, _>(bounds)).into_iter().flatten();
+        let range = range.filter_map(|key| Some((key, &slots.by_key.get(key)?.pending)));
         let own = (!nothing && eyes == Eyes::Client).then(|| slots.own.range::<str, _>(bounds)).into_iter().flatten();
-        let (mut range, mut own) = (range.map(|(key, slot)| (key, &slot.pending)).peekable(), own.peekable());
+        let (mut range, mut own) = (range.peekable(), own.peekable());
         let mut next = || match (range.peek(), own.peek()) {
             (Some((key, _)), Some((above, _))) if key < above => range.next(),
             (Some((key, _)), Some((above, _))) if key == above => range.next().and(own.next()),
@@ -477,11 +482,15 @@ impl Overlay {
         for (key, pending) in &batch.frames {
             if slots.by_key.get(key).is_some_and(|slot| slot.in_flight && slot.pending.ballot == pending.ballot) {
                 slots.by_key.remove(key);
+                slots.in_order.remove(key);
                 self.backlog.frames.fetch_sub(1, Ordering::Relaxed);
                 self.backlog.bytes.fetch_sub(weight(key, &pending.op), Ordering::Relaxed);
             }
         }
         slots.in_flight = None;
+        if slots.by_key.is_empty() {
+            slots.by_key.shrink_to_fit();
+        }
         drop(slots);
         self.wake();
     }

@@ -55,7 +55,7 @@ impl Shard {
             feed(frame, found.map_or(Previous::Unknown, |(_, version)| *version));
         };
         if state.overlay.insert(frames, tell_watchers) {
-            context.queue.push(self, context.gathered_at());
+            context.queue.push(self, || context.gathered_at());
         }
         // Only now: a look for expired values forgets what was noted, and has to find these frames then.
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
@@ -129,7 +129,7 @@ impl Shard {
         self.state.is_queued.store(false, Ordering::Release);
         // A frame that came between the look and the flag found the flag still up, and so did a new file.
         if !self.state.overlay.is_empty() && self.poisoned().is_ok() {
-            self.context().queue.push(self, self.context().gathered_at());
+            self.context().queue.push(self, || self.context().gathered_at());
         }
         AfterBatch::Nothing
     }

@@ -36,9 +36,9 @@ pub(in crate::store) struct ApplyQueue {
 
 impl ApplyQueue {
     /// Adds a shard unless it is in the queue or in an applier's hands, which looks again before letting go.
-    pub(in crate::store) fn push(&self, shard: &Shard, due: Duration) {
+    pub(in crate::store) fn push(&self, shard: &Shard, due: impl FnOnce() -> Duration) {
         if !shard.state.is_queued.swap(true, Ordering::AcqRel) {
-            self.push_again(shard.handle(), due);
+            self.push_again(shard.handle(), due());
         }
     }
 
