@@ -1,6 +1,5 @@
 //! The messages that wait for one subscriber. A publisher never waits here: a subscriber that falls too far behind is cut off.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -9,6 +8,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use super::queue::WeighedQueue;
 use super::table::Topic;
 use crate::api::error::ApiError;
 use crate::telemetry;
@@ -19,8 +19,6 @@ const BYTES_MAX: usize = 32 * 1024 * 1024;
 const TOTAL_BYTES_SOFT_MAX: usize = 256 * 1024 * 1024;
 /// A subscriber with less waiting is never cut off.
 const ALLOWANCE_BYTES: usize = 64 * 1024;
-/// A queue that has run empty keeps room for so many.
-const KEPT_MAX: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::api) struct Publication {
@@ -86,8 +84,7 @@ pub(in crate::api) struct Mailbox {
 
 #[derive(Debug, Default)]
 struct Deliveries {
-    queue: VecDeque<Delivery>,
-    bytes: usize,
+    queue: WeighedQueue<Delivery>,
     is_cut: bool,
 }
 
@@ -97,12 +94,11 @@ impl Mailbox {
         if waiting.is_cut {
             return;
         }
-        if waiting.bytes > delivery.posted.ahead_bytes_max {
+        if waiting.queue.bytes() > delivery.posted.ahead_bytes_max {
             metrics::counter!(telemetry::SUBSCRIBERS_CUT).increment(1);
             *waiting = Deliveries { is_cut: true, ..Deliveries::default() };
         } else {
-            waiting.bytes += delivery.message().weight();
-            waiting.queue.push_back(delivery);
+            waiting.queue.push(delivery.message().weight(), delivery);
         }
         if waiting.queue.len() <= 1 {
             self.bell.notify_one();
@@ -122,17 +118,7 @@ impl Mailbox {
                  less while {TOTAL_BYTES_SOFT_MAX} wait for all; connect and subscribe again"
             )));
         }
-        let (mut taken, left) = (Vec::new(), waiting.bytes.saturating_sub(bytes_soft_max));
-        while waiting.bytes > left
-            && let Some(delivery) = waiting.queue.pop_front()
-        {
-            waiting.bytes -= delivery.message().weight();
-            taken.push(delivery);
-        }
-        if waiting.queue.is_empty() {
-            waiting.queue.shrink_to(KEPT_MAX);
-        }
-        Ok((taken, !waiting.queue.is_empty()))
+        Ok((waiting.queue.take(bytes_soft_max), waiting.queue.len() > 0))
     }
 }
 

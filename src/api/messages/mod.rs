@@ -11,6 +11,7 @@
 mod hub;
 mod mailbox;
 mod outlet;
+mod queue;
 mod relay;
 mod table;
 

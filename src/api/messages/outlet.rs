@@ -1,6 +1,5 @@
 //! What waits to go to one peer, in order.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use super::mailbox::Publication;
+use super::queue::WeighedQueue;
 use super::table::Topic;
 use crate::telemetry;
 
@@ -59,8 +59,7 @@ pub(super) struct Outlet {
 
 #[derive(Debug, Default)]
 struct Items {
-    queue: VecDeque<RelayItem>,
-    bytes: usize,
+    queue: WeighedQueue<RelayItem>,
     /// Of the messages since the last confirmation.
     deliveries: usize,
     marks: u64,
@@ -69,7 +68,7 @@ struct Items {
 
 impl Outlet {
     pub(super) fn is_crowded(&self) -> bool {
-        self.waiting.lock().bytes > CROWDED_BYTES
+        self.waiting.lock().queue.bytes() > CROWDED_BYTES
     }
 
     pub(super) fn put(&self, item: RelayItem) {
@@ -81,16 +80,15 @@ impl Outlet {
         let waiting = &mut *self.waiting.lock();
         self.put_into(waiting, RelayItem::Message(message));
         waiting.deliveries += deliveries;
-        waiting.bytes > CROWDED_BYTES || waiting.deliveries >= CROWDED_DELIVERIES
+        waiting.queue.bytes() > CROWDED_BYTES || waiting.deliveries >= CROWDED_DELIVERIES
     }
 
     fn put_into(&self, waiting: &mut Items, item: RelayItem) {
-        waiting.is_closed |= waiting.bytes > BYTES_MAX;
-        if matches!(item, RelayItem::Message(_)) && waiting.bytes > MESSAGES_BYTES_MAX {
+        waiting.is_closed |= waiting.queue.bytes() > BYTES_MAX;
+        if matches!(item, RelayItem::Message(_)) && waiting.queue.bytes() > MESSAGES_BYTES_MAX {
             metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
         } else if !waiting.is_closed {
-            waiting.bytes += item.weight();
-            waiting.queue.push_back(item);
+            waiting.queue.push(item.weight(), item);
             self.bell.notify_one();
         }
     }
@@ -98,17 +96,7 @@ impl Outlet {
     /// The next batch, which may be empty. None once the stream is to end.
     pub(super) fn take(&self) -> Option<Vec<RelayItem>> {
         let mut waiting = self.waiting.lock();
-        let (mut batch, left) = (Vec::new(), waiting.bytes.saturating_sub(BATCH_BYTES_SOFT_MAX));
-        while waiting.bytes > left
-            && let Some(item) = waiting.queue.pop_front()
-        {
-            waiting.bytes -= item.weight();
-            batch.push(item);
-        }
-        if batch.is_empty() {
-            waiting.queue.shrink_to(BATCH_BYTES_SOFT_MAX / size_of::<RelayItem>());
-        }
-        (!waiting.is_closed).then_some(batch)
+        (!waiting.is_closed).then(|| waiting.queue.take(BATCH_BYTES_SOFT_MAX))
     }
 
     pub(super) fn close(&self) {

@@ -61,32 +61,40 @@ impl<C, P> Audience<C, P> {
 }
 
 #[derive(Debug)]
-pub(super) struct TopicTable<C, P>(BTreeMap<Topic, Audience<C, P>>);
+pub(super) struct TopicTable<C, P> {
+    topics: BTreeMap<Topic, Audience<C, P>>,
+    /// How many of them are patterns.
+    patterns: usize,
+}
 
 pub(super) type TopicEntry<'a, C, P> = (&'a Topic, &'a Audience<C, P>);
 
 impl<C, P> TopicTable<C, P> {
     pub(super) fn new() -> Self {
-        Self(BTreeMap::new())
+        Self { topics: BTreeMap::new(), patterns: 0 }
     }
 
     pub(super) fn get(&self, topic: &Topic) -> Option<&Audience<C, P>> {
-        self.0.get(topic)
+        self.topics.get(topic)
     }
 
     pub(super) fn from(&self, first: Bound<&Topic>) -> impl Iterator<Item = TopicEntry<'_, C, P>> + use<'_, C, P> {
-        self.0.range((first, Bound::Unbounded))
+        self.topics.range((first, Bound::Unbounded))
     }
 
     /// Returns how many local subscribers the topic has then. One without any subscriber is forgotten.
     pub(super) fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience<C, P>)) -> usize {
         let glob = || (topic.by == By::Pattern).then(|| Box::new(Glob::new(&topic.name)));
         let empty = || Audience { local: Vec::new(), remote: Vec::new(), glob: glob() };
-        let audience = self.0.entry(topic.clone()).or_insert_with(empty);
+        let before = self.topics.len();
+        let audience = self.topics.entry(topic.clone()).or_insert_with(empty);
         change(audience);
         let local = audience.local.len();
         if audience.count() == 0 {
-            self.0.remove(topic);
+            self.topics.remove(topic);
+        }
+        if topic.by == By::Pattern {
+            self.patterns = self.patterns + self.topics.len() - before;
         }
         local
     }
@@ -100,8 +108,8 @@ impl<C, P> TopicTable<C, P> {
 
     /// The channel itself, then the patterns that match it.
     pub(super) fn matching(&self, channel: &Topic, budget: &Budget) -> Result<Vec<TopicEntry<'_, C, P>>, Stop> {
-        let mut found = Vec::from_iter(self.0.get_key_value(channel));
-        if channel.by != By::Channel {
+        let mut found = Vec::from_iter(self.topics.get_key_value(channel));
+        if channel.by != By::Channel || self.patterns == 0 {
             return Ok(found);
         }
         // Tries the beginnings of the name from the longest on. The stem before one tells which is worth trying next.
@@ -116,7 +124,7 @@ impl<C, P> TopicTable<C, P> {
                     found.push((pattern, audience));
                 }
             }
-            let before = self.0.range(..&probe).next_back().filter(|(topic, _)| topic.is_beside(&probe));
+            let before = self.topics.range(..&probe).next_back().filter(|(topic, _)| topic.is_beside(&probe));
             let Some((before, _)) = before else { return Ok(found) };
             let shared = before.stem.iter().zip(&probe.stem).take_while(|(one, other)| one == other).count();
             probe.stem.truncate(shared);

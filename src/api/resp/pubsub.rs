@@ -249,17 +249,21 @@ impl Subscriptions {
     pub(super) fn deliver(&mut self, guest: &Guest, slice: &mut Slice, reply: &mut Reply<'_>) -> Result<(), ApiError> {
         let (deliveries, has_more) = self.mailbox.take(PORTION_BYTES_SOFT_MAX)?;
         self.owed = self.owed.saturating_sub(deliveries.len());
-        for delivery in deliveries {
+        let mut allowed = None;
+        for delivery in &deliveries {
             let Publication { channel, payload } = delivery.message();
             slice.spend(ITEM_STEPS + copy_steps(payload.len()));
             let (by, name) =
                 delivery.pattern.as_ref().map_or((channel.by, &channel.name), |pattern| (By::Pattern, pattern));
-            // Nothing may follow the confirmation that a subscription has ended.
-            if self.scope(by, name) != Some(&channel.scope) {
-                continue;
+            if allowed != Some((by, name, &channel.scope)) {
+                // Nothing may follow the confirmation that a subscription has ended.
+                if self.scope(by, name) != Some(&channel.scope) {
+                    continue;
+                }
+                // A token may have been taken back meanwhile.
+                guest.check(Want::Read(&channel.scope))?;
+                allowed = Some((by, name, &channel.scope));
             }
-            // A token may have been taken back meanwhile.
-            guest.check(Want::Read(&channel.scope))?;
             let parts: &[&[u8]] = match by {
                 By::Channel => &[b"message", name, payload],
                 By::Pattern => &[b"pmessage", name, &channel.name, payload],

@@ -82,6 +82,12 @@ impl<'a> Reply<'a> {
 
     /// One line with a number: the most frequent thing written, so without the formatting machinery.
     fn integer_line(&mut self, kind: u8, number: i64) {
+        // Pieces of a known size are copied without a call.
+        match u8::try_from(number) {
+            Ok(n @ ..10) => return self.out.extend_from_slice(&[kind, b'0' + n, b'\r', b'\n']),
+            Ok(n @ ..100) => return self.out.extend_from_slice(&[kind, b'0' + n / 10, b'0' + n % 10, b'\r', b'\n']),
+            _ => {}
+        }
         let mut digits = [0_u8; 20];
         let mut rest = number.unsigned_abs();
         let mut used = 0;

@@ -1,0 +1,49 @@
+//! A queue that knows how many bytes wait in it. Pure.
+
+use std::collections::VecDeque;
+
+/// A queue that has run empty keeps room for so many.
+const KEPT_MAX: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct WeighedQueue<T> {
+    items: VecDeque<(T, usize)>,
+    bytes: usize,
+}
+
+impl<T> Default for WeighedQueue<T> {
+    fn default() -> Self {
+        Self { items: VecDeque::new(), bytes: 0 }
+    }
+}
+
+impl<T> WeighedQueue<T> {
+    pub(super) fn len(&self) -> usize {
+        self.items.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn push(&mut self, bytes: usize, item: T) {
+        self.bytes += bytes;
+        self.items.push_back((item, bytes));
+    }
+
+    /// The oldest, up to about so many bytes.
+    pub(super) fn take(&mut self, bytes_soft_max: usize) -> Vec<T> {
+        let left = self.bytes.saturating_sub(bytes_soft_max);
+        let mut taken = Vec::with_capacity(self.len().min(KEPT_MAX));
+        while self.bytes > left
+            && let Some((item, bytes)) = self.items.pop_front()
+        {
+            self.bytes -= bytes;
+            taken.push(item);
+        }
+        if self.items.is_empty() {
+            self.items.shrink_to(KEPT_MAX);
+        }
+        taken
+    }
+}
