@@ -9,6 +9,8 @@ use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, SeqAccess, Vi
 
 /// How deep what is read may be nested. What this program writes takes less than half of it.
 const DEPTH_MAX: usize = 32;
+/// Memory is taken for so many entries of a list on its word alone.
+const BELIEVED_ENTRIES_MAX: usize = 256;
 /// How the error of [`at_most`] begins. serde has no other way to tell one error from another.
 pub const TOO_LONG: &str = "a list of more than";
 
@@ -45,7 +47,7 @@ pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
-            let mut read = Vec::new();
+            let mut read = Vec::with_capacity(list.size_hint().unwrap_or(0).min(MAX).min(BELIEVED_ENTRIES_MAX));
             while let Some(entry) = list.next_element()? {
                 if read.len() == MAX {
                     return Err(A::Error::custom(format_args!("{TOO_LONG} {MAX}")));

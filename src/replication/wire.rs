@@ -176,7 +176,14 @@ pub struct Malformed(String);
 
 /// Encodes anything of this file.
 pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
-    rmp_serde::to_vec_named(message).map(Bytes::from).map_err(|error| Malformed(error.to_string()))
+    encode_sized(message, 128)
+}
+
+/// [`encode`] for what takes about so many bytes.
+pub(crate) fn encode_sized(message: &impl Serialize, bytes: usize) -> Result<Bytes, Malformed> {
+    let mut encoded = Vec::with_capacity(bytes);
+    rmp_serde::encode::write_named(&mut encoded, message).map_err(|error| Malformed(error.to_string()))?;
+    Ok(encoded.into())
 }
 
 /// Puts a node's reading behind a hello or a batch. Older nodes do not look there.

@@ -1,11 +1,13 @@
 //! Messages in a stream of bytes: a length of four bytes, big-endian, then so many bytes. Pure.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 
 /// The size of the length before each message, in bytes.
 pub(super) const HEAD_BYTES: usize = 4;
 /// Messages up to this size are copied into one buffer with their neighbours; larger ones are handed on as they are.
 const COPY_BYTES_MAX: usize = 16 * 1024;
+/// So much memory is taken on the word of a length, and the rest as bytes arrive.
+const BELIEVED_BYTES_MAX: usize = 32 * 1024;
 
 /// A message that says it is larger than the stream allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -38,8 +40,7 @@ pub(super) fn pack(messages: &mut Vec<Bytes>, small: &mut BytesMut, chunks: &mut
     }
 }
 
-/// Cuts what arrives into messages. A message within one chunk is not copied; memory is taken as bytes arrive, never
-/// on the word of a length.
+/// Cuts what arrives into messages. A message within one chunk is not copied.
 #[derive(Debug)]
 pub(super) struct Unpacker {
     max: usize,
@@ -70,6 +71,7 @@ impl Unpacker {
         }
         self.take(HEAD_BYTES);
         let Some(bytes) = self.length(&self.begun)? else { return Ok(None) };
+        self.begun.reserve((HEAD_BYTES + bytes).min(BELIEVED_BYTES_MAX).saturating_sub(self.begun.len()));
         self.take(HEAD_BYTES + bytes);
         if self.begun.len() < HEAD_BYTES + bytes {
             return Ok(None);
@@ -94,7 +96,7 @@ impl Unpacker {
 
     fn take(&mut self, until: usize) {
         let missing = until.saturating_sub(self.begun.len()).min(self.chunk.len());
-        self.begun.extend_from_slice(&self.chunk.split_to(missing));
+        self.begun.put((&mut self.chunk).take(missing));
     }
 }
 

@@ -569,10 +569,14 @@ impl Driver {
         }
         for _ in 0..TAKEN_AT_ONCE {
             // Each has a time of its own: what came before it may have set the clock right.
-            let now = self.core.now();
-            let event = self.events.try_recv().map(|event| self.core.on_event(now, event));
-            let now = self.core.now();
-            let input = self.inbox.try_recv().map(|input| self.core.on_input(now, input));
+            let event = self.events.try_recv().map(|event| {
+                let now = self.core.now();
+                self.core.on_event(now, event);
+            });
+            let input = self.inbox.try_recv().map(|input| {
+                let now = self.core.now();
+                self.core.on_input(now, input);
+            });
             if event.is_err() && input.is_err() {
                 break;
             }

@@ -52,3 +52,14 @@ pub enum Action {
     /// Tell the client of a transaction.
     Transacted(OpId, Decision<Transacted>),
 }
+
+/// Empties a list that is filled over and over, and leaves it the room that its next filling is likely to take.
+pub(super) fn take_all<T>(list: &mut Vec<T>) -> Vec<T> {
+    const ROOM_MAX: usize = 128;
+    if list.capacity() > ROOM_MAX {
+        return std::mem::replace(list, Vec::with_capacity(ROOM_MAX));
+    }
+    let mut all = Vec::with_capacity(list.len());
+    all.append(list);
+    all
+}

@@ -1,6 +1,6 @@
 //! What registers say to each other. One message concerns one key; the driver sends them in batches.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::record::{Record, Vote};
 use crate::replication::Decision;
@@ -8,13 +8,20 @@ use crate::store::update::{Op, Update};
 use crate::types::{Ballot, Key, ShardId};
 
 /// Which register: one key of one shard.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 pub struct Address {
     #[serde(rename = "s")]
     pub shard: ShardId,
     /// The key in it.
     #[serde(rename = "k")]
     pub key: Key,
+}
+
+/// As a list, without the names of its fields: every write has a dozen addresses. All releases read both forms.
+impl Serialize for Address {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        ((&self.shard.org, &self.shard.namespace), &self.key).serialize(serializer)
+    }
 }
 
 /// Why an acceptor refused.
@@ -135,7 +142,7 @@ impl Body {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
 pub struct Message {
     /// The register it concerns.
     #[serde(rename = "a")]
@@ -143,6 +150,13 @@ pub struct Message {
     /// What it says.
     #[serde(rename = "m")]
     pub body: Body,
+}
+
+/// As a list, like its [`Address`].
+impl Serialize for Message {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (&self.address, &self.body).serialize(serializer)
+    }
 }
 
 impl Message {

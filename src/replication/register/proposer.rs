@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::acceptor::Acceptor;
-use super::action::Action;
+use super::action::{Action, take_all};
 use super::bundles::Transactions;
 use super::message::{Address, Body, Message, Refusal};
 use super::record::Record;
@@ -122,7 +122,20 @@ impl Proposer {
 
     /// What is to be done, in order.
     pub fn take_actions(&mut self) -> Vec<Action> {
-        std::mem::take(&mut self.actions)
+        take_all(&mut self.actions)
+    }
+
+    /// The question that [`Proposer::start`] has just made for this key, out of its turn.
+    pub(in crate::replication) fn take_question(&mut self, address: &Address) -> Option<(Ballot, Message)> {
+        match self.actions.pop_if(|last| matches!(last, Action::Ask { message, .. } if message.address == *address)) {
+            Some(Action::Ask { ballot, message }) => Some((ballot, message)),
+            _ => None,
+        }
+    }
+
+    /// Whether the key's round of this ballot is still under way.
+    pub(in crate::replication) fn is_asking(&self, address: &Address, ballot: Ballot) -> bool {
+        self.keys.get(address).and_then(|queue| queue.round.as_ref()).is_some_and(|round| round.ballot == ballot)
     }
 
     /// Counts since the start.
@@ -239,7 +252,7 @@ impl Proposer {
             return;
         }
         let only_reads = updates.iter().all(|pending| pending.update.is_read());
-        let mut round = Round {
+        let mut round = Box::new(Round {
             electors: self.config.electorate.on(&address.shard),
             ballot: Ballot::ZERO,
             phase: Phase::BackingOff,
@@ -249,7 +262,7 @@ impl Proposer {
             tries: 0,
             asked: Arc::default(),
             step_deadline: Duration::ZERO,
-        };
+        });
         if only_reads {
             self.read(now, address, &mut round);
         } else if !next.is_some_and(|next| self.begin_directly(now, address, &mut round, next)) {
@@ -552,14 +565,14 @@ impl Proposer {
             nothing.extend(unwritten);
         }
         self.actions.extend(nothing.into_iter().map(|id| Action::Decide(id, why.clone())));
-        let is_over = queue.round.as_ref().map_or(queue.waiting.is_empty(), Round::is_idle);
+        let is_over = queue.round.as_deref().map_or(queue.waiting.is_empty(), Round::is_idle);
         if is_over {
             queue.round = None;
             self.finish(address);
         }
     }
 
-    fn put_back(&mut self, address: &Address, round: Round) {
+    fn put_back(&mut self, address: &Address, round: Box<Round>) {
         self.keys.entry(address.clone()).or_default().round = Some(round);
     }
 
@@ -576,7 +589,7 @@ impl Proposer {
 
     fn drop_idle(&mut self) {
         self.keys.retain(|_, queue| {
-            if queue.round.as_ref().is_some_and(Round::is_idle) {
+            if queue.round.as_deref().is_some_and(Round::is_idle) {
                 queue.round = None;
             }
             queue.round.is_some() || !queue.waiting.is_empty()

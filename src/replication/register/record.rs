@@ -1,6 +1,6 @@
 //! What is voted on.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::messagepack::at_most;
 use crate::store::StoredRow;
@@ -50,7 +50,7 @@ impl Lineage {
 }
 
 /// A mutation with its round: what an acceptor accepts.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
 pub struct Record {
     #[serde(rename = "b")]
     pub ballot: Ballot,
@@ -63,6 +63,14 @@ pub struct Record {
     /// What it builds on.
     #[serde(rename = "l")]
     pub lineage: Lineage,
+}
+
+/// As a list, like an [`Address`](super::Address).
+impl Serialize for Record {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { ballot, upd, op, lineage } = self;
+        (ballot, upd, op, lineage).serialize(serializer)
+    }
 }
 
 impl Record {

@@ -445,7 +445,7 @@ impl Round {
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct KeyQueue {
-    pub(super) round: Option<Round>,
+    pub(super) round: Option<Box<Round>>,
     pub(super) waiting: VecDeque<Pending>,
 }
 

@@ -73,7 +73,7 @@ impl<T> SealedQueue<T> {
         match sealed.open(self.durable) {
             Ok(inner) => Some(inner),
             Err(sealed) => {
-                self.waiting.entry(sealed.after).or_default().push(sealed.inner);
+                self.waiting.entry(sealed.after).or_insert_with(|| Vec::with_capacity(1)).push(sealed.inner);
                 None
             }
         }

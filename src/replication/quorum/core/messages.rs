@@ -46,6 +46,7 @@ impl Core {
             let Some(rest) = self.members.on_other_epoch(now, from, batch) else { return };
             batch = rest;
         }
+        self.members.judge_promptness(from, &batch.messages, &self.rounds);
         for message in batch.messages {
             self.receive(now, from, message);
         }
@@ -66,21 +67,34 @@ impl Core {
         }
     }
 
-    /// Asks every replica of the shard, this node's own included.
-    pub(super) fn ask(&mut self, now: Now, ballot: Ballot, message: &Message) {
-        let electors = self.rounds.proposer().electors(&message.address.shard);
-        // A question promises nothing and its number never becomes a ballot: it need not wait for the disk.
-        if matches!(message.body, Body::Read { .. }) {
-            return electors.replicas.iter().for_each(|&to| self.members.send(now, to, message.clone()));
-        }
+    /// Asks every replica of the shard, this node's own included. That one answers at once where the key's row is at hand.
+    pub(super) fn ask(&mut self, now: Now, ballot: Ballot, question: &Message, stored: Option<&Stored>) {
+        let (me, epoch) = (self.members.me(), self.members.epoch());
+        // It promises nothing and its number never becomes a ballot: it need not wait for the disk.
+        let is_read = matches!(question.body, Body::Read { .. });
         // This node has lost its slot: what was begun under it is not gone on with.
-        if self.members.me().is_none() {
+        if me.is_none() && !is_read {
             return;
         }
-        let epoch = self.members.epoch();
+        let electors = self.rounds.proposer().electors(&question.address.shard);
+        self.members.keep_majority_prompt(&electors);
+        let may_leave = is_read || ballot <= self.rounds.acceptor().ceiling();
+        if may_leave && let Err(broken) = self.rounds.acceptor().check_leaving(question) {
+            return self.broken(&broken);
+        }
         for &to in &electors.replicas {
-            let sealed = self.rounds.after_ceiling(now, ballot, Effect::Send { epoch, to, message: message.clone() });
-            self.take(now, sealed);
+            let message = question.clone();
+            if !may_leave {
+                let sealed = self.rounds.after_ceiling(now, ballot, Effect::Send { epoch, to, message });
+                self.take(now, sealed);
+            } else if let Some(stored) = stored.filter(|_| me == Some(to)) {
+                if !is_read {
+                    self.rounds.observe(now, ballot);
+                }
+                self.vote(now, to, message, stored);
+            } else {
+                self.members.send(now, to, message);
+            }
         }
     }
 
@@ -94,7 +108,11 @@ impl Core {
         let voted = match message.body {
             Body::Refused { .. } if message.body == IS_FULL => return self.members.on_peer_full(now, from),
             Body::Promised { ballot, .. } | Body::Accepted { ballot, .. } => Some(ballot),
-            Body::Held { .. } | Body::Refused { .. } => None,
+            Body::Refused { .. } => {
+                self.members.ask_all_promptly();
+                None
+            }
+            Body::Held { .. } => None,
             _ => return self.run(now, Task::Message { from, epoch: self.members.epoch(), message }),
         };
         if self.members.admit_answer(from, voted) {

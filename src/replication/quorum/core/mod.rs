@@ -255,7 +255,7 @@ impl Core {
     fn act(&mut self, now: Now, action: Action) {
         match action {
             Action::Start(address) => self.run(now, Task::Start(address)),
-            Action::Ask { ballot, message } => self.ask(now, ballot, &message),
+            Action::Ask { ballot, message } => self.ask(now, ballot, &message, None),
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
                     self.members.announce(now, &address, record.ballot, &self.rounds);

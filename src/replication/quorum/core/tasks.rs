@@ -4,6 +4,7 @@
 use super::{Core, Task};
 use crate::clock::Now;
 use crate::replication::Decision;
+use crate::replication::register::Address;
 use crate::store::{self, Rejection, Stored};
 use crate::types::{Ballot, ShardId};
 
@@ -33,10 +34,7 @@ impl Core {
         match task {
             Task::Message { epoch, message, .. } if epoch != self.members.epoch() && message.body.is_of_epoch() => {}
             Task::Message { from, message, .. } => self.on_message(now, from, message, stored),
-            Task::Start(address) => {
-                let own = self.requests.outbox().get(&address).map(|own| own.upd).unwrap_or_default();
-                self.rounds.start(now, &address, stored, own);
-            }
+            Task::Start(address) => self.start(now, &address, Some(stored)),
             Task::Chosen { address, record, decisions } => {
                 let ballot = record.ballot;
                 if stored.ballot() >= ballot {
@@ -62,6 +60,14 @@ impl Core {
                     self.metrics.synced_rows.increment(1);
                 }
             }
+        }
+    }
+
+    /// Begins the key's next round. This node's acceptor answers from the same row, where that could be read.
+    fn start(&mut self, now: Now, address: &Address, stored: Option<&Stored>) {
+        let own = self.requests.outbox().get(address).map(|own| own.upd).unwrap_or_default();
+        if let Some((ballot, question)) = self.rounds.start(now, address, stored.unwrap_or(&Stored::default()), own) {
+            self.ask(now, ballot, &question, stored);
         }
     }
 
@@ -151,7 +157,7 @@ impl Core {
                 match self.members.no_quorum_without_file(&task.address().shard, &self.rounds) {
                     Some(why) => self.let_go(now, task, &why),
                     // A round builds on what a majority holds, and needs to know nothing of what is here.
-                    None if matches!(task, Task::Start(_)) => self.run_with(now, task, &Stored::default()),
+                    None if matches!(task, Task::Start(_)) => self.start(now, task.address(), None),
                     None => self.let_go(now, task, &Rejection::Busy(why.to_owned())),
                 }
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::action::take_all;
 use super::bundles::{Bundle, BundleMessage, Bundles};
 use super::message::{Address, Body, Message, Refusal};
 use super::record::{LocalWrite, Record, Vote};
@@ -219,7 +220,7 @@ impl Acceptor {
     /// Hands over what is to be journalled, with the place after the last entry.
     pub fn take_entries(&mut self) -> (Vec<Entry>, Lsn) {
         self.is_waited_for = false;
-        (std::mem::take(&mut self.entries), self.appended)
+        (take_all(&mut self.entries), self.appended)
     }
 
     /// True where something waits for the journal. That a record is chosen waits for no sync of its own: it goes along with

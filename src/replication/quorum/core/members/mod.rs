@@ -9,6 +9,7 @@ mod mail;
 mod peer;
 mod reach;
 mod room;
+mod spares;
 mod time;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -129,6 +130,7 @@ impl Members {
 
     pub(crate) fn on_slow_tick(&mut self, now: Now, rounds: &mut Rounds) {
         self.peers.values_mut().for_each(PeerState::unblock);
+        self.ask_all_promptly();
         self.note_votes();
         self.correct_date(now, rounds);
         self.keep_time(rounds);

@@ -17,6 +17,10 @@ use crate::types::{Ballot, NodeId, StorageId};
 
 /// Bytes of keys and values after which a batch is closed and another begun.
 const BATCH_BYTES: usize = 1 << 20;
+/// About what the weight of a message leaves out, where every second one has a record.
+const LINEAGE_BYTES: usize = 80;
+/// A queue that was sent keeps room for so many.
+const KEPT_MESSAGES_MAX: usize = 256;
 
 /// Commits that wait for a peer whose queue is full.
 const UNTOLD_COMMITS_MAX: usize = wire::BATCH_MESSAGES_MAX / 2;
@@ -27,6 +31,9 @@ const UNTOLD_BUNDLES_BYTES_MAX: usize = 2 * PARCEL_BYTES_MIN;
 /// How long what is chosen waits for something else to tell a peer. No client waits for that, and a batch costs more than what
 /// is in it.
 const COMMITS_HELD_MAX: Duration = Duration::from_millis(2);
+/// Where so many messages gather for a spare peer in that time, writes take about as long themselves, and it waits longer.
+const STREAM_MESSAGES_MIN: usize = 16;
+const STREAM_HELD_MAX: Duration = Duration::from_millis(6);
 
 /// How long it counts what a peer's clock showed. It may have been set since.
 pub(super) const TIME_IS_GOOD_FOR: Duration = Duration::from_secs(5);
@@ -57,6 +64,8 @@ pub(super) struct PeerState {
     pub(super) is_leaving: bool,
     /// Until when its disk counts as full.
     pub(super) full_until: Option<Duration>,
+    /// See [`spares`](super::spares).
+    pub(super) is_spare: bool,
     outbox: Vec<Message>,
     bundles: Vec<BundleMessage>,
     /// From the first large message on, until the connection ends.
@@ -112,6 +121,7 @@ impl PeerState {
             heard_date_at: Duration::ZERO,
             is_leaving: false,
             full_until: None,
+            is_spare: false,
             outbox: Vec::new(),
             bundles: Vec::new(),
             courier: None,
@@ -233,11 +243,16 @@ impl PeerState {
         self.is_blocked = false;
     }
 
-    /// Sends what waits. Where that is nothing but what is chosen, it waits a moment for company.
+    /// Sends what waits. Where no client waits for any of it, it waits a moment for company.
     pub(super) fn flush_due(&mut self, now: Duration, stamp: Stamp, transport: &dyn Transport) {
-        if !self.outbox.is_empty() && self.bundles.is_empty() && self.outbox.iter().all(is_told_once) {
+        let may_wait = |message: &Message| match message.body {
+            Body::Prepare { .. } | Body::Accept { .. } => self.is_spare,
+            _ => is_told_once(message),
+        };
+        if !self.outbox.is_empty() && self.bundles.is_empty() && self.outbox.iter().rev().all(may_wait) {
             let since = *self.held_since.get_or_insert(now);
-            if now.saturating_sub(since) < COMMITS_HELD_MAX {
+            let is_stream = self.is_spare && self.outbox.len() >= STREAM_MESSAGES_MIN;
+            if now.saturating_sub(since) < if is_stream { STREAM_HELD_MAX } else { COMMITS_HELD_MAX } {
                 return;
             }
         }
@@ -255,11 +270,17 @@ impl PeerState {
             return;
         }
         let messages = std::mem::take(&mut self.outbox);
+        let bytes = self.outbox_bytes + (messages.len() + 1) * LINEAGE_BYTES;
         (self.outbox_bytes, self.held_since) = (0, None);
         let mut batch = Batch { bundles: std::mem::take(&mut self.bundles), ..stamp.batch(messages) };
-        let sent = wire::encode(&batch).map_err(|malformed| malformed.to_string());
+        let sent = wire::encode_sized(&batch, bytes).map_err(|malformed| malformed.to_string());
         match sent.and_then(|bytes| transport.send(&self.node, bytes).map_err(|error| error.to_string())) {
-            Ok(()) => self.batch_messages.record(batch.messages.len() as f64),
+            Ok(()) => {
+                self.batch_messages.record(batch.messages.len() as f64);
+                self.outbox = batch.messages;
+                self.outbox.clear();
+                self.outbox.shrink_to(KEPT_MESSAGES_MAX);
+            }
             Err(reason) => {
                 note_unsent(&batch.messages, &mut self.unsent);
                 let all = batch.messages.len();
@@ -382,6 +403,21 @@ mod tests {
         }
         let kept: usize = peer.bundles.iter().map(BundleMessage::weight).sum();
         assert!((1..crate::transport::MESSAGE_BYTES_MAX / 2).contains(&kept), "{kept}");
+    }
+
+    #[tokio::test]
+    async fn only_a_spare_peer_is_asked_later() {
+        for (is_spare, questions, millis) in [(false, 100, 0), (true, 1, 2), (true, 100, 6)] {
+            let (mut peer, transport) = connected();
+            peer.is_spare = is_spare;
+            let question = message(Body::Prepare { ballot: Ballot(1), holds: None });
+            (0..questions).for_each(|_| peer.queue(question.clone(), STAMP, &*transport));
+            let left_at = (0..10).find(|at| {
+                peer.flush_due(Duration::from_millis(*at), STAMP, &*transport);
+                peer.outbox.is_empty()
+            });
+            assert_eq!(left_at, Some(millis));
+        }
     }
 
     #[tokio::test]

@@ -50,9 +50,16 @@ impl Rounds {
         }
     }
 
-    /// Begins the key's next round, above its row and above `local`, the version of its local write.
-    pub(crate) fn start(&mut self, now: Now, address: &Address, stored: &Stored, local: Ballot) {
+    /// Begins the key's next round, above its row and above `local`, the version of its local write. Returns its first question.
+    pub(crate) fn start(
+        &mut self,
+        now: Now,
+        address: &Address,
+        stored: &Stored,
+        local: Ballot,
+    ) -> Option<(Ballot, Message)> {
         self.proposer.start(now, address, &mut self.acceptor, stored, local);
+        self.proposer.take_question(address)
     }
 
     /// Rejects the updates that wait for the key's next round.
