@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use outrigger::client::{BatchOp, Change, Client};
-use outrigger::store::replicator::Decision;
+use outrigger::cluster::protocol::ProtocolLevel;
+use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
 use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::Kind;
 
@@ -126,4 +128,39 @@ async fn the_documented_query_reads_a_hash_field_by_field() {
     let mut query = file.prepare(sql).unwrap();
     let read = query.query_map([], |row| <(String, String)>::try_from(row)).unwrap();
     assert_eq!(read.map(Result::unwrap).collect::<BTreeMap<_, _>>(), fields);
+}
+
+/// Agreement in a cluster that has an older member.
+struct HeldBack;
+
+#[async_trait]
+impl Replicator for HeldBack {
+    async fn propose(&self, _: Proposal) -> Decision {
+        Decision::Timeout
+    }
+    fn protocol_level(&self) -> ProtocolLevel {
+        ProtocolLevel::LARGE_TRANSACTIONS
+    }
+    async fn raise_protocol(&self, _: ProtocolLevel) -> Result<(), Rejection> {
+        Err(Rejection::Refused("c speaks version 4".to_owned()))
+    }
+    fn subscribe(&self, _: Arc<dyn Subscriber>) {}
+    fn is_durable(&self) -> bool {
+        true
+    }
+    async fn close(&self) {}
+}
+
+#[tokio::test]
+async fn no_collection_is_proposed_beside_an_older_member() {
+    let node = Node::start_with(|_| Arc::new(HeldBack), |config| config).await;
+    let put = r#"[{"put":{"key":"k","type":"set","text":"[\"a\"]"}}]"#;
+    for (head, body) in [
+        ("PUT /v1/kv/_/default/k?type=hash", HASH.to_owned()),
+        ("POST /v1/batch/_/default", format!(r#"{{"ops":{put}}}"#)),
+        ("POST /v1/txn/_/default", format!(r#"{{"else":{put}}}"#)),
+    ] {
+        let answer = node.http(head, body.as_bytes()).await;
+        assert!(answer.text().contains("needs protocol level 5: c speaks version 4"), "{}", answer.text());
+    }
 }

@@ -258,7 +258,7 @@ impl Core {
             Action::Ask { ballot, message } => self.ask(now, ballot, &message, None),
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
-                    self.members.announce(now, &address, record.ballot, &self.rounds);
+                    self.members.announce(now, &address, &record, &self.rounds);
                 }
                 self.metrics.folded.record(decisions.len() as f64);
                 self.run(now, Task::Chosen { address, record, decisions });

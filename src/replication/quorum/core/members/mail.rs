@@ -3,8 +3,8 @@
 use super::peer::{PeerState, Stamp};
 use super::{Members, Rounds};
 use crate::clock::Now;
-use crate::replication::register::{Address, Body, BundleMessage, Message};
-use crate::types::{Ballot, NodeId, ShardId};
+use crate::replication::register::{Address, Body, BundleMessage, Message, Record};
+use crate::types::{Ballot, Kind, NodeId, ShardId};
 
 impl Members {
     pub(crate) fn send(&mut self, now: Now, to: usize, message: Message) {
@@ -69,9 +69,14 @@ impl Members {
     }
 
     /// Tells the peers that hold the shard of what this node had chosen.
-    pub(crate) fn announce(&mut self, now: Now, address: &Address, ballot: Ballot, rounds: &Rounds) {
+    pub(crate) fn announce(&mut self, now: Now, address: &Address, record: &Record, rounds: &Rounds) {
+        // A client of the peer may be blocked until it hears of this.
+        let may_wake = record.op.value().is_some_and(|value| matches!(value.kind(), Kind::List | Kind::SortedSet));
         for to in self.told_of(&address.shard, rounds) {
-            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
+            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot: record.ballot } });
+            if may_wake && let Some(peer) = self.peers.get_mut(&to) {
+                peer.is_urgent = true;
+            }
         }
     }
 

@@ -76,6 +76,8 @@ pub(super) struct PeerState {
     held_since: Option<Duration>,
     /// Its queue was full: until the next slow tick, only what must not be lost is kept for it.
     is_blocked: bool,
+    /// Its next batch is not held back.
+    pub(super) is_urgent: bool,
     outbox_bytes: usize,
     batch_messages: Histogram,
     skew_seconds: Gauge,
@@ -128,6 +130,7 @@ impl PeerState {
             unsent: Vec::new(),
             held_since: None,
             is_blocked: false,
+            is_urgent: false,
             outbox_bytes: 0,
             batch_messages: metrics::histogram!(telemetry::PEER_BATCH),
             skew_seconds: metrics::gauge!(telemetry::CLOCK_SKEW, "peer" => label.clone()),
@@ -249,7 +252,8 @@ impl PeerState {
             Body::Prepare { .. } | Body::Accept { .. } => self.is_spare,
             _ => is_told_once(message),
         };
-        if !self.outbox.is_empty() && self.bundles.is_empty() && self.outbox.iter().rev().all(may_wait) {
+        let is_urgent = std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty();
+        if !self.outbox.is_empty() && !is_urgent && self.outbox.iter().rev().all(may_wait) {
             let since = *self.held_since.get_or_insert(now);
             let is_stream = self.is_spare && self.outbox.len() >= STREAM_MESSAGES_MIN;
             if now.saturating_sub(since) < if is_stream { STREAM_HELD_MAX } else { COMMITS_HELD_MAX } {
