@@ -20,7 +20,8 @@ pub struct Address {
 /// As a list, without the names of its fields: every write has a dozen addresses. All releases read both forms.
 impl Serialize for Address {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        ((&self.shard.org, &self.shard.namespace), &self.key).serialize(serializer)
+        let Self { shard: ShardId { org, namespace }, key } = self;
+        ((org, namespace), key).serialize(serializer)
     }
 }
 
@@ -155,7 +156,8 @@ pub struct Message {
 /// As a list, like its [`Address`].
 impl Serialize for Message {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (&self.address, &self.body).serialize(serializer)
+        let Self { address, body } = self;
+        (address, body).serialize(serializer)
     }
 }
 

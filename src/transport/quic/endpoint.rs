@@ -26,10 +26,6 @@ const IDLE_TIMEOUT_MS: u32 = 3_000;
 const KEEP_ALIVE: Duration = Duration::from_millis(700);
 /// First guess of the round trip: nodes are near each other, and a lost first packet should not cost a second.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
-/// A batch of questions is acknowledged along with its answers, where QUIC would spend a packet on that after every second one.
-const UNACKNOWLEDGED_PACKETS_MAX: u32 = 16;
-/// Short, as a sender whose window has shrunk below that many packets waits so long for each.
-const ACK_DELAY_MAX: Duration = Duration::from_millis(4);
 /// What may be on its way in one stream, unread, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Bidirectional streams: the calls, and the hello.
@@ -82,11 +78,8 @@ pub(super) fn configure(sources: &Sources, node: &NodeId) -> Result<Configs, Err
 }
 
 fn transport() -> quinn::TransportConfig {
-    let mut acks = quinn::AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(UNACKNOWLEDGED_PACKETS_MAX.into()).max_ack_delay(Some(ACK_DELAY_MAX));
     let mut transport = quinn::TransportConfig::default();
     transport
-        .ack_frequency_config(Some(acks))
         .max_idle_timeout(Some(VarInt::from_u32(IDLE_TIMEOUT_MS).into()))
         .keep_alive_interval(Some(KEEP_ALIVE))
         .initial_rtt(INITIAL_RTT)

@@ -77,7 +77,9 @@ impl Core {
             return;
         }
         let electors = self.rounds.proposer().electors(&question.address.shard);
-        self.members.keep_majority_prompt(&electors);
+        if !is_read {
+            self.members.keep_majority_prompt(&electors);
+        }
         let may_leave = is_read || ballot <= self.rounds.acceptor().ceiling();
         if may_leave && let Err(broken) = self.rounds.acceptor().check_leaving(question) {
             return self.broken(&broken);

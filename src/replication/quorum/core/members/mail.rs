@@ -52,7 +52,7 @@ impl Members {
         self.peers.values_mut().for_each(|peer| peer.flush(stamp, &*self.handles.transport));
     }
 
-    /// Sends each peer its batch, but holds one of mere commits back for a moment.
+    /// Sends each peer its batch, but holds commits, and the questions to a spare peer, back for a moment.
     pub(crate) fn flush_due(&mut self, now: Now) {
         let stamp = self.stamp(now);
         self.peers.values_mut().for_each(|peer| peer.flush_due(now.monotonic, stamp, &*self.handles.transport));

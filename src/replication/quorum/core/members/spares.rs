@@ -26,7 +26,8 @@ impl Members {
     /// Sees to it that a round of these replicas waits for no spare one.
     pub(crate) fn keep_majority_prompt(&mut self, electors: &Electors) {
         if !electors.quorums.is_met(|slot| self.is_prompt(slot)) {
-            self.ask_all_promptly();
+            let replicas = self.peers.iter_mut().filter(|(slot, _)| electors.replicas.contains(slot));
+            replicas.for_each(|(_, peer)| peer.is_spare = false);
         }
     }
 
