@@ -19,13 +19,13 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::access::Want;
-use super::budget::{Deadline, Slice, Stop};
+use super::budget::{Deadline, ITEM_STEPS, Slice, Stop};
 use super::command::{Address, Consistency};
 use super::error::ApiError;
 use super::guest::Guest;
 use super::load::{Demand, Pass, is_heavy};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
-use super::scratch::{RowVersion, Scratch, unchanged_since};
+use super::scratch::{RowVersion, Scratch, check_held, unchanged_since};
 use super::service::Service;
 use super::turns::Turn;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX, Transacted, Transaction};
@@ -56,6 +56,7 @@ pub(super) struct Attempts<'a> {
     /// The keys that the commands name, once a script has used others.
     named: Option<BTreeSet<Key>>,
     listable: Listable,
+    has_time_for_many: bool,
     /// What must not have changed.
     pinned: BTreeMap<Key, RowVersion>,
     rows: RowsByKey,
@@ -71,16 +72,19 @@ pub(super) struct Attempts<'a> {
 
 impl Service {
     /// What is not at hand is taken for absent. If it is not, the refusal says so in the time that a read would take.
-    async fn rows_at_hand(&self, shard: &ShardId, keys: &[Key]) -> RowsByKey {
-        let (mut rows, mut slice) = (RowsByKey::new(), Slice::default());
+    async fn rows_at_hand(&self, shard: &ShardId, keys: &[Key]) -> Result<RowsByKey, ApiError> {
+        let (mut rows, mut bytes, mut slice) = (RowsByKey::new(), 0, Slice::default());
         if let Some(open) = self.open_shard(shard) {
             for key in keys {
+                slice.pause(ITEM_STEPS).await;
                 let Ok(Some(row)) = open.read_elsewhere(key).await else { continue };
                 slice.pause(row.value.as_bytes().len()).await;
+                bytes += row.value.as_bytes().len();
+                check_held(bytes)?;
                 rows.insert(key.clone(), row);
             }
         }
-        rows
+        Ok(rows)
     }
 
     /// Waits until work on `keys` that leaves about `bytes` may begin, before any value is read or made for it. The time that it
@@ -106,7 +110,7 @@ impl Service {
         };
         let pass = self.load.enter(demand).await?.untimed();
         if pass.is_heavy() || deadline.left().is_zero() {
-            deadline = self.deadline(pass.timeout);
+            deadline = self.deadline(self.time_to_transact(keys.len(), 0));
         }
         Ok((turns, pass, deadline))
     }
@@ -140,7 +144,7 @@ impl Guest {
 
     async fn begin_attempts(&self, shard: ShardId, keys: Vec<Key>, bytes: usize) -> Result<Attempts<'_>, ApiError> {
         let (turns, pass, deadline) = self.service().begin_work(&shard, &keys, bytes).await?;
-        let rows = self.service().rows_at_hand(&shard, &keys).await;
+        let rows = self.service().rows_at_hand(&shard, &keys).await?;
         Ok(Attempts {
             guest: self,
             shard,
@@ -150,6 +154,7 @@ impl Guest {
             is_proved: false,
             named: None,
             listable: Listable::NotYet,
+            has_time_for_many: false,
             is_charged: false,
             made: 0,
             deadline,
@@ -166,7 +171,20 @@ impl Attempts<'_> {
     }
 
     pub(super) fn local_copy(&self) -> LocalCopy {
-        LocalCopy { shard: self.shard.clone(), listable: self.listable.clone() }
+        LocalCopy {
+            shard: self.shard.clone(),
+            listable: self.listable.clone(),
+            has_time_for_many: self.has_time_for_many,
+        }
+    }
+
+    pub(super) fn allow_time_for_many(&mut self) {
+        self.has_time_for_many = true;
+        self.allow_time(TRANSACTION_KEYS_MAX, 0);
+    }
+
+    fn allow_time(&mut self, keys: usize, bytes: usize) {
+        self.deadline.within = self.deadline.within.max(self.guest.service().time_to_transact(keys, bytes));
     }
 
     /// Fetches what a majority has of the shard, so that the next attempt can list its keys.
@@ -203,7 +221,7 @@ impl Attempts<'_> {
         self.pass.leave();
         let service = self.guest.service();
         (self.turns, self.pass, self.deadline) = service.begin_work(&self.shard, &self.keys, 0).await?;
-        (self.rows, self.listable) = (service.rows_at_hand(&self.shard, &self.keys).await, Listable::NotYet);
+        (self.rows, self.listable) = (service.rows_at_hand(&self.shard, &self.keys).await?, Listable::NotYet);
         Ok(false)
     }
 
@@ -236,12 +254,15 @@ impl Attempts<'_> {
                 return Ok(Settled::Done);
             }
             let pinned = self.pinned.iter().map(|(key, version)| (key.clone(), unchanged_since(*version)));
-            let pinned: Vec<_> = pinned.filter(|pinned| !transaction.when.contains(pinned)).collect();
+            // A key that was read has this very condition already. They are in order.
+            let is_read = |key: &Key| transaction.when.binary_search_by_key(&key, |(read, _)| read).is_ok();
+            let pinned: Vec<_> = pinned.filter(|(key, _)| !is_read(key)).collect();
             transaction.when.extend(pinned);
             if transaction.when.is_empty() && transaction.then.is_empty() {
                 return Ok(Settled::Done);
             }
         }
+        self.allow_time(self.keys.len(), self.pass.bytes().max(transaction.weight()));
         if self.made >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
             return Err(given_up(self.made, &self.deadline));
         }

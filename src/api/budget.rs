@@ -101,6 +101,8 @@ pub(super) enum Stop {
     Waited,
     /// It lists keys, and is to run again once this node's copy has caught up.
     NeedsList,
+    /// It uses many keys that it was not given, and is to run again with the time of a large transaction.
+    NeedsTime,
     Failed(ApiError),
 }
 
@@ -118,7 +120,7 @@ impl Stop {
             Self::Spent => ApiError::TooLarge(format!(
                 "{what} took too much time (it may take {within}; do less at once): it was stopped, and nothing was written"
             )),
-            Self::Waited | Self::NeedsList => ApiError::Busy(format!(
+            Self::Waited | Self::NeedsList | Self::NeedsTime => ApiError::Busy(format!(
                 "{what} may take {within}, and spent that waiting for its keys or for other long commands; nothing was written, \
                  try again"
             )),

@@ -17,7 +17,9 @@ use super::error::{ApiError, Written};
 use super::fair::{FairPlace, Places};
 use crate::clock::Clock;
 use crate::replication::Replicator;
+use crate::replication::register::NARROW_KEYS_MAX;
 use crate::store::Store;
+use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX};
 use crate::store::update::Writes;
 use crate::types::{Key, Org, ShardId};
 
@@ -79,6 +81,10 @@ pub(super) struct Pass {
 impl Pass {
     pub(super) fn is_heavy(&self) -> bool {
         self.place.is_some()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Gives its place back, for a command that is about to wait anew.
@@ -148,19 +154,24 @@ impl Load {
         self.quorum.is_waited_for(org) || self.local.is_waited_for(org)
     }
 
-    /// The command's weight, where that takes no waiting for a file.
+    /// The command's weight, where that takes no waiting for a file, and few looks at one.
     pub(super) fn weigh_at_once(&self, demand: Demand<'_>) -> Option<usize> {
+        if demand.keys.len() > SMALL_KEYS_MAX {
+            return None;
+        }
         let found: Option<usize> = demand.keys.iter().map(|key| self.store.value_bytes(demand.shard, key)).sum();
         Some(self.weight(demand, found?))
     }
 
     fn weight(&self, demand: Demand<'_>, found: usize) -> usize {
         let found = if demand.keys.len() > 1 && is_heavy(found) { found.saturating_mul(BUNDLED_TIMES) } else { found };
-        demand.bytes.max(if found == 0 && !self.replicator.has_copy(demand.shard) {
-            (GUESSED_BYTES * demand.keys.len()).min(ORG_BYTES_MIN)
-        } else {
-            found
-        })
+        let of_keys = if demand.keys.len() > SMALL_KEYS_MAX { demand.keys.len() * KEY_COST_BYTES } else { 0 };
+        of_keys
+            + demand.bytes.max(if found == 0 && !self.replicator.has_copy(demand.shard) {
+                (GUESSED_BYTES * demand.keys.len()).min(ORG_BYTES_MIN)
+            } else {
+                found
+            })
     }
 
     async fn weigh(&self, demand: Demand<'_>) -> Result<usize, ApiError> {
@@ -171,11 +182,14 @@ impl Load {
         if let Some(bytes) = self.weigh_at_once(demand) {
             return Ok(bytes);
         }
+        if demand.keys.len() > NARROW_KEYS_MAX {
+            self.store.expect_many_rows();
+        }
         let place = self.weighers.take(Some(&demand.shard.org)).await;
         let (shard, keys) = (open().await?, demand.keys.to_vec());
         let found = crate::blocking::spawn(move || {
             let _place = place;
-            keys.iter().map(|key| shard.value_bytes(key)).sum()
+            keys.iter().map(|key| shard.value_bytes_at_once(key).unwrap_or_else(|| shard.value_bytes(key))).sum()
         });
         Ok(self.weight(demand, found.await.unwrap_or(0)))
     }
@@ -187,7 +201,8 @@ impl Load {
         let bytes = match weight {
             Some(bytes) => bytes,
             None => {
-                let within = timeout.min(patience.within);
+                let within =
+                    if demand.keys.len() > SMALL_KEYS_MAX { patience.within } else { timeout.min(patience.within) };
                 tokio::time::timeout(within, self.weigh(demand)).await.map_err(|_| unread(demand.shard, within))??
             }
         };

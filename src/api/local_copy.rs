@@ -10,6 +10,7 @@ use super::budget::{Budget, ITEM_STEPS, Stop};
 use super::error::{ApiError, Written};
 use super::guest::Guest;
 use super::scratch::Scratch;
+use super::transact::KEYS_PER_SECOND;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{ListQuery, Shard, Walked};
 use crate::types::{Key, Kind, ShardId};
@@ -21,6 +22,7 @@ const READ_STEPS: usize = 32 * ITEM_STEPS;
 pub(super) struct LocalCopy {
     pub(super) shard: ShardId,
     pub(super) listable: Listable,
+    pub(super) has_time_for_many: bool,
 }
 
 #[derive(Clone)]
@@ -36,7 +38,11 @@ impl LocalCopy {
         if scratch.adopted() >= TRANSACTION_KEYS_MAX {
             return Err(too_many_keys().into());
         }
+        if scratch.adopted() >= KEYS_PER_SECOND && !self.has_time_for_many {
+            return Err(Stop::NeedsTime);
+        }
         budget.pay(READ_STEPS)?;
+        scratch.check_size()?;
         scratch.adopt(key, guest.service().open_shard(&self.shard).and_then(|open| open.read(key).ok()).flatten());
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use super::error::ApiError;
 use super::messages::Publication;
 use crate::clock::Lead;
-use crate::store::transaction::Transaction;
+use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Causes, Key, Kind, Value};
 
@@ -21,6 +21,20 @@ pub(super) type RowVersion = Option<Ballot>;
 /// The condition that a key has not changed since it had this version.
 pub(super) fn unchanged_since(version: RowVersion) -> Condition {
     version.map_or(Condition::Absent, Condition::UpdIs)
+}
+
+/// Refuses work on keys that hold so many bytes, before or after its commands.
+pub(super) fn check_held(bytes: usize) -> Result<(), ApiError> {
+    if bytes > FOUND_BYTES_MAX {
+        return Err(ApiError::TooLarge(format!(
+            "the keys of a transaction hold at most {FOUND_BYTES_MAX} bytes; nothing was written: name fewer of them at once"
+        )));
+    }
+    Ok(())
+}
+
+fn bytes_of(row: Option<&Row>) -> usize {
+    row.map_or(0, |row| row.value.as_bytes().len())
 }
 
 /// One key.
@@ -44,6 +58,8 @@ pub(super) struct Scratch {
     lead: Lead,
     value_bytes_max: usize,
     cells: BTreeMap<Key, Cell>,
+    /// Of their values of now.
+    held_bytes: usize,
     /// To be published once the rest has taken effect.
     messages: Vec<Publication>,
     message_bytes: usize,
@@ -61,7 +77,18 @@ impl Scratch {
         let time = ends.fold(time, i64::min);
         let cell = |row: &Row| Cell { before: Some(row.upd), now: Some(row.clone()), ..Cell::default() };
         let cells = rows.iter().map(|(key, row)| (key.clone(), cell(row))).collect();
-        Self { time, lead, value_bytes_max, cells, adopted: 0, draws: 0, messages: Vec::new(), message_bytes: 0 }
+        let held_bytes = rows.values().map(Some).map(bytes_of).sum();
+        Self {
+            held_bytes,
+            time,
+            lead,
+            value_bytes_max,
+            cells,
+            adopted: 0,
+            draws: 0,
+            messages: Vec::new(),
+            message_bytes: 0,
+        }
     }
 
     pub(super) fn time(&self) -> i64 {
@@ -96,7 +123,12 @@ impl Scratch {
     /// Takes in a key that it does not cover.
     pub(super) fn adopt(&mut self, key: &Key, row: Option<Row>) {
         self.adopted += 1;
+        self.held_bytes += bytes_of(row.as_ref());
         self.cells.insert(key.clone(), Cell { before: row.as_ref().map(|row| row.upd), now: row, ..Cell::default() });
+    }
+
+    pub(super) fn check_size(&self) -> Result<(), ApiError> {
+        check_held(self.held_bytes)
     }
 
     pub(super) fn adopted(&self) -> usize {
@@ -139,7 +171,9 @@ impl Scratch {
         let (time, upd) = (self.time, Ballot(self.time));
         let cell = self.cell(key, false);
         (cell.is_written, cell.keeps_expiry) = (true, false);
+        let replaced = bytes_of(cell.now.as_ref());
         cell.now = value.filter(|value| !value.has_expired(time)).map(|value| Row { value, upd });
+        self.held_bytes = bytes_of(cell.now.as_ref()) + self.held_bytes - replaced;
     }
 
     /// Carries out an update. Where it is [blind](Update::blind) and only its being done is `asked`, nothing has to be known.
@@ -161,7 +195,9 @@ impl Scratch {
         let cell = self.cell(key, true);
         cell.keeps_expiry |= !cell.is_written;
         cell.is_written = true;
+        let replaced = bytes_of(cell.now.as_ref());
         cell.now = Some(Row { value: value.expiring(cell.now.as_ref().and_then(|row| row.value.expires())), upd });
+        self.held_bytes = bytes_of(cell.now.as_ref()) + self.held_bytes - replaced;
     }
 
     /// Names the keyspace event of what a command has done to a collection: one of [`Causes::NAMES`].

@@ -9,11 +9,33 @@ use super::guest::Guest;
 use super::limits::growth;
 use super::load::{Demand, Pass};
 use super::service::{REPLICATOR_SLACK, Service};
+use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::writes;
-use crate::store::transaction::{InvalidTransaction, TRANSACTION_PARTS_MAX, Transacted, Transaction};
+use crate::store::transaction::{
+    InvalidTransaction, SMALL_BYTES_MAX, SMALL_KEYS_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX,
+    TRANSACTION_PARTS_MAX, Transacted, Transaction,
+};
 use crate::types::{Key, ShardId};
 
+/// A large transaction gets a second more for so many keys, and for so many bytes.
+pub(super) const KEYS_PER_SECOND: usize = 512;
+const BYTES_PER_SECOND: usize = 4 * 1024 * 1024;
+
 impl Service {
+    /// The time for a transaction of this size whose client names none.
+    pub(super) fn time_to_transact(&self, keys: usize, bytes: usize) -> Duration {
+        let seconds = keys / KEYS_PER_SECOND + bytes / BYTES_PER_SECOND;
+        self.timeout(Some(self.timeout(None) + Duration::from_secs(seconds as u64)))
+    }
+
+    /// The most keys and bytes of a transaction that does not raise the protocol level.
+    pub(super) fn transaction_bounds(&self) -> (usize, usize) {
+        if self.replicator.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS {
+            return (SMALL_KEYS_MAX, SMALL_BYTES_MAX);
+        }
+        (TRANSACTION_KEYS_MAX, TRANSACTION_BYTES_MAX)
+    }
+
     /// Has a transaction over keys of `shard` agreed on. That what must hold does not is an outcome, not an error.
     pub async fn transact(
         &self,
@@ -24,7 +46,7 @@ impl Service {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         let mut pass = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
-        let timeout = pass.timeout;
+        let timeout = timeout.map_or_else(|| self.time_to_transact(keys.len(), pass.bytes()), |_| pass.timeout);
         self.transact_with(&mut pass, shard, transaction, timeout).await
     }
 
@@ -36,6 +58,10 @@ impl Service {
         transaction: Transaction,
         timeout: Duration,
     ) -> Result<Transacted, ApiError> {
+        if transaction.is_large() {
+            self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
+                .await?;
+        }
         self.load.grow(pass, demand(shard, &[], &transaction, None)).await?;
         if transaction.then.iter().chain(&transaction.otherwise).any(|(_, change)| change.brings_collection()) {
             self.allow_collections(Consistency::Quorum).await?;
@@ -133,7 +159,7 @@ mod tests {
 
     #[test]
     fn what_no_node_takes_is_told_apart() {
-        let large = Change::Put(Value::from(vec![0; 5 << 20]));
+        let large = Change::Put(Value::from(vec![0; TRANSACTION_BYTES_MAX]));
         let reads = vec![(key("a"), Change::Read); TRANSACTION_PARTS_MAX + 1];
         for (then, status) in [(Vec::new(), 400), (reads, 400), (vec![(key("a"), large)], 413)] {
             let refused = check(&Transaction { then, ..Transaction::default() }).unwrap_err();

@@ -12,7 +12,7 @@ use super::failure::Failure;
 use super::output;
 
 /// The largest transaction that any node takes, as text, in bytes.
-const INPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
+const INPUT_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// Read and write several keys of a shard, all or nothing; prints the answer, and exits 1 where the conditions do not hold
 #[derive(Debug, Args)]

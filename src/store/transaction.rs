@@ -12,11 +12,19 @@ use crate::messagepack::at_most;
 use crate::types::{Ballot, Key};
 
 /// The most keys of one transaction.
-pub const TRANSACTION_KEYS_MAX: usize = 128;
+pub const TRANSACTION_KEYS_MAX: usize = 16_384;
 /// The most conditions, and the most changes of one branch.
-pub const TRANSACTION_PARTS_MAX: usize = 1_024;
+pub const TRANSACTION_PARTS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
 /// The most bytes that its keys and values have together.
-pub const TRANSACTION_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const TRANSACTION_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The most bytes that its keys may hold when it begins. Every replica reads them, and sends them with its promise.
+pub(crate) const FOUND_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The most keys of a transaction that is not [large](Transaction::is_large).
+pub(crate) const SMALL_KEYS_MAX: usize = 128;
+/// The most bytes of one.
+pub(crate) const SMALL_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Agreeing on one key more takes about as long as on so many bytes more.
+pub(crate) const KEY_COST_BYTES: usize = 1024;
 
 /// What to do with several keys of one shard at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -74,22 +82,38 @@ impl Transaction {
     /// Its keys, each once.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<&Key> {
-        let changed = self.then.iter().chain(&self.otherwise).map(|(key, _)| key);
-        self.when.iter().map(|(key, _)| key).chain(changed).collect()
+        self.mentions().collect()
     }
 
     /// Its keys' and values' bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        let changes = self.then.iter().chain(&self.otherwise).map(|(key, change)| key.as_str().len() + change.weight());
-        let conditions = self.when.iter().map(|(key, condition)| {
-            let value = match condition {
-                Condition::ValueIs(value) | Condition::ValueIsNot(value) => value.as_bytes().len(),
-                _ => 0,
-            };
-            key.as_str().len() + value
+        self.mentions().map(|key| key.as_str().len()).sum::<usize>() + self.value_bytes()
+    }
+
+    /// True where it needs protocol level 4.
+    pub(crate) fn is_large(&self) -> bool {
+        let exceeds = |(keys, bytes)| keys > SMALL_KEYS_MAX || bytes > SMALL_BYTES_MAX;
+        exceeds((self.mentions().count(), self.weight())) && exceeds(self.size())
+    }
+
+    /// How many keys it has, and its bytes with each key counted once.
+    pub(crate) fn size(&self) -> (usize, usize) {
+        let keys = self.keys();
+        (keys.len(), keys.iter().map(|key| key.as_str().len()).sum::<usize>() + self.value_bytes())
+    }
+
+    fn mentions(&self) -> impl Iterator<Item = &Key> {
+        let changed = self.then.iter().chain(&self.otherwise).map(|(key, _)| key);
+        self.when.iter().map(|(key, _)| key).chain(changed)
+    }
+
+    fn value_bytes(&self) -> usize {
+        let compared = self.when.iter().map(|(_, condition)| match condition {
+            Condition::ValueIs(value) | Condition::ValueIsNot(value) => value.as_bytes().len(),
+            _ => 0,
         });
-        changes.chain(conditions).sum()
+        self.then.iter().chain(&self.otherwise).map(|(_, change)| change.weight()).chain(compared).sum()
     }
 
     /// True where it can never write.
@@ -117,7 +141,7 @@ impl Transaction {
                 }
             }
         }
-        match (self.keys().len(), self.weight()) {
+        match self.size() {
             (keys, _) if keys > TRANSACTION_KEYS_MAX => Err(InvalidTransaction::TooManyKeys(keys)),
             (_, bytes) if bytes > TRANSACTION_BYTES_MAX => Err(InvalidTransaction::TooLarge(bytes)),
             _ => Ok(()),
@@ -207,6 +231,17 @@ mod tests {
         assert!(invalid.succeeded && transfer.writes(&invalid).next().is_none());
         assert_eq!(invalid.outcomes[1].verdict, Verdict::Invalid(InvalidChange::NotAnInteger));
         assert_eq!(invalid.outcomes[0].after, invalid.outcomes[0].before);
+    }
+
+    #[test]
+    fn what_earlier_releases_took_is_not_large() {
+        let reads = |keys: usize| Transaction::read((0..1_024).map(|n| key(&(n % keys).to_string())));
+        assert!(!reads(128).is_large() && reads(129).is_large());
+        let puts = |bytes: usize| Transaction {
+            then: vec![(key("k"), Change::Put(vec![0; bytes].into()))],
+            ..Default::default()
+        };
+        assert!(!puts((4 << 20) - 1).is_large() && puts(4 << 20).is_large());
     }
 
     #[test]

@@ -128,6 +128,9 @@ def test_django_keeps_its_cache_and_sessions_here(cluster):
     cache.set_many({"p": 1, "q": 2})
     assert cache.get_many(["p", "q", "none"]) == {"p": 1, "q": 2}
     cache.delete_many(["p", "q"])
+    products = {f"product-{n}": n for n in range(1_500)}
+    cache.set_many(products, 300)
+    assert cache.get_many(products) == products
     session = SessionStore()
     session["user"] = 7
     session.save()
@@ -185,9 +188,46 @@ def test_dogpile_makes_a_value_once(cluster):
     assert double(4) == 8 and made == [4]
 
 
+def test_a_pipeline_watches_and_writes_as_many_keys_as_a_transaction_has(cluster: Cluster) -> None:
+    client, keys = cluster.client("bulk", socket_timeout=60), [f"k{n}" for n in range(16_384)]
+
+    def count_all(*changed_meanwhile: str) -> list[int]:
+        with client.pipeline() as pipeline:
+            pipeline.watch(*keys)
+            for key in changed_meanwhile:
+                cluster.client("bulk", "b").set(key, 7)
+            pipeline.multi()
+            for key in keys:
+                pipeline.incr(key)
+            return list(pipeline.execute())
+
+    assert count_all() == [1] * len(keys)
+    with pytest.raises(redis.WatchError):
+        count_all(keys[-1])
+    assert client.mget(keys) == [b"1"] * (len(keys) - 1) + [b"7"]
+
+
+def test_a_transaction_has_up_to_64_mib(cluster: Cluster) -> None:
+    client, value = cluster.client("heavy", socket_timeout=60), os.urandom(1024 * 1024 - 3)
+
+    def fill(count: int) -> list[bool]:
+        pipeline = client.pipeline()
+        for n in range(count):
+            pipeline.set(f"k{n:02}", value)
+        return list(pipeline.execute())
+
+    with pytest.raises(redis.ResponseError, match="at most 67108864 bytes"):
+        fill(65)
+    with pytest.raises(redis.ResponseError, match="hold at most 268435456 bytes"):
+        client.eval("for n = 1, 10000 do redis.call('setrange', n, 1000000, 'x') end", 0)
+    assert client.dbsize() == 0
+    assert fill(64) == [True] * 64
+    assert cluster.client("heavy~quorum", "c").get("k63") == value
+
+
 def test_a_pooled_connection_goes_on_after_too_many_keys(cluster: Cluster) -> None:
-    client = cluster.client("many", max_connections=1)
-    values = {f"k{n}": n for n in range(129)}
+    client = cluster.client("many", max_connections=1, socket_timeout=60)
+    values = {f"k{n}": n for n in range(16_385)}
     with pytest.raises(redis.ResponseError, match="watched at once"), client.pipeline() as pipeline:
         pipeline.watch(*values)
     assert client.pipeline().incr("other").execute() == [1]

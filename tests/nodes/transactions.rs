@@ -8,7 +8,7 @@ use outrigger::client::{Client, Operation};
 use rustix::process::Signal;
 
 use crate::bank::Bank;
-use crate::common::{Cluster, Node};
+use crate::common::{Cluster, Node, PATIENCE, REST};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_transfer_is_lost_halved_or_doubled_whichever_node_is_killed() {
@@ -70,4 +70,49 @@ async fn clients_of_all_nodes_write_the_same_keys_and_nobody_starves() {
     let done: Vec<usize> = done.iter().map(|clients| clients.iter().sum()).collect();
     let all: usize = done.iter().sum();
     assert!(done.iter().all(|done| done * 6 > all), "{done:?}");
+}
+
+/// More keys than a message held before protocol level 4, and so many bytes that they travel in pieces.
+fn many_keys() -> impl Iterator<Item = String> {
+    (0..2_048).map(|n| format!("k{n}"))
+}
+
+/// True where it was acknowledged.
+async fn set_many(socket: PathBuf, to: u8) -> bool {
+    let client = Client::builder(socket).timeout(PATIENCE).build();
+    let all = many_keys().fold(client.transaction(), |all, key| all.then(Operation::put(key, vec![to; 3_200])));
+    all.send().await.is_ok()
+}
+
+/// What all of the keys are set to.
+async fn the_one_value(node: &Node) -> u8 {
+    let found = Client::builder(node.socket()).timeout(PATIENCE).build().snapshot(many_keys()).await.unwrap();
+    let mut values: Vec<u8> = found.into_iter().map(|row| row.unwrap().value[0]).collect();
+    values.dedup();
+    assert_eq!(values.len(), 1, "parts of several transactions: {values:?}");
+    values[0]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_transaction_is_all_or_nothing_when_its_proposer_or_every_node_is_killed() {
+    let mut cluster = Cluster::start(3).await;
+    assert!(set_many(cluster.nodes[0].socket(), 0).await);
+    // The first so many nodes are killed once the witness holds a vote.
+    for (value, victims, witness) in [(1, 1, 0), (2, 1, 2), (3, 3, 0)] {
+        let before = the_one_value(&cluster.nodes[0]).await;
+        let witness = Client::builder(cluster.nodes[witness].socket()).build();
+        let writing = tokio::spawn(set_many(cluster.nodes[0].socket(), value));
+        while !writing.is_finished() && witness.cluster().await.unwrap().pending_frames == 0 {
+            tokio::time::sleep(REST).await;
+        }
+        cluster.nodes[..victims].iter_mut().for_each(Node::kill);
+        let is_acknowledged = writing.await.unwrap();
+        cluster.nodes[1..victims].iter_mut().for_each(Node::start);
+        cluster.nodes[1].ready().await;
+        let without_proposer = the_one_value(&cluster.nodes[1]).await;
+        assert!(without_proposer == value || (without_proposer == before && !is_acknowledged));
+        cluster.nodes[0].start();
+        cluster.nodes[0].ready().await;
+        assert!([without_proposer, value].contains(&the_one_value(&cluster.nodes[0]).await));
+    }
 }

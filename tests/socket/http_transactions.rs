@@ -113,11 +113,11 @@ async fn messagepack_goes_both_ways() {
 async fn what_cannot_be_is_refused_with_its_place() {
     let node = Node::start().await;
     let ok = put("ok", "1");
-    let many: Vec<_> = (0..129).map(|n| get(&format!("k{n}"))).collect();
-    let long = vec![get("a"); 1_025];
+    let many: Vec<_> = (0..16_385).map(|n| get(&format!("k{n}"))).collect();
+    let long = vec![get("a"); 32_769];
     let big = "AAAA".repeat(VALUE_BYTES_MAX / 3 + 1);
     let fits = "AAAA".repeat(VALUE_BYTES_MAX / 3);
-    let heavy: Vec<_> = (0..65).map(|n| json!({"put": {"key": format!("k{n}"), "value": fits}})).collect();
+    let heavy: Vec<_> = (0..1_025).map(|n| json!({"put": {"key": format!("k{n}"), "value": fits}})).collect();
     let mut wrong = Vec::new();
     for (body, status, place) in [
         (json!({}), 400, "nothing is in `then` and nothing in `else`"),
@@ -146,9 +146,9 @@ async fn what_cannot_be_is_refused_with_its_place() {
             "if[0]: want one of upd, text and value",
         ),
         (json!({"if": [{"key": "", "upd": "1"}], "then": [ok]}), 400, "if[0].key: the key is empty"),
-        (json!({"then": [ok], "else": many}), 400, "else[127].get.key: a transaction has at most 128 keys"),
-        (json!({"then": long}), 400, "then: a list of more than 1024"),
-        (json!({"then": heavy}), 413, "have at most 4194304 bytes"),
+        (json!({"then": [ok], "else": many}), 400, "else[16383].get.key: a transaction has at most 16384 keys"),
+        (json!({"then": long}), 400, "then: a list of more than 32768"),
+        (json!({"then": heavy}), 413, "have at most 67108864 bytes"),
     ] {
         let answer = send(&node, &body).await;
         let kind = if status == 413 { "too-large" } else { "invalid-request" };

@@ -180,10 +180,10 @@ async fn commands_of_several_keys_write_all_or_nothing() {
     ];
     dialogue(&mut client, lines).await;
     // More than a transaction has are set one by one.
-    let pairs: Vec<String> = (0..600).map(|n| format!("k{}", n / 2)).collect();
+    let pairs: Vec<String> = (0..32_770).map(|n| format!("k{}", n / 2)).collect();
     let words: Vec<&str> = std::iter::once("MSET").chain(pairs.iter().map(String::as_str)).collect();
     say(&mut client, &words, "+OK\r\n").await;
-    say(&mut client, &["DBSIZE"], ":302\r\n").await;
+    say(&mut client, &["DBSIZE"], ":16387\r\n").await;
 }
 
 #[tokio::test]
@@ -272,21 +272,22 @@ fn with_keys(name: &str, count: usize, times: usize) -> Vec<u8> {
 async fn a_watch_of_too_many_keys_ends_only_a_transaction_that_was_sent_with_it() {
     let node = Node::start().await;
     let mut client = node.connect().await;
-    let refused = "-ERR at most 128 keys can be watched at once: watch fewer, or one key that every writer changes\r\n";
+    let refused =
+        "-ERR at most 16384 keys can be watched at once: watch fewer, or one key that every writer changes\r\n";
     let transaction = [command(&["MULTI"]), command(&["INCR", "n"]), command(&["EXEC"])].concat();
     say(&mut client, &["PING"], "+PONG\r\n").await;
-    client.send(&[with_keys("WATCH", 129, 1), transaction.clone()].concat()).await;
+    client.send(&[with_keys("WATCH", 16_385, 1), transaction.clone()].concat()).await;
     client.expect(&format!("{refused}+OK\r\n+QUEUED\r\n{refused}")).await;
     // None of its keys is watched, and those from before still are.
     for (changed, answer) in [("k0", "*1\r\n:1"), ("before", "*-1")] {
         say(&mut client, &["WATCH", "before"], "+OK\r\n").await;
-        client.send(&with_keys("WATCH", 128, 1)).await;
+        client.send(&with_keys("WATCH", 16_384, 1)).await;
         client.expect(refused).await;
         say(&mut client, &["SET", changed, "1"], "+OK\r\n").await;
         client.send(&transaction).await;
         client.expect(&format!("+OK\r\n+QUEUED\r\n{answer}\r\n")).await;
     }
-    client.send(&with_keys("WATCH", 128, 2)).await;
+    client.send(&with_keys("WATCH", 16_384, 2)).await;
     client.expect("+OK\r\n").await;
 }
 
@@ -296,8 +297,8 @@ async fn a_transaction_of_too_many_keys_is_told_the_way_out() {
     let node = Node::start().await;
     let mut client = node.connect().await;
     client
-        .send(&[command(&["MULTI"]), with_keys("MSET", 129, 2), command(&["EXEC"]), command(&["QUIT"])].concat())
+        .send(&[command(&["MULTI"]), with_keys("MSET", 16_385, 2), command(&["EXEC"]), command(&["QUIT"])].concat())
         .await;
-    client.expect("+OK\r\n+QUEUED\r\n-ERR a transaction has at most 128 keys; this one has 129. ").await;
+    client.expect("+OK\r\n+QUEUED\r\n-ERR a transaction has at most 16384 keys; this one has 16385. ").await;
     assert!(String::from_utf8(client.rest().await).unwrap().contains("pipeline(transaction=False)"));
 }

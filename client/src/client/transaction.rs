@@ -176,7 +176,7 @@ impl Transaction<'_> {
 }
 
 impl Client {
-    /// Begins a transaction over at most 128 keys of this client's shard: all that it writes, or nothing, as if nobody else did anything
+    /// Begins a transaction over at most 16,384 keys of this client's shard: all that it writes, or nothing, as if nobody else did anything
     /// meanwhile.
     ///
     /// ```no_run
@@ -201,7 +201,7 @@ impl Client {
         Transaction { client: self, when: Vec::new(), then: Vec::new(), otherwise: Vec::new() }
     }
 
-    /// Reads at most 128 keys as they all were at one moment: the latest that any node acknowledged. One for each, none where it has no
+    /// Reads at most 16,384 keys as they all were at one moment: the latest that any node acknowledged. One for each, none where it has no
     /// value.
     pub async fn snapshot<K: Into<String>>(
         &self,

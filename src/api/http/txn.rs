@@ -44,7 +44,7 @@ use crate::store::update::{Change, Condition, Outcome, Verdict};
 use crate::types::{Ballot, Key, Kind, Value};
 
 /// The largest body, in bytes: base64 takes a third more than the values, and their frame has room.
-const BODY_BYTES_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
+const BODY_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 2 * 3;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

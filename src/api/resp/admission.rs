@@ -13,11 +13,12 @@ use super::args::{Args, Limits, Refusal};
 use super::commands::{EXEC, Parsed, Spec, parse, spec_of};
 use super::inline::LineWords;
 use super::request::{Alone, Queue, Request};
+use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
 
 /// The most commands between `MULTI` and `EXEC`.
-const QUEUE_MAX: usize = 4_096;
-/// The most bytes that their arguments have together.
-const QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
+const QUEUE_MAX: usize = 8 * TRANSACTION_KEYS_MAX;
+/// The most bytes that they take in memory: those of the largest transaction, and 256 for each command.
+const QUEUE_BYTES_MAX: usize = TRANSACTION_BYTES_MAX + 256 * QUEUE_MAX;
 
 /// What holds commands up, if anything does.
 #[derive(Debug, Default)]

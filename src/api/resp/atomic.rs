@@ -146,6 +146,10 @@ impl Context {
                 Ok((scratch, answered))
             };
             let ran = self.compute(ON_TASK_STEPS_MAX, &attempts.deadline, run).await;
+            if matches!(ran, Err(Stop::NeedsTime)) {
+                attempts.allow_time_for_many();
+                continue;
+            }
             if matches!(ran, Err(Stop::NeedsList)) {
                 Box::pin(attempts.catch_up()).await?;
                 continue;

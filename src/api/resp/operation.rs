@@ -250,6 +250,7 @@ impl Operation {
     /// Carries it out and answers it.
     pub(super) fn apply(&self, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         work.budget.pay(ITEM_STEPS)?;
+        work.scratch.check_size()?;
         match self {
             Self::Single(key, single) => single.apply(key, work, reply),
             Self::Several(several) => {

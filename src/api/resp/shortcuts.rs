@@ -17,7 +17,7 @@ use crate::api::budget::{Budget, ITEM_STEPS, SMALL_STEPS_MAX, Slice};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
 use crate::api::service::not_blind;
-use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
+use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Key, Value};
 
@@ -168,16 +168,22 @@ impl Context {
 
 /// Writes of several keys.
 impl Context {
-    /// All at once where they fit into a transaction, and otherwise each by itself.
+    /// All at once where they fit into a transaction, and otherwise each by itself. It never raises the protocol level: an
+    /// application that ran on the release before must not close the way back to it.
     pub(super) async fn put_each(mut self, pairs: Vec<(Key, Value)>) -> Result<Answered, ApiError> {
         self.guest.prepay(&self.keyspace.shard, pairs.len())?;
         let bytes: usize = pairs.iter().map(|(key, value)| key.as_str().len() + value.as_bytes().len()).sum();
-        let fits = pairs.len() <= TRANSACTION_KEYS_MAX && bytes <= TRANSACTION_BYTES_MAX;
+        let (keys_max, bytes_max) = self.guest.service().transaction_bounds();
+        let fits = pairs.len() <= keys_max && bytes <= bytes_max;
         let is_one = self.writes == Consistency::Quorum
             && fits
             && self.gather(pairs.iter().map(|(key, _)| key).collect(), false).await.is_ok();
         if is_one {
-            return self.atomically(CommandBatch::of(Several::PutEach(pairs))).await;
+            match self.clone().atomically(CommandBatch::of(Several::PutEach(pairs.clone()))).await {
+                // The old values are more than a transaction may find.
+                Err(ApiError::TooLarge(_)) if pairs.len() > SMALL_KEYS_MAX => {}
+                ended => return ended,
+            }
         }
         // Of a key given twice the last value stays, as if they were set one after the other.
         let (mut last, mut slice) = (BTreeMap::new(), Slice::default());

@@ -3,15 +3,23 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
 use super::context::{Answered, Context};
 use crate::api::budget::{ITEM_STEPS, Slice};
 use crate::api::command::Address;
 use crate::api::error::ApiError;
+use crate::api::guest::Guest;
+use crate::api::room::Share;
 use crate::api::scratch::RowVersion;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::Key;
+
+/// The most keys that one `WATCH` looks up at once.
+const LOOKUPS_MAX: usize = 64;
+/// What it takes to look one up.
+const LOOKUP_STEPS: usize = 16 * ITEM_STEPS;
 
 /// The keys that `WATCH` named, and which versions they had then.
 #[derive(Debug, Default)]
@@ -19,6 +27,19 @@ pub(super) struct Watched {
     pub(super) keys: HashMap<Address, RowVersion>,
     /// Why it is unknown whether a key has changed.
     pub(super) failed: Option<ApiError>,
+    /// The memory of the keys, which counts as input that waits.
+    bytes: usize,
+    share: Option<Share>,
+}
+
+impl Watched {
+    fn add(&mut self, at: Address, version: RowVersion, guest: &Guest) -> Result<(), ApiError> {
+        let bytes = self.bytes + size_of::<(Address, RowVersion)>() + at.key.as_str().len();
+        self.share.get_or_insert_with(|| guest.share()).resize(bytes)?;
+        self.bytes = bytes;
+        self.keys.insert(at, version);
+        Ok(())
+    }
 }
 
 /// Shared with the command that looks the keys up.
@@ -63,11 +84,14 @@ impl Context {
     }
 
     async fn note_versions(&self, keys: HashSet<Address>, watched: &SharedWatched) -> Result<(), ApiError> {
-        let mut slice = Slice::default();
-        for at in keys {
+        let look_up = |at: Address| async move {
             let row = self.get(at.key.clone()).await?;
-            watched.lock().keys.insert(at, row.as_ref().map(|row| row.upd));
-            slice.pause(ITEM_STEPS + row.map_or(0, |row| row.value.as_bytes().len())).await;
+            Ok::<_, ApiError>((at, row.map(|row| (row.upd, row.value.as_bytes().len())).unzip()))
+        };
+        let (mut found, mut slice) = (stream::iter(keys).map(look_up).buffer_unordered(LOOKUPS_MAX), Slice::default());
+        while let Some((at, (version, bytes))) = found.try_next().await? {
+            watched.lock().add(at, version, &self.guest)?;
+            slice.pause(LOOKUP_STEPS + bytes.unwrap_or(0)).await;
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ impl Replay {
                     let is_gone = |bundle: &Bundle| {
                         bundle.shard == address.shard
                             && bundle.ballot <= *ballot
-                            && bundle.keys().any(|key| *key == address.key)
+                            && bundle.record(&address.key).is_some()
                     };
                     self.bundles.retain(|_, (bundle, _)| !is_gone(bundle));
                 }

@@ -390,6 +390,12 @@ impl Replicator for QuorumReplicator {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<Transacted> {
+        if self.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS
+            && transaction.is_large()
+            && let Err(why) = self.raise_protocol(ProtocolLevel::LARGE_TRANSACTIONS).await
+        {
+            return Decision::Reject(why);
+        }
         self.note_use(shard);
         let (reply, decision) = oneshot::channel();
         self.hand_in(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await

@@ -21,7 +21,7 @@ use crate::replication::wire::{self, Answer, Batch};
 use crate::transport::{REQUEST_BYTES_MAX, Transport};
 use crate::types::NodeId;
 
-/// From so many bytes on a message is a parcel: more than any transaction writes.
+/// From this weight on a message is a parcel: more than a small transaction writes.
 pub(super) const PARCEL_BYTES_MIN: usize = 8 << 20;
 /// Many times the largest promise that bounded transactions lead to.
 const PARCEL_BYTES_MAX: usize = 2 << 30;

@@ -29,7 +29,7 @@ const MARGINS_PER_DISK: u64 = 16;
 /// A value is in the journal, in its shard's log and in its shard's file at once.
 const COPIES: u64 = 3;
 /// What a row takes beside its value, roughly.
-const ROW_BYTES: u64 = 256;
+pub(in crate::store) const ROW_BYTES: u64 = 256;
 /// Before a write that takes so much the disk is always asked: that costs little beside it.
 const LARGE_BYTES: u64 = 256 * 1024;
 

@@ -20,6 +20,7 @@ impl Store {
     pub fn evict_idle(&self) {
         self.context.feed.expire();
         let now = self.context.clock.now().monotonic;
+        self.context.cache.shrink_if_due(now);
         let is_unused = |shard: &Shard| now.saturating_sub(shard.last_used()) >= self.context.config.idle_evict_after;
         let shards = self.residents();
         // The cluster's configuration is looked at all the time.

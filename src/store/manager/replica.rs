@@ -35,6 +35,11 @@ impl Store {
             && self.resident(id).is_some_and(|shard| keys().iter().any(|key| shard.recall(key).is_none()))
     }
 
+    /// Makes room in memory, for a while, for the rows of a transaction of very many keys.
+    pub(crate) fn expect_many_rows(&self) {
+        self.context.cache.enlarge(self.context.clock.now().monotonic);
+    }
+
     /// Opens the shard if need be, and reads into memory what its file holds of these keys, so that [`Store::known`] finds it there.
     pub async fn read_ahead(&self, id: &ShardId, keys: Vec<Key>) -> Result<(), Error> {
         let shard = self.shard(id);

@@ -14,9 +14,10 @@
 
 use std::hash::{Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, OptionsBuilder, Weighter};
 
@@ -32,6 +33,10 @@ const ENTRY_OVERHEAD_BYTES: usize = 192;
 const ENTRY_BYTES_USUAL: usize = 512;
 /// So a row of a quarter of the cache is never kept: it would push out too many others.
 const PARTS_MIN: usize = 4;
+
+/// How much more is kept after a transaction of very many keys has begun, and for how long. Each of its steps looks at all its rows.
+const EXTRA_BYTES: usize = 96 * 1024 * 1024;
+const EXTRA_FOR: Duration = Duration::from_secs(60);
 
 /// So little stays when the cache is cleared: an idle node looks at a few rows of its own all the time.
 const WEIGHT_KEPT: u64 = 64 * 1024;
@@ -105,6 +110,7 @@ pub(crate) struct RowCache {
     bytes_max: usize,
     parts: usize,
     editions: AtomicU64,
+    enlarged_until: Mutex<Option<Duration>>,
 }
 
 type Entries = Cache<CacheKey, Option<StoredRow>, RowWeigher, Seeded, DefaultLifecycle<CacheKey, Option<StoredRow>>>;
@@ -113,7 +119,24 @@ impl RowCache {
     /// One that holds about so many bytes, of rows whose key and value have up to `row_bytes_max`.
     pub(crate) fn new(bytes_max: usize, row_bytes_max: usize) -> Self {
         let parts = parts(bytes_max, row_bytes_max, std::thread::available_parallelism().map_or(1, usize::from));
-        Self { rows: RwLock::new(empty(bytes_max, parts)), bytes_max, parts, editions: AtomicU64::new(0) }
+        Self {
+            rows: RwLock::new(empty(bytes_max, parts)),
+            bytes_max,
+            parts,
+            editions: AtomicU64::new(0),
+            enlarged_until: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn enlarge(&self, now: Duration) {
+        *self.enlarged_until.lock() = Some(now + EXTRA_FOR);
+        self.rows.read().set_capacity(self.bytes_max.saturating_add(EXTRA_BYTES) as u64);
+    }
+
+    pub(crate) fn shrink_if_due(&self, now: Duration) {
+        if self.enlarged_until.lock().take_if(|until| *until <= now).is_some() {
+            self.rows.read().set_capacity(self.bytes_max as u64);
+        }
     }
 
     /// One that no entry has yet.
@@ -247,5 +270,19 @@ mod tests {
             );
             assert!(rows.get(&place).is_some(), "{cores} cores");
         }
+    }
+
+    #[test]
+    fn it_keeps_more_for_a_while_after_it_was_enlarged() {
+        let cache = RowCache::new(64 * 1024, 64);
+        let (edition, keys) = (cache.new_edition(), || (0..2_000).map(|n| Key::parse(&n.to_string()).unwrap()));
+        cache.enlarge(Duration::ZERO);
+        keys().for_each(|key| cache.insert(edition, &key, None));
+        let kept_at = |now| {
+            cache.shrink_if_due(now);
+            keys().filter_map(|key| cache.get(edition, &key).known()).count()
+        };
+        assert_eq!(kept_at(EXTRA_FOR / 2), 2_000);
+        assert!(kept_at(EXTRA_FOR) <= 64 * 1024 / ENTRY_OVERHEAD_BYTES);
     }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::Shard;
 use crate::store::directory::files;
-use crate::store::directory::room::{Admitted, NO_ROOM};
+use crate::store::directory::room::{Admitted, NO_ROOM, ROW_BYTES};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Writes};
 use crate::store::{Error, Rejection};
@@ -25,7 +25,8 @@ impl Shard {
         for (key, change) in transaction.then.iter().chain(&transaction.otherwise) {
             self.check_sizes(key, change)?;
         }
-        Ok(self.reserve_room(transaction.may_write(), transaction.weight())?)
+        let further_rows = transaction.then.len().max(transaction.otherwise.len()).saturating_sub(1);
+        Ok(self.reserve_room(transaction.may_write(), transaction.weight() + further_rows * ROW_BYTES as usize)?)
     }
 
     /// Refuses a write while the store is overloaded.

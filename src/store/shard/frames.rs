@@ -51,7 +51,8 @@ impl Shard {
         let mut feed = context.feed.push();
         let tell_watchers = move |index, frame: &Frame| {
             let is_same_file = state.discards.load(Ordering::SeqCst) == discards;
-            let found = previous.iter().find(|(of, _)| *of == index && is_same_file);
+            let found = previous.binary_search_by_key(&index, |(of, _)| *of).ok().filter(|_| is_same_file);
+            let found = found.and_then(|place| previous.get(place));
             feed(frame, found.map_or(Previous::Unknown, |(_, version)| *version));
         };
         if state.overlay.insert(frames, tell_watchers) {
@@ -90,8 +91,8 @@ impl Shard {
         if self.poisoned().is_err() {
             return self.leave();
         }
-        // Deletions that make room may wait behind any number of values.
-        let (frames_max, bytes_max) = if self.lacks_room() {
+        // Deletions that make room may wait behind any number of values. Without a journal, no batch may end within a transaction.
+        let (frames_max, bytes_max) = if self.lacks_room() || self.context().files_carry_durability() {
             (usize::MAX, u64::MAX)
         } else {
             (APPLY_BATCH_FRAMES_MAX, APPLY_BATCH_BYTES_SOFT_MAX)

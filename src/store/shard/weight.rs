@@ -14,7 +14,7 @@ const READ_BYTES_MAX: u32 = 4 * 1024;
 
 impl Shard {
     /// [`Shard::value_bytes`] without waiting: none where only a closed or a slow file can tell.
-    pub(in crate::store) fn value_bytes_at_once(&self, key: &Key) -> Option<usize> {
+    pub(crate) fn value_bytes_at_once(&self, key: &Key) -> Option<usize> {
         match self.recall(key) {
             Some(known) => Some(known.row.map_or(0, |row| bytes_of(&row.op))),
             None if self.context().pace.is_slow() => None,

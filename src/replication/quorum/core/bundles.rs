@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::{Core, Effect, Task};
 use crate::clock::Now;
-use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal};
+use crate::cluster::protocol::ProtocolLevel;
+use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, HEAVY_BYTES, OpId, Refusal};
 use crate::replication::wire::Batch;
 use crate::store::transaction::Transacted;
 use crate::store::update::Op;
@@ -20,12 +21,37 @@ impl Core {
             }
             return;
         }
-        let epoch = self.members.epoch();
+        if self.rounds.defer_to_claim(now, message) {
+            return;
+        }
+        let (epoch, by_name) = (self.members.epoch(), self.learn_by_name(message));
         for &to in &self.rounds.proposer().electors(&message.shard).replicas {
+            let message = by_name.as_ref().filter(|_| self.members.me() != Some(to)).unwrap_or(message);
             let effect = Effect::SendBundle { epoch, to, message: message.clone() };
             let sealed = self.rounds.after_ceiling(now, ballot, effect);
             self.take(now, sealed);
         }
+    }
+
+    /// A heavy `Learn` without its records: a majority has just accepted them.
+    fn learn_by_name(&self, message: &BundleMessage) -> Option<BundleMessage> {
+        let BundleBody::Learn(bundle) = &message.body else { return None };
+        let is_known = self.handles.greeter.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
+        (is_known && message.weight() >= HEAVY_BYTES).then(|| {
+            let name = Bundle { shard: bundle.shard.clone(), records: Vec::new(), ..*bundle };
+            BundleMessage { shard: message.shard.clone(), body: BundleBody::Learn(name) }
+        })
+    }
+
+    /// Goes on as with the whole `Learn` where that round's bundle lies here, and refuses otherwise.
+    fn on_learn_by_name(&mut self, now: Now, from: usize, name: &Bundle) {
+        let (shard, ballot) = (name.shard.clone(), name.ballot);
+        if let Some(bundle) = self.rounds.acceptor().lying(&shard, name.id).filter(|lying| lying.ballot == ballot) {
+            let body = BundleBody::Learn(bundle.clone());
+            return self.receive_bundle(now, from, BundleMessage { shard, body });
+        }
+        let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
+        self.members.send_bundle(now, from, BundleMessage { shard, body });
     }
 
     /// A majority knows that the bundle is chosen: tells the peers that hold the shard, and makes it visible here.
@@ -63,6 +89,11 @@ impl Core {
 
     /// Takes in a message about several keys.
     pub(super) fn receive_bundle(&mut self, now: Now, from: usize, message: BundleMessage) {
+        if let BundleBody::Learn(name) = &message.body
+            && name.records.is_empty()
+        {
+            return self.on_learn_by_name(now, from, name);
+        }
         if !message.is_sound() {
             return;
         }
@@ -86,7 +117,9 @@ impl Core {
     }
 
     fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
-        if matches!(message.body, BundleBody::Refused { ballot, .. } if ballot.slot().replica() == from) {
+        // Where this node's own acceptor outbids its Prepare, it names a ballot, and the claim stands.
+        if matches!(message.body, BundleBody::Refused { ballot, above: Ballot::ZERO, .. } if ballot.slot().replica() == from)
+        {
             self.rounds.release_claim(message.ballot());
         }
         let voted = match message.body {
@@ -113,6 +146,9 @@ impl Core {
         let (ballot, keys, me) = (message.ballot(), message.keys(), members.active_slot());
         let BundleMessage { shard, body } = &message;
         let refusal = match body {
+            BundleBody::Read { .. } | BundleBody::Prepare { .. } if files.hold_too_much(shard, &keys) => {
+                Some(Refusal::Full)
+            }
             // It takes no room.
             BundleBody::Read { .. } => (me.is_none() || rounds.acceptor().has_lost(shard)).then_some(Refusal::Barred),
             BundleBody::Accept(bundle) if !members.may_vote_for(shard, ops(bundle), rounds, files) => {

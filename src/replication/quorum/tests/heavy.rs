@@ -102,3 +102,21 @@ async fn what_a_transaction_reads_counts_for_its_bound() {
         Transaction { then: large_keys(73).map(|key| (key, Change::Del)).collect(), ..Transaction::default() };
     assert!(matches!(node.transact(deletes, PATIENCE).await, Decision::Accept(_)));
 }
+
+/// A round of one key is over before the Prepare of a thousand has arrived.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_transactions_of_all_nodes_get_through_beside_a_busy_key() {
+    let cluster = Cluster::start().await;
+    let adds =
+        Transaction { then: large_keys(1_100).map(|key| (key, Change::Add(1))).collect(), ..Transaction::default() };
+    let keep_busy = async |node: &Node| loop {
+        node.update("large000", Update::always(Change::Add(1))).await;
+    };
+    tokio::select! {
+        ended = join_all(cluster.nodes.iter().map(|node| node.transact(adds.clone(), PATIENCE))) => {
+            assert!(ended.iter().all(|decision| matches!(decision, Decision::Accept(_))));
+        }
+        _ = join_all(cluster.nodes.iter().map(keep_busy)) => {}
+    }
+    assert_eq!(cluster.nodes[0].accepted("large999", Update::read()).await.after.unwrap().value, "3".into());
+}

@@ -64,6 +64,9 @@ async fn an_older_observer_holds_the_level_back_until_it_is_removed_and_is_refus
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
     a.sees("d", true).await;
     a.is_held_back_by("d speaks version 3;").await;
+    let reads = |count: usize| Transaction::read((0..count).map(|n| key(&n.to_string())));
+    assert!(matches!(a.transact(reads(128), PATIENCE).await, Decision::Accept(_)));
+    assert!(matches!(a.transact(reads(129), PATIENCE).await, Decision::Reject(Rejection::Refused(_))));
     older.ready().await;
     older.stop().await;
     a.sees("d", false).await;

@@ -2,6 +2,7 @@
 
 mod lineages;
 mod open;
+mod promises;
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -151,6 +152,8 @@ pub struct Acceptor {
     pending_bytes: usize,
     /// Every vote that may be open still was given then or later.
     oldest_open: Duration,
+    /// Until when there is room for the promises of wide rounds.
+    wide_until: Option<Duration>,
     appended: Lsn,
     durable: Lsn,
     entries: Vec<Entry>,
@@ -176,6 +179,7 @@ impl Acceptor {
             pending: restored.pending.len(),
             pending_bytes: restored.pending.iter().map(|(_, record)| record.op.weight()).sum(),
             oldest_open: Duration::ZERO,
+            wide_until: None,
             appended: Lsn(0),
             durable: Lsn(0),
             entries: Vec::new(),
@@ -297,6 +301,7 @@ impl Acceptor {
     /// Gives back what a burst of writes took, a while after.
     pub fn on_slow_tick(&mut self, now: Now) {
         self.lineages.expire(now.monotonic);
+        self.wide_until.take_if(|until| *until <= now.monotonic);
         self.keys.shrink_to(self.keys.len() * 2);
     }
 
@@ -507,32 +512,6 @@ impl Acceptor {
 
     fn refuse(&self, ballot: Ballot, why: Refusal, above: Ballot) -> Sealed<Body> {
         Sealed::new(Lsn(0), Body::Refused { ballot, above, why })
-    }
-
-    pub(super) fn promise(&mut self, address: &Address, ballot: Ballot) -> Result<(), BrokenRule> {
-        if ballot <= self.floor {
-            return Err(BrokenRule::BelowFloor { address: address.clone(), ballot, floor: self.floor });
-        }
-        let state = self.keys.entry(address.clone()).or_default();
-        if state.promised >= ballot {
-            return Ok(());
-        }
-        state.promised = ballot;
-        if self.keys.len() - self.pending > self.config.promises_max {
-            // Of those alone that can be forgotten: beside very many votes, none might be old enough, and all be looked at each time.
-            let idle = self.keys.values().filter(|state| state.pending.is_none());
-            let mut promised: Vec<Ballot> = idle.map(|state| state.promised).collect();
-            let half = promised.len() / 2;
-            let (_, upto, _) = promised.select_nth_unstable(half);
-            self.forget_promises(*upto);
-        }
-        Ok(())
-    }
-
-    /// Forgetting promises raises the floor to them, so that they stay kept (rule 2).
-    pub(super) fn forget_promises(&mut self, upto: Ballot) {
-        self.floor = self.floor.max(upto);
-        self.keys.retain(|_, state| state.pending.is_some() || state.promised > upto);
     }
 
     pub(super) fn set_pending(&mut self, address: &Address, pending: PendingVote) {

@@ -183,3 +183,12 @@ fn the_lineage_of_the_latest_record_is_remembered_and_told() {
     };
     assert_eq!(lineage, record(0x4000).lineage);
 }
+
+/// Promises were forgotten between two keys of one Prepare. The next key was below the floor then, and the node stopped voting.
+#[test]
+fn a_prepare_of_more_keys_than_promises_are_kept_breaks_no_rule() {
+    let mut acceptor = acceptor(AcceptorConfig { promises_max: 2, ..AcceptorConfig::default() });
+    let keys = ["a", "b", "c", "d"].map(|key| address(key).key);
+    synced(acceptor.on_prepare_all(NOW, &address("a").shard, Ballot(9), &keys, &[ABSENT; 4]).unwrap());
+    assert!(matches!(acceptor.prepared("d", 8, &ABSENT), Body::Refused { above: Ballot(9), .. }));
+}

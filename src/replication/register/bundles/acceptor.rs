@@ -1,9 +1,8 @@
 //! The voting half: what lies on keys of this node, and votes for all of a bundle's keys or for none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::heavy::journey;
 use super::index::Lying;
 use super::{Bundle, BundleBody, address};
 use crate::clock::Now;
@@ -100,15 +99,15 @@ impl Acceptor {
             return Ok(refuse(ballot, Refusal::Outbid, effective));
         }
         let mut after = self.cover(ballot, now);
-        let (mut votes, mut bundles) = (Vec::with_capacity(keys.len()), Vec::new());
+        let (mut votes, mut bundles, mut told) = (Vec::with_capacity(keys.len()), Vec::new(), BTreeSet::new());
+        self.promise_all(now, &addresses, ballot)?;
         for (address, stored) in addresses.iter().zip(stored) {
-            self.promise(address, ballot)?;
             let (vote, on_disk) = self.vote(address, None, stored);
             votes.push(vote);
             after = after.max(on_disk);
             if let Some(lying) = self.bundles.lying_on(address) {
                 after = after.max(lying.lsn).max(lying.noted.unwrap_or_default());
-                if !bundles.iter().any(|(bundle, _): &(Bundle, bool)| bundle.id == lying.bundle.id) {
+                if told.insert(lying.bundle.id) {
                     bundles.push((lying.bundle.clone(), lying.noted.is_some()));
                 }
             }
@@ -171,10 +170,9 @@ impl Acceptor {
     fn lay(&mut self, now: Now, bundle: &Bundle, noted: Option<Lsn>) -> Result<Lsn, BrokenRule> {
         self.cover(bundle.ballot, now);
         let lsn = self.append(Entry::Bundled(bundle.clone()));
-        for key in bundle.keys() {
-            self.promise(&address(&bundle.shard, key), bundle.ballot)?;
-        }
-        self.bundles.put(Lying { bundle: bundle.clone(), lsn, noted, since: now.monotonic });
+        let addresses: Vec<Address> = bundle.keys().map(|key| address(&bundle.shard, key)).collect();
+        self.promise_all(now, &addresses, bundle.ballot)?;
+        self.bundles.put(Lying::new(bundle.clone(), lsn, noted, now.monotonic));
         Ok(lsn)
     }
 
@@ -253,9 +251,21 @@ impl Acceptor {
 
     /// Some bundles that have lain here since before `before`, by their keys, at most `limit`. Heavy ones get more time.
     pub fn stale_bundles(&self, before: Duration, limit: usize) -> Vec<(ShardId, Vec<Key>)> {
-        let is_stale = |lying: &&Lying| lying.since <= before.saturating_sub(journey(lying.bundle.weight()));
+        self.unattended_bundles(before, limit, |_, _| false)
+    }
+
+    /// The same without those whose first key `is_attended` by some round. This is asked often, and listing many keys is dear.
+    pub(in crate::replication) fn unattended_bundles(
+        &self,
+        before: Duration,
+        limit: usize,
+        is_attended: impl Fn(&ShardId, &Key) -> bool,
+    ) -> Vec<(ShardId, Vec<Key>)> {
+        let is_stale = |Lying { bundle, since, grace, .. }: &&Lying| {
+            *since <= before.saturating_sub(*grace) && !bundle.keys().take(1).any(|key| is_attended(&bundle.shard, key))
+        };
         let stale = self.bundles.by_id.values().filter(is_stale).take(limit);
-        stale.map(|lying| (lying.bundle.shard.clone(), lying.bundle.keys().cloned().collect())).collect()
+        stale.map(|lying| (lying.bundle.shard.clone(), self.bundles.keys_to_settle(&lying.bundle))).collect()
     }
 
     /// Every key that something lies on, and its ballot.

@@ -1,40 +1,64 @@
-//! Keys that an acceptor keeps other rounds away from, while one round completes a heavy bundle on them.
+//! Keys that an acceptor keeps other rounds away from, while one round makes a large transaction or completes a heavy bundle on them.
 //!
 //! A heavy bundle travels for seconds, and a Prepare for a millisecond. Left alone, each client that waits for one of its keys would
 //! outbid the round that is about to free it. A claim only makes an acceptor refuse, which is always safe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::heavy::longest_journey;
+use super::heavy::{handling, journey, longest_journey};
 use crate::types::{Ballot, Key, RoundKind, ShardId};
 
 /// Claims at once. Further rounds go without one.
 const CLAIMS_MAX: usize = 256;
+/// How long after its next step was due a claim still counts as active.
+const ACTIVE_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 struct Claim {
     shard: ShardId,
     /// In order.
     keys: Vec<Key>,
+    active_until: Duration,
     until: Duration,
 }
 
 impl Claim {
     fn has_any(&self, shard: &ShardId, keys: &[Key]) -> bool {
-        self.shard == *shard && keys.iter().any(|key| self.keys.binary_search(key).is_ok())
+        let (few, many) = if keys.len() < self.keys.len() { (keys, &*self.keys) } else { (&*self.keys, keys) };
+        self.shard == *shard && few.iter().any(|key| many.binary_search(key).is_ok())
     }
 }
 
 /// The claims on one acceptor, by their rounds.
 #[derive(Debug, Default)]
-pub(in crate::replication) struct Claims(BTreeMap<Ballot, Claim>);
+pub(in crate::replication) struct Claims {
+    held: BTreeMap<Ballot, Claim>,
+    /// The last that ended. Word of that may overtake a long Prepare.
+    released: VecDeque<Ballot>,
+}
 
 impl Claims {
     /// Whether a Prepare of `ballot` has to be refused. Of two nodes that claim a key, the lower slot gets it on every acceptor.
     pub(in crate::replication) fn refuse(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
         let outranks = |held: &Ballot| ballot.kind() == RoundKind::Claim && ballot.slot() <= held.slot();
-        self.0.iter().any(|(held, claim)| !outranks(held) && claim.has_any(shard, keys))
+        self.held.iter().any(|(held, claim)| !outranks(held) && claim.has_any(shard, keys))
+    }
+
+    /// Whether this node is to hold back its own claim. Otherwise the lowest slot would break into every large round of the others.
+    pub(in crate::replication) fn defers(&self, now: Duration, shard: &ShardId, keys: &[Key], own: Ballot) -> bool {
+        own.kind() == RoundKind::Claim && self.active_on(now, shard, keys).any(|held| held.slot() != own.slot())
+    }
+
+    /// The rounds that claim one of these keys, and whose next step is not overdue.
+    pub(in crate::replication) fn active_on(
+        &self,
+        now: Duration,
+        shard: &ShardId,
+        keys: &[Key],
+    ) -> impl Iterator<Item = Ballot> {
+        let active = self.held.iter().filter(move |(_, claim)| now < claim.active_until && claim.has_any(shard, keys));
+        active.map(|(held, _)| *held)
     }
 
     /// The acceptor went along with a step of the round `ballot`, in which so many bytes travel.
@@ -46,26 +70,32 @@ impl Claims {
         ballot: Ballot,
         bytes: usize,
     ) {
-        if ballot.kind() != RoundKind::Claim {
+        if ballot.kind() != RoundKind::Claim || self.released.contains(&ballot) {
             return;
         }
-        self.0.retain(|_, claim| !claim.has_any(shard, &keys));
-        if self.0.len() < CLAIMS_MAX {
-            self.0.insert(ballot, Claim { shard: shard.clone(), keys, until: now + longest_journey(bytes) });
+        self.held.retain(|_, claim| !claim.has_any(shard, &keys));
+        if self.held.len() < CLAIMS_MAX {
+            let (active_until, until) =
+                (now + journey(bytes) + handling(keys.len(), bytes) + ACTIVE_FOR, now + longest_journey(bytes));
+            self.held.insert(ballot, Claim { shard: shard.clone(), keys, active_until, until });
         }
     }
 
     pub(in crate::replication) fn is_held_by(&self, ballot: Ballot) -> bool {
-        self.0.contains_key(&ballot)
+        self.held.contains_key(&ballot)
     }
 
     pub(in crate::replication) fn release(&mut self, ballot: Ballot) {
-        self.0.remove(&ballot);
+        if ballot.kind() == RoundKind::Claim {
+            self.held.remove(&ballot);
+            self.released.truncate(CLAIMS_MAX - 1);
+            self.released.push_front(ballot);
+        }
     }
 
     /// Ends the claims whose time is over, or whose node is out of reach.
     pub(in crate::replication) fn expire(&mut self, now: Duration, is_in_reach: impl Fn(usize) -> bool) {
-        self.0.retain(|ballot, claim| now < claim.until && is_in_reach(ballot.slot().replica()));
+        self.held.retain(|ballot, claim| now < claim.until && is_in_reach(ballot.slot().replica()));
     }
 }
 
@@ -77,6 +107,17 @@ mod tests {
 
     fn ballot(kind: RoundKind, slot: u16) -> Ballot {
         HybridClock::new(Slot::new(slot).unwrap(), Duration::MAX, Ballot::ZERO).issue_for(kind, 1 << 40)
+    }
+
+    #[test]
+    fn a_node_defers_to_an_active_claim_and_one_that_ended_does_not_come_back() {
+        let (shard, keys) = (ShardId::parse("", "s").unwrap(), [Key::parse("k").unwrap()]);
+        let (mut claims, [own, other]) = (Claims::default(), [0, 1].map(|slot| ballot(RoundKind::Claim, slot)));
+        claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
+        assert!(claims.defers(Duration::ZERO, &shard, &keys, own) && !claims.defers(ACTIVE_FOR, &shard, &keys, own));
+        claims.release(other);
+        claims.on_step(Duration::ZERO, &shard, keys.to_vec(), other, 0);
+        assert!(!claims.is_held_by(other));
     }
 
     #[test]

@@ -4,17 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::store::Rejection;
-use crate::store::transaction::{TRANSACTION_BYTES_MAX, Transaction};
+use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_BYTES_MAX, SMALL_KEYS_MAX, Transaction};
 use crate::store::update::Change;
 use crate::types::Key;
 
-/// The most bytes of a client's bundle: the largest reply and the largest transaction fit in together. One that was accepted is
+/// The most bytes of a client's bundle: the largest transaction or the largest reply, and 8 MiB of the other. One that was accepted is
 /// completed whatever it weighs.
 pub(super) const BUNDLE_BYTES_MAX: usize = 72 << 20;
-/// The most bytes that the keys of a transaction may hold when it begins. Every replica reads them, and sends them with its promise.
-const FOUND_BYTES_MAX: usize = 256 << 20;
 /// From so many bytes on, the time of a step goes by its size.
-pub(super) const HEAVY_BYTES: usize = 1 << 20;
+pub(in crate::replication) const HEAVY_BYTES: usize = 1 << 20;
 /// What a step is expected to carry in a second, at the least.
 const USUAL_BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 /// The slowest link on which a heavy bundle is completed while clients ask for its keys.
@@ -25,9 +23,20 @@ pub(super) fn journey(bytes: usize) -> Duration {
     if bytes < HEAVY_BYTES { Duration::ZERO } else { Duration::from_secs_f64(bytes as f64 / USUAL_BYTES_PER_SECOND) }
 }
 
-/// How long it is until the next step on the slowest link. That step may also bring what the transaction writes.
+/// How much longer a step over so many keys and bytes may take on nodes that are short of processor time. A step that is repeated too early
+/// adds to the very queue that made it late, and rounds on the same keys then never end.
+pub(super) fn handling(keys: usize, bytes: usize) -> Duration {
+    const KEYS_PER_SECOND: f64 = 2_048.0;
+    if keys <= SMALL_KEYS_MAX {
+        Duration::ZERO
+    } else {
+        Duration::from_secs_f64(0.5 + keys as f64 / KEYS_PER_SECOND) + 3 * journey(bytes)
+    }
+}
+
+/// How long it is until the next step on the slowest link. That step may also bring what a small transaction writes.
 pub(super) fn longest_journey(bytes: usize) -> Duration {
-    Duration::from_secs_f64((bytes + TRANSACTION_BYTES_MAX) as f64 / SLOWEST_BYTES_PER_SECOND)
+    Duration::from_secs_f64((bytes + SMALL_BYTES_MAX) as f64 / SLOWEST_BYTES_PER_SECOND)
 }
 
 /// Refuses a transaction before any value travels, by the bytes that its keys are known to have `held`. Few keys are not looked at.

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use super::heavy::{handling, journey};
 use super::{Bundle, address};
 use crate::replication::register::message::Address;
 use crate::replication::register::sealed::Lsn;
@@ -17,6 +18,17 @@ pub(super) struct Lying {
     /// Where it is there that it is chosen.
     pub(super) noted: Option<Lsn>,
     pub(super) since: Duration,
+    /// How much longer than a light one it is left to its proposer.
+    pub(super) grace: Duration,
+    /// On how many of its keys it still lies.
+    covers: usize,
+}
+
+impl Lying {
+    pub(super) fn new(bundle: Bundle, lsn: Lsn, noted: Option<Lsn>, since: Duration) -> Self {
+        let grace = journey(bundle.cost()) + handling(bundle.records.len(), 0) / 2;
+        Self { bundle, lsn, noted, since, grace, covers: 0 }
+    }
 }
 
 /// All of them. At most one lies on a key.
@@ -44,7 +56,7 @@ impl Bundles {
         let mut restored = Self::default();
         for (bundle, is_known) in bundles {
             let noted = is_known.then_some(Lsn(0));
-            restored.put(Lying { bundle, lsn: Lsn(0), noted, since: Duration::ZERO });
+            restored.put(Lying::new(bundle, Lsn(0), noted, Duration::ZERO));
         }
         restored
     }
@@ -61,23 +73,36 @@ impl Bundles {
     }
 
     /// Lays it on each of its keys where nothing newer lies.
-    pub(super) fn put(&mut self, lying: Lying) {
+    pub(super) fn put(&mut self, mut lying: Lying) {
         let (shard, id, ballot) = (lying.bundle.shard.clone(), lying.bundle.id, lying.bundle.ballot);
-        let keys: Vec<Key> = lying.bundle.keys().cloned().collect();
-        self.by_id.insert((shard.clone(), id), lying);
-        for key in keys {
-            let address = Address { shard: shard.clone(), key };
+        for key in lying.bundle.keys() {
+            let address = address(&shard, key);
             let beneath = self.on_key.get(&address).copied().filter(|beneath| *beneath != id);
             if beneath.is_some() && self.ballot_on(&address) > ballot {
                 continue;
             }
             self.on_key.insert(address, id);
+            lying.covers += 1;
             if let Some(beneath) = beneath {
-                self.forget_unless_lying(&shard, beneath);
+                self.uncover(&shard, beneath);
             }
         }
         // A restart may find one that was covered all over.
-        self.forget_unless_lying(&shard, id);
+        if lying.covers > 0 {
+            self.by_id.insert((shard, id), lying);
+        }
+    }
+
+    /// The keys that it takes to settle the bundle: those that it lies on, and one of the others, which shows that it was passed. The
+    /// rest may hold any amount by now.
+    pub(super) fn keys_to_settle(&self, bundle: &Bundle) -> Vec<Key> {
+        let lies = |key: &Key| self.on_key.get(&address(&bundle.shard, key)) == Some(&bundle.id);
+        let passed = bundle.keys().find(|key| !lies(key));
+        bundle.keys().filter(|key| Some(*key) == passed || lies(key)).cloned().collect()
+    }
+
+    pub(in crate::replication::register) fn covered_keys(&self) -> usize {
+        self.on_key.len()
     }
 
     /// Takes what lies on the key from it, if that is not above `ballot`.
@@ -85,14 +110,16 @@ impl Bundles {
         if self.lying_on(address).is_some_and(|lying| lying.bundle.ballot <= ballot)
             && let Some(id) = self.on_key.remove(address)
         {
-            self.forget_unless_lying(&address.shard, id);
+            self.uncover(&address.shard, id);
         }
     }
 
-    fn forget_unless_lying(&mut self, shard: &ShardId, id: Ballot) {
+    /// The bundle lies on one key less. With the last it is forgotten.
+    fn uncover(&mut self, shard: &ShardId, id: Ballot) {
         let of = (shard.clone(), id);
-        let lies = |key: &Key| self.on_key.get(&address(shard, key)) == Some(&id);
-        if self.by_id.get(&of).is_some_and(|lying| !lying.bundle.keys().any(lies)) {
+        let Some(lying) = self.by_id.get_mut(&of) else { return };
+        lying.covers -= 1;
+        if lying.covers == 0 {
             self.by_id.remove(&of);
         }
     }

@@ -25,9 +25,10 @@ mod round;
 #[cfg(all(test, feature = "model"))]
 mod tests;
 mod turns;
+mod waiting;
 
 pub(in crate::replication) use claims::Claims;
-pub(in crate::replication) use heavy::weigh;
+pub(in crate::replication) use heavy::{HEAVY_BYTES, weigh};
 pub(super) use index::Bundles;
 pub(super) use round::Transactions;
 
@@ -36,10 +37,13 @@ use serde::{Deserialize, Serialize};
 use super::message::{Address, Refusal};
 use super::record::{Lineage, Record, Vote};
 use crate::messagepack::at_most;
+use crate::store::transaction::{KEY_COST_BYTES, TRANSACTION_KEYS_MAX};
 use crate::types::{Ballot, Key, ShardId};
 
 /// The most keys that one round prepares: those of a transaction, and of the bundles that it meets there.
-pub(super) const BUNDLE_KEYS_MAX: usize = 1_024;
+pub(super) const BUNDLE_KEYS_MAX: usize = 2 * TRANSACTION_KEYS_MAX;
+/// As many as nodes before protocol level 4 read. A round of more is *wide*.
+pub(crate) const NARROW_KEYS_MAX: usize = 1_024;
 
 fn address(shard: &ShardId, key: &Key) -> Address {
     Address { shard: shard.clone(), key: key.clone() }
@@ -82,7 +86,7 @@ impl Bundle {
             && self.records.iter().all(|(_, record)| record.ballot == self.ballot)
     }
 
-    fn record(&self, key: &Key) -> Option<&Record> {
+    pub(in crate::replication) fn record(&self, key: &Key) -> Option<&Record> {
         let place = self.records.binary_search_by_key(&key, |(key, _)| key).ok()?;
         self.records.get(place).map(|(_, record)| record)
     }
@@ -93,6 +97,11 @@ impl Bundle {
 
     fn weight(&self) -> usize {
         self.records.iter().map(|(key, record)| key.as_str().len() + record.op.weight()).sum()
+    }
+
+    /// The work of handling it, in bytes.
+    fn cost(&self) -> usize {
+        self.weight() + self.records.len() * KEY_COST_BYTES
     }
 }
 
@@ -135,7 +144,7 @@ pub enum BundleBody {
     Accept(Bundle),
     /// Gives it: the bundle is on disk.
     Accepted(Ballot),
-    /// It is chosen: to be noted down.
+    /// It is chosen: to be noted down. From protocol level 4 on a heavy one travels without its records, which its voters have.
     Learn(Bundle),
     /// That is done, and nothing above this round was promised on any of its keys before.
     Noted(Ballot),
@@ -214,12 +223,12 @@ impl BundleMessage {
         }
     }
 
-    /// About how many bytes it takes on the wire.
+    /// The work of sending and handling it, in bytes. It takes fewer on the wire.
     #[must_use]
     pub fn weight(&self) -> usize {
         const REST: usize = 64;
         let vote = |vote: &Vote| match vote {
-            Vote::Record { op: Some(op), .. } => REST + op.weight(),
+            Vote::Record { op: Some(op), .. } => KEY_COST_BYTES + op.weight(),
             _ => REST,
         };
         REST + match &self.body {
@@ -228,9 +237,9 @@ impl BundleMessage {
             }
             BundleBody::Held { votes, .. } => votes.iter().map(vote).sum(),
             BundleBody::Promised { votes, bundles, .. } => {
-                votes.iter().map(vote).sum::<usize>() + bundles.iter().map(|(bundle, _)| bundle.weight()).sum::<usize>()
+                votes.iter().map(vote).sum::<usize>() + bundles.iter().map(|(bundle, _)| bundle.cost()).sum::<usize>()
             }
-            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => bundle.weight(),
+            BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) => bundle.cost(),
             _ => 0,
         }
     }

@@ -1,14 +1,15 @@
 //! The asking half: rounds over several keys, each for one transaction or to bring a bundle to its end.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::heavy::{BUNDLE_BYTES_MAX, longest_journey, too_heavy};
+use super::heavy::{BUNDLE_BYTES_MAX, handling, journey, longest_journey, too_heavy};
 use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
-use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Voting};
+use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Transactions, Voting};
 use super::turns::until_turn;
-use super::{BUNDLE_KEYS_MAX, Bundle, BundleBody, BundleMessage, address};
+use super::waiting::Reserved;
+use super::{Bundle, BundleBody, BundleMessage, NARROW_KEYS_MAX, address};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
@@ -30,6 +31,9 @@ const READS_MAX: u32 = 4;
 /// For how many steps on the slowest link a heavy round goes on after its deadline.
 const PROLONGED_STEPS: u32 = 8;
 
+/// The part of a step's time for which a wide round backs off at most: each try costs the driver about as much.
+const WIDE_BACK_OFF_PART: u32 = 8;
+
 impl Proposer {
     /// Takes in a client's transaction over keys of `shard`; its end comes as an action.
     pub fn transact(&mut self, now: Now, shard: ShardId, id: OpId, transaction: Transaction, deadline: Duration) {
@@ -41,7 +45,7 @@ impl Proposer {
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
         }
         let purpose = Purpose::Client(id);
-        self.transactions.waiting.push_back(Goal { shard, transaction, purpose, deadline });
+        self.transactions.waiting.push_back(Goal::new(shard, transaction, purpose, deadline));
         self.begin_waiting(now);
     }
 
@@ -51,23 +55,29 @@ impl Proposer {
         if self.find_quorum(shard).is_err() || keys.iter().any(is_busy) {
             return;
         }
+        let deadline = deadline + handling(keys.len(), 0);
         let transaction = Transaction::read(keys);
-        let wanted = Goal { shard: shard.clone(), transaction, purpose: Purpose::Settle { here }, deadline };
+        let wanted = Goal::new(shard.clone(), transaction, Purpose::Settle { here }, deadline);
         self.begin(now, wanted);
+    }
+
+    /// Whether a transaction or a settling round of this node has the key.
+    pub(in crate::replication) fn is_bundling(&self, shard: &ShardId, key: &Key) -> bool {
+        self.transactions.is_busy(&address(shard, key))
     }
 
     /// Begins what waits and has all of its keys free. What has waited longer goes first where they share one.
     fn begin_waiting(&mut self, now: Now) {
-        let mut taken: HashSet<Address> = HashSet::new();
+        let mut reserved = Reserved::default();
         let mut place = 0;
         self.transactions.next_turn = None;
         while let Some(wanted) = self.transactions.waiting.get(place) {
-            let keys: Vec<Address> = wanted.addresses().collect();
             let turn = self.until_turn(now, wanted).filter(|turn| !turn.is_zero()).map(|turn| now.monotonic + turn);
             self.transactions.next_turn = self.transactions.next_turn.into_iter().chain(turn).min();
-            let is_held = |address| taken.contains(address) || self.transactions.is_busy(address);
-            if turn.is_some() || keys.iter().any(is_held) {
-                taken.extend(keys);
+            let Transactions { waiting, busy, .. } = &mut self.transactions;
+            let Some(wanted) = waiting.get_mut(place) else { break };
+            if turn.is_some() || reserved.holds_up(wanted, busy) {
+                reserved.add(wanted);
                 place += 1;
             } else if let Some(wanted) = self.transactions.waiting.remove(place) {
                 self.begin(now, wanted);
@@ -76,7 +86,7 @@ impl Proposer {
     }
 
     fn begin(&mut self, now: Now, wanted: Goal) {
-        let keys = wanted.keys();
+        let keys = wanted.keys.to_vec();
         self.transactions.busy.extend(wanted.addresses());
         let electors = self.config.electorate.on(&wanted.shard);
         let round = BundleRound {
@@ -107,6 +117,10 @@ impl Proposer {
 
     fn prepare_all(&mut self, now: Now, mut round: BundleRound) {
         self.release_claim(&mut round);
+        self.send_prepare(now, round);
+    }
+
+    fn send_prepare(&mut self, now: Now, mut round: BundleRound) {
         let kind = if round.may_claim() { RoundKind::Claim } else { RoundKind::Bundle };
         let is_rival = |other: &BundleRound| other.load.claim.is_some() && other.shares_a_key_with(&round);
         if kind == RoundKind::Claim && self.transactions.running.values().any(is_rival) {
@@ -126,7 +140,7 @@ impl Proposer {
         round.asked = Arc::clone(&self.reachable);
         round.refused.clear();
         let message = BundleMessage { shard: round.wanted.shard.clone(), body };
-        round.load.bytes = round.load.bytes.max(message.weight());
+        round.load.bytes = round.load.bytes.max(message.weight()).max(round.key_cost());
         self.time_step(now, &mut round);
         self.actions.push(Action::AskAll { ballot, message });
         self.transactions.running.insert(ballot, round);
@@ -134,12 +148,22 @@ impl Proposer {
 
     fn time_step(&self, now: Now, round: &mut BundleRound) {
         let usual = self.config.step_timeout * (1 << round.retries.min(4));
-        round.step_deadline = now.monotonic + usual + round.load.patience();
+        round.step_deadline =
+            now.monotonic + usual + round.load.patience() + handling(round.keys.len(), round.load.bytes);
     }
 
     fn release_claim(&mut self, round: &mut BundleRound) {
         self.actions.extend(end_of_claim(round));
-        round.load.claim = None;
+        (round.load.claim, round.load.outbid_claim) = (None, None);
+    }
+
+    /// The round's Prepare was not sent, as another node is at work on its keys: it tries again later.
+    pub(in crate::replication) fn defer_bundle(&mut self, now: Now, ballot: Ballot) {
+        if let Some(mut round) = self.transactions.running.remove(&ballot) {
+            round.load.claim = None;
+            self.back_off(now, &mut round);
+            self.transactions.running.insert(ballot, round);
+        }
     }
 
     /// Takes in an answer of the replica numbered `voter`.
@@ -195,15 +219,26 @@ impl Proposer {
                 }
                 let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
                 if !round.may_succeed() || holds_up_others {
-                    if !matches!(why, Refusal::Outbid | Refusal::Bundled) {
-                        // No claim helps against that, and another node may do better.
-                        round.load.bytes = 0;
-                    }
-                    self.back_off(now, &mut round);
+                    return self.on_step_refused(now, ballot, round, why);
                 }
             }
             _ => {}
         }
+        self.transactions.running.insert(ballot, round);
+    }
+
+    fn on_step_refused(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal) {
+        let is_first_claim = round.load.claim.is_some() && round.load.outbid_claim.is_none();
+        if why == Refusal::Outbid && is_first_claim && matches!(round.phase, BundlePhase::Preparing(_)) {
+            // On a busy key a long Prepare is always outbid by the time it arrives.
+            round.load.outbid_claim = round.load.claim.take();
+            return self.send_prepare(now, round);
+        }
+        if !matches!(why, Refusal::Outbid | Refusal::Bundled) {
+            // No claim helps against that, and another node may do better.
+            round.load.bytes = 0;
+        }
+        self.back_off(now, &mut round);
         self.transactions.running.insert(ballot, round);
     }
 
@@ -246,7 +281,8 @@ impl Proposer {
     /// How long it has to wait for this node's turn; none where nobody fights for its keys.
     fn until_turn(&self, now: Now, wanted: &Goal) -> Option<Duration> {
         let is_fought_over = || self.transactions.turns.are_fought_over(now.monotonic, wanted.addresses());
-        if wanted.transaction.is_read() || !is_fought_over() {
+        // A large one fits into no turn. It claims its keys.
+        if wanted.is_large || wanted.transaction.is_read() || !is_fought_over() {
             return None;
         }
         let electors = self.config.electorate.on(&wanted.shard);
@@ -256,8 +292,8 @@ impl Proposer {
     fn back_off(&mut self, now: Now, round: &mut BundleRound) {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(round);
-        for address in round.wanted.addresses() {
-            self.transactions.turns.lost(now.monotonic, address);
+        if !round.wanted.is_large {
+            round.wanted.addresses().for_each(|address| self.transactions.turns.lost(now.monotonic, address));
         }
         let (turn, longest) = match self.until_turn(now, &round.wanted) {
             // What became of a try can be told only until many others have written.
@@ -265,6 +301,11 @@ impl Proposer {
             Some(turn) => (turn, self.config.back_off),
             None => (Duration::ZERO, self.config.back_off * (1 << round.retries.min(6))),
         };
+        let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
+        if round.keys.len() > NARROW_KEYS_MAX {
+            // The bundle that it met may be settled by then, and many rounds may have met it.
+            round.keys = round.wanted.keys.to_vec();
+        }
         round.retries += 1;
         round.step_deadline = now.monotonic + turn + longest.mul_f64(self.next_random());
     }
@@ -274,8 +315,10 @@ impl Proposer {
         let BundlePhase::Preparing(promises) = &round.phase else { return };
         let quorums = &round.electors.quorums;
         match resolve(&round.keys, promises, quorums) {
-            Some(Resolved::Wider(keys)) if keys.len() <= BUNDLE_KEYS_MAX => {
-                round.keys = keys.into_iter().collect();
+            Some(Resolved::Wider { all, latest })
+                if all.len() <= self.transactions.width_for(&round.wanted, latest.len()) =>
+            {
+                round.keys = all.into_iter().collect();
                 self.prepare_all(now, round);
             }
             Some(Resolved::Complete(found, ground)) => {
@@ -300,11 +343,28 @@ impl Proposer {
                 self.accept_all(now, ballot, round, found.again(ballot), answers);
             }
             Some(Resolved::Ready(ground)) => self.decide_on(now, ballot, round, ground),
-            Some(Resolved::Wider(_)) | None => {
+            Some(Resolved::Wider { latest, .. }) if self.may_step_aside(&round, &latest) => {
+                self.step_aside(now, round, latest);
+            }
+            Some(Resolved::Wider { .. }) | None => {
                 self.back_off(now, &mut round);
                 self.transactions.running.insert(ballot, round);
             }
         }
+    }
+
+    /// Only a round that has sent nothing can begin anew.
+    fn may_step_aside(&self, round: &BundleRound, keys: &[Key]) -> bool {
+        let is_free = |key: &Key| round.wanted.has(key) || !self.is_bundling(&round.wanted.shard, key);
+        round.tries.is_empty() && keys.iter().all(is_free)
+    }
+
+    /// The bundles in the round's way have more keys than one Prepare. It waits while the latest is settled by its own `keys`.
+    fn step_aside(&mut self, now: Now, round: BundleRound, keys: Vec<Key>) {
+        self.free_keys(now, &round);
+        self.settle_bundles(now, &round.wanted.shard, keys, false, round.wanted.deadline);
+        self.transactions.waiting.push_front(round.wanted);
+        self.begin_waiting(now);
     }
 
     /// What the keys hold that the round asked for. Tells all replicas of what took effect, and may lie on its keys there still.
@@ -313,8 +373,7 @@ impl Proposer {
         let told = took.into_iter().map(|bundle| Action::Settled { bundle, noted: BTreeSet::new(), ended: None });
         self.actions.extend(told);
         // Nobody asked for the rest. Written again each time, its lineages would soon tell of nobody's tries.
-        let wanted = round.wanted.transaction.keys();
-        bases.retain(|key, _| wanted.contains(key));
+        bases.retain(|key, _| round.wanted.has(key));
         bases
     }
 
@@ -391,7 +450,7 @@ impl Proposer {
         if has_answer {
             self.end(now, &round, None);
         } else {
-            round.keys = round.wanted.keys();
+            round.keys = round.wanted.keys.to_vec();
             round.load.bytes = 0;
             self.prepare_all(now, round);
         }
@@ -402,12 +461,16 @@ impl Proposer {
         if let (Some(decision), Purpose::Client(id)) = (decision, round.wanted.purpose) {
             self.actions.push(Action::Transacted(id, decision));
         }
+        self.free_keys(now, round);
+        self.begin_waiting(now);
+    }
+
+    fn free_keys(&mut self, now: Now, round: &BundleRound) {
         self.actions.extend(end_of_claim(round));
         for address in round.wanted.addresses() {
             self.transactions.busy.remove(&address);
             self.release(now, address);
         }
-        self.begin_waiting(now);
     }
 
     /// Lets time pass: see [`Proposer::on_tick`].
@@ -456,14 +519,14 @@ impl Proposer {
     /// time than this one had.
     fn end_late(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, decision: Decision<Transacted>) {
         let is_voting = matches!(round.phase, BundlePhase::Accepting(_) | BundlePhase::Learning(_));
-        let is_of_use = round.may_claim() || (round.load.is_heavy() && is_voting);
+        let is_of_use = round.frees_heavy() || (round.load.is_heavy() && is_voting);
         if !is_of_use || round.load.is_prolonged || self.find_quorum(&round.wanted.shard).is_err() {
             return self.end(now, &round, Some(decision));
         }
         if let Purpose::Client(id) = round.wanted.purpose {
             self.actions.push(Action::Transacted(id, decision));
             round.wanted.purpose = Purpose::Settle { here: false };
-            round.wanted.transaction = Transaction::read(round.wanted.keys());
+            round.wanted.transaction = Transaction::read(round.wanted.keys.to_vec());
         }
         round.load.is_prolonged = true;
         round.wanted.deadline = now.monotonic + longest_journey(round.load.bytes) * PROLONGED_STEPS;
@@ -512,8 +575,9 @@ impl Proposer {
 }
 
 /// Tells the acceptors that the round claims its keys no longer, if it did.
-fn end_of_claim(round: &BundleRound) -> Option<Action> {
-    let ballot = round.load.claim?;
-    let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
-    Some(Action::AskAll { ballot, message: BundleMessage { shard: round.wanted.shard.clone(), body } })
+fn end_of_claim(round: &BundleRound) -> impl Iterator<Item = Action> {
+    round.load.outbid_claim.into_iter().chain(round.load.claim).map(|ballot| {
+        let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why: Refusal::Outbid };
+        Action::AskAll { ballot, message: BundleMessage { shard: round.wanted.shard.clone(), body } }
+    })
 }

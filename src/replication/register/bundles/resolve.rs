@@ -52,9 +52,9 @@ fn chosen(vote: &Vote) -> Option<(Ballot, bool)> {
 /// numbers are in another order.
 fn is_of_one_moment(keys: &[Key], promises: &BTreeMap<usize, Promise>) -> bool {
     let told = |promise: &Promise| -> Option<Vec<(Ballot, bool)>> {
+        let known = latest_on(promise.bundles.iter().filter(|(_, is_known)| *is_known).map(|(bundle, _)| bundle));
         let told = |(key, vote): (&Key, &Vote)| {
-            let known = promise.bundles.iter().filter(|(bundle, is_known)| *is_known && bundle.record(key).is_some());
-            let known = known.map(|(bundle, _)| bundle.ballot).max().filter(|ballot| *ballot > vote.ballot());
+            let known = known.get(key).copied().filter(|ballot| *ballot > vote.ballot());
             known.map_or_else(|| chosen(vote), |ballot| Some((ballot, true)))
         };
         keys.iter().zip(&promise.votes).map(told).collect()
@@ -64,11 +64,27 @@ fn is_of_one_moment(keys: &[Key], promises: &BTreeMap<usize, Promise>) -> bool {
     first.is_some() && all.all(|other| other == first)
 }
 
+/// The latest round of these bundles on each of their keys.
+fn latest_on<'a>(bundles: impl Iterator<Item = &'a Bundle>) -> BTreeMap<&'a Key, Ballot> {
+    let mut latest = BTreeMap::new();
+    for bundle in bundles {
+        for key in bundle.keys() {
+            let ballot = latest.entry(key).or_insert(bundle.ballot);
+            *ballot = bundle.ballot.max(*ballot);
+        }
+    }
+    latest
+}
+
 /// What is to be done next.
 #[derive(Debug)]
 pub(super) enum Resolved {
     /// A bundle with more keys lies there: they have to be asked for as well.
-    Wider(BTreeSet<Key>),
+    Wider {
+        all: BTreeSet<Key>,
+        /// Those of the latest such bundle.
+        latest: Vec<Key>,
+    },
     /// This lies on top of the ground and may be chosen, and nothing newer is on any of its keys.
     Complete(Bundle, Ground),
     /// Nothing stands on the ground.
@@ -106,18 +122,15 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     let told = told(promises);
     // What lies beneath all that the keys themselves hold was settled, or passed over, long ago.
     let is_above = |bundle: &Bundle| bundle.keys().any(|key| bases.get(key).is_some_and(|b| b.ballot < bundle.ballot));
-    let is_passed = |bundle: &Bundle| {
-        bundle.keys().any(|key| {
-            let other = told.iter().filter(|other| other.bundle.id != bundle.id && other.bundle.record(key).is_some());
-            let newest = other.map(|other| other.bundle.ballot).chain(bases.get(key).map(|base| base.ballot)).max();
-            newest > Some(bundle.ballot)
-        })
-    };
+    let latest = latest_on(told.iter().map(|told| told.bundle));
+    let newest = |key: &Key| latest.get(key).copied().max(bases.get(key).map(|base| base.ballot));
+    let is_passed = |bundle: &Bundle| bundle.keys().any(|key| newest(key) > Some(bundle.ballot));
     // Of one that is passed, no other key can tell anything else. So the latest bundle needs no keys but its own, however many overlap.
     let may_be_open = |bundle: &&Bundle| is_above(bundle) && !is_passed(bundle);
-    let covered = || told.iter().map(|told| told.bundle).filter(may_be_open).flat_map(Bundle::keys);
-    if !covered().all(|key| bases.contains_key(key)) {
-        return Some(Resolved::Wider(keys.iter().chain(covered()).cloned().collect()));
+    let open_ones = || told.iter().map(|told| told.bundle).filter(may_be_open);
+    if let Some(wider) = open_ones().find(|bundle| !bundle.keys().all(|key| bases.contains_key(key))) {
+        let all = keys.iter().chain(open_ones().flat_map(Bundle::keys)).cloned().collect();
+        return Some(Resolved::Wider { all, latest: wider.keys().cloned().collect() });
     }
     let is_absent = |key: &Key| bases.get(key).is_some_and(|base| base.record.is_none());
     let (mut open, mut took, mut overwritten, mut has_dead) = (None, Vec::new(), Vec::new(), false);

@@ -7,13 +7,13 @@ use std::time::Duration;
 use super::heavy::{HEAVY_BYTES, journey};
 use super::resolve::Promise;
 use super::turns::Turns;
-use super::{Bundle, address};
+use super::{BUNDLE_KEYS_MAX, Bundle, NARROW_KEYS_MAX, address};
 use crate::cluster::placement::Electors;
 use crate::replication::register::message::Address;
 use crate::replication::register::record::{Descent, Vote};
 use crate::replication::register::round::{Base, OpId};
 use crate::store::Rejection;
-use crate::store::transaction::{Transacted, Transaction};
+use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX, Transacted, Transaction};
 use crate::types::{Ballot, Key, ShardId};
 
 /// The rounds over several keys of one proposer.
@@ -28,6 +28,9 @@ pub(in crate::replication::register) struct Transactions {
     pub(super) turns: Turns,
     /// When some of those that wait may begin, as it is this node's turn.
     pub(super) next_turn: Option<Duration>,
+    /// For small worlds: no round widens beyond so many keys.
+    #[cfg(test)]
+    pub(super) width_max: Option<usize>,
 }
 
 #[cfg(all(test, feature = "model"))]
@@ -48,6 +51,15 @@ impl Transactions {
         self.busy.contains(address)
     }
 
+    /// How many keys a round may prepare that has met a bundle of so many. Only a cluster at protocol level 4 has large ones.
+    pub(super) fn width_for(&self, wanted: &Goal, met_keys: usize) -> usize {
+        #[cfg(test)]
+        if let Some(width) = self.width_max {
+            return width;
+        }
+        if wanted.is_large || met_keys > SMALL_KEYS_MAX { BUNDLE_KEYS_MAX } else { NARROW_KEYS_MAX }
+    }
+
     /// Whether an answer of this round is still of use.
     #[cfg(all(test, feature = "model"))]
     pub(super) fn waits_for(&self, ballot: Ballot) -> bool {
@@ -66,15 +78,25 @@ pub(super) struct Goal {
     pub(super) transaction: Transaction,
     pub(super) purpose: Purpose,
     pub(super) deadline: Duration,
+    /// Of the transaction, in order.
+    pub(super) keys: Arc<[Key]>,
+    pub(super) is_large: bool,
+    /// While it waits: the place of the key that held it up last.
+    pub(super) held_at: usize,
 }
 
 impl Goal {
-    pub(super) fn keys(&self) -> Vec<Key> {
-        self.transaction.keys().into_iter().cloned().collect()
+    pub(super) fn new(shard: ShardId, transaction: Transaction, purpose: Purpose, deadline: Duration) -> Self {
+        let (keys, is_large) = (transaction.keys().into_iter().cloned().collect(), transaction.is_large());
+        Self { shard, transaction, purpose, deadline, keys, is_large, held_at: 0 }
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = Address> {
-        self.transaction.keys().into_iter().map(|key| address(&self.shard, key))
+        self.keys.iter().map(|key| address(&self.shard, key))
+    }
+
+    pub(super) fn has(&self, key: &Key) -> bool {
+        self.keys.binary_search(key).is_ok()
     }
 }
 
@@ -126,6 +148,8 @@ pub(super) struct Payload {
     pub(super) timeouts: u32,
     /// The ballot under which it has claimed its keys: see `claims.rs`.
     pub(super) claim: Option<Ballot>,
+    /// The claim before, whose Prepare was outbid. It keeps other rounds away until the next one arrives.
+    pub(super) outbid_claim: Option<Ballot>,
     /// It went on past its first deadline.
     pub(super) is_prolonged: bool,
 }
@@ -206,8 +230,17 @@ impl BundleTry {
 
 impl BundleRound {
     /// Whether its only job is to free keys of a heavy bundle.
-    pub(super) fn may_claim(&self) -> bool {
+    pub(super) fn frees_heavy(&self) -> bool {
         self.load.is_heavy() && matches!(self.wanted.purpose, Purpose::Settle { .. })
+    }
+
+    pub(super) fn may_claim(&self) -> bool {
+        self.frees_heavy() || self.wanted.is_large
+    }
+
+    /// What each step costs at the least, in bytes.
+    pub(super) fn key_cost(&self) -> usize {
+        self.keys.len() * KEY_COST_BYTES
     }
 
     pub(super) fn shares_a_key_with(&self, other: &Self) -> bool {

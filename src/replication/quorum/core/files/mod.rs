@@ -18,6 +18,7 @@ pub(super) use self::parked::Task;
 use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Address, Commit, LocalWrite, Record};
+use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_KEYS_MAX};
 use crate::store::{self, Frame, Store, Stored, Tear};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
@@ -75,7 +76,17 @@ impl Files {
 
     /// The bytes of the key's row, where they are known without opening a file.
     pub(crate) fn weight_of(&self, shard: &ShardId, key: &Key) -> Option<usize> {
-        Some(self.manager.known(shard, key).ok()??.row?.op.weight())
+        self.manager.value_bytes(shard, key).or_else(|| Some(self.manager.known(shard, key).ok()??.row?.op.weight()))
+    }
+
+    /// Whether the keys hold more than those of a transaction and of a bundle in its way may. A proposer without a copy cannot know.
+    pub(crate) fn hold_too_much(&self, shard: &ShardId, keys: &[Key]) -> bool {
+        let mut bytes = 0;
+        keys.len() > SMALL_KEYS_MAX
+            && keys.iter().any(|key| {
+                bytes += self.weight_of(shard, key).unwrap_or(0);
+                bytes > 2 * FOUND_BYTES_MAX
+            })
     }
 
     /// Makes a chosen record visible.

@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::Files;
 use crate::replication::Decision;
 use crate::replication::quorum::input::Input;
-use crate::replication::register::{Address, Body, Bundle, BundleMessage, Message, OpId, Record};
+use crate::replication::register::{
+    Address, Body, Bundle, BundleBody, BundleMessage, Message, NARROW_KEYS_MAX, OpId, Record,
+};
 use crate::store::transaction::Transacted;
 use crate::store::update::Op;
 use crate::store::{self, Rejection};
@@ -57,6 +59,12 @@ impl Task {
         }
     }
 
+    /// So many reads take long even from a quick file. The later steps find the rows in memory.
+    fn begins_wide_round(&self) -> bool {
+        let Self::Bundle { message, .. } = self else { return false };
+        matches!(&message.body, BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } if keys.len() > NARROW_KEYS_MAX)
+    }
+
     /// True where it tells of a chosen record, which is told only once.
     pub(crate) fn is_chosen(&self) -> bool {
         match self {
@@ -78,7 +86,7 @@ pub(super) struct Parked {
 impl Files {
     /// Whether reading the task's rows here would hold the driver up.
     pub(crate) fn has_to_wait(&self, task: &Task) -> bool {
-        self.manager.has_to_wait(&task.address().shard, || task.keys())
+        task.begins_wide_round() || self.manager.has_to_wait(&task.address().shard, || task.keys())
     }
 
     pub(crate) fn parked_tasks(&self) -> usize {
@@ -91,6 +99,9 @@ impl Files {
         if self.parked_tasks >= PARKED_TASKS_MAX {
             let why = Rejection::Busy(format!("{PARKED_TASKS_MAX} operations wait for shard files; try again soon"));
             return Some((task, why));
+        }
+        if task.begins_wide_round() {
+            self.manager.expect_many_rows();
         }
         self.wait_for_file(task, Duration::ZERO);
         None

@@ -11,7 +11,7 @@ use crate::replication::register::{Action, Address, BundleMessage, Message, OpId
 use crate::store::transaction::Transaction;
 use crate::store::update::Update;
 use crate::store::{Rejection, Stored};
-use crate::types::{Ballot, ShardId, Slot};
+use crate::types::{Ballot, Key, ShardId, Slot};
 
 /// Bundles completed in the background at once.
 const BUNDLES_AT_ONCE: usize = 64;
@@ -43,7 +43,11 @@ impl Rounds {
 
     /// Completes bundles that this node voted for `before` that moment.
     pub(crate) fn complete_bundles(&mut self, now: Now, before: Duration, deadline: Duration) {
-        for (shard, keys) in self.acceptor.stale_bundles(before, BUNDLES_AT_ONCE) {
+        let is_attended = |shard: &ShardId, key: &Key| {
+            self.proposer.is_bundling(shard, key)
+                || self.claims.active_on(now.monotonic, shard, std::slice::from_ref(key)).next().is_some()
+        };
+        for (shard, keys) in self.acceptor.unattended_bundles(before, BUNDLES_AT_ONCE, is_attended) {
             if !self.acceptor.has_lost(&shard) {
                 self.proposer.settle_bundles(now, &shard, keys, true, deadline);
             }

@@ -11,6 +11,7 @@ use crate::replication::quorum::core::effect::{AcceptedWrite, Effect};
 use crate::replication::quorum::core::files::Files;
 use crate::replication::register::{Address, Body, BrokenRule, BundleBody, BundleMessage, Message, Refusal, Sealed};
 use crate::store::Stored;
+use crate::store::transaction::KEY_COST_BYTES;
 use crate::types::{Ballot, Key, ShardId};
 
 /// Files that fail one after the other, beyond which it is the disk.
@@ -57,6 +58,7 @@ impl Rounds {
     ) -> Result<Sealed<BundleMessage>, BrokenRule> {
         let (ballot, asked_bytes) = (message.ballot(), message.weight());
         let BundleMessage { shard, body } = message;
+        let is_prepare = matches!(body, BundleBody::Prepare { .. });
         let answer = match body {
             BundleBody::Accept(bundle) => self.acceptor.on_accept_all(now, bundle, stored)?,
             BundleBody::Learn(bundle) => self.acceptor.on_learn(now, &bundle, stored)?,
@@ -65,8 +67,10 @@ impl Rounds {
         };
         Ok(answer.map(|body| {
             let message = BundleMessage { shard, body };
-            if matches!(message.body, BundleBody::Promised { .. }) || self.claims.is_held_by(ballot) {
-                let bytes = asked_bytes + message.weight();
+            let may_claim =
+                matches!(message.body, BundleBody::Promised { .. } | BundleBody::Refused { why: Refusal::Outbid, .. });
+            if (is_prepare && may_claim) || self.claims.is_held_by(ballot) {
+                let bytes = (asked_bytes + message.weight()).max(keys.len() * KEY_COST_BYTES);
                 self.claims.on_step(now.monotonic, &message.shard, keys, ballot, bytes);
             }
             message
@@ -76,6 +80,16 @@ impl Rounds {
     /// Whether another round's claim on one of these keys keeps this ballot out.
     pub(crate) fn is_claimed(&self, shard: &ShardId, keys: &[Key], ballot: Ballot) -> bool {
         self.claims.refuse(shard, keys, ballot)
+    }
+
+    /// Has this node's round back off, and says so, where it would break into another node's claim.
+    pub(crate) fn defer_to_claim(&mut self, now: Now, message: &BundleMessage) -> bool {
+        let BundleBody::Prepare { ballot, keys } = &message.body else { return false };
+        let defers = self.claims.defers(now.monotonic, &message.shard, keys, *ballot);
+        if defers {
+            self.proposer.defer_bundle(now, *ballot);
+        }
+        defers
     }
 
     pub(crate) fn release_claim(&mut self, ballot: Ballot) {

@@ -43,6 +43,8 @@ struct Scenario {
     clients: Vec<(usize, Wish)>,
     budget: Budget,
     fault: Option<Fault>,
+    /// Where rounds may not, the third node hears nothing: there are more rounds, and too many orders of them otherwise.
+    may_widen: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -72,7 +74,11 @@ struct State {
 impl State {
     fn new(scenario: &Scenario) -> Self {
         let calls = vec![None; scenario.clients.len()];
-        Self { world: World::new(VOTERS, scenario.fault), calls, left: scenario.budget }
+        let mut world = World::new(VOTERS, scenario.fault);
+        if !scenario.may_widen {
+            world.forbid_widening();
+        }
+        Self { world, calls, left: scenario.budget }
     }
 
     fn steps(&self) -> Vec<Step> {
@@ -120,6 +126,7 @@ impl State {
             }
         }
         next.world.settle();
+        next.world.network.retain(|packet| scenario.may_widen || packet.to != 2);
         next.forget_dead_messages();
         let answers = std::mem::take(&mut next.world.answers);
         for (OpId(id), answer) in answers {
@@ -272,8 +279,13 @@ fn reads(keys: &[&str]) -> Wish {
 }
 
 fn worlds() -> Vec<Scenario> {
-    let world =
-        |name, clients: &[(usize, Wish)], budget| Scenario { name, clients: clients.to_vec(), budget, fault: None };
+    let world = |name, clients: &[(usize, Wish)], budget| Scenario {
+        name,
+        clients: clients.to_vec(),
+        budget,
+        fault: None,
+        may_widen: true,
+    };
     let (both, quiet) = (["x", "y"], Budget::default());
     let add = Wish::One("x", Update::always(Change::Add(1)));
     vec![
@@ -289,6 +301,14 @@ fn worlds() -> Vec<Scenario> {
             &[(0, adds(&both)), (1, Wish::Local("x", "7"))],
             Budget { overtaking: 1, ..quiet },
         ),
+        Scenario {
+            may_widen: false,
+            ..world(
+                "one that steps aside",
+                &[(0, adds(&both)), (1, adds(&["y", "z"]))],
+                Budget { overtaking: 1, ..quiet },
+            )
+        },
     ]
 }
 

@@ -12,6 +12,7 @@ mod every;
 mod floors;
 mod outbox;
 mod table;
+mod wide;
 mod world;
 
 use std::collections::{BTreeMap, HashMap};
@@ -383,6 +384,10 @@ fn step(bank: &mut Bank, event: &Event) {
 fn run(nodes: usize, events: &[Event], fault: Option<Fault>) {
     let mut bank = Bank::new(nodes, fault);
     events.iter().for_each(|event| step(&mut bank, event));
+    heal_and_check(bank, nodes);
+}
+
+fn heal_and_check(mut bank: Bank, nodes: usize) {
     bank.rest();
     if bank.is_wide() {
         bank.level();

@@ -1,0 +1,76 @@
+//! Rounds that meet more keys than one Prepare may have, scaled down: here no round may widen at all.
+
+use super::world::{Packet, Said};
+use super::*;
+
+impl World {
+    /// Until a node's next crash.
+    pub(super) fn forbid_widening(&mut self) {
+        for node in &mut self.nodes {
+            node.proposer.transactions.width_max = Some(0);
+        }
+    }
+
+    /// Has node 2 accept a transaction of its own that no other hears of, and restart.
+    fn leave_bundle(&mut self, names: &[&str]) {
+        self.transact(2, adds_to_all(names), PATIENCE);
+        let is_vote =
+            |packet: &Packet| matches!(&packet.said, Said::Several(BundleMessage { body: BundleBody::Accept(_), .. }));
+        while !self.network.is_empty() || self.nodes.iter().any(|node| !node.disk.is_idle()) {
+            self.network.retain(|packet| packet.to == 2 || !is_vote(packet));
+            self.deliver(0, false);
+            (0..VOTERS).for_each(|n| self.sync(n));
+        }
+        self.crash(2);
+    }
+}
+
+fn adds_to_all(names: &[&str]) -> Transaction {
+    Transaction { then: names.iter().map(|name| (key(name), Change::Add(1))).collect(), ..Transaction::default() }
+}
+
+/// Such a round backed off until its time was over, and kept its node from settling what was in its way.
+#[test]
+fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
+    let mut world = World::new(VOTERS, None);
+    world.leave_bundle(&["a", "b"]);
+    world.forbid_widening();
+    world.nodes[1].proposer.set_reachable([1, 2].into());
+    world.transact(1, adds_to_all(&["b", "c"]), PATIENCE);
+    for _ in 0..100 {
+        world.deliver_among(&[1, 2]);
+        world.tick(Duration::from_millis(10));
+    }
+    assert_eq!(world.answers.len(), 1);
+    let values = ["a", "b", "c"].map(|name| world.stored(1, &key(name)).row.unwrap().op);
+    assert_eq!(values, ["1", "2", "1"].map(|value| Op::Put(value.into())));
+}
+
+#[test]
+fn a_bundle_that_was_passed_is_settled_without_most_of_the_keys_written_since() {
+    let mut world = World::new(VOTERS, None);
+    world.leave_bundle(&["a", "b", "c", "d"]);
+    world.tick(Duration::from_secs(1));
+    world.transact(0, adds_to_all(&["a", "b", "c"]), PATIENCE);
+    world.deliver_among(&[0, 1]);
+    world.deliver_among(&[0, 1, 2]);
+    let stale = world.nodes[2].acceptor.stale_bundles(Duration::MAX, 9);
+    assert_eq!(stale, [(world::shard(), vec![key("a"), key("d")])]);
+    world.rest();
+    assert!(world.is_tidy());
+    assert_eq!(world.stored(2, &key("d")).row.unwrap().op, Op::Del, "it never took effect");
+}
+
+proptest! {
+    #![proptest_config(cases(256))]
+
+    #[test]
+    fn transactions_are_whole_where_rounds_step_aside(events in prop::collection::vec(event(VOTERS), 1..500)) {
+        let mut bank = Bank::new(VOTERS, None);
+        for event in &events {
+            step(&mut bank, event);
+            bank.world.forbid_widening();
+        }
+        heal_and_check(bank, VOTERS);
+    }
+}

@@ -1,0 +1,40 @@
+//! The keys of transactions that wait, which later ones must leave to them. They are gathered anew whenever any transaction begins or
+//! ends, so a large one that waits must cost no more than a small one.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::address;
+use super::round::Goal;
+use crate::replication::register::message::Address;
+use crate::types::{Key, ShardId};
+
+#[derive(Default)]
+pub(super) struct Reserved {
+    of_small: HashSet<Address>,
+    of_large: Vec<(ShardId, Arc<[Key]>)>,
+}
+
+impl Reserved {
+    pub(super) fn add(&mut self, waiting: &Goal) {
+        if waiting.is_large {
+            self.of_large.push((waiting.shard.clone(), Arc::clone(&waiting.keys)));
+        } else {
+            self.of_small.extend(waiting.addresses());
+        }
+    }
+
+    /// Whether one of its keys is reserved or `busy`. The search begins where the last one ended.
+    pub(super) fn holds_up(&self, wanted: &mut Goal, busy: &HashSet<Address>) -> bool {
+        let is_held = |key: &Key| {
+            let address = address(&wanted.shard, key);
+            busy.contains(&address)
+                || self.of_small.contains(&address)
+                || self.of_large.iter().any(|(shard, keys)| *shard == wanted.shard && keys.binary_search(key).is_ok())
+        };
+        let mut places = (wanted.held_at..wanted.keys.len()).chain(0..wanted.held_at);
+        let held_at = places.find(|place| wanted.keys.get(*place).is_some_and(is_held));
+        wanted.held_at = held_at.unwrap_or(0);
+        held_at.is_some()
+    }
+}

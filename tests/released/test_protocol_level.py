@@ -1,0 +1,174 @@
+"""An upgrade from a84aa74 leaves the way back open, until a request needs a higher protocol level."""
+
+import concurrent.futures
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import threading
+from collections.abc import Iterator
+
+import pytest
+import redis
+from node import ON_LOOPBACK, PATIENCE_SECONDS, Node, until
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+MANY = {f"k{n}": n for n in range(2_000)}
+
+
+@pytest.fixture
+def earlier() -> str:
+    return os.environ.get("PROGRAM_A84AA74") or pytest.skip("PROGRAM_A84AA74 names no build of that commit")
+
+
+def client(node: Node) -> redis.Redis:
+    return redis.Redis(unix_socket_path=str(node.socket), socket_timeout=PATIENCE_SECONDS, retry=Retry(NoBackoff(), 0))
+
+
+def level(node: Node) -> int:
+    return int(json.loads(node.run("status", "--json"))["protocol_level"])
+
+
+def set_many(node: Node) -> None:
+    pipeline = client(node).pipeline()
+    pipeline.mset(MANY)
+    assert pipeline.execute() == [True]
+
+
+def free_address() -> str:
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.bind(("127.0.0.1", 0))
+        return f"127.0.0.1:{probe.getsockname()[1]}"
+
+
+class Member(Node):
+    """A voter that keeps its address and its log from one program to the next."""
+
+    process: subprocess.Popen[bytes] | None = None
+
+    def start(self, program: str) -> None:
+        self.stop()
+        self.program = program
+        with self.log.open("a") as log:
+            command = [program, "serve", "--config=outrigger.toml", "--admin=127.0.0.1:0"]
+            self.process = subprocess.Popen(command, cwd=self.directory, env={}, stderr=log)
+
+    def stop(self) -> None:
+        if self.process:
+            self.process.terminate()
+            self.process.wait(PATIENCE_SECONDS)
+
+    def sees_all(self) -> bool:
+        status = json.loads(self.attempt("status", "--json").stdout or "{}")
+        return bool(status) and not status["unready"] and not status["degraded"]
+
+
+@pytest.fixture
+def members(node: Node) -> Iterator[list[Member]]:
+    key = node.directory / "key"
+    key.touch(0o600)
+    key.write_text(os.urandom(32).hex())
+    addresses = {name: free_address() for name in "abc"}
+    made = [Member(node.program, node.directory / name) for name in addresses]
+    for member, (name, address) in zip(made, addresses.items(), strict=True):
+        member.directory.mkdir()
+        (member.directory / "outrigger.toml").write_text(
+            f"node = {{ name = '{name}' }}\n"
+            f"peer = {{ listen = '{address}', seeds = {list(addresses.values())} }}\n"
+            f"cluster = {{ id = 'test', voters = {list(addresses)}, key_file = '{key}' }}\n"
+        )
+    yield made
+    for member in made:
+        member.stop()
+
+
+class Load:
+    """Counts in two keys at once, through one node."""
+
+    def __init__(self, node: Node) -> None:
+        self.node, self.keys = node, [f"{node.directory.name}/{n}" for n in range(2)]
+        self.tried = self.acknowledged = 0
+
+    def run(self, is_over: threading.Event) -> None:
+        while not is_over.wait(0.01):
+            self.tried += 1
+            with contextlib.suppress(redis.RedisError), client(self.node).pipeline() as pipeline:
+                for key in self.keys:
+                    pipeline.incr(key)
+                one, other = pipeline.execute()
+                self.acknowledged += 1
+                assert self.acknowledged <= one == other <= self.tried
+
+    def goes_on(self) -> None:
+        before = self.acknowledged
+        until(lambda: self.acknowledged > before + 10)
+
+
+@contextlib.contextmanager
+def under_load(members: list[Member]) -> Iterator[list[Load]]:
+    loads, is_over = [Load(member) for member in members], threading.Event()
+    with concurrent.futures.ThreadPoolExecutor(len(loads)) as threads:
+        running = [threads.submit(load.run, is_over) for load in loads]
+        try:
+            yield loads
+        finally:
+            is_over.set()
+            for one in running:
+                one.result()
+
+
+def test_only_what_failed_before_raises_the_level(node: Node) -> None:
+    with node.serving():
+        client(node).mset(MANY)
+        assert level(node) == 1
+        set_many(node)
+    with node.serving():
+        assert level(node) == 4
+        assert "protocol level 4" in node.run("status")
+
+
+def test_the_earlier_build_leaves_a_raised_directory_alone(node: Node, earlier: str) -> None:
+    with node.serving():
+        set_many(node)
+    assert "is of a later version" in Node(earlier, node.directory).attempt("serve", *ON_LOOPBACK).stderr
+    with node.serving():
+        assert client(node).dbsize() == len(MANY)
+
+
+def test_a_rolling_upgrade_under_load_sends_nothing_new_early(node: Node, members: list[Member], earlier: str) -> None:
+    a, b, c = members
+    for member in members:
+        member.start(earlier)
+    with under_load(members) as loads:
+
+        def roll(member: Member, program: str) -> None:
+            until(lambda: all(one.sees_all() for one in members))
+            member.start(program)
+            until(lambda: all(one.sees_all() for one in members))
+            for load in loads:
+                load.goes_on()
+
+        def is_held_back_by(name: str) -> None:
+            with pytest.raises(redis.ResponseError, match=f"needs protocol level 4: {name} speaks version 1"):
+                set_many(a)
+            assert client(a).mset(MANY)
+
+        roll(a, node.program)
+        is_held_back_by("b")
+        roll(b, node.program)
+        is_held_back_by("c")
+        roll(c, node.program)
+        roll(b, earlier)
+        is_held_back_by("b")
+        roll(b, node.program)
+        c.stop()
+        set_many(a)
+        # Its directory has not heard of the level.
+        c.start(earlier)
+        until(lambda: any(words in c.log.read_text() for words in ("protocol level 4", "protocol versions 4 to")))
+        c.start(node.program)
+        loads[2].goes_on()
+        until(lambda: level(c) == 4)
+    assert not any("a batch was dropped" in member.log.read_text() for member in members)
