@@ -201,14 +201,12 @@ impl Scratch {
     }
 
     /// Names the keyspace event of what a command has done to a collection: one of [`Causes::NAMES`].
-    #[allow(dead_code, reason = "for the commands on collections")]
     pub(super) fn note(&mut self, key: &Key, event: &str) {
         let cell = self.cell(key, false);
         cell.causes = cell.causes.and(event);
     }
 
     /// Another number with each call. It follows from the time, so it is good for picking members and for no secret.
-    #[allow(dead_code, reason = "for the commands on collections")]
     pub(super) fn random(&mut self) -> u64 {
         self.draws += 1;
         BuildHasherDefault::<DefaultHasher>::default().hash_one((self.time, self.draws))

@@ -15,6 +15,7 @@ mod by_hand;
 mod clearing;
 mod clients;
 mod cluster;
+mod collections;
 mod databases;
 mod expiry;
 mod heavy;

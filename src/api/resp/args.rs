@@ -33,7 +33,10 @@ impl<'a> Args<'a> {
     }
 
     /// The arguments from `place` on.
-    pub(super) fn from(&self, place: usize) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
+    pub(super) fn from(
+        &self,
+        place: usize,
+    ) -> impl ExactSizeIterator<Item = &'a [u8]> + DoubleEndedIterator + Clone + use<'a> {
         let buf = self.buf;
         let rest = self.ranges.get(place..).unwrap_or_default();
         rest.iter().map(move |range| buf.get(range.clone()).unwrap_or_default())

@@ -33,6 +33,7 @@ mod inline;
 mod input;
 mod keyspace;
 mod notifications;
+mod numbers;
 mod operation;
 mod parse;
 mod pubsub;

@@ -184,7 +184,6 @@ pub(super) struct Workspace<'a> {
 
 impl Workspace<'_> {
     /// The value of a key that the command has not named. What cannot be a key has none.
-    #[allow(dead_code, reason = "for the commands on collections")]
     pub(super) fn load(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
         let Ok(key) = key_of(name, KEY_BYTES_LIMIT) else { return Ok(None) };
         if !self.scratch.covers(&key) {

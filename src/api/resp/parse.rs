@@ -23,7 +23,7 @@ const LINE_BYTES_MAX: usize = 32;
 /// A bulk string longer than this is not skipped: the connection is closed. Redis' own limit.
 const BULK_BYTES_LIMIT: usize = 512 * 1024 * 1024;
 /// By how much the answer of `DUMP` is longer than the value.
-pub(super) const DUMP_FRAME_BYTES_MAX: usize = 16;
+const DUMP_FRAME_BYTES_MAX: usize = 16;
 
 /// Bytes that are no RESP command. The connection cannot go on, as it is unknown where the next command would begin.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

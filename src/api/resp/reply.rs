@@ -6,6 +6,7 @@ use std::io::Write as _;
 use bytes::{BufMut, BytesMut};
 
 use super::args::{Refusal, wrong_type};
+use super::numbers::shortest;
 use crate::api::error::ApiError;
 use crate::types::Value;
 
@@ -234,6 +235,21 @@ impl<'a> Reply<'a> {
     /// The head of an array; its `length` elements follow.
     pub(super) fn array(&mut self, length: usize) {
         self.length(b'*', length);
+    }
+
+    pub(super) fn double(&mut self, number: f64) {
+        self.line_of(LineReply::Double, shortest(number).as_bytes());
+    }
+
+    /// The head of an array of pairs, which is flat in RESP2. Each begins with [`Reply::pair`].
+    pub(super) fn pairs(&mut self, count: usize) {
+        self.array(if self.version == Version::Resp2 { 2 * count } else { count });
+    }
+
+    pub(super) fn pair(&mut self) {
+        if self.version == Version::Resp3 {
+            self.array(2);
+        }
     }
 
     /// The head of a set; its `length` elements follow. An array in RESP2.

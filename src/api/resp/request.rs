@@ -129,7 +129,6 @@ impl Request {
     }
 
     /// `program` is the command as it is where it may not wait, and returns false where it has found nothing.
-    #[allow(dead_code, reason = "for the commands on collections")]
     pub(super) fn blocking(
         wait: Wait,
         program: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop> + Send + Sync + 'static,

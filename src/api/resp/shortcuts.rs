@@ -33,6 +33,10 @@ impl Context {
         let get = Get { at, consistency: self.consistency, timeout: None };
         if view.sends_value() {
             let (row, share) = self.guest.get_to_send(get).await?;
+            if let Some(row) = row.as_ref().filter(|row| view.steps(row.value.as_bytes().len()) > SMALL_STEPS_MAX) {
+                drop(share);
+                return Box::pin(self.view_large(row.value.clone(), view)).await;
+            }
             return Ok(Answered {
                 share: Some(share),
                 ..self.answer(|reply| view.answer(value_of(row.as_ref()), reply))
@@ -53,7 +57,14 @@ impl Context {
             budget.pay(view.steps(value.as_bytes().len()))?;
             Ok(Answered::new(version, |reply| view.answer(Some(&value), reply)))
         };
-        self.compute_read(SMALL_STEPS_MAX, work).await
+        self.with_room(self.compute_read(SMALL_STEPS_MAX, work).await?)
+    }
+
+    /// Counts a reply whose length was not known beforehand against the room for answers.
+    fn with_room(&self, answered: Answered) -> Result<Answered, ApiError> {
+        let mut share = self.guest.answer_share(&self.keyspace.shard.org);
+        share.resize(answered.out.len())?;
+        Ok(Answered { share: Some(share), ..answered })
     }
 
     pub(super) async fn write(self, at: Address, update: Update, answer: &Answer) -> Result<Answered, ApiError> {
@@ -113,7 +124,7 @@ impl Context {
             let mut work = Workspace { scratch: &mut scratch.clone(), budget, keyspace: &keyspace, unnamed: None };
             Answered::unless_stopped(version, |reply| program(&mut work, reply))
         };
-        self.compute_read(SMALL_STEPS_MAX, work).await
+        self.with_room(self.compute_read(SMALL_STEPS_MAX, work).await?)
     }
 
     pub(super) async fn read_each(mut self, keys: Vec<Key>, tally: Tally) -> Result<Answered, ApiError> {

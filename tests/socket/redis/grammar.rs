@@ -26,6 +26,11 @@ impl Grammar {
         Self(rules)
     }
 
+    /// Takes the rules of another file, in the place of those of the same names.
+    pub(super) fn overrule(&mut self, file: &str) {
+        self.0.extend(Self::read(file).0);
+    }
+
     pub(super) fn draw(&self, rule: &str, random: &mut StdRng) -> String {
         let choices = self.0.get(rule).unwrap_or_else(|| panic!("there is no rule {rule}"));
         let mut pieces = choices.choose(random).unwrap().split('<');

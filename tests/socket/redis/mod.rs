@@ -2,6 +2,7 @@
 //!
 //! `tests/clients/compare` runs these. `SEED` and `COUNT` say which commands are drawn from the files in `redis/`, and how many.
 
+mod collections;
 mod grammar;
 mod servers;
 
@@ -61,6 +62,9 @@ impl Draw {
         let mut words = words(&self.text(rule));
         while self.random.random_bool(0.33) {
             self.spoil(&mut words);
+        }
+        if collections::is_open(&words) {
+            return self.command(rule);
         }
         // Redis checks a name only as far as its first NUL.
         if is(&words[0], "client") {
@@ -150,7 +154,7 @@ fn agree(name: &[u8], want: &Answer, got: &Answer) -> bool {
         (b'*', b'*', ..) if is(name, "keys") => {
             want.head == got.head && want.items.iter().all(|key| got.items.contains(key))
         }
-        _ => false,
+        _ => collections::agree(name, want, got),
     }
 }
 
@@ -197,7 +201,20 @@ fn assert_none(differences: BTreeMap<String, String>) {
 #[tokio::test]
 #[ignore = "needs redis-server 7.2"]
 async fn random_commands_are_answered_as_redis_answers_them() {
-    let (mut servers, mut draw) = (Servers::start().await, Draw::new("commands.txt"));
+    compare_rounds(Draw::new("commands.txt"), 0..6).await;
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 7.2"]
+async fn random_commands_on_collections_are_answered_as_redis_answers_them() {
+    let mut draw = Draw::new("commands.txt");
+    draw.grammar.overrule("collections.txt");
+    compare_rounds(draw, 4..24).await;
+}
+
+/// `starts`: how many commands fill the keys at a fresh start.
+async fn compare_rounds(mut draw: Draw, starts: std::ops::Range<i32>) {
+    let mut servers = Servers::start().await;
     let (count, mut at_limit, mut differences) = (from_environment("COUNT", 3_000), 0, BTreeMap::new());
     for round in 1..=count {
         match compare(&mut servers, &draw.round()).await {
@@ -207,7 +224,7 @@ async fn random_commands_are_answered_as_redis_answers_them() {
             Ended::Different(name, how) => drop(differences.insert(name, format!("round {round}: {how}"))),
         }
         servers.reset(draw.random.random_range(2..=3)).await;
-        for _ in 0..draw.random.random_range(0..6) {
+        for _ in 0..draw.random.random_range(starts.clone()) {
             let words = words(&draw.text("start"));
             assert_eq!(servers.ours.ask(&words).await, servers.redis.ask(&words).await);
         }
@@ -252,6 +269,38 @@ async fn each_restores_what_the_other_dumps() {
             assert_eq!(to.ask(&[&b"RESTORE"[..], b"b", b"0", &dumped, b"REPLACE"]).await.error(), None, "{length}");
             assert!(to.ask(&["GET", "b"]).await.bulk == value, "{length}");
             std::mem::swap(&mut from, &mut to);
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 7.2"]
+async fn each_restores_the_collections_that_the_other_dumps() {
+    let mut servers = Servers::start().await;
+    let (mut from, mut to) = (&mut servers.ours, &mut servers.redis);
+    for (add, look) in [
+        ("HSET", "HMGET _ 1 -8 27"),
+        ("RPUSH", "LRANGE _ 0 -1"),
+        ("SADD", "SORT _ ALPHA"),
+        ("ZADD", "ZRANGE _ 0 -1 WITHSCORES"),
+    ] {
+        // Redis packs few and short elements, and integers in several widths.
+        for (count, width) in [(3, 0), (100, 0), (600, 0), (50, 40), (200, 130), (3, 5_000), (2, 16_378)] {
+            let pair = |n: i64| format!(" {} {:x>width$}", n.pow(3) * (n % 2 * 2 - 1), n.pow(6));
+            let fill = format!("{add} a{}", (1..=count).map(pair).collect::<String>());
+            for _ in 0..2 {
+                from.ask(&["DEL", "a"]).await;
+                assert_eq!(from.ask(&words(&fill)).await.error(), None);
+                let dumped = from.ask(&["DUMP", "a"]).await.bulk;
+                assert_eq!(
+                    to.ask(&[&b"RESTORE"[..], b"b", b"0", &dumped, b"REPLACE"]).await.error(),
+                    None,
+                    "{add} {count}"
+                );
+                let [there, here] = ["a", "b"].map(|key| words(&look.replace('_', key)));
+                assert!(from.ask(&there).await == to.ask(&here).await, "{add} {count}");
+                std::mem::swap(&mut from, &mut to);
+            }
         }
     }
 }

@@ -90,7 +90,9 @@ impl Servers {
         let socket = node.dir.path().join("redis.sock");
         let mut redis = Command::new(std::env::var_os("REDIS_SERVER").unwrap_or_else(|| "redis-server".into()));
         redis.args(["--port", "0", "--save", "", "--notify-keyspace-events", "K$", "--unixsocket"]);
-        let process = Process(redis.arg(&socket).stdout(Stdio::null()).spawn().expect("redis-server can be run"));
+        let process = Process(
+            redis.arg(&socket).env("LC_ALL", "C").stdout(Stdio::null()).spawn().expect("redis-server can be run"),
+        );
         for _ in 0..6_000 {
             if let Ok(stream) = UnixStream::connect(&socket).await {
                 let [mut redis, ours] = [stream, node.connect().await.0].map(BufReader::new).map(Connection);

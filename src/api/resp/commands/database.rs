@@ -136,7 +136,7 @@ fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// A cursor as Redis reads one: nothing is 0, and there may be a sign.
-fn cursor(text: &[u8]) -> Option<u64> {
+pub(super) fn cursor(text: &[u8]) -> Option<u64> {
     let (is_negative, digits) = match text {
         [b'-', digits @ ..] => (true, digits),
         [b'+', digits @ ..] => (false, digits),

@@ -1,10 +1,8 @@
 //! `DUMP` and `RESTORE`: values on their way from and to Redis, in the form in which its own files keep them. Pure.
 //!
 //! ```text
-//!   type (0: a string) │ length │ bytes │ version of the form, 2 bytes │ CRC-64 of all before it, 8 bytes
+//!   type │ object │ version of the form, 2 bytes │ CRC-64 of all before it, 8 bytes
 //! ```
-
-use std::borrow::Cow;
 
 use crc::{CRC_64_REDIS, Crc};
 
@@ -15,9 +13,9 @@ use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::faulty::{BUSY_KEY, Unless};
 use crate::api::resp::operation::{Answer, View};
-use crate::api::resp::parse::DUMP_FRAME_BYTES_MAX;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
+use crate::collections::rdb::{self, Unreadable};
 use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{InvalidInput, Value};
 
@@ -32,9 +30,8 @@ pub(super) static COMMANDS: &[Spec] = &[
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
-/// What every Redis since 2.6 reads. Strings look the same in all versions.
+/// What every Redis since 2.6 reads. Sorted sets need Redis 4, whatever this says.
 const VERSION: u16 = 6;
-const STRING: u8 = 0;
 
 const OK_OR_BUSY_KEY: &Answer = &Answer::of(|outcome, reply| match outcome.verdict {
     Verdict::ConditionFailed => reply.error(BUSY_KEY),
@@ -54,24 +51,13 @@ impl View for Dump {
     }
 
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
-        reply.bulk_or_nil(value.map(|value| dump(value.as_bytes())).as_deref());
+        reply.bulk_or_nil(value.map(dump).as_deref());
     }
 }
 
 /// What `DUMP` answers for a value.
-fn dump(value: &[u8]) -> Vec<u8> {
-    let mut dumped = Vec::with_capacity(value.len() + DUMP_FRAME_BYTES_MAX);
-    dumped.push(STRING);
-    match (u8::try_from(value.len()), u16::try_from(value.len())) {
-        (Ok(length @ ..0x40), _) => dumped.push(length),
-        (_, Ok(length @ ..0x4000)) => dumped.extend((length | 0x4000).to_be_bytes()),
-        _ => {
-            // The limit of a value is far below what four bytes hold.
-            dumped.push(0x80);
-            dumped.extend(u32::try_from(value.len()).unwrap_or(u32::MAX).to_be_bytes());
-        }
-    }
-    dumped.extend(value);
+fn dump(value: &Value) -> Vec<u8> {
+    let mut dumped = rdb::write(value.kind(), &value.clone().into_bytes());
     dumped.extend(VERSION.to_le_bytes());
     dumped.extend(CHECKSUM.checksum(&dumped).to_le_bytes());
     dumped
@@ -113,7 +99,7 @@ fn restored(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Value, R
         ..0 => return Err(Refusal::new("ERR Invalid TTL value, must be >= 0")),
         millis => Some(expiry("restore", millis, Unit::Millis, since, limits)?),
     };
-    Ok(limits.value(&undump(args.at(3), limits.value_bytes_max)?)?.expiring(expires))
+    Ok(undump(args.at(3), limits.value_bytes_max)?.expiring(expires))
 }
 
 fn check_use(is_frequency: bool, count: i64) -> Result<(), Refusal> {
@@ -127,82 +113,20 @@ fn check_use(is_frequency: bool, count: i64) -> Result<(), Refusal> {
 }
 
 /// The value in what `DUMP` answered, here or in Redis.
-fn undump(dumped: &[u8], value_bytes_max: usize) -> Result<Cow<'_, [u8]>, Refusal> {
+fn undump(dumped: &[u8], value_bytes_max: usize) -> Result<Value, Refusal> {
     let whole = dumped.split_last_chunk::<8>().filter(|(all, sum)| CHECKSUM.checksum(all) == u64::from_le_bytes(**sum));
     let object = whole.and_then(|(all, _)| all.split_last_chunk::<2>());
     let Some((object, _)) = object else {
         return Err(Refusal::new("ERR DUMP payload version or checksum are wrong"));
     };
-    match object.split_first() {
-        Some((&STRING, text)) => string(text, value_bytes_max)?.ok_or_else(|| Refusal::new("ERR Bad data format")),
-        _ => Err(Refusal::new("ERR Bad data format: only strings can be restored here")),
-    }
-}
-
-/// Reads a string as Redis' files have it: its bytes, a number, or compressed. None where it is something else.
-fn string(text: &[u8], value_bytes_max: usize) -> Result<Option<Cow<'_, [u8]>>, Refusal> {
-    let number = |number: i64| Some(Cow::Owned(number.to_string().into_bytes()));
-    Ok(match text {
-        [0xc0, byte] => number(i8::from_le_bytes([*byte]).into()),
-        [0xc1, a, b] => number(i16::from_le_bytes([*a, *b]).into()),
-        [0xc2, a, b, c, d] => number(i32::from_le_bytes([*a, *b, *c, *d]).into()),
-        [0xc3, rest @ ..] => {
-            let lengths = length(rest).and_then(|(packed, rest)| Some((packed, length(rest)?)));
-            let Some((_, (bytes, rest))) = lengths.filter(|(packed, (_, rest))| *packed == rest.len()) else {
-                return Ok(None);
-            };
-            if bytes > value_bytes_max {
-                let max = value_bytes_max;
-                return Err(ApiError::from(InvalidInput::ValueTooLarge { bytes, max }).into());
-            }
-            unpack(rest, bytes).map(Cow::Owned)
-        }
-        _ => length(text).filter(|(length, rest)| *length == rest.len()).map(|(_, rest)| Cow::Borrowed(rest)),
-    })
-}
-
-/// A length, and what comes after it.
-fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {
-    match bytes {
-        [short @ ..0x40, rest @ ..] => Some((usize::from(*short), rest)),
-        [high @ 0x40..0x80, low, rest @ ..] => Some((usize::from(high & 0x3f) << 8 | usize::from(*low), rest)),
-        [0x80, rest @ ..] => {
-            let (length, rest) = rest.split_first_chunk()?;
-            Some((usize::try_from(u32::from_be_bytes(*length)).ok()?, rest))
-        }
-        [0x81, rest @ ..] => {
-            let (length, rest) = rest.split_first_chunk()?;
-            Some((usize::try_from(u64::from_be_bytes(*length)).ok()?, rest))
-        }
-        _ => None,
-    }
-}
-
-/// Undoes LZF, with which Redis compresses longer strings: bytes as they are, and copies of what came before.
-fn unpack(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(length);
-    while let Some((&control, rest)) = packed.split_first() {
-        let control = usize::from(control);
-        if control < 0x20 {
-            let (plain, rest) = rest.split_at_checked(control + 1)?;
-            bytes.extend_from_slice(plain);
-            packed = rest;
-        } else {
-            let (more, rest) = if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
-            let (low, rest) = rest.split_first()?;
-            let back = ((control & 0x1f) << 8 | usize::from(*low)) + 1;
-            let from = bytes.len().checked_sub(back)?;
-            for place in from..from + (control >> 5) + usize::from(*more) + 2 {
-                // It may reach into what it adds itself.
-                bytes.push(*bytes.get(place)?);
-            }
-            packed = rest;
-        }
-        if bytes.len() > length {
-            return None;
+    match rdb::read(object, value_bytes_max) {
+        Ok((kind, bytes)) => Ok(Value::from(bytes).of_kind(kind)),
+        Err(Unreadable::Malformed) => Err(Refusal::new("ERR Bad data format")),
+        Err(Unreadable::OtherType) => Err(Refusal::new("ERR Bad data format: this type cannot be restored here")),
+        Err(Unreadable::TooLarge { bytes }) => {
+            Err(ApiError::from(InvalidInput::ValueTooLarge { bytes, max: value_bytes_max }).into())
         }
     }
-    (bytes.len() == length).then_some(bytes)
 }
 
 #[cfg(test)]
@@ -232,9 +156,9 @@ mod tests {
             (b"\x00\xc3\n@P\x02aba\xe0B\x01\x01ab\n\x00\x94\x9d_\x0e\xb1\xde\xa4E", &"ab".repeat(40)),
         ];
         for (dumped, value) in dumps {
-            assert_eq!(undump(dumped, MAX).unwrap(), value.as_bytes());
+            assert_eq!(undump(dumped, MAX).unwrap().as_bytes(), value.as_bytes());
         }
-        assert_eq!(dump(b"v"), of_old);
+        assert_eq!(dump(&"v".into()), of_old);
     }
 
     #[test]
@@ -242,7 +166,7 @@ mod tests {
         let line = |dumped: &[u8]| undump(dumped, 100).unwrap_err().line;
         assert_eq!(line(b""), "ERR DUMP payload version or checksum are wrong");
         assert_eq!(line(b"\x00\x01w\x06\x00\x07\xe5\xa62\xecm\xb6]"), "ERR DUMP payload version or checksum are wrong");
-        assert_eq!(line(&sealed(b"\x01\x01\x01v")), "ERR Bad data format: only strings can be restored here");
+        assert_eq!(line(&sealed(b"\x0f\x01\x01v")), "ERR Bad data format: this type cannot be restored here");
         for object in [&b"\x00"[..], b"\x00\x02v", b"\x00\xc4v", b"\x00\xc3\x02\x03\x20\x00", b"\x00\xc3\x01\x01\x05"] {
             assert_eq!(line(&sealed(object)), "ERR Bad data format", "{object:?}");
         }
@@ -255,8 +179,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_value_survives(value in proptest::collection::vec(any::<u8>(), 0..20_000)) {
-            let dumped = dump(&value);
-            prop_assert_eq!(&*undump(&dumped, MAX).unwrap(), &value[..]);
+            let value = Value::from(bytes::Bytes::from(value));
+            prop_assert_eq!(undump(&dump(&value), MAX).unwrap(), value);
         }
 
         /// A client can put a right checksum on anything.

@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 
-use super::spec::{NO_KEY, O_1, O_NAMES, Spec, TABLE_STEPS};
-use super::{commands, specs, subcommands};
+use super::spec::{MovableKeys, NO_KEY, O_1, O_KEYS, O_NAMES, Spec, TABLE_STEPS};
+use super::{commands, spec_of, specs, subcommands};
 use crate::api::resp::args::{Args, Refusal, topics};
+use crate::api::resp::inline::LineWords;
+use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 
@@ -18,6 +20,8 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("command|docs", -2, "", NO_KEY, |a, _| of_names(a, docs))
         .about("server", "7.0.0", O_NAMES, "What commands do")
         .costs(|_| TABLE_STEPS),
+    Spec::new("command|getkeys", -3, "", NO_KEY, |a, _| get_keys(a))
+        .about("server", "2.8.13", O_KEYS, "The keys that a command names"),
     Spec::new("command|help", 2, "", NO_KEY, |_, _| Ok(help("command")))
         .about("server", "5.0.0", O_1, "The subcommands of COMMAND"),
     Spec::new("command|info", -2, "", NO_KEY, |a, _| of_names(a, some))
@@ -69,7 +73,9 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
     reply.array(10);
     reply.bulk(spec.name.as_bytes());
     reply.integer(spec.arity);
-    words(reply, &[spec.flag, if is_fast && spec.flag != "fast" { "fast" } else { "" }]);
+    let (blocking, of_blocking) = if spec.may_block { ("blocking", "@blocking") } else { ("", "") };
+    let fast = if is_fast && spec.flag != "fast" { "fast" } else { "" };
+    words(reply, &[spec.flag, blocking, fast, spec.movable.map_or("", |_| "movablekeys")]);
     reply.integer(first);
     reply.integer(last);
     reply.integer(step);
@@ -81,6 +87,11 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
     let of_group = match spec.about.group {
         "generic" => "@keyspace",
         "string" => "@string",
+        "hash" => "@hash",
+        "list" => "@list",
+        "set" => "@set",
+        "sorted-set" => "@sortedset",
+        "geo" => "@geo",
         "bitmap" => "@bitmap",
         "pubsub" => "@pubsub",
         "transactions" => "@transaction",
@@ -88,43 +99,86 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
         "connection" | "cluster" => "@connection",
         _ => "",
     };
-    words(reply, &[category, of_group, if is_fast { "@fast" } else { "@slow" }]);
+    words(reply, &[category, of_group, if is_fast { "@fast" } else { "@slow" }, of_blocking]);
     reply.array(0);
-    reply.array(usize::from(first > 0));
-    if first > 0 {
-        key_places(spec, reply);
-    }
+    key_specs(spec, reply);
     reply.array(subcommands(spec.name).count());
     subcommands(spec.name).for_each(|sub| describe(sub, reply));
 }
 
 /// Where the keys are, as Redis 7 tells it.
-fn key_places(spec: &Spec, reply: &mut Reply<'_>) {
+fn key_specs(spec: &Spec, reply: &mut Reply<'_>) {
     let (first, last, step) = spec.keys;
-    reply.map(3);
-    reply.bulk(b"flags");
-    words(reply, &[if spec.flag == "write" { "RW" } else { "RO" }]);
-    reply.bulk(b"begin_search");
-    reply.map(2);
-    reply.bulk(b"type");
-    reply.bulk(b"index");
-    reply.bulk(b"spec");
-    reply.map(1);
-    reply.bulk(b"index");
-    reply.integer(first);
-    reply.bulk(b"find_keys");
-    reply.map(2);
-    reply.bulk(b"type");
-    reply.bulk(b"range");
-    reply.bulk(b"spec");
-    reply.map(3);
-    reply.bulk(b"lastkey");
-    // Counted from the first key, or from the end.
-    reply.integer(if last < 0 { last } else { last - first });
-    reply.bulk(b"keystep");
-    reply.integer(step);
-    reply.bulk(b"limit");
-    reply.integer(0);
+    reply.array(usize::from(first > 0) + usize::from(spec.movable.is_some()));
+    let mut tell = |searches: [(&str, &[(&str, i64)]); 2]| {
+        reply.map(3);
+        reply.bulk(b"flags");
+        words(reply, &[if spec.flag == "write" || spec.flag.is_empty() { "RW" } else { "RO" }]);
+        for (stage, (kind, numbers)) in ["begin_search", "find_keys"].into_iter().zip(searches) {
+            reply.bulk(stage.as_bytes());
+            reply.map(2);
+            ["type", kind, "spec"].iter().for_each(|word| reply.bulk(word.as_bytes()));
+            reply.map(numbers.len());
+            for (name, number) in numbers {
+                reply.bulk(name.as_bytes());
+                reply.integer(*number);
+            }
+        }
+    };
+    if first > 0 {
+        // Counted from the first key, or from the end.
+        let last = if last < 0 { last } else { last - first };
+        tell([("index", &[("index", first)]), ("range", &[("lastkey", last), ("keystep", step), ("limit", 0)])]);
+    }
+    match spec.movable {
+        Some(MovableKeys::Counted(place)) => {
+            tell([
+                ("index", &[("index", place as i64)]),
+                ("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]),
+            ]);
+        }
+        Some(MovableKeys::Stored(_)) => tell([("unknown", &[]); 2]),
+        None => {}
+    }
+}
+
+/// `COMMAND GETKEYS`
+fn get_keys(args: Args<'_>) -> Result<Request, Refusal> {
+    let mut command = LineWords::default();
+    args.from(2).for_each(|word| command.push(word));
+    let places = match spec_of(command.args()) {
+        Ok(spec) if spec.keys == NO_KEY && spec.movable.is_none() => Err("ERR The command has no key arguments"),
+        Ok(spec) => key_places(spec, command.args()).ok_or("ERR Invalid arguments specified for command"),
+        Err(_) if find(args.at(2)).is_some() => Err("ERR Invalid number of arguments specified for command"),
+        Err(_) => Err("ERR Invalid command specified"),
+    };
+    let places = places.map_err(Refusal::new)?;
+    Ok(Request::constant(move |reply| {
+        reply.array(places.len());
+        places.into_iter().for_each(|place| reply.bulk(command.args().at(place)));
+    }))
+}
+
+fn key_places(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
+    let [first, last, step] = <[i64; 3]>::from(spec.keys).map(|number| number.unsigned_abs() as usize);
+    let last = if spec.keys.1 < 0 { args.len().checked_sub(last)? } else { last };
+    let mut places: Vec<_> = (first.max(1)..=last).step_by(step.max(1)).collect();
+    match spec.movable {
+        Some(MovableKeys::Counted(place)) => {
+            let count = usize::try_from(parse_i64(args.at(place))?).ok()?;
+            places.extend((count < args.len() - place).then(|| place + 1..=place + count)?);
+        }
+        Some(MovableKeys::Stored(from)) => {
+            let stores = |place: &usize| args.is(*place, "STORE") || args.is(*place, "STOREDIST");
+            let has_operand = |place: &usize| stores(place) || args.is(*place, "BY") || args.is(*place, "GET");
+            let options = std::iter::successors(Some(from), |place| Some(place + 1 + usize::from(has_operand(place))));
+            places.extend(
+                options.take_while(|place| place + 1 < args.len()).filter(stores).last().map(|place| place + 1),
+            );
+        }
+        None => {}
+    }
+    Some(places)
 }
 
 fn words(reply: &mut Reply<'_>, words: &[&str]) {

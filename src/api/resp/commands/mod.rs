@@ -9,6 +9,7 @@ mod bitfield;
 mod bits;
 mod channels;
 mod client;
+mod collections;
 mod connection;
 mod counters;
 mod database;
@@ -42,6 +43,18 @@ static FAMILIES: &[&[Spec]] = &[
     counters::COMMANDS,
     keys::COMMANDS,
     expiry::COMMANDS,
+    collections::hashes::COMMANDS,
+    collections::lists::COMMANDS,
+    collections::pops::COMMANDS,
+    collections::sets::COMMANDS,
+    collections::sorted_sets::COMMANDS,
+    collections::ranges::COMMANDS,
+    collections::algebra::COMMANDS,
+    collections::picks::COMMANDS,
+    collections::scans::COMMANDS,
+    collections::sort::COMMANDS,
+    collections::geo::COMMANDS,
+    collections::geo_search::COMMANDS,
     bits::COMMANDS,
     bitfield::COMMANDS,
     lcs::COMMANDS,

@@ -15,13 +15,17 @@ use crate::api::resp::script::{self, ScriptCall, ScriptSource, no_script};
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("eval", -3, "", NO_KEY, |a, l| eval(a, l, ScriptSource::Text))
-        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script in Lua"),
+        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script in Lua")
+        .counts_keys(2).in_scripts(false),
     Spec::new("eval_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, ScriptSource::Text))
-        .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that writes nothing"),
+        .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that writes nothing")
+        .counts_keys(2).in_scripts(false),
     Spec::new("evalsha", -3, "", NO_KEY, |a, l| eval(a, l, ScriptSource::Digest))
-        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script that the node knows, by its SHA-1"),
+        .about("scripting", "2.6.0", O_SCRIPT, "Runs a script that the node knows, by its SHA-1")
+        .counts_keys(2).in_scripts(false),
     Spec::new("evalsha_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, ScriptSource::Digest))
-        .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that the node knows and that writes nothing"),
+        .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that the node knows and that writes nothing")
+        .counts_keys(2).in_scripts(false),
     Spec::new("script", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("scripting", "2.6.0", "Depends on the subcommand", "Commands about scripts that the node knows"),
     Spec::new("script|exists", -3, "", NO_KEY, |a, _| Ok(exist(lowered(a, 2))))

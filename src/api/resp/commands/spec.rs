@@ -12,8 +12,19 @@ pub(super) const ONE_KEY: KeyPlaces = (1, 1, 1);
 pub(super) const TWO_KEYS: KeyPlaces = (1, 2, 1);
 pub(super) const ALL_KEYS: KeyPlaces = (1, -1, 1);
 
+/// Keys whose places depend on other arguments.
+#[derive(Clone, Copy)]
+pub(super) enum MovableKeys {
+    /// Their number is at this place, and they follow it.
+    Counted(usize),
+    /// One may follow `STORE` among the options, which begin at this place.
+    Stored(usize),
+}
+
 /// Redis calls these commands fast.
 pub(super) const O_1: &str = "O(1)";
+pub(super) const O_LOG: &str = "O(log N) where N is the number of elements";
+pub(super) const O_ANSWERED: &str = "O(N) where N is the number of elements in the reply";
 pub(super) const O_KEYS: &str = "O(N) where N is the number of keys";
 pub(super) const O_LENGTH: &str = "O(N) where N is the length of the value";
 pub(super) const O_NAMES: &str = "O(N) where N is the number of names";
@@ -31,6 +42,8 @@ pub(in crate::api::resp) struct Spec {
     /// `write`, `readonly`, `pubsub`, `admin`, or `fast` for those that touch no key.
     pub(in crate::api::resp) flag: &'static str,
     pub(super) keys: KeyPlaces,
+    pub(super) movable: Option<MovableKeys>,
+    pub(super) may_block: bool,
     /// Reads arguments whose number is right.
     pub(in crate::api::resp) parse: Parse,
     pub(super) about: About,
@@ -52,7 +65,18 @@ impl Spec {
     /// A command that costs a step for each byte, and that scripts may call if it names keys.
     pub(super) const fn new(name: &'static str, arity: i64, flag: &'static str, keys: KeyPlaces, parse: Parse) -> Self {
         let about = About { group: "", since: "", complexity: "", summary: "" };
-        Self { name, arity, flag, keys, parse, about, steps: |bytes| ITEM_STEPS + bytes, is_for_scripts: keys.0 > 0 }
+        Self {
+            name,
+            arity,
+            flag,
+            keys,
+            movable: None,
+            may_block: false,
+            parse,
+            about,
+            steps: |bytes| ITEM_STEPS + bytes,
+            is_for_scripts: keys.0 > 0,
+        }
     }
 
     pub(super) const fn about(
@@ -67,6 +91,18 @@ impl Spec {
 
     pub(super) const fn costs(self, steps: fn(usize) -> usize) -> Self {
         Self { steps, ..self }
+    }
+
+    pub(super) const fn counts_keys(self, place: usize) -> Self {
+        Self { movable: Some(MovableKeys::Counted(place)), is_for_scripts: true, ..self }
+    }
+
+    pub(super) const fn may_store(self, options: usize) -> Self {
+        Self { movable: Some(MovableKeys::Stored(options)), ..self }
+    }
+
+    pub(super) const fn blocking(self) -> Self {
+        Self { may_block: true, ..self }
     }
 
     pub(super) const fn in_scripts(self, is_for_scripts: bool) -> Self {

@@ -6,7 +6,7 @@ use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
 use super::meter::Meter;
 use super::native::{DEPTH_MAX, Given, Library, RESULTS_MAX};
-use super::numbers::{signed, unsigned};
+use crate::api::resp::numbers::{signed, unsigned};
 
 /// A table that lies deeper is written as nil, as in Redis.
 const PACKED_DEPTH_MAX: usize = 16;

@@ -28,7 +28,6 @@ mod compile;
 mod lua;
 mod meter;
 mod native;
-mod numbers;
 mod patterns;
 mod source;
 mod structs;

@@ -9,7 +9,7 @@ use mlua::{Lua, LuaString, MultiValue, Table, Value};
 use super::super::args::until_nul;
 use super::meter::Meter;
 use super::native::{Given, Library, RESULTS_MAX};
-use super::numbers::{signed, unsigned};
+use crate::api::resp::numbers::{signed, unsigned};
 
 const INTEGER_BYTES_MAX: usize = 32;
 

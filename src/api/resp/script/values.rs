@@ -6,12 +6,12 @@ use super::super::args::until_nul;
 use super::super::reply::{LineReply, REPLY_BYTES_MAX, Reply, Version};
 use super::meter::{Meter, exceeded};
 use super::native::{TABLE_INSTRUCTIONS, number_of};
-use super::numbers::shortest;
+use crate::api::resp::numbers::{leading, shortest};
 
 /// How deep a list of lists may be that a script returns.
 const DEPTH_MAX: usize = 64;
 
-/// What a script gets of a reply, which is whole. Of the types of RESP3, the commands that scripts may call answer only null and maps.
+/// What a script gets of a reply, which is whole. Of the types of RESP3, it knows those that commands on keys answer.
 pub(super) fn of_reply(lua: &Lua, reply: &[u8]) -> mlua::Result<Value> {
     read(lua, &mut &*reply)
 }
@@ -55,6 +55,14 @@ fn read(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
             }
             lua.create_table_from([("map", map)]).map(Value::Table)
         }
+        (b'~', Some(members)) => {
+            let set = lua.create_table()?;
+            for _ in 0..members {
+                set.raw_set(read(lua, rest)?, true)?;
+            }
+            lua.create_table_from([("set", set)]).map(Value::Table)
+        }
+        (b',', _) => lua.create_table_from([("double", leading(line).ok_or_else(cut)?.0)]).map(Value::Table),
         _ => Err(cut()),
     }
 }

@@ -5,8 +5,8 @@
 use mlua::{LuaString, Table, Value};
 
 use super::super::native::{DEPTH_MAX, Given};
-use super::super::numbers::{begins, leading};
 use super::settings::Settings;
+use crate::api::resp::numbers::{begins, leading};
 
 enum JsonToken {
     /// One of `{}[],:`.

@@ -3,8 +3,8 @@
 use mlua::{Function, LuaString, Table, Value};
 
 use super::super::native::{DEPTH_MAX, Given, number_of, type_of};
-use super::super::numbers::rounded;
 use super::settings::{NotFinite, Settings};
+use crate::api::resp::numbers::rounded;
 
 /// A table that is partly written.
 enum EncodingTable {

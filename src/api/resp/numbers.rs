@@ -1,4 +1,4 @@
-//! Lua's numbers as texts and bytes, as Redis and the C library write and read them. Pure.
+//! Scores and Lua's numbers as texts and bytes, as Redis and the C library write and read them. Pure.
 
 use rustc_apfloat::ieee::Double;
 use rustc_apfloat::{Float as _, Round};
@@ -9,7 +9,8 @@ const WHOLE_MAX: f64 = (1_u64 << 62) as f64;
 /// The fewest digits that tell a number from all others, as Redis 7.2 writes them.
 pub(super) fn shortest(number: f64) -> String {
     if number.fract() == 0.0 && number.abs() <= WHOLE_MAX {
-        return format!("{number:.0}");
+        // Integers are written much faster, but have no -0.
+        return if number == 0.0 { number.to_string() } else { (number as i64).to_string() };
     }
     let text = format!("{number:e}");
     let Some((digits, exponent)) = parts(&text) else { return text.to_lowercase() };

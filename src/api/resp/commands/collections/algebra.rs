@@ -1,0 +1,288 @@
+//! Unions, intersections and differences of sets and of sorted sets. All keys are read at one moment.
+
+use std::cmp::Ordering;
+use std::collections::HashMap;
+
+use self::SetOperator::{Difference, Intersection, Union};
+use self::Yields::{Count, Members, Stored};
+use super::arguments::{OptionReader, at_least, double_or, keys_at, magnitude, or_unlimited, refuse};
+use super::listing::{members, scored};
+use super::typed::{ELEMENT_STEPS, Ran, opened, program};
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::commands::spec::{ALL_KEYS, NO_KEY, ONE_KEY, Spec};
+use crate::api::resp::operation::Workspace;
+use crate::api::resp::reply::check_reply_bytes;
+use crate::api::resp::request::Request;
+use crate::collections::{Collection as _, Set, SortedSet};
+use crate::types::{Key, Kind};
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("sunion", -2, "readonly", ALL_KEYS, |a, l| of_sets(a, l, Union, None))
+        .about("set", "1.0.0", O_ALL, "The members of any of the sets"),
+    Spec::new("sinter", -2, "readonly", ALL_KEYS, |a, l| of_sets(a, l, Intersection, None))
+        .about("set", "1.0.0", O_ALL, "The members of all of the sets"),
+    Spec::new("sdiff", -2, "readonly", ALL_KEYS, |a, l| of_sets(a, l, Difference, None))
+        .about("set", "1.0.0", O_ALL, "The members of the first set alone"),
+    Spec::new("sunionstore", -3, "write", ALL_KEYS, |a, l| of_sets(a, l, Union, Some("sunionstore")))
+        .about("set", "1.0.0", O_ALL, "Sets a key to the result of SUNION"),
+    Spec::new("sinterstore", -3, "write", ALL_KEYS, |a, l| of_sets(a, l, Intersection, Some("sinterstore")))
+        .about("set", "1.0.0", O_ALL, "Sets a key to the result of SINTER"),
+    Spec::new("sdiffstore", -3, "write", ALL_KEYS, |a, l| of_sets(a, l, Difference, Some("sdiffstore")))
+        .about("set", "1.0.0", O_ALL, "Sets a key to the result of SDIFF"),
+    Spec::new("sintercard", -3, "readonly", NO_KEY, count_common)
+        .about("set", "7.0.0", O_ALL, "How many members the sets have in common")
+        .counts_keys(1),
+    Spec::new("zunion", -3, "readonly", NO_KEY, |a, l| of_sorted(a, l, "zunion", Union, Members))
+        .about("sorted-set", "6.2.0", O_ALL, "The members of any of the sets")
+        .counts_keys(1),
+    Spec::new("zinter", -3, "readonly", NO_KEY, |a, l| of_sorted(a, l, "zinter", Intersection, Members))
+        .about("sorted-set", "6.2.0", O_ALL, "The members of all of the sets")
+        .counts_keys(1),
+    Spec::new("zdiff", -3, "readonly", NO_KEY, |a, l| of_sorted(a, l, "zdiff", Difference, Members))
+        .about("sorted-set", "6.2.0", O_ALL, "The members of the first set alone")
+        .counts_keys(1),
+    Spec::new("zunionstore", -4, "write", ONE_KEY, |a, l| of_sorted(a, l, "zunionstore", Union, Stored))
+        .about("sorted-set", "2.0.0", O_ALL, "Sets a key to the result of ZUNION")
+        .counts_keys(2),
+    Spec::new("zinterstore", -4, "write", ONE_KEY, |a, l| of_sorted(a, l, "zinterstore", Intersection, Stored))
+        .about("sorted-set", "2.0.0", O_ALL, "Sets a key to the result of ZINTER")
+        .counts_keys(2),
+    Spec::new("zdiffstore", -4, "write", ONE_KEY, |a, l| of_sorted(a, l, "zdiffstore", Difference, Stored))
+        .about("sorted-set", "6.2.0", O_ALL, "Sets a key to the result of ZDIFF")
+        .counts_keys(2),
+    Spec::new("zintercard", -3, "readonly", NO_KEY, |a, l| of_sorted(a, l, "zintercard", Intersection, Count))
+        .about("sorted-set", "7.0.0", O_ALL, "How many members the sets have in common")
+        .counts_keys(1),
+];
+
+const O_ALL: &str = "O(N log N) where N is the number of members of all sets";
+
+/// What a member of a union takes in memory beside its bytes. It counts against the bound of a reply.
+const UNION_MEMBER_BYTES: usize = 64;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SetOperator {
+    Union,
+    Intersection,
+    Difference,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Yields {
+    Members,
+    Stored,
+    Count,
+}
+
+type ScoredMembers<'a> = Vec<(f64, &'a [u8])>;
+
+/// The members of a plain set have the score 1.
+enum SetOperand {
+    Plain(Set),
+    Sorted(SortedSet),
+}
+
+impl SetOperand {
+    fn len(&self) -> usize {
+        match self {
+            Self::Plain(set) => set.len(),
+            Self::Sorted(set) => set.len(),
+        }
+    }
+
+    /// Pays for sorting and answering them too.
+    fn entries(&self, weight: f64, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
+        let weighted = |(score, member)| (or_zero(weight * score), member);
+        match self {
+            Self::Plain(set) => work.pay_all(set).map(|()| set.names().map(|member| (weight, member)).collect()),
+            Self::Sorted(set) => work.pay_all(set).map(|()| set.entries().map(weighted).collect()),
+        }
+    }
+
+    /// The score that each of `wanted` has here.
+    fn scores(&self, wanted: &[(f64, &[u8])], work: &Workspace<'_>) -> Ran<Vec<Option<f64>>> {
+        let names = wanted.iter().map(|(_, member)| *member);
+        work.budget.pay(names.clone().map(|name| ELEMENT_STEPS + name.len()).sum())?;
+        match self {
+            Self::Plain(set) => Ok(names.map(|member| set.contains(member).then_some(1.0)).collect()),
+            Self::Sorted(set) => {
+                work.pay_all(set)?;
+                Ok(set.ranks(names).into_iter().map(|rank| rank.map(|rank| set.score(rank))).collect())
+            }
+        }
+    }
+}
+
+fn or_zero(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+/// An operation with its operands and options.
+struct Combination {
+    operator: SetOperator,
+    /// Each with its weight.
+    operands: Vec<(SetOperand, f64)>,
+    aggregate: fn(f64, f64) -> f64,
+    with_scores: bool,
+    count_max: usize,
+}
+
+impl Combination {
+    fn open(operator: SetOperator, keys: &[Key], allows_sorted: bool, work: &mut Workspace<'_>) -> Ran<Self> {
+        let open = |key| match work.scratch.get(key).as_ref() {
+            Some(value) if allows_sorted && value.kind() == Kind::SortedSet => {
+                opened(Some(value)).map(SetOperand::Sorted)
+            }
+            value => opened(value).map(SetOperand::Plain),
+        };
+        let operands = keys.iter().map(open).map(|operand| Ok((operand?, 1.0))).collect::<Ran<_>>()?;
+        Ok(Self { operator, operands, aggregate: aggregate(b"sum")?, with_scores: false, count_max: usize::MAX })
+    }
+
+    fn read_options(&mut self, mut options: OptionReader<'_>, yields: Yields) -> Result<(), Refusal> {
+        let weighs = self.operator != Difference && yields != Count;
+        while options.left() > 0 {
+            if weighs && options.takes("WEIGHTS", self.operands.len()) {
+                for (_, weight) in &mut self.operands {
+                    *weight = double_or(options.word(), "weight value is not a float")?;
+                }
+            } else if weighs && options.takes("AGGREGATE", 1) {
+                self.aggregate = aggregate(options.word())?;
+            } else if yields == Members && options.takes("WITHSCORES", 0) {
+                self.with_scores = true;
+            } else if yields == Count {
+                self.count_max = limit(&mut options)?;
+            } else {
+                return Err(syntax());
+            }
+        }
+        Ok(())
+    }
+
+    /// In no order.
+    fn result(&self, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
+        let mut operands: Vec<_> = self.operands.iter().collect();
+        // The smallest first: that is the least work, and the order in which Redis rounds its sums.
+        if self.operator != Difference {
+            operands.sort_by_key(|(operand, _)| operand.len());
+        }
+        let (Intersection | Difference, [(first, weight), others @ ..]) = (self.operator, operands.as_slice()) else {
+            return self.union(&operands, work);
+        };
+        let mut kept = first.entries(*weight, work)?;
+        for (other, weight) in others {
+            let mut scores = other.scores(&kept, work)?.into_iter();
+            kept.retain_mut(|(score, _)| {
+                let found = scores.next().flatten();
+                *score = found.map_or(*score, |found| (self.aggregate)(*score, weight * found));
+                found.is_some() == (self.operator == Intersection)
+            });
+        }
+        Ok(kept)
+    }
+
+    fn union<'a>(&self, operands: &[&'a (SetOperand, f64)], work: &Workspace<'_>) -> Ran<ScoredMembers<'a>> {
+        let (mut all, mut bytes) = (HashMap::new(), 0);
+        for (operand, weight) in operands {
+            for (score, member) in operand.entries(*weight, work)? {
+                all.entry(member).and_modify(|known| *known = (self.aggregate)(*known, score)).or_insert_with(|| {
+                    bytes += member.len() + UNION_MEMBER_BYTES;
+                    score
+                });
+                check_reply_bytes(bytes)?;
+            }
+        }
+        Ok(all.into_iter().map(|(member, score)| (score, member)).collect())
+    }
+}
+
+fn aggregate(name: &[u8]) -> Result<fn(f64, f64) -> f64, Refusal> {
+    match &*name.to_ascii_lowercase() {
+        b"sum" => Ok(|known, more| or_zero(known + more)),
+        b"min" => Ok(|known, more| if more < known { more } else { known }),
+        b"max" => Ok(|known, more| if more > known { more } else { known }),
+        _ => Err(syntax()),
+    }
+}
+
+fn limit(options: &mut OptionReader<'_>) -> Result<usize, Refusal> {
+    if !options.takes("LIMIT", 1) {
+        return Err(syntax());
+    }
+    at_least(0, options.word(), "LIMIT can't be negative").map(or_unlimited)
+}
+
+/// With an `event`, the result goes to the first key.
+fn of_sets(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    operator: SetOperator,
+    event: Option<&'static str>,
+) -> Result<Request, Refusal> {
+    let target = event.map(|_| limits.key(args.at(1))).transpose()?;
+    let sources = keys_at(args, 1 + usize::from(event.is_some())..args.len(), limits)?;
+    let keys = target.iter().chain(&sources).cloned().collect();
+    let run = program(args, move |_, work, reply| {
+        let combination = Combination::open(operator, &sources, false, work)?;
+        let result = Set::default().with(combination.result(work)?.into_iter().map(|(_, member)| member));
+        match target.as_ref().zip(event) {
+            Some((target, event)) => work.store(target, &result, event, reply)?,
+            None => members(&result, reply),
+        }
+        Ok(())
+    });
+    Ok(Request::atomic(keys, run))
+}
+
+fn count_common(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let count = at_least(1, args.at(1), "numkeys should be greater than 0")?;
+    if count > args.len() - 2 {
+        return refuse("Number of keys can't be greater than number of args");
+    }
+    let (mut options, mut count_max) = (OptionReader::new(args, 2 + count), usize::MAX);
+    while options.left() > 0 {
+        count_max = limit(&mut options)?;
+    }
+    let sources = keys_at(args, 2..2 + count, limits)?;
+    let keys = sources.clone();
+    let run = program(args, move |_, work, reply| {
+        reply.count(Combination::open(Intersection, &sources, false, work)?.result(work)?.len().min(count_max));
+        Ok(())
+    });
+    Ok(Request::atomic(keys, run))
+}
+
+fn of_sorted(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    name: &'static str,
+    operator: SetOperator,
+    yields: Yields,
+) -> Result<Request, Refusal> {
+    let first = 2 + usize::from(yields == Stored);
+    let past = match integer(args.at(first - 1))? {
+        ..1 => return refuse(&format!("at least 1 input key is needed for '{name}' command")),
+        count if magnitude(count) > args.len() - first => return Err(syntax()),
+        count => first + magnitude(count),
+    };
+    let target = (yields == Stored).then(|| limits.key(args.at(1))).transpose()?;
+    let sources = keys_at(args, first..past, limits)?;
+    let keys = target.iter().chain(&sources).cloned().collect();
+    let run = program(args, move |args, work, reply| {
+        let mut combination = Combination::open(operator, &sources, true, work)?;
+        combination.read_options(OptionReader::new(args, past), yields)?;
+        let mut result = combination.result(work)?;
+        match &target {
+            Some(target) => work.store(target, &SortedSet::default().with(result), name, reply)?,
+            None if yields == Count => reply.count(result.len().min(combination.count_max)),
+            None => {
+                // No score is NaN.
+                result.sort_unstable_by(|one, other| one.partial_cmp(other).unwrap_or(Ordering::Equal));
+                scored(result.into_iter(), combination.with_scores, reply);
+            }
+        }
+        Ok(())
+    });
+    Ok(Request::atomic(keys, run))
+}

@@ -1,0 +1,137 @@
+//! Counts, scores, ranges and lists of keys, as Redis reads and refuses them.
+
+use std::ops::Range;
+
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
+use crate::api::resp::numbers::leading;
+use crate::api::resp::parse::parse_i64;
+use crate::types::Key;
+
+pub(super) fn refuse<T, E: From<Refusal>>(why: &str) -> Result<T, E> {
+    Err(Refusal::new(format!("ERR {why}")).into())
+}
+
+pub(super) fn at_least(min: usize, word: &[u8], otherwise: &str) -> Result<usize, Refusal> {
+    let number = parse_i64(word).and_then(|number| usize::try_from(number).ok());
+    number.filter(|number| *number >= min).map_or_else(|| refuse(otherwise), Ok)
+}
+
+/// The count that may follow the key of a pop.
+pub(super) fn pop_count(args: Args<'_>) -> Result<Option<usize>, Refusal> {
+    if args.len() > 3 {
+        return Err(syntax());
+    }
+    args.from(2).next().map(|word| at_least(0, word, "value is out of range, must be positive")).transpose()
+}
+
+/// An integer whose sign says which way to go.
+pub(super) fn signed_count(word: &[u8]) -> Result<i64, Refusal> {
+    match integer(word)? {
+        i64::MIN => refuse(&format!("value is out of range, value must between {} and {}", -i64::MAX, i64::MAX)),
+        count => Ok(count),
+    }
+}
+
+pub(super) fn magnitude(number: i64) -> usize {
+    usize::try_from(number.unsigned_abs()).unwrap_or(usize::MAX)
+}
+
+/// Where 0 stands for no limit.
+pub(super) fn or_unlimited(count: usize) -> usize {
+    if count == 0 { usize::MAX } else { count }
+}
+
+pub(super) fn double(word: &[u8]) -> Result<f64, Refusal> {
+    double_or(word, "value is not a valid float")
+}
+
+pub(super) fn double_or(word: &[u8], otherwise: &str) -> Result<f64, Refusal> {
+    whole_double(word).filter(|number| !is_out_of_range(word, *number)).map_or_else(|| refuse(otherwise), Ok)
+}
+
+/// Ends of ranges are read more freely: blanks may lead, and nothing is 0.
+pub(super) fn lenient_double(word: &[u8]) -> Option<f64> {
+    match until_nul(word) {
+        [] => Some(0.0),
+        word => whole_double(word.trim_ascii_start()),
+    }
+}
+
+fn whole_double(word: &[u8]) -> Option<f64> {
+    leading(word).filter(|(number, length)| *length == word.len() && !number.is_nan()).map(|(number, _)| number)
+}
+
+/// Whether digits that are not all 0 were rounded to 0 or to infinity.
+pub(super) fn is_out_of_range(word: &[u8], number: f64) -> bool {
+    if number != 0.0 {
+        return number.is_infinite() && word.iter().any(u8::is_ascii_digit);
+    }
+    let letters = word.iter().map(u8::to_ascii_lowercase);
+    let exponent = if letters.clone().any(|letter| letter == b'x') { b'p' } else { b'e' };
+    letters.take_while(|letter| ![exponent, 0].contains(letter)).any(|digit| digit.is_ascii_hexdigit() && digit != b'0')
+}
+
+pub(super) fn keys_at(args: Args<'_>, places: Range<usize>, limits: Limits<'_>) -> Result<Vec<Key>, Refusal> {
+    args.from(places.start).take(places.len()).map(|key| limits.key(key)).collect()
+}
+
+/// From one index to another, both included. Negative ones count from the end, which is -1.
+#[derive(Clone, Copy)]
+pub(super) struct Indexes(i64, i64);
+
+impl Indexes {
+    pub(super) fn parse(first: &[u8], last: &[u8]) -> Result<Self, Refusal> {
+        Ok(Self(integer(first)?, integer(last)?))
+    }
+
+    pub(super) fn of(self, length: usize) -> Range<usize> {
+        let place = |index: i64, past: usize| match index {
+            ..0 => (length + past).saturating_sub(magnitude(index)),
+            _ => magnitude(index).saturating_add(past).min(length),
+        };
+        let start = place(self.0, 0);
+        start..place(self.1, 1).max(start)
+    }
+
+    /// How many they are at most, of any collection.
+    pub(super) fn count_max(self) -> usize {
+        self.of(u32::MAX as usize).len().max(if self.0 < 0 && self.1 >= 0 { magnitude(self.0) } else { 0 })
+    }
+}
+
+/// The options at the end of a command, read from left to right.
+pub(super) struct OptionReader<'a> {
+    args: Args<'a>,
+    place: usize,
+}
+
+impl<'a> OptionReader<'a> {
+    pub(super) fn new(args: Args<'a>, place: usize) -> Self {
+        Self { args, place }
+    }
+
+    pub(super) fn left(&self) -> usize {
+        self.args.len().saturating_sub(self.place)
+    }
+
+    /// Takes the next word if it is `name`, and at least `operands` words follow it.
+    pub(super) fn takes(&mut self, name: &str, operands: usize) -> bool {
+        let is = self.left() > operands && self.args.is(self.place, name);
+        self.place += usize::from(is);
+        is
+    }
+
+    pub(super) fn word(&mut self) -> &'a [u8] {
+        self.place += 1;
+        self.args.at(self.place - 1)
+    }
+
+    /// Takes words as long as they are among `names`, and tells which of those were there.
+    pub(super) fn flags<const N: usize>(&mut self, names: [&str; N]) -> [bool; N] {
+        let mut flags = [false; N];
+        while let Some((_, flag)) = names.iter().zip(&mut flags).find(|(name, _)| self.takes(name, 0)) {
+            *flag = true;
+        }
+        flags
+    }
+}

@@ -1,0 +1,106 @@
+//! Commands on sorted sets whose scores are points on the earth. Searches are in `geo_search.rs`.
+
+use super::arguments::{OptionReader, double, refuse};
+use super::sorted_sets::{Scoring, number_steps};
+use super::sphere::GeoPoint;
+use super::typed::{Effort, read};
+use crate::api::resp::args::{Args, Limits, Refusal, syntax};
+use crate::api::resp::commands::spec::{O_LENGTH, ONE_KEY, Spec};
+use crate::api::resp::reply::{LineReply, Reply};
+use crate::api::resp::request::Request;
+use crate::collections::SortedSet;
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("geoadd", -5, "write", ONE_KEY, add)
+        .about("geo", "3.2.0", O_LENGTH, "Adds members at given points, or moves them")
+        .costs(number_steps),
+    Spec::new("geopos", -2, "readonly", ONE_KEY, |a, l| each(a, l, coordinates, |reply| reply.nil_array()))
+        .about("geo", "3.2.0", O_LENGTH, "The longitude and latitude of members"),
+    Spec::new("geohash", -2, "readonly", ONE_KEY, |a, l| each(a, l, geohash, |reply| reply.nil()))
+        .about("geo", "3.2.0", O_LENGTH, "The geohashes of members"),
+    Spec::new("geodist", -4, "readonly", ONE_KEY, distance)
+        .about("geo", "3.2.0", O_LENGTH, "The distance between two members"),
+];
+
+pub(super) fn read_point(options: &mut OptionReader<'_>) -> Result<GeoPoint, Refusal> {
+    let (longitude, latitude) = (double(options.word())?, double(options.word())?);
+    let point = GeoPoint { longitude, latitude };
+    if point.is_on_map() {
+        Ok(point)
+    } else {
+        refuse(&format!("invalid longitude,latitude pair {longitude:.6},{latitude:.6}"))
+    }
+}
+
+pub(super) fn unit_meters(unit: &[u8]) -> Result<f64, Refusal> {
+    match &*unit.to_ascii_lowercase() {
+        b"m" => Ok(1.0),
+        b"km" => Ok(1_000.0),
+        b"ft" => Ok(0.3048),
+        b"mi" => Ok(1_609.34),
+        _ => refuse("unsupported unit provided. please use M, KM, FT, MI"),
+    }
+}
+
+pub(super) fn point_of(set: &SortedSet, member: &[u8]) -> Option<GeoPoint> {
+    set.rank(member).map(|rank| GeoPoint::of_score(set.score(rank)))
+}
+
+pub(super) fn coordinates(point: GeoPoint, reply: &mut Reply<'_>) {
+    reply.array(2);
+    for degrees in [point.longitude, point.latitude] {
+        reply.line_of(
+            LineReply::Double,
+            format!("{degrees:.17}").trim_end_matches('0').trim_end_matches('.').as_bytes(),
+        );
+    }
+}
+
+pub(super) fn rounded_distance(distance: f64, reply: &mut Reply<'_>) {
+    reply.bulk(format!("{distance:.4}").as_bytes());
+}
+
+fn geohash(point: GeoPoint, reply: &mut Reply<'_>) {
+    reply.bulk(&point.geohash());
+}
+
+fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let (mut options, mut scores) = (OptionReader::new(args, 2), Vec::new());
+    let [only_new, only_old, counts_changed] = options.flags(["NX", "XX", "CH"]);
+    if options.left() == 0 || !options.left().is_multiple_of(3) || only_new && only_old {
+        return Err(syntax());
+    }
+    while options.left() > 0 {
+        scores.push(read_point(&mut options)?.score());
+        options.word();
+    }
+    Scoring { only_new, only_old, counts_changed, ..Scoring::default() }.request(args, limits, scores, 3)
+}
+
+fn each(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    found: fn(GeoPoint, &mut Reply<'_>),
+    absent: fn(&mut Reply<'_>),
+) -> Result<Request, Refusal> {
+    read(args, limits, Effort::Pass, move |set: &SortedSet, args, reply| {
+        reply.array(args.len() - 2);
+        for rank in set.ranks(args.from(2)) {
+            match rank {
+                Some(rank) => found(GeoPoint::of_score(set.score(rank)), reply),
+                None => absent(reply),
+            }
+        }
+    })
+}
+
+fn distance(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let unit = if args.len() > 5 { Err(syntax()) } else { args.from(4).next().map_or(Ok(1.0), unit_meters) }?;
+    read(args, limits, Effort::Pass, move |set, args, reply| {
+        match point_of(set, args.at(2)).zip(point_of(set, args.at(3))) {
+            Some((from, to)) => rounded_distance(from.distance(to) / unit, reply),
+            None => reply.nil(),
+        }
+    })
+}

@@ -1,0 +1,221 @@
+//! `GEOSEARCH` and its older forms. A search looks at every member.
+
+use self::GeoSyntax::{AroundMember, AroundPoint, Keywords};
+use super::arguments::{OptionReader, double_or, magnitude, refuse};
+use super::geo::{coordinates, point_of, read_point, rounded_distance, unit_meters};
+use super::sphere::{GeoArea, GeoPoint};
+use super::typed::program;
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::commands::spec::{O_LENGTH, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::collections::{Collection as _, SortedSet};
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("geosearch", -7, "readonly", ONE_KEY, |a, l| search(a, l, Keywords, false))
+        .about("geo", "6.2.0", O_LENGTH, "The members within a circle or a box"),
+    Spec::new("geosearchstore", -8, "write", TWO_KEYS, |a, l| search(a, l, Keywords, true))
+        .about("geo", "6.2.0", O_LENGTH, "Sets a key to the members within a circle or a box"),
+    Spec::new("georadius", -6, "write", ONE_KEY, |a, l| search(a, l, AroundPoint, true))
+        .about("geo", "3.2.0", O_LENGTH, "The members around a point, which it may store")
+        .may_store(6),
+    Spec::new("georadius_ro", -6, "readonly", ONE_KEY, |a, l| search(a, l, AroundPoint, false))
+        .about("geo", "3.2.10", O_LENGTH, "The members around a point"),
+    Spec::new("georadiusbymember", -5, "write", ONE_KEY, |a, l| search(a, l, AroundMember, true))
+        .about("geo", "3.2.0", O_LENGTH, "The members around another, which it may store")
+        .may_store(5),
+    Spec::new("georadiusbymember_ro", -5, "readonly", ONE_KEY, |a, l| search(a, l, AroundMember, false))
+        .about("geo", "3.2.10", O_LENGTH, "The members around another"),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum GeoSyntax {
+    AroundPoint,
+    AroundMember,
+    Keywords,
+}
+
+#[derive(Default)]
+struct GeoSearch<'a> {
+    /// The center is one of these two.
+    point: Option<GeoPoint>,
+    member: Option<&'a [u8]>,
+    area: Option<GeoArea>,
+    unit_meters: f64,
+    with_distance: bool,
+    with_score: bool,
+    with_coordinates: bool,
+    /// None where no order is asked for.
+    is_descending: Option<bool>,
+    count: Option<usize>,
+    /// The first that are found will do.
+    takes_any: bool,
+    target: Option<&'a [u8]>,
+    stores_distance: bool,
+}
+
+fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> Result<Request, Refusal> {
+    let source = limits.key(args.at(1 + usize::from(form == Keywords && writes)))?;
+    // Only the target matters yet: a wrong type and an unknown member are told before the faults behind them.
+    let mut early = GeoSearch::default();
+    let target =
+        early.parse(args, form, writes, false).ok().and(early.target).map(|key| limits.key(key)).transpose()?;
+    let keys = (source.clone(), target.clone());
+    let run = program(args, move |args, work, reply| {
+        let (set, mut search) = (work.open::<SortedSet>(&source)?, GeoSearch::default());
+        work.pay_all(&set)?;
+        let parsed = search.parse(args, form, writes, !set.is_empty());
+        let center = search.point.or_else(|| point_of(&set, search.member?));
+        if center.is_none() && search.member.is_some() && !set.is_empty() {
+            return refuse("could not decode requested zset member");
+        }
+        parsed?;
+        let found = search.find(&set, center.unwrap_or_default());
+        work.pay_each(4 * found.len())?;
+        let Some(target) = &target else {
+            search.answer(&set, &found, reply);
+            return Ok(());
+        };
+        let entry =
+            |(distance, rank)| if search.stores_distance { (distance, set.name(rank)) } else { set.entry(rank) };
+        let event = if form == Keywords { "geosearchstore" } else { "georadiusstore" };
+        work.store(target, &SortedSet::default().with(found.into_iter().map(entry)), event, reply)
+    });
+    Ok(match keys {
+        (source, Some(target)) => Request::atomic(vec![source, target], run),
+        (source, None) => Request::query([source], run),
+    })
+}
+
+impl<'a> GeoSearch<'a> {
+    /// Keeps what it has read up to a fault.
+    fn parse(&mut self, args: Args<'a>, form: GeoSyntax, writes: bool, has_members: bool) -> Result<(), Refusal> {
+        let mut options = OptionReader::new(args, 2 + usize::from(form == Keywords && writes));
+        match form {
+            Keywords => self.target = writes.then(|| args.at(1)),
+            AroundPoint => self.point = Some(read_point(&mut options)?),
+            AroundMember => self.member = Some(options.word()),
+        }
+        if form != Keywords {
+            let circle = self.circle(&mut options);
+            // Redis does not look at the radius around a member of a key without a value.
+            if form == AroundPoint || has_members {
+                circle?;
+            }
+        }
+        while options.left() > 0 {
+            if !(form == Keywords && self.takes_place(&mut options)?) {
+                self.option(&mut options, form, writes)?;
+            }
+        }
+        self.check(form, &String::from_utf8_lossy(args.at(0)))
+    }
+
+    fn circle(&mut self, options: &mut OptionReader<'_>) -> Result<(), Refusal> {
+        let (radius, unit) = (options.word(), options.word());
+        let radius = double_or(radius, "need numeric radius")?;
+        self.unit_meters = if radius < 0.0 { refuse("radius cannot be negative") } else { unit_meters(unit) }?;
+        self.area = Some(GeoArea::Circle { radius: radius * self.unit_meters });
+        Ok(())
+    }
+
+    /// Reads a center or an area, if one is next.
+    fn takes_place(&mut self, options: &mut OptionReader<'a>) -> Result<bool, Refusal> {
+        if self.point.is_none() && options.takes("FROMMEMBER", 1) {
+            self.member = Some(options.word());
+        } else if self.member.is_none() && options.takes("FROMLONLAT", 2) {
+            self.point = Some(read_point(options)?);
+        } else if !matches!(self.area, Some(GeoArea::Rectangle { .. })) && options.takes("BYRADIUS", 2) {
+            self.circle(options)?;
+        } else if !matches!(self.area, Some(GeoArea::Circle { .. })) && options.takes("BYBOX", 3) {
+            let width = double_or(options.word(), "need numeric width")?;
+            let height = double_or(options.word(), "need numeric height")?;
+            if width.min(height) < 0.0 {
+                return refuse("height or width cannot be negative");
+            }
+            self.unit_meters = unit_meters(options.word())?;
+            self.area = Some(GeoArea::Rectangle { width: width * self.unit_meters, height: height * self.unit_meters });
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    fn option(&mut self, options: &mut OptionReader<'a>, form: GeoSyntax, writes: bool) -> Result<(), Refusal> {
+        match &*options.word().to_ascii_lowercase() {
+            b"withdist" => self.with_distance = true,
+            b"withhash" => self.with_score = true,
+            b"withcoord" => self.with_coordinates = true,
+            b"any" => self.takes_any = true,
+            b"asc" => self.is_descending = Some(false),
+            b"desc" => self.is_descending = Some(true),
+            b"count" if options.left() > 0 => match integer(options.word())? {
+                ..1 => return refuse("COUNT must be > 0"),
+                count => self.count = Some(magnitude(count)),
+            },
+            b"storedist" if writes && form == Keywords => self.stores_distance = true,
+            word @ (b"store" | b"storedist") if writes && form != Keywords && options.left() > 0 => {
+                (self.target, self.stores_distance) = (Some(options.word()), word == b"storedist");
+            }
+            _ => return Err(syntax()),
+        }
+        Ok(())
+    }
+
+    fn check(&self, form: GeoSyntax, command: &str) -> Result<(), Refusal> {
+        if self.target.is_some() && self.extras() > 0 {
+            let what = if form == Keywords { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
+            refuse(&format!("{what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"))
+        } else if self.point.is_none() && self.member.is_none() {
+            refuse(&format!("exactly one of FROMMEMBER or FROMLONLAT can be specified for {command}"))
+        } else if form == Keywords && self.area.is_none() {
+            refuse(&format!("exactly one of BYRADIUS and BYBOX can be specified for {command}"))
+        } else if self.takes_any && self.count.is_none() {
+            refuse("the ANY argument requires COUNT argument")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// How much is told of a member beside its name.
+    fn extras(&self) -> usize {
+        [self.with_distance, self.with_score, self.with_coordinates].into_iter().map(usize::from).sum()
+    }
+
+    /// Distances in the unit that was asked for, and ranks.
+    fn find(&self, set: &SortedSet, center: GeoPoint) -> Vec<(f64, usize)> {
+        let within =
+            |rank| Some((self.area?.distance(center, GeoPoint::of_score(set.score(rank)))? / self.unit_meters, rank));
+        let count = self.count.unwrap_or(usize::MAX);
+        let mut found: Vec<_> =
+            (0..set.len()).filter_map(within).take(if self.takes_any { count } else { usize::MAX }).collect();
+        match self.is_descending {
+            None if self.count.is_none() || self.takes_any => {}
+            Some(true) => found.sort_by(|one, other| other.0.total_cmp(&one.0)),
+            _ => found.sort_by(|one, other| one.0.total_cmp(&other.0)),
+        }
+        found.truncate(count);
+        found
+    }
+
+    fn answer(&self, set: &SortedSet, found: &[(f64, usize)], reply: &mut Reply<'_>) {
+        reply.array(found.len());
+        for &(distance, rank) in found {
+            let (score, member) = set.entry(rank);
+            if self.extras() > 0 {
+                reply.array(1 + self.extras());
+            }
+            reply.bulk(member);
+            if self.with_distance {
+                rounded_distance(distance, reply);
+            }
+            if self.with_score {
+                reply.integer(score as i64);
+            }
+            if self.with_coordinates {
+                coordinates(GeoPoint::of_score(score), reply);
+            }
+        }
+    }
+}

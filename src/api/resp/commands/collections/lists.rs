@@ -1,0 +1,163 @@
+//! Commands on lists. Those that take from an end are in `pops.rs`.
+
+use super::arguments::{Indexes, OptionReader, at_least, magnitude, or_unlimited, refuse, signed_count};
+use super::listing::{bulks, directed};
+use super::typed::{Adds, Effort, edit, length, read};
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::commands::spec::{O_1, O_ANSWERED, O_LENGTH, ONE_KEY, Spec};
+use crate::api::resp::request::Request;
+use crate::collections::{Collection as _, List};
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("lpush", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::First, true))
+        .about("list", "1.0.0", O_LENGTH, "Adds elements at the head"),
+    Spec::new("rpush", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::Last, true))
+        .about("list", "1.0.0", O_LENGTH, "Adds elements at the tail"),
+    Spec::new("lpushx", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::First, false))
+        .about("list", "2.2.0", O_LENGTH, "Adds elements at the head, if there is a list"),
+    Spec::new("rpushx", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::Last, false))
+        .about("list", "2.2.0", O_LENGTH, "Adds elements at the tail, if there is a list"),
+    Spec::new("llen", 2, "readonly", ONE_KEY, length::<List>)
+        .about("list", "1.0.0", O_1, "How many elements there are"),
+    Spec::new("lrange", 4, "readonly", ONE_KEY, range)
+        .about("list", "1.0.0", O_ANSWERED, "The elements from one index to another"),
+    Spec::new("lindex", 3, "readonly", ONE_KEY, get)
+        .about("list", "1.0.0", O_1, "The element at an index"),
+    Spec::new("lset", 4, "write", ONE_KEY, set)
+        .about("list", "1.0.0", O_LENGTH, "Replaces the element at an index"),
+    Spec::new("linsert", 5, "write", ONE_KEY, insert)
+        .about("list", "2.2.0", O_LENGTH, "Adds an element before or after another"),
+    Spec::new("ltrim", 4, "write", ONE_KEY, trim)
+        .about("list", "1.0.0", O_LENGTH, "Keeps only the elements from one index to another"),
+    Spec::new("lrem", 4, "write", ONE_KEY, remove)
+        .about("list", "1.0.0", O_LENGTH, "Removes elements that equal a given one"),
+    Spec::new("lpos", -3, "readonly", ONE_KEY, position)
+        .about("list", "6.0.6", O_LENGTH, "The indexes of elements that equal a given one"),
+];
+
+/// An end of a list or of a sorted set.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extremity {
+    First,
+    Last,
+}
+
+/// The list once each of `elements` was pushed, and the name of the event.
+pub(super) fn pushed<'a>(
+    list: &List,
+    end: Extremity,
+    elements: impl DoubleEndedIterator<Item = &'a [u8]> + Clone,
+) -> (List, &'static str) {
+    match end {
+        Extremity::First => (list.spliced(0..0, elements.rev()), "lpush"),
+        Extremity::Last => (list.spliced(list.len()..list.len(), elements), "rpush"),
+    }
+}
+
+fn push(args: Args<'_>, limits: Limits<'_>, end: Extremity, creates: bool) -> Result<Request, Refusal> {
+    edit(args, limits, Adds::Arguments, move |list: &List, editor, reply| {
+        if list.is_empty() && !creates {
+            reply.count(0);
+            return Ok(());
+        }
+        let (after, event) = pushed(list, end, editor.args.from(2));
+        editor.save(&after, event).map(|()| reply.count(after.len()))
+    })
+}
+
+fn range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let indexes = Indexes::parse(args.at(2), args.at(3))?;
+    read(args, limits, Effort::Elements(indexes.count_max()), move |list: &List, _, reply| {
+        bulks(indexes.of(list.len()).map(|place| list.name(place)), reply);
+    })
+}
+
+fn place_of(index: &[u8], list: &List) -> Result<Option<usize>, Refusal> {
+    Ok(Indexes::parse(index, index)?.of(list.len()).next())
+}
+
+fn get(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    read(args, limits, Effort::Elements(1), |list: &List, args, reply| match place_of(args.at(2), list) {
+        Ok(Some(place)) => reply.bulk(list.name(place)),
+        Err(refusal) if !list.is_empty() => reply.refusal(&refusal),
+        _ => reply.nil(),
+    })
+}
+
+fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    edit(args, limits, Adds::Arguments, |list: &List, editor, reply| {
+        if list.is_empty() {
+            return refuse("no such key");
+        }
+        let Some(place) = place_of(editor.args.at(2), list)? else { return refuse("index out of range") };
+        editor.save(&list.spliced(place..place + 1, [editor.args.at(3)]), "lset").map(|()| reply.ok())
+    })
+}
+
+fn insert(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let shift = ["BEFORE", "AFTER"].iter().position(|side| args.is(2, side)).ok_or_else(syntax)?;
+    edit(args, limits, Adds::Arguments, move |list: &List, editor, reply| {
+        let Some(pivot) = list.names().position(|element| element == editor.args.at(3)) else {
+            reply.integer(if list.is_empty() { 0 } else { -1 });
+            return Ok(());
+        };
+        let after = list.spliced(pivot + shift..pivot + shift, [editor.args.at(4)]);
+        editor.save(&after, "linsert").map(|()| reply.count(after.len()))
+    })
+}
+
+fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let indexes = Indexes::parse(args.at(2), args.at(3))?;
+    edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
+        let kept = indexes.of(list.len());
+        if kept.len() < list.len() {
+            editor.save(&list.trimmed(kept), "ltrim")?;
+        }
+        reply.ok();
+        Ok(())
+    })
+}
+
+fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let count = integer(args.at(2))?;
+    edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
+        let element = editor.args.at(3);
+        let equal = directed(0..list.len(), count < 0).filter(|place| list.name(*place) == element);
+        let places: Vec<_> = equal.take(or_unlimited(magnitude(count))).collect();
+        editor.work.pay_each(places.len())?;
+        editor.save_counted(list, &list.without(places), "lrem", reply)
+    })
+}
+
+fn position(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let (mut options, mut rank, mut count, mut compared) = (OptionReader::new(args, 3), 1, None, 0);
+    while options.left() > 0 {
+        if options.takes("RANK", 1) {
+            rank = signed_count(options.word())?;
+        } else if options.takes("COUNT", 1) {
+            count = Some(at_least(0, options.word(), "COUNT can't be negative")?);
+        } else if options.takes("MAXLEN", 1) {
+            compared = at_least(0, options.word(), "MAXLEN can't be negative")?;
+        } else {
+            return Err(syntax());
+        }
+        if rank == 0 {
+            return refuse(
+                "RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start \
+                 from the end of the list",
+            );
+        }
+    }
+    read(args, limits, count.map_or(Effort::Pass, |_| Effort::ALL), move |list: &List, args, reply| {
+        let (places, element) = (directed(0..list.len(), rank < 0).take(or_unlimited(compared)), args.at(2));
+        let equal = places.filter(|place| list.name(*place) == element).skip(magnitude(rank) - 1);
+        let found: Vec<_> = equal.take(count.map_or(1, or_unlimited)).collect();
+        if count.is_some() {
+            reply.array(found.len());
+        } else if found.is_empty() {
+            reply.nil();
+        }
+        found.into_iter().for_each(|place| reply.count(place));
+    })
+}

@@ -1,0 +1,272 @@
+//! Commands that take from an end of a list or of a sorted set, and their forms that wait for an element.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::arguments::{OptionReader, at_least, double_or, keys_at, pop_count, refuse};
+use super::listing::{bulks, directed, scored};
+use super::lists::Extremity::{First, Last};
+use super::lists::{Extremity, pushed};
+use super::typed::{Adds, Ran, edit};
+use crate::api::resp::args::{Args, Limits, Refusal, syntax, wrong_arity};
+use crate::api::resp::commands::spec::{KeyPlaces, NO_KEY, O_LENGTH, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::operation::{Wait, Workspace};
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::api::resp::spelling::bytes_of;
+use crate::collections::{Collection, List, SortedSet};
+use crate::types::Key;
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("lpop", -2, "write", ONE_KEY, |a, l| pop_list(a, l, First))
+        .about("list", "1.0.0", O_LENGTH, "Takes elements from the head"),
+    Spec::new("rpop", -2, "write", ONE_KEY, |a, l| pop_list(a, l, Last))
+        .about("list", "1.0.0", O_LENGTH, "Takes elements from the tail"),
+    Spec::new("blpop", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<List>(a, l, First))
+        .about("list", "2.0.0", O_LENGTH, "Takes the head of the first list that has one, or waits")
+        .blocking(),
+    Spec::new("brpop", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<List>(a, l, Last))
+        .about("list", "2.0.0", O_LENGTH, "Takes the tail of the first list that has one, or waits")
+        .blocking(),
+    Spec::new("lmpop", -4, "write", NO_KEY, |a, l| pop_first::<List>(a, l, None))
+        .about("list", "7.0.0", O_LENGTH, "Takes elements from the first list that has any")
+        .counts_keys(1),
+    Spec::new("blmpop", -5, "write", NO_KEY, |a, l| pop_first::<List>(a, l, Some(a.at(1))))
+        .about("list", "7.0.0", O_LENGTH, "Takes elements from the first list that has any, or waits")
+        .counts_keys(2).blocking(),
+    Spec::new("lmove", 5, "write", TWO_KEYS, |a, l| move_one(a, l, ends(a)?, None))
+        .about("list", "6.2.0", O_LENGTH, "Moves an element from one list to another"),
+    Spec::new("blmove", 6, "write", TWO_KEYS, |a, l| move_one(a, l, ends(a)?, Some(a.at(5))))
+        .about("list", "6.2.0", O_LENGTH, "Moves an element from one list to another, or waits")
+        .blocking(),
+    Spec::new("rpoplpush", 3, "write", TWO_KEYS, |a, l| move_one(a, l, (Last, First), None))
+        .about("list", "1.2.0", O_LENGTH, "Moves the tail of one list to the head of another"),
+    Spec::new("brpoplpush", 4, "write", TWO_KEYS, |a, l| move_one(a, l, (Last, First), Some(a.at(3))))
+        .about("list", "2.2.0", O_LENGTH, "Moves the tail of one list to the head of another, or waits")
+        .blocking(),
+    Spec::new("zpopmin", -2, "write", ONE_KEY, |a, l| pop_sorted(a, l, First))
+        .about("sorted-set", "5.0.0", O_LENGTH, "Takes the members with the lowest scores"),
+    Spec::new("zpopmax", -2, "write", ONE_KEY, |a, l| pop_sorted(a, l, Last))
+        .about("sorted-set", "5.0.0", O_LENGTH, "Takes the members with the highest scores"),
+    Spec::new("bzpopmin", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<SortedSet>(a, l, First))
+        .about("sorted-set", "5.0.0", O_LENGTH, "Takes the lowest member of the first set that has one, or waits")
+        .blocking(),
+    Spec::new("bzpopmax", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<SortedSet>(a, l, Last))
+        .about("sorted-set", "5.0.0", O_LENGTH, "Takes the highest member of the first set that has one, or waits")
+        .blocking(),
+    Spec::new("zmpop", -4, "write", NO_KEY, |a, l| pop_first::<SortedSet>(a, l, None))
+        .about("sorted-set", "7.0.0", O_LENGTH, "Takes members from the first set that has any")
+        .counts_keys(1),
+    Spec::new("bzmpop", -5, "write", NO_KEY, |a, l| pop_first::<SortedSet>(a, l, Some(a.at(1))))
+        .about("sorted-set", "7.0.0", O_LENGTH, "Takes members from the first set that has any, or waits")
+        .counts_keys(2).blocking(),
+];
+
+const ALL_BUT_LAST: KeyPlaces = (1, -2, 1);
+
+/// A collection with two ends.
+trait Poppable: Collection {
+    /// What commands call the first end and the last.
+    const ENDS: [&str; 2];
+    /// How many replies an element makes.
+    const WIDTH: usize;
+
+    fn event(end: Extremity) -> &'static str;
+    fn cut(&self, places: Range<usize>) -> Self;
+    fn answer(&self, place: usize, reply: &mut Reply<'_>);
+}
+
+impl Poppable for List {
+    const ENDS: [&str; 2] = ["LEFT", "RIGHT"];
+    const WIDTH: usize = 1;
+
+    fn event(end: Extremity) -> &'static str {
+        if end == First { "lpop" } else { "rpop" }
+    }
+
+    fn cut(&self, places: Range<usize>) -> Self {
+        self.spliced(places, [])
+    }
+
+    fn answer(&self, place: usize, reply: &mut Reply<'_>) {
+        reply.bulk(self.name(place));
+    }
+}
+
+impl Poppable for SortedSet {
+    const ENDS: [&str; 2] = ["MIN", "MAX"];
+    const WIDTH: usize = 2;
+
+    fn event(end: Extremity) -> &'static str {
+        if end == First { "zpopmin" } else { "zpopmax" }
+    }
+
+    fn cut(&self, places: Range<usize>) -> Self {
+        self.without_ranks(places)
+    }
+
+    fn answer(&self, place: usize, reply: &mut Reply<'_>) {
+        reply.bulk(self.name(place));
+        reply.double(self.score(place));
+    }
+}
+
+fn end_at<C: Poppable>(args: Args<'_>, place: usize) -> Result<Extremity, Refusal> {
+    C::ENDS.iter().zip([First, Last]).find_map(|(name, end)| args.is(place, name).then_some(end)).ok_or_else(syntax)
+}
+
+fn ends(args: Args<'_>) -> Result<(Extremity, Extremity), Refusal> {
+    Ok((end_at::<List>(args, 3)?, end_at::<List>(args, 4)?))
+}
+
+fn outermost(length: usize, end: Extremity, count: usize) -> Range<usize> {
+    if end == First { 0..count.min(length) } else { length.saturating_sub(count)..length }
+}
+
+/// Saves `from` without up to `count` elements, and returns their places, the outermost first.
+fn take<C: Poppable>(
+    from: &C,
+    key: &Key,
+    end: Extremity,
+    count: usize,
+    work: &mut Workspace<'_>,
+) -> Ran<impl ExactSizeIterator<Item = usize> + use<C>> {
+    let places = outermost(from.len(), end, count);
+    if !places.is_empty() {
+        work.pay_each(places.len())?;
+        work.save(key, &from.cut(places.clone()), C::event(end))?;
+    }
+    Ok(directed(places, end == Last))
+}
+
+fn pop_list(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
+    let count = if args.len() > 3 { Err(wrong_arity(List::event(end))) } else { pop_count(args) }?;
+    edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
+        let mut taken = take(list, editor.key, end, count.unwrap_or(1), editor.work)?.map(|place| list.name(place));
+        match count {
+            None => reply.bulk_or_nil(taken.next()),
+            Some(_) if list.is_empty() => reply.nil_array(),
+            Some(_) => bulks(taken, reply),
+        }
+        Ok(())
+    })
+}
+
+fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
+    let count = pop_count(args)?;
+    edit(args, limits, Adds::Nothing, move |set: &SortedSet, editor, reply| {
+        let taken = take(set, editor.key, end, count.unwrap_or(1), editor.work)?;
+        if count.is_some() {
+            scored(taken.map(|rank| set.entry(rank)), true, reply);
+        } else {
+            reply.array(2 * taken.len());
+            taken.for_each(|rank| set.answer(rank, reply));
+        }
+        Ok(())
+    })
+}
+
+/// Seconds, of which 0 is for ever.
+fn timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
+    let millis = (double_or(word, "timeout is not a float or out of range")? * 1_000.0).ceil();
+    match millis as i64 {
+        ..0 => refuse("timeout is negative"),
+        0 => Ok(None),
+        millis if millis.checked_add(limits.time() / 1_000_000).is_none() => refuse("timeout is out of range"),
+        millis => Ok(Some(Duration::from_millis(millis.unsigned_abs()))),
+    }
+}
+
+/// A command that takes from one of `keys`, and waits if it has `seconds`. `pop` returns false where it has found nothing.
+fn taking<C: Collection>(
+    keys: Vec<Key>,
+    target: Option<Key>,
+    seconds: Option<&[u8]>,
+    limits: Limits<'_>,
+    pop: impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Ran<bool> + Send + Sync + 'static,
+) -> Result<Request, Refusal> {
+    let run = move |work: &mut Workspace<'_>, reply: &mut Reply<'_>| {
+        pop(work, reply).or_else(|halt| halt.tell(reply).map(|()| true))
+    };
+    Ok(match seconds {
+        Some(seconds) => {
+            Request::blocking(Wait { keys, kind: C::KIND, target, timeout: timeout(seconds, limits)? }, run)
+        }
+        None => {
+            Request::atomic(keys.into_iter().chain(target).collect(), move |work, reply| run(work, reply).map(drop))
+        }
+    })
+}
+
+/// Takes from the first of `keys` that has elements. With a `count`, they are an array of their own in the reply.
+fn take_first<C: Poppable>(
+    keys: &[Key],
+    end: Extremity,
+    count: Option<usize>,
+    work: &mut Workspace<'_>,
+    reply: &mut Reply<'_>,
+) -> Ran<bool> {
+    let Some(key) = keys.iter().find(|key| work.scratch.get(key).is_some()) else {
+        reply.nil_array();
+        return Ok(false);
+    };
+    let from: C = work.open_to_change(key)?;
+    let taken = take(&from, key, end, count.unwrap_or(1), work)?;
+    reply.array(1 + count.map_or(C::WIDTH * taken.len(), |_| 1));
+    reply.bulk(&bytes_of(key));
+    if count.is_some() {
+        reply.array(taken.len());
+    }
+    for place in taken {
+        if count.is_some() && C::WIDTH > 1 {
+            reply.array(C::WIDTH);
+        }
+        from.answer(place, reply);
+    }
+    Ok(true)
+}
+
+fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
+    let (keys, seconds) = (keys_at(args, 1..args.len() - 1, limits)?, args.from(1).next_back());
+    taking::<C>(keys.clone(), None, seconds, limits, move |work, reply| take_first::<C>(&keys, end, None, work, reply))
+}
+
+fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[u8]>) -> Result<Request, Refusal> {
+    let first = 2 + usize::from(seconds.is_some());
+    let past = first.saturating_add(at_least(1, args.at(first - 1), "numkeys should be greater than 0")?);
+    let (end, mut options) = (end_at::<C>(args, past)?, OptionReader::new(args, past + 1));
+    let count =
+        if options.takes("COUNT", 1) { at_least(1, options.word(), "count should be greater than 0")? } else { 1 };
+    if options.left() > 0 {
+        return Err(syntax());
+    }
+    let keys = keys_at(args, first..past, limits)?;
+    taking::<C>(keys.clone(), None, seconds, limits, move |work, reply| {
+        take_first::<C>(&keys, end, Some(count), work, reply)
+    })
+}
+
+fn move_one(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    (from_end, to_end): (Extremity, Extremity),
+    seconds: Option<&[u8]>,
+) -> Result<Request, Refusal> {
+    let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
+    taking::<List>(vec![from.clone()], Some(to.clone()), seconds, limits, move |work, reply| {
+        let source: List = work.open_to_change(&from)?;
+        if source.is_empty() {
+            reply.nil();
+            return Ok(false);
+        }
+        let (target, places) = (work.open_to_change(&to)?, outermost(source.len(), from_end, 1));
+        let (element, rest) = (source.name(places.start), source.cut(places));
+        let (after, event) = pushed(if from == to { &rest } else { &target }, to_end, [element].into_iter());
+        work.save(&to, &after, event)?;
+        // A list that turns is never empty, and so keeps its expiry.
+        work.save(&from, if from == to { &after } else { &rest }, List::event(from_end))?;
+        reply.bulk(element);
+        Ok(true)
+    })
+}

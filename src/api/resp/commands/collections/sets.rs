@@ -1,0 +1,69 @@
+//! Commands on the members of a set. Unions and the like are in `algebra.rs`, random members in `picks.rs`.
+
+use super::listing::members;
+use super::typed::{Adds, Effort, edit, length, program, read};
+use crate::api::resp::args::{Args, Limits, Refusal};
+use crate::api::resp::commands::spec::{O_1, O_LENGTH, O_LOG, O_NAMES, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::collections::{Collection as _, Set};
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("sadd", -3, "write", ONE_KEY, add)
+        .about("set", "1.0.0", O_LENGTH, "Adds members"),
+    Spec::new("srem", -3, "write", ONE_KEY, remove)
+        .about("set", "1.0.0", O_LENGTH, "Removes members"),
+    Spec::new("scard", 2, "readonly", ONE_KEY, length::<Set>)
+        .about("set", "1.0.0", O_1, "How many members there are"),
+    Spec::new("smembers", 2, "readonly", ONE_KEY, |a, l| read(a, l, Effort::ALL, |set, _, reply| members(set, reply)))
+        .about("set", "1.0.0", O_LENGTH, "All members"),
+    Spec::new("sismember", 3, "readonly", ONE_KEY, |a, l| read(a, l, Effort::Lookup, contains))
+        .about("set", "1.0.0", O_LOG, "Whether there is such a member"),
+    Spec::new("smismember", -3, "readonly", ONE_KEY, contains_each)
+        .about("set", "6.2.0", O_NAMES, "Whether there are such members"),
+    Spec::new("smove", 4, "write", TWO_KEYS, move_member)
+        .about("set", "1.0.0", O_LENGTH, "Moves a member from one set to another"),
+];
+
+fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    edit(args, limits, Adds::Arguments, |set: &Set, editor, reply| {
+        editor.save_counted(set, &set.with(editor.args.from(2)), "sadd", reply)
+    })
+}
+
+fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    edit(args, limits, Adds::Nothing, |set: &Set, editor, reply| {
+        editor.save_counted(set, &set.without(editor.args.from(2)), "srem", reply)
+    })
+}
+
+fn contains(set: &Set, args: Args<'_>, reply: &mut Reply<'_>) {
+    args.from(2).for_each(|member| reply.count(set.contains(member).into()));
+}
+
+fn contains_each(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    read(args, limits, Effort::Lookup, |set, args, reply| {
+        reply.array(args.len() - 2);
+        contains(set, args, reply);
+    })
+}
+
+fn move_member(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
+    let keys = vec![from.clone(), to.clone()];
+    let run = program(args, move |args, work, reply| {
+        let (source, member) = (work.open_to_change::<Set>(&from)?, args.at(3));
+        let target = if source.is_empty() { Set::default() } else { work.open_to_change(&to)? };
+        let is_member = source.contains(member);
+        if is_member && from != to {
+            if !target.contains(member) {
+                work.save(&to, &target.with([member]), "sadd")?;
+            }
+            work.save(&from, &source.without([member]), "srem")?;
+        }
+        reply.count(is_member.into());
+        Ok(())
+    });
+    Ok(Request::atomic(keys, run))
+}

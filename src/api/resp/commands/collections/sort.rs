@@ -1,0 +1,168 @@
+//! `SORT`. The keys that its patterns name are part of its transaction, as those that a script finds are.
+
+use bytes::Bytes;
+
+use super::arguments::{OptionReader, is_out_of_range, lenient_double, magnitude, refuse};
+use super::listing::{bounded_bulk, directed};
+use super::typed::{ELEMENT_STEPS, Ran, opened, program};
+use crate::api::budget::{Stop, copy_steps};
+use crate::api::error::ApiError;
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::commands::spec::{ONE_KEY, Spec};
+use crate::api::resp::operation::Workspace;
+use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
+use crate::api::resp::request::Request;
+use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Hash, List, Set, SortedSet};
+use crate::types::{Key, Kind, Value};
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("sort", -2, "write", ONE_KEY, |a, l| sort(a, l, true))
+        .about("generic", "1.0.0", O_SORT, "Sorts a list, a set or a sorted set, and may store the result")
+        .may_store(2),
+    Spec::new("sort_ro", -2, "readonly", ONE_KEY, |a, l| sort(a, l, false))
+        .about("generic", "7.0.0", O_SORT, "Sorts a list, a set or a sorted set"),
+];
+
+const O_SORT: &str = "O(N log N) where N is the number of elements";
+
+#[derive(Default)]
+struct SortOptions {
+    is_descending: bool,
+    is_alpha: bool,
+    /// A `BY` names no key.
+    keeps_order: bool,
+    skipped: usize,
+    count: Option<usize>,
+    by: Option<Bytes>,
+    gets: Vec<Bytes>,
+    target: Option<Key>,
+}
+
+fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, Refusal> {
+    let (options, key) = (SortOptions::parse(args, limits, may_store)?, limits.key(args.at(1))?);
+    let keys = [&key].into_iter().chain(&options.target).cloned().collect();
+    let reads_one_key =
+        options.target.is_none() && !options.by.iter().chain(&options.gets).any(|word| word.contains(&b'*'));
+    let source = key.clone();
+    let run = program(args, move |_, work, reply| match work.scratch.get(&source).map(|value| value.kind()) {
+        Some(Kind::Set) => options.run(&work.open::<Set>(&source)?, work, reply),
+        Some(Kind::SortedSet) => options.run(&work.open::<SortedSet>(&source)?, work, reply),
+        _ => options.run(&work.open::<List>(&source)?, work, reply),
+    });
+    Ok(if reads_one_key { Request::query([key], run) } else { Request::atomic(keys, run) })
+}
+
+impl SortOptions {
+    fn parse(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Self, Refusal> {
+        let (mut options, mut sort) = (OptionReader::new(args, 2), Self::default());
+        while options.left() > 0 {
+            if options.takes("ASC", 0) {
+                sort.is_descending = false;
+            } else if options.takes("DESC", 0) {
+                sort.is_descending = true;
+            } else if options.takes("ALPHA", 0) {
+                sort.is_alpha = true;
+            } else if options.takes("LIMIT", 2) {
+                sort.skipped = magnitude(integer(options.word())?.max(0));
+                sort.count = usize::try_from(integer(options.word())?).ok();
+            } else if may_store && options.takes("STORE", 1) {
+                sort.target = Some(limits.key(options.word())?);
+            } else if options.takes("BY", 1) {
+                sort.keeps_order |= !sort.by.insert(limits.pattern(options.word())?).contains(&b'*');
+            } else if options.takes("GET", 1) {
+                sort.gets.push(limits.pattern(options.word())?);
+            } else {
+                return Err(syntax());
+            }
+        }
+        if sort.gets.is_empty() {
+            sort.gets.push(Bytes::from_static(b"#"));
+        }
+        Ok(sort)
+    }
+
+    fn run(&self, from: &impl Collection, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
+        work.pay_all(from)?;
+        let places = if self.keeps_order {
+            directed(0..from.len(), self.is_descending).collect()
+        } else {
+            self.order(from, work)?
+        };
+        let places = places.into_iter().skip(self.skipped).take(self.count.unwrap_or(usize::MAX));
+        let count = places.len().saturating_mul(self.gets.len());
+        let mut wanted = places.flat_map(|place| self.gets.iter().map(move |pattern| (pattern, from.name(place))));
+        let Some(target) = &self.target else {
+            reply.array(count);
+            return wanted.try_for_each(|(pattern, element)| {
+                bounded_bulk(look_up(pattern, element, work)?.as_deref(), work, reply)
+            });
+        };
+        let (mut elements, mut bytes) = (Vec::new(), 0);
+        for (pattern, element) in wanted {
+            let found = look_up(pattern, element, work)?.unwrap_or_default();
+            bytes += found.len() + CELL_OVERHEAD_BYTES;
+            work.check_collection(bytes)?;
+            elements.push(found);
+        }
+        work.budget.pay(copy_steps(bytes))?;
+        work.store(
+            target,
+            &List::default().spliced(0..0, elements.iter().map(|element| &**element)),
+            "sortstore",
+            reply,
+        )
+    }
+
+    /// The places of the elements, sorted.
+    fn order(&self, from: &impl Collection, work: &mut Workspace<'_>) -> Ran<Vec<usize>> {
+        let (mut rows, mut bytes) = (Vec::with_capacity(from.len()), 0);
+        for (place, element) in from.names().enumerate() {
+            let weight = look_up(self.by.as_deref().unwrap_or(b"#"), element, work)?;
+            // Many elements may name one long value, and sorting cannot be stopped once it has begun.
+            let length = weight.as_ref().map_or(0, Bytes::len);
+            bytes += length;
+            if bytes > REPLY_BYTES_MAX {
+                return Err(ApiError::TooLarge(format!(
+                    "SORT compares values of at most {REPLY_BYTES_MAX} bytes together"
+                ))
+                .into());
+            }
+            work.budget.pay(4 * length)?;
+            let number = weight.as_deref().filter(|_| !self.is_alpha).map_or(Ok(0.0), number_of)?;
+            rows.push((number, weight, place));
+        }
+        rows.sort_by(|one, other| {
+            let (one, other) = if self.is_descending { (other, one) } else { (one, other) };
+            let texts = || if self.is_alpha { one.1.cmp(&other.1) } else { from.name(one.2).cmp(from.name(other.2)) };
+            one.0.total_cmp(&other.0).then_with(texts)
+        });
+        Ok(rows.into_iter().map(|(.., place)| place).collect())
+    }
+}
+
+fn number_of(text: &[u8]) -> Result<f64, Refusal> {
+    match lenient_double(text) {
+        // Adding 0 turns -0 into 0.
+        Some(number) if !is_out_of_range(text, number) => Ok(number + 0.0),
+        _ => refuse("One or more scores can't be converted into double"),
+    }
+}
+
+/// `#` is the element. In any other pattern it takes the place of the first `*`, which names a string, or with `->` a field of a hash.
+fn look_up(pattern: &[u8], element: &[u8], work: &mut Workspace<'_>) -> Result<Option<Bytes>, Stop> {
+    work.budget.pay(ELEMENT_STEPS + pattern.len() + element.len())?;
+    let mut halves = pattern.splitn(2, |byte| *byte == b'*');
+    let Some((before, after)) = halves.next().zip(halves.next()) else {
+        return Ok((pattern == b"#").then(|| Bytes::copy_from_slice(element)));
+    };
+    let arrow = memchr::memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
+    let (after, field) = after.split_at(arrow.unwrap_or(after.len()));
+    let value = work.load(&[before, element, after].concat())?;
+    Ok(match field.strip_prefix(b"->") {
+        Some(field) => {
+            opened::<Hash>(value.as_ref()).ok().and_then(|hash| Some(hash.bytes().slice_ref(hash.get(field)?)))
+        }
+        None => value.filter(|value| !value.is_collection()).map(Value::into_bytes),
+    })
+}

@@ -1,0 +1,273 @@
+//! The shapes of `operation.rs` for a key that has to hold a collection of one type. A key without a value holds the empty one.
+//!
+//! A command gets a copy of its arguments when it runs, as Redis finds some faults in them only after it has looked at the key.
+//! It checks, then saves, then answers: a refusal leaves neither a change nor half a reply.
+
+use crate::api::budget::{SMALL_STEPS_MAX, Stop, copy_steps};
+use crate::api::error::ApiError;
+use crate::api::resp::args::{Args, Limits, Refusal, wrong_type};
+use crate::api::resp::inline::LineWords;
+use crate::api::resp::operation::{View, Workspace};
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::collections::{CELL_OVERHEAD_BYTES, Collection};
+use crate::types::{Key, Value};
+
+/// What it takes to find, sort or answer one element.
+pub(super) const ELEMENT_STEPS: usize = 256;
+
+/// Why a command ends early.
+pub(super) enum Halt {
+    /// This is its answer, and its transaction goes on.
+    Refused(Refusal),
+    Stopped(Stop),
+}
+
+pub(super) type Ran<T = ()> = Result<T, Halt>;
+
+impl From<Refusal> for Halt {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl From<Stop> for Halt {
+    fn from(stop: Stop) -> Self {
+        Self::Stopped(stop)
+    }
+}
+
+impl From<ApiError> for Halt {
+    fn from(why: ApiError) -> Self {
+        Self::Stopped(why.into())
+    }
+}
+
+impl Halt {
+    pub(super) fn tell(self, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        match self {
+            Self::Refused(refusal) => reply.refusal(&refusal),
+            Self::Stopped(stop) => return Err(stop),
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn opened<C: Collection>(value: Option<&Value>) -> Result<C, Refusal> {
+    match value {
+        None => Ok(C::default()),
+        Some(value) if value.kind() != C::KIND => Err(wrong_type()),
+        Some(value) => C::open(value.clone().into_bytes()).map_err(|why| Refusal::new(format!("ERR {why}"))),
+    }
+}
+
+impl Workspace<'_> {
+    pub(super) fn open<C: Collection>(&mut self, key: &Key) -> Ran<C> {
+        Ok(opened(self.scratch.get(key).as_ref())?)
+    }
+
+    /// Pays for one pass over it, and for a copy.
+    pub(super) fn open_to_change<C: Collection>(&mut self, key: &Key) -> Ran<C> {
+        let collection: C = self.open(key)?;
+        self.budget.pay(copy_steps(collection.bytes().len()) + 8 * collection.len())?;
+        Ok(collection)
+    }
+
+    /// Pays for sorting, hashing or answering all of it.
+    pub(super) fn pay_all(&self, collection: &impl Collection) -> Ran {
+        self.pay_each(collection.len())?;
+        Ok(self.budget.pay(collection.bytes().len())?)
+    }
+
+    pub(super) fn pay_each(&self, elements: usize) -> Ran {
+        Ok(self.budget.pay(elements.saturating_mul(ELEMENT_STEPS))?)
+    }
+
+    /// Ends the whole transaction where a collection is too large. Scripts written for Redis take a job from one key and add it to
+    /// another, and would lose it if only the second command failed.
+    pub(super) fn check_collection(&self, bytes: usize) -> Ran {
+        let max = self.scratch.value_bytes_max();
+        if bytes > max {
+            return Err(ApiError::TooLarge(format!(
+                "the collection would take more than value_size_max, {max} bytes; nothing was written: remove elements, \
+                 spread them over several keys, or raise store.value_size_max"
+            ))
+            .into());
+        }
+        Ok(())
+    }
+
+    /// Puts a changed collection, which expires when it would have. `event` is the name of its keyspace event.
+    pub(super) fn save<C: Collection>(&mut self, key: &Key, collection: &C, event: &str) -> Ran {
+        if collection.is_empty() {
+            self.scratch.put(key, None);
+        } else {
+            self.check_collection(collection.bytes().len())?;
+            self.scratch.replace(key, Value::from(collection.bytes().clone()).of_kind(C::KIND));
+        }
+        self.scratch.note(key, event);
+        Ok(())
+    }
+
+    /// Puts a result in the place of whatever the key holds, and answers its length.
+    pub(super) fn store(&mut self, key: &Key, result: &impl Collection, event: &str, reply: &mut Reply<'_>) -> Ran {
+        self.check_collection(result.bytes().len())?;
+        if !result.is_empty() || self.scratch.get(key).is_some() {
+            self.scratch.put(key, None);
+            self.save(key, result, event)?;
+        }
+        reply.count(result.len());
+        Ok(())
+    }
+}
+
+/// What a read takes.
+#[derive(Clone, Copy)]
+pub(super) enum Effort {
+    /// It answers numbers, and finds them by bisection.
+    Lookup,
+    /// It answers numbers, and looks at every element for them.
+    Pass,
+    /// It answers so many elements at most, none of them twice.
+    Elements(usize),
+}
+
+impl Effort {
+    pub(super) const ALL: Self = Self::Elements(usize::MAX);
+}
+
+struct TypedView<F> {
+    effort: Effort,
+    words: LineWords,
+    answer: F,
+}
+
+impl<F: Fn(Option<&Value>, Args<'_>, &mut Reply<'_>) -> Result<(), Refusal> + Send + Sync> View for TypedView<F> {
+    fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
+        (self.answer)(value, self.words.args(), reply).unwrap_or_else(|refusal| reply.refusal(&refusal));
+    }
+
+    fn steps(&self, length: usize) -> usize {
+        argument_steps(&self.words)
+            + match self.effort {
+                Effort::Lookup => 0,
+                Effort::Pass => length / 4 * self.words.args().from(2).len().min(8),
+                Effort::Elements(count) => count.saturating_mul(ELEMENT_STEPS).min(8 * length),
+            }
+    }
+
+    fn sends_value(&self) -> bool {
+        matches!(self.effort, Effort::Elements(_))
+    }
+}
+
+fn argument_steps(words: &LineWords) -> usize {
+    words.weight() + 2 * ELEMENT_STEPS * words.args().from(2).len()
+}
+
+/// Answers from the collection that the first argument names.
+pub(super) fn read<C: Collection>(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    effort: Effort,
+    answer: impl Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync + 'static,
+) -> Result<Request, Refusal> {
+    // A view of a key without a value is answered on the spot, whatever that takes.
+    if args.len() > SMALL_STEPS_MAX / ELEMENT_STEPS {
+        return query(args, limits, move |collection, args, work, reply| {
+            work.pay_all(collection).map(|()| answer(collection, args, reply))
+        });
+    }
+    let answer = move |value: Option<&Value>, args: Args<'_>, reply: &mut Reply<'_>| {
+        opened(value).map(|collection| answer(&collection, args, reply))
+    };
+    Ok(Request::view(limits.key(args.at(1))?, TypedView { effort, words: LineWords::copy(args), answer }))
+}
+
+/// `HLEN`, `LLEN`, `SCARD` and `ZCARD`.
+pub(super) fn length<C: Collection>(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    Ok(Request::read(limits.key(args.at(1))?, |value, reply| match opened::<C>(value) {
+        Ok(collection) => reply.count(collection.len()),
+        Err(refusal) => reply.refusal(&refusal),
+    }))
+}
+
+/// A read that pays as it goes: the length of the value bounds neither its work nor its reply.
+pub(super) fn query<C: Collection>(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    answer: impl Fn(&C, Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    Ok(Request::query(
+        [key.clone()],
+        program(args, move |args, work, reply| answer(&work.open(&key)?, args, work, reply)),
+    ))
+}
+
+pub(super) fn program<F: Fn(Args<'_>, &mut Workspace<'_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static>(
+    args: Args<'_>,
+    run: F,
+) -> impl Fn(&mut Workspace<'_>, &mut Reply<'_>) -> Result<(), Stop> + Send + Sync + use<F> {
+    let words = LineWords::copy(args);
+    move |work, reply| {
+        work.budget.pay(argument_steps(&words))?;
+        run(words.args(), work, reply).or_else(|halt| halt.tell(reply))
+    }
+}
+
+/// What a change of one key works with.
+pub(super) struct Editor<'a, 'w> {
+    pub(super) args: Args<'a>,
+    pub(super) work: &'a mut Workspace<'w>,
+    pub(super) key: &'a Key,
+}
+
+impl Editor<'_, '_> {
+    pub(super) fn save(&mut self, after: &impl Collection, event: &str) -> Ran {
+        self.work.save(self.key, after, event)
+    }
+
+    /// Saves it if elements came or went, and answers how many.
+    pub(super) fn save_counted<C: Collection>(
+        &mut self,
+        before: &C,
+        after: &C,
+        event: &str,
+        reply: &mut Reply<'_>,
+    ) -> Ran {
+        if after.len() != before.len() {
+            self.save(after, event)?;
+        }
+        reply.count(after.len().abs_diff(before.len()));
+        Ok(())
+    }
+}
+
+/// What an edit counts against its org's quota.
+#[derive(Clone, Copy)]
+pub(super) enum Adds {
+    Nothing,
+    Arguments,
+}
+
+/// Changes the collection that the first argument names.
+pub(super) fn edit<C: Collection>(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    adds: Adds,
+    change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+) -> Result<Request, Refusal> {
+    let growth = match adds {
+        Adds::Nothing => 0,
+        // With room for a score.
+        Adds::Arguments => args.from(2).map(|word| word.len() + 2 * CELL_OVERHEAD_BYTES).sum(),
+    };
+    let words = LineWords::copy(args);
+    Ok(Request::edit(limits.key(args.at(1))?, growth, move |key, work, reply| {
+        work.budget.pay(argument_steps(&words))?;
+        let before = work.open_to_change(key);
+        let ran = before.and_then(|before| change(&before, &mut Editor { args: words.args(), work, key }, reply));
+        ran.or_else(|halt| halt.tell(reply))
+    }))
+}

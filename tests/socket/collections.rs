@@ -1,0 +1,93 @@
+//! Commands on collections where Redis cannot be the judge: bounds, chance and cursors. `redis/` compares the rest with a real server.
+
+use std::collections::BTreeSet;
+
+use crate::support::{Node, VALUE_BYTES_MAX};
+
+/// The answers to commands that are parted by `; `, without the lengths of strings and arrays.
+async fn said(node: &Node, commands: &str) -> String {
+    let commands: Vec<Vec<_>> = commands.split("; ").map(|command| command.split(' ').collect()).collect();
+    let answers = node.resp(&commands.iter().map(Vec::as_slice).collect::<Vec<_>>()).await;
+    answers.lines().filter(|line| !line.starts_with(['$', '*'])).collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test]
+async fn each_family_answers() {
+    let node = Node::start().await;
+    for (commands, expected) in [
+        ("HSET h b 1 a 2; HINCRBY h b 4; HGETALL h; HDEL h a b; EXISTS h", ":2 :5 b 5 a 2 :2 :0"),
+        ("RPUSH l 3 1 2; LMOVE l m LEFT LEFT; BRPOP none l 0; LRANGE m 0 -1", ":3 3 l 2 3"),
+        ("EXPIRE m 900; RPOPLPUSH m m; PERSIST m", ":1 3 :1"),
+        ("SADD s 10 9 -1; SMEMBERS s; MSET w9 1 w10 2; SORT s BY w* DESC GET w*", ":3 -1 9 10 +OK 2 1"),
+        ("ZADD z 1.5 9 2 a; ZINTERSTORE y 2 z s; ZPOPMIN y; ZRANGE z (1.5 +inf BYSCORE", ":2 :1 9 2.5 a"),
+        (
+            "EVAL redis.setresp(3)return{redis.call('zscore','z','a').double,redis.call('smembers','s').set['9']} 0",
+            ":2 :1",
+        ),
+        ("GEOADD g 0 0 a 1 0 b; GEOSEARCH g FROMMEMBER b BYRADIUS 111 km", ":2 b"),
+        ("COMMAND GETKEYS ZUNIONSTORE d 2 a b WEIGHTS 1 2; COMMAND GETKEYS SORT a GET store STORE b", "d a b a b"),
+        ("COMMAND GETKEYS BLPOP a b 0; COMMAND GETKEYS EVAL x 1 k v", "a b k"),
+    ] {
+        assert_eq!(said(&node, commands).await, expected, "{commands}");
+    }
+}
+
+#[tokio::test]
+async fn an_element_that_does_not_fit_stays_where_it_was() {
+    let (node, half) = (Node::start().await, "x".repeat(VALUE_BYTES_MAX / 2));
+    assert_eq!(said(&node, &format!("RPUSH from {half}; RPUSH to {half}")).await, ":1 :1");
+    for commands in [
+        &format!("RPUSH to {half}"),
+        &format!("MULTI; LPOP from; RPUSH to {half}; EXEC"),
+        "RPOPLPUSH from to",
+        "SORT from ALPHA GET # GET # STORE to",
+        "EVAL redis.pcall('rpush','to',redis.call('lpop','from')) 0",
+    ] {
+        let answer = said(&node, commands).await;
+        assert!(answer.contains("the collection would take more than value_size_max"), "{answer}");
+        assert_eq!(said(&node, "LLEN from; LLEN to").await, ":1 :1");
+    }
+}
+
+#[tokio::test]
+async fn replies_that_repeat_elements_are_bounded() {
+    let (node, long) = (Node::start().await, "x".repeat(60_000));
+    said(&node, &format!("SADD s {long}; HSET h f {long}")).await;
+    for command in [
+        "SRANDMEMBER s -4611686018427387904",
+        "HRANDFIELD h -100000 WITHVALUES",
+        &format!("HMGET h{}", " f".repeat(2_000)),
+        &format!("SORT s ALPHA{}", " GET #".repeat(2_000)),
+    ] {
+        assert!(said(&node, command).await.contains("the reply would exceed"), "{command:.30}");
+    }
+}
+
+#[tokio::test]
+async fn a_scan_answers_once_what_stays_while_other_members_come_and_go() {
+    let node = Node::start().await;
+    let names = |prefix: &str, count| (0..count).map(|number| format!(" {prefix}{number}")).collect::<String>();
+    said(&node, &format!("SADD s{}", names("stays", 300))).await;
+    let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+    for (turn, change) in ["SADD", "SREM"].iter().cycle().enumerate() {
+        let page = said(&node, &format!("{change} s{}; SSCAN s {cursor} MATCH st* COUNT 30", names("goes", 200))).await;
+        let mut words = page.split(' ').skip(1).map(str::to_owned);
+        cursor = words.next().unwrap();
+        found.extend(words);
+        if cursor == "0" {
+            assert!(turn > 5);
+            break;
+        }
+    }
+    assert_eq!((found.len(), found.iter().collect::<BTreeSet<_>>().len()), (300, 300));
+}
+
+#[tokio::test]
+async fn every_member_can_be_picked_and_none_is_taken_twice() {
+    let node = Node::start().await;
+    said(&node, "SADD s a b c d e f").await;
+    for (commands, count) in [("SRANDMEMBER s -500", 500), ("SPOP s 4; SPOP s; SPOP s 9", 6)] {
+        let picked = said(&node, commands).await;
+        assert_eq!((picked.split(' ').count(), picked.split(' ').collect::<BTreeSet<_>>().len()), (count, 6));
+    }
+}
