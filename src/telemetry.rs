@@ -101,6 +101,15 @@ metrics_table! {
     MEMBERS, Gauge, "outrigger_members", "Members of the cluster, voters and observers.";
     VOTERS, Gauge, "outrigger_voters", "Voters; while a change is under way, those of before and those of after.";
     VOTES, Gauge, "outrigger_votes", "1 where this node's disk has a vote that counts, 0 where it has none.";
+    STORED_KEYS, Gauge, "outrigger_stored_keys", "Keys in this node's shard files, as last counted.";
+    STORED_BYTES, Gauge, "outrigger_stored_bytes", "Size of this node's shard files and their logs, as last counted.";
+    ORG_KEYS, Gauge, "outrigger_org_stored_keys", "Keys in this node's shard files, by org: of the admin.org_metrics_max largest.";
+    ORG_BYTES, Gauge, "outrigger_org_stored_bytes", "Size of this node's shard files and their logs, by org: of the admin.org_metrics_max largest.";
+    DISK_FREE, Gauge, "outrigger_disk_free_bytes", "Free room on the file system of the data directory.";
+    DISK_SIZE, Gauge, "outrigger_disk_size_bytes", "Size of the file system of the data directory.";
+    CPU_SECONDS, Counter, "outrigger_process_cpu_seconds_total", "Processor time of this process, user and system.";
+    MEMORY_BYTES, Gauge, "outrigger_process_resident_memory_bytes", "Resident memory of this process.";
+    START_TIME, Gauge, "outrigger_start_timestamp_seconds", "When this node started, in Unix seconds.";
     BUILD_INFO, Gauge, "outrigger_build_info", "Always 1, by version of the program.";
     LOG_DROPPED, Counter, "outrigger_log_lines_dropped_total", "Log lines dropped because standard error was not read in time.";
     READY, Gauge, "outrigger_ready", "1 once this node serves, 0 before and while draining.";

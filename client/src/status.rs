@@ -2,6 +2,7 @@
 //! and `/readyz`. One definition for the server that writes them and the clients that read them.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -229,6 +230,37 @@ impl ClusterStatus {
     }
 }
 
+/// A node's load and resources, as it measured them a few seconds ago. What it could not measure is absent.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Vitals {
+    /// Its admin port; absent where that is on loopback and the node's peers are on other machines.
+    pub admin: Option<SocketAddr>,
+    /// Seconds since it started.
+    pub uptime_s: u64,
+    /// Requests of its clients.
+    pub requests_per_s: u64,
+    /// Its proposals that ended: writes and quorum reads.
+    pub proposals_per_s: u64,
+    /// Those of them that timed out.
+    pub timeouts_per_s: u64,
+    /// Connections of its clients.
+    pub connections: u64,
+    /// Processor time; 100 is one core.
+    pub cpu_percent: Option<u64>,
+    /// Resident memory.
+    pub memory_bytes: Option<u64>,
+    /// Keys in its shard files, as last counted.
+    pub keys: Option<u64>,
+    /// Size of those files and their logs.
+    pub stored_bytes: Option<u64>,
+    /// Free room on the file system of its data directory.
+    pub disk_free_bytes: Option<u64>,
+    /// Local writes that wait to be agreed on.
+    pub outbox_writes: u64,
+}
+
 /// All of the answer to `GET /v1/cluster`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -242,13 +274,16 @@ pub struct ClusterReport {
     /// The oldest version of the peers' protocol that a member may speak. Absent where the answering node is older than levels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol_level: Option<u16>,
+    /// Of each node that tells them. Those of a node that is away are its last.
+    #[serde(default)]
+    pub vitals: BTreeMap<NodeId, Vitals>,
 }
 
 impl ClusterReport {
     #[doc(hidden)]
     #[must_use]
     pub fn new(status: ClusterStatus, versions: BTreeMap<NodeId, String>) -> Self {
-        Self { status, versions, protocol_level: None }
+        Self { status, versions, protocol_level: None, vitals: BTreeMap::new() }
     }
 }
 

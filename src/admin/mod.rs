@@ -1,7 +1,8 @@
 //! The operator's door, on TCP: `/metrics`, `/livez`, `/readyz`, and a status page that works offline.
 //!
-//! Read only, and careful with what it gives away: no key, org, namespace or value is shown here. It has bounds of its
-//! own, so that a stuck scraper never takes anything from the node; and silent connections never keep a probe out.
+//! Read only, and careful with what it gives away: no key, org, namespace or value is shown here, but for the orgs that
+//! `admin.org_metrics_max` asks for. It has bounds of its own, so that a stuck scraper never takes anything from the node;
+//! and silent connections never keep a probe out.
 
 mod seats;
 mod socket;
@@ -232,6 +233,7 @@ struct Status {
     cluster: ClusterReport,
     /// What the node waits for before it serves; absent once it does.
     waits_for: Option<String>,
+    has_quorum: bool,
 }
 
 impl AdminState {
@@ -277,12 +279,13 @@ impl AdminState {
 
     fn metrics(&self) -> Response<Full<Bytes>> {
         self.ready.set(if self.observe.ready().is_ok() { 1.0 } else { 0.0 });
-        reply(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", self.metrics.render())
+        let text = self.metrics.render() + &self.observe.measured_metrics();
+        reply(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text)
     }
 
     fn status(&self) -> Response<Full<Bytes>> {
         let cluster = self.observe.report(self.observe.cluster().showing(|_| false));
-        let status = Status { cluster, waits_for: self.observe.ready().err() };
+        let status = Status { cluster, waits_for: self.observe.ready().err(), has_quorum: self.observe.has_quorum() };
         match serde_json::to_vec(&status) {
             Ok(json) => reply(StatusCode::OK, "application/json", json),
             Err(error) => {

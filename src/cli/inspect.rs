@@ -76,7 +76,8 @@ impl Status {
     }
 }
 
-fn render_status(ClusterReport { status, versions, protocol_level, .. }: &ClusterReport, colours: bool) -> String {
+/// Whether there is a quorum, and what is amiss.
+pub(super) fn render_heading(ClusterReport { status, protocol_level, .. }: &ClusterReport, colours: bool) -> String {
     let voting = |node: &&NodeStatus| node.live && node.role == Role::Voter && status.voters.contains(&node.node);
     let live = status.nodes.iter().filter(voting).count();
     let needed = majority(status.voters.len());
@@ -111,6 +112,11 @@ fn render_status(ClusterReport { status, versions, protocol_level, .. }: &Cluste
     for refusal in &status.refusals {
         let _ = writeln!(out, "{}", paint(&format!("no connection to {refusal}"), Tone::Bad, colours));
     }
+    out
+}
+
+fn render_status(report @ ClusterReport { status, versions, .. }: &ClusterReport, colours: bool) -> String {
+    let mut out = render_heading(report, colours);
     let version = |node: &NodeStatus| if node.me { Some(&status.version) } else { versions.get(&node.node) };
     let rows: Vec<_> = status.nodes.iter().map(|node| node_row(node, version(node), &status.voters)).collect();
     let heads = [

@@ -3,7 +3,7 @@
 //! ```text
 //!   serve     flags of a node          data      put get del cas list     watch
 //!   dev       a local cluster          inspect   status shards check-config      health
-//!   txn       several keys, all or nothing
+//!   txn       several keys, all or nothing      top    load and resources of all nodes, live
 //!   lock      a command that runs once at a time
 //!   scrub     files read through        drop    all keys of a shard deleted
 //!   cluster   who votes, on how many replicas each shard is      migrate   on which one is      change    carries these out
@@ -40,6 +40,7 @@ mod restore;
 mod scrub;
 mod serve;
 mod stderr;
+mod top;
 mod txn;
 mod variables;
 mod watch;
@@ -64,13 +65,14 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
 const NOT_CLIENTS: [&str; 4] = ["serve", "dev", "check-config", "completions"];
 /// Options that change nothing about a command, by its name: taken, so that a script may pass the same ones to every
 /// command, but no part of its help.
-const WITHOUT_EFFECT: [(&str, &[&str]); 13] = [
+const WITHOUT_EFFECT: [(&str, &[&str]); 14] = [
     ("txn", &["consistency", "json"]),
     ("lock", &["consistency", "timeout", "json"]),
     ("drop", &["timeout"]),
     ("scrub", &["consistency", "timeout"]),
     ("watch", &["consistency", "timeout"]),
     ("status", &["org", "ns", "consistency", "timeout"]),
+    ("top", &["org", "ns", "consistency", "timeout"]),
     ("health", &["org", "ns", "consistency", "timeout", "json"]),
     ("shards", &["ns", "consistency", "timeout"]),
     ("cluster", &["org", "ns", "consistency", "timeout"]),
@@ -123,6 +125,7 @@ enum Command {
     Lock(lock::Lock),
     Drop(drop::Drop),
     Status(inspect::Status),
+    Top(top::Top),
     Health(health::Health),
     Shards(inspect::Shards),
     Scrub(scrub::Scrub),
@@ -220,6 +223,7 @@ pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
                 drop.run(&global.shard_client()?, shard, global.client.json).await
             }
             Command::Status(status) => status.run(&global.client()?.build(), global.client.json).await,
+            Command::Top(top) => top.run(&global.client()?.build(), global.client.json).await,
             Command::Health(health) => health.run(&global.socket(), global.client()?).await,
             Command::Shards(shards) => {
                 shards.run(&global.client()?.build(), global.client.org.as_deref(), global.client.json).await

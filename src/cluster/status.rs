@@ -41,7 +41,23 @@ pub trait Observe: Send + Sync + 'static {
     fn report(&self, status: ClusterStatus) -> ClusterReport {
         let mut report = ClusterReport::new(status, self.versions());
         report.protocol_level = self.protocol_level();
+        report.vitals = self.vitals();
         report
+    }
+
+    /// Load and resources of each node that tells them.
+    fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
+        BTreeMap::new()
+    }
+
+    /// Metrics that the recorder cannot hold, in Prometheus' text format: it has no counters with a fraction, and drops no series.
+    fn measured_metrics(&self) -> String {
+        String::new()
+    }
+
+    /// Whether enough voters are in reach, whatever else keeps this node from serving.
+    fn has_quorum(&self) -> bool {
+        self.health().is_ok()
     }
 
     /// The configuration installed here, which says which voters replicate which shard.

@@ -69,6 +69,7 @@ pub const KEYS: &[KeySpec] = &[
     text("cluster.max_skew", None),
     text("cluster.ceiling_lead", None),
     text("admin.listen", Some("--admin")),
+    text("admin.org_metrics_max", None),
     text("store.idle_evict_after", None),
     text("store.cache_size", None),
     text("store.unused_drop_after", None),

@@ -87,13 +87,15 @@ pub struct Setup {
     pub config: Config,
     /// `socket.listen`, the TCP port for clients: for `Node::listen`.
     pub listen: Option<SocketAddr>,
+    /// `admin.org_metrics_max`: for `Node::set_org_metrics_max`.
+    pub org_metrics_max: usize,
     /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::start_with`.
     pub quorum_reads: Vec<ShardPattern>,
 }
 
 impl From<Config> for Setup {
     fn from(config: Config) -> Self {
-        Self { config, listen: None, quorum_reads: Vec::new() }
+        Self { config, listen: None, org_metrics_max: 0, quorum_reads: Vec::new() }
     }
 }
 
@@ -110,6 +112,7 @@ impl Setup {
         Ok(Self {
             listen: validate::port(&layers, &config.access)?,
             quorum_reads: validate::quorum_reads(&layers)?,
+            org_metrics_max: validate::org_metrics_max(&layers)?,
             config,
         })
     }

@@ -4,11 +4,11 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Durability, Identity, Setup};
+use super::{Config, Durability, Identity, Setup};
 use crate::api::access::{Grant, Rule};
 use crate::api::limits::OrgLimit;
 
-pub(super) fn to_toml(Setup { config, listen, quorum_reads }: &Setup) -> String {
+pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads }: &Setup) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
         if !out.is_empty() {
@@ -56,29 +56,32 @@ pub(super) fn to_toml(Setup { config, listen, quorum_reads }: &Setup) -> String 
     cluster.push(("max_skew", duration(config.cluster.max_skew)));
     cluster.push(("ceiling_lead", duration(config.cluster.ceiling_lead)));
     section("cluster", &cluster);
-    section("admin", &[("listen", text(config.admin.listen))]);
+    let mut admin = vec![("listen", text(config.admin.listen))];
+    admin.extend((*org_metrics_max > 0).then(|| ("org_metrics_max", org_metrics_max.to_string())));
+    section("admin", &admin);
+    section("store", &store(config));
+    section("timeouts", &[("propose", duration(config.timeouts.propose))]);
+    out
+}
+
+fn store(config: &Config) -> Vec<(&'static str, String)> {
     let durability = match config.store.durability {
         Durability::Fsync => "fsync",
         Durability::Os => "os",
     };
-    section(
-        "store",
-        &[
-            ("idle_evict_after", duration(config.store.idle_evict_after)),
-            ("cache_size", text(size(config.store.cache_size))),
-            ("unused_drop_after", duration(config.store.unused_drop_after)),
-            ("tombstone_grace", duration(config.store.tombstone_grace)),
-            ("scrub_every", duration(config.store.scrub_every)),
-            ("scrub_rate", text(size(config.store.scrub_rate))),
-            ("durability", text(durability)),
-            ("value_size_max", text(size(config.store.value_size_max))),
-            ("key_size_max", text(size(config.store.key_size_max))),
-            ("outbox_entries_max", config.store.outbox_entries_max.to_string()),
-            ("outbox_size_max", text(size(config.store.outbox_size_max))),
-        ],
-    );
-    section("timeouts", &[("propose", duration(config.timeouts.propose))]);
-    out
+    vec![
+        ("idle_evict_after", duration(config.store.idle_evict_after)),
+        ("cache_size", text(size(config.store.cache_size))),
+        ("unused_drop_after", duration(config.store.unused_drop_after)),
+        ("tombstone_grace", duration(config.store.tombstone_grace)),
+        ("scrub_every", duration(config.store.scrub_every)),
+        ("scrub_rate", text(size(config.store.scrub_rate))),
+        ("durability", text(durability)),
+        ("value_size_max", text(size(config.store.value_size_max))),
+        ("key_size_max", text(size(config.store.key_size_max))),
+        ("outbox_entries_max", config.store.outbox_entries_max.to_string()),
+        ("outbox_size_max", text(size(config.store.outbox_size_max))),
+    ]
 }
 
 fn tables(lines: impl Iterator<Item = String>) -> String {

@@ -94,6 +94,12 @@ pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>
     Ok(address)
 }
 
+pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {
+    /// Each is two series in every scrape.
+    const ORGS_MAX: usize = 1000;
+    Fields(layers).count("admin.org_metrics_max", "0", ORGS_MAX)
+}
+
 fn socket(fields: &Fields<'_>) -> Result<SocketConfig, ConfigError> {
     let path = fields.path("socket.path", "./outrigger.sock")?;
     if path.starts_with("tcp:") {

@@ -83,7 +83,7 @@ pub(super) enum Start {
 
 /// A voter that runs. Dropping it without [`Member::close`] is as abrupt as a crash, for all but its files.
 pub struct Member {
-    view: Arc<NodeView>,
+    pub(super) view: Arc<NodeView>,
     service: Arc<Service>,
     /// Ends with the node.
     _housekeeping: JoinSet<()>,
@@ -164,6 +164,7 @@ impl Member {
             replicator,
             transport,
             gossip: parking_lot::RwLock::new(None),
+            readings: parking_lot::Mutex::default(),
             replay: ReplayProgress::default(),
             draining: AtomicBool::new(false),
             obstacle: parking_lot::RwLock::new(None),

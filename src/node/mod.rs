@@ -11,7 +11,9 @@
 mod directory;
 mod files;
 mod member;
+mod readings;
 mod rules;
+mod sampler;
 mod view;
 
 use std::net::SocketAddr;
@@ -42,6 +44,7 @@ use crate::types::NodeId;
 
 use files::Offer;
 use member::Start;
+use sampler::Sampler;
 
 /// How long connections on the socket may take to end once nothing is in flight.
 const DRAIN_CONNECTIONS: Duration = Duration::from_secs(2);
@@ -199,8 +202,12 @@ impl Node {
         let server = api::serve(socket, member.service()).await?;
         member.mind(server.obstacle());
         let socket = Some(config.socket.path.clone());
-        let admin = Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics).await?;
+        let admin =
+            Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics.clone()).await?;
         let mut following = JoinSet::new();
+        let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
+        following.spawn(sampler.run());
+        following.spawn(sampler::count_stored(member.view.clone()));
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
         Ok(Self { member, server, admin, gate, following })
     }
@@ -213,6 +220,11 @@ impl Node {
     /// Goes by the rules of access and limits that `read` finds, as they change. All else is as it was at the start.
     pub fn follow(&mut self, read: Reader) {
         self.following.spawn(rules::follow(Arc::clone(&self.gate), read));
+    }
+
+    /// Has `/metrics` tell keys and bytes of so many orgs, the largest first, from the next count on. By default it names none.
+    pub fn set_org_metrics_max(&self, orgs_max: usize) {
+        self.member.view.readings.lock().orgs_max = orgs_max;
     }
 
     /// The node without its doors.

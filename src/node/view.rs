@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 use tokio::sync::watch;
 
+use super::readings::Readings;
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::gossip::{self, Card, Gossip};
 use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
-use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role};
+use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role, Vitals};
 use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{Greeter, PeerStatus, QuorumStatus};
 use crate::store::Store;
@@ -29,6 +30,7 @@ pub(super) struct NodeView {
     pub(super) replicator: Arc<QuorumReplicator>,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) gossip: parking_lot::RwLock<Option<Arc<Gossip>>>,
+    pub(super) readings: parking_lot::Mutex<Readings>,
     pub(super) replay: ReplayProgress,
     pub(super) draining: AtomicBool,
     /// Why nobody gets in by the socket, where there is one.
@@ -215,6 +217,20 @@ impl Observe for NodeView {
 
     fn protocol_level(&self) -> Option<u16> {
         Some(self.greeter.protocol_level().0)
+    }
+
+    fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
+        let mut vitals = self.gossip.read().as_ref().map(|gossip| gossip.vitals()).unwrap_or_default();
+        vitals.extend(self.readings.lock().vitals.map(|own| (self.node.clone(), own)));
+        vitals
+    }
+
+    fn measured_metrics(&self) -> String {
+        self.readings.lock().metrics()
+    }
+
+    fn has_quorum(&self) -> bool {
+        self.replicator.status().no_quorum.is_none()
     }
 
     fn membership(&self) -> Membership {

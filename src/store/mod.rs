@@ -48,6 +48,7 @@ pub(crate) use directory::spare::make_room_to_start;
 pub use error::Error;
 pub use frame::{Frame, Subscriber};
 pub use keys::{CANONICAL_KINDS, CROSS_NAMESPACE_KINDS, is_cross_namespace_prefix, ns_from_key, split_prefix};
+pub(crate) use manager::census::{Census, Holdings};
 pub(crate) use manager::tear::Tear;
 pub use manager::{Store, Store as Manager};
 pub use memory::overlay::GATHERED_FRAMES_MAX;

@@ -20,3 +20,4 @@ mod page;
 mod recovery;
 mod routine;
 mod site;
+mod vitals;

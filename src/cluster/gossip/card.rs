@@ -48,6 +48,9 @@ const ROOT_FORMAT: &str = "1-";
 /// The version of the node's program, beside its card. Nodes of the first release neither tell nor read it.
 pub(super) const VERSION: &str = "version";
 const VERSION_BYTES_MAX: usize = 64;
+/// The node's load and resources as JSON, beside its card. Nodes that do not know the key pass it on.
+pub(super) const VITALS: &str = "vitals";
+pub(super) const VITALS_BYTES_MAX: usize = 1024;
 /// Every key a complete card has.
 const KEYS: [&str; 13] = [
     "address",

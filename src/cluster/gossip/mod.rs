@@ -36,6 +36,7 @@ use self::dial::DialList;
 pub use self::dial::{ADDRESSES_PER_SEED_MAX, Dns, LOOKUP_INTERVAL, Resolve};
 pub use self::digest::GOSSIP_BYTES_MAX;
 use self::socket::{GossipLine, SocketOpener};
+use super::status::Vitals;
 use crate::transport::{Link, Transport};
 use crate::types::NodeId;
 
@@ -125,12 +126,28 @@ struct GossipState {
     /// Wakes the session to pass on what was said.
     changed: Notify,
     peers: watch::Sender<Arc<Vec<Peer>>>,
-    versions: Mutex<BTreeMap<NodeId, String>>,
+    beside_cards: Mutex<BTreeMap<NodeId, BesideCard>>,
+}
+
+/// What a peer tells for people alone.
+struct BesideCard {
+    version: Option<String>,
+    vitals: Option<String>,
+}
+
+impl BesideCard {
+    fn read(state: &NodeState) -> Self {
+        Self {
+            version: state.get(card::VERSION).filter(|version| card::is_version(version)).map(str::to_owned),
+            vitals: state.get(card::VITALS).filter(|json| json.len() <= card::VITALS_BYTES_MAX).map(str::to_owned),
+        }
+    }
 }
 
 #[derive(Clone)]
 struct Said {
     card: Card,
+    vitals: Option<String>,
     left: bool,
     voters: BTreeSet<NodeId>,
 }
@@ -156,7 +173,7 @@ impl Gossip {
     ) -> Result<Arc<Self>, Error> {
         check(&config)?;
         let (sender, peers) = watch::channel(Arc::default());
-        let said = Said { card, left: false, voters: config.voters.iter().cloned().collect() };
+        let said = Said { card, vitals: None, left: false, voters: config.voters.iter().cloned().collect() };
         let shared = Arc::new(GossipState {
             line: Arc::new(GossipLine::new(config.cluster_id.clone(), transport.clone(), inbox)),
             dialer: DialList::new(transport.clone(), config.advertise),
@@ -164,7 +181,7 @@ impl Gossip {
             said: Mutex::new(said),
             changed: Notify::new(),
             peers: sender,
-            versions: Mutex::default(),
+            beside_cards: Mutex::default(),
             config,
         });
         let stop = CancellationToken::new();
@@ -197,7 +214,19 @@ impl Gossip {
 
     /// The version of the program on each of [`Gossip::peers`] that tells it.
     pub(crate) fn versions(&self) -> BTreeMap<NodeId, String> {
-        self.shared.versions.lock().clone()
+        let told = self.shared.beside_cards.lock();
+        told.iter().filter_map(|(node, told)| Some((node.clone(), told.version.clone()?))).collect()
+    }
+
+    /// The vitals of each of [`Gossip::peers`] that tells them.
+    pub(crate) fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
+        let read = |told: &BesideCard| serde_json::from_str::<Vitals>(told.vitals.as_deref()?).ok();
+        self.shared.beside_cards.lock().iter().filter_map(|(node, told)| Some((node.clone(), read(told)?))).collect()
+    }
+
+    /// They travel with the next gossip.
+    pub(crate) fn set_vitals(&self, vitals: &Vitals) {
+        self.shared.said.lock().vitals = serde_json::to_string(vitals).ok();
     }
 
     /// Follows [`Gossip::peers`].
@@ -378,6 +407,9 @@ impl GossipSession {
             chitchat.self_node_state().set(key, value);
         }
         chitchat.self_node_state().set(card::VERSION, env!("CARGO_PKG_VERSION"));
+        if let Some(vitals) = &said.vitals {
+            chitchat.self_node_state().set(card::VITALS, vitals);
+        }
         let view = self.view(&chitchat, &said.voters);
         drop(chitchat);
 
@@ -417,7 +449,7 @@ impl GossipSession {
         let mut malformed = HashSet::new();
         let mut latest: BTreeMap<NodeId, (bool, u64, Peer)> = BTreeMap::new();
         let mut names = HashMap::new();
-        let mut versions = self.shared.versions.lock();
+        let mut beside_cards = self.shared.beside_cards.lock();
         // Those that are heard first: they are not left out for others that are gone.
         let mut states: Vec<_> =
             chitchat.node_states().iter().map(|(id, state)| (live.contains(id), id, state)).collect();
@@ -444,10 +476,7 @@ impl GossipSession {
             // One that is heard before one that is not: the clock may have been set back between.
             let rank = (heard, id.generation_id);
             if latest.get(&node).is_none_or(|(heard, generation, _)| rank >= (*heard, *generation)) {
-                match state.get(card::VERSION).filter(|version| card::is_version(version)) {
-                    Some(version) => versions.insert(node.clone(), version.to_owned()),
-                    None => versions.remove(&node),
-                };
+                beside_cards.insert(node.clone(), BesideCard::read(state));
                 let address = card.address;
                 latest.insert(node.clone(), (heard, rank.1, Peer { node, card, live: heard && !left, address }));
             }
@@ -457,7 +486,7 @@ impl GossipSession {
             let silent = || (false, 0, Peer { live: false, ..known.clone() });
             latest.entry(known.node.clone()).or_insert_with(silent);
         }
-        versions.retain(|node, _| latest.contains_key(node));
+        beside_cards.retain(|node, _| latest.contains_key(node));
         GossipView { peers: latest.into_values().map(|(_, _, peer)| peer).collect(), names }
     }
 

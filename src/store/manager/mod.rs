@@ -6,6 +6,7 @@
 //! | `get`; `find` creates none; `open` blocks; `cached` waits for none | is open on return, so that a task can read it |
 
 mod catalog;
+pub(super) mod census;
 mod copies;
 mod digests;
 mod durability;

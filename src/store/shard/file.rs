@@ -114,6 +114,11 @@ impl Shard {
         self.query("sizing", queries::used_bytes)
     }
 
+    /// The rows with a value in the file. Blocking: it reads the index of keys. A failure does not give the file up, as no client needs this.
+    pub(in crate::store) fn filed_keys(&self) -> Result<u64, Error> {
+        self.file()?.scanner()?.run(|conn| queries::key_count(conn).map_err(Error::sqlite("counting", self.path())))
+    }
+
     /// Runs `work` with the writing connection.
     pub(in crate::store) fn with_writer<T>(&self, work: impl FnOnce(&mut Writer) -> T) -> Result<T, Error> {
         Ok(work(&mut *self.file()?.writer()?))

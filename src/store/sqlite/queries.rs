@@ -124,6 +124,11 @@ pub(crate) fn damage(conn: &Connection) -> rusqlite::Result<Option<String>> {
     Ok(Some(found).filter(|found| found != "ok"))
 }
 
+/// Rows with a value, expired or not.
+pub(crate) fn key_count(conn: &Connection) -> rusqlite::Result<u64> {
+    conn.query_row("SELECT count(*) FROM kv", [], |row| row.get(0).map(i64::unsigned_abs))
+}
+
 /// Whether both tables of rows have numbers for them.
 pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
     let count = "SELECT count(*) FROM pragma_table_list \

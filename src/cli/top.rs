@@ -1,0 +1,116 @@
+//! `outrigger top`: the load and resources of all nodes, live.
+
+use std::io::{self, IsTerminal as _};
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use clap::Args;
+use outrigger::client::Client;
+use outrigger::cluster::status::{ClusterReport, NodeStatus, Role, Vitals};
+
+use super::failure::Failure;
+use super::inspect::render_heading;
+use super::output::{self, Tone, colours, paint};
+
+/// As often as nodes measure themselves.
+const REFRESH_EVERY: Duration = Duration::from_secs(2);
+/// A node that stands still must not leave its last figures on the screen.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// No mode of the terminal is changed, so nothing has to be restored however the command ends.
+const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[J";
+const HEADS: [&str; 13] = [
+    "NODE", "STATE", ">UP", ">REQ/S", ">PROP/S", ">LATE/S", ">CONNS", ">CPU", ">MEMORY", ">KEYS", ">STORED", ">FREE",
+    ">OUTBOX",
+];
+
+/// Show load, memory, keys and disk of every node, anew every two seconds
+#[derive(Debug, Args)]
+#[command(after_help = "\
+EXAMPLES
+  outrigger top                     until Ctrl-C
+  outrigger top -n 1                once
+  outrigger top --json | jq .vitals
+
+COLUMNS
+  REQ/S    requests of that node's clients
+  PROP/S   its proposals: writes and quorum reads
+  LATE/S   proposals that timed out
+  CPU      100% is one core
+  KEYS     in its shard files; seconds behind, minutes in a large store
+  STORED   the size of those files and their logs
+  FREE     room on its disk
+  OUTBOX   local writes that wait for a quorum
+
+A `-` is not known: the node is away, has just started, or is too old to tell.")]
+pub(super) struct Top {
+    /// End after so many tables
+    #[arg(short = 'n', long, value_name = "N")]
+    count: Option<NonZeroU64>,
+}
+
+impl Top {
+    pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
+        let count = self.count.map_or(u64::MAX, NonZeroU64::get);
+        let redraws = !json && count > 1 && io::stdout().is_terminal();
+        for turn in 1..=count {
+            let text = match ask(client).await {
+                Ok(report) if json => serde_json::to_string(&report).map_err(Failure::other)?,
+                Ok(report) => render(&report, colours()),
+                // A restart of the node is among the things that are watched.
+                Err(failure) if redraws && turn > 1 && turn < count => paint(failure.message(), Tone::Bad, colours()),
+                Err(failure) => return Err(failure),
+            };
+            output::print(&format!("{}{text}\n", if redraws { CLEAR_SCREEN } else { "" }))?;
+            if turn < count {
+                tokio::time::sleep(REFRESH_EVERY).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn ask(client: &Client) -> Result<ClusterReport, Failure> {
+    let late = |_| Failure::Unavailable(format!("the node did not answer within {ANSWER_WITHIN:?}"));
+    Ok(tokio::time::timeout(ANSWER_WITHIN, client.cluster_report()).await.map_err(late)??)
+}
+
+fn render(report @ ClusterReport { status, vitals, .. }: &ClusterReport, colours: bool) -> String {
+    let rows: Vec<_> = status.nodes.iter().map(|node| row(node, vitals.get(&node.node))).collect();
+    format!("{}\n{}", render_heading(report, colours), output::table(&HEADS, &rows, colours))
+}
+
+fn row(node: &NodeStatus, vitals: Option<&Vitals>) -> (Vec<String>, Tone) {
+    let (state, tone) = match node.role {
+        _ if !node.live => ("away", Tone::Bad),
+        Role::Barred => ("barred", Tone::Bad),
+        Role::Observer => ("observer", Tone::Plain),
+        Role::Voter => ("voter", Tone::Plain),
+    };
+    let figures = vitals.filter(|_| node.live).map(figures).unwrap_or_default();
+    let figures = figures.map(|figure| figure.unwrap_or_else(|| "-".to_owned()));
+    ([node.node.to_string(), state.to_owned()].into_iter().chain(figures).collect(), tone)
+}
+
+fn figures(vitals: &Vitals) -> [Option<String>; HEADS.len() - 2] {
+    let number = |number: u64| Some(number.to_string());
+    [
+        Some(uptime(vitals.uptime_s)),
+        number(vitals.requests_per_s),
+        number(vitals.proposals_per_s),
+        number(vitals.timeouts_per_s),
+        number(vitals.connections),
+        vitals.cpu_percent.map(|percent| format!("{percent}%")),
+        vitals.memory_bytes.map(output::bytes),
+        vitals.keys.and_then(number),
+        vitals.stored_bytes.map(output::bytes),
+        vitals.disk_free_bytes.map(output::bytes),
+        number(vitals.outbox_writes),
+    ]
+}
+
+/// In the largest unit of which there are two.
+fn uptime(seconds: u64) -> String {
+    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
+    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / size)
+}

@@ -1,0 +1,60 @@
+//! What a node has last measured of itself, kept so that a scrape or a status reads memory alone.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use crate::cluster::status::Vitals;
+use crate::store::Holdings;
+use crate::telemetry::{self, Kind, METRICS};
+use crate::types::Org;
+
+#[derive(Debug, Default)]
+pub(super) struct Readings {
+    pub(super) vitals: Option<Vitals>,
+    pub(super) cpu: Option<Duration>,
+    pub(super) stored: Option<Holdings>,
+    pub(super) orgs_max: usize,
+    largest_orgs: Vec<(Org, Holdings)>,
+}
+
+impl Readings {
+    pub(super) fn set_stored(&mut self, orgs: BTreeMap<Org, Holdings>) {
+        let keys = orgs.values().map(|org| org.keys).sum();
+        self.stored = Some(Holdings { keys, bytes: orgs.values().map(|org| org.bytes).sum() });
+        let mut orgs: Vec<_> = orgs.into_iter().collect();
+        orgs.sort_by_key(|(_, held)| Reverse(held.bytes));
+        orgs.truncate(self.orgs_max);
+        orgs.shrink_to_fit();
+        self.largest_orgs = orgs;
+    }
+
+    /// In Prometheus' text format.
+    pub(super) fn metrics(&self) -> String {
+        let total = |figure: fn(&Holdings) -> u64| self.stored.map(|held| format!(" {}", figure(&held)));
+        // No character of an org's name needs an escape.
+        let by_org = |figure: fn(&Holdings) -> u64| {
+            self.largest_orgs.iter().map(move |(org, held)| format!("{{org=\"{org}\"}} {}", figure(held)))
+        };
+        [
+            family(telemetry::CPU_SECONDS, self.cpu.map(|cpu| format!(" {:.2}", cpu.as_secs_f64()))),
+            family(telemetry::STORED_KEYS, total(|held| held.keys)),
+            family(telemetry::STORED_BYTES, total(|held| held.bytes)),
+            family(telemetry::ORG_KEYS, by_org(|held| held.keys)),
+            family(telemetry::ORG_BYTES, by_org(|held| held.bytes)),
+        ]
+        .concat()
+    }
+}
+
+/// A counter or gauge with its description; nothing without `samples`, each of which is labels and value.
+fn family(name: &str, samples: impl IntoIterator<Item = String>) -> String {
+    let mut lines = String::new();
+    for sample in samples {
+        let _ = writeln!(lines, "{name}{sample}");
+    }
+    let Some(metric) = METRICS.iter().find(|metric| metric.name == name && !lines.is_empty()) else { return lines };
+    let kind = if metric.kind == Kind::Counter { "counter" } else { "gauge" };
+    format!("# HELP {name} {}\n# TYPE {name} {kind}\n{lines}\n", metric.help)
+}

@@ -1,0 +1,149 @@
+//! Measures the node in the background: its load and resources, and what it stores. Requests do nothing for it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics_exporter_prometheus::PrometheusHandle;
+
+use super::view::NodeView;
+use crate::cluster::status::Vitals;
+use crate::disk::Disk;
+use crate::store::Census;
+use crate::{blocking, telemetry};
+
+const SAMPLE_EVERY: Duration = Duration::from_secs(2);
+/// Every node hears every other's vitals. Larger clusters tell them less often, so that they never crowd the cards out of the gossip.
+const VITALS_HEARD_PER_SAMPLE_MAX: usize = 32;
+/// A census is followed by a rest of so many times its duration, within these bounds.
+const CENSUS_REST_FACTOR: u32 = 100;
+const CENSUS_REST_MIN: Duration = Duration::from_secs(5);
+const CENSUS_REST_MAX: Duration = Duration::from_secs(600);
+/// The unit of times in `/proc`, whatever the kernel's own tick is.
+const PROC_TICK_MS: u64 = 10;
+
+pub(super) struct Sampler {
+    pub(super) view: Arc<NodeView>,
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) metrics: PrometheusHandle,
+    pub(super) admin: SocketAddr,
+}
+
+/// Counts since the start, of which rates are made.
+#[derive(Clone, Copy)]
+struct RunningTotals {
+    at: Duration,
+    requests: u64,
+    proposals: u64,
+    timeouts: u64,
+    cpu: Option<Duration>,
+}
+
+impl Sampler {
+    pub(super) async fn run(self) {
+        let started = self.view.manager.clock().now();
+        metrics::gauge!(telemetry::START_TIME).set((started.wall / 1_000_000_000) as f64);
+        let (view, sampler, mut before) = (self.view.clone(), Arc::new(self), None);
+        for turn in 0_usize.. {
+            let sampler = sampler.clone();
+            let Ok((mut vitals, totals)) = blocking::spawn(move || sampler.sample(before)).await else { return };
+            before = Some(totals);
+            vitals.uptime_s = totals.at.saturating_sub(started.monotonic).as_secs();
+            {
+                let mut readings = view.readings.lock();
+                (vitals.keys, vitals.stored_bytes) = readings.stored.map(|held| (held.keys, held.bytes)).unzip();
+                (readings.vitals, readings.cpu) = (Some(vitals), totals.cpu);
+            }
+            let turns = view.greeter.membership().members().len().div_ceil(VITALS_HEARD_PER_SAMPLE_MAX).max(1);
+            if let Some(gossip) = view.gossip.read().as_ref().filter(|_| turn.is_multiple_of(turns)) {
+                gossip.set_vitals(&vitals);
+            }
+            tokio::time::sleep(SAMPLE_EVERY).await;
+        }
+    }
+
+    /// Blocking.
+    fn sample(&self, before: Option<RunningTotals>) -> (Vitals, RunningTotals) {
+        // The recorder gives its counts out as text alone.
+        let (recorded, status) = (self.metrics.render(), self.view.replicator.status());
+        let now = RunningTotals {
+            at: self.view.manager.clock().now().monotonic,
+            requests: sum_of(&recorded, telemetry::REQUESTS),
+            proposals: status.decisions.accept + status.decisions.reject + status.decisions.timeout,
+            timeouts: status.decisions.timeout,
+            cpu: cpu_time(),
+        };
+        let before = before.unwrap_or(now);
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let elapsed_ms = millis(now.at.saturating_sub(before.at)).max(1);
+        // Rounded up: a single timeout is not shown as none.
+        let rate = |now: u64, before: u64| (now.saturating_sub(before) * 1000).div_ceil(elapsed_ms);
+        let data_dir = self.view.manager.root_dir();
+
+        let mut vitals = Vitals::default();
+        vitals.admin = reachable(self.admin, self.view.advertise);
+        vitals.requests_per_s = rate(now.requests, before.requests);
+        vitals.proposals_per_s = rate(now.proposals, before.proposals);
+        vitals.timeouts_per_s = rate(now.timeouts, before.timeouts);
+        vitals.connections = sum_of(&recorded, telemetry::CONNECTIONS);
+        vitals.cpu_percent =
+            now.cpu.zip(before.cpu).map(|(now, before)| millis(now.saturating_sub(before)) * 100 / elapsed_ms);
+        vitals.memory_bytes = resident_bytes();
+        vitals.disk_free_bytes = self.disk.free_bytes(data_dir).ok();
+        vitals.outbox_writes = status.outbox.entries as u64;
+        set_gauge(telemetry::MEMORY_BYTES, vitals.memory_bytes);
+        set_gauge(telemetry::DISK_FREE, vitals.disk_free_bytes);
+        set_gauge(telemetry::DISK_SIZE, self.disk.total_bytes(data_dir).ok());
+        (vitals, now)
+    }
+}
+
+/// Counts keys and bytes again and again.
+pub(super) async fn count_stored(view: Arc<NodeView>) {
+    let (clock, mut census, mut rest) = (view.manager.clock(), Census::default(), CENSUS_REST_MIN);
+    loop {
+        tokio::time::sleep(rest).await;
+        let (store, began) = (view.manager.clone(), clock.now().monotonic);
+        let Ok((orgs, kept)) = blocking::spawn(move || (census.take(&store), census)).await else { return };
+        census = kept;
+        match orgs {
+            Ok(orgs) => view.readings.lock().set_stored(orgs),
+            Err(error) => tracing::debug!(%error, "keys and bytes stay as they were last counted"),
+        }
+        let took = clock.now().monotonic.saturating_sub(began);
+        rest = took.saturating_mul(CENSUS_REST_FACTOR).clamp(CENSUS_REST_MIN, CENSUS_REST_MAX);
+    }
+}
+
+fn set_gauge(name: &'static str, value: Option<u64>) {
+    if let Some(value) = value {
+        metrics::gauge!(name).set(value as f64);
+    }
+}
+
+/// The admin port as it is reached from where the node's peers are.
+fn reachable(admin: SocketAddr, advertise: SocketAddr) -> Option<SocketAddr> {
+    let ip = if admin.ip().is_unspecified() { advertise.ip() } else { admin.ip() };
+    let is_reached = !ip.is_unspecified() && (!ip.is_loopback() || advertise.ip().is_loopback());
+    is_reached.then_some(SocketAddr::new(ip, admin.port()))
+}
+
+/// The sum of a metric's series in Prometheus' text.
+fn sum_of(text: &str, name: &str) -> u64 {
+    let series = text.lines().filter_map(|line| line.strip_prefix(name)).filter(|rest| rest.starts_with([' ', '{']));
+    series.filter_map(|rest| rest.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+}
+
+fn cpu_time() -> Option<Duration> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // utime and stime are fields 14 and 15. The second is the program's name in brackets, which may hold anything.
+    let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    let ticks = fields.map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()?;
+    Some(Duration::from_millis(ticks * PROC_TICK_MS))
+}
+
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? * 1024)
+}

@@ -1,0 +1,72 @@
+//! Keys and bytes in the shard files, for metrics. Writes keep no count: a file is counted again once its digest has changed.
+
+use std::collections::{BTreeMap, HashMap};
+
+use super::Store;
+use crate::store::Error;
+use crate::store::directory::files;
+use crate::types::{Org, ShardId};
+
+/// What some shard files hold.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Holdings {
+    pub(crate) keys: u64,
+    /// Of the files and their logs.
+    pub(crate) bytes: u64,
+}
+
+/// Changes with a file's rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RowsMark {
+    LiveSum(u64),
+    /// Of a closed file whose digest is not known, as after a crash.
+    FileBytes(u64),
+}
+
+/// The last count of each shard's keys.
+#[derive(Debug, Default)]
+pub(crate) struct Census(HashMap<ShardId, (Option<RowsMark>, u64)>);
+
+impl Census {
+    /// What each org holds. A file that cannot be read keeps its last count. Blocking.
+    pub(crate) fn take(&mut self, store: &Store) -> Result<BTreeMap<Org, Holdings>, Error> {
+        let (mut counts, mut orgs) = (HashMap::new(), BTreeMap::<Org, Holdings>::new());
+        for id in store.all_shards()?.into_iter().filter(|id| !id.is_system()) {
+            store.context.check_open()?;
+            let bytes = files::bytes_on_disk(&*store.context.config.disk, &store.shard_path(&id));
+            let (last_mark, last_keys) = self.0.get(&id).copied().unwrap_or_default();
+            // Before the count, so that a change during it is seen the next time.
+            let mark = store.live_sum(&id).or((!store.context.open.has(&id)).then_some(RowsMark::FileBytes(bytes)));
+            let (mark, keys) = if bytes == 0 {
+                (None, 0)
+            } else if mark.is_some() && mark == last_mark {
+                (mark, last_keys)
+            } else {
+                store.count_filed(&id).map_or((None, last_keys), |(sum, keys)| (sum.or(mark), keys))
+            };
+            let org = orgs.entry(id.org.clone()).or_default();
+            *org = Holdings { keys: org.keys + keys, bytes: org.bytes + bytes };
+            counts.insert(id, (mark, keys));
+        }
+        self.0 = counts;
+        Ok(orgs)
+    }
+}
+
+impl Store {
+    fn live_sum(&self, id: &ShardId) -> Option<RowsMark> {
+        self.context.summaries.get(id).map(|summary| RowsMark::LiveSum(summary.sum.live))
+    }
+
+    /// An open file does not count as used by this, and a closed one is closed again.
+    fn count_filed(&self, id: &ShardId) -> Result<(Option<RowsMark>, u64), Error> {
+        if let Some(open) = self.context.open.get(id) {
+            return Ok((self.live_sum(id), open.filed_keys()?));
+        }
+        let counted = self.open(id).and_then(|open| Ok((self.live_sum(id), open.filed_keys()?)));
+        let shard = self.shard(id);
+        let _changing = shard.state.changing.lock();
+        shard.close_if_idle(true);
+        counted
+    }
+}
