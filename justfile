@@ -33,6 +33,12 @@ clients *args:
 docker:
     tests/docker/run
 
+# A release's files for this machine's processor, in target/dist. docs/releases.md names the tools.
+release:
+    rm -rf target/dist
+    .ci/release/package "$(.ci/release/compile)" target/dist
+    .ci/release/finish target/dist
+
 # What must pass before a change lands.
 ci:
     .ci/run
