@@ -78,7 +78,7 @@ enum StopCause {
 
 async fn serve(
     start: LocalBoxFuture<'_, Result<Node, outrigger::node::Error>>,
-    Setup { config, listen, org_metrics_max, .. }: &Setup,
+    Setup { config, listen, .. }: &Setup,
     reader: Reader,
     exit_with_parent: bool,
 ) -> Result<StopCause, Failure> {
@@ -100,7 +100,6 @@ async fn serve(
         }
     };
     node.follow(reader);
-    node.set_org_metrics_max(*org_metrics_max);
     let peer = node.member().peer_addr().map_or_else(|| "none".to_owned(), |addr| addr.to_string());
     info!(node = %name, socket = %socket.display(), tcp, peer, admin = %node.admin_addr(), "started");
 

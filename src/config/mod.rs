@@ -87,7 +87,7 @@ pub struct Setup {
     pub config: Config,
     /// `socket.listen`, the TCP port for clients: for `Node::listen`.
     pub listen: Option<SocketAddr>,
-    /// `admin.org_metrics_max`: for `Node::set_org_metrics_max`.
+    /// `admin.org_metrics_max`, how many orgs `/metrics` names: for `Node::start_with`.
     pub org_metrics_max: usize,
     /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::start_with`.
     pub quorum_reads: Vec<ShardPattern>,

@@ -161,18 +161,18 @@ impl Node {
         Self::start_over_with(config.into()).await
     }
 
-    /// [`Node::start`] with [`Setup::quorum_reads`].
+    /// [`Node::start`] with [`Setup::quorum_reads`] and [`Setup::org_metrics_max`].
     pub async fn start_with(setup: Setup) -> Result<Self, Error> {
         Self::start_as(Start::First, setup, Surroundings::default()).await
     }
 
-    /// [`Node::start_over`] with [`Setup::quorum_reads`].
+    /// [`Node::start_over`] with [`Setup::quorum_reads`] and [`Setup::org_metrics_max`].
     pub async fn start_over_with(setup: Setup) -> Result<Self, Error> {
         Self::start_as(Start::Over, setup, Surroundings::default()).await
     }
 
     async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
-        let Setup { config, quorum_reads, .. } = setup;
+        let Setup { config, quorum_reads, org_metrics_max, .. } = setup;
         let metrics = admin::install_metrics()?;
         let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
@@ -205,6 +205,7 @@ impl Node {
         let admin =
             Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics.clone()).await?;
         let mut following = JoinSet::new();
+        member.view.readings.lock().orgs_max = org_metrics_max;
         let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
         following.spawn(sampler.run());
         following.spawn(sampler::count_stored(member.view.clone()));
@@ -220,11 +221,6 @@ impl Node {
     /// Goes by the rules of access and limits that `read` finds, as they change. All else is as it was at the start.
     pub fn follow(&mut self, read: Reader) {
         self.following.spawn(rules::follow(Arc::clone(&self.gate), read));
-    }
-
-    /// Has `/metrics` tell keys and bytes of so many orgs, the largest first, from the next count on. By default it names none.
-    pub fn set_org_metrics_max(&self, orgs_max: usize) {
-        self.member.view.readings.lock().orgs_max = orgs_max;
     }
 
     /// The node without its doors.
