@@ -21,20 +21,25 @@ const TCP_GRACE: Duration = Duration::from_secs(1);
 
 /// The client of one connection. Costs nothing until it is asked, and does not keep the connection open.
 #[derive(Debug, Clone)]
-pub(super) struct Presence(Weak<Socket>);
+pub(super) enum Presence {
+    Socket(Weak<Socket>),
+    /// A client in this process, which stays.
+    InMemory,
+}
 
 impl Presence {
     pub(super) fn of(socket: &Arc<Socket>) -> Self {
-        Self(Arc::downgrade(socket))
+        Self::Socket(Arc::downgrade(socket))
     }
 
     pub(super) fn is_over_tcp(&self) -> bool {
-        self.0.upgrade().is_some_and(|socket| socket.is_tcp())
+        matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.is_tcp()))
     }
 
     /// True once no answer can reach the client. One system call, from any thread.
     pub(super) fn has_left(&self) -> bool {
-        self.0.upgrade().is_none_or(|socket| {
+        let Self::Socket(socket) = self else { return false };
+        socket.upgrade().is_none_or(|socket| {
             (socket.is_tcp() && socket.has_client_ended_input())
                 || SockRef::from(&socket).send(&[]).is_err_and(|error| error.kind() == ErrorKind::BrokenPipe)
         })
@@ -42,7 +47,8 @@ impl Presence {
 
     /// Waits until the client has left. For the connection's own task: the socket stays open while this waits.
     pub(super) async fn left(&self) {
-        if let Some(socket) = self.0.upgrade() {
+        let Self::Socket(socket) = self else { return std::future::pending().await };
+        if let Some(socket) = socket.upgrade() {
             let _ = socket.input_ended().await;
             if socket.is_tcp() {
                 tokio::time::sleep(TCP_GRACE).await;

@@ -19,10 +19,12 @@ pub(crate) enum Bug {
     SplitTransfers,
     /// What a transaction reads and does not write is read before it.
     ReadsBeside,
+    /// A pop answers with the element that was first a moment before.
+    PeekedPops,
 }
 
 /// All of them, by the names under which a seed is lived through with them.
-pub(crate) const ALL: [(&str, Bug); 8] = [
+pub(crate) const ALL: [(&str, Bug); 9] = [
     ("local-reads", Bug::LocalReads),
     ("blind-retries", Bug::BlindRetries),
     ("lying-disks", Bug::LyingDisks),
@@ -31,6 +33,7 @@ pub(crate) const ALL: [(&str, Bug); 8] = [
     ("deaf-watchers", Bug::DeafWatchers),
     ("split-transfers", Bug::SplitTransfers),
     ("reads-beside", Bug::ReadsBeside),
+    ("peeked-pops", Bug::PeekedPops),
 ];
 
 /// The variable that names the bug of a world.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger::api::Service;
 use outrigger::api::command::{Address, Consistency, Get, Write};
 use outrigger::api::error::{ApiError, Written};
 use outrigger::api::watch::{Told as Watched, Watching};
+use outrigger::api::{RespInMemory, Service};
 use outrigger::store::update::{Change, Condition, Outcome as Told, Row, Update, Verdict};
 use outrigger::types::{Ballot, Key, NodeId, ShardId, Value};
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use crate::bank::{self, Bank};
 use crate::bugs::Bug;
+use crate::depot::{self, Depot};
 use crate::history::{History, Op, OpId, Outcome, When};
 use crate::invariants::anew::Anew;
 use crate::invariants::outbox::Acknowledged;
@@ -76,6 +77,7 @@ pub(crate) struct Inner {
     /// Some applications use one shard alone; which do, where there are such.
     pub(crate) choosy: Option<usize>,
     pub(crate) bank: Bank,
+    pub(crate) depot: Depot,
     /// Whether there are leases.
     pub(crate) leases: bool,
     /// Nobody asks for anything more.
@@ -96,6 +98,11 @@ impl Inner {
     pub(crate) fn tick(&mut self) -> u64 {
         self.clock = (self.clock + 1).max(story::now().as_nanos() as u64);
         self.clock
+    }
+
+    pub(crate) fn next_client(&mut self) -> u32 {
+        self.clients += 1;
+        self.clients
     }
 
     /// A client asks.
@@ -150,32 +157,30 @@ pub(crate) fn start(
     }
     let addresses: Vec<_> = addresses().into_iter().filter(|(_, at)| used.contains(&at.shard)).collect();
     for _ in 0..CLIENTS {
-        let number = log.with(|log| {
-            log.clients += 1;
-            log.clients
-        });
+        let number = log.with(Inner::next_client);
         let random = StdRng::seed_from_u64(random.random());
         let (node, service, log) = (node.clone(), service.clone(), log.clone());
         let client = Client { node, number, service, log, random, addresses: addresses.clone(), made: 0 };
         clients.push(tokio::spawn(after(late, client.run())));
     }
     if log.with(|log| log.leases) {
-        let number = log.with(|log| {
-            log.clients += 1;
-            log.clients
-        });
+        let number = log.with(Inner::next_client);
         let random = StdRng::seed_from_u64(random.random());
         let leases = leases::run(number, service.clone(), handle.clone(), log.clone(), random);
         clients.push(tokio::spawn(after(late, leases)));
     }
     if log.with(|log| log.bank.is_open) {
-        let number = log.with(|log| {
-            log.clients += 1;
-            log.clients
-        });
+        let number = log.with(Inner::next_client);
         let random = StdRng::seed_from_u64(random.random());
         clients.push(tokio::spawn(after(late, bank::run(number, service.clone(), log.clone(), random))));
         clients.push(tokio::spawn(bank::list(service.clone(), log.clone())));
+    }
+    if log.with(|log| log.depot.is_open) {
+        let node = RespInMemory::new(service.clone());
+        for _ in 0..depot::WORKERS {
+            let worker = depot::work(node.clone(), log.clone(), StdRng::seed_from_u64(random.random()));
+            clients.push(tokio::spawn(after(late, worker)));
+        }
     }
     let reads = StdRng::seed_from_u64(random.random());
     let (handle, at) = (handle.clone(), addresses.clone());

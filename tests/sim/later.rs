@@ -18,7 +18,7 @@ use crate::story;
 /// The field that is new.
 const FIELD: &str = "later";
 /// The fields of those structs that have one alone, by which they are told from an enum's variant.
-const ONLY_FIELDS: [&str; 2] = ["ballot", "record"];
+const ONLY_FIELDS: [&str; 3] = ["ballot", "record", "hellos"];
 
 /// What a later program says where this one says `bytes`. This one must be able to read it: otherwise the seed fails.
 pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
@@ -40,7 +40,11 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
         Words::Request => understood::<Request>(&later),
         Words::Answer => understood::<Answer>(&later),
     };
+    // The census of versions has words of its own, which only the driver reads.
+    let is_census =
+        matches!(&value, Value::String(word) if word.as_str() == Some("HellosSeen")) || value["hellos"].is_array();
     match understood {
+        Err(_) if is_census => {}
         Ok(understood) if understood == bytes => {}
         Ok(_) => story::fail(format!("what a later version says is taken for something else: {words:?}: {value}")),
         Err(error) => story::fail(format!("what a later version says cannot be read: {words:?}: {error}: {value}")),

@@ -21,6 +21,7 @@ mod bank;
 mod bugs;
 mod children;
 mod clients;
+mod depot;
 #[allow(dead_code, reason = "its own tests use all of it")]
 mod disk;
 mod faults;
@@ -37,7 +38,10 @@ mod linearizable;
 #[path = "../common/monotone.rs"]
 mod monotone;
 mod program;
+#[path = "../common/queues.rs"]
+mod queues;
 mod random;
+mod redis;
 mod report;
 #[path = "../common/serializable.rs"]
 mod serializable;

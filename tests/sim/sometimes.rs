@@ -71,6 +71,10 @@ pub(crate) const DECLARED: &[&str] = &[
     "deletions were forgotten",
     "a transfer was made",
     "an account had changed before it was exchanged",
+    "a job was moved to another list",
+    "a blocked client got a job",
+    "the fate of a pop was unknown",
+    "a field of a hash was counted up",
 ];
 
 static SEEN: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());

@@ -13,6 +13,7 @@ use rand::{RngExt, SeedableRng};
 use crate::bank;
 use crate::bugs::Bug;
 use crate::clients::{self, ANSWERED_WITHIN, Log, Trap};
+use crate::depot;
 use crate::disk::{SimDisk, Snapshot, seed_sqlite};
 use crate::faults;
 use crate::host::Host;
@@ -210,6 +211,8 @@ impl World {
         let bank = random::stream(seed, "bank").random_ratio(1, bank::ONE_IN)
             || matches!(bug, Some(Bug::SplitTransfers | Bug::ReadsBeside));
         log.with(|log| log.bank.is_open = bank);
+        let depot = random::stream(seed, "depot").random_ratio(1, depot::ONE_IN) || bug == Some(Bug::PeekedPops);
+        log.with(|log| log.depot.is_open = depot);
         log.with(|log| (log.bug, log.hot, log.local) = (bug, hot, local.unwrap_or(0.0)));
         let mut versions = random::stream(seed, "versions");
         let versions = versions.random_ratio(1, MIXED_ONE_IN).then_some(versions);
@@ -553,6 +556,7 @@ impl World {
             Ok(finals) => {
                 self.log.with(|log| log.acknowledged.hold(&self.sound_nodes()));
                 self.log.with(|log| bank::close(&self.sound_nodes(), &log.bank));
+                self.log.with(|log| depot::close(&self.sound_nodes(), &log.depot));
                 self.undecided = !self.log.with(|log| linearizable::hold(&log.history, &finals));
                 self.scrub(&finals);
             }

@@ -19,8 +19,11 @@ mod disk;
 mod history;
 #[path = "../common/linearizable.rs"]
 mod linearizable;
+mod lists;
 #[path = "../common/monotone.rs"]
 mod monotone;
+#[path = "../common/queues.rs"]
+mod queues;
 #[path = "../common/serializable.rs"]
 mod serializable;
 mod transactions;

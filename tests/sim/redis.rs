@@ -1,0 +1,61 @@
+//! A client of the Redis protocol, connected to its node in memory.
+
+use bytes::BytesMut;
+use outrigger::api::RespInMemory;
+use redis_protocol::resp2::decode::decode_bytes_mut;
+use redis_protocol::resp2::types::BytesFrame;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
+const BUFFER_BYTES: usize = 4 * 1024;
+/// The errors after which nothing was written (docs/guide/promises.md).
+const REFUSALS: [&str; 4] = ["NOQUORUM", "BUSY", "DISKFULL", "REJECTED"];
+
+/// What a command came to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Said {
+    /// The strings and numbers of the reply, as text; none for a nil.
+    Words(Vec<String>),
+    Refused(String),
+    Unknown(String),
+}
+
+pub(crate) struct Redis {
+    stream: DuplexStream,
+    input: BytesMut,
+}
+
+impl Redis {
+    pub(crate) fn connect(node: RespInMemory) -> Self {
+        let (stream, theirs) = tokio::io::duplex(BUFFER_BYTES);
+        tokio::spawn(node.serve(theirs));
+        Self { stream, input: BytesMut::new() }
+    }
+
+    /// Sends one line of words, and waits for the reply.
+    pub(crate) async fn ask(&mut self, command: &str) -> Said {
+        self.stream.write_all(format!("{command}\r\n").as_bytes()).await.expect("the node reads");
+        loop {
+            match decode_bytes_mut(&mut self.input).expect("RESP") {
+                Some((BytesFrame::Error(why), ..)) => return failure(command, &why),
+                Some((reply, ..)) => return Said::Words(words(&reply)),
+                None => assert!(self.stream.read_buf(&mut self.input).await.expect("a reply") > 0, "the node hung up"),
+            }
+        }
+    }
+}
+
+fn failure(command: &str, why: &str) -> Said {
+    let kind = why.split(' ').next().unwrap_or_default();
+    assert!(kind != "WRONGTYPE", "a key has lost its type: {command}: {why}");
+    if REFUSALS.contains(&kind) { Said::Refused(why.to_owned()) } else { Said::Unknown(why.to_owned()) }
+}
+
+fn words(reply: &BytesFrame) -> Vec<String> {
+    match reply {
+        BytesFrame::SimpleString(text) | BytesFrame::BulkString(text) => vec![String::from_utf8_lossy(text).into()],
+        BytesFrame::Integer(number) => vec![number.to_string()],
+        BytesFrame::Array(replies) => replies.iter().flat_map(words).collect(),
+        BytesFrame::Null => Vec::new(),
+        BytesFrame::Error(why) => panic!("an error within a reply: {why}"),
+    }
+}
