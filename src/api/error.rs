@@ -58,7 +58,7 @@ pub(super) const LABELS: &[&str] = &[
 pub enum Written {
     /// Nothing was written, and nothing will be by this request.
     No,
-    /// It may be visible now, later or never. A retry is safe.
+    /// It may be visible now, later or never. A retry of an increment or a push may count twice.
     Unknown,
 }
 
@@ -207,7 +207,7 @@ pub(super) fn shortened(text: &dyn fmt::Display, bytes_max: usize) -> String {
 fn timeout_detail(written: Written) -> &'static str {
     match written {
         Written::No => "no answer in time",
-        Written::Unknown => "no answer in time: the outcome is unknown, it may yet be accepted; a retry is safe",
+        Written::Unknown => "no answer in time: the outcome is unknown, it may yet be accepted; a retry is safe where writing twice does no harm",
     }
 }
 
