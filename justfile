@@ -33,10 +33,10 @@ clients *args:
 docker:
     tests/docker/run
 
-# A release's files for this machine's processor, in target/dist. docs/releases.md names the tools.
-release:
+# A release's files, in target/dist; `just release x86_64` for one processor alone. docs/releases.md names the tools.
+release *processors="x86_64 aarch64":
     rm -rf target/dist
-    .ci/release/package "$(.ci/release/compile)" target/dist
+    for processor in {{ processors }}; do program=$(.ci/release/compile $processor) && .ci/release/package "$program" target/dist || exit; done
     .ci/release/finish target/dist
 
 # What must pass before a change lands.
