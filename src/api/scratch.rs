@@ -139,6 +139,10 @@ impl Scratch {
         self.cells.get(key).is_some_and(|cell| cell.is_written)
     }
 
+    pub(super) fn writes(&self) -> bool {
+        self.cells.values().any(|cell| cell.is_written)
+    }
+
     /// The type of the value that there is now, without making the transaction depend on it.
     pub(super) fn peek_kind(&self, key: &Key) -> Option<Kind> {
         self.cells.get(key)?.now.as_ref().map(|row| row.value.kind())

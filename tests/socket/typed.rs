@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use outrigger::client::{BatchOp, Change, Client};
+use outrigger::clock::OsClock;
 use outrigger::cluster::protocol::ProtocolLevel;
+use outrigger::replication::local::LocalReplicator;
+use outrigger::store::Manager;
 use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
 use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::Kind;
+use tokio::sync::Barrier;
 
-use crate::support::{Node, Scripted, VALUE_BYTES_MAX};
+use crate::support::{Node, ReplicatorObject, Scripted, VALUE_BYTES_MAX};
 
 const WRONG: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value";
 const HASH: &str = r#"{"name":"ada","photo":{"base64":"/w=="}}"#;
@@ -163,4 +168,57 @@ async fn no_collection_is_proposed_beside_an_older_member() {
         let answer = node.http(head, body.as_bytes()).await;
         assert!(answer.text().contains("needs protocol level 5: c speaks version 4"), "{}", answer.text());
     }
+}
+
+/// Agreement whose first round takes long, both to reach the replicas and to come back.
+struct SlowFirstRound {
+    local: Arc<LocalReplicator>,
+    has_begun: AtomicBool,
+    /// The round and the test meet here when it stops, and when it goes on.
+    stop: Barrier,
+}
+
+#[async_trait]
+impl Replicator for SlowFirstRound {
+    async fn propose(&self, proposal: Proposal) -> Decision {
+        if self.has_begun.swap(true, Ordering::Relaxed) {
+            return self.local.propose(proposal).await;
+        }
+        self.stop.wait().await;
+        self.stop.wait().await;
+        let decision = self.local.propose(proposal).await;
+        self.stop.wait().await;
+        self.stop.wait().await;
+        decision
+    }
+    fn subscribe(&self, _: Arc<dyn Subscriber>) {}
+    fn is_durable(&self) -> bool {
+        false
+    }
+    async fn close(&self) {}
+}
+
+/// A `SADD` joined a round whose replicas had answered before the member was removed. It found the member there, and wrote nothing.
+#[tokio::test]
+async fn an_edit_is_not_answered_from_what_the_replicas_told_before_it_came() {
+    let mut made = None;
+    let replicator = |store: &Arc<Manager>| -> Arc<dyn ReplicatorObject> {
+        let local = LocalReplicator::new(store, OsClock::shared());
+        made.insert(Arc::new(SlowFirstRound { local, has_begun: false.into(), stop: Barrier::new(2) })).clone()
+    };
+    let node = Node::start_with(replicator, |config| config).await;
+    let (stop, mut early, mut late) = (&made.unwrap().stop, node.connect().await, node.connect().await);
+    early.send(b"SREM s other\r\n").await;
+    stop.wait().await;
+    assert_eq!(node.http("PUT /v1/kv/_/default/s?type=set", br#"["m"]"#).await.status, 204);
+    stop.wait().await;
+    stop.wait().await;
+    assert_eq!(node.typed("DEL s").await, ":1");
+    // Both are begun before the first reply leaves.
+    late.send(b"PING\r\nSADD s m\r\n").await;
+    late.expect("+PONG\r\n").await;
+    stop.wait().await;
+    early.expect(":0\r\n").await;
+    late.expect(":1\r\n").await;
+    assert_eq!(node.typed("SISMEMBER s m").await, ":1");
 }

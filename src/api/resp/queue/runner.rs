@@ -156,15 +156,22 @@ impl KeyRunner {
             Ok(attempts) => attempts,
             Err(why) => return self.fail(self.joining(target).count(), Vec::new(), &why),
         };
+        // How many edits had come when the replicas were last asked.
+        let mut asked_for = usize::MAX;
         loop {
             self.take_in().await;
             let began = self.now();
-            let WorkedBatch { scratch, results, served } = match self.work_out(&opener, &attempts).await {
+            let WorkedBatch { scratch, mut results, served } = match self.work_out(&opener, &attempts).await {
                 Ok(worked) => worked,
                 Err(stop) => {
                     return self.fail(self.joining(target).count(), Vec::new(), &attempts.stopped("the command", stop));
                 }
             };
+            if !scratch.writes() {
+                // They are answered from what the replicas told. That may be older than a write which ended before a later edit came.
+                results.truncate(asked_for);
+            }
+            asked_for = self.edits.len();
             match attempts.settle(&scratch).await {
                 Ok(Settled::Done) => {}
                 Ok(Settled::Again | Settled::Overtaken) => {
