@@ -14,6 +14,7 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 RELEASE = HERE / "a84aa74"
 PATIENCE_SECONDS = 120
+PATIENT = {"OUTRIGGER__TIMEOUTS__PROPOSE": "60s"}
 ON_LOOPBACK = ("--listen=127.0.0.1:0", "--admin=127.0.0.1:0")
 
 
@@ -37,9 +38,8 @@ class Node:
     @contextlib.contextmanager
     def serving(self, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
         with self.log.open("w") as log:
-            patient = {"OUTRIGGER__TIMEOUTS__PROPOSE": "60s"}
             command = [self.program, "serve", *ON_LOOPBACK, *flags]
-            process = subprocess.Popen(command, cwd=self.directory, env=patient, stderr=log)
+            process = subprocess.Popen(command, cwd=self.directory, env=PATIENT, stderr=log)
         try:
             until(lambda: process.poll() is not None or self.attempt("health").returncode == 0)
             assert process.poll() is None, self.log.read_text()

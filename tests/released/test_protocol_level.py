@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 import redis
-from node import ON_LOOPBACK, PATIENCE_SECONDS, Node, until
+from node import ON_LOOPBACK, PATIENCE_SECONDS, PATIENT, Node, until
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
@@ -53,7 +53,7 @@ class Member(Node):
         self.program = program
         with self.log.open("a") as log:
             command = [program, "serve", "--config=outrigger.toml", "--admin=127.0.0.1:0"]
-            self.process = subprocess.Popen(command, cwd=self.directory, env={}, stderr=log)
+            self.process = subprocess.Popen(command, cwd=self.directory, env=PATIENT, stderr=log)
 
     def stop(self) -> None:
         if self.process:
