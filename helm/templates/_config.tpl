@@ -65,6 +65,9 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
 {{- $host := empty ($.Values.redisService).enabled | ternary "127.0.0.1" $.Values.bindAddress -}}
 {{- $_ := set $own.socket "listen" (printf "%s:%d" $host (int .)) -}}
 {{- end -}}
+{{- if and (eq (toString ((.Values.config).socket).browser) "true") (not .Values.redisPort) -}}
+{{- fail "config.socket.browser: want redisPort beside it, as in 6379: the page is served on that port" -}}
+{{- end -}}
 {{- if (.Values.access).rules -}}
 {{- $_ := set $own "access" (include "outrigger.access" . | fromJson) -}}
 {{- end -}}

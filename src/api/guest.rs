@@ -73,6 +73,10 @@ impl Guest {
         self.who.token.is_some_and(|token| self.gate.knows(&token))
     }
 
+    pub(super) fn has_page(&self) -> bool {
+        self.service.has_page()
+    }
+
     pub(super) fn config(&self) -> &ServiceConfig {
         self.service.config()
     }

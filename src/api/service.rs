@@ -82,6 +82,7 @@ pub struct Service {
     pub(crate) messages: Arc<Hub>,
     /// Of changes that are worked out here: those of one key would only come too late for each other.
     pub(super) turns: Queues,
+    has_page: AtomicBool,
     draining: AtomicBool,
     in_flight: TaskTracker,
     pub(super) metrics: Metrics,
@@ -125,10 +126,20 @@ impl Service {
             lock_queues: Queues::default(),
             messages: Hub::new(),
             turns: Queues::default(),
+            has_page: AtomicBool::new(false),
             draining: AtomicBool::new(false),
             in_flight: TaskTracker::new(),
             metrics: Metrics::new(),
         })
+    }
+
+    /// Whether the TCP port serves the key browser, and takes that page's requests.
+    pub(crate) fn set_page(&self, has_page: bool) {
+        self.has_page.store(has_page, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_page(&self) -> bool {
+        self.has_page.load(Ordering::Relaxed)
     }
 
     /// From now on writes and copies are refused as busy, and watches end; reads go on. Cannot be taken back.

@@ -51,6 +51,7 @@ pub const KEYS: &[KeySpec] = &[
     text("socket.path", Some("--socket")),
     text("socket.mode", None),
     text("socket.listen", Some("--socket-listen")),
+    text("socket.browser", None),
     list("socket.quorum_reads", None),
     text("socket.replies_size_max", None),
     text("socket.replies_total_size_max", None),

@@ -91,11 +91,13 @@ pub struct Setup {
     pub org_metrics_max: usize,
     /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::start_with`.
     pub quorum_reads: Vec<ShardPattern>,
+    /// `socket.browser`, whether the TCP port serves the key browser: for `Node::start_with`.
+    pub browser: bool,
 }
 
 impl From<Config> for Setup {
     fn from(config: Config) -> Self {
-        Self { config, listen: None, org_metrics_max: 0, quorum_reads: Vec::new() }
+        Self { config, listen: None, org_metrics_max: 0, quorum_reads: Vec::new(), browser: false }
     }
 }
 
@@ -112,6 +114,7 @@ impl Setup {
         Ok(Self {
             listen: validate::port(&layers, &config.access)?,
             quorum_reads: validate::quorum_reads(&layers)?,
+            browser: validate::browser(&layers, &config.access)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,
             config,
         })

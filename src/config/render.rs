@@ -8,7 +8,7 @@ use super::{Config, Durability, Identity, Setup};
 use crate::api::access::{Grant, Rule};
 use crate::api::limits::OrgLimit;
 
-pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads }: &Setup) -> String {
+pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads, browser }: &Setup) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
         if !out.is_empty() {
@@ -27,6 +27,7 @@ pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads }: &
         ("replies_total_size_max", text(size(config.socket.replies_total_size_max))),
     ];
     socket.extend(listen.map(|address| ("listen", text(address))));
+    socket.extend(browser.then(|| ("browser", true.to_string())));
     socket.extend((!quorum_reads.is_empty()).then(|| ("quorum_reads", list(quorum_reads))));
     section("socket", &socket);
     if !config.access.is_empty() {

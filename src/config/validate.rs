@@ -94,6 +94,15 @@ pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>
     Ok(address)
 }
 
+pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigError> {
+    let is_on = Fields(layers).switch("socket.browser")?;
+    if is_on && port(layers, rules)?.is_none() {
+        let want = "socket.listen beside it, as in \"127.0.0.1:6379\": the page is served on that port";
+        return Err(Fields(layers).wrong("socket.browser", want.to_owned()));
+    }
+    Ok(is_on)
+}
+
 pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {
     /// Each is two series in every scrape.
     const ORGS_MAX: usize = 1000;
@@ -312,6 +321,20 @@ impl Fields<'_> {
         self.parsed(path, default, &want, |text| {
             humantime::parse_duration(text).ok().filter(|duration| range.contains(duration))
         })
+    }
+
+    /// A number or a truth value, in quotes or not.
+    fn scalar<T: std::str::FromStr>(&self, path: &str, default: T, want: &str) -> Result<T, ConfigError> {
+        let parsed = match self.0.get(path).map(|placed| &placed.raw) {
+            None => Some(default),
+            Some(Raw::Text(text) | Raw::Other(text)) => text.parse().ok(),
+            Some(Raw::List(_) | Raw::Tables(_)) => None,
+        };
+        parsed.ok_or_else(|| self.wrong(path, want.to_owned()))
+    }
+
+    fn switch(&self, path: &str) -> Result<bool, ConfigError> {
+        self.scalar(path, false, "true or false")
     }
 
     fn count(&self, path: &str, default: &str, max: usize) -> Result<usize, ConfigError> {

@@ -172,7 +172,7 @@ impl Node {
     }
 
     async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
-        let Setup { config, quorum_reads, org_metrics_max, .. } = setup;
+        let Setup { config, quorum_reads, org_metrics_max, browser, .. } = setup;
         let metrics = admin::install_metrics()?;
         let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
@@ -199,6 +199,7 @@ impl Node {
             rules => tracing::info!(rules, "what no rule of [access] allows is denied on the socket"),
         }
         let gate = Arc::clone(&socket.gate);
+        member.service().set_page(browser);
         let server = api::serve(socket, member.service()).await?;
         member.mind(server.obstacle());
         let socket = Some(config.socket.path.clone());

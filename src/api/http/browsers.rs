@@ -1,25 +1,40 @@
-//! Keeps web pages away from the TCP port. Pure.
+//! Keeps web pages away from the TCP port, but for the node's own. Pure.
 //!
 //! Any page can have a browser send requests to loopback. By pointing its own name at 127.0.0.1 it can read the answers too.
 
 use std::net::IpAddr;
 
-use hyper::header::{HOST, HeaderMap, ORIGIN};
+use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
 use hyper::http::uri::Authority;
 
 use crate::api::ApiError;
 
-/// Refuses what a page may have sent. For requests without a known token.
-pub(super) fn check(headers: &HeaderMap) -> Result<(), ApiError> {
-    if headers.contains_key(ORIGIN) || headers.get("sec-fetch-site").is_some_and(|site| site != "none") {
+const SITE: &str = "sec-fetch-site";
+
+/// Refuses what a page may have sent, unless the node `has_page` and that one did. For requests without a known token.
+pub(super) fn check(headers: &HeaderMap, has_page: bool) -> Result<(), ApiError> {
+    let is_of_page = headers.contains_key(ORIGIN) || headers.get(SITE).is_some_and(|site| site != "none");
+    if is_of_page && !(has_page && is_same_origin(headers)) {
         return Err(ApiError::Forbidden("a web page's request to the TCP port takes a token".to_owned()));
     }
+    check_host(headers)
+}
+
+/// Refuses a name that somebody else may have pointed here: a page of that name would count as the node's own.
+pub(super) fn check_host(headers: &HeaderMap) -> Result<(), ApiError> {
     if headers.get(HOST).is_some_and(|host| !is_beyond_dns(host.as_bytes())) {
         let why =
             "without a token, the TCP port takes only an IP address or localhost as Host: that keeps web pages out";
         return Err(ApiError::Forbidden(why.to_owned()));
     }
     Ok(())
+}
+
+/// By `Host`, not by the port that the node listens on: a forwarded port has another number.
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    let Some(host) = headers.get(HOST) else { return false };
+    let is_host = |origin: &HeaderValue| origin.as_bytes().strip_prefix(b"http://") == Some(host.as_bytes());
+    headers.get_all(ORIGIN).iter().all(is_host) && headers.get_all(SITE).iter().all(|site| site == "same-origin")
 }
 
 fn is_beyond_dns(host: &[u8]) -> bool {

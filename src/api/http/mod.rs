@@ -11,6 +11,7 @@ mod heads;
 mod kv;
 mod locks;
 mod node;
+mod page;
 mod request;
 mod rules;
 mod txn;
@@ -171,11 +172,16 @@ async fn route(guest: &Guest, backlog: Arc<Backlog>, mut request: Request<Incomi
         return Ok(([(CONNECTION, "close")], why).into_response());
     }
     let caller = guest.showing(request.headers().get(AUTHORIZATION).and_then(bearer));
-    if caller.presence().is_over_tcp()
-        && !caller.has_known_token()
-        && let Err(why) = browsers::check(request.headers())
-    {
-        return Ok(why.into_response());
+    if caller.presence().is_over_tcp() {
+        // A link from anywhere may lead to the page: it holds no data, and changes nothing by itself.
+        if caller.has_page() && page::is_asked_for(&request) {
+            return Ok(browsers::check_host(request.headers()).map(|()| page::answer()).into_response());
+        }
+        if !caller.has_known_token()
+            && let Err(why) = browsers::check(request.headers(), caller.has_page())
+        {
+            return Ok(why.into_response());
+        }
     }
     request.extensions_mut().insert(caller);
     if !request.method().is_safe() {

@@ -219,6 +219,7 @@ fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePlace, Failur
         .text("node.data_dir", Some(utf8(&home.join("data"))?))
         .text("socket.path", Some(utf8(&place.socket)?))
         .text("socket.listen", Some(place.tcp.to_string()))
+        .text("socket.browser", Some(true.to_string()))
         .text("peer.listen", Some(ports.peer.to_string()))
         .list("peer.seeds", seeds.collect())
         .text("cluster.id", Some("dev".to_owned()))

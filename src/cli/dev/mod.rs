@@ -201,6 +201,7 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
         suggest(format!("write on {}", first.name), client(first, "put greeting hello"));
         let reader = layout.nodes.get(1).unwrap_or(first);
         suggest(format!("read on {}", reader.name), client(reader, "get greeting --consistency quorum"));
+        suggest("see and change keys in a web browser".to_owned(), format!("http://{}/", first.tcp));
     }
     if let Some((last, pid)) = layout.nodes.last().zip(children.pid(layout.nodes.len().saturating_sub(1))) {
         let goes_on = if layout.nodes.len() > 2 { "; the others go on" } else { "" };

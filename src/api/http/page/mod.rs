@@ -1,0 +1,57 @@
+//! The key browser: one static page on the TCP port, where `socket.browser` is set.
+//!
+//! It holds no data. Its script is a client of the HTTP interface like any other, so the gate decides what it shows.
+
+use std::sync::LazyLock;
+
+use axum::extract::Request;
+use axum::http::Method;
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use ring::digest::{SHA256, digest};
+
+const STYLE: &str = include_str!("page.css");
+/// Each file uses only those before it.
+const SCRIPT: &str = concat!(
+    "\"use strict\";\n",
+    include_str!("text.js"),
+    include_str!("api.js"),
+    include_str!("values.js"),
+    include_str!("editor.js"),
+    include_str!("main.js"),
+);
+
+static PAGE: LazyLock<String> = LazyLock::new(|| {
+    include_str!("page.html")
+        .replace("<style></style>", &format!("<style>{STYLE}</style>"))
+        .replace("<script></script>", &format!("<script>{SCRIPT}</script>"))
+});
+
+/// Only this very script and style run, no text ever becomes markup, and no other page may frame this one.
+static POLICY: LazyLock<String> = LazyLock::new(|| {
+    // Browsers hash the text with its line ends as HTML has them, whatever a checkout made of them.
+    let hash = |text: &str| STANDARD.encode(digest(&SHA256, text.replace("\r\n", "\n").as_bytes()));
+    format!(
+        "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; connect-src 'self'; img-src data:; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+        hash(SCRIPT),
+        hash(STYLE)
+    )
+});
+
+pub(super) fn is_asked_for<B>(request: &Request<B>) -> bool {
+    request.uri().path() == "/" && matches!(*request.method(), Method::GET | Method::HEAD)
+}
+
+pub(super) fn answer() -> Response {
+    let headers = [
+        (CONTENT_TYPE, "text/html; charset=utf-8"),
+        (CONTENT_SECURITY_POLICY, POLICY.as_str()),
+        (CACHE_CONTROL, "no-store"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
+    // A page that opens this one keeps no handle by which to steer it.
+    (headers, [("cross-origin-opener-policy", "same-origin")], PAGE.as_str()).into_response()
+}
