@@ -64,6 +64,7 @@ pub mod replication;
 pub mod store;
 #[doc(hidden)]
 pub mod telemetry;
+mod traces;
 #[doc(hidden)]
 pub mod transport;
 

@@ -111,6 +111,8 @@ metrics_table! {
     MEMORY_BYTES, Gauge, "outrigger_process_resident_memory_bytes", "Resident memory of this process.";
     START_TIME, Gauge, "outrigger_start_timestamp_seconds", "When this node started, in Unix seconds.";
     BUILD_INFO, Gauge, "outrigger_build_info", "Always 1, by version of the program.";
+    SPANS_SENT, Counter, "outrigger_spans_sent_total", "Spans of traces that the collector has taken.";
+    SPANS_DROPPED, Counter, "outrigger_spans_dropped_total", "Spans of traces that were dropped, by reason: full (too many waited), collector (it did not take them).";
     LOG_DROPPED, Counter, "outrigger_log_lines_dropped_total", "Log lines dropped because standard error was not read in time.";
     READY, Gauge, "outrigger_ready", "1 once this node serves, 0 before and while draining.";
 }

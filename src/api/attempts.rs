@@ -95,6 +95,7 @@ impl Service {
         keys: &[Key],
         bytes: usize,
     ) -> Result<(Vec<Turn<'_>>, Pass, Deadline), ApiError> {
+        let _span = crate::traces::span("wait for key");
         let demand = demand(shard, keys, bytes);
         let mut deadline = self.deadline(self.timeout(None));
         // Changes of the same keys by this node would only come too late for each other.

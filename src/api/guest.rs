@@ -32,6 +32,7 @@ use crate::store::feed::{EventId, Watch};
 use crate::store::update::{Change, Outcome, Row};
 use crate::store::{ListQuery, Page, PageQuery, Shard, Walked};
 use crate::token::TokenDigest;
+use crate::traces::Tracer;
 use crate::types::{Key, Kind, Org, ShardId};
 
 /// How long a connection that no rule lets in may take to show a token.
@@ -75,6 +76,10 @@ impl Guest {
 
     pub(super) fn has_page(&self) -> bool {
         self.service.has_page()
+    }
+
+    pub(super) fn tracer(&self) -> Option<&Arc<Tracer>> {
+        self.service.tracer.get()
     }
 
     pub(super) fn config(&self) -> &ServiceConfig {

@@ -195,6 +195,7 @@ impl Load {
     }
 
     async fn wait(&self, demand: Demand<'_>, weight: Option<usize>, timeout: Duration) -> Result<Pass, ApiError> {
+        let _span = crate::traces::span("wait for room");
         let named = demand.timeout.map(|_| Deadline::after(&self.clock, timeout));
         // With the last moments alone, a healthy cluster would leave the outcome unknown.
         let patience = Deadline::after(&self.clock, if named.is_some() { timeout / 4 * 3 } else { self.timeout_max });

@@ -1,7 +1,7 @@
 //! Carries out the commands of both dialects: writes go to the replicator, local reads to the store.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -25,6 +25,7 @@ use crate::store::error::Error as StoreError;
 use crate::store::feed::Feed;
 use crate::store::update::{Outcome, Row, Update};
 use crate::store::{Rejection, Shard, Store};
+use crate::traces::Tracer;
 use crate::types::ShardId;
 
 /// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
@@ -83,6 +84,7 @@ pub struct Service {
     /// Of changes that are worked out here: those of one key would only come too late for each other.
     pub(super) turns: Queues,
     has_page: AtomicBool,
+    pub(super) tracer: OnceLock<Arc<Tracer>>,
     draining: AtomicBool,
     in_flight: TaskTracker,
     pub(super) metrics: Metrics,
@@ -127,6 +129,7 @@ impl Service {
             messages: Hub::new(),
             turns: Queues::default(),
             has_page: AtomicBool::new(false),
+            tracer: OnceLock::new(),
             draining: AtomicBool::new(false),
             in_flight: TaskTracker::new(),
             metrics: Metrics::new(),
@@ -140,6 +143,11 @@ impl Service {
 
     pub(super) fn has_page(&self) -> bool {
         self.has_page.load(Ordering::Relaxed)
+    }
+
+    /// Has requests traced from now on. The first tracer stays.
+    pub(crate) fn set_tracer(&self, tracer: Arc<Tracer>) {
+        let _ = self.tracer.set(tracer);
     }
 
     /// From now on writes and copies are refused as busy, and watches end; reads go on. Cannot be taken back.

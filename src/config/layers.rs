@@ -83,6 +83,10 @@ pub const KEYS: &[KeySpec] = &[
     text("store.outbox_entries_max", None),
     text("store.outbox_size_max", None),
     text("timeouts.propose", None),
+    text("traces.enabled", None),
+    text("traces.endpoint", None),
+    text("traces.ratio", None),
+    text("traces.service_name", None),
 ];
 
 const ENVIRONMENT_PREFIX: &str = "OUTRIGGER__";
@@ -107,7 +111,12 @@ impl Environment {
 
     /// Address of this pod, where Kubernetes was asked to tell it.
     pub(super) fn pod_ip(&self) -> Option<&str> {
-        self.0.iter().find(|(name, value)| name == "POD_IP" && !value.is_empty()).map(|(_, value)| value.as_str())
+        self.get("POD_IP")
+    }
+
+    /// A variable that is empty counts as not set.
+    pub(super) fn get(&self, variable: &str) -> Option<&str> {
+        self.0.iter().find(|(name, value)| name == variable && !value.is_empty()).map(|(_, value)| value.as_str())
     }
 }
 
@@ -300,7 +309,9 @@ fn unknown(path: &str, origin: &str) -> ConfigError {
             .map(|key| key.path)
             .collect();
         if known.is_empty() {
-            hint.push_str("; the sections are node, socket, access, limits, peer, cluster, admin, store, timeouts");
+            hint.push_str(
+                "; the sections are node, socket, access, limits, peer, cluster, admin, store, timeouts, traces",
+            );
         } else {
             let _ = write!(hint, "; that section has {}", known.join(", "));
         }

@@ -17,10 +17,13 @@ mod render;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod traces;
 mod validate;
 
 use std::net::SocketAddr;
 use std::path::Path;
+
+use crate::traces::TraceSettings;
 
 pub use crate::api::access::{Rule, ShardPattern};
 pub use crate::api::limits::OrgLimit;
@@ -93,11 +96,13 @@ pub struct Setup {
     pub quorum_reads: Vec<ShardPattern>,
     /// `socket.browser`, whether the TCP port serves the key browser: for `Node::start_with`.
     pub browser: bool,
+    /// `[traces]`, where that is switched on.
+    pub(crate) traces: Option<TraceSettings>,
 }
 
 impl From<Config> for Setup {
     fn from(config: Config) -> Self {
-        Self { config, listen: None, org_metrics_max: 0, quorum_reads: Vec::new(), browser: false }
+        Self { config, listen: None, org_metrics_max: 0, quorum_reads: Vec::new(), browser: false, traces: None }
     }
 }
 
@@ -115,6 +120,7 @@ impl Setup {
             listen: validate::port(&layers, &config.access)?,
             quorum_reads: validate::quorum_reads(&layers)?,
             browser: validate::browser(&layers, &config.access)?,
+            traces: traces::settings(&layers, environment)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,
             config,
         })

@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::{Config, Durability, Identity, Setup};
 use crate::api::access::{Grant, Rule};
 use crate::api::limits::OrgLimit;
+use crate::traces::{MILLION, TraceSettings};
 
-pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads, browser }: &Setup) -> String {
+pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads, browser, traces }: &Setup) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
         if !out.is_empty() {
@@ -62,7 +63,18 @@ pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads, bro
     section("admin", &admin);
     section("store", &store(config));
     section("timeouts", &[("propose", duration(config.timeouts.propose))]);
+    if let Some(traces) = traces {
+        section("traces", &show_traces(traces));
+    }
     out
+}
+
+fn show_traces(traces: &TraceSettings) -> Vec<(&'static str, String)> {
+    let mut lines = vec![("enabled", true.to_string())];
+    lines.extend(traces.collector.iter().map(|url| ("endpoint", text(url))));
+    lines.push(("ratio", (f64::from(traces.per_million) / f64::from(MILLION)).to_string()));
+    lines.push(("service_name", text(&traces.service_name)));
+    lines
 }
 
 fn store(config: &Config) -> Vec<(&'static str, String)> {

@@ -275,10 +275,10 @@ fn is_host_port(text: &str) -> bool {
 }
 
 /// Reads one key after the other, falling back to its default.
-struct Fields<'a>(&'a Layers);
+pub(super) struct Fields<'a>(pub(super) &'a Layers);
 
 impl Fields<'_> {
-    fn wrong(&self, path: &str, want: String) -> ConfigError {
+    pub(super) fn wrong(&self, path: &str, want: String) -> ConfigError {
         let placed = self.0.get(path);
         ConfigError::Invalid {
             key: path.to_owned(),
@@ -288,7 +288,7 @@ impl Fields<'_> {
         }
     }
 
-    fn parsed<T>(
+    pub(super) fn parsed<T>(
         &self,
         path: &str,
         default: &str,
@@ -324,7 +324,7 @@ impl Fields<'_> {
     }
 
     /// A number or a truth value, in quotes or not.
-    fn scalar<T: std::str::FromStr>(&self, path: &str, default: T, want: &str) -> Result<T, ConfigError> {
+    pub(super) fn scalar<T: std::str::FromStr>(&self, path: &str, default: T, want: &str) -> Result<T, ConfigError> {
         let parsed = match self.0.get(path).map(|placed| &placed.raw) {
             None => Some(default),
             Some(Raw::Text(text) | Raw::Other(text)) => text.parse().ok(),
@@ -333,7 +333,7 @@ impl Fields<'_> {
         parsed.ok_or_else(|| self.wrong(path, want.to_owned()))
     }
 
-    fn switch(&self, path: &str) -> Result<bool, ConfigError> {
+    pub(super) fn switch(&self, path: &str) -> Result<bool, ConfigError> {
         self.scalar(path, false, "true or false")
     }
 

@@ -32,6 +32,7 @@ pub use crate::api::PortError;
 
 use crate::admin::{self, Admin};
 use crate::api::{self, Gate, Server};
+use crate::clock::OsClock;
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
 use crate::config::{Config, Setup};
@@ -39,6 +40,7 @@ use crate::replication::journal::JournalError;
 use crate::replication::quorum::StartError;
 use crate::store;
 use crate::token;
+use crate::traces::Exporter;
 use crate::transport::quic;
 use crate::types::NodeId;
 
@@ -140,6 +142,7 @@ pub struct Node {
     server: Server,
     admin: Admin,
     gate: Arc<Gate>,
+    exporter: Option<Exporter>,
     /// Ends with the node.
     following: JoinSet<()>,
 }
@@ -172,7 +175,7 @@ impl Node {
     }
 
     async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
-        let Setup { config, quorum_reads, org_metrics_max, browser, .. } = setup;
+        let Setup { config, quorum_reads, org_metrics_max, browser, traces, .. } = setup;
         let metrics = admin::install_metrics()?;
         let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
@@ -200,6 +203,11 @@ impl Node {
         }
         let gate = Arc::clone(&socket.gate);
         member.service().set_page(browser);
+        let traces = traces.and_then(|traces| Exporter::start(traces, config.node.name.as_str(), OsClock::shared()));
+        let exporter = traces.map(|(tracer, exporter)| {
+            member.service().set_tracer(tracer);
+            exporter
+        });
         let server = api::serve(socket, member.service()).await?;
         member.mind(server.obstacle());
         let socket = Some(config.socket.path.clone());
@@ -211,7 +219,7 @@ impl Node {
         following.spawn(sampler.run());
         following.spawn(sampler::count_stored(member.view.clone()));
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
-        Ok(Self { member, server, admin, gate, following })
+        Ok(Self { member, server, admin, gate, exporter, following })
     }
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
@@ -241,6 +249,9 @@ impl Node {
         self.member.leave().await;
         self.server.shutdown(DRAIN_CONNECTIONS).await;
         self.member.close().await;
+        if let Some(exporter) = self.exporter {
+            exporter.finish().await;
+        }
         self.admin.shutdown().await;
     }
 }

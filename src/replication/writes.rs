@@ -32,7 +32,10 @@ pub(crate) async fn update(
     // file must not lose it between its steps.
     let needs_file = || by == AckBy::ThisNode || !replicator.is_durable() || shard.recall(&proposal.key).is_none();
     let _held_open = match shard.if_open() {
-        None if needs_file() => Some(shard.opened().await?),
+        None if needs_file() => {
+            let _span = crate::traces::span("open shard");
+            Some(shard.opened().await?)
+        }
         open => open,
     };
     if by == AckBy::ThisNode && replicator.has_outbox() {

@@ -24,7 +24,7 @@ const STOREYS: &[&[&str]] = &[
     &["api", "admin", "client", "embedded"],
     &["replication"],
     &["cluster"],
-    &["store", "transport"],
+    &["store", "traces", "transport"],
     &["allocator", "blocking", "clock", "collections", "disk", "messagepack", "status", "telemetry", "token"],
     &["text", "types"],
 ];
@@ -62,6 +62,9 @@ const PURE: &[&str] = &[
     "src/store/feed/ring.rs",
     "src/store/digest.rs",
     "src/store/update.rs",
+    "src/traces/context.rs",
+    "src/traces/otlp.rs",
+    "src/traces/settings.rs",
     "client/src/text.rs",
     "client/src/types",
 ];

@@ -14,12 +14,14 @@ mod node;
 mod page;
 mod request;
 mod rules;
+mod spans;
 mod txn;
 mod typed;
 mod unread;
 mod watch;
 
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -45,6 +47,7 @@ use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
 use super::guest::Guest;
 use super::metrics::Class;
 use crate::token::TokenDigest;
+use crate::traces;
 
 /// How long a client may take to send a request's head, and how long a connection without a request stays open.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -197,13 +200,19 @@ async fn measure(guest: Guest, backlog: Arc<Backlog>, request: Request<Incoming>
     let class = class_of(request.method(), request.uri().path());
     let started = guest.monotonic();
     metrics.requests.increment(1);
-    let mut response = route(&guest, backlog, request).await?;
+    let span = spans::begin(&guest, &request);
+    let parent = span.as_ref().map(|span| span.as_parent().clone());
+    let mut response = traces::within(parent, pin!(route(&guest, backlog, request))).await?;
     if guest.is_draining() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     metrics.seconds(class).record(guest.monotonic().saturating_sub(started));
-    if let Some(Label(label)) = response.extensions().get() {
+    let error = response.extensions().get().map(|Label(label)| *label);
+    if let Some(label) = error {
         metrics.count_error(label);
+    }
+    if let Some(span) = span {
+        spans::end(span, response.status(), error);
     }
     Ok(response)
 }

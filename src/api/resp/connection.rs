@@ -29,6 +29,7 @@ use super::replies::Replies;
 use super::reply::{Reply, Version};
 use super::request::Request;
 use super::session::Session;
+use super::spans;
 use super::tracking::{self, Tracking};
 use super::watched::SharedWatched;
 use crate::api::backlog::Backlog;
@@ -39,6 +40,7 @@ use crate::api::guest::Guest;
 use crate::api::messages::By;
 use crate::api::metrics::{Class, DialectMetrics};
 use crate::api::room::Share;
+use crate::traces::TraceSpan;
 use crate::types::Key;
 
 /// No further command is begun while this many bytes of replies wait for one before them, or to be handed to the stream.
@@ -115,6 +117,8 @@ pub(super) struct Connection {
     /// The client will send no more, or nothing more is read of it.
     pub(super) input_ended: bool,
     garbage: bool,
+    /// Of the command that was read last, until it is answered or its job takes it along.
+    span: Option<TraceSpan>,
 }
 
 /// Whether a command could be begun.
@@ -162,6 +166,7 @@ impl Connection {
             starved: false,
             input_ended: false,
             garbage: false,
+            span: None,
         }
     }
 
@@ -243,6 +248,7 @@ impl Connection {
         } else {
             self.begin_all();
         }
+        self.span.take_if(|_| self.held_back.is_none());
         let resized = self.take_room();
         if resized.is_err() {
             self.admission.spoil();
@@ -297,6 +303,7 @@ impl Connection {
     /// The next command of the input and the bytes it took. What cannot be carried out is answered on the way.
     pub(super) fn next_request(&mut self) -> Option<(Request, usize)> {
         let is_subscribed = self.is_subscribed();
+        self.span = None;
         while !self.session.ended && !self.garbage && !self.is_full() {
             let typed;
             let (bytes, args) = match self.parser.next(&self.input) {
@@ -349,6 +356,7 @@ impl Connection {
             match parsed {
                 Ok((spec, request)) => {
                     self.session.command = spec.name;
+                    self.span = spans::begin(&self.guest, spec.name);
                     let weight = weight.max(request.value_bytes());
                     return Some((request, weight));
                 }
@@ -461,6 +469,7 @@ impl Connection {
             writes: self.session.writes,
             version: self.session.version,
             shared: Arc::clone(&self.shared),
+            span: self.span.as_ref().map(|span| span.as_parent().clone()),
         }
     }
 
@@ -501,7 +510,7 @@ impl Connection {
             let answered = ended.unwrap_or_else(|why| Answered::new(version, |reply| reply.failure(&why)));
             Finished { slot, key, weight, class, started, answered }
         });
-        self.running.push(finished.boxed());
+        self.running.push(spans::around(self.span.take(), finished.boxed(), |ended| ended.answered.error));
     }
 
     /// Puts a finished reply in its place, and sends on what is now in order.
@@ -558,11 +567,13 @@ impl Connection {
 
     pub(super) fn fail(&mut self, error: &ApiError) {
         self.metrics().count_error(error.row().label);
+        spans::fail(&mut self.span, error.row().label);
         self.answer(|reply| reply.failure(error));
     }
 
     pub(super) fn refuse(&mut self, refusal: &Refusal) {
         self.metrics().count_error(refusal.label);
+        spans::fail(&mut self.span, refusal.label);
         self.answer(|reply| reply.error(&refusal.line));
     }
 

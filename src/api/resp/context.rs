@@ -13,6 +13,7 @@ use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::room::Share;
 use crate::store::update::Row;
+use crate::traces::SpanParent;
 use crate::types::Key;
 
 /// What a job needs of its connection, as it was when the command was read.
@@ -25,6 +26,8 @@ pub(super) struct Context {
     pub(super) writes: Consistency,
     pub(super) version: Version,
     pub(super) shared: Arc<Shared>,
+    /// For work that another task does for a command that is traced.
+    pub(super) span: Option<SpanParent>,
 }
 
 /// A finished reply.

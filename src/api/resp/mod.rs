@@ -46,6 +46,7 @@ mod script;
 mod serve;
 mod session;
 mod shortcuts;
+mod spans;
 mod spelling;
 mod tracking;
 mod transaction;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::traced::TracedUpdate;
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::{Address, Record};
@@ -13,6 +14,7 @@ use crate::replication::{Decision, Proposal};
 use crate::store;
 use crate::store::digest::Root;
 use crate::store::transaction::{Transacted, Transaction};
+use crate::traces::{self, TraceSpan};
 use crate::types::{Ballot, Key, NodeId, ShardId};
 
 /// What the driver is told by this node itself.
@@ -32,6 +34,8 @@ pub(super) enum Input {
         proposal: Proposal,
         reply: oneshot::Sender<Decision>,
     },
+    /// One of the three above, for a request that is traced.
+    Traced(Box<(Input, TracedUpdate)>),
     /// A shard's file was read for tasks that waited for it.
     ReadAhead {
         shard: ShardId,
@@ -172,5 +176,23 @@ impl Voters {
     pub(super) fn away(&self) -> BTreeSet<usize> {
         let is_there = |slot: usize| self.me == Some(slot) || self.peers.iter().any(|(peer, _)| *peer == slot);
         self.membership.voters().map(|voter| voter.replica()).filter(|slot| !is_there(*slot)).collect()
+    }
+}
+
+impl Input {
+    /// Has the driver trace this update if the current request is traced. The span is to last until its decision.
+    pub(super) fn traced(self) -> (Self, Option<TraceSpan>) {
+        let Some(parent) = traces::current() else { return (self, None) };
+        let (name, shard, keys) = match &self {
+            Self::Propose { proposal, .. } => ("propose", &proposal.shard, BTreeSet::from([proposal.key.clone()])),
+            Self::Transact { shard, transaction, .. } => {
+                ("transact", shard, transaction.keys().into_iter().cloned().collect())
+            }
+            Self::Accept { proposal, .. } => ("write locally", &proposal.shard, BTreeSet::new()),
+            _ => return (self, None),
+        };
+        let mut span = parent.child(name);
+        let update = TracedUpdate::new(&mut span, shard, keys);
+        (Self::Traced(Box::new((self, update))), Some(span))
     }
 }

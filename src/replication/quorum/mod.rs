@@ -20,7 +20,7 @@
 //!   scrub          reads all rows through for what was changed in the files
 //!   catch_up       rows that a peer has and this node missed; copies of shards, and keeping them level
 //!   core           the driver's own: rounds, journal, what waits for which peer
-//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config` and `status`
+//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status` and `traced`
 //! ```
 //!
 //! Absent on purpose: a leader, and any decision by gossip or by who happens to be alive.
@@ -41,6 +41,7 @@ mod serve;
 mod status;
 #[cfg(test)]
 mod tests;
+mod traced;
 mod voters;
 
 use std::collections::BTreeSet;
@@ -277,7 +278,8 @@ impl QuorumReplicator {
 
     /// Hands it to the driver, and waits for its end.
     async fn hand_in<T>(&self, input: Input, decision: oneshot::Receiver<Decision<T>>) -> Decision<T> {
-        match self.inputs.try_send(input) {
+        let (input, span) = input.traced();
+        let decision = match self.inputs.try_send(input) {
             Ok(()) => decision.await.unwrap_or(Decision::Timeout),
             Err(mpsc::error::TrySendError::Full(_)) => {
                 Decision::Reject(Rejection::Busy(format!("{INPUTS_MAX} updates wait already; try again soon")))
@@ -285,7 +287,9 @@ impl QuorumReplicator {
             Err(mpsc::error::TrySendError::Closed(_)) => {
                 Decision::Reject(Rejection::Busy("this node is shutting down".to_owned()))
             }
-        }
+        };
+        span.into_iter().for_each(|mut span| traced::note_decision(&mut span, &decision));
+        decision
     }
 
     /// Has all shards of this node scrubbed, or one of them, as soon as those are that were asked for before.

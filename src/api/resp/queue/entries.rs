@@ -8,6 +8,7 @@ use tokio::sync::{Mutex, Notify, OwnedMutexGuard, oneshot};
 use crate::api::error::{ApiError, Written};
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::{BlockingPop, Single};
+use crate::traces::TraceSpan;
 use crate::types::Key;
 
 /// How a queued command has ended. None where a pop has found nothing.
@@ -42,13 +43,19 @@ pub(super) struct QueuedEdit {
     pub(super) growth: usize,
     /// By the monotonic clock.
     pub(super) since: Duration,
+    /// Until a round takes it up.
+    pub(super) waiting: Option<TraceSpan>,
     answer: AnswerSender,
 }
 
 impl QueuedEdit {
     pub(super) fn new(context: Context, growth: usize, kind: EditKind) -> (Self, PendingAnswer) {
         let ((answer, pending), since) = (oneshot::channel(), context.guest.monotonic());
-        (Self { command: Arc::new(EditCommand { context, kind }), growth, since, answer }, PendingAnswer(pending))
+        let waiting = context.span.as_ref().map(|span| span.child("wait for key"));
+        (
+            Self { command: Arc::new(EditCommand { context, kind }), growth, since, waiting, answer },
+            PendingAnswer(pending),
+        )
     }
 
     /// The key that it moves an element to.

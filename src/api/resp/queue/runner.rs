@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::resp::context::Context;
+use crate::traces::{self, SpanParent};
 use crate::types::Key;
 
 /// The most edits of one round.
@@ -160,7 +162,7 @@ impl KeyRunner {
         let mut asked_for = usize::MAX;
         loop {
             self.take_in().await;
-            let began = self.now();
+            let (began, span) = (self.now(), self.span_of_round(target));
             let WorkedBatch { scratch, mut results, served } = match self.work_out(&opener, &attempts).await {
                 Ok(worked) => worked,
                 Err(stop) => {
@@ -172,7 +174,8 @@ impl KeyRunner {
                 results.truncate(asked_for);
             }
             asked_for = self.edits.len();
-            match attempts.settle(&scratch).await {
+            let settled = traces::within(span, pin!(attempts.settle(&scratch))).await;
+            match settled {
                 Ok(Settled::Done) => {}
                 Ok(Settled::Again | Settled::Overtaken) => {
                     self.streak.lost();
@@ -204,6 +207,14 @@ impl KeyRunner {
     /// The edits of a round that moves elements to `target`, or nowhere.
     fn joining(&self, target: Option<&Key>) -> impl Iterator<Item = &QueuedEdit> {
         self.edits.iter().take(BATCH_EDITS_MAX).take_while(move |edit| edit.target() == target)
+    }
+
+    /// Ends the waits of the joining edits that are traced. The round appears in the trace of each.
+    fn span_of_round(&mut self, target: Option<&Key>) -> Option<SpanParent> {
+        self.context.guest.tracer()?;
+        let joining = self.joining(target).count();
+        self.edits.iter_mut().take(joining).for_each(|edit| edit.waiting = None);
+        SpanParent::of_all(self.joining(target).filter_map(|edit| edit.command.context.span.as_ref()))
     }
 
     async fn work_out(&self, opener: &RoundOpener, attempts: &Attempts<'_>) -> Result<WorkedBatch, Stop> {

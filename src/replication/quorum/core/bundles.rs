@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{Core, Effect, Task};
 use crate::clock::Now;
 use crate::cluster::protocol::ProtocolLevel;
+use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, HEAVY_BYTES, OpId, Refusal};
 use crate::replication::wire::Batch;
 use crate::store::transaction::Transacted;
@@ -14,6 +15,7 @@ use crate::types::{Ballot, Key, NodeId};
 impl Core {
     /// Asks every replica of the shard, this node's own included.
     pub(super) fn ask_all(&mut self, now: Now, ballot: Ballot, message: &BundleMessage) {
+        self.trace_question(now, &message.shard, || RoundMessage::of_bundle(message));
         // A question promises nothing: it need not wait for the disk.
         if matches!(message.body, BundleBody::Read { .. }) {
             for &to in &self.rounds.proposer().electors(&message.shard).replicas {
@@ -62,6 +64,7 @@ impl Core {
         noted: &BTreeSet<usize>,
         ended: Option<(OpId, Transacted)>,
     ) {
+        self.traced.on_chosen(|id| ended.as_ref().is_some_and(|(chosen, _)| *chosen == id));
         for to in self.members.told_of(&bundle.shard, &self.rounds) {
             let body = match noted.contains(&to) {
                 true => BundleBody::Settled(bundle.id),
@@ -117,6 +120,7 @@ impl Core {
     }
 
     fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
+        self.trace_answer(from, || RoundMessage::of_bundle(&message));
         // Where this node's own acceptor outbids its Prepare, it names a ballot, and the claim stands.
         if matches!(message.body, BundleBody::Refused { ballot, above: Ballot::ZERO, .. } if ballot.slot().replica() == from)
         {

@@ -26,6 +26,11 @@ impl Core {
                     self.run(now, task);
                 }
             }
+            Input::Traced(traced) => {
+                let ((input, update), before) = (*traced, requests.latest_op());
+                self.on_input(now, input);
+                self.trace_admitted(before, update);
+            }
             Input::ReadAhead { shard, result } => self.was_read(now, &shard, result),
             Input::Install { rows, done } => self.on_fetched(now, rows, done),
             Input::Parcel { from, batch } => self.on_parcel(now, &from, batch),

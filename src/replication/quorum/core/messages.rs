@@ -4,6 +4,7 @@
 use super::members::IS_FULL;
 use super::{Core, Effect, Task};
 use crate::clock::Now;
+use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
 use crate::replication::wire::{self, Batch};
 use crate::store::Stored;
@@ -76,6 +77,7 @@ impl Core {
         if me.is_none() && !is_read {
             return;
         }
+        self.trace_question(now, &question.address.shard, || RoundMessage::of_key(question));
         let electors = self.rounds.proposer().electors(&question.address.shard);
         if !is_read {
             self.members.keep_majority_prompt(&electors);
@@ -117,6 +119,7 @@ impl Core {
             Body::Held { .. } => None,
             _ => return self.run(now, Task::Message { from, epoch: self.members.epoch(), message }),
         };
+        self.trace_answer(from, || RoundMessage::of_key(&message));
         if self.members.admit_answer(from, voted) {
             self.rounds.on_answer(now, from, message);
         }

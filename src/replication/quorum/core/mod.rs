@@ -16,7 +16,7 @@
 //! ```
 //!
 //! [`Core`] routes between them: `inputs` what this node asks, `messages` and `bundles` what members say, `tasks` what needs
-//! a row, `commits` what is chosen or has waited for the journal.
+//! a row, `commits` what is chosen or has waited for the journal. `traces` only looks on.
 
 mod bundles;
 mod commits;
@@ -28,6 +28,7 @@ mod messages;
 mod requests;
 mod rounds;
 mod tasks;
+mod traces;
 
 use std::time::Duration;
 
@@ -41,6 +42,7 @@ pub(super) use self::members::Time;
 use self::requests::Requests;
 use self::rounds::Rounds;
 use super::handles::Handles;
+use super::traced::TracedRounds;
 use super::{Installed, QuorumConfig, QuorumStatus};
 use crate::clock::{Clock, Now};
 use crate::replication::Decision;
@@ -57,6 +59,7 @@ pub(super) struct Core {
     rounds: Rounds,
     members: Members,
     requests: Requests,
+    traced: TracedRounds,
     metrics: CoreMetrics,
 }
 
@@ -83,6 +86,7 @@ impl Core {
             members: Members::new(config, installed, time, handles.clone()),
             rounds: Rounds::new(acceptor, proposer),
             files: Files::new(disk, &handles),
+            traced: TracedRounds::default(),
             metrics: CoreMetrics {
                 malformed: metrics::counter!(telemetry::MESSAGES_MALFORMED),
                 synced_rows: metrics::counter!(telemetry::SYNCED_ROWS),
@@ -215,6 +219,7 @@ impl Core {
         for (shard, failure) in self.handles.manager.failures() {
             self.on_file_failed(&shard, &failure);
         }
+        self.traced.end_overdue_votes(now.monotonic);
         self.metrics.inbox.set(waiting as f64);
         self.rounds.show_metrics();
         self.requests.show_metrics(now);
@@ -238,6 +243,7 @@ impl Core {
                 self.receive_bundle(now, me, message);
             }
         }
+        self.trace_answered();
         let Self { files, rounds, members, requests, handles, .. } = self;
         rounds.append(Some(now).filter(|_| !handles.clock.is_in_doubt()), || requests.outbox().entries(), files);
         // A node that leaves may not come back to what it holds back.
@@ -260,6 +266,7 @@ impl Core {
                 if announce {
                     self.members.announce(now, &address, &record, &self.rounds);
                 }
+                self.traced.on_chosen(|id| decisions.iter().any(|(chosen, _)| *chosen == id));
                 self.metrics.folded.record(decisions.len() as f64);
                 self.run(now, Task::Chosen { address, record, decisions });
             }

@@ -58,6 +58,10 @@ impl Askers {
         self.0.insert(id, Asker { reply, started, is_read, deadline, at_home: None });
     }
 
+    pub(super) fn get(&self, id: OpId) -> Option<&Asker> {
+        self.0.get(&id)
+    }
+
     pub(super) fn get_mut(&mut self, id: OpId) -> Option<&mut Asker> {
         self.0.get_mut(&id)
     }

@@ -79,6 +79,19 @@ impl Requests {
         self.clients.len() >= CROWD
     }
 
+    pub(crate) fn latest_op(&self) -> OpId {
+        OpId(self.last_op)
+    }
+
+    pub(crate) fn is_waiting(&self, id: OpId) -> bool {
+        self.clients.get(id).is_some()
+    }
+
+    /// The replica that an update was forwarded to.
+    pub(crate) fn home_of(&self, id: OpId) -> Option<usize> {
+        Some(self.clients.get(id)?.at_home.as_ref()?.home)
+    }
+
     fn next_op(&mut self) -> OpId {
         self.last_op += 1;
         OpId(self.last_op)

@@ -1,0 +1,42 @@
+//! The span of an HTTP request, by OpenTelemetry's conventions. It ends with the head of the answer.
+
+use axum::extract::Request;
+use axum::http::StatusCode;
+
+use crate::api::guest::Guest;
+use crate::traces::TraceSpan;
+
+/// A span names one of these, and nothing of the path behind it, where keys stand.
+const ROUTES: [&str; 10] = [
+    "/v1/kv",
+    "/v1/batch",
+    "/v1/txn",
+    "/v1/locks",
+    "/v1/watch",
+    "/v1/backup",
+    "/v1/orgs",
+    "/v1/shards",
+    "/v1/scrub",
+    "/v1/cluster",
+];
+const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS"];
+
+pub(super) fn begin<B>(guest: &Guest, request: &Request<B>) -> Option<TraceSpan> {
+    let mut span = guest.tracer()?.request(request.headers().get("traceparent").map(|header| header.as_bytes()))?;
+    let method = METHODS.into_iter().find(|method| request.method() == *method);
+    let route = ROUTES.into_iter().find(|route| request.uri().path().starts_with(route));
+    span.rename([method.unwrap_or("HTTP")].into_iter().chain(route).collect::<Vec<_>>().join(" "));
+    span.set_text("http.request.method", method.unwrap_or("_OTHER"));
+    if let Some(route) = route {
+        span.set_text("http.route", route);
+    }
+    Some(span)
+}
+
+/// A status below 500 is the client's matter, and no failure of a server's span.
+pub(super) fn end(mut span: TraceSpan, status: StatusCode, error: Option<&'static str>) {
+    span.set_number("http.response.status_code", status.as_u16().into());
+    if let Some(label) = error.filter(|_| status.is_server_error()) {
+        span.fail(label);
+    }
+}

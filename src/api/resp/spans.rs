@@ -1,0 +1,42 @@
+//! The span of a Redis command: from when it is read until its reply is made.
+
+use std::pin::pin;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+
+use crate::api::guest::Guest;
+use crate::traces::{self, TraceSpan};
+
+/// `command` is a name from the table of commands, never what a client sent.
+pub(super) fn begin(guest: &Guest, command: &'static str) -> Option<TraceSpan> {
+    let mut span = guest.tracer()?.request(None)?;
+    let name = command.to_ascii_uppercase().replace('|', " ");
+    span.set_text("db.system.name", "redis");
+    span.set_text("db.operation.name", name.clone());
+    span.rename(name);
+    Some(span)
+}
+
+pub(super) fn fail(span: &mut Option<TraceSpan>, label: &'static str) {
+    if let Some(span) = span {
+        span.fail(label);
+    }
+}
+
+/// Has the span last as long as `job`, and be the parent of what that does.
+pub(super) fn around<T: 'static>(
+    span: Option<TraceSpan>,
+    job: BoxFuture<'static, T>,
+    error_of: fn(&T) -> Option<&'static str>,
+) -> BoxFuture<'static, T> {
+    let Some(mut span) = span else { return job };
+    let traced = async move {
+        let ended = traces::within(Some(span.as_parent().clone()), pin!(job)).await;
+        if let Some(label) = error_of(&ended) {
+            span.fail(label);
+        }
+        ended
+    };
+    traced.boxed()
+}

@@ -1,0 +1,83 @@
+//! `[traces]`, and the variables of OpenTelemetry that stand in for its keys.
+//!
+//! Operators inject such variables into every container of a pod. So they switch nothing on, and no value of theirs stops a start.
+
+use super::ConfigError;
+use super::layers::{Environment, Layers};
+use super::validate::Fields;
+use crate::traces::{CollectorUrl, MILLION, TraceSettings};
+
+const SERVICE_NAME_BYTES_MAX: usize = 255;
+
+pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Option<TraceSettings>, ConfigError> {
+    let fields = Fields(layers);
+    let want = "the http:// URL of an OTLP/HTTP collector, as in \"http://localhost:4318\"; https is not supported";
+    let named = fields.parsed("traces.endpoint", "", want, |text| {
+        if text.is_empty() { Some(None) } else { CollectorUrl::parse(text).map(Some) }
+    })?;
+    let collector = named.or_else(|| match environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
+        Some(url) => CollectorUrl::parse(url),
+        None => CollectorUrl::below(environment.get("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or("http://localhost:4318")),
+    });
+
+    let fits = |name: &&str| (1..=SERVICE_NAME_BYTES_MAX).contains(&name.len());
+    let usual = environment.get("OTEL_SERVICE_NAME").filter(fits).unwrap_or("outrigger");
+    let want = format!("1 to {SERVICE_NAME_BYTES_MAX} bytes");
+    let service_name =
+        fields.parsed("traces.service_name", usual, &want, |name| fits(&name).then(|| name.to_owned()))?;
+
+    let want = "a number from 0 to 1, as in 0.01";
+    let ratio = fields.scalar("traces.ratio", 0.01_f64, want)?;
+    if !(0.0..=1.0).contains(&ratio) {
+        return Err(fields.wrong("traces.ratio", want.to_owned()));
+    }
+    let per_million = (ratio * f64::from(MILLION)).round() as u32;
+    Ok(fields.switch("traces.enabled")?.then_some(TraceSettings { collector, service_name, per_million }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Overrides, Setup};
+
+    const ON: (&str, &str) = ("OUTRIGGER__TRACES__ENABLED", "true");
+    const BASE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
+
+    fn load(variables: &[(&str, &str)]) -> Result<Setup, ConfigError> {
+        Setup::load(None, &variables.iter().copied().collect(), Overrides::default())
+    }
+
+    fn collector(variables: &[(&str, &str)]) -> Option<String> {
+        load(variables).unwrap().traces.unwrap().collector.map(|url| url.to_string())
+    }
+
+    #[test]
+    fn injected_variables_switch_nothing_on_and_stop_no_start() {
+        assert_eq!(load(&[(BASE, "http://otel:4318"), ("OTEL_TRACES_EXPORTER", "otlp")]).unwrap().traces, None);
+        for unusable in ["https://otel", "otel:4317", "http://me:secret@otel", "http://otel:99999", "\u{fffd}"] {
+            assert_eq!(collector(&[ON, (BASE, unusable), ("OTEL_SERVICE_NAME", &"n".repeat(999))]), None, "{unusable}");
+        }
+    }
+
+    #[test]
+    fn the_key_counts_before_the_variable_for_traces_and_that_before_the_general_one() {
+        let (base, own) = ((BASE, "http://a/otlp/"), ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://[::1]:1/spans"));
+        assert_eq!(collector(&[ON, (BASE, "")]).unwrap(), "http://localhost:4318/v1/traces");
+        assert_eq!(collector(&[ON, base]).unwrap(), "http://a:80/otlp/v1/traces");
+        assert_eq!(collector(&[ON, base, own]).unwrap(), "http://[::1]:1/spans");
+        let key = ("OUTRIGGER__TRACES__ENDPOINT", "http://c:4318");
+        assert_eq!(collector(&[ON, base, own, key]).unwrap(), "http://c:4318/v1/traces");
+    }
+
+    #[test]
+    fn wrong_keys_are_refused_and_right_ones_read_back() {
+        for (name, value) in [("ENDPOINT", "https://a"), ("RATIO", "1.5"), ("RATIO", "NaN"), ("ENABLED", "yes")] {
+            let refusal = load(&[(&format!("OUTRIGGER__TRACES__{name}"), value)]).unwrap_err().to_string();
+            assert!(refusal.contains(&format!("traces.{}: got \"{value}\"", name.to_lowercase())), "{refusal}");
+        }
+        let setup = load(&[ON, ("OUTRIGGER__TRACES__RATIO", "0.000123"), ("OTEL_SERVICE_NAME", "shop")]).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, setup.to_toml()).unwrap();
+        assert_eq!(Setup::load(Some(file.path()), &Environment::default(), Overrides::default()).unwrap(), setup);
+    }
+}

@@ -1,0 +1,275 @@
+//! The spans of updates that are traced: each phase of the rounds on their keys, and each replica's vote in it.
+//!
+//! It only looks at the questions that leave the proposer and at the answers that come in. Neither the register nor the peers know of it.
+//! While nothing is traced, each look is one test for an empty list.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster::placement::Electors;
+use crate::replication::Decision;
+use crate::replication::register::{Address, Body, BundleBody, BundleMessage, Message, OpId, Refusal};
+use crate::store::Rejection;
+use crate::traces::{SpanParent, TraceSpan};
+use crate::types::{Ballot, Key, NodeId, ShardId};
+
+/// Updates that are traced at once. Every question and answer is compared with each.
+const UPDATES_MAX: usize = 256;
+/// Rounds of which votes are waited for.
+const ROUNDS_MAX: usize = 4_096;
+/// How long a vote is waited for, also after its round has done without it.
+const VOTE_WITHIN: Duration = Duration::from_secs(10);
+const OUTCOME: &str = "outrigger.outcome";
+const REPLICA: &str = "outrigger.replica";
+
+/// What comes along with an update whose request is traced.
+#[derive(Debug)]
+pub(super) struct TracedUpdate {
+    parent: SpanParent,
+    shard: ShardId,
+    /// Whose rounds it waits for.
+    keys: BTreeSet<Key>,
+    /// What it waits for now.
+    step: TraceSpan,
+    /// Where that is a phase of a round.
+    tally: Option<PhaseTally>,
+}
+
+#[derive(Debug)]
+struct PhaseTally {
+    ballot: Ballot,
+    phase: RoundPhase,
+    electors: Arc<Electors>,
+    agreed: BTreeSet<usize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RoundPhase {
+    Read,
+    Prepare,
+    Accept,
+    Learn,
+}
+
+impl RoundPhase {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Prepare => "prepare",
+            Self::Accept => "accept",
+            Self::Learn => "learn",
+        }
+    }
+}
+
+/// A question or an answer, as far as a trace cares.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RoundMessage<'a> {
+    shard: &'a ShardId,
+    /// None in an answer about several keys.
+    key: Option<&'a Key>,
+    ballot: Ballot,
+    /// A refusal does not say of what.
+    phase: Result<RoundPhase, Refusal>,
+}
+
+impl<'a> RoundMessage<'a> {
+    pub(super) fn of_key(message: &'a Message) -> Option<Self> {
+        let (ballot, phase) = match &message.body {
+            Body::Read { round, .. } | Body::Held { round, .. } => (*round, Ok(RoundPhase::Read)),
+            Body::Prepare { ballot, .. } | Body::Promised { ballot, .. } => (*ballot, Ok(RoundPhase::Prepare)),
+            Body::Accept { record, .. } => (record.ballot, Ok(RoundPhase::Accept)),
+            Body::Accepted { ballot, .. } => (*ballot, Ok(RoundPhase::Accept)),
+            Body::Refused { ballot, why, .. } => (*ballot, Err(*why)),
+            _ => return None,
+        };
+        let Address { shard, key } = &message.address;
+        Some(Self { shard, key: Some(key), ballot, phase })
+    }
+
+    pub(super) fn of_bundle(message: &'a BundleMessage) -> Option<Self> {
+        let (key, phase) = match &message.body {
+            BundleBody::Read { keys, .. } => (keys.first(), Ok(RoundPhase::Read)),
+            BundleBody::Prepare { keys, .. } => (keys.first(), Ok(RoundPhase::Prepare)),
+            BundleBody::Accept(bundle) => (bundle.keys().next(), Ok(RoundPhase::Accept)),
+            BundleBody::Learn(bundle) => (bundle.keys().next(), Ok(RoundPhase::Learn)),
+            BundleBody::Held { .. } => (None, Ok(RoundPhase::Read)),
+            BundleBody::Promised { .. } => (None, Ok(RoundPhase::Prepare)),
+            BundleBody::Accepted(_) => (None, Ok(RoundPhase::Accept)),
+            BundleBody::Noted(_) => (None, Ok(RoundPhase::Learn)),
+            BundleBody::Refused { why, .. } => (None, Err(*why)),
+            BundleBody::Settled(_) | BundleBody::Chosen(_) => return None,
+        };
+        Some(Self { shard: &message.shard, key, ballot: message.ballot(), phase })
+    }
+}
+
+/// A replica that is asked.
+pub(super) struct AskedReplica {
+    pub(super) slot: usize,
+    pub(super) node: NodeId,
+    pub(super) is_reachable: bool,
+}
+
+#[derive(Debug)]
+struct AwaitedVote {
+    /// Rounds on different keys may have one ballot.
+    address: Address,
+    phase: RoundPhase,
+    slot: usize,
+    until: Duration,
+    span: TraceSpan,
+}
+
+impl TracedUpdate {
+    /// `span` lasts until the client has its decision.
+    pub(super) fn new(span: &mut TraceSpan, shard: &ShardId, keys: BTreeSet<Key>) -> Self {
+        span.set_text("outrigger.shard", shard.to_string());
+        let parent = span.as_parent().clone();
+        Self { step: parent.child("wait for driver"), parent, shard: shard.clone(), keys, tally: None }
+    }
+
+    fn go_on_to(&mut self, step: &'static str) {
+        self.tally = None;
+        self.step = self.parent.child(step);
+    }
+}
+
+/// Notes how an update has ended.
+pub(super) fn note_decision<T>(span: &mut TraceSpan, decision: &Decision<T>) {
+    match decision {
+        Decision::Accept(_) => {}
+        Decision::Timeout => span.fail("timeout"),
+        Decision::Reject(Rejection::Refused(_)) => span.fail("rejected"),
+        Decision::Reject(Rejection::NoQuorum(_)) => span.fail("no-quorum"),
+        Decision::Reject(Rejection::Busy(_)) => span.fail("busy"),
+        Decision::Reject(Rejection::DiskFull(_)) => span.fail("disk-full"),
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TracedRounds {
+    updates: Vec<(OpId, TracedUpdate)>,
+    votes: BTreeMap<Ballot, Vec<AwaitedVote>>,
+}
+
+impl TracedRounds {
+    pub(super) fn has_updates(&self) -> bool {
+        !self.updates.is_empty()
+    }
+
+    pub(super) fn awaits_votes(&self) -> bool {
+        !self.votes.is_empty()
+    }
+
+    /// The driver has taken the update in, and may have sent it on to its key's `home`.
+    pub(super) fn on_admitted(&mut self, id: OpId, mut update: TracedUpdate, home: Option<&NodeId>) {
+        if self.updates.len() >= UPDATES_MAX {
+            return update.parent.count_dropped();
+        }
+        match home {
+            Some(home) => {
+                update.go_on_to("forward");
+                update.step.set_text(REPLICA, home.to_string());
+            }
+            None if update.keys.is_empty() => update.go_on_to("wait for journal"),
+            None => update.go_on_to("wait for round"),
+        }
+        self.updates.push((id, update));
+    }
+
+    pub(super) fn on_question(
+        &mut self,
+        now: Duration,
+        question: RoundMessage<'_>,
+        electors: &Arc<Electors>,
+        replicas: impl Fn() -> Vec<AskedReplica>,
+    ) {
+        let RoundMessage { shard, key: Some(key), ballot, phase: Ok(phase) } = question else { return };
+        for (_, update) in self.updates.iter_mut().filter(|(_, one)| one.keys.contains(key) && one.shard == *shard) {
+            // A question is repeated while its answers are missing.
+            if update.tally.as_ref().is_some_and(|tally| (tally.ballot, tally.phase) == (ballot, phase)) {
+                continue;
+            }
+            update.go_on_to(phase.name());
+            update.step.set_text(OUTCOME, "no majority");
+            update.tally = Some(PhaseTally { ballot, phase, electors: Arc::clone(electors), agreed: BTreeSet::new() });
+            if self.votes.len() >= ROUNDS_MAX {
+                update.parent.count_dropped();
+                continue;
+            }
+            for AskedReplica { slot, node, is_reachable } in replicas() {
+                let mut span = update.step.as_parent().child("vote");
+                span.set_text(REPLICA, node.to_string());
+                span.set_text(OUTCOME, if is_reachable { "no answer" } else { "unreachable" });
+                if is_reachable {
+                    let address = Address { shard: shard.clone(), key: key.clone() };
+                    let vote = AwaitedVote { address, phase, slot, until: now + VOTE_WITHIN, span };
+                    self.votes.entry(ballot).or_default().push(vote);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_answer(&mut self, from: usize, answer: RoundMessage<'_>) {
+        let RoundMessage { shard, key, ballot, phase } = answer;
+        let Some(votes) = self.votes.get_mut(&ballot) else { return };
+        let is_theirs = |vote: &AwaitedVote| {
+            vote.slot == from && vote.address.shard == *shard && key.is_none_or(|key| vote.address.key == *key)
+        };
+        // A replica answers in order, so it refuses the first question that is open.
+        let Some(answered) = phase.ok().or_else(|| votes.iter().find(|vote| is_theirs(vote)).map(|vote| vote.phase))
+        else {
+            return;
+        };
+        for mut vote in votes.extract_if(.., |vote| is_theirs(vote) && vote.phase == answered) {
+            vote.span.set_text(OUTCOME, phase.map_or_else(refused, |_| "yes"));
+        }
+        if votes.is_empty() {
+            self.votes.remove(&ballot);
+        }
+        for (_, update) in &mut self.updates {
+            let Some(tally) = update.tally.as_mut().filter(|tally| (tally.ballot, Ok(tally.phase)) == (ballot, phase))
+            else {
+                continue;
+            };
+            if update.shard == *shard && key.is_none_or(|key| update.keys.contains(key)) {
+                tally.agreed.insert(from);
+                if tally.electors.quorums.is_met(|slot| tally.agreed.contains(&slot)) {
+                    update.step.set_text(OUTCOME, "majority");
+                }
+            }
+        }
+    }
+
+    /// What is left for these is to become visible on this node. Further rounds on their keys are not theirs.
+    pub(super) fn on_chosen(&mut self, is_chosen: impl Fn(OpId) -> bool) {
+        for (_, update) in self.updates.iter_mut().filter(|(id, _)| is_chosen(*id)) {
+            update.keys.clear();
+            update.go_on_to("commit");
+        }
+    }
+
+    /// Ends the spans of updates whose clients have been answered.
+    pub(super) fn end_answered(&mut self, is_waiting: impl Fn(OpId) -> bool) {
+        self.updates.retain(|(id, _)| is_waiting(*id));
+    }
+
+    pub(super) fn end_overdue_votes(&mut self, now: Duration) {
+        self.votes.retain(|_, votes| {
+            votes.retain(|vote| vote.until > now);
+            !votes.is_empty()
+        });
+    }
+}
+
+fn refused(why: Refusal) -> &'static str {
+    match why {
+        Refusal::Outbid => "refused: outbid",
+        Refusal::ClockAhead => "refused: clock ahead",
+        Refusal::Barred => "refused: must not vote",
+        Refusal::Full => "refused: full",
+        Refusal::Bundled => "refused: transaction under way",
+    }
+}

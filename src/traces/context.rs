@@ -1,0 +1,51 @@
+//! The header `traceparent` (<https://www.w3.org/TR/trace-context/#traceparent-header>). Pure.
+
+/// The caller's span.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct TraceParent {
+    pub(super) trace: u128,
+    pub(super) span: u64,
+    pub(super) is_sampled: bool,
+}
+
+impl TraceParent {
+    /// None where it is malformed: the request then counts as one without it.
+    pub(super) fn parse(header: &[u8]) -> Option<Self> {
+        let mut fields = std::str::from_utf8(header).ok()?.split('-');
+        let mut hex = |digits: usize| {
+            let is_hex = |field: &&str| field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+            u128::from_str_radix(fields.next().filter(|field| field.len() == digits).filter(is_hex)?, 16).ok()
+        };
+        let (version, trace, span, flags) = (hex(2)?, hex(32)?, u64::try_from(hex(16)?).ok()?, hex(2)?);
+        // Later versions may have further fields.
+        let is_known = version != 0xff && (version > 0 || fields.next().is_none());
+        (is_known && trace != 0 && span != 0).then_some(Self { trace, span, is_sampled: flags & 1 == 1 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_the_standard_allows_is_a_parent() {
+        const GOOD: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let parse = |text: &str| TraceParent::parse(text.as_bytes());
+        let (trace, span) = (0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736, 0x00f0_67aa_0ba9_02b7);
+        assert_eq!(parse(GOOD), Some(TraceParent { trace, span, is_sampled: true }));
+        assert_eq!(parse(&GOOD.replace("-01", "-02")), Some(TraceParent { trace, span, is_sampled: false }));
+        assert_eq!(parse(&format!("{}-more", GOOD.replace("00-", "01-"))), parse(GOOD));
+        for bad in [
+            String::new(),
+            GOOD.to_uppercase(),
+            format!("{GOOD}-more"),
+            GOOD.replace("00-", "ff-"),
+            GOOD.replace("-01", "-+1"),
+            GOOD.replace("-01", ""),
+            GOOD.replace("00f067aa0ba902b7", &"0".repeat(16)),
+            GOOD.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32)),
+        ] {
+            assert_eq!(parse(&bad), None, "{bad}");
+        }
+    }
+}

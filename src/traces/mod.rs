@@ -1,0 +1,42 @@
+//! Traces: where the time of a request went, sent to an OpenTelemetry collector. Off by default.
+//!
+//! ```text
+//!   Tracer ─► a request's span ─► within ─► span, current ─► children ─► (dropped) ─► queue ─► export ─► otlp ─► collector
+//! ```
+//!
+//! A request that is not traced has no span, and code on its way finds no [`current`] one. Names and values of spans are fixed words,
+//! numbers, and names of nodes and shards: a key has no way in.
+
+mod context;
+mod export;
+mod otlp;
+mod settings;
+mod span;
+
+use std::pin::Pin;
+
+pub(crate) use self::export::Exporter;
+pub(crate) use self::settings::{CollectorUrl, MILLION, TraceSettings};
+pub(crate) use self::span::{SpanParent, TraceSpan, Tracer};
+
+tokio::task_local! {
+    static CURRENT: SpanParent;
+}
+
+/// Runs `work` with `parent` as the [`current`] span. Pinned by the caller, so that a large future is not held twice.
+pub(crate) async fn within<F: Future>(parent: Option<SpanParent>, work: Pin<&mut F>) -> F::Output {
+    match parent {
+        None => work.await,
+        Some(parent) => CURRENT.scope(parent, work).await,
+    }
+}
+
+/// The span of the request that this task works for, if that is traced.
+pub(crate) fn current() -> Option<SpanParent> {
+    CURRENT.try_with(SpanParent::clone).ok()
+}
+
+/// Begins a child of the current span.
+pub(crate) fn span(name: &'static str) -> Option<TraceSpan> {
+    CURRENT.try_with(|parent| parent.child(name)).ok()
+}
