@@ -1,0 +1,246 @@
+"""What nodes send to a collector, read by OpenTelemetry's own definitions."""
+
+import contextlib
+import http.client
+import http.server
+import itertools
+import os
+import re
+import secrets
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
+
+PATIENCE_SECONDS = 90
+CALLER = "00f067aa0ba902b7"
+
+
+def until(find: Callable[[], object]) -> Any:  # noqa: ANN401
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not (found := find()):
+        assert time.monotonic() < deadline, "it never came true"
+        time.sleep(0.05)
+    return found
+
+
+def attributes(of: Span) -> dict[str, str | int]:
+    return {pair.key: getattr(pair.value, pair.value.WhichOneof("value")) for pair in of.attributes}
+
+
+class Collector(http.server.ThreadingHTTPServer):
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Receiver)
+        self.posts, self.spans, self.resources = [], [], []
+        self.statuses, self.answers = [], threading.Event()
+        self.answers.set()
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def named(self, name: str) -> list[Span]:
+        return [span for span in self.spans if span.name == name]
+
+    def children(self, parent: Span) -> list[Span]:
+        ids = (parent.trace_id, parent.span_id)
+        found = [span for span in self.spans if (span.trace_id, span.parent_span_id) == ids]
+        return sorted(found, key=lambda span: span.start_time_unix_nano)
+
+    def child(self, parent: Span, name: str) -> Span:
+        return until(lambda: [span for span in self.children(parent) if span.name == name])[-1]
+
+    def root(self, trace: str) -> Span:
+        ids = (trace, CALLER)
+        return until(lambda: [span for span in self.spans if (span.trace_id.hex(), span.parent_span_id.hex()) == ids])[0]
+
+    def votes(self, phase: Span) -> dict[str, str]:
+        until(lambda: len(self.children(phase)) == 3)
+        return {vote["outrigger.replica"]: vote["outrigger.outcome"] for vote in map(attributes, self.children(phase))}
+
+
+class Receiver(http.server.BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        body, collector = self.rfile.read(int(self.headers["content-length"])), self.server
+        collector.posts.append((self.path, self.headers["content-type"], body))
+        collector.answers.wait()
+        status = collector.statuses.pop(0) if collector.statuses else 200
+        for batch in ExportTraceServiceRequest.FromString(body).resource_spans if status == 200 else []:
+            collector.resources.append(attributes(batch.resource))
+            collector.spans += batch.scope_spans[0].spans
+        with contextlib.suppress(OSError):
+            self.send_response(status)
+            self.end_headers()
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+class Cluster:
+    def __init__(self, told: str, collector: Collector) -> None:
+        self.admin, self.port = map(int, re.search(r"http://127.0.0.1:(\d+)/ +redis://127.0.0.1:(\d+)", told).groups())
+        self.collector, self.nodes = collector, {}
+        self.redis = redis.Redis("127.0.0.1", self.port, socket_timeout=PATIENCE_SECONDS)
+
+    def is_ready(self, nodes: int) -> bool:
+        with contextlib.suppress(OSError):
+            return self.metric("ready") == 1 and self.metric("peers_live") == nodes - 1
+        return False
+
+    def ask(self, method: str, path: str, body: str = "", flags: str = "01") -> str:
+        """Returns the id of the trace."""
+        trace, connection = secrets.token_hex(16), http.client.HTTPConnection("127.0.0.1", self.port)
+        connection.request(method, path, body, {"traceparent": f"00-{trace}-{CALLER}-{flags}"})
+        connection.getresponse().read()
+        return trace
+
+    def metric(self, name: str) -> float:
+        connection = http.client.HTTPConnection("127.0.0.1", self.admin)
+        connection.request("GET", "/metrics")
+        found = re.search(f"^outrigger_{re.escape(name)} (.*)", connection.getresponse().read().decode(), re.MULTILINE)
+        return float(found[1]) if found else 0
+
+
+@contextlib.contextmanager
+def running(home: Path, nodes: int, **traces: str) -> Iterator[Cluster]:
+    collector = Collector()
+    variables = {f"OUTRIGGER__TRACES__{key.upper()}": value for key, value in traces.items()} | {
+        "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.server_port}",
+        "OTEL_SERVICE_NAME": "shop",
+        "OUTRIGGER__TIMEOUTS__PROPOSE": "60s",
+    }
+    # `dev` chooses ports and writes the files, but hands no settings on to its nodes.
+    command = [os.environ["OUTRIGGER"], "dev", f"--nodes={nodes}", f"--dir={home}/d"]
+    with subprocess.Popen(command, env={}, stdout=subprocess.PIPE, text=True) as dev:
+        told = "".join(itertools.takewhile(lambda line: "Ctrl-C" not in line, dev.stdout))
+        dev.terminate()
+    cluster = Cluster(told, collector)
+    try:
+        for name in "abc"[:nodes]:
+            command = [os.environ["OUTRIGGER"], "serve", f"--config={home}/d/{name}/node.toml"]
+            cluster.nodes[name] = subprocess.Popen(command, env=variables)
+        until(lambda: cluster.is_ready(nodes))
+        yield cluster
+    finally:
+        for node in cluster.nodes.values():
+            node.terminate()
+            node.wait(PATIENCE_SECONDS)
+        collector.answers.set()
+        collector.shutdown()
+
+
+@pytest.fixture(scope="module")
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running(tmp_path_factory.mktemp("c"), 3, enabled="true", ratio="1") as cluster:
+        yield cluster
+
+
+def test_a_write_is_traced_from_its_caller_to_each_vote(three: Cluster) -> None:
+    collector, before = three.collector, time.time_ns()
+    root = collector.root(three.ask("PUT", "/v1/kv/acme/shop/private-key", "private-value"))
+    assert (root.name, root.kind, root.status.code) == ("PUT /v1/kv", Span.SPAN_KIND_SERVER, Status.STATUS_CODE_UNSET)
+    assert attributes(root)["http.response.status_code"] == 204
+    propose = collector.child(root, "propose")
+    assert attributes(propose) == {"outrigger.shard": "acme/shop"}
+    commit = collector.child(propose, "commit")
+    steps = [span.name for span in collector.children(propose)]
+    assert steps[:3] + steps[-2:] == ["wait for driver", "wait for round", "prepare", "accept", "commit"]
+    prepare, accept = collector.child(propose, "prepare"), collector.child(propose, "accept")
+    for phase in prepare, accept:
+        assert attributes(phase)["outrigger.outcome"] == "majority"
+        assert collector.votes(phase) == {"a": "yes", "b": "yes", "c": "yes"}
+    starts = [span.start_time_unix_nano for span in (root, propose, prepare, accept, commit)]
+    times = [before, *starts, root.end_time_unix_nano, time.time_ns()]
+    assert times == sorted(times)
+    assert {"service.name": "shop", "service.instance.id": "a"}.items() <= collector.resources[-1].items()
+
+
+def test_transactions_reads_and_local_writes_show_their_own_steps(three: Cluster) -> None:
+    collector = three.collector
+    puts = '{"then":[{"put":{"key":"private-1","text":"1"}},{"put":{"key":"private-2","text":"2"}}]}'
+    transact = collector.child(collector.root(three.ask("POST", "/v1/txn/acme/shop", puts)), "transact")
+    for phase in "prepare", "accept", "learn":
+        assert list(collector.votes(collector.child(transact, phase)).values()).count("yes") >= 2
+    read = collector.root(three.ask("GET", "/v1/kv/acme/shop/private-none?consistency=quorum"))
+    assert (attributes(read)["http.response.status_code"], read.status.code) == (404, Status.STATUS_CODE_UNSET)
+    assert set(collector.votes(collector.child(collector.child(read, "propose"), "read"))) == {"a", "b", "c"}
+    local = collector.root(three.ask("PUT", "/v1/kv/acme/shop/private-3?consistency=local"))
+    collector.child(collector.child(local, "write locally"), "wait for journal")
+
+
+def test_each_redis_command_of_a_pipeline_has_its_own_trace(three: Cluster) -> None:
+    collector, pipeline = three.collector, three.redis.pipeline(transaction=False)
+    pipeline.set("private-a", "private").get("private-a").get("private-b").echo("private").llen("private-a")
+    for n in range(5):
+        pipeline.rpush("private-list", n)
+    pipeline.execute(raise_on_error=False)
+    counts = {"SET": 1, "GET": 2, "ECHO": 1, "LLEN": 1, "RPUSH": 5}
+    until(lambda: {name: len(collector.named(name)) for name in counts} == counts)
+    assert len({span.trace_id for name in counts for span in collector.named(name)}) == 10
+    collector.child(collector.child(collector.named("SET")[0], "propose"), "accept")
+    # They share a round, which another task makes.
+    for push in collector.named("RPUSH"):
+        assert not push.parent_span_id
+        collector.child(push, "wait for key")
+        assert set(collector.votes(collector.child(collector.child(push, "propose"), "accept"))) == {"a", "b", "c"}
+
+
+def test_a_lost_replica_and_a_lost_quorum_are_seen_and_no_key_ever_is(three: Cluster) -> None:
+    def votes() -> dict[str, str]:
+        root = collector.root(three.ask("PUT", "/v1/kv/acme/shop/private-4"))
+        return collector.votes(collector.child(collector.child(root, "propose"), "accept"))
+
+    collector = three.collector
+    three.nodes["c"].kill()
+    until(lambda: three.metric("peers_live") == 1)
+    assert votes() == {"a": "yes", "b": "yes", "c": "unreachable"}
+    three.nodes["b"].kill()
+    root = collector.root(three.ask("PUT", "/v1/kv/acme/shop/private-5?timeout=300ms"))
+    for span in root, collector.child(root, "propose"):
+        assert span.status.code == Status.STATUS_CODE_ERROR and attributes(span)["error.type"]
+    assert collector.root(three.ask("PRIVATE", "/private")).name == "HTTP"
+    for path, kind, body in collector.posts:
+        assert (path, kind) == ("/v1/traces", "application/x-protobuf")
+        assert b"private" not in body.lower()
+        known = ExportTraceServiceRequest.FromString(body)
+        known.DiscardUnknownFields()
+        assert known.SerializeToString() == body
+
+
+def test_the_ratio_and_the_caller_decide_and_the_last_spans_leave_at_the_end(tmp_path: Path) -> None:
+    with running(tmp_path, 1, enabled="true", ratio="0.25") as one:
+        pipeline = one.redis.pipeline(transaction=False)
+        for _ in range(2000):
+            pipeline.echo("x")
+        pipeline.execute()
+        unsampled = {one.ask("GET", "/v1/orgs", flags="00") for _ in range(40)}
+        sampled = {one.ask("GET", "/v1/orgs") for _ in range(40)}
+    traces = {span.trace_id.hex() for span in one.collector.spans}
+    assert sampled <= traces and not unsampled & traces
+    assert 350 < len(one.collector.named("ECHO")) < 650
+
+
+def test_a_collector_in_trouble_costs_spans_and_holds_up_no_client(tmp_path: Path) -> None:
+    with running(tmp_path, 1, enabled="true", ratio="1") as one:
+        collector = one.collector
+        collector.statuses.append(503)
+        collector.root(one.ask("GET", "/v1/orgs"))
+        collector.statuses.append(400)
+        one.ask("GET", "/v1/orgs")
+        until(lambda: one.metric('spans_dropped_total{reason="collector"}'))
+        collector.answers.clear()
+        pipeline = one.redis.pipeline(transaction=False)
+        for _ in range(25000):
+            pipeline.ping()
+        assert all(pipeline.set("k", "v").execute())
+        assert one.metric('spans_dropped_total{reason="full"}') > 0
+
+
+def test_injected_variables_switch_nothing_on(tmp_path: Path) -> None:
+    with running(tmp_path, 1) as one:
+        one.ask("PUT", "/v1/kv/acme/shop/k")
+    assert not one.collector.posts
