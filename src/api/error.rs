@@ -207,7 +207,9 @@ pub(super) fn shortened(text: &dyn fmt::Display, bytes_max: usize) -> String {
 fn timeout_detail(written: Written) -> &'static str {
     match written {
         Written::No => "no answer in time",
-        Written::Unknown => "no answer in time: the outcome is unknown, it may yet be accepted; a retry is safe where writing twice does no harm",
+        Written::Unknown => {
+            "no answer in time: the outcome is unknown, it may yet be accepted; a retry is safe where writing twice does no harm"
+        }
     }
 }
 

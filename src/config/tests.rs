@@ -127,6 +127,8 @@ fn every_refusal_names_key_value_and_wish() {
         ("[knots]\nx = 1", &["unknown key knots", "sections are"]),
         ("node = 1", &["node", "got 1", "want a table"]),
         ("[node\nname = 1", &["line 1", "not TOML"]),
+        ("[socket]\nbrowser = true", &["socket.browser", "socket.listen"]),
+        ("[socket]\nbrowser = 1", &["socket.browser", "true or false"]),
         ("[socket]\nmode = \"0999\"", &["socket.mode", "0999", "octal"]),
         ("[socket]\nmode = \"07777\"", &["socket.mode", "octal"]),
         ("[socket]\nreplies_size_max = \"0\"", &["socket.replies_size_max", "a size from 1B to"]),

@@ -180,6 +180,9 @@ def test_many_keys_and_elements_come_a_page_at_a_time(page: Page, node: Node) ->
     choose(page, "list")
     expect(field(page, "element")).to_have_count(50)
     field(page, "Filter").fill("19998")
+    client.lset("list", 19998, "19998!")
+    expect(field(page, "element")).to_have_value("19998!")
+    expect(field(page, "Filter")).to_be_focused()
     field(page, "element").fill("found")
     save(page)
     assert (client.llen("list"), client.lrange("list", -3, -1)) == (20000, [b"19997", b"found", b"19999"])
@@ -308,6 +311,7 @@ def test_without_the_switch_there_is_no_page_and_no_way_in(page: Page, start: Ca
 def test_it_fits_wide_and_narrow_windows(page: Page, node: Node) -> None:
     client = node.client("acme/shop")
     client.hset("user:7", mapping={"name": "Ada Lovelace", "mail": "ada@example.com", "avatar": b"\x89PNG\r\n"})
+    client.hset("user:7", "address", "12 St James's Square\nLondon")
     client.expire("user:7", 7200)
     client.zadd("scores", {"ada": 12.5, "grace": 40})
     visit(page, node.url, shard="acme/shop", key="user:7")
@@ -322,6 +326,7 @@ def test_it_fits_wide_and_narrow_windows(page: Page, node: Node) -> None:
         page.set_viewport_size({"width": width, "height": 850})
         page.emulate_media(color_scheme=scheme)
         choose(page, key)
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        overflows = "(all) => all.some((one) => one.scrollWidth > one.clientWidth)"
+        assert not page.locator("html, .elements").evaluate_all(overflows)
         if folder := os.environ.get("SCREENSHOTS"):
             page.screenshot(path=f"{folder}/{name}.png", full_page=True)

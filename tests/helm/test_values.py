@@ -70,6 +70,7 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
     [
         ({"config": {"store": {"value_sizemax": "1MiB"}}}, "value_sizemax"),
         ({"config": {"timeouts": {"proposal": "1s"}}}, "proposal"),
+        ({"config": {"socket": {"browser": True}}}, "redisPort"),
         (rules(READ), "uid"),
         (rules({"uid": 1}), "allow"),
         (rules({"uid": 1, "allow": "read"}), "orgs"),

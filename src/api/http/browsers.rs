@@ -43,3 +43,30 @@ fn is_beyond_dns(host: &[u8]) -> bool {
         name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_lets_in_its_own_origin_and_no_other() {
+        for (host, origin, site, is_own) in [
+            ("localhost:8080", "http://localhost:8080", "same-origin", true),
+            ("[::1]:1", "", "same-origin", true),
+            ("127.0.0.1", "http://127.0.0.1", "", true),
+            ("localhost:8080", "http://localhost:8081", "", false),
+            ("localhost:80", "http://localhost:8080", "", false),
+            ("localhost:8080", "https://localhost:8080", "", false),
+            ("localhost:8080", "null", "same-origin", false),
+            ("localhost:8080", "", "same-site", false),
+            ("localhost:8080", "http://localhost:8080", "cross-site", false),
+            ("rebound.example", "http://rebound.example", "same-origin", false),
+            ("", "http://", "same-origin", false),
+        ] {
+            let given = [("host", host), ("origin", origin), (SITE, site)].into_iter().filter(|(_, v)| !v.is_empty());
+            let headers = given.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+            assert_eq!(check(&headers, true).is_ok(), is_own, "{headers:?}");
+            assert!(check(&headers, false).is_err(), "{headers:?}");
+        }
+    }
+}

@@ -116,7 +116,10 @@ async function follow(shard, prefix, signal, { onLive, onLost, onGap, onChange }
     } catch (problem) {
       if (signal.aborted) return;
       since = null;
-      onLost(problem);
+      // Only another token helps, and that begins a new watch.
+      const isRefused = problem.status === 401 || problem.status === 403;
+      onLost(problem, isRefused);
+      if (isRefused) return;
     }
     await pause(RECONNECT_AFTER_MS);
   }

@@ -24,10 +24,25 @@ async function openKey(shard, key) {
   else await refreshKey();
 }
 
+/* Notes focus, caret and scrolling, and returns what puts them back: a key that changes all the time must stay readable. */
+function readersPlace(root) {
+  const parts = () => [...root.querySelectorAll(".elements, input, textarea")];
+  const before = parts(), tops = before.map((part) => part.scrollTop), focused = before.indexOf(document.activeElement);
+  const { selectionStart, selectionEnd } = before[focused] ?? {};
+  return () => parts().forEach((part, n) => {
+    if (n === focused) {
+      part.focus({ preventScroll: true });
+      if (typeof part.selectionStart === "number") part.setSelectionRange(selectionStart, selectionEnd);
+    }
+    if (tops[n]) part.scrollTop = tops[n];
+  });
+}
+
 function fill(stored) {
   const isNew = opened.key === null, type = stored?.type ?? at("type").value;
-  const scrolled = [".elements", "textarea"].map((part) => [part, at("value").querySelector(part)?.scrollTop ?? 0]);
-  const input = type === "string" ? stringInput(stored?.bytes, onEdit) : collectionInput(type, stored?.bytes, opened.view, onEdit);
+  const putBack = readersPlace(at("value"));
+  // A type without a table of its own is shown as the JSON that the node makes of it.
+  const input = COLUMNS[type] ? collectionInput(type, stored?.bytes, opened.view, onEdit) : stringInput(stored?.bytes, onEdit);
   Object.assign(opened, { stored, type, input, rival: undefined, isEdited: false });
   at("key").replaceChildren(...(isNew ? ["New key"] : visible(opened.key)));
   at("value").replaceChildren(input.node);
@@ -36,8 +51,8 @@ function fill(stored) {
   at("naming").hidden = !isNew;
   at("value").hidden = at("actions").hidden = !isNew && !stored;
   at("editor").hidden = false;
-  for (const [part, top] of scrolled) at("value").querySelector(part)?.scrollTo(0, top);
   showState();
+  putBack();
 }
 
 function onEdit() {
@@ -51,7 +66,7 @@ function showFacts() {
   const { key, stored } = opened;
   if (!stored) return void (at("facts").textContent = key === null ? "" : "This key has no value.");
   const left = stored.expires && timeSpan((dateOf(stored.expires) - Date.now()) / 1000);
-  const facts = [TYPE_NAMES[stored.type], stored.type === "string" && size(stored.bytes.length)];
+  const facts = [TYPE_NAMES[stored.type] ?? stored.type, stored.type === "string" && size(stored.bytes.length)];
   facts.push(left ? "expires in " + left : "never expires", "version " + stored.upd);
   at("facts").textContent = facts.filter(Boolean).join(" · ");
 }
@@ -78,7 +93,8 @@ async function refreshKey(consistency = "local") {
   if (!mine || mine.key === null || mine.isWriting) return;
   const read = ++mine.reads;
   const found = await readKey(mine.shard, mine.key, consistency);
-  if (mine !== opened || read !== mine.reads || (mine.input && found?.upd === mine.stored?.upd)) return;
+  const isShown = mine.input && at("naming").hidden && found?.upd === mine.stored?.upd;
+  if (mine !== opened || read !== mine.reads || isShown) return;
   if (!mine.isEdited) return fill(found);
   mine.rival = found;
   showState();
@@ -94,7 +110,7 @@ async function write(make, done) {
   try {
     const operation = make();
     await operate(mine.shard, operation);
-    Object.assign(mine, { key: (operation.put ?? operation.del).key, isEdited: false, input: null });
+    Object.assign(mine, { key: (operation.put ?? operation.del).key, isEdited: false });
     isWritten = true;
   } catch (error) {
     problem = error;

@@ -113,12 +113,13 @@ function watch() {
     onChange,
     onLive: () => showLive("live", "good"),
     onGap() {
-      banner("problem", "");
+      if (at("login").hidden) banner("problem", "");
       soon.keys();
       soon.key();
     },
-    onLost(problem) {
-      showLive("reconnecting", "wait");
+    onLost(problem, isRefused) {
+      showLive(isRefused ? "" : "reconnecting", "wait");
+      if (isRefused) watching = null;
       if (problem instanceof Problem) report(problem);
     },
   });
@@ -231,6 +232,8 @@ onbeforeunload = (event) => {
   if (opened?.isEdited) event.preventDefault();
 };
 document.onvisibilitychange = watch;
+// Back from a terminal, where a first key may have made a shard.
+onfocus = () => at("login").hidden && soon.shards();
 setInterval(showFacts, 1000);
 at("where").textContent = "keys at " + location.host;
 begin().catch(report);
