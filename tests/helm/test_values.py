@@ -25,6 +25,7 @@ def rules(*given: Values) -> Values:
 
 
 RULED = rules({"uid": 1000, **READ})
+SEEN = {"redisPort": 6379, "config": {"socket": {"browser": True}, "traces": {"enabled": True, "ratio": 0.00001}}}
 
 
 def pod(values: Values) -> Values:
@@ -32,7 +33,7 @@ def pod(values: Values) -> Values:
 
 
 # Helm writes numbers as floats, and large ones with an exponent.
-@pytest.mark.parametrize("values", [*RECIPES, rules({"uid": [0, 1000680000], **READ})])
+@pytest.mark.parametrize("values", [*RECIPES, SEEN, rules({"uid": [0, 1000680000], **READ})])
 def test_the_recipes_of_the_readme_work_also_on_reused_values(values: Values, program: str, tmp_path: Path) -> None:
     reused = shutil.copytree(CHART, tmp_path / "chart")
     shutil.copy(ROOT / "tests/released/a84aa74/defaults.yaml", reused / "values.yaml")
@@ -71,6 +72,8 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
         ({"config": {"store": {"value_sizemax": "1MiB"}}}, "value_sizemax"),
         ({"config": {"timeouts": {"proposal": "1s"}}}, "proposal"),
         ({"config": {"socket": {"browser": True}}}, "redisPort"),
+        ({"config": {"traces": {"endpoint": "https://otel"}}}, "endpoint"),
+        ({"config": {"traces": {"ratio": "2"}}}, "ratio"),
         (rules(READ), "uid"),
         (rules({"uid": 1}), "allow"),
         (rules({"uid": 1, "allow": "read"}), "orgs"),

@@ -11,6 +11,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -82,7 +83,8 @@ class Receiver(http.server.BaseHTTPRequestHandler):
 
 class Cluster:
     def __init__(self, told: str, collector: Collector) -> None:
-        self.admin, self.port = map(int, re.search(r"http://127.0.0.1:(\d+)/ +redis://127.0.0.1:(\d+)", told).groups())
+        self.ports = [int(port) for port in re.findall(r"redis://127.0.0.1:(\d+)", told)]
+        self.admin, self.port = int(re.search(r"http://127.0.0.1:(\d+)", told)[1]), self.ports[0]
         self.collector, self.nodes = collector, {}
         self.redis = redis.Redis("127.0.0.1", self.port, socket_timeout=PATIENCE_SECONDS)
 
@@ -187,6 +189,17 @@ def test_each_redis_command_of_a_pipeline_has_its_own_trace(three: Cluster) -> N
         assert not push.parent_span_id
         collector.child(push, "wait for key")
         assert set(collector.votes(collector.child(collector.child(push, "propose"), "accept"))) == {"a", "b", "c"}
+
+
+def test_a_contended_key_shows_refusals_and_its_home(three: Cluster) -> None:
+    def count(port: int) -> None:
+        client = redis.Redis("127.0.0.1", port, socket_timeout=PATIENCE_SECONDS)
+        until(lambda: [client.incr("private-hot") for _ in range(10)] and three.collector.named("forward"))
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(count, three.ports))
+    assert attributes(three.collector.named("forward")[0])["outrigger.replica"] in {"a", "b", "c"}
+    until(lambda: "refused: outbid" in [attributes(vote)["outrigger.outcome"] for vote in three.collector.named("vote")])
 
 
 def test_a_lost_replica_and_a_lost_quorum_are_seen_and_no_key_ever_is(three: Cluster) -> None:
