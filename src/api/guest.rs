@@ -28,7 +28,7 @@ use super::watch::Watching;
 use crate::clock::Lead;
 use crate::cluster::change::VoterChange;
 use crate::cluster::status::{ClusterReport, ClusterStatus, ShardStatus};
-use crate::store::feed::{EventId, Watch};
+use crate::store::feed::{EventId, Feed, KeyAlarm, Watch};
 use crate::store::update::{Change, Outcome, Row};
 use crate::store::{ListQuery, Page, PageQuery, Shard, Walked};
 use crate::token::TokenDigest;
@@ -441,12 +441,24 @@ impl Guest {
         prefixes: Vec<String>,
         bell: &Arc<Notify>,
     ) -> Result<Watch, ApiError> {
+        self.follow(shard, |feed| feed.watch(shard, prefixes, None, Arc::clone(bell)))
+    }
+
+    /// Rings `bell` whenever the key may have changed.
+    pub(super) fn alarm(&self, at: &Address, bell: &Arc<Notify>) -> Result<KeyAlarm, ApiError> {
+        self.follow(&at.shard, |feed| feed.alarm(&at.shard, &at.key, Arc::clone(bell)))
+    }
+
+    fn follow<T>(
+        &self,
+        shard: &ShardId,
+        begin: impl FnOnce(&Arc<Feed>) -> Result<T, crate::store::Error>,
+    ) -> Result<T, ApiError> {
         self.admit(Want::Read(shard), &shard.org)?;
         self.service.check_not_draining()?;
-        let watch = self.service.feed().watch(shard, prefixes, None, Arc::clone(bell));
-        let watch = watch.map_err(|error| ApiError::from_store(error, Written::No))?;
+        let begun = begin(self.service.feed()).map_err(|error| ApiError::from_store(error, Written::No))?;
         self.service.replicator.want_copy(shard);
-        Ok(watch)
+        Ok(begun)
     }
 
     pub(super) async fn orgs(&self) -> Result<Vec<Org>, ApiError> {

@@ -47,11 +47,20 @@ impl Presence {
 
     /// Waits until the client has left. For the connection's own task: the socket stays open while this waits.
     pub(super) async fn left(&self) {
+        self.left_for(TCP_GRACE).await;
+    }
+
+    /// The same without the grace for TCP, for work that answers nothing once [`Presence::has_left`] holds.
+    pub(super) async fn just_left(&self) {
+        self.left_for(Duration::ZERO).await;
+    }
+
+    async fn left_for(&self, tcp_grace: Duration) {
         let Self::Socket(socket) = self else { return std::future::pending().await };
         if let Some(socket) = socket.upgrade() {
             let _ = socket.input_ended().await;
             if socket.is_tcp() {
-                tokio::time::sleep(TCP_GRACE).await;
+                tokio::time::sleep(tcp_grace).await;
             }
         }
         while !self.has_left() {

@@ -1,6 +1,8 @@
 """A cluster of three nodes for clients of Redis."""
 
 import os
+import pathlib
+import re
 import subprocess
 import time
 
@@ -8,6 +10,13 @@ import pytest
 import redis
 
 PATIENCE = 60
+
+
+def until(is_so):
+    deadline = time.monotonic() + PATIENCE
+    while not is_so():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
 
 
 class Cluster:
@@ -22,12 +31,21 @@ class Cluster:
     def url(self, namespace, node="a"):
         return f"unix://acme%2F{namespace}:any@{self.socket(node)}"
 
+    def tcp_url(self, namespace, node="a"):
+        settings = pathlib.Path(self.home, node, "node.toml").read_text()
+        address = re.search(r'^\[socket\].*?^listen = "(.*?)"', settings, re.MULTILINE | re.DOTALL)[1]
+        return f"redis://acme%2F{namespace}:any@{address}"
+
     def client(self, namespace, node="a", kind=redis.Redis, **options):
         return kind(unix_socket_path=self.socket(node), username=f"acme/{namespace}", password="any", **options)
 
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory):
+    yield from run_cluster(tmp_path_factory)
+
+
+def run_cluster(tmp_path_factory):
     # A socket's path is short.
     home = tmp_path_factory.mktemp("c")
     with open(home / "log", "w") as log:

@@ -1,19 +1,10 @@
 """Caches in the client (`CLIENT TRACKING`), while other nodes write."""
 
 import threading
-import time
-from collections.abc import Callable
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster
-
-
-def until(is_so: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not is_so():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
+from conftest import PATIENCE, Cluster, until
 
 
 class Tracked:

@@ -11,6 +11,7 @@
 mod access;
 #[path = "../common/bank.rs"]
 mod bank;
+mod blocking;
 mod by_hand;
 mod clearing;
 mod clients;

@@ -16,6 +16,7 @@
 //! Absent on purpose: what happened before a restart. The ring is memory, and numbers begin anywhere, so that an
 //! [`EventId`] of another life of this process is never taken for one of this one's.
 
+mod alarms;
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use metrics::{Counter, Gauge, counter, gauge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::alarms::AlarmId;
 pub(in crate::store) use self::ring::Previous;
 use self::ring::{Bounds, Full, Ring, WatcherId};
 pub use self::ring::{Cut, Event, Taken};
@@ -46,6 +48,8 @@ pub const FEED_EVENTS_MAX: usize = 65_536;
 pub const FEED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most watchers at once. Fewer than the socket has places, so that requests find some.
 pub const WATCHERS_MAX: usize = 1_536;
+/// The most [alarms](Feed::alarm) at once: 16 keys for each place of the socket.
+const ALARMS_MAX: usize = 32_768;
 /// The most prefixes that all watchers watch together.
 pub const WATCHED_PREFIXES_MAX: usize = 16_384;
 /// The most shards whose changes are kept.
@@ -58,6 +62,7 @@ const BOUNDS: Bounds = Bounds {
     bytes_max: FEED_BYTES_MAX,
     shards_max: RECORDED_SHARDS_MAX,
     watchers_max: WATCHERS_MAX,
+    alarms_max: ALARMS_MAX,
     prefixes_max: WATCHED_PREFIXES_MAX,
     kept_for: KEPT_FOR,
 };
@@ -166,6 +171,16 @@ impl Feed {
         Ok(Watch { feed: Arc::clone(self), id, resumed, bell })
     }
 
+    /// Rings `bell` whenever the key may have changed, and when the node stops. The shard counts as watched meanwhile.
+    ///
+    /// [`Rejection::Busy`] where there are too many. They take no watcher's place.
+    pub(crate) fn alarm(self: &Arc<Self>, shard: &ShardId, key: &Key, bell: Arc<Notify>) -> Result<KeyAlarm, Error> {
+        let mut ring = self.ring.lock();
+        let id = ring.set_alarm(shard, key, bell).map_err(busy)?;
+        self.is_recording.store(true, Ordering::Release);
+        Ok(KeyAlarm { feed: Arc::clone(self), shard: shard.clone(), key: key.clone(), id })
+    }
+
     /// Whether [`Feed::push`] has to be told what the key showed before this frame.
     pub(super) fn has_to_be_told(&self, frame: &Frame) -> bool {
         self.is_recording.load(Ordering::Acquire) && self.ring.lock().has_to_be_told(frame)
@@ -234,6 +249,22 @@ impl Feed {
 fn busy(full: Full) -> Error {
     let Full { what, max } = full;
     Rejection::Busy(format!("this node has all of the {max} {what} that it may have; try again later")).into()
+}
+
+/// See [`Feed::alarm`]. Dropping it ends the alarm.
+#[derive(Debug)]
+pub(crate) struct KeyAlarm {
+    feed: Arc<Feed>,
+    shard: ShardId,
+    key: Key,
+    id: AlarmId,
+}
+
+impl Drop for KeyAlarm {
+    fn drop(&mut self) {
+        let now = self.feed.clock.now().monotonic;
+        self.feed.ring.lock().clear_alarm(&self.shard, &self.key, self.id, now);
+    }
 }
 
 /// One watcher's place in the feed. Dropping it ends the watch.

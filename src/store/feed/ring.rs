@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
+use super::alarms::{AlarmId, Alarms};
 use crate::store::Frame;
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, ShardId, Value};
@@ -35,6 +36,7 @@ pub(super) struct Bounds {
     /// Shards whose events are kept.
     pub(super) shards_max: usize,
     pub(super) watchers_max: usize,
+    pub(super) alarms_max: usize,
     /// Prefixes of all watchers together.
     pub(super) prefixes_max: usize,
     /// How long the events of a shard are kept once nobody watches it.
@@ -130,6 +132,7 @@ struct Channel {
     /// Every change after this number is in `events`.
     floor: u64,
     index: Index,
+    /// Alarms count too.
     watchers: usize,
     /// Since when nobody watches.
     idle_since: Duration,
@@ -183,6 +186,7 @@ pub(super) struct Ring<B> {
     last: u64,
     channels: HashMap<ShardId, Channel>,
     watchers: HashMap<WatcherId, Watcher<B>>,
+    alarms: Alarms<B>,
     /// Events of these shards after this number are not given out yet: they may be a part of a transaction.
     held_after: HashMap<ShardId, u64>,
     /// Which channel's first event is the oldest of all.
@@ -201,6 +205,7 @@ impl<B: Clone> Ring<B> {
             last,
             channels: HashMap::new(),
             watchers: HashMap::new(),
+            alarms: Alarms::new(),
             held_after: HashMap::new(),
             order: VecDeque::new(),
             bytes: 0,
@@ -284,7 +289,7 @@ impl<B: Clone> Ring<B> {
         self.bytes += event.cost();
         channel.events.push_back(event);
         self.order.push_back(shard.clone());
-        let mut bells = Vec::new();
+        let mut bells: Vec<_> = self.alarms.of_key(shard, key).collect();
         for id in channel.index.of(key.as_str()) {
             if let Some(watcher) = self.watchers.get_mut(&id)
                 && watcher.next.is_none()
@@ -327,7 +332,7 @@ impl<B: Clone> Ring<B> {
         self.forget_story(shard);
         let Some(channel) = self.channels.get(shard) else { return Vec::new() };
         let ids: Vec<_> = channel.index.of(key.as_str()).collect();
-        self.lose(ids)
+        self.lose(ids).into_iter().chain(self.alarms.of_key(shard, key)).collect()
     }
 
     /// Any key of the shard may have changed: all its watchers begin again.
@@ -335,7 +340,7 @@ impl<B: Clone> Ring<B> {
         self.forget_story(shard);
         let of_shard = self.watchers.iter().filter(|(_, watcher)| watcher.shard == *shard);
         let ids: Vec<_> = of_shard.map(|(id, _)| *id).collect();
-        self.lose(ids)
+        self.lose(ids).into_iter().chain(self.alarms.of_shard(shard)).collect()
     }
 
     /// What was kept of a shard is no whole story any more: nobody goes on in it.
@@ -381,25 +386,12 @@ impl<B: Clone> Ring<B> {
         if self.watchers.len() >= self.bounds.watchers_max {
             return Err(Full { what: "watchers", max: self.bounds.watchers_max });
         }
-        if !self.channels.contains_key(shard) {
-            if self.channels.len() >= self.bounds.shards_max {
-                self.drop_longest_idle()?;
-            }
-            // An id from before cannot be as high: what happened since nobody wrote down.
-            self.last += 1;
-            let channel = Channel { floor: self.last, ..Channel::default() };
-            self.channels.insert(shard.clone(), channel);
-        }
+        let floor = self.enter_channel(shard)?;
         self.next_watcher += 1;
         let id = WatcherId(self.next_watcher);
         let watcher = Watcher { shard: shard.clone(), prefixes: Vec::new(), next: None, is_lost: false, bell };
         self.watchers.insert(id, watcher);
-        let last = self.last;
-        let mut resumed = None;
-        if let Some(channel) = self.channels.get_mut(shard) {
-            channel.watchers += 1;
-            resumed = since.filter(|since| (channel.floor..=last).contains(since));
-        }
+        let resumed = since.filter(|since| (floor..=self.last).contains(since));
         if let Err(full) = self.set_prefixes(id, prefixes) {
             self.leave(id, Duration::ZERO);
             return Err(full);
@@ -408,6 +400,42 @@ impl<B: Clone> Ring<B> {
             self.go_back(id, since);
         }
         Ok((id, resumed.is_some()))
+    }
+
+    /// Has `bell` handed back with every change of the key.
+    pub(super) fn set_alarm(&mut self, shard: &ShardId, key: &Key, bell: B) -> Result<AlarmId, Full> {
+        if self.alarms.len() >= self.bounds.alarms_max {
+            return Err(Full { what: "keys with blocked clients", max: self.bounds.alarms_max });
+        }
+        self.enter_channel(shard)?;
+        Ok(self.alarms.add(shard, key, bell))
+    }
+
+    pub(super) fn clear_alarm(&mut self, shard: &ShardId, key: &Key, id: AlarmId, now: Duration) {
+        self.alarms.remove(shard, key, id);
+        self.leave_channel(shard, now);
+    }
+
+    /// Counts one more who wants the shard's events kept. Returns the channel's floor.
+    fn enter_channel(&mut self, shard: &ShardId) -> Result<u64, Full> {
+        if !self.channels.contains_key(shard) {
+            if self.channels.len() >= self.bounds.shards_max {
+                self.drop_longest_idle()?;
+            }
+            // An id from before cannot be as high: what happened since nobody wrote down.
+            self.last += 1;
+        }
+        let channel =
+            self.channels.entry(shard.clone()).or_insert_with(|| Channel { floor: self.last, ..Channel::default() });
+        channel.watchers += 1;
+        Ok(channel.floor)
+    }
+
+    fn leave_channel(&mut self, shard: &ShardId, now: Duration) {
+        if let Some(channel) = self.channels.get_mut(shard) {
+            channel.watchers -= 1;
+            channel.idle_since = now;
+        }
     }
 
     fn go_back(&mut self, id: WatcherId, since: u64) {
@@ -495,10 +523,8 @@ impl<B: Clone> Ring<B> {
     pub(super) fn leave(&mut self, id: WatcherId, now: Duration) {
         // Giving prefixes back never fails.
         let _ = self.set_prefixes(id, Vec::new());
-        let Some(watcher) = self.watchers.remove(&id) else { return };
-        if let Some(channel) = self.channels.get_mut(&watcher.shard) {
-            channel.watchers -= 1;
-            channel.idle_since = now;
+        if let Some(watcher) = self.watchers.remove(&id) {
+            self.leave_channel(&watcher.shard, now);
         }
     }
 
@@ -528,7 +554,7 @@ impl<B: Clone> Ring<B> {
     /// Ends every watch, now and from now on; hands back all bells.
     pub(super) fn close(&mut self) -> Vec<B> {
         self.is_closed = true;
-        self.watchers.values().map(|watcher| watcher.bell.clone()).collect()
+        self.watchers.values().map(|watcher| watcher.bell.clone()).chain(self.alarms.all()).collect()
     }
 }
 

@@ -32,7 +32,15 @@ fn put(at: (usize, usize), upd: i64) -> Frame {
 const NOTHING: Previous = Previous::Shown { ballot: Ballot::ZERO, upd: Ballot::ZERO, expires: None };
 
 fn bounds() -> Bounds {
-    Bounds { events_max: 8, bytes_max: 1 << 20, shards_max: 2, watchers_max: 4, prefixes_max: 6, kept_for: KEPT_FOR }
+    Bounds {
+        events_max: 8,
+        bytes_max: 1 << 20,
+        shards_max: 2,
+        watchers_max: 4,
+        alarms_max: 2,
+        prefixes_max: 6,
+        kept_for: KEPT_FOR,
+    }
 }
 
 fn versions(ring: &mut Ring<u32>, id: WatcherId) -> Result<Vec<i64>, Cut> {
@@ -41,6 +49,23 @@ fn versions(ring: &mut Ring<u32>, id: WatcherId) -> Result<Vec<i64>, Cut> {
 
 fn watch(ring: &mut Ring<u32>, on: usize, prefix: &str) -> WatcherId {
     ring.watch(&shard(on), vec![prefix.to_owned()], None, 0).unwrap().0
+}
+
+#[test]
+fn alarms_ring_for_their_key_alone_and_have_a_bound_of_their_own() {
+    let mut ring = Ring::new(bounds(), 100);
+    let (Frame { shard, key, .. }, other) = (put((0, 0), 1), Key::parse("ab").unwrap());
+    let first = ring.set_alarm(&shard, &key, 1).unwrap();
+    let second = ring.set_alarm(&shard, &other, 2).unwrap();
+    assert_eq!(ring.set_alarm(&shard, &key, 3).unwrap_err().max, 2);
+    assert_eq!((ring.watchers(), ring.is_watched(&shard)), (0, true));
+    assert_eq!([1, 2].map(|upd| ring.push(&put((0, 0), upd), NOTHING)), [[1], [1]]);
+    assert_eq!(ring.lose_track(&shard, &other), [2]);
+    ring.clear_alarm(&shard, &key, first, Duration::ZERO);
+    assert!(ring.push(&put((0, 0), 3), NOTHING).is_empty());
+    assert_eq!([ring.lose_shard(&shard), ring.close()], [[2], [2]]);
+    ring.clear_alarm(&shard, &other, second, Duration::ZERO);
+    assert!(!ring.is_watched(&shard) && ring.close().is_empty());
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::api::error::{ApiError, Written};
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::{BlockingPop, Single};
 use crate::traces::TraceSpan;
-use crate::types::Key;
+use crate::types::{Key, ShardId};
 
 /// How a queued command has ended. None where a pop has found nothing.
 pub(super) type QueueResult = Result<Option<Answered>, ApiError>;
@@ -80,19 +80,13 @@ pub(super) struct Waiter {
     answer: Arc<Mutex<Option<AnswerSender>>>,
     /// Of its keys' runners.
     bells: Vec<Arc<Notify>>,
-    /// `CLIENT UNBLOCK` rings one of these.
-    time_out: Notify,
-    fail: Notify,
 }
 
 impl Waiter {
     pub(super) fn new(context: Context, pop: Arc<BlockingPop>, bells: Vec<Arc<Notify>>) -> (Arc<Self>, PendingAnswer) {
         let (answer, pending) = oneshot::channel();
         let answer = Arc::new(Mutex::new(Some(answer)));
-        (
-            Arc::new(Self { context, pop, answer, bells, time_out: Notify::new(), fail: Notify::new() }),
-            PendingAnswer(pending),
-        )
+        (Arc::new(Self { context, pop, answer, bells }), PendingAnswer(pending))
     }
 
     /// Reserves it for one round. None where it has its answer, or the runner of another key has reserved it.
@@ -108,16 +102,29 @@ impl Waiter {
             let _ = answer.send(result);
         }
     }
+}
 
-    pub(super) fn interrupt(&self, is_error: bool) {
+/// What `CLIENT UNBLOCK` ends a pop with. It is kept for a pop that is still trying its keys.
+pub(super) struct Unblocker {
+    pub(super) shard: ShardId,
+    time_out: Notify,
+    fail: Notify,
+}
+
+impl Unblocker {
+    pub(super) fn new(shard: ShardId) -> Self {
+        Self { shard, time_out: Notify::new(), fail: Notify::new() }
+    }
+
+    pub(super) fn unblock(&self, is_error: bool) {
         if is_error { &self.fail } else { &self.time_out }.notify_one();
     }
 
-    /// Waits for [`Waiter::interrupt`], and returns the error to answer, if one was asked for.
-    pub(super) async fn interrupted(&self) -> Option<Answered> {
+    /// Waits for [`Unblocker::unblock`], and returns the error to answer, if one was asked for.
+    pub(super) async fn unblocked(&self, context: &Context) -> Option<Answered> {
         tokio::select! {
             () = self.time_out.notified() => None,
-            () = self.fail.notified() => Some(self.context.answer(|reply| reply.error("UNBLOCKED client unblocked via CLIENT UNBLOCK"))),
+            () = self.fail.notified() => Some(context.answer(|reply| reply.error("UNBLOCKED client unblocked via CLIENT UNBLOCK"))),
         }
     }
 }

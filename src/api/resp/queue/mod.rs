@@ -14,6 +14,7 @@
 //! runner serves as many waiters as there are elements, in the record of the push if that came through this node.
 
 mod batch;
+mod deference;
 mod entries;
 mod runner;
 mod streak;
@@ -31,7 +32,7 @@ use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::presence::client_left;
 
-/// The most keys that one command waits for. Each takes a round to try, and a watcher of the feed.
+/// The most keys that one command waits for. Each takes a round to try, and an alarm of the feed.
 const WAITED_KEYS_MAX: usize = 128;
 
 impl Context {
@@ -58,7 +59,8 @@ impl Context {
 
     /// Carries out a blocking pop of the connection numbered `client`.
     pub(super) async fn pop(self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
-        let (began, ticket) = (self.guest.monotonic(), self.shared.queues.ticket());
+        let (began, begun) =
+            (self.guest.monotonic(), self.shared.queues.begin_pop(client, self.keyspace.shard.clone()));
         let sources = self.sources(&pop).await?;
         for at in &sources {
             if let Some(answered) =
@@ -68,7 +70,7 @@ impl Context {
             }
         }
         let start = |at: &Address, bell| KeyRunner::spawn(&self, at, bell);
-        let (place, answer) = self.shared.queues.block(&self, &pop, sources, (ticket, client), start)?;
+        let (place, answer) = self.shared.queues.block(&self, &pop, sources, begun.ticket, start)?;
         let time_over = async {
             match pop.wait.timeout {
                 Some(timeout) => {
@@ -80,8 +82,8 @@ impl Context {
         let give_up = async {
             let ended = tokio::select! {
                 () = time_over => Ok(None),
-                () = self.guest.presence().left() => Err(client_left()),
-                answered = place.waiter.interrupted() => Ok(answered),
+                () = self.guest.presence().just_left() => Err(client_left()),
+                answered = begun.unblocker.unblocked(&self) => Ok(answered),
             };
             place.waiter.withdraw(ended).await;
         };

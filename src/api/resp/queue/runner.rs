@@ -10,17 +10,18 @@ use futures_util::FutureExt;
 use tokio::sync::Notify;
 
 use super::batch::{EditBatch, WorkedBatch};
+use super::deference::Deference;
 use super::entries::{QueuedEdit, ReservedWaiter, Waiter};
 use super::streak::Streak;
 use crate::api::access::Want;
 use crate::api::attempts::{Attempts, Settled};
 use crate::api::budget::{ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
 use crate::api::command::{Address, Consistency, Get};
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;
 use crate::api::resp::context::Context;
 use crate::traces::{self, SpanParent};
-use crate::types::Key;
+use crate::types::{Key, Kind};
 
 /// The most edits of one round.
 const BATCH_EDITS_MAX: usize = 1_024;
@@ -28,6 +29,8 @@ const BATCH_EDITS_MAX: usize = 1_024;
 const COMMAND_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
 /// How long waiters are left alone after this node could not serve them.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// How soon to look again whether the first waiter is still to be served from another key.
+const EARLIER_KEY_PAUSE: Duration = Duration::from_millis(10);
 /// So many fruitless rounds without a rest count as a failure.
 const FRUITLESS_ROUNDS_MAX: u32 = 8;
 
@@ -40,6 +43,9 @@ pub(super) struct KeyRunner {
     edits: VecDeque<QueuedEdit>,
     waiters: Vec<Arc<Waiter>>,
     streak: Streak,
+    deference: Deference,
+    /// For how long the element that was just seen is left to other nodes, or to other keys.
+    deferred_for: Option<Duration>,
     /// Rounds in a row that have answered no command, as the look at this node's copy had seen something else.
     fruitless: u32,
     /// When to look after the waiters again, where that has failed.
@@ -50,6 +56,7 @@ pub(super) struct KeyRunner {
 struct RoundOpener {
     guest: Guest,
     target: Option<Key>,
+    is_waiter: bool,
 }
 
 impl KeyRunner {
@@ -62,6 +69,8 @@ impl KeyRunner {
             edits: VecDeque::new(),
             waiters: Vec::new(),
             streak,
+            deference: Deference::default(),
+            deferred_for: None,
             fruitless: 0,
             retry_at: None,
         };
@@ -93,8 +102,8 @@ impl KeyRunner {
                 if is_idle && self.context.shared.queues.close(&self.at) {
                     return;
                 }
-            } else if self.retry_at.is_some() {
-                let _ = tokio::time::timeout(RETRY_AFTER, self.bell.notified()).await;
+            } else if let Some(pause) = self.deferred_for.take().or(self.retry_at.map(|_| RETRY_AFTER)) {
+                let _ = tokio::time::timeout(pause, self.bell.notified()).await;
             } else {
                 self.fruitless = 0;
                 self.bell.notified().await;
@@ -124,7 +133,8 @@ impl KeyRunner {
         }
         self.refuse_overdue(self.context.guest.config().timeout_max);
         let first = self.edits.front()?;
-        Some(RoundOpener { guest: first.command.context.guest.clone(), target: first.target().cloned() })
+        let (guest, target) = (first.command.context.guest.clone(), first.target().cloned());
+        Some(RoundOpener { guest, target, is_waiter: false })
     }
 
     /// The first waiter for which this node's copy has an element.
@@ -138,22 +148,52 @@ impl KeyRunner {
         if self.retry_at.is_some() {
             return None;
         }
-        let get = Get { at: self.at.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
-        let found = service.get(get).await;
-        let row = found.inspect_err(|_| self.retry_later()).ok()??;
+        let found = service.get(local_get(self.at.clone())).await;
+        let Some(row) = found.inspect_err(|_| self.retry_later()).ok()? else {
+            self.deference.saw_no_element();
+            return None;
+        };
+        // Edits come after the waiters, and are not held up for them.
+        if self.edits.is_empty() {
+            self.deferred_for = match self.has_earlier_key(row.value.kind()).await {
+                true => Some(EARLIER_KEY_PAUSE),
+                false => self.deference.saw_element(now, rand::random()),
+            };
+            if self.deferred_for.is_some() {
+                return None;
+            }
+        }
         for waiter in self.waiters.iter().filter(|waiter| waiter.pop.wait.kind == row.value.kind()) {
             let (Some(reserved), guest) = (waiter.reserve(), &waiter.context.guest) else { continue };
             match guest.check(Want::Write(&self.at.shard)) {
-                Ok(()) => return Some(RoundOpener { guest: guest.clone(), target: waiter.pop.wait.target.clone() }),
+                Ok(()) => {
+                    let (guest, target) = (guest.clone(), waiter.pop.wait.target.clone());
+                    return Some(RoundOpener { guest, target, is_waiter: true });
+                }
                 Err(why) => reserved.end(Err(why)),
             }
         }
         None
     }
 
+    /// Whether the first waiter for this `kind` names a key before this one that has an element too.
+    ///
+    /// Runners cannot wait for each other in a circle: the oldest waiter is the first at all of its keys.
+    async fn has_earlier_key(&self, kind: Kind) -> bool {
+        let Some(first) = self.waiters.iter().find(|waiter| waiter.pop.wait.kind == kind) else { return false };
+        for key in first.pop.wait.keys.iter().take_while(|key| **key != self.at.key) {
+            let Ok(at) = first.context.keyspace.address(key.clone()) else { continue };
+            let found = self.context.guest.service().get(local_get(at)).await;
+            if matches!(found, Ok(Some(row)) if row.value.kind() == kind) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Answers some commands. Returns the pause to make before the next round.
     async fn round(&mut self, opener: RoundOpener) -> Option<Duration> {
-        let target = opener.target.as_ref();
+        let (target, opened, mut has_lost) = (opener.target.as_ref(), self.now(), false);
         let mut attempts = match self.begin(&opener).await {
             Ok(attempts) => attempts,
             Err(why) => return self.fail(self.joining(target).count(), Vec::new(), &why),
@@ -179,11 +219,20 @@ impl KeyRunner {
                 Ok(Settled::Done) => {}
                 Ok(Settled::Again | Settled::Overtaken) => {
                     self.streak.lost();
+                    has_lost = true;
                     continue;
                 }
                 Err(why) => {
+                    if opener.is_waiter {
+                        self.deference.lost(self.now().saturating_sub(opened));
+                    }
                     return self.fail(results.len(), served.into_iter().map(|(waiter, _)| waiter).collect(), &why);
                 }
+            }
+            if !served.is_empty() {
+                self.deference.won();
+            } else if opener.is_waiter && has_lost {
+                self.deference.lost(self.now().saturating_sub(opened));
             }
             self.fruitless = if results.is_empty() && served.is_empty() { self.fruitless + 1 } else { 0 };
             if self.fruitless >= FRUITLESS_ROUNDS_MAX {
@@ -234,8 +283,7 @@ impl KeyRunner {
     /// Ends the first `count` edits, and the waiters that the round would have served. No pause follows.
     fn fail(&mut self, count: usize, served: Vec<ReservedWaiter>, why: &ApiError) -> Option<Duration> {
         self.edits.drain(..count).for_each(|edit| edit.end(Err(why.clone())));
-        // Where the node is only busy nothing was taken, and they wait on.
-        if !matches!(why, ApiError::Busy(_)) {
+        if !is_passing(why) {
             served.into_iter().for_each(|waiter| waiter.end(Err(why.clone())));
         }
         self.refuse_overdue(self.context.guest.timeout(None));
@@ -253,4 +301,13 @@ impl KeyRunner {
             edit.end(Err(Stop::Waited.error("the command", patience)));
         }
     }
+}
+
+fn local_get(at: Address) -> Get {
+    Get { at, consistency: Consistency::Local, timeout: Some(RETRY_AFTER) }
+}
+
+/// Whether nothing was taken, and the next round may succeed. Blocked clients wait on then: many workers end at an error.
+fn is_passing(why: &ApiError) -> bool {
+    matches!(why, ApiError::Busy(_) | ApiError::RateLimited(_) | ApiError::NoQuorum(_) | ApiError::Timeout(Written::No))
 }

@@ -5,26 +5,28 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::entries::{PendingAnswer, QueuedEdit, Waiter};
+use super::entries::{PendingAnswer, QueuedEdit, Unblocker, Waiter};
 use crate::api::access::Want;
 use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::resp::context::Context;
 use crate::api::resp::operation::BlockingPop;
-use crate::store::feed::Watch;
-use crate::types::KeyMap;
+use crate::store::feed::KeyAlarm;
+use crate::types::{KeyMap, ShardId};
 
 #[derive(Default)]
 pub(in crate::api::resp) struct KeyQueues {
     by_key: Mutex<KeyMap<Address, KeyLine>>,
-    /// By the number of their connection.
-    blocked: Mutex<HashMap<i64, Arc<Waiter>>>,
+    /// Of the pops under way, by the number of their connection.
+    unblockers: Mutex<HashMap<i64, Arc<Unblocker>>>,
+    /// How many of them wait.
+    blocked: AtomicUsize,
     tickets: AtomicU64,
 }
 
@@ -36,7 +38,7 @@ struct KeyLine {
     /// Wakes the runner.
     bell: Arc<Notify>,
     /// Rings the bell when the key changes, while there are waiters.
-    watch: Option<Watch>,
+    alarm: Option<KeyAlarm>,
 }
 
 impl fmt::Debug for KeyQueues {
@@ -56,15 +58,16 @@ impl KeyQueues {
         let bell = Arc::new(Notify::new());
         by_key.insert(
             at.clone(),
-            KeyLine { edits: vec![edit], waiters: BTreeMap::new(), bell: Arc::clone(&bell), watch: None },
+            KeyLine { edits: vec![edit], waiters: BTreeMap::new(), bell: Arc::clone(&bell), alarm: None },
         );
         drop(by_key);
         start(bell);
     }
 
-    /// Waiters are served in the order of their tickets.
-    pub(super) fn ticket(&self) -> u64 {
-        self.tickets.fetch_add(1, Ordering::Relaxed)
+    pub(super) fn begin_pop(&self, client: i64, shard: ShardId) -> BegunPop<'_> {
+        let unblocker = Arc::new(Unblocker::new(shard));
+        self.unblockers.lock().insert(client, Arc::clone(&unblocker));
+        BegunPop { queues: self, client, ticket: self.tickets.fetch_add(1, Ordering::Relaxed), unblocker }
     }
 
     /// Has a pop wait in the queues of its `sources`.
@@ -73,7 +76,7 @@ impl KeyQueues {
         context: &Context,
         pop: &Arc<BlockingPop>,
         sources: Vec<Address>,
-        (ticket, client): (u64, i64),
+        ticket: u64,
         start: impl Fn(&Address, Arc<Notify>),
     ) -> Result<(WaitingPlace<'_>, PendingAnswer), ApiError> {
         let mut by_key = self.by_key.lock();
@@ -83,8 +86,8 @@ impl KeyQueues {
         // No runner may see a waiter that is about to be refused.
         let watched = sources.iter().try_for_each(|at| {
             let line = by_key.entry(at.clone()).or_default();
-            if line.watch.is_none() {
-                line.watch = Some(context.guest.subscribe(&at.shard, vec![at.key.to_string()], &line.bell)?);
+            if line.alarm.is_none() {
+                line.alarm = Some(context.guest.alarm(at, &line.bell)?);
             }
             Ok::<_, ApiError>(())
         });
@@ -95,32 +98,29 @@ impl KeyQueues {
         for ((at, bell), is_new) in sources.iter().zip(bells).zip(is_new) {
             if is_new { start(at, bell) } else { bell.notify_one() }
         }
-        self.blocked.lock().insert(client, Arc::clone(&waiter));
-        let place = WaitingPlace { queues: self, sources, ticket, client, waiter };
+        self.blocked.fetch_add(1, Ordering::Relaxed);
+        let place = WaitingPlace { queues: self, sources, ticket, waiter };
         watched.map(|()| (place, answer))
     }
 
     pub(in crate::api::resp) fn blocked_clients(&self) -> usize {
-        self.blocked.lock().len()
+        self.blocked.load(Ordering::Relaxed)
     }
 
-    /// `CLIENT UNBLOCK`. False where that connection is not blocked in a shard that `guest` may write.
+    /// `CLIENT UNBLOCK`. False where that connection has no pop under way in a shard that `guest` may write.
     pub(in crate::api::resp) fn unblock(&self, client: i64, is_error: bool, guest: &Guest) -> bool {
-        let waiter = self.blocked.lock().get(&client).cloned();
-        let waiter = waiter.filter(|waiter| guest.may(Want::Write(&waiter.context.keyspace.shard)));
-        waiter.inspect(|waiter| waiter.interrupt(is_error)).is_some()
+        let found = self.unblockers.lock().get(&client).cloned();
+        let found = found.filter(|unblocker| guest.may(Want::Write(&unblocker.shard)));
+        found.inspect(|unblocker| unblocker.unblock(is_error)).is_some()
     }
 }
 
 /// For runners.
 impl KeyQueues {
-    /// The edits that have come, and all waiters. A change of the key from now on rings the bell.
+    /// The edits that have come, and all waiters.
     pub(super) fn take(&self, at: &Address) -> (Vec<QueuedEdit>, Vec<Arc<Waiter>>) {
         let mut by_key = self.by_key.lock();
         let Some(line) = by_key.get_mut(at) else { return Default::default() };
-        if let Some(watch) = &line.watch {
-            watch.begin_now();
-        }
         (std::mem::take(&mut line.edits), line.waiters.values().cloned().collect())
     }
 
@@ -135,24 +135,38 @@ impl KeyQueues {
     }
 }
 
+/// A blocking pop, from before it tries its keys.
+pub(super) struct BegunPop<'a> {
+    queues: &'a KeyQueues,
+    client: i64,
+    /// Waiters are served in the order of their tickets.
+    pub(super) ticket: u64,
+    pub(super) unblocker: Arc<Unblocker>,
+}
+
+impl Drop for BegunPop<'_> {
+    fn drop(&mut self) {
+        self.queues.unblockers.lock().remove(&self.client);
+    }
+}
+
 /// A waiter's places in the queues. Dropping it leaves them.
 pub(super) struct WaitingPlace<'a> {
     queues: &'a KeyQueues,
     sources: Vec<Address>,
     ticket: u64,
-    client: i64,
     pub(super) waiter: Arc<Waiter>,
 }
 
 impl Drop for WaitingPlace<'_> {
     fn drop(&mut self) {
-        self.queues.blocked.lock().remove(&self.client);
+        self.queues.blocked.fetch_sub(1, Ordering::Relaxed);
         let mut by_key = self.queues.by_key.lock();
         for at in &self.sources {
             let Some(line) = by_key.get_mut(at) else { continue };
             line.waiters.remove(&self.ticket);
             if line.waiters.is_empty() {
-                line.watch = None;
+                line.alarm = None;
             }
             // The next waiter may have its turn, or the runner nothing left to do.
             line.bell.notify_one();

@@ -1,0 +1,58 @@
+//! Bells that ring when one key changes: pure. Unlike a watcher, an alarm has no place among the events and reads none.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::types::{Key, ShardId};
+
+/// Names an alarm among those of its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct AlarmId(u64);
+
+#[derive(Debug)]
+pub(super) struct Alarms<B> {
+    by_shard: HashMap<ShardId, HashMap<Key, BTreeMap<AlarmId, B>>>,
+    len: usize,
+    last_id: u64,
+}
+
+impl<B: Clone> Alarms<B> {
+    pub(super) fn new() -> Self {
+        Self { by_shard: HashMap::new(), len: 0, last_id: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn add(&mut self, shard: &ShardId, key: &Key, bell: B) -> AlarmId {
+        (self.len, self.last_id) = (self.len + 1, self.last_id + 1);
+        let id = AlarmId(self.last_id);
+        self.by_shard.entry(shard.clone()).or_default().entry(key.clone()).or_default().insert(id, bell);
+        id
+    }
+
+    pub(super) fn remove(&mut self, shard: &ShardId, key: &Key, id: AlarmId) {
+        let Some(by_key) = self.by_shard.get_mut(shard) else { return };
+        let Some(bells) = by_key.get_mut(key) else { return };
+        self.len -= usize::from(bells.remove(&id).is_some());
+        if bells.is_empty() {
+            by_key.remove(key);
+        }
+        if by_key.is_empty() {
+            self.by_shard.remove(shard);
+        }
+    }
+
+    pub(super) fn of_key(&self, shard: &ShardId, key: &Key) -> impl Iterator<Item = B> {
+        let bells = self.by_shard.get(shard).and_then(|by_key| by_key.get(key));
+        bells.into_iter().flat_map(BTreeMap::values).cloned()
+    }
+
+    pub(super) fn of_shard(&self, shard: &ShardId) -> impl Iterator<Item = B> {
+        self.by_shard.get(shard).into_iter().flat_map(HashMap::values).flat_map(BTreeMap::values).cloned()
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = B> {
+        self.by_shard.keys().flat_map(|shard| self.of_shard(shard))
+    }
+}

@@ -1,0 +1,102 @@
+//! Blocked clients at a node's bounds, and when rounds fail. `tests/clients/test_blocking.py` has them on several nodes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outrigger::clock::OsClock;
+use outrigger::replication::local::LocalReplicator;
+use outrigger::store::feed::WATCHERS_MAX;
+use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
+use outrigger::store::transaction::{Transacted, Transaction};
+use outrigger::store::update::{Outcome, Verdict};
+use outrigger::types::ShardId;
+
+use crate::support::{Client, Node, Scripted};
+
+async fn until(is_so: impl AsyncFn() -> bool) {
+    let waited = async {
+        while !is_so().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), waited).await.unwrap();
+}
+
+/// Sends a command, and waits until `count` clients are blocked.
+async fn blocked(node: &Node, command: &str, count: usize) -> Client {
+    let mut client = node.connect().await;
+    client.send(format!("{command}\r\n").as_bytes()).await;
+    until(async || node.typed("INFO clients").await.contains(&format!("blocked_clients:{count} "))).await;
+    client
+}
+
+/// Each key that a client waited for took a watcher's place: twelve clients left none for any org.
+#[tokio::test]
+async fn blocked_clients_leave_the_watchers_their_places() {
+    let (node, mut clients) = (Node::start().await, Vec::new());
+    for count in 1..=WATCHERS_MAX / 128 + 1 {
+        let keys: String = (0..128).map(|key| format!(" {count}:{key}")).collect();
+        clients.push(blocked(&node, &format!("BLPOP{keys} 0"), count).await);
+    }
+    assert!(node.typed("SUBSCRIBE __keyspace@0__:k").await.starts_with("*3 $9 subscribe"));
+    node.typed("MULTI; RPUSH 13:127 x; EXEC").await;
+    clients[12].expect("*2\r\n$6\r\n13:127\r\n$1\r\nx\r\n").await;
+}
+
+/// `CLIENT UNBLOCK` was lost on a pop that was still trying its keys, which then waited for ever.
+#[tokio::test]
+async fn a_pop_can_be_unblocked_before_it_waits() {
+    let scripted =
+        Scripted::new(Decision::Accept(Outcome { verdict: Verdict::Unchanged, before: None, after: None }), 0);
+    let node = Node::scripted(Arc::clone(&scripted)).await;
+    let mut client = node.connect().await;
+    client.send(b"CLIENT ID\r\nBLPOP l 0\r\n").await;
+    client.expect(":1\r\n").await;
+    until(async || !scripted.asked.lock().is_empty()).await;
+    assert_eq!(node.typed("CLIENT UNBLOCK 1").await, ":1");
+    scripted.turns.add_permits(1);
+    client.expect("*-1\r\n").await;
+    assert_eq!(node.typed("CLIENT UNBLOCK 1").await, ":0");
+}
+
+/// Agrees with itself, but finds no quorum for the next so many transactions.
+struct Flaky(Arc<dyn Replicator>, Arc<AtomicUsize>);
+
+#[async_trait]
+impl Replicator for Flaky {
+    async fn propose(&self, proposal: Proposal) -> Decision {
+        self.0.propose(proposal).await
+    }
+    async fn transact(&self, shard: &ShardId, asked: Transaction, within: Option<Duration>) -> Decision<Transacted> {
+        match self.1.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
+            Ok(_) => Decision::Reject(Rejection::NoQuorum("too few replicas answered in time".to_owned())),
+            Err(_) => self.0.transact(shard, asked, within).await,
+        }
+    }
+    fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
+        self.0.subscribe(subscriber);
+    }
+    fn is_durable(&self) -> bool {
+        true
+    }
+    async fn close(&self) {}
+}
+
+/// Workers of RQ ended with NOQUORUM when their nodes' rounds for one job had stopped each other.
+#[tokio::test]
+async fn a_blocked_client_waits_on_after_a_round_that_took_nothing() {
+    let failures = Arc::new(AtomicUsize::new(0));
+    let node = Node::start_with(
+        |manager| Arc::new(Flaky(LocalReplicator::new(manager, OsClock::shared()), Arc::clone(&failures))),
+        |config| config,
+    )
+    .await;
+    let mut worker = blocked(&node, "BLMOVE jobs begun LEFT LEFT 0", 1).await;
+    failures.store(3, Ordering::SeqCst);
+    assert_eq!(node.typed("RPUSH jobs x").await, ":1");
+    worker.expect("$1\r\nx\r\n").await;
+    assert_eq!(failures.load(Ordering::SeqCst), 0);
+    assert_eq!(node.typed("LLEN jobs; LLEN begun").await, ":0 :1");
+}
