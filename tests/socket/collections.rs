@@ -26,6 +26,7 @@ async fn each_family_answers() {
         ),
         ("GEOADD g 0 0 a 1 0 b; GEOSEARCH g FROMMEMBER b BYRADIUS 111 km", ":2 b"),
         ("COMMAND GETKEYS ZUNIONSTORE d 2 a b WEIGHTS 1 2; COMMAND GETKEYS SORT a GET store STORE b", "d a b a b"),
+        ("SET n four; MEMORY USAGE n SAMPLES 0; MEMORY USAGE none; MEMORY USAGE n SAMPLES", "+OK :5 -ERR syntax error"),
         ("COMMAND GETKEYS BLPOP a b 0; COMMAND GETKEYS EVAL x 1 k v", "a b k"),
     ] {
         assert_eq!(said(&node, commands).await, expected, "{commands}");

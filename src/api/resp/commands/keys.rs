@@ -2,7 +2,7 @@
 
 use super::introspection::help;
 use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, Spec, TWO_KEYS};
-use crate::api::resp::args::{Args, Limits, Refusal, database, keys, syntax};
+use crate::api::resp::args::{Args, Limits, Refusal, database, integer, keys, syntax};
 use crate::api::resp::keyspace::one_database;
 use crate::api::resp::operation::{Answer, Several, Tally};
 use crate::api::resp::parse::parse_i64;
@@ -42,6 +42,12 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("generic", "2.2.3", O_1, "An error: reads leave no trace on keys"),
     Spec::new("object|refcount", 3, "readonly", SECOND, |a, l| object(a, l, |_, reply| reply.integer(1)))
         .about("generic", "2.2.3", O_1, "1 for every value"),
+    Spec::new("memory", -2, "", NO_KEY, |_, _| Err(syntax()))
+        .about("server", "4.0.0", "Depends on the subcommand", "Commands about the size of a value"),
+    Spec::new("memory|help", 2, "", NO_KEY, |_, _| Ok(help("memory")))
+        .about("server", "4.0.0", O_1, "The subcommands of MEMORY"),
+    Spec::new("memory|usage", -3, "readonly", SECOND, memory_usage)
+        .about("server", "4.0.0", O_1, "The bytes of a key and its value"),
 ];
 
 /// The key behind a subcommand.
@@ -129,6 +135,20 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn object(args: Args<'_>, limits: Limits<'_>, answer: fn(&Value, &mut Reply<'_>)) -> Result<Request, Refusal> {
     Ok(Request::read(limits.key(args.at(2))?, move |value, reply| match value {
         Some(value) => answer(value, reply),
+        None => reply.nil(),
+    }))
+}
+
+/// `SAMPLES` makes no difference: the answer is exact.
+fn memory_usage(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    for place in (3..args.len()).step_by(2) {
+        if !args.is(place, "SAMPLES") || place + 1 == args.len() || integer(args.at(place + 1))? < 0 {
+            return Err(syntax());
+        }
+    }
+    let key_bytes = args.at(2).len();
+    Ok(Request::read(limits.key(args.at(2))?, move |value, reply| match value {
+        Some(value) => reply.count(key_bytes + value.as_bytes().len()),
         None => reply.nil(),
     }))
 }

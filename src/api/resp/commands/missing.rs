@@ -8,7 +8,8 @@ const FUNCTIONS: &str = "\
 const OTHERS: &str = "\
     acl asking bgrewriteaof bgsave client|pause \
     client|unpause cluster command|getkeysandflags config|resetstat config|rewrite \
-    config|set debug failover lastsave latency lolwut memory migrate module monitor move psync replconf replicaof \
+    config|set debug failover lastsave latency lolwut memory|doctor memory|malloc-stats memory|purge \
+    memory|stats migrate module monitor move psync replconf replicaof \
     restore-asking role save script|debug script|kill shutdown slaveof slowlog swapdb sync";
 
 const REASONS: [(&str, &str); 4] = [
