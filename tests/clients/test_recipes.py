@@ -48,6 +48,17 @@ def test_recipe(nodes: Nodes, name: str) -> None:
     assert redis.from_url(url).get("visits") == b"1"
 
 
+def test_go_recipe(nodes: Nodes, tmp_path: pathlib.Path) -> None:
+    if not shutil.which("go") or not os.path.isdir("/usr/share/gocode/src/gopkg.in/redis.v5"):
+        pytest.skip("needs go, and the packages that tests/clients/run installs")
+    [program] = [program for title, _, program in RECIPES if title == "go-redis"]
+    (tmp_path / "main.go").write_text(program)
+    url = nodes[0][1] + "/3"
+    settings = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "GOCACHE": str(tmp_path / "cache"), "REDIS_URL": url}
+    subprocess.run(["go", "run", tmp_path / "main.go"], env=os.environ | settings, timeout=300, check=True)
+    assert redis.from_url(url).get("visits") == b"1"
+
+
 def test_the_cache_of_node_redis_hears_of_another_node(nodes: Nodes) -> None:
     program = """
         import assert from "node:assert";
