@@ -99,6 +99,7 @@ impl Proposer {
             asked: Arc::default(),
             refused: BTreeSet::new(),
             lost: None,
+            step_began: Duration::ZERO,
             step_deadline: Duration::ZERO,
             load: Payload::default(),
         };
@@ -139,6 +140,7 @@ impl Proposer {
     fn ask_all(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, body: BundleBody) {
         round.asked = Arc::clone(&self.reachable);
         round.refused.clear();
+        round.step_began = now.monotonic;
         let message = BundleMessage { shard: round.wanted.shard.clone(), body };
         round.load.bytes = round.load.bytes.max(message.weight()).max(round.key_cost());
         self.time_step(now, &mut round);
@@ -192,6 +194,9 @@ impl Proposer {
                 promises.insert(voter, Promise { votes, bundles });
                 let has = |voter| promises.contains_key(&voter);
                 if round.electors.quorums.is_met(has) && must_hear.is_none_or(has) {
+                    if !round.load.is_heavy() {
+                        self.transactions.turns.note_step(now.monotonic.saturating_sub(round.step_began));
+                    }
                     return self.go_on(now, ballot, round);
                 }
             }
@@ -282,7 +287,11 @@ impl Proposer {
     fn until_turn(&self, now: Now, wanted: &Goal) -> Option<Duration> {
         let is_fought_over = || self.transactions.turns.are_fought_over(now.monotonic, wanted.addresses());
         // A large one fits into no turn. It claims its keys.
-        if wanted.is_large || wanted.transaction.is_read() || !is_fought_over() {
+        if wanted.is_large
+            || wanted.transaction.is_read()
+            || self.transactions.turns.too_slow().is_some()
+            || !is_fought_over()
+        {
             return None;
         }
         let electors = self.config.electorate.on(&wanted.shard);
@@ -295,11 +304,12 @@ impl Proposer {
         if !round.wanted.is_large {
             round.wanted.addresses().for_each(|address| self.transactions.turns.lost(now.monotonic, address));
         }
-        let (turn, longest) = match self.until_turn(now, &round.wanted) {
+        let (turn, longest) = match (self.transactions.turns.too_slow(), self.until_turn(now, &round.wanted)) {
+            (Some(slow), _) => (Duration::ZERO, slow * (1 << round.retries.min(2))),
             // What became of a try can be told only until many others have written.
             _ if !round.tries.is_empty() => (Duration::ZERO, self.config.back_off),
-            Some(turn) => (turn, self.config.back_off),
-            None => (Duration::ZERO, self.config.back_off * (1 << round.retries.min(6))),
+            (_, Some(turn)) => (turn, self.config.back_off),
+            (_, None) => (Duration::ZERO, self.config.back_off * (1 << round.retries.min(6))),
         };
         let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
         if round.keys.len() > NARROW_KEYS_MAX {

@@ -135,6 +135,7 @@ pub(super) struct BundleRound {
     pub(super) refused: BTreeSet<usize>,
     /// There were too few in reach before anybody was asked for a vote.
     pub(super) lost: Option<Rejection>,
+    pub(super) step_began: Duration,
     pub(super) step_deadline: Duration,
     pub(super) load: Payload,
 }

@@ -8,6 +8,8 @@
 //! ```
 //!
 //! The pause lets the last one end. This is a hint: where clocks differ, nodes collide now and then, and begin anew.
+//!
+//! On slow links or disks a transaction fits into no slice. There nodes take no turns, and pause for random multiples of a transaction's time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,6 +21,10 @@ use crate::types::KeyMap;
 const SLICE: Duration = Duration::from_millis(50);
 /// The part of it in which transactions begin.
 const BEGIN_WITHIN: Duration = Duration::from_millis(40);
+/// Prepare, Accept and Learn.
+const STEPS: u32 = 3;
+/// A new measure of a step's time counts for one part in so many.
+const STEP_PARTS: u32 = 8;
 /// Rounds that have to lose on a key within [`FORGET_AFTER`] of each other before it is fought over.
 const LOST_MIN: u32 = 3;
 /// How long after the last of them it is no more.
@@ -29,7 +35,11 @@ const KEYS_MAX: usize = 4_096;
 /// The keys on which rounds of this node lost to others lately.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
-pub(super) struct Turns(KeyMap<Address, Defeat>);
+pub(super) struct Turns {
+    defeats: KeyMap<Address, Defeat>,
+    /// How long a majority took to promise lately.
+    step: Duration,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Defeat {
@@ -38,22 +48,33 @@ struct Defeat {
 }
 
 impl Turns {
+    pub(super) fn note_step(&mut self, took: Duration) {
+        // One stall does not end the turns.
+        let took = took.min(2 * self.step + SLICE);
+        self.step = (self.step * (STEP_PARTS - 1) + took) / STEP_PARTS;
+    }
+
+    /// How long a transaction takes, where that is too long for a turn.
+    pub(super) fn too_slow(&self) -> Option<Duration> {
+        Some(self.step * STEPS).filter(|whole| *whole > BEGIN_WITHIN)
+    }
+
     /// Learns that a round on this key lost.
     pub(super) fn lost(&mut self, now: Duration, address: Address) {
         let is_recent = |lost: &Defeat| now < lost.last + FORGET_AFTER;
-        if self.0.len() >= KEYS_MAX {
-            self.0.retain(|_, lost| is_recent(lost));
+        if self.defeats.len() >= KEYS_MAX {
+            self.defeats.retain(|_, lost| is_recent(lost));
         }
-        if self.0.len() < KEYS_MAX || self.0.contains_key(&address) {
-            let before = self.0.get(&address).filter(|lost| is_recent(lost)).map_or(0, |lost| lost.count);
-            self.0.insert(address, Defeat { count: before + 1, last: now });
+        if self.defeats.len() < KEYS_MAX || self.defeats.contains_key(&address) {
+            let before = self.defeats.get(&address).filter(|lost| is_recent(lost)).map_or(0, |lost| lost.count);
+            self.defeats.insert(address, Defeat { count: before + 1, last: now });
         }
     }
 
     /// Whether several nodes fight over one of these keys.
     pub(super) fn are_fought_over(&self, now: Duration, mut keys: impl Iterator<Item = Address>) -> bool {
         let is_fought_over = |lost: &Defeat| lost.count >= LOST_MIN && now < lost.last + FORGET_AFTER;
-        !self.0.is_empty() && keys.any(|address| self.0.get(&address).is_some_and(is_fought_over))
+        !self.defeats.is_empty() && keys.any(|address| self.defeats.get(&address).is_some_and(is_fought_over))
     }
 }
 
@@ -93,6 +114,16 @@ mod tests {
     }
 
     #[test]
+    fn turns_end_with_many_slow_steps_and_come_back_with_quick_ones() {
+        let mut turns = Turns::default();
+        let mut after = |count, millis| {
+            (0..count).for_each(|_| turns.note_step(Duration::from_millis(millis)));
+            turns.too_slow().is_some()
+        };
+        assert_eq!([after(20, 2), after(1, 5_000), after(8, 50), after(20, 2)], [false, false, true, false]);
+    }
+
+    #[test]
     fn a_key_is_fought_over_while_rounds_lose() {
         let address = |key: &str| Address { shard: ShardId::parse("", "a").unwrap(), key: Key::parse(key).unwrap() };
         let mut turns = Turns::default();
@@ -108,6 +139,6 @@ mod tests {
         turns.lost(at(2_800), address("k"));
         assert!(!fought_over(&turns, at(2_800), "k"), "it begins anew");
         (0..KEYS_MAX).for_each(|n| turns.lost(at(2_800), address(&format!("k{n}"))));
-        assert_eq!(turns.0.len(), KEYS_MAX);
+        assert_eq!(turns.defeats.len(), KEYS_MAX);
     }
 }

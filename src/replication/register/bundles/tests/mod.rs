@@ -11,6 +11,7 @@ mod changes;
 mod every;
 mod floors;
 mod outbox;
+mod slow;
 mod table;
 mod wide;
 mod world;
