@@ -106,6 +106,23 @@ limits:
   # Such as [{org: "*", bytes_max: 5GiB, requests_per_second_max: 2000}].
   orgs: []
 
+# Backups that the cluster makes of itself (README.md, Backups).
+backup:
+  # s3://bucket/prefix; or the path of a volume that all pods share, from `extraVolumes` and `sidecar.volumeMounts`. Empty: none.
+  to: ""
+  every: 1h
+  # How far back a restore can go.
+  keep: 30d
+  # A cluster that has never held a key fills itself from there, and serves only then.
+  restoreIfNew: false
+  # The store's URL. Empty: Amazon's.
+  endpoint: ""
+  region: ""
+  # A Secret of yours with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Empty: a role from `serviceAccount.annotations`, or `sidecar.env`.
+  credentialsSecret: ""
+  # A Secret of yours whose `backup.key` encrypts the backups. Keep a copy elsewhere. Empty: not encrypted.
+  keySecret: ""
+
 # A TCP port on 127.0.0.1 for the pod's own containers, such as 6379. The application finds it in REDIS_URL. 0: none.
 # The image of the first release does not know it.
 redisPort: 0

@@ -48,6 +48,8 @@ pub mod admin;
 #[doc(hidden)]
 pub mod api;
 #[doc(hidden)]
+pub mod backup;
+#[doc(hidden)]
 pub mod blocking;
 pub mod clock;
 #[doc(hidden)]

@@ -83,6 +83,11 @@ metrics_table! {
     EXPIRED, Counter, "outrigger_expired_values_total", "Expired values that this node had deleted.";
     TORN_SHARDS, Gauge, "outrigger_torn_shards", "Shards whose copy here may hold a part of a transaction. Their lists, watches and backups wait until the node has caught up.";
     LOST_SHARDS, Gauge, "outrigger_lost_shards", "Shards whose files failed here, and on which this node does not vote until it has from others what was in them.";
+    BACKUP_LAST, Gauge, "outrigger_backup_last_success_timestamp_seconds", "When the cluster's last good backup ended, in Unix seconds; 0 before the first. Only with backup.to.";
+    BACKUP_SHIPPED, Gauge, "outrigger_backup_shipped_timestamp_seconds", "Up to when the cluster's changes are in its backups, in Unix seconds; 0 before the first backup that has rows.";
+    BACKUP_INTERVAL, Gauge, "outrigger_backup_interval_seconds", "What backup.every is set to.";
+    BACKUP_HOLDER, Gauge, "outrigger_backup_holder", "1 on the node that makes the cluster's backups, 0 on the others.";
+    BACKUP_UPLOADED, Counter, "outrigger_backup_uploaded_bytes_total", "Bytes of rows that this node's finished backups uploaded.";
     OPEN_SHARDS, Gauge, "outrigger_open_shards", "Shards held open.";
     REQUESTS, Counter, "outrigger_requests_total", "Requests on the socket, by dialect: http, resp.";
     REQUEST_ERRORS, Counter, "outrigger_request_errors_total", "Requests answered with an error, by dialect and error.";

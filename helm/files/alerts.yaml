@@ -173,6 +173,24 @@ groups:
           summary: A local write has waited on {{ $labels.pod }} for {{ $value | humanizeDuration }}
           description: It is on that node's disk alone. A full outbox refuses further local writes.
           runbook: docs/operations.md#outriggeroutboxstuck
+      - alert: OutriggerBackupOld
+        expr: >-
+          time() - max by (job) (outrigger_backup_last_success_timestamp_seconds{job="@JOB@"})
+          > 2 * max by (job) (outrigger_backup_interval_seconds{job="@JOB@"})
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: The last good backup of {{ $labels.job }} is too old, or there is none
+          description: Backups fail, or take longer than their interval. `outrigger status` on any node says why.
+          runbook: docs/operations.md#outriggerbackupold
+      - alert: OutriggerChangesNotShipped
+        expr: time() - max by (job) (outrigger_backup_shipped_timestamp_seconds{job="@JOB@"} > 0) > 120
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The backups of {{ $labels.job }} lack the changes of the last {{ $value | humanizeDuration }}
+          description: These writes would be lost with the cluster. `outrigger status` on any node says why.
+          runbook: docs/operations.md#outriggerchangesnotshipped
       - alert: OutriggerMessagesMalformed
         expr: increase(outrigger_peer_messages_malformed_total{job="@JOB@"}[10m]) > 0
         labels: { severity: warning }

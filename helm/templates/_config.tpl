@@ -74,5 +74,12 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
 {{- with (.Values.limits).orgs -}}
 {{- $_ := set $own "limits" (dict "orgs" .) -}}
 {{- end -}}
+{{- if (.Values.backup).to -}}
+{{- $backup := pick .Values.backup "to" "every" "keep" -}}
+{{- $_ := set $backup "restore_if_new" (default false .Values.backup.restoreIfNew) -}}
+{{- $_ := set $own "backup" $backup -}}
+{{- else if (.Values.backup).restoreIfNew -}}
+{{- fail "backup.restoreIfNew: got true, want backup.to beside it, to restore from" -}}
+{{- end -}}
 {{- toToml (mergeOverwrite (deepCopy .Values.config) $own) | trim -}}
 {{- end -}}

@@ -46,9 +46,23 @@ Pods are started in parallel: none is ready before a majority is there.
       valueFrom: { fieldRef: { fieldPath: status.podIP } }
     - name: OUTRIGGER_SOCKET
       value: /run/outrigger/outrigger.sock
+    {{- with (.Values.backup).endpoint }}
+    - { name: AWS_ENDPOINT_URL_S3, value: {{ quote . }} }
+    {{- end }}
+    {{- with (.Values.backup).region }}
+    - { name: AWS_REGION, value: {{ quote . }} }
+    {{- end }}
+    {{- if (.Values.backup).keySecret }}
+    # Here, so that `kubectl exec … outrigger restore` finds it too.
+    - { name: OUTRIGGER__BACKUP__KEY_FILE, value: /etc/outrigger/backup/backup.key }
+    {{- end }}
     {{- with .Values.sidecar.env }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+  {{- with (.Values.backup).credentialsSecret }}
+  envFrom:
+    - secretRef: { name: {{ quote . }} }
+  {{- end }}
   ports:
     - { name: peer, containerPort: 7117, protocol: UDP }
     - { name: admin, containerPort: 9464, protocol: TCP }
@@ -56,7 +70,8 @@ Pods are started in parallel: none is ready before a majority is there.
   startupProbe:
     httpGet: { path: {{ eq .Values.sidecar.startApplicationWhen "ready" | ternary "/readyz" "/livez" }}, port: admin }
     periodSeconds: 1
-    failureThreshold: 600
+    {{- /* A restart would have a new cluster read all its backups again: a day for that. */}}
+    failureThreshold: {{ and (.Values.backup).restoreIfNew (eq .Values.sidecar.startApplicationWhen "ready") | empty | ternary 600 86400 }}
   readinessProbe:
     httpGet: { path: /readyz, port: admin }
     periodSeconds: 3
@@ -77,6 +92,9 @@ Pods are started in parallel: none is ready before a majority is there.
     - { name: outrigger-identity, mountPath: /etc/outrigger/identity, readOnly: true }
     {{- if (.Values.access).tokensSecret }}
     - { name: outrigger-tokens, mountPath: /etc/outrigger/tokens, readOnly: true }
+    {{- end }}
+    {{- if (.Values.backup).keySecret }}
+    - { name: outrigger-backup-key, mountPath: /etc/outrigger/backup, readOnly: true }
     {{- end }}
     {{- with .Values.sidecar.volumeMounts }}
     {{- toYaml . | nindent 4 }}
@@ -158,6 +176,10 @@ outrigger-data
   {{- end }}
 {{- with (.Values.access).tokensSecret }}
 - name: outrigger-tokens
+  secret: { secretName: {{ quote . }}, defaultMode: 288 }
+{{- end }}
+{{- with (.Values.backup).keySecret }}
+- name: outrigger-backup-key
   secret: { secretName: {{ quote . }}, defaultMode: 288 }
 {{- end }}
 {{- if not .Values.persistence.enabled }}

@@ -183,7 +183,12 @@ impl Guest {
     /// Refuses what this caller may not do. Every command asks by itself; this is for a dialect that wants to know before it takes more
     /// trouble, such as reading a body.
     pub(super) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
-        self.gate.check(&self.who, want, || self.monotonic())
+        self.gate.check(&self.who, want, || self.monotonic())?;
+        if self.service.is_filling() && !matches!(want, Want::Anything | Want::Govern) {
+            let why = "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
+            return Err(ApiError::Busy(why.to_owned()));
+        }
+        Ok(())
     }
 
     /// Takes note of one operation on `org`.
@@ -334,7 +339,7 @@ impl Guest {
     /// The outcomes of writes have versions and no values. `share` grows by the values that are read.
     pub(super) async fn batch(&self, mut batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
         batch.reads = self.gate.reads(&batch.shard, batch.reads);
-        if self.gate.is_open() {
+        if self.gate.is_open() && !self.service.is_filling() {
             return self.service.batch_within(batch, share, Replaced::Versions).await;
         }
         let Batch { shard, ops, reads, writes, timeout } = batch;

@@ -86,6 +86,7 @@ pub struct Service {
     has_page: AtomicBool,
     pub(super) tracer: OnceLock<Arc<Tracer>>,
     draining: AtomicBool,
+    is_filling: AtomicBool,
     in_flight: TaskTracker,
     pub(super) metrics: Metrics,
 }
@@ -131,6 +132,7 @@ impl Service {
             has_page: AtomicBool::new(false),
             tracer: OnceLock::new(),
             draining: AtomicBool::new(false),
+            is_filling: AtomicBool::new(false),
             in_flight: TaskTracker::new(),
             metrics: Metrics::new(),
         })
@@ -155,6 +157,15 @@ impl Service {
         self.draining.store(true, Ordering::SeqCst);
         self.feed().close();
         self.in_flight.close();
+    }
+
+    /// While a new cluster fills itself from its backups, guests get at no shard.
+    pub(crate) fn set_filling(&self, is_filling: bool) {
+        self.is_filling.store(is_filling, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_filling(&self) -> bool {
+        self.is_filling.load(Ordering::Relaxed)
     }
 
     /// Requests under way that wait for something: every write, every page, every copy that is made.

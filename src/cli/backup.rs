@@ -12,13 +12,15 @@ use futures_util::StreamExt as _;
 use outrigger::client::{self, Client, Copyable};
 use outrigger::clock::OsClock;
 use outrigger::cluster::status::{ClusterStatus, Role};
-use outrigger::types::{Namespace, Org, ShardId};
+use outrigger::types::ShardId;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::failure::{Failure, complain};
 use super::global::Global;
 use super::manifest::{self, Entry, Hash, LeftOut, MANIFEST, Manifest, cannot};
+use super::repository::{self, RepositoryOptions};
+use super::selection::Selection;
 use super::{output, progress};
 
 /// Copy every shard into a new directory while writes go on
@@ -30,20 +32,26 @@ use super::{output, progress};
 ///
 /// With --consistency local it needs no other node, and saves whatever this one has, the readable rows of a damaged file too.
 /// Shards that are left out, or may lack something, are named here and in the manifest. The exit status is then 3.
+///
+/// With s3:// or file:// it adds a backup to a repository instead, of which only what has changed is uploaded. S3 takes its
+/// address and credentials from AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
   outrigger backup /backups/monday           every shard
   outrigger --org acme backup acme           one org's
   outrigger --org acme --ns pay backup pay   one shard
+  outrigger backup s3://bucket/prefix        only what has changed
   outrigger backup rescue --consistency local
                                 this node's copy, where no quorum is left")]
 pub(super) struct Backup {
-    /// Where to: a directory that is not there yet, or empty
+    /// Where to: a directory that is not there yet, or empty; or a repository, s3://bucket/prefix or file:///path
     dir: PathBuf,
     /// How many shards to copy at once
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=16))]
     jobs: u8,
+    #[command(flatten)]
+    repository: RepositoryOptions,
 }
 
 /// Copies that have come whole and are being synced and checked.
@@ -75,35 +83,6 @@ impl From<client::Error> for Unsaved {
     }
 }
 
-/// Which shards are meant.
-pub(super) struct Selection {
-    org: Option<Org>,
-    namespace: Option<Namespace>,
-}
-
-impl Selection {
-    /// All; those of an org; or one, whose org is `_` where none is named.
-    pub(super) fn of(global: &Global) -> Result<Self, Failure> {
-        let usage = |error: outrigger::types::InvalidInput| Failure::Usage(error.to_string());
-        let namespace = global.client.ns.as_deref().map(Namespace::parse).transpose().map_err(usage)?;
-        let org = global.client.org.as_deref().map(Org::parse).transpose().map_err(usage)?;
-        let org = org.or_else(|| namespace.as_ref().map(|_| Org::sentinel()));
-        Ok(Self { org, namespace })
-    }
-
-    pub(super) fn has(&self, shard: &ShardId) -> bool {
-        self.org.as_ref().is_none_or(|org| shard.org == *org)
-            && self.namespace.as_ref().is_none_or(|namespace| shard.namespace == *namespace)
-    }
-
-    /// What is wrong where nothing was found.
-    pub(super) fn not_found(&self, place: &str) -> Option<Failure> {
-        let org = self.org.as_ref()?;
-        let namespace = self.namespace.as_ref().map_or_else(String::new, |namespace| format!("/{namespace}"));
-        Some(Failure::Other(format!("there is no shard {org}{namespace} {place}")))
-    }
-}
-
 /// How far it is.
 #[derive(Default)]
 struct Done {
@@ -113,12 +92,20 @@ struct Done {
 
 impl Backup {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        if let Some(location) = repository::named(&self.dir)? {
+            return Box::pin(self.repository.back_up(&location, usize::from(self.jobs), global)).await;
+        }
+        self.repository.refuse()?;
+        self.copy_files(global).await
+    }
+
+    async fn copy_files(self, global: &Global) -> Result<(), Failure> {
         let clock = OsClock::shared();
         let began = clock.now();
         let selection = Selection::of(global)?;
         let client = global.client()?.build();
         let is_local = global.is_local();
-        let listed = client.copyable(selection.org.as_ref()).await;
+        let listed = client.copyable(selection.org()).await;
         let Copyable { cluster, node, version, mut shards } = listed.map_err(|error| advise(error.into(), is_local))?;
         shards.retain(|shard| selection.has(shard));
         if shards.is_empty()

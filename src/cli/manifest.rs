@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use outrigger::types::{Ballot, Flaw, Namespace, Org, ShardId};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest;
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 use serde::{Deserialize, Serialize};
 
@@ -295,6 +296,16 @@ pub(super) fn rows(file: &Connection) -> rusqlite::Result<String> {
     };
     let (expires, kind) = (beside("outrigger_expiry", "expires")?, beside("outrigger_type", "type")?);
     Ok(format!("SELECT key, value, {expires}, {kind} FROM kv ORDER BY key"))
+}
+
+/// A value as nodes read it, whatever another program has stored where they store bytes.
+pub(super) fn value(stored: ValueRef<'_>) -> Vec<u8> {
+    match stored {
+        ValueRef::Blob(bytes) | ValueRef::Text(bytes) => bytes.to_vec(),
+        ValueRef::Integer(number) => number.to_string().into_bytes(),
+        ValueRef::Real(number) => number.to_string().into_bytes(),
+        ValueRef::Null => Vec::new(),
+    }
 }
 
 /// Live keys, and the latest version in it, deletions included.

@@ -36,8 +36,10 @@ mod migrate;
 mod move_keys;
 mod output;
 mod progress;
+mod repository;
 mod restore;
 mod scrub;
+mod selection;
 mod serve;
 mod stderr;
 mod top;
@@ -152,7 +154,12 @@ impl ServeCommand<'_> {
         stderr::detach().map_err(|why| Failure::Other(format!("cannot start the thread that logs: {why}")))?;
         self.global.log.install("info")?;
         variables::warn_of_unknown(&self.global.client);
-        Ok(self.flags.configuration(self.global.socket.clone())?)
+        let setup = self.flags.configuration(self.global.socket.clone())?;
+        if let Some(backup) = &setup.backup {
+            // A node that could never make one should not start as if it did.
+            outrigger::backup::Repository::open(&backup.to, backup.key_file.as_deref())?;
+        }
+        Ok(setup)
     }
 
     /// Reads the configuration again.

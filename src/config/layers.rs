@@ -87,6 +87,11 @@ pub const KEYS: &[KeySpec] = &[
     text("traces.endpoint", None),
     text("traces.ratio", None),
     text("traces.service_name", None),
+    text("backup.to", None),
+    text("backup.every", None),
+    text("backup.keep", None),
+    text("backup.key_file", None),
+    text("backup.restore_if_new", None),
 ];
 
 const ENVIRONMENT_PREFIX: &str = "OUTRIGGER__";
@@ -310,7 +315,7 @@ fn unknown(path: &str, origin: &str) -> ConfigError {
             .collect();
         if known.is_empty() {
             hint.push_str(
-                "; the sections are node, socket, access, limits, peer, cluster, admin, store, timeouts, traces",
+                "; the sections are node, socket, access, limits, peer, cluster, admin, store, timeouts, traces, backup",
             );
         } else {
             let _ = write!(hint, "; that section has {}", known.join(", "));

@@ -27,6 +27,7 @@ use crate::traces::TraceSettings;
 
 pub use crate::api::access::{Rule, ShardPattern};
 pub use crate::api::limits::OrgLimit;
+pub use crate::backup::{BackupConfig, Location};
 pub use crate::replication::journal::Durability;
 pub use crate::transport::tls::Identity;
 pub use error::ConfigError;
@@ -98,11 +99,21 @@ pub struct Setup {
     pub browser: bool,
     /// `[traces]`, where that is switched on.
     pub(crate) traces: Option<TraceSettings>,
+    /// `[backup]`, where it names a place: for `Node::start_with`.
+    pub backup: Option<BackupConfig>,
 }
 
 impl From<Config> for Setup {
     fn from(config: Config) -> Self {
-        Self { config, listen: None, org_metrics_max: 0, quorum_reads: Vec::new(), browser: false, traces: None }
+        Self {
+            config,
+            listen: None,
+            org_metrics_max: 0,
+            quorum_reads: Vec::new(),
+            browser: false,
+            traces: None,
+            backup: None,
+        }
     }
 }
 
@@ -122,6 +133,7 @@ impl Setup {
             browser: validate::browser(&layers, &config.access)?,
             traces: traces::settings(&layers, environment)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,
+            backup: validate::backup(&layers)?,
             config,
         })
     }

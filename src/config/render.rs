@@ -4,12 +4,14 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Config, Durability, Identity, Setup};
+use super::{BackupConfig, Config, Durability, Identity, Setup};
 use crate::api::access::{Grant, Rule};
 use crate::api::limits::OrgLimit;
 use crate::traces::{MILLION, TraceSettings};
 
-pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads, browser, traces }: &Setup) -> String {
+pub(super) fn to_toml(
+    Setup { config, listen, org_metrics_max, quorum_reads, browser, traces, backup }: &Setup,
+) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
         if !out.is_empty() {
@@ -65,6 +67,12 @@ pub(super) fn to_toml(Setup { config, listen, org_metrics_max, quorum_reads, bro
     section("timeouts", &[("propose", duration(config.timeouts.propose))]);
     if let Some(traces) = traces {
         section("traces", &show_traces(traces));
+    }
+    if let Some(BackupConfig { to, every, keep, key_file, restore_if_new }) = backup {
+        let mut lines = vec![("to", text(to)), ("every", duration(*every)), ("keep", duration(*keep))];
+        lines.extend(key_file.as_deref().map(|file| ("key_file", path(file))));
+        lines.push(("restore_if_new", restore_if_new.to_string()));
+        section("backup", &lines);
     }
     out
 }

@@ -13,6 +13,7 @@ use super::{
     SEEDS_MAX, SOCKET_PATH_BYTES_MAX, SocketConfig, StoreConfig, TimeoutConfig,
 };
 use crate::api::access::{RULE_ITEMS_MAX, Rule, ShardPattern, may_listen};
+use crate::backup::{BackupConfig, Location};
 use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
 use crate::replication::outbox::{OUTBOX_BYTES_LIMIT, OUTBOX_ENTRIES_LIMIT};
@@ -107,6 +108,30 @@ pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {
     /// Each is two series in every scrape.
     const ORGS_MAX: usize = 1000;
     Fields(layers).count("admin.org_metrics_max", "0", ORGS_MAX)
+}
+
+pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigError> {
+    let fields = Fields(layers);
+    let to = fields.parsed("backup.to", "", Location::WANTED, |text| {
+        if text.is_empty() { Some(None) } else { Location::parse(text).map(Some) }
+    });
+    let to = to.map_err(|mut error| {
+        // Somebody has put credentials into the URL.
+        if let ConfigError::Invalid { got, .. } = &mut error
+            && got.contains('@')
+        {
+            "a URL with a user in it".clone_into(got);
+        }
+        error
+    })?;
+    let every = fields.duration("backup.every", "1h", SECOND..=YEAR)?;
+    let keep = fields.duration("backup.keep", "30d", SECOND..=100 * YEAR)?;
+    let key_file = layers.get("backup.key_file").map(|_| fields.path("backup.key_file", "")).transpose()?;
+    let restore_if_new = fields.switch("backup.restore_if_new")?;
+    if restore_if_new && to.is_none() {
+        return Err(fields.wrong("backup.restore_if_new", "backup.to beside it, to restore from".to_owned()));
+    }
+    Ok(to.map(|to| BackupConfig { to, every, keep, key_file, restore_if_new }))
 }
 
 fn socket(fields: &Fields<'_>) -> Result<SocketConfig, ConfigError> {

@@ -14,6 +14,7 @@ use super::directory::{is_marked, mark, reset_key};
 use super::files::{self, Offer};
 use super::view::{NodeView, ReplayProgress};
 use crate::api::{self, Service, ServiceConfig, messages};
+use crate::backup::{BackupConfig, Keeper, KeeperParts};
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::{self, Gossip};
 use crate::cluster::hello::{Local, PROTOCOL_VERSIONS};
@@ -167,6 +168,7 @@ impl Member {
             readings: parking_lot::Mutex::default(),
             replay: ReplayProgress::default(),
             draining: AtomicBool::new(false),
+            backups: Arc::default(),
             obstacle: parking_lot::RwLock::new(None),
         });
         if !config.is_alone() {
@@ -193,6 +195,14 @@ impl Member {
     /// From now on this node is not ready while `obstacle` says that nobody gets in.
     pub fn mind(&self, obstacle: watch::Receiver<Option<String>>) {
         *self.view.obstacle.write() = Some(obstacle);
+    }
+
+    /// Takes part in the cluster's backups.
+    pub(super) async fn keep_backups(&self, config: BackupConfig) -> Keeper {
+        let NodeView { manager, replicator, backups, .. } = &*self.view;
+        let (store, replicator, news) = (manager.clone(), replicator.clone(), backups.clone());
+        Keeper::start(KeeperParts { config, store, replicator, service: self.service(), observe: self.view(), news })
+            .await
     }
 
     /// Ends this node's vote if its data directory is deleted or moved away, for as long as the future runs.
@@ -248,6 +258,8 @@ impl Member {
         let mut status = self.view.replicator.watch();
         // An error means that the driver has ended, which `failed` tells.
         let _ = status.wait_for(|status| status.ready().is_ok()).await;
+        // The sender lives as long as the view.
+        let _ = self.view.backups.obstacle.subscribe().wait_for(Option::is_none).await;
     }
 
     /// Waits until this node's disk must not vote any more while the others are enough to put another one in its place: to be
@@ -268,10 +280,14 @@ impl Member {
         "the replication driver ended; its panic is in the log above".to_owned()
     }
 
-    /// Refuses new writes, finishes what is in flight (bounded), and leaves the others. Reads go on.
-    pub async fn leave(&self) {
+    pub(super) fn refuse_writes(&self) {
         self.view.draining.store(true, Ordering::Relaxed);
         self.service.drain();
+    }
+
+    /// Refuses new writes, finishes what is in flight (bounded), and leaves the others. Reads go on.
+    pub async fn leave(&self) {
+        self.refuse_writes();
         let gossip = self.view.gossip.read().clone();
         let leave = async {
             if let Some(gossip) = gossip {

@@ -32,6 +32,7 @@ pub use crate::api::PortError;
 
 use crate::admin::{self, Admin};
 use crate::api::{self, Gate, Server};
+use crate::backup::Keeper;
 use crate::clock::OsClock;
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
@@ -143,6 +144,7 @@ pub struct Node {
     admin: Admin,
     gate: Arc<Gate>,
     exporter: Option<Exporter>,
+    keeper: Option<Keeper>,
     /// Ends with the node.
     following: JoinSet<()>,
 }
@@ -164,24 +166,28 @@ impl Node {
         Self::start_over_with(config.into()).await
     }
 
-    /// [`Node::start`] with [`Setup::quorum_reads`] and [`Setup::org_metrics_max`].
+    /// [`Node::start`] with [`Setup::quorum_reads`], [`Setup::org_metrics_max`] and [`Setup::backup`].
     pub async fn start_with(setup: Setup) -> Result<Self, Error> {
         Self::start_as(Start::First, setup, Surroundings::default()).await
     }
 
-    /// [`Node::start_over`] with [`Setup::quorum_reads`] and [`Setup::org_metrics_max`].
+    /// [`Node::start_over`] with [`Setup::quorum_reads`], [`Setup::org_metrics_max`] and [`Setup::backup`].
     pub async fn start_over_with(setup: Setup) -> Result<Self, Error> {
         Self::start_as(Start::Over, setup, Surroundings::default()).await
     }
 
     async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
-        let Setup { config, quorum_reads, org_metrics_max, browser, traces, .. } = setup;
+        let Setup { config, quorum_reads, org_metrics_max, browser, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
         offer.tell(surroundings.open_files_max);
         let disk = Arc::clone(&surroundings.disk);
         let member = Member::start_as(start, &config, surroundings).await?;
+        let keeper = match backup {
+            Some(backup) => Some(member.keep_backups(backup).await),
+            None => None,
+        };
         let socket = api::Config {
             path: config.socket.path.clone(),
             mode: config.socket.mode,
@@ -219,7 +225,7 @@ impl Node {
         following.spawn(sampler.run());
         following.spawn(sampler::count_stored(member.view.clone()));
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
-        Ok(Self { member, server, admin, gate, exporter, following })
+        Ok(Self { member, server, admin, gate, exporter, keeper, following })
     }
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
@@ -246,6 +252,10 @@ impl Node {
 
     /// Stops: refuses new writes, finishes what is in flight (bounded), leaves, and closes every file.
     pub async fn drain(self) {
+        if let Some(keeper) = self.keeper {
+            self.member.refuse_writes();
+            keeper.stop().await;
+        }
         self.member.leave().await;
         self.server.shutdown(DRAIN_CONNECTIONS).await;
         self.member.close().await;

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use tokio::sync::watch;
 
 use super::readings::Readings;
+use crate::backup::BackupNews;
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::gossip::{self, Card, Gossip};
 use crate::cluster::hello::PROTOCOL_VERSIONS;
@@ -33,6 +34,7 @@ pub(super) struct NodeView {
     pub(super) readings: parking_lot::Mutex<Readings>,
     pub(super) replay: ReplayProgress,
     pub(super) draining: AtomicBool,
+    pub(super) backups: Arc<BackupNews>,
     /// Why nobody gets in by the socket, where there is one.
     pub(super) obstacle: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,
 }
@@ -241,7 +243,8 @@ impl Observe for NodeView {
         let status = self.replicator.status();
         // A script that replaces one disk after the other goes on to the next as soon as this one is healthy.
         let health = status.health().and(status.not_replaced.clone().map_or(Ok(()), Err));
-        health.map_err(|why| self.with_refusal(&status, why)).and(self.replay.check(self.manager.is_overloaded()))
+        let health = health.map_err(|why| self.with_refusal(&status, why));
+        health.and(self.replay.check(self.manager.is_overloaded())).and(self.backups.check_filled())
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -256,12 +259,14 @@ impl Observe for NodeView {
             .ready()
             .map_err(|why| self.with_refusal(&status, why))
             .and(self.replay.check(self.manager.is_overloaded()))
+            .and(self.backups.check_filled())
     }
 
     fn notes(&self) -> Vec<String> {
         let status = self.replicator.status();
         let mut notes = status.notes();
         notes.extend(self.replicator.lost_note());
+        notes.extend(self.backups.notes.lock().iter().cloned());
         notes.extend(self.short_of_replicas(&status).into_iter().chain(self.replicator.scrub_note()));
         if let Ok(seconds @ 1..) = u64::try_from(self.manager.lead().seconds().saturating_neg()) {
             let behind = humantime::format_duration(std::time::Duration::from_secs(seconds));

@@ -42,6 +42,7 @@ pub mod update;
 mod tests;
 
 pub use config::{IDLE_EVICT_AFTER, KEY_BYTES_MAX, OPEN_SHARDS_MAX, StoreConfig, VALUE_BYTES_MAX};
+pub(crate) use directory::files::OWN_DIRECTORY;
 pub use directory::files::copy_file;
 pub(crate) use directory::room::{NO_ROOM, Room};
 pub(crate) use directory::spare::make_room_to_start;

@@ -10,6 +10,11 @@ fine:
   - { series: 'outrigger_votes{job="J", pod="p-0"}', values: '1x60' }
   - { series: 'outrigger_votes{job="J", pod="p-1"}', values: '1x60' }
   - { series: 'outrigger_votes{job="J", pod="p-2"}', values: '1x60' }
+  # A backup every five minutes. One node is cut off, and knows of none.
+  - { series: 'outrigger_backup_interval_seconds{job="J", pod="p-0"}', values: '300x60' }
+  - { series: 'outrigger_backup_last_success_timestamp_seconds{job="J", pod="p-0"}', values: '0+60x60' }
+  - { series: 'outrigger_backup_last_success_timestamp_seconds{job="J", pod="p-1"}', values: '0x60' }
+  - { series: 'outrigger_backup_shipped_timestamp_seconds{job="J", pod="p-0"}', values: '0+60x60' }
   # One change, and a disk that is replaced within minutes.
   - { series: 'outrigger_joint{job="J", pod="p-0"}', values: '0x10 1x5 0x10 1x5 0x30' }
   - { series: 'outrigger_joint{job="J", pod="p-1"}', values: '0x60' }
@@ -191,6 +196,18 @@ cases:
     fires: 17m
     labels: { severity: warning, job: J, pod: p-0 }
     summary: Node p-0 cannot use its changed key or certificate files
+  - alert: OutriggerBackupOld
+    series: [{ series: 'outrigger_backup_last_success_timestamp_seconds{job="J", pod="p-0"}', values: '0+60x5 300x55' }]
+    quiet: 45m
+    fires: 47m
+    labels: { severity: warning, job: J }
+    summary: The last good backup of J is too old, or there is none
+  - alert: OutriggerChangesNotShipped
+    series: [{ series: 'outrigger_backup_shipped_timestamp_seconds{job="J", pod="p-0"}', values: '0+60x5 300x55' }]
+    quiet: 17m
+    fires: 19m
+    labels: { severity: warning, job: J }
+    summary: The backups of J lack the changes of the last 14m 0s
   - alert: OutriggerMessagesMalformed
     series: [{ series: 'outrigger_peer_messages_malformed_total{job="J", pod="p-0"}', values: '0x10 1x60' }]
     quiet: 10m

@@ -89,6 +89,8 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
         ({"redisService": {"enabled": True}}, "redisPort"),
         ({**OPEN, **RULED}, "token_file"),
         ({**OPEN, **rules({"token_file": "/t", **READ}, {"anyone": True, **READ})}, "anyone"),
+        ({"backup": {"to": "gs://bucket"}}, "to"),
+        ({"backup": {"restoreIfNew": True}}, "backup.to"),
         ({"monitoring": {"runbookUrl": "docs/operations.md"}}, "runbookUrl"),
     ],
 )
@@ -99,10 +101,25 @@ def test_what_would_fail_later_is_refused_by_name(values: Values, word: str) -> 
 
 def test_every_key_of_the_program_is_in_the_schema_or_set_by_the_chart() -> None:
     keys = re.findall(r'^    \w+\("([\w.]+)"', (ROOT / "src/config/layers.rs").read_text(), re.M)
-    own = r"(node|peer|access|limits)\.|socket\.(path|mode|listen)|cluster\.(id|voters|key_file|tls)|admin\.listen"
+    own = r"(node|peer|access|limits|backup)\.|socket\.(path|mode|listen)|cluster\.(id|voters|key_file|tls)|admin\.listen"
     sections = json.loads((CHART / "values.schema.json").read_text())["properties"]["config"]["properties"]
     named = {f"{name}.{key}" for name, section in sections.items() for key in section["properties"]}
     assert named == {key for key in keys if not re.match(own, key)}
+
+
+def test_backups_get_their_credentials_and_their_key(program: str, tmp_path: Path) -> None:
+    [values] = [recipe for recipe in RECIPES if "backup" in recipe]
+    manifests = render(merged(values, {"sidecar": {"startApplicationWhen": "ready"}}))
+    (tmp_path / "pod.toml").write_text(manifests.toml())
+    environment = pod_environment(manifests, "app-outrigger-0", "10.0.0.7")
+    read = tomllib.loads(subprocess.check_output([program, "check-config", tmp_path / "pod.toml"], env=environment, text=True))
+    key_file = Path(read["backup"].pop("key_file"))
+    assert read["backup"] == {"to": "s3://backups/shop", "every": "1h", "keep": "30days", "restore_if_new": True}
+    assert (environment["AWS_ENDPOINT_URL_S3"], environment["AWS_REGION"]) == ("https://s3.example", "eu-west-1")
+    sidecar = manifests.sidecar()
+    assert sidecar["envFrom"] == [{"secretRef": {"name": "s3"}}] and sidecar["startupProbe"]["failureThreshold"] == 86400
+    [mount] = [mount["name"] for mount in sidecar["volumeMounts"] if mount["mountPath"] == str(key_file.parent)]
+    assert {"name": mount, "secret": {"secretName": "backup-key", "defaultMode": 0o440}} in pod(values)["volumes"]
 
 
 def test_the_applications_service_names_each_port() -> None:

@@ -137,4 +137,9 @@ impl Store {
             .map(|shard| shard.id().clone())
             .collect()
     }
+
+    /// Whether it is among [`Store::lacking`].
+    pub(crate) fn is_lacking(&self, id: &ShardId) -> bool {
+        self.resident(id).is_some_and(|shard| shard.is_lacking() || shard.poisoned().is_err())
+    }
 }

@@ -160,7 +160,8 @@ impl Shard {
         })
     }
 
-    fn walk_as_of(
+    /// [`Shard::walk`], with a `mark` as in [`Shard::rows_as_of`].
+    pub(crate) fn walk_as_of(
         &self,
         query: &ListQuery,
         mark: &mut dyn FnMut(),

@@ -350,6 +350,24 @@ spec:
       for: 5m
       labels:
         severity: warning
+    - alert: OutriggerBackupOld
+      annotations:
+        description: Backups fail, or take longer than their interval. `outrigger status` on any node says why.
+        runbook: docs/operations.md#outriggerbackupold
+        summary: The last good backup of {{ $labels.job }} is too old, or there is none
+      expr: time() - max by (job) (outrigger_backup_last_success_timestamp_seconds{job="prod/shop"}) > 2 * max by (job) (outrigger_backup_interval_seconds{job="prod/shop"})
+      for: 30m
+      labels:
+        severity: warning
+    - alert: OutriggerChangesNotShipped
+      annotations:
+        description: These writes would be lost with the cluster. `outrigger status` on any node says why.
+        runbook: docs/operations.md#outriggerchangesnotshipped
+        summary: The backups of {{ $labels.job }} lack the changes of the last {{ $value | humanizeDuration }}
+      expr: time() - max by (job) (outrigger_backup_shipped_timestamp_seconds{job="prod/shop"} > 0) > 120
+      for: 10m
+      labels:
+        severity: warning
     - alert: OutriggerMessagesMalformed
       annotations:
         description: Nodes of versions that do not go together, or a broken network device.

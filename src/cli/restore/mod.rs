@@ -7,36 +7,34 @@
 //! A chunk is done once every row of it is: each round of it reads what is there through a quorum and writes only what
 //! is still to be written, so that a round may fail in any way and simply be made again.
 
-use std::path::{Path, PathBuf};
+mod rows;
+
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use outrigger::backup::{BackupId, Location, show_date};
 use outrigger::client::{
     self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Consistency, Expect, Problem, Written,
 };
 use outrigger::clock::OsClock;
-use outrigger::collections;
 use outrigger::types::{Expiry, Kind, ShardId};
 use parking_lot::Mutex;
-use rusqlite::types::ValueRef;
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::backup::Selection;
 use super::failure::Failure;
 use super::global::Global;
 use super::manifest::{self, Entry, Manifest};
+use super::repository::{self, RepositoryOptions};
+use super::selection::Selection;
 use super::{output, progress};
 
-/// Rows in one chunk.
-const CHUNK_ROWS_MAX: usize = 128;
-/// Bytes of values after which a chunk is full.
-const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
 /// Rows left out that are named; of more only the number is told.
 const LEFT_OUT_NAMED_MAX: usize = 100;
 /// The pause before a round is made again, at first and at most.
@@ -51,15 +49,20 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// alone, so a restore that was interrupted can simply be run again. A row that the nodes cannot hold, as it is larger than they
 /// are configured for, is left out and named at the end, and the exit status is 1. Locks are not restored: their holders
 /// are those of another time.
+///
+/// From a repository it restores the latest state, or that of the moment --at. It reads and checks all objects first, into a
+/// scratch file as large as the rows.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
   outrigger restore /backups/monday                 says what will happen, asks
   outrigger restore /backups/monday --yes           does not ask: for scripts
   outrigger restore /backups/monday --if-absent     only keys without a value
-  outrigger --org acme --ns pay restore /backups/monday      one shard of it")]
+  outrigger --org acme --ns pay restore /backups/monday      one shard of it
+  outrigger restore s3://bucket/prefix --list       what is there
+  outrigger restore s3://bucket/prefix --at 2027-01-31T12:00:00Z")]
 pub(super) struct Restore {
-    /// The backup: a directory with a _manifest.json
+    /// The backup: a directory with a _manifest.json; or a repository, s3://bucket/prefix or its directory
     dir: PathBuf,
     /// Do not ask
     #[arg(long)]
@@ -73,7 +76,35 @@ pub(super) struct Restore {
     /// How long to go on trying while nothing can be written, as in 30s or 5m
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = humantime::parse_duration)]
     retry_for: Duration,
+    #[command(flatten)]
+    repository: RepositoryOptions,
+    /// Restore the state of this moment, as in 2027-01-31T12:00:00Z [default: the latest]
+    #[arg(long, value_name = "TIME", value_parser = repository::moment)]
+    at: Option<i64>,
+    /// Whose backups, where several clusters have theirs in the repository
+    #[arg(long, value_parser = repository::history)]
+    history: Option<BackupId>,
+    /// Restore nothing, and show the backups. It needs no node
+    #[arg(long, conflicts_with_all = ["at", "yes", "if_absent"])]
+    list: bool,
 }
+
+/// What is about to be restored.
+struct Source<F> {
+    /// The first line of what is said before.
+    about: String,
+    lacks: Vec<String>,
+    /// The date whose state it is; none for a plain directory.
+    moment: Option<String>,
+    shards: usize,
+    rows: u64,
+    read: F,
+}
+
+/// Sends all rows. Blocking.
+trait ReadRows: FnOnce(&mpsc::Sender<Chunk>, &Counts) -> Result<(), Failure> + Send + 'static {}
+
+impl<F: FnOnce(&mpsc::Sender<Chunk>, &Counts) -> Result<(), Failure> + Send + 'static> ReadRows for F {}
 
 /// How many rows ended how.
 #[derive(Debug, Default)]
@@ -150,28 +181,72 @@ struct Row {
 
 impl Restore {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let clock = OsClock::shared();
-        let began = clock.now().monotonic;
+        let began = OsClock::shared().now().monotonic;
+        if let Some(location) = repository::found(&self.dir)? {
+            return Box::pin(self.run_on_repository(global, &location, began)).await;
+        }
+        self.repository.refuse()?;
+        if self.at.is_some() || self.history.is_some() || self.list {
+            let dir = self.dir.display();
+            return Err(Failure::Usage(format!("--at, --history and --list are for a repository, and {dir} is none")));
+        }
         let selection = Selection::of(global)?;
         let manifest = Manifest::read(&self.dir)?;
         self.verify(&manifest).await?;
         let chosen: Vec<Entry> =
             manifest.shards.iter().filter(|entry| selection.has(&entry.shard())).cloned().collect();
-        if chosen.is_empty()
-            && let Some(failure) = selection.not_found("in this backup")
+        let (Manifest { cluster, began: taken, node, version, .. }, dir) = (&manifest, self.dir.clone());
+        let source = Source {
+            about: format!(
+                "backup of cluster {cluster:?}, taken at {taken} on node {node} ({version}); all hashes match"
+            ),
+            lacks: manifest.lacks(),
+            moment: None,
+            shards: chosen.len(),
+            rows: chosen.iter().map(|entry| entry.keys).sum(),
+            read: move |chunks: &_, counts: &_| {
+                chosen.iter().try_for_each(|entry| rows::of_file(&dir, entry, chunks, counts))
+            },
+        };
+        self.restore(global, source, began).await
+    }
+
+    async fn run_on_repository(&self, global: &Global, location: &Location, began: Duration) -> Result<(), Failure> {
+        let (selection, repository) = (Selection::of(global)?, self.repository.open(location)?);
+        if self.list {
+            return repository::list(&repository, self.history, global.client.json).await;
+        }
+        let point = repository.choose(self.history, self.at).await?;
+        // Before all is downloaded.
+        global.client()?.build().cluster().await?;
+        let staged = self.repository.stage(&repository, &point, &selection).await?;
+        let (cluster, ended, moment) = (&point.manifest.cluster, show_date(point.name.ended), show_date(staged.moment));
+        let source = Source {
+            about: format!("cluster {cluster:?} as of {moment}, from its backup of {ended}; all objects are sound"),
+            lacks: staged.lacks.clone(),
+            moment: Some(moment),
+            shards: staged.shards.len(),
+            rows: staged.shards.iter().map(|(_, keys)| keys).sum(),
+            read: move |chunks: &_, counts: &_| rows::of_staged(&staged, chunks, counts),
+        };
+        self.restore(global, source, began).await
+    }
+
+    async fn restore(&self, global: &Global, source: Source<impl ReadRows>, began: Duration) -> Result<(), Failure> {
+        if source.shards == 0
+            && let Some(failure) = Selection::of(global)?.not_found("in this backup")
         {
             return Err(failure);
         }
         let cluster = global.client()?.build().cluster().await?;
-        self.announce(&manifest, &chosen, &cluster.cluster, cluster.node.as_str());
+        self.announce(&source, &cluster.cluster, cluster.node.as_str());
         output::confirm(self.yes, "restored")?;
 
-        let (counts, rows) = (Arc::new(Counts::default()), chosen.iter().map(|entry| entry.keys).sum::<u64>());
+        let (counts, Source { shards, rows, moment, read, .. }) = (Arc::new(Counts::default()), source);
         let line = || format!("restore: {} of {}", counts.figures().iter().sum::<u64>(), output::count(rows, "row"));
-        let shards = chosen.len();
-        let ended = progress::show(line, self.write_all(global, chosen, &counts)).await;
-        let took = clock.now().monotonic.saturating_sub(began);
-        let summary = summary(shards, rows, &counts, took, ended.is_ok(), global.client.json);
+        let ended = progress::show(line, self.write_all(global, read, &counts)).await;
+        let took = OsClock::shared().now().monotonic.saturating_sub(began);
+        let summary = summary((shards, rows, moment), &counts, took, ended.is_ok(), global.client.json);
         match ended {
             Ok(()) => {
                 output::print(&summary)?;
@@ -209,35 +284,29 @@ impl Restore {
         progress::show(line, all).await.map_err(Failure::other)?
     }
 
-    fn announce(&self, manifest: &Manifest, chosen: &[Entry], cluster: &str, node: &str) {
-        let rows: u64 = chosen.iter().map(|entry| entry.keys).sum();
+    fn announce(&self, source: &Source<impl ReadRows>, cluster: &str, node: &str) {
         let existing = if self.if_absent {
             "Keys that have a value keep it."
         } else {
             "Keys that exist get the backup's value, as a new version."
         };
         let text = format!(
-            "backup of cluster {:?}, taken at {} on node {} ({}); all hashes match.\n\
+            "{}.\n\
              Into cluster {cluster:?} through node {node}: {}, {}. {existing}\n\
              Keys that are not in the backup stay as they are. Rows whose value is the same already are not written.\n",
-            manifest.cluster,
-            manifest.began,
-            manifest.node,
-            manifest.version,
-            output::count(chosen.len() as u64, "shard"),
-            output::count(rows, "row"),
+            source.about,
+            output::count(source.shards as u64, "shard"),
+            output::count(source.rows, "row"),
         );
         output::tell(&text);
-        manifest.lacks().iter().for_each(|lack| super::failure::complain(&format!("in this backup, {lack}")));
+        source.lacks.iter().for_each(|lack| super::failure::complain(&format!("in this backup, {lack}")));
     }
 
-    async fn write_all(&self, global: &Global, chosen: Vec<Entry>, counts: &Arc<Counts>) -> Result<(), Failure> {
+    async fn write_all(&self, global: &Global, read: impl ReadRows, counts: &Arc<Counts>) -> Result<(), Failure> {
         let jobs = usize::from(self.jobs);
         let (sender, chunks) = mpsc::channel(jobs);
-        let dir = self.dir.clone();
         let noted = counts.clone();
-        let reading =
-            tokio::task::spawn_blocking(move || chosen.iter().try_for_each(|entry| read(&dir, entry, &sender, &noted)));
+        let reading = tokio::task::spawn_blocking(move || read(&sender, &noted));
         let chunks = Arc::new(tokio::sync::Mutex::new(chunks));
         let mut working: JoinSet<Result<(), Failure>> = JoinSet::new();
         for _ in 0..jobs {
@@ -262,13 +331,17 @@ impl Restore {
     }
 }
 
-fn summary(shards: usize, rows: u64, counts: &Counts, took: Duration, complete: bool, json: bool) -> String {
+fn summary(of: (usize, u64, Option<String>), counts: &Counts, took: Duration, complete: bool, json: bool) -> String {
+    let (shards, rows, moment) = of;
     let ([written, unchanged, kept], seconds) = (counts.figures(), took.as_secs_f64());
     let locks = counts.locks.load(Ordering::Relaxed);
     if json {
         let (left_out, named) = (counts.left_out.load(Ordering::Relaxed), counts.named.lock().clone());
-        let summary = json!({ "complete": complete && left_out == 0, "shards": shards, "rows": rows, "written": written,
+        let mut summary = json!({ "complete": complete && left_out == 0, "shards": shards, "rows": rows, "written": written,
             "unchanged": unchanged, "kept": kept, "locks": locks, "left_out": left_out, "left_out_rows": named, "seconds": seconds });
+        if let Some((fields, moment)) = summary.as_object_mut().zip(moment) {
+            fields.insert("moment".to_owned(), moment.into());
+        }
         return format!("{summary}\n");
     }
     let (shards, rows) = (output::count(shards as u64, "shard"), output::count(rows, "row"));
@@ -276,75 +349,6 @@ fn summary(shards: usize, rows: u64, counts: &Counts, took: Duration, complete: 
     format!(
         "{shards}, {rows} in {seconds:.1} s: {written} written, {unchanged} were there already, {kept} kept{locks}\n"
     )
-}
-
-/// Sends the rows of one shard in chunks; ends early where nobody takes them.
-fn read(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
-    let path = entry.path(dir);
-    let failed = |why: &dyn std::fmt::Display| Failure::Other(format!("cannot read {}: {why}", path.display()));
-    let file = manifest::open(&path).map_err(|error| failed(&error))?;
-    let now = OsClock::shared().now().wall;
-    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(|error| failed(&error))?;
-    let mut stored = statement.query([]).map_err(|error| failed(&error))?;
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    while let Some(row) = stored.next().map_err(|error| failed(&error))? {
-        let key = match row.get_ref(0).map_err(|error| failed(&error))? {
-            ValueRef::Text(bytes) => String::from_utf8(bytes.to_vec()).map_err(|why| format!("{why}")),
-            other => Err(format!("it is no text but {}", other.data_type())),
-        };
-        let key = match key {
-            Ok(key) => key,
-            // Another program wrote it; no node shows it to clients.
-            Err(why) => {
-                counts.leave_out(&entry.shard(), "?".to_owned(), format!("the key cannot be read: {why}"));
-                continue;
-            }
-        };
-        // As nodes read what another program has stored where they store bytes.
-        let value = match row.get_ref(1).map_err(|error| failed(&error))? {
-            ValueRef::Blob(bytes) | ValueRef::Text(bytes) => bytes.to_vec(),
-            ValueRef::Integer(number) => number.to_string().into_bytes(),
-            ValueRef::Real(number) => number.to_string().into_bytes(),
-            ValueRef::Null => Vec::new(),
-        };
-        let expires = row.get_ref(2).map_err(|error| failed(&error))?.as_i64().ok().map(Expiry);
-        if expires.is_some_and(|expires| expires.is_past(now)) {
-            continue;
-        }
-        // It would take the lock from its holder, and give it to one that has no token for it.
-        if expires.is_some() && key.starts_with("lock/") {
-            counts.locks.fetch_add(1, Ordering::Relaxed);
-            continue;
-        }
-        let (kind, value) = match as_sent(row.get_ref(3).map_err(|error| failed(&error))?, value.into()) {
-            Ok(typed) => typed,
-            Err(why) => {
-                counts.leave_out(&entry.shard(), key, why);
-                continue;
-            }
-        };
-        bytes += value.len();
-        rows.push(Row { key, kind, value, expires, tried: false });
-        if rows.len() == CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_SOFT_MAX {
-            bytes = 0;
-            if chunks.blocking_send(Chunk { shard: entry.shard(), rows: std::mem::take(&mut rows) }).is_err() {
-                return Ok(());
-            }
-        }
-    }
-    if !rows.is_empty() {
-        // Nobody takes it where a job has failed, which tells why.
-        let _ = chunks.blocking_send(Chunk { shard: entry.shard(), rows });
-    }
-    Ok(())
-}
-
-/// A stored value as clients send it, with the type that its file names.
-fn as_sent(type_name: ValueRef<'_>, stored: Bytes) -> Result<(Kind, Bytes), String> {
-    let Ok(name) = type_name.as_str() else { return Ok((Kind::String, stored)) };
-    let kind = Kind::named(name.as_bytes()).ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
-    collections::check(kind, &stored).map_err(|why| format!("it is no {kind}: {why}"))?;
-    Ok((kind, if kind.is_string() { stored } else { collections::to_json(kind, &stored).into() }))
 }
 
 /// What each of the jobs knows.

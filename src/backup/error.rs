@@ -1,0 +1,52 @@
+//! Why a backup was not made, or cannot be restored.
+
+use std::io;
+use std::path::Path;
+
+/// What went wrong, and what to do. It never shows a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// A variable or a file of the settings cannot be used.
+    #[error("{0}")]
+    Settings(String),
+    /// The store did not answer, or said to try later.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The store, a disk or the cluster would not do it.
+    #[error("{0}")]
+    Failed(String),
+    /// The key does not fit.
+    #[error("{0}")]
+    Key(String),
+    /// An object is not what was written, or is gone.
+    #[error("{object} is damaged: {why}")]
+    Damaged { object: String, why: String },
+    /// There is nothing to restore.
+    #[error("{0}")]
+    NoBackup(String),
+}
+
+impl BackupError {
+    pub(super) fn file(doing: &str, path: &Path, error: &io::Error) -> Self {
+        Self::Failed(format!("cannot {doing} {}: {error}", path.display()))
+    }
+
+    pub(super) fn failed(why: impl std::fmt::Display) -> Self {
+        Self::Failed(why.to_string())
+    }
+
+    /// Adds the way out to the news of damage.
+    pub(super) fn advise(self, advice: &str) -> Self {
+        match self {
+            Self::Damaged { object, why } => Self::Damaged { object, why: format!("{why}; {advice}") },
+            other => other,
+        }
+    }
+}
+
+/// Does work that computes or waits for a disk, on another thread.
+pub(super) async fn elsewhere<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, BackupError> {
+    crate::blocking::spawn(work).await.map_err(BackupError::failed)?
+}

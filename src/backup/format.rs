@@ -1,0 +1,284 @@
+//! What lies in a repository.
+//!
+//! ```text
+//!   backups/<history>/<ended>-<run>-<parent>      a manifest: each shard's chunks. Written last
+//!   rows/<history>/<run>/<number>                 a chunk: rows of one shard in key order
+//!   changes/<history>/<term>/<n / 1000>/<n>-<ms>  a segment: what changed, in slices of a tenth of a second
+//! ```
+//!
+//! A *history* is the backups of one cluster, which nobody else writes or clears away. A *run* makes one backup. It refers to the
+//! chunks of its *parent*, the backup before, where their rows are still the same. A *term* is one node's unbroken record of changes.
+//!
+//! No name is used twice and no object is changed. So an object that no backup needs is never needed again, and a node that wakes
+//! up late and deletes it does no harm. Each object is MessagePack within a [seal](super::seal).
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::clock::Lead;
+use crate::messagepack::at_most;
+use crate::types::{Expiry, Key, Kind, ShardId, Value};
+
+/// The most rows of a chunk.
+pub(super) const CHUNK_ROWS_MAX: usize = 65_536;
+/// The most shards of a backup.
+pub(super) const SAVED_SHARDS_MAX: usize = 1 << 18;
+/// The most disks by which a manifest knows its cluster.
+pub(super) const DISKS_MAX: usize = 1024;
+const SEGMENTS_PER_FOLDER: u64 = 1000;
+/// The latest time that a name can hold, in the year 2286.
+const MILLIS_MAX: i64 = 9_999_999_999_999;
+
+/// Names a history, a run or a term: when it began, and chance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub struct BackupId(i64, u32);
+
+impl BackupId {
+    pub(super) fn new(millis: i64, chance: u32) -> Self {
+        Self(millis.clamp(0, MILLIS_MAX), chance)
+    }
+
+    /// When it began, in Unix milliseconds.
+    #[must_use]
+    pub fn millis(self) -> i64 {
+        self.0
+    }
+
+    /// Reads what it is shown as.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let (millis, chance) = text.split_at_checked(13)?;
+        let stamp = Self::new(millis.parse().ok()?, u32::from_str_radix(chance, 16).ok()?);
+        (stamp.to_string() == text).then_some(stamp)
+    }
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:013}{:08x}", self.0, self.1)
+    }
+}
+
+/// Unix milliseconds as in `2027-01-31T12:00:00.000Z`.
+#[must_use]
+pub fn show_date(millis: i64) -> String {
+    let since = Duration::from_millis(millis.clamp(0, MILLIS_MAX).unsigned_abs());
+    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + since).to_string()
+}
+
+/// The name of a manifest. Those of one history sort by their end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackupName {
+    pub history: BackupId,
+    /// In Unix milliseconds.
+    pub ended: i64,
+    pub run: BackupId,
+    /// The default where it has none.
+    pub(super) parent: BackupId,
+}
+
+impl BackupName {
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let (history, rest) = name.strip_prefix("backups/")?.split_once('/')?;
+        let (ended, rest) = rest.split_once('-')?;
+        let (run, parent) = rest.split_once('-')?;
+        let ended = ended.parse().ok().filter(|ended| (0..=MILLIS_MAX).contains(ended))?;
+        let parsed = Self {
+            history: BackupId::parse(history)?,
+            ended,
+            run: BackupId::parse(run)?,
+            parent: BackupId::parse(parent)?,
+        };
+        (parsed.to_string() == name).then_some(parsed)
+    }
+}
+
+impl fmt::Display for BackupName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "backups/{}/{:013}-{}-{}", self.history, self.ended, self.run, self.parent)
+    }
+}
+
+/// The name of a chunk within its history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct ChunkName {
+    pub(super) run: BackupId,
+    pub(super) number: u64,
+}
+
+impl ChunkName {
+    pub(super) fn folder(history: BackupId) -> String {
+        format!("rows/{history}/")
+    }
+
+    pub(super) fn within(self, history: BackupId) -> String {
+        format!("{}{}/{:08}", Self::folder(history), self.run, self.number)
+    }
+
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let mut parts = name.rsplit('/');
+        Some(Self { number: parts.next()?.parse().ok()?, run: BackupId::parse(parts.next()?)? })
+    }
+}
+
+/// A place in the record of changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct SegmentNumber {
+    pub(super) term: BackupId,
+    pub(super) number: u64,
+}
+
+impl SegmentNumber {
+    pub(super) fn next(self) -> Self {
+        Self { number: self.number.saturating_add(1), ..self }
+    }
+
+    pub(super) fn in_next_folder(self) -> Self {
+        Self { number: self.number.saturating_add(SEGMENTS_PER_FOLDER), ..self }
+    }
+
+    pub(super) fn folder(self, history: BackupId) -> String {
+        format!("changes/{history}/{}/{:07}/", self.term, self.number / SEGMENTS_PER_FOLDER)
+    }
+}
+
+/// The name of a segment within its history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SegmentName {
+    pub(super) place: SegmentNumber,
+    /// Of its last slice.
+    pub(super) millis: i64,
+}
+
+impl SegmentName {
+    pub(super) fn within(self, history: BackupId) -> String {
+        format!("{}{:010}-{:013}", self.place.folder(history), self.place.number, self.millis)
+    }
+
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let mut parts = name.rsplit('/');
+        let (number, millis) = parts.next()?.split_once('-')?;
+        let place = SegmentNumber { term: BackupId::parse(parts.nth(1)?)?, number: number.parse().ok()? };
+        Some(Self { place, millis: millis.parse().ok().filter(|millis| (0..=MILLIS_MAX).contains(millis))? })
+    }
+}
+
+/// One backup.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct BackupManifest {
+    pub cluster: String,
+    pub node: String,
+    /// Of the node's program.
+    pub version: String,
+    /// The org or shard that it is limited to.
+    pub only: Option<String>,
+    /// The storage ids that the cluster's members have had. A cluster that is installed anew has the old `cluster`, but none of these.
+    pub(super) disks: Vec<u64>,
+    /// Those of the clusters that this one filled itself from.
+    pub(super) follows: Vec<u64>,
+    /// Neither it nor a backup before it has a key.
+    pub(super) is_blank: bool,
+    /// The first segment that may have what it lacks; none for a backup that was taken by hand.
+    pub(super) changes: Option<SegmentNumber>,
+    #[serde(deserialize_with = "at_most::<_, _, SAVED_SHARDS_MAX>")]
+    pub(super) shards: Vec<SavedShard>,
+}
+
+impl BackupManifest {
+    /// Whether the cluster made it by itself.
+    #[must_use]
+    pub fn is_scheduled(&self) -> bool {
+        self.changes.is_some()
+    }
+
+    pub(super) fn chunks(&self) -> impl Iterator<Item = &SavedChunk> {
+        self.shards.iter().flat_map(|shard| &shard.chunks)
+    }
+
+    /// How many keys it has, and what its chunks take up in bytes.
+    #[must_use]
+    pub fn size(&self) -> (u64, u64) {
+        let add = |(keys, bytes): (u64, u64), chunk: &SavedChunk| {
+            (keys.saturating_add(chunk.keys), bytes.saturating_add(chunk.bytes))
+        };
+        self.chunks().fold((0, 0), add)
+    }
+}
+
+/// One shard as it was at one moment.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct SavedShard {
+    pub(super) shard: ShardId,
+    /// Of its keys and versions, where they were known: a shard with this sum need not be read.
+    pub(super) sum: Option<u64>,
+    /// It has the term's changes up to this one.
+    pub(super) position: u64,
+    pub(super) chunks: Vec<SavedChunk>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct SavedChunk {
+    pub(super) name: ChunkName,
+    /// Of its rows.
+    pub(super) hash: Bytes,
+    /// Of its object.
+    pub(super) bytes: u64,
+    pub(super) keys: u64,
+}
+
+/// What a chunk holds.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct ChunkRows(#[serde(deserialize_with = "at_most::<_, _, CHUNK_ROWS_MAX>")] pub(super) Vec<SavedRow>);
+
+/// A key, its value or none for a deletion, its type, and the date at which it expires.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct SavedRow(pub(super) Key, pub(super) Option<Bytes>, pub(super) Kind, pub(super) Option<Expiry>);
+
+impl SavedRow {
+    pub(super) fn new(key: Key, value: Option<Value>, lead: Lead) -> Self {
+        let Some(value) = value else { return Self(key, None, Kind::String, None) };
+        let (kind, expires) = (value.kind(), value.expires().map(|expires| lead.shown(expires)));
+        Self(key, Some(value.into_bytes()), kind, expires)
+    }
+
+    /// About what it takes in an object.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.as_str().len() + self.1.as_ref().map_or(0, Bytes::len) + 16
+    }
+}
+
+/// What changed since the slice before. A segment is a list of them.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ChangeSlice {
+    /// Nothing had changed up to this date.
+    pub(super) unchanged_until: i64,
+    /// All of it had happened by this date.
+    pub(super) millis: i64,
+    /// The latest change of each key, with its position in the term. Transactions are whole.
+    pub(super) shards: Vec<(ShardId, Vec<(u64, SavedRow)>)>,
+    /// Shards whose changes have been held back for a while, as the node was catching up on them.
+    pub(super) behind: Vec<ShardId>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_read_back_and_strange_ones_are_none() {
+        let (history, run) = (BackupId::new(1, 0xab), BackupId::new(1_800_000_000_000, u32::MAX));
+        let backup = BackupName { history, ended: 7, run, parent: BackupId::default() };
+        assert_eq!(BackupName::parse(&backup.to_string()), Some(backup));
+        assert_eq!(BackupName::parse(&format!("{backup}.partial")), None);
+        assert_eq!(BackupName::parse("backups/../x"), None);
+        let chunk = ChunkName { run, number: 3 };
+        assert_eq!(ChunkName::parse(&chunk.within(history)), Some(chunk));
+        let segment = SegmentName { place: SegmentNumber { term: run, number: 1234 }, millis: 9 };
+        assert_eq!(segment.within(history), format!("changes/{history}/{run}/0000001/0000001234-0000000000009"));
+        assert_eq!(SegmentName::parse(&segment.within(history)), Some(segment));
+    }
+}

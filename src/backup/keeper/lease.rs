@@ -1,0 +1,151 @@
+//! The lease that says which node makes the backups, and what its holder tells the others: one key of the cluster's own shard.
+//!
+//! The holder writes it again and again, each time on the condition of its version. A node that has seen one version for
+//! [`LEASE`] takes it on the same condition. So no clocks are compared.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::parts::KeeperParts;
+use crate::backup::error::{BackupError, elsewhere};
+use crate::backup::format::BackupId;
+use crate::clock::Clock;
+use crate::replication::{Decision, Proposal, Replicator};
+use crate::store::Store;
+use crate::store::update::{Change, Condition, Row, Update, Verdict};
+use crate::types::{Ballot, Key, ShardId};
+
+/// How long a holder may be silent.
+pub(super) const LEASE: Duration = Duration::from_secs(10);
+/// How often it writes.
+pub(super) const RENEW_EVERY: Duration = Duration::from_secs(2);
+const KEY: &str = "backup";
+
+/// Whether the cluster has to fill itself from the backups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) enum Filling {
+    #[default]
+    Undecided,
+    /// From this history, as it was at this date: the same for whoever goes on with it.
+    From {
+        history: BackupId,
+        at: i64,
+    },
+    Over,
+}
+
+/// The key's value, as JSON. Dates are Unix milliseconds, 0 for never.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Ledger {
+    /// A node's name, and a number for this one tenure.
+    pub(super) holder: Option<(String, u32)>,
+    /// Whether that node has `restore_if_new`, and so decides on `filling`.
+    pub(super) holder_decides: bool,
+    pub(super) filling: Filling,
+    pub(super) filled_percent: u64,
+    pub(super) history: Option<BackupId>,
+    /// The disks of the clusters that this one filled itself from.
+    pub(super) follows: Vec<u64>,
+    pub(super) backed_up: i64,
+    pub(super) shipped: i64,
+    /// Why the last backup, or filling, failed.
+    pub(super) failure: Option<String>,
+    pub(super) shipping_failure: Option<String>,
+}
+
+impl Ledger {
+    /// As this node's copy has it, with its version.
+    pub(super) async fn read(store: &Arc<Store>) -> Result<(Self, Option<Ballot>), BackupError> {
+        let Some(shard) = store.find(&ShardId::system()).await.map_err(BackupError::failed)? else {
+            return Ok((Self::default(), None));
+        };
+        let key = key()?;
+        let stored = elsewhere(move || shard.stored(&key).map_err(BackupError::failed)).await?;
+        let Some(row) = stored.and_then(|stored| stored.into_row()) else { return Ok((Self::default(), None)) };
+        Ok((Self::of(&row)?, Some(row.upd)))
+    }
+
+    fn of(row: &Row) -> Result<Self, BackupError> {
+        let unread =
+            |why| BackupError::Failed(format!("this version cannot read the cluster's record of backups: {why}"));
+        serde_json::from_slice(row.value.as_bytes()).map_err(unread)
+    }
+}
+
+fn key() -> Result<Key, BackupError> {
+    Key::parse(KEY).map_err(BackupError::failed)
+}
+
+/// Why the lease was not written.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LeaseError {
+    #[error("another node makes the backups now")]
+    Lost,
+    #[error("the lease of backups could not be renewed: {0}")]
+    Unconfirmed(String),
+}
+
+/// One tenure. It begins with the first [`BackupLease::save`] that succeeds.
+pub(super) struct BackupLease {
+    replicator: Arc<dyn Replicator>,
+    clock: Arc<dyn Clock>,
+    holder: (String, u32),
+    pub(super) ledger: Mutex<Ledger>,
+    /// The last that was seen. Locked while the key is written.
+    version: tokio::sync::Mutex<Option<Ballot>>,
+    /// When the last write that succeeded was begun, by the monotonic clock.
+    confirmed: Mutex<Duration>,
+}
+
+impl BackupLease {
+    pub(super) fn new(parts: &KeeperParts, node: String, ledger: Ledger, version: Option<Ballot>) -> Self {
+        let (holder, holder_decides) = ((node, rand::random()), parts.config.restore_if_new);
+        let ledger = Mutex::new(Ledger { holder: Some(holder.clone()), holder_decides, ..ledger });
+        let (replicator, clock) = (parts.replicator.clone(), parts.store.clock());
+        Self { replicator, clock, holder, ledger, version: version.into(), confirmed: Mutex::default() }
+    }
+
+    /// For how long this node may have been cut off, or standing still.
+    pub(super) fn unconfirmed_for(&self) -> Duration {
+        self.clock.now().monotonic.saturating_sub(*self.confirmed.lock())
+    }
+
+    /// Writes the ledger, and so proves that no other node has held the lease since this tenure began.
+    pub(super) async fn save(&self) -> Result<(), LeaseError> {
+        let unconfirmed = |why: &dyn std::fmt::Display| LeaseError::Unconfirmed(why.to_string());
+        let mut version = self.version.lock().await;
+        let began = self.clock.now().monotonic;
+        // Twice: the write before may have happened, though its answer never came.
+        for _ in 0..2 {
+            let value = serde_json::to_vec(&*self.ledger.lock()).map_err(|why| unconfirmed(&why))?;
+            let condition = version.map_or(Condition::Absent, Condition::UpdIs);
+            let (key, update) =
+                (key().map_err(|why| unconfirmed(&why))?, Update { condition, change: Change::Put(value.into()) });
+            let proposal = Proposal { shard: ShardId::system(), key, update, timeout: Some(LEASE / 2) };
+            let outcome = match self.replicator.propose(proposal).await {
+                Decision::Accept(outcome) => outcome,
+                Decision::Reject(why) => return Err(unconfirmed(&why)),
+                Decision::Timeout => return Err(unconfirmed(&"no majority answered in time")),
+            };
+            let is_written = outcome.verdict == Verdict::Written;
+            let is_ours = |row: &Row| Ledger::of(row).is_ok_and(|found| found.holder.as_ref() == Some(&self.holder));
+            *version = Some(outcome.after.filter(|row| is_written || is_ours(row)).ok_or(LeaseError::Lost)?.upd);
+            if is_written {
+                *self.confirmed.lock() = began;
+                return Ok(());
+            }
+        }
+        Err(unconfirmed(&"earlier writes of it came between"))
+    }
+
+    /// Lets another node take over at once.
+    pub(super) async fn release(&self) {
+        self.ledger.lock().holder = None;
+        // Otherwise the others wait until it has run out.
+        let _ = self.save().await;
+    }
+}

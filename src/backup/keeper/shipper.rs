@@ -1,0 +1,203 @@
+//! The record of changes of one term: cuts what the tap has into slices, and writes them as segments.
+//!
+//! A shard's changes are held back while its copy here is torn or not yet whole, so that no slice has a part of a transaction.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::lease::{BackupLease, RENEW_EVERY};
+use super::parts::{FAILING_MAX, KeeperParts};
+use super::tap::ChangeTap;
+use crate::backup::error::BackupError;
+use crate::backup::format::{BackupId, ChangeSlice, SegmentName, SegmentNumber};
+use crate::backup::repository::Repository;
+use crate::replication::Replicator as _;
+use crate::types::ShardId;
+
+/// How exact a restore to a moment is.
+const CUT_EVERY: Duration = Duration::from_millis(100);
+/// Each segment is a request that the store charges for.
+const SHIP_EVERY: Duration = Duration::from_secs(2);
+/// How often a segment says that nothing has changed, in milliseconds.
+const IDLE_MILLIS: i64 = 30_000;
+/// With so many bytes of slices waiting, changes stay in the tap, where those of one key replace each other.
+const SLICES_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
+/// A shard that is held back for longer is named in the slices, in milliseconds.
+const BEHIND_MILLIS: i64 = 2_000;
+
+pub(super) struct Shipper<'a> {
+    parts: &'a KeeperParts,
+    repository: &'a Repository,
+    lease: &'a BackupLease,
+    tap: &'a ChangeTap,
+    history: BackupId,
+    queue: Mutex<SliceQueue>,
+    /// The segment that the store has not confirmed. It is sent again with the same slices. Locked while it is sent.
+    unconfirmed: tokio::sync::Mutex<Option<(SegmentName, Arc<Vec<ChangeSlice>>)>>,
+}
+
+struct SliceQueue {
+    slices: Vec<ChangeSlice>,
+    bytes: usize,
+    next: SegmentNumber,
+    /// The dates of the last cut, and of the last that made a slice.
+    cut: i64,
+    sliced: i64,
+    /// The shards that are held back, and since when.
+    held: Vec<(ShardId, i64)>,
+    /// A restore has all that was committed here up to this date, once the term has a backup.
+    shipped: i64,
+    has_backup: bool,
+}
+
+impl<'a> Shipper<'a> {
+    /// Begins a term.
+    pub(super) fn new(
+        parts: &'a KeeperParts,
+        repository: &'a Repository,
+        lease: &'a BackupLease,
+        tap: &'a ChangeTap,
+        history: BackupId,
+    ) -> Self {
+        tap.open();
+        let now = parts.date();
+        // Terms are cleared away in their order, so this one comes after the last backup's, whatever the clocks say.
+        let term = BackupId::new(now.max(lease.ledger.lock().backed_up + 1), rand::random());
+        let next = SegmentNumber { term, number: 0 };
+        let (slices, held) = Default::default();
+        let queue = SliceQueue { slices, bytes: 0, next, cut: now, sliced: now, held, shipped: now, has_backup: false };
+        Self { parts, repository, lease, tap, history, queue: Mutex::new(queue), unconfirmed: None.into() }
+    }
+
+    /// The segment that has whatever is committed from now on, or an earlier one.
+    pub(super) fn next_segment(&self) -> SegmentNumber {
+        self.queue.lock().next
+    }
+
+    /// From now on its segments can be restored.
+    pub(super) fn on_backup(&self) {
+        self.queue.lock().has_backup = true;
+        self.report();
+    }
+
+    /// Goes on until the store has been failing for too long.
+    pub(super) async fn run(&self) -> BackupError {
+        let cutting = async {
+            loop {
+                tokio::time::sleep(CUT_EVERY).await;
+                self.cut(false);
+            }
+        };
+        tokio::select! {
+            never = cutting => never,
+            error = self.keep_shipping() => error,
+        }
+    }
+
+    async fn keep_shipping(&self) -> BackupError {
+        let (mut tried, mut succeeded) = (self.parts.monotonic(), self.parts.monotonic());
+        loop {
+            tokio::time::sleep(CUT_EVERY).await;
+            let is_full = self.queue.lock().bytes >= SLICES_BYTES_SOFT_MAX && succeeded >= tried;
+            if !is_full && self.parts.since(tried) < SHIP_EVERY {
+                continue;
+            }
+            tried = self.parts.monotonic();
+            let Err(error) = self.ship().await else {
+                succeeded = self.parts.monotonic();
+                if self.lease.ledger.lock().shipping_failure.take().is_some() {
+                    tracing::info!("changes are shipped again");
+                }
+                continue;
+            };
+            if self.lease.ledger.lock().shipping_failure.replace(error.to_string()).is_none() {
+                tracing::warn!(%error, "changes could not be shipped; they wait in memory");
+            }
+            if self.parts.since(succeeded) >= FAILING_MAX {
+                return error;
+            }
+        }
+    }
+
+    /// Ships all that has been committed, if this node still holds the lease.
+    pub(super) async fn flush(&self) -> Result<(), BackupError> {
+        self.lease.save().await.map_err(BackupError::failed)?;
+        self.cut(true);
+        // The first may only send again what was broken off.
+        self.ship().await?;
+        self.ship().await
+    }
+
+    fn cut(&self, is_last: bool) {
+        let KeeperParts { store, replicator, .. } = self.parts;
+        let mut queue = self.queue.lock();
+        // A node that is cut off sees no changes, and must not record that there were none.
+        let is_in_doubt = self.lease.unconfirmed_for() > 2 * RENEW_EVERY;
+        if (is_in_doubt || queue.bytes >= SLICES_BYTES_SOFT_MAX) && !is_last {
+            return;
+        }
+        let (before, holds_all) = (self.parts.date().max(queue.cut), replicator.holds_every_shard());
+        let mut whole = HashSet::new();
+        for shard in if holds_all { Vec::new() } else { self.tap.shards() } {
+            replicator.want_copy(&shard);
+            whole.extend(replicator.has_copy(&shard).then_some(shard));
+        }
+        let ready = |shard: &ShardId| (holds_all || whole.contains(shard)) && !store.is_torn(shard);
+        let Some((shards, bytes, mut left)) = self.tap.take(ready, store.lead()) else { return };
+        let unchanged_until = queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut);
+        let cut = queue.cut;
+        queue.held.retain(|(shard, _)| left.remove(shard));
+        queue.held.extend(left.into_iter().map(|shard| (shard, cut)));
+        queue.cut = before;
+        if shards.is_empty() && !is_last && before - queue.sliced < IDLE_MILLIS {
+            return;
+        }
+        // Rounded up, and read afterwards: a restore must never have what came after its moment.
+        let millis = (self.parts.date() + 1).max(queue.sliced);
+        let behind = queue.held.iter().filter(|(_, since)| millis - since > BEHIND_MILLIS);
+        let behind = behind.map(|(shard, _)| shard.clone()).collect();
+        queue.slices.push(ChangeSlice { unchanged_until, millis, shards, behind });
+        (queue.sliced, queue.bytes) = (millis, queue.bytes + bytes);
+    }
+
+    async fn ship(&self) -> Result<(), BackupError> {
+        let mut unconfirmed = self.unconfirmed.lock().await;
+        let mut complete_until = None;
+        if unconfirmed.is_none() {
+            let (name, slices) = {
+                let mut queue = self.queue.lock();
+                complete_until = Some(queue.held.iter().map(|(_, since)| *since).min().unwrap_or(queue.cut));
+                queue.bytes = 0;
+                (SegmentName { place: queue.next, millis: queue.sliced }, std::mem::take(&mut queue.slices))
+            };
+            *unconfirmed = (!slices.is_empty()).then(|| (name, Arc::new(slices)));
+        }
+        if let Some((name, slices)) = unconfirmed.clone() {
+            let object = self.repository.sealed(name.within(self.history), slices).await?;
+            self.repository.objects.put(&name.within(self.history), object).await?;
+            *unconfirmed = None;
+            self.queue.lock().next = name.place.next();
+        }
+        if let Some(until) = complete_until {
+            self.queue.lock().shipped = until;
+            self.report();
+        }
+        Ok(())
+    }
+
+    fn report(&self) {
+        let queue = self.queue.lock();
+        if queue.has_backup {
+            self.lease.ledger.lock().shipped = queue.shipped;
+        }
+    }
+}
+
+impl Drop for Shipper<'_> {
+    fn drop(&mut self) {
+        self.tap.close();
+    }
+}

@@ -1,0 +1,153 @@
+//! Collects what is committed on this node, for the holder of the lease. On other nodes it costs a look at a flag.
+//!
+//! The feed of watchers would not do: it is for shards that are named beforehand, and does not tell where a transaction ends.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::backup::format::SavedRow;
+use crate::clock::Lead;
+use crate::store::{Frame, Subscriber};
+use crate::types::{Key, ShardId, Value};
+
+/// The most that waits here, in bytes. Beyond it the record is broken off, and a backup has to close the gap.
+const TAPPED_BYTES_MAX: usize = 96 * 1024 * 1024;
+/// What a change takes in memory beside its key and value, roughly.
+const CHANGE_OVERHEAD_BYTES: usize = 160;
+
+/// The changes of one shard, each with its position.
+pub(super) type ShardChanges = (ShardId, Vec<(u64, SavedRow)>);
+
+#[derive(Default)]
+pub(super) struct ChangeTap {
+    is_open: AtomicBool,
+    tapped: Mutex<Tapped>,
+}
+
+#[derive(Default)]
+struct Tapped {
+    /// Of the latest change.
+    position: u64,
+    bytes: usize,
+    /// Of each key the latest change alone.
+    shards: HashMap<ShardId, HashMap<Key, (u64, Option<Value>)>>,
+}
+
+fn cost(key: &Key, value: Option<&Value>) -> usize {
+    CHANGE_OVERHEAD_BYTES + key.as_str().len() + value.map_or(0, |value| value.as_bytes().len())
+}
+
+impl ChangeTap {
+    pub(super) fn open(&self) {
+        *self.tapped.lock() = Tapped::default();
+        self.is_open.store(true, Ordering::SeqCst);
+    }
+
+    /// Forgets what waits, and takes no more.
+    pub(super) fn close(&self) {
+        let mut tapped = self.tapped.lock();
+        self.is_open.store(false, Ordering::SeqCst);
+        tapped.shards = HashMap::new();
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::SeqCst)
+    }
+
+    /// The store has every change up to this one, as it is told first.
+    pub(super) fn position(&self) -> u64 {
+        self.tapped.lock().position
+    }
+
+    pub(super) fn shards(&self) -> Vec<ShardId> {
+        self.tapped.lock().shards.keys().cloned().collect()
+    }
+
+    /// Takes the changes of the shards that are `ready`, which is asked while nothing comes in. Returns them, their bytes, and the
+    /// shards that are left; none where it is closed.
+    pub(super) fn take(
+        &self,
+        ready: impl Fn(&ShardId) -> bool,
+        lead: Lead,
+    ) -> Option<(Vec<ShardChanges>, usize, HashSet<ShardId>)> {
+        let mut tapped = self.tapped.lock();
+        if !self.is_open() {
+            return None;
+        }
+        let taken: Vec<_> = tapped.shards.extract_if(|shard, _| ready(shard)).collect();
+        let left = tapped.shards.keys().cloned().collect();
+        // The driver does not wait for the rest.
+        drop(tapped);
+        let (mut bytes, mut shards) = (0, Vec::new());
+        for (shard, changes) in taken {
+            bytes += changes.iter().map(|(key, (_, value))| cost(key, value.as_ref())).sum::<usize>();
+            let rows = changes.into_iter().map(|(key, (position, value))| (position, SavedRow::new(key, value, lead)));
+            shards.push((shard, rows.collect()));
+        }
+        self.tapped.lock().bytes -= bytes;
+        Some((shards, bytes, left))
+    }
+}
+
+impl Subscriber for ChangeTap {
+    fn on_commit(&self, frame: &Frame) {
+        self.on_commit_together(std::slice::from_ref(frame));
+    }
+
+    fn on_commit_together(&self, frames: &[Frame]) {
+        let Some(first) = frames.first().filter(|first| self.is_open() && !first.shard.is_system()) else { return };
+        let mut tapped = self.tapped.lock();
+        let Tapped { position, bytes, shards } = &mut *tapped;
+        *position += 1;
+        let changes = shards.entry(first.shard.clone()).or_default();
+        for Frame { key, op, .. } in frames {
+            *bytes += cost(key, op.value());
+            if let Some((_, replaced)) = changes.insert(key.clone(), (*position, op.value().cloned())) {
+                *bytes -= cost(key, replaced.as_ref());
+            }
+        }
+        if *bytes > TAPPED_BYTES_MAX {
+            self.is_open.store(false, Ordering::SeqCst);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::update::Op;
+    use crate::types::Ballot;
+
+    fn frame(namespace: &str, key: &str, op: Op) -> Frame {
+        let (shard, key) = (ShardId::parse("acme", namespace).unwrap(), Key::parse(key).unwrap());
+        Frame { shard, seq: 0, key, op, upd: Ballot(1), ballot: Ballot(1) }
+    }
+
+    #[test]
+    fn a_shard_that_is_not_ready_keeps_its_changes_and_the_latest_of_a_key_counts() {
+        let tap = ChangeTap::default();
+        tap.open();
+        tap.on_commit_together(&[frame("torn", "a", Op::Put("1".into())), frame("torn", "b", Op::Put("1".into()))]);
+        tap.on_commit(&frame("whole", "a", Op::Del));
+        let (taken, _, left) = tap.take(|shard| shard.namespace.as_str() == "whole", Lead::NONE).unwrap();
+        assert_eq!((taken.len(), left.len()), (1, 1));
+        tap.on_commit(&frame("torn", "a", Op::Del));
+        let (taken, ..) = tap.take(|_| true, Lead::NONE).unwrap();
+        let mut rows: Vec<_> = taken[0].1.iter().map(|(at, row)| (*at, row.0.as_str(), row.1.is_some())).collect();
+        rows.sort_unstable();
+        assert_eq!(rows, [(1, "b", true), (3, "a", false)]);
+        assert_eq!(tap.tapped.lock().bytes, 0);
+    }
+
+    #[test]
+    fn one_that_has_run_over_gives_nothing_more() {
+        let (tap, value) = (ChangeTap::default(), Value::from(vec![0; TAPPED_BYTES_MAX / 4]));
+        tap.open();
+        (0..9).for_each(|_| tap.on_commit(&frame("a", "hot", Op::Put(value.clone()))));
+        assert!(tap.is_open());
+        (0..3).for_each(|n| tap.on_commit(&frame("a", &format!("k{n}"), Op::Put(value.clone()))));
+        assert!(tap.take(|_| true, Lead::NONE).is_none());
+    }
+}

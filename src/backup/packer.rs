@@ -1,0 +1,138 @@
+//! Cuts the rows of one shard into chunks, and seals those that the backup before does not have. All of it blocks.
+//!
+//! Whether a chunk ends at a row depends on that row alone, so a change moves no other chunk's bounds. New chunks wait here until the
+//! shard is read to its end: a slow store must not hold a transaction open, and with it the shard's log.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+
+use super::error::BackupError;
+use super::format::{BackupId, CHUNK_ROWS_MAX, ChunkName, ChunkRows, SavedChunk, SavedRow};
+use super::scratch;
+use super::seal::Keyring;
+use crate::clock::Lead;
+use crate::types::{Key, Value};
+
+/// The mean size of a chunk before it is compressed.
+const CHUNK_BYTES_MEAN: u64 = 256 * 1024;
+/// No further row joins so many bytes.
+const CHUNK_BYTES_SOFT_MAX: usize = 2 * 1024 * 1024;
+/// New chunks beyond so many bytes wait in a file.
+const WAITING_IN_MEMORY_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// What all packers of a run share.
+pub(super) struct Packing {
+    pub(super) keys: Arc<Keyring>,
+    pub(super) history: BackupId,
+    pub(super) run: BackupId,
+    pub(super) scratch: PathBuf,
+    pub(super) next_number: AtomicU64,
+}
+
+/// Where a new chunk waits.
+pub(super) enum Spooled {
+    Memory(Bytes),
+    File { file: Arc<File>, at: u64, bytes: usize },
+}
+
+impl Spooled {
+    pub(super) fn read(self) -> Result<Bytes, BackupError> {
+        match self {
+            Self::Memory(object) => Ok(object),
+            Self::File { file, at, bytes } => {
+                let mut object = vec![0; bytes];
+                let unread = |why| BackupError::Failed(format!("cannot read a backup's scratch file: {why}"));
+                file.read_exact_at(&mut object, at).map_err(unread)?;
+                Ok(object.into())
+            }
+        }
+    }
+}
+
+/// Takes the rows of one shard in key order.
+pub struct ChunkPacker {
+    packing: Arc<Packing>,
+    /// The shard's chunks in the backup before, by hash.
+    known: HashMap<Bytes, SavedChunk>,
+    rows: ChunkRows,
+    row_bytes: usize,
+    pub(super) chunks: Vec<SavedChunk>,
+    pub(super) new: Vec<(ChunkName, Spooled)>,
+    memory_bytes: usize,
+    /// With its length.
+    file: Option<(Arc<File>, u64)>,
+}
+
+impl ChunkPacker {
+    pub(super) fn new(packing: Arc<Packing>, known: HashMap<Bytes, SavedChunk>) -> Self {
+        let (rows, chunks, new) = Default::default();
+        Self { packing, known, rows, row_bytes: 0, chunks, new, memory_bytes: 0, file: None }
+    }
+
+    /// Adds a row whose expiry is a date.
+    pub fn push(&mut self, key: Key, value: Value) -> Result<(), BackupError> {
+        self.add(SavedRow::new(key, Some(value), Lead::NONE))
+    }
+
+    pub(super) fn add(&mut self, row: SavedRow) -> Result<(), BackupError> {
+        let is_last = ends_chunk(&row);
+        self.row_bytes += row.bytes();
+        self.rows.0.push(row);
+        if is_last || self.row_bytes >= CHUNK_BYTES_SOFT_MAX || self.rows.0.len() == CHUNK_ROWS_MAX {
+            self.cut()?;
+        }
+        Ok(())
+    }
+
+    /// Ends the chunk that is being filled.
+    pub(super) fn cut(&mut self) -> Result<(), BackupError> {
+        let rows = std::mem::take(&mut self.rows);
+        self.row_bytes = 0;
+        if rows.0.is_empty() {
+            return Ok(());
+        }
+        let content = rmp_serde::to_vec(&rows).map_err(BackupError::failed)?;
+        let Packing { keys, history, run, next_number, .. } = &*self.packing;
+        let hash = keys.hash(&content);
+        if let Some(known) = self.known.remove(&hash) {
+            self.chunks.push(known);
+            return Ok(());
+        }
+        let name = ChunkName { run: *run, number: next_number.fetch_add(1, Ordering::Relaxed) };
+        let object = keys.seal(&name.within(*history), &content)?;
+        self.chunks.push(SavedChunk { name, hash, bytes: object.len() as u64, keys: rows.0.len() as u64 });
+        let spooled = self.spool(object)?;
+        self.new.push((name, spooled));
+        Ok(())
+    }
+
+    fn spool(&mut self, object: Bytes) -> Result<Spooled, BackupError> {
+        let (directory, bytes) = (&self.packing.scratch, object.len());
+        if self.memory_bytes + bytes <= WAITING_IN_MEMORY_BYTES_MAX {
+            self.memory_bytes += bytes;
+            return Ok(Spooled::Memory(object));
+        }
+        scratch::check_room(directory, bytes)?;
+        let (file, at) = match self.file.take() {
+            Some(begun) => begun,
+            None => (scratch::nameless(directory, |file, _| Ok(Arc::new(file)))?, 0),
+        };
+        file.write_all_at(&object, at)
+            .map_err(|error| BackupError::file("write a scratch file in", directory, &error))?;
+        self.file = Some((Arc::clone(&file), at + bytes as u64));
+        Ok(Spooled::File { file, at, bytes })
+    }
+}
+
+/// The chance is the row's share of a mean chunk, rounded so that a value which grows a little keeps its say.
+fn ends_chunk(row: &SavedRow) -> bool {
+    // The multiplication spreads the checksums of keys that count up.
+    let lot = u64::from(crc32c::crc32c(row.0.as_str().as_bytes())).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    lot % CHUNK_BYTES_MEAN < row.bytes().next_power_of_two() as u64
+}

@@ -1,0 +1,95 @@
+//! Where backups go, and how often.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The longest prefix, in bytes. S3 takes names of 1024.
+const PREFIX_BYTES_MAX: usize = 768;
+
+/// `[backup]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupConfig {
+    /// The repository.
+    pub to: Location,
+    /// From the beginning of one backup to that of the next.
+    pub every: Duration,
+    /// How far back a restore can go.
+    pub keep: Duration,
+    /// Its first line encrypts, and all of its lines decrypt.
+    pub key_file: Option<PathBuf>,
+    /// Whether a cluster that has never held a key fills itself from there.
+    pub restore_if_new: bool,
+}
+
+/// Where a repository of backups lies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Location {
+    /// `s3://bucket/prefix`
+    S3 {
+        /// The bucket's name.
+        bucket: String,
+        /// Empty, or with a slash at its end.
+        prefix: String,
+    },
+    /// A path, with `file://` before it or without.
+    Directory(PathBuf),
+}
+
+impl Location {
+    /// What [`Location::parse`] takes, for errors.
+    pub const WANTED: &str = "s3://bucket/prefix, file:///path or a directory's path";
+
+    /// None where it is neither a bucket nor a path.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        if text.contains(char::is_control) {
+            return None;
+        }
+        let path = match text.split_once("://") {
+            Some(("s3", rest)) => return Self::in_bucket(rest),
+            Some(("file", path)) => path,
+            Some(_) => return None,
+            None => text,
+        };
+        (!path.is_empty()).then(|| Self::Directory(path.into()))
+    }
+
+    fn in_bucket(text: &str) -> Option<Self> {
+        let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
+        let is_bucket = bucket.len() <= 255
+            && bucket.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && bucket.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'));
+        let folders = prefix.split('/').filter(|folder| !folder.is_empty());
+        let is_prefix = prefix.len() <= PREFIX_BYTES_MAX && folders.clone().all(|folder| !matches!(folder, "." | ".."));
+        let prefix = folders.flat_map(|folder| [folder, "/"]).collect();
+        (is_bucket && is_prefix).then(|| Self::S3 { bucket: bucket.to_owned(), prefix })
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::S3 { bucket, prefix } => f.write_str(format!("s3://{bucket}/{prefix}").trim_end_matches('/')),
+            Self::Directory(path) => path.display().fmt(f),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn places_are_read_as_people_write_them() {
+        let shown = |text| Location::parse(text).map(|place| place.to_string());
+        assert_eq!(shown("s3://b/a//c d/").as_deref(), Some("s3://b/a/c d"));
+        assert_eq!(shown("s3://b").as_deref(), Some("s3://b"));
+        assert_eq!(shown("file:///mnt/b").as_deref(), Some("/mnt/b"));
+        for wrong in ["", "s3://", "s3:///a", "s3://user:secret@b/a", "s3://b/../a", "gs://b/a", "file://", "a\nb"] {
+            assert_eq!(shown(wrong), None, "{wrong}");
+        }
+    }
+}

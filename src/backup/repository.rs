@@ -1,0 +1,96 @@
+//! A repository's objects as what they hold. Everything that is read is checked.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::error::{BackupError, elsewhere};
+use super::format::{BackupId, BackupManifest, BackupName, ChunkRows, SavedChunk};
+use super::objects::ObjectStore;
+use super::place::Location;
+use super::seal::Keyring;
+use crate::messagepack;
+
+/// The most backups of a repository: one a minute for two years.
+const BACKUPS_MAX: usize = 1 << 20;
+/// Requests to the store that one piece of work has under way.
+pub(super) const REQUESTS_MAX: usize = 4;
+
+/// The backups at one place.
+pub struct Repository {
+    pub(super) objects: ObjectStore,
+    pub(super) keys: Arc<Keyring>,
+    /// For messages.
+    pub(super) place: String,
+}
+
+impl Repository {
+    /// Reads the key file and the `AWS_` variables. Asks the store nothing yet. Blocking.
+    pub fn open(location: &Location, key_file: Option<&Path>) -> Result<Arc<Self>, BackupError> {
+        let (objects, keys) = (ObjectStore::new(location)?, Arc::new(Keyring::read(key_file)?));
+        Ok(Arc::new(Self { objects, keys, place: location.to_string() }))
+    }
+
+    /// Whether a directory has been used as a repository. Blocking.
+    #[must_use]
+    pub fn is_at(directory: &Path) -> bool {
+        let is_history = |entry: std::fs::DirEntry| entry.file_name().to_str().and_then(BackupId::parse).is_some();
+        let has_one = |folder| std::fs::read_dir(directory.join(folder)).is_ok_and(|all| all.flatten().any(is_history));
+        ["backups", "rows"].into_iter().any(has_one)
+    }
+
+    /// All finished backups, sorted by history and end.
+    pub async fn backups(&self) -> Result<Vec<BackupName>, BackupError> {
+        let (mut list, mut names) = (self.objects.list("backups/".to_owned()), Vec::new());
+        while let Some(page) = list.page().await? {
+            names.extend(page.iter().filter_map(|(name, _)| BackupName::parse(name)));
+            if names.len() > BACKUPS_MAX {
+                return Err(BackupError::Failed(format!("{} has more than {BACKUPS_MAX} backups", self.place)));
+            }
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    /// What one of them consists of.
+    pub async fn manifest(&self, name: BackupName) -> Result<BackupManifest, BackupError> {
+        self.read(name.to_string()).await
+    }
+
+    pub(super) async fn chunk(&self, history: BackupId, chunk: &SavedChunk) -> Result<ChunkRows, BackupError> {
+        let name = chunk.name.within(history);
+        let rows: ChunkRows = self.read(name.clone()).await?;
+        if rows.0.len() as u64 != chunk.keys {
+            return Err(self.damaged(&name, "it does not have the rows that its manifest counts"));
+        }
+        Ok(rows)
+    }
+
+    pub(super) async fn read<T: DeserializeOwned + Send + 'static>(&self, name: String) -> Result<T, BackupError> {
+        let object = self.objects.get(&name).await?.ok_or_else(|| self.damaged(&name, "it is missing"))?;
+        let (keys, place) = (Arc::clone(&self.keys), self.place.clone());
+        elsewhere(move || {
+            let content = keys.open(&place, &name, object)?;
+            let why = |why| format!("this version cannot read what it holds: {why}");
+            let unread = |error| BackupError::Damaged { object: format!("{place}/{name}"), why: why(error) };
+            messagepack::decode(&content).map_err(unread)
+        })
+        .await
+    }
+
+    /// The object that holds `content` under this name.
+    pub(super) async fn sealed(
+        &self,
+        name: String,
+        content: impl Serialize + Send + 'static,
+    ) -> Result<bytes::Bytes, BackupError> {
+        let keys = Arc::clone(&self.keys);
+        elsewhere(move || keys.seal(&name, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?)).await
+    }
+
+    pub(super) fn damaged(&self, name: &str, why: &str) -> BackupError {
+        BackupError::Damaged { object: format!("{}/{name}", self.place), why: why.to_owned() }
+    }
+}

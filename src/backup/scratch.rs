@@ -1,0 +1,35 @@
+//! Files without a name, for what is too large for memory. Their room comes back whatever becomes of the process.
+
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use super::error::BackupError;
+use crate::disk::OsDisk;
+use crate::store::COPY_ROOM_KEPT_BYTES;
+
+/// A new file in `directory`, with what `open` makes of it while it has a name.
+pub(super) fn nameless<T>(
+    directory: &Path,
+    open: impl FnOnce(File, &Path) -> Result<T, BackupError>,
+) -> Result<T, BackupError> {
+    // A node that starts removes what has such a name in its own directory.
+    let path = directory.join(format!("copy-{:016x}.backup", rand::random::<u64>()));
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
+    let opened = open(file.map_err(|error| BackupError::file("make a scratch file in", directory, &error))?, &path);
+    fs::remove_file(&path).map_err(|error| BackupError::file("remove", &path, &error))?;
+    opened
+}
+
+/// Refuses `bytes` more where they would take the room that shards need to grow.
+pub(super) fn check_room(directory: &Path, bytes: usize) -> Result<(), BackupError> {
+    let free = OsDisk::shared().free_bytes(directory);
+    let free = free.map_err(|error| BackupError::file("look for room in", directory, &error))?;
+    if free >= COPY_ROOM_KEPT_BYTES.saturating_add(bytes as u64) {
+        return Ok(());
+    }
+    let directory = directory.display();
+    Err(BackupError::Failed(format!(
+        "{directory} has {free} bytes free, too few for a backup's scratch file: make room"
+    )))
+}

@@ -1,0 +1,187 @@
+//! What every object is wrapped in: compressed, and then encrypted or hashed.
+//!
+//! ```text
+//!   "OGBK"  format  0                   zstd                SHA-256 of the name and all before
+//!   "OGBK"  format  1  key id  salt     zstd in AES-256-GCM, and its tag
+//!     4       1     1    8      32
+//! ```
+//!
+//! The key of an object is the HMAC of its salt. Its name is authenticated with it, so no object can stand in for another.
+
+use std::io::Read as _;
+use std::path::Path;
+
+use bytes::Bytes;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::{digest, hmac};
+
+use super::error::BackupError;
+use crate::token;
+
+const MAGIC: &[u8; 4] = b"OGBK";
+/// Of the repository: names, seals and what is in them.
+const FORMAT: u8 = 1;
+const HASHED: u8 = 0;
+const ENCRYPTED: u8 = 1;
+const HEAD_BYTES: usize = 6;
+const ID_BYTES: usize = 8;
+const SALT_BYTES: usize = 32;
+const HASH_BYTES: usize = 32;
+/// The fastest: a sidecar shares its processors.
+const COMPRESSION_LEVEL: i32 = 1;
+/// The most that an object holds, compressed or not.
+pub(super) const OBJECT_BYTES_MAX: usize = 256 * 1024 * 1024;
+
+/// What follows from one line of the key file.
+struct SealKey {
+    id: [u8; ID_BYTES],
+    for_objects: hmac::Key,
+    for_hashes: hmac::Key,
+}
+
+impl SealKey {
+    fn new(secret: &[u8]) -> Self {
+        let root = hmac::Key::new(hmac::HMAC_SHA256, secret);
+        let derive = |purpose: &str| hmac::sign(&root, format!("outrigger backup {purpose}").as_bytes());
+        let key = |purpose| hmac::Key::new(hmac::HMAC_SHA256, derive(purpose).as_ref());
+        let id = derive("id").as_ref().first_chunk().copied().unwrap_or_default();
+        Self { id, for_objects: key("objects"), for_hashes: key("hashes") }
+    }
+
+    /// Each salt gives a key that is used once, so the nonce need not change.
+    fn cipher(&self, salt: &[u8]) -> Option<(LessSafeKey, Nonce)> {
+        let key = UnboundKey::new(&AES_256_GCM, hmac::sign(&self.for_objects, salt).as_ref()).ok()?;
+        Some((LessSafeKey::new(key), Nonce::assume_unique_for_key([0; 12])))
+    }
+}
+
+/// The keys of a repository, or none. The first encrypts.
+#[derive(Default)]
+pub(super) struct Keyring(Vec<SealKey>);
+
+impl Keyring {
+    pub(super) fn read(file: Option<&Path>) -> Result<Self, BackupError> {
+        let Some(file) = file else { return Ok(Self::default()) };
+        let lines =
+            token::read_file(file).map_err(|why| BackupError::Settings(format!("the key of backups: {why}")))?;
+        Ok(Self(lines.iter().map(|line| SealKey::new(line.reveal().as_bytes())).collect()))
+    }
+
+    /// Differs from key to key.
+    pub(super) fn id(&self) -> u64 {
+        self.0.first().map_or(0, |key| u64::from_le_bytes(key.id))
+    }
+
+    /// Tells whether rows are the same as before. It changes with the key, so that no backup needs two keys.
+    pub(super) fn hash(&self, content: &[u8]) -> Bytes {
+        match self.0.first() {
+            Some(key) => Bytes::copy_from_slice(hmac::sign(&key.for_hashes, content).as_ref()),
+            None => Bytes::copy_from_slice(digest::digest(&digest::SHA256, content).as_ref()),
+        }
+    }
+
+    pub(super) fn seal(&self, name: &str, content: &[u8]) -> Result<Bytes, BackupError> {
+        let unsealed = |why: &str| BackupError::Failed(format!("cannot make {name}: {why}"));
+        let mut body = zstd::bulk::compress(content, COMPRESSION_LEVEL).map_err(|why| unsealed(&why.to_string()))?;
+        if content.len().max(body.len() + 2 * SALT_BYTES) > OBJECT_BYTES_MAX {
+            return Err(unsealed(&format!("it has more than the {OBJECT_BYTES_MAX} bytes that an object may have")));
+        }
+        let Some(key) = self.0.first() else {
+            let mut object = [MAGIC, &[FORMAT, HASHED][..], &body].concat();
+            object.extend_from_slice(checksum(name, &object).as_ref());
+            return Ok(object.into());
+        };
+        let salt: [u8; SALT_BYTES] = rand::random();
+        let head = [MAGIC, &[FORMAT, ENCRYPTED][..], &key.id, &salt].concat();
+        let with = Aad::from([&head, name.as_bytes()].concat());
+        let sealed =
+            key.cipher(&salt).and_then(|(key, nonce)| key.seal_in_place_append_tag(nonce, with, &mut body).ok());
+        sealed.ok_or_else(|| unsealed("it could not be encrypted"))?;
+        Ok([head, body].concat().into())
+    }
+
+    /// What the object `name` holds. `place` is for errors.
+    pub(super) fn open(&self, place: &str, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, BackupError> {
+        let damaged = |why: &str| BackupError::Damaged { object: format!("{place}/{name}"), why: why.to_owned() };
+        let unfit = |why: &str| BackupError::Key(format!("{place}/{name} {why}"));
+        let body = match object.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk().copied()) {
+            Some([FORMAT, HASHED]) if !self.0.is_empty() => {
+                return Err(unfit("is not encrypted, and a key was given: leave the key out, or use another prefix"));
+            }
+            Some([FORMAT, HASHED]) => {
+                let (before, hash) = object.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut off"))?;
+                let body = before.get(HEAD_BYTES..).filter(|_| checksum(name, before).as_ref() == hash);
+                body.ok_or_else(|| damaged("its hash does not match"))?
+            }
+            Some([FORMAT, ENCRYPTED]) if self.0.is_empty() => {
+                return Err(unfit("is encrypted, and no key was given: name its file (--key-file, backup.key_file)"));
+            }
+            Some([FORMAT, ENCRYPTED]) => {
+                let parts = object.split_at_mut_checked(HEAD_BYTES + ID_BYTES + SALT_BYTES);
+                let (head, body) = parts.ok_or_else(|| damaged("it is cut off"))?;
+                let (before, salt) = head.split_at(HEAD_BYTES + ID_BYTES);
+                let key = self.0.iter().find(|key| before.ends_with(&key.id));
+                let key =
+                    key.ok_or_else(|| unfit("is encrypted with another key: add that to the key file as a line"))?;
+                let with = Aad::from([&*head, name.as_bytes()].concat());
+                let body = key.cipher(salt).and_then(|(key, nonce)| key.open_in_place(nonce, with, body).ok());
+                &*body.ok_or_else(|| damaged("it fails authentication"))?
+            }
+            Some([format, _]) if format > FORMAT => {
+                let why =
+                    format!("{place}/{name} has format {format}, and this version reads {FORMAT}: take a newer one");
+                return Err(BackupError::Failed(why));
+            }
+            _ => return Err(damaged("it is no object of a backup")),
+        };
+        inflate(body).ok_or_else(|| damaged("it cannot be decompressed within bounds"))
+    }
+}
+
+fn checksum(name: &str, bytes: &[u8]) -> digest::Digest {
+    let mut context = digest::Context::new(&digest::SHA256);
+    [name.as_bytes(), &[0], bytes].into_iter().for_each(|part| context.update(part));
+    context.finish()
+}
+
+fn inflate(body: &[u8]) -> Option<Vec<u8>> {
+    let mut content = Vec::new();
+    zstd::Decoder::with_buffer(body).ok()?.take(OBJECT_BYTES_MAX as u64 + 1).read_to_end(&mut content).ok()?;
+    (content.len() <= OBJECT_BYTES_MAX).then_some(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keyring(secrets: &[&str]) -> Keyring {
+        Keyring(secrets.iter().map(|secret| SealKey::new(secret.as_bytes())).collect())
+    }
+
+    #[test]
+    fn no_changed_byte_no_cut_and_no_other_name_gets_through() {
+        for keys in [keyring(&[]), keyring(&["one"])] {
+            let object = keys.seal("a", b"content").unwrap().to_vec();
+            assert_eq!(keys.open("p", "a", object.clone()).unwrap(), b"content");
+            assert!(matches!(keys.open("p", "b", object.clone()), Err(BackupError::Damaged { .. })));
+            for at in 0..object.len() {
+                let mut changed = object.clone();
+                changed[at] ^= 1;
+                assert!(keys.open("p", "a", changed).is_err(), "byte {at}");
+                assert!(keys.open("p", "a", object[..at].to_vec()).is_err(), "cut at {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn any_line_decrypts_and_a_key_that_does_not_fit_is_told_from_damage() {
+        let open = |sealed_by: &[&str], opened_by: &[&str]| {
+            keyring(opened_by).open("p", "a", keyring(sealed_by).seal("a", b"content").unwrap().to_vec())
+        };
+        assert!(open(&["old"], &["new", "old"]).is_ok());
+        for unfit in [open(&["new", "old"], &["old"]), open(&["old"], &[]), open(&[], &["new"])] {
+            assert!(matches!(unfit, Err(BackupError::Key(_))));
+        }
+        assert_ne!(keyring(&["one"]).hash(b"rows"), keyring(&[]).hash(b"rows"));
+    }
+}

@@ -1,0 +1,173 @@
+//! Repositories in a directory, without a node. `tests/backups/` has real clusters and a real S3 server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use super::format::{ChangeSlice, SavedRow, SegmentName, SegmentNumber};
+use super::*;
+use crate::clock::Lead;
+use crate::types::{Key, ShardId, Value};
+
+type Content = BTreeMap<String, String>;
+
+struct Site {
+    dir: tempfile::TempDir,
+    repository: Arc<Repository>,
+}
+
+fn shard() -> ShardId {
+    ShardId::parse("acme", "pay").unwrap()
+}
+
+fn content(pairs: &[(&str, &str)]) -> Content {
+    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+}
+
+fn history(disk: u64) -> BackupId {
+    BackupId::new(1000 * i64::try_from(disk).unwrap(), 0)
+}
+
+fn segment(number: u64) -> SegmentNumber {
+    SegmentNumber { term: BackupId::new(1, 1), number }
+}
+
+impl Site {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        Self { repository: Repository::open(&Location::Directory(dir.path().into()), None).unwrap(), dir }
+    }
+
+    /// A backup by the cluster with this disk, all but its manifest. Its shard has the changes up to position 5.
+    async fn begin(&self, disk: u64, follows: &[u64], rows: &Content, now: i64) -> BackupRun {
+        let manifest = BackupManifest { disks: vec![disk], follows: follows.to_vec(), ..Default::default() };
+        let maker = Maker { manifest, history: Some(history(disk)) };
+        let run = BackupRun::begin(self.repository.clone(), maker, self.dir.path().into(), now).await.unwrap();
+        let mut packer = run.packer(&shard());
+        for (key, value) in rows {
+            packer.push(Key::parse(key).unwrap(), value.clone().into_bytes().into()).unwrap();
+        }
+        run.save_as_of(shard(), packer, None, 5).await.unwrap();
+        run
+    }
+
+    async fn back_up(&self, disk: u64, rows: &Content, now: i64) -> RunFigures {
+        let run = self.begin(disk, &[], rows, now).await;
+        run.finish(now).await.unwrap();
+        run.figures()
+    }
+
+    /// A segment with one change, made within the 100 ms before `millis`.
+    async fn ship(&self, number: u64, millis: i64, position: u64, key: &str, value: Option<&'static str>) {
+        let row = SavedRow::new(Key::parse(key).unwrap(), value.map(Value::from), Lead::NONE);
+        let shards = vec![(shard(), vec![(position, row)])];
+        let slices = vec![ChangeSlice { unchanged_until: millis - 100, millis, shards, behind: Vec::new() }];
+        let name = SegmentName { place: segment(number), millis }.within(history(1));
+        self.repository.objects.put(&name, self.repository.sealed(name.clone(), slices).await.unwrap()).await.unwrap();
+    }
+
+    async fn restore(&self, at: Option<i64>) -> Result<(Content, Vec<String>), BackupError> {
+        let point = self.repository.choose(None, at).await?;
+        let staged = Staged::read(&self.repository, &point, &|_| true, self.dir.path(), &AtomicU64::new(0)).await?;
+        let (mut rows, mut page) = (Content::new(), staged.page(&shard(), None)?);
+        while let Some((last, _)) = page.last().cloned() {
+            rows.extend(
+                page.iter().map(|(key, value)| (key.to_string(), String::from_utf8_lossy(value.as_bytes()).into())),
+            );
+            page = staged.page(&shard(), Some(&last))?;
+        }
+        Ok((rows, staged.lacks))
+    }
+
+    async fn names(&self, folder: &str) -> Vec<String> {
+        let page = self.repository.objects.list(folder.to_owned()).page().await.unwrap().unwrap();
+        page.into_iter().map(|(name, _)| name).collect()
+    }
+}
+
+#[tokio::test]
+async fn of_a_large_shard_only_what_changed_is_uploaded() {
+    let site = Site::new();
+    // More than may wait in memory, and hard to compress.
+    let noise = || (0..250).map(|_| format!("{:016x}", rand::random::<u64>())).collect::<String>();
+    let mut rows: Content = (0..2500).map(|n| (format!("k{n:05}"), noise())).collect();
+    let first = site.back_up(1, &rows, 10).await;
+    assert!(first.uploaded_bytes > 4 << 20 && first.uploaded_bytes == first.bytes, "{first:?}");
+    rows.insert("k00007a".to_owned(), noise());
+    rows.remove("k02000");
+    let second = site.back_up(1, &rows, 20).await;
+    assert!(second.uploaded_bytes < first.bytes / 4, "{second:?}");
+    assert!(site.restore(None).await.unwrap().0 == rows);
+}
+
+#[tokio::test]
+async fn changes_are_replayed_up_to_the_moment_and_gaps_are_told() {
+    let site = Site::new();
+    let run = site.begin(1, &[], &content(&[("a", "saved"), ("b", "saved")]), 1_000).await;
+    run.finish_before(Some(segment(998)), 1_000).await.unwrap();
+    site.ship(998, 1_000, 5, "older than the backup", Some("x")).await;
+    site.ship(999, 5_000, 6, "a", None).await;
+    site.ship(1000, 9_000, 7, "b", Some("new")).await;
+    assert_eq!(site.restore(Some(4_999)).await.unwrap(), (content(&[("a", "saved"), ("b", "saved")]), vec![]));
+    assert_eq!(site.restore(Some(8_000)).await.unwrap(), (content(&[("b", "saved")]), vec![]));
+    assert_eq!(site.restore(None).await.unwrap(), (content(&[("b", "new")]), vec![]));
+    assert!(site.restore(Some(20_000)).await.unwrap().1[0].contains("no changes are recorded between"));
+    assert!(matches!(site.restore(Some(999)).await, Err(BackupError::NoBackup(_))));
+
+    site.repository.objects.delete(site.names("changes/").await.remove(1)).await.unwrap();
+    let error = site.restore(None).await.unwrap_err().to_string();
+    assert!(error.contains("missing") && error.contains(&format!("--at {}", show_date(1_000))), "{error}");
+    assert!(site.restore(Some(1_000)).await.is_ok());
+}
+
+#[tokio::test]
+async fn clearing_leaves_the_last_backup_what_it_needs_and_what_is_under_way() {
+    let site = Site::new();
+    let (old, new) = (content(&[("k", "old")]), content(&[("k", "new")]));
+    site.back_up(2, &Content::new(), 5).await;
+    drop(site.begin(1, &[], &content(&[("k", "of a node that died")]), 5).await);
+    site.back_up(1, &old, 10).await;
+    let paused = site.begin(1, &[], &old, 15).await;
+    site.back_up(1, &new, 20).await;
+    site.begin(1, &[], &new, 30).await.finish_before(Some(segment(1)), 30).await.unwrap();
+    site.ship(0, 25, 1, "k", None).await;
+    site.ship(1, 35, 2, "k", None).await;
+    let under_way = site.begin(1, &[], &content(&[("k", "newest")]), 40).await;
+
+    assert_eq!(site.repository.clear_away(history(1), 19).await.unwrap(), 1, "what the dead node left");
+    assert_eq!(site.restore(Some(19)).await.unwrap().0, old);
+    assert_eq!(site.repository.clear_away(history(1), i64::MAX).await.unwrap(), 4, "two manifests, a chunk, a segment");
+    assert!(paused.finish(50).await.is_err(), "its rows are gone");
+    assert_eq!(site.restore(None).await.unwrap().0, new);
+    under_way.finish(60).await.unwrap();
+    assert_eq!(site.restore(None).await.unwrap().0, content(&[("k", "newest")]));
+    assert_eq!(site.names(&format!("backups/{}/", history(2))).await.len(), 1, "another cluster's");
+}
+
+#[tokio::test]
+async fn damage_is_found_and_not_handed_on() {
+    let (site, rows) = (Site::new(), content(&[("k", "v")]));
+    site.back_up(1, &rows, 10).await;
+    let chunk = site.dir.path().join(site.names("rows/").await.remove(0));
+    let mut bytes = std::fs::read(&chunk).unwrap();
+    bytes[10] ^= 1;
+    std::fs::write(&chunk, bytes).unwrap();
+    assert!(site.restore(None).await.unwrap_err().to_string().contains("acme/pay"));
+    site.back_up(1, &rows, 20).await;
+    assert_eq!(site.restore(None).await.unwrap().0, rows);
+}
+
+#[tokio::test]
+async fn of_several_clusters_only_a_successor_is_preferred() {
+    let site = Site::new();
+    let (first, second) = (content(&[("k", "first")]), content(&[("k", "second")]));
+    site.back_up(1, &first, 1_500).await;
+    site.back_up(9, &Content::new(), 9_000).await;
+    assert_eq!(site.restore(None).await.unwrap().0, first, "an empty cluster buries nothing");
+    site.begin(2, &[1], &second, 2_500).await.finish(2_500).await.unwrap();
+    assert_eq!(site.restore(None).await.unwrap().0, second);
+    assert_eq!(site.restore(Some(2_000)).await.unwrap().0, first);
+    site.back_up(1, &first, 3_000).await;
+    let error = site.restore(None).await.unwrap_err().to_string();
+    assert!(error.contains("several clusters") && error.contains(&history(2).to_string()), "{error}");
+}

@@ -1,0 +1,267 @@
+//! `backup` and `restore` where the place is a repository: in S3, or in a directory that `[backup]` or `file://` has filled.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use outrigger::backup::{
+    BackupError, BackupId, BackupName, BackupRun, ChunkPacker, Location, Maker, Repository, RestorePoint, RunFigures,
+    Staged, show_date,
+};
+use outrigger::client::Client;
+use outrigger::clock::OsClock;
+use outrigger::types::{Expiry, Key, Kind, ShardId, Value};
+use serde_json::json;
+
+use super::failure::Failure;
+use super::global::Global;
+use super::manifest::{self, MANIFEST, cannot};
+use super::output::{self, Tone};
+use super::progress;
+use super::selection::Selection;
+
+/// Manifests that a list reads at once.
+const READS_MAX: usize = 4;
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Options for a repository")]
+pub(super) struct RepositoryOptions {
+    /// The file with the key that encrypts the backups [also: OUTRIGGER__BACKUP__KEY_FILE]
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Where rows lie on their way [default: TMPDIR, or the working directory where that cannot be written]
+    #[arg(long, value_name = "DIR")]
+    scratch: Option<PathBuf>,
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Settings(why) => Self::Configuration(why),
+            BackupError::Unreachable(why) => Self::Unavailable(why),
+            other => Self::other(other),
+        }
+    }
+}
+
+/// The repository that `place` names as a URL. None where it is a path.
+pub(super) fn named(place: &Path) -> Result<Option<Location>, Failure> {
+    let Some(text) = place.to_str().filter(|text| text.contains("://")) else { return Ok(None) };
+    Location::parse(text)
+        .map(Some)
+        .ok_or_else(|| Failure::Usage(format!("that is no place: want {}", Location::WANTED)))
+}
+
+/// The same, or the repository that is found in that directory.
+pub(super) fn found(place: &Path) -> Result<Option<Location>, Failure> {
+    let is_one = || !place.join(MANIFEST).exists() && Repository::is_at(place);
+    Ok(named(place)?.or_else(|| is_one().then(|| Location::Directory(place.to_owned()))))
+}
+
+/// Reads `--at`, to Unix milliseconds.
+pub(super) fn moment(text: &str) -> Result<i64, String> {
+    let wrong =
+        || "want a date and time with its zone, as in 2027-01-31T12:00:00Z or 2027-01-31T13:00:00+01:00".to_owned();
+    let (local, minutes_east) = match text.strip_suffix(['Z', 'z']) {
+        Some(local) => (local, 0),
+        None => {
+            let (local, zone) = text.split_at_checked(text.len().saturating_sub(6)).ok_or_else(wrong)?;
+            let sign =
+                [("+", 1), ("-", -1)].into_iter().find_map(|(mark, sign)| Some((zone.strip_prefix(mark)?, sign)));
+            let (zone, sign) = sign.ok_or_else(wrong)?;
+            let (hours, minutes) = zone.split_once(':').ok_or_else(wrong)?;
+            let number =
+                |text: &str| text.parse::<u8>().ok().filter(|number| *number < 60).map(i64::from).ok_or_else(wrong);
+            (local, sign * (number(hours)? * 60 + number(minutes)?))
+        }
+    };
+    let since =
+        humantime::parse_rfc3339_weak(local).ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+    Ok(since.and_then(|since| i64::try_from(since.as_millis()).ok()).ok_or_else(wrong)? - minutes_east * 60_000)
+}
+
+/// Reads `--history`.
+pub(super) fn history(text: &str) -> Result<BackupId, String> {
+    BackupId::parse(text).ok_or_else(|| "want a history as --list shows it".to_owned())
+}
+
+fn date() -> i64 {
+    OsClock::shared().now().wall / 1_000_000
+}
+
+impl RepositoryOptions {
+    /// A plain directory is never encrypted, so a key must not be taken in silence.
+    pub(super) fn refuse(&self) -> Result<(), Failure> {
+        if self.key_file.is_none() && self.scratch.is_none() {
+            return Ok(());
+        }
+        Err(Failure::Usage("--key-file and --scratch are for a repository: name one with s3:// or file://".to_owned()))
+    }
+
+    pub(super) fn open(&self, location: &Location) -> Result<Arc<Repository>, Failure> {
+        let of_node =
+            || std::env::var_os("OUTRIGGER__BACKUP__KEY_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
+        Ok(Repository::open(location, self.key_file.clone().or_else(of_node).as_deref())?)
+    }
+
+    /// In a pod only the volumes can be written, and the working directory is one.
+    fn scratch(&self) -> PathBuf {
+        let is_writable = |path: &PathBuf| rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok();
+        self.scratch.clone().or_else(|| Some(std::env::temp_dir()).filter(is_writable)).unwrap_or_else(|| ".".into())
+    }
+
+    /// Adds a backup of the selected shards to the repository.
+    pub(super) async fn back_up(&self, location: &Location, jobs: usize, global: &Global) -> Result<(), Failure> {
+        if global.is_local() {
+            return Err(Failure::Usage("--consistency local saves to a plain directory alone: name one".to_owned()));
+        }
+        let (clock, selection, repository) = (OsClock::shared(), Selection::of(global)?, self.open(location)?);
+        let (client, scratch, began, date_began) =
+            (global.client()?.build(), self.scratch(), clock.now().monotonic, date());
+        let mut shards = client.copyable(selection.org()).await?.shards;
+        shards.retain(|shard| selection.has(shard));
+        if let Some(failure) = selection.not_found("to back up").filter(|_| shards.is_empty()) {
+            return Err(failure);
+        }
+        let (maker, count) = (Maker::of(client.cluster().await?, selection.name()), shards.len() as u64);
+        let run = BackupRun::begin(repository, maker, scratch.clone(), date_began).await?;
+        let saved = futures_util::stream::iter(shards).map(async |shard| {
+            let saved = save(&client, &run, &shard, &scratch).await;
+            saved.map_err(|why| why.map(|why| format!("shard {shard}: {why}")))
+        });
+        let line = || {
+            let RunFigures { shards, uploaded_bytes, .. } = run.figures();
+            format!("backup: {shards} of {}, {} uploaded", output::count(count, "shard"), output::bytes(uploaded_bytes))
+        };
+        progress::show(line, saved.buffer_unordered(jobs).try_collect::<()>()).await?;
+        let BackupName { history, ended, .. } = run.finish(date()).await?;
+        let RunFigures { shards, keys, bytes, uploaded_bytes } = run.figures();
+        let seconds = clock.now().monotonic.saturating_sub(began).as_secs_f64();
+        let summary = if global.client.json {
+            let (to, history) = (location.to_string(), history.to_string());
+            json!({ "to": to, "history": history, "ended": show_date(ended), "shards": shards, "keys": keys,
+                "bytes": bytes, "uploaded_bytes": uploaded_bytes, "seconds": seconds })
+            .to_string()
+        } else {
+            let (shards, keys) = (output::count(shards, "shard"), output::count(keys, "key"));
+            let (bytes, new) = (output::bytes(bytes), output::bytes(uploaded_bytes));
+            format!("{location}: {shards}, {keys}, {bytes} in {seconds:.1} s; {new} uploaded")
+        };
+        Ok(output::print(&format!("{summary}\n"))?)
+    }
+
+    /// Reads and checks the selected shards of `point`.
+    pub(super) async fn stage(
+        &self,
+        repository: &Repository,
+        point: &RestorePoint,
+        selection: &Selection,
+    ) -> Result<Staged, Failure> {
+        let (percent, scratch, wanted) = (AtomicU64::new(0), self.scratch(), |shard: &ShardId| selection.has(shard));
+        let line = || format!("restore: reading the backup, {}%", percent.load(Ordering::Relaxed));
+        Ok(progress::show(line, Staged::read(repository, point, &wanted, &scratch, &percent)).await?)
+    }
+}
+
+/// A file that goes with this.
+struct ScratchCopy(PathBuf);
+
+impl Drop for ScratchCopy {
+    fn drop(&mut self) {
+        // It may never have been made.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+async fn save(client: &Client, run: &BackupRun, shard: &ShardId, scratch: &Path) -> Result<(), Failure> {
+    // One that was dropped meanwhile has no rows to save.
+    let Some(mut copy) = client.copy(shard).await? else { return Ok(()) };
+    let path = ScratchCopy(scratch.join(format!("copy-{:016x}.backup", rand::random::<u64>())));
+    let failed = |error| cannot("write", &path.0, &error);
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path.0).map_err(failed)?;
+    while let Some(piece) = copy.next().await? {
+        file.write_all(&piece).map_err(failed)?;
+    }
+    drop(copy);
+    let packer = run.packer(shard);
+    let packed = tokio::task::spawn_blocking(move || pack(&path.0, packer)).await.map_err(Failure::other)?;
+    Ok(run.save(shard.clone(), packed?).await?)
+}
+
+fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
+    let failed = |why: rusqlite::Error| Failure::Other(format!("its copy cannot be read: {why}"));
+    let file = manifest::open(path).map_err(failed)?;
+    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(failed)?;
+    let mut rows = statement.query([]).map_err(failed)?;
+    while let Some(row) = rows.next().map_err(failed)? {
+        let column = |number: usize| row.get_ref(number).map_err(failed);
+        // Another program wrote it; no node shows it to clients.
+        let Some(key) = column(0)?.as_str().ok().and_then(|key| Key::parse(key).ok()) else { continue };
+        let kind = column(3)?.as_str().map_or(Some(Kind::String), |name| Kind::named(name.as_bytes()));
+        let kind =
+            kind.ok_or_else(|| Failure::other("it has a type that this version does not know: take a newer one"))?;
+        let value = Value::from(Bytes::from(manifest::value(column(1)?)));
+        packer.push(key, value.of_kind(kind).expiring(column(2)?.as_i64().ok().map(Expiry)))?;
+    }
+    Ok(packer)
+}
+
+/// Prints the backups of the repository, and up to when the changes after each history's last one are recorded.
+pub(super) async fn list(repository: &Repository, history: Option<BackupId>, json: bool) -> Result<(), Failure> {
+    let mut names = repository.backups().await?;
+    names.retain(|name| history.is_none_or(|history| name.history == history));
+    let next = names.iter().skip(1).map(Some).chain([None]);
+    let lines = futures_util::stream::iter(names.iter().zip(next)).map(async |(name, next)| {
+        let until = next.filter(|next| next.history == name.history).map(|next| next.ended);
+        (name, repository.point(*name, until).await)
+    });
+    let (mut lines, mut rows) = (lines.buffered(READS_MAX), Vec::new());
+    while let Some((name, point)) = lines.next().await {
+        let (history, ended) = (name.history.to_string(), show_date(name.ended));
+        let point = match point {
+            Err(damage @ BackupError::Damaged { .. }) => {
+                super::failure::complain(&damage.to_string());
+                continue;
+            }
+            point => point?,
+        };
+        let (manifest, (keys, bytes)) = (&point.manifest, point.manifest.size());
+        let until = manifest.is_scheduled().then(|| show_date(point.reach().max(name.ended)));
+        if json {
+            let line = json!({ "history": history, "cluster": manifest.cluster, "only": manifest.only, "ended": ended,
+                "changes_until": until, "keys": keys, "bytes": bytes });
+            output::print(&format!("{line}\n"))?;
+        } else {
+            let only = manifest.only.as_ref().map_or_else(String::new, |only| format!(", {only} alone"));
+            let cluster = super::escape::one_line(&format!("{}{only}", manifest.cluster)).to_string();
+            let until = until.unwrap_or_else(|| "-".to_owned());
+            rows.push((vec![history, cluster, ended, until, keys.to_string(), output::bytes(bytes)], Tone::Plain));
+        }
+    }
+    if !json {
+        let heads = ["HISTORY", "CLUSTER", "BACKUP", "CHANGES UNTIL", ">KEYS", ">SIZE"];
+        output::print(&output::table(&heads, &rows, output::colours()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_moment_has_its_zone() {
+        for noon in ["2027-01-31T12:00:00Z", "2027-01-31 13:30:00+01:30", "2027-01-31T07:00:00.000-05:00"] {
+            assert_eq!(moment(noon).map(show_date).as_deref(), Ok("2027-01-31T12:00:00.000Z"), "{noon}");
+        }
+        for wrong in ["2027-01-31T12:00:00", "2027-01-31", "yesterday", "", "ééééé"] {
+            assert!(moment(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The rows of a backup, in chunks for the jobs that write them. All of it blocks.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use outrigger::backup::Staged;
+use outrigger::clock::OsClock;
+use outrigger::collections;
+use outrigger::types::{Expiry, Kind, ShardId};
+use rusqlite::types::ValueRef;
+use tokio::sync::mpsc;
+
+use super::{Chunk, Counts, Row};
+use crate::cli::failure::Failure;
+use crate::cli::manifest::{self, Entry};
+
+/// Rows in one chunk.
+const CHUNK_ROWS_MAX: usize = 128;
+/// Bytes of values after which a chunk is full.
+const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
+
+/// Sends the rows of one shard's file; ends early where nobody takes them.
+pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
+    let path = entry.path(dir);
+    let failed = |why: &dyn std::fmt::Display| Failure::Other(format!("cannot read {}: {why}", path.display()));
+    let file = manifest::open(&path).map_err(|error| failed(&error))?;
+    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(|error| failed(&error))?;
+    let mut stored = statement.query([]).map_err(|error| failed(&error))?;
+    let mut chunker = Chunker::new(entry.shard(), chunks, counts);
+    while let Some(row) = stored.next().map_err(|error| failed(&error))? {
+        let column = |number: usize| row.get_ref(number).map_err(|error| failed(&error));
+        let key = match column(0)? {
+            ValueRef::Text(bytes) => String::from_utf8(bytes.to_vec()).map_err(|why| format!("{why}")),
+            other => Err(format!("it is no text but {}", other.data_type())),
+        };
+        let key = match key {
+            Ok(key) => key,
+            // Another program wrote it; no node shows it to clients.
+            Err(why) => {
+                counts.leave_out(&entry.shard(), "?".to_owned(), format!("the key cannot be read: {why}"));
+                continue;
+            }
+        };
+        let (value, expires) = (manifest::value(column(1)?).into(), column(2)?.as_i64().ok().map(Expiry));
+        if !chunker.add(key, column(3)?.as_str().ok(), value, expires) {
+            return Ok(());
+        }
+    }
+    chunker.send();
+    Ok(())
+}
+
+/// Sends the rows that were read from a repository; ends early where nobody takes them.
+pub(super) fn of_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
+    for (shard, _) in &staged.shards {
+        let (mut chunker, mut page) = (Chunker::new(shard.clone(), chunks, counts), staged.page(shard, None)?);
+        while let Some(last) = page.last().map(|(key, _)| key.clone()) {
+            for (key, value) in page {
+                let (kind, expires) = (value.kind(), value.expires());
+                if !chunker.add(key.into(), Some(kind.name()), value.into_bytes(), expires) {
+                    return Ok(());
+                }
+            }
+            page = staged.page(shard, Some(&last))?;
+        }
+        chunker.send();
+    }
+    Ok(())
+}
+
+/// Gathers the rows of one shard that are to be restored.
+struct Chunker<'a> {
+    shard: ShardId,
+    chunks: &'a mpsc::Sender<Chunk>,
+    counts: &'a Counts,
+    now: i64,
+    rows: Vec<Row>,
+    bytes: usize,
+}
+
+impl<'a> Chunker<'a> {
+    fn new(shard: ShardId, chunks: &'a mpsc::Sender<Chunk>, counts: &'a Counts) -> Self {
+        Self { shard, chunks, counts, now: OsClock::shared().now().wall, rows: Vec::new(), bytes: 0 }
+    }
+
+    /// False where nobody takes rows any more.
+    fn add(&mut self, key: String, type_name: Option<&str>, value: Bytes, expires: Option<Expiry>) -> bool {
+        if expires.is_some_and(|expires| expires.is_past(self.now)) {
+            return true;
+        }
+        // It would take the lock from its holder, and give it to one that has no token for it.
+        if expires.is_some() && key.starts_with("lock/") {
+            self.counts.locks.fetch_add(1, Ordering::Relaxed);
+            return true;
+        }
+        match as_sent(type_name, value) {
+            Ok((kind, value)) => {
+                self.bytes += value.len();
+                self.rows.push(Row { key, kind, value, expires, tried: false });
+            }
+            Err(why) => self.counts.leave_out(&self.shard, key, why),
+        }
+        (self.rows.len() < CHUNK_ROWS_MAX && self.bytes < CHUNK_BYTES_SOFT_MAX) || self.send()
+    }
+
+    /// Nobody takes it where a job has failed, which tells why.
+    fn send(&mut self) -> bool {
+        let rows = std::mem::take(&mut self.rows);
+        self.bytes = 0;
+        rows.is_empty() || self.chunks.blocking_send(Chunk { shard: self.shard.clone(), rows }).is_ok()
+    }
+}
+
+/// A stored value as clients send it, with the type that its file names.
+fn as_sent(type_name: Option<&str>, stored: Bytes) -> Result<(Kind, Bytes), String> {
+    let Some(name) = type_name else { return Ok((Kind::String, stored)) };
+    let kind = Kind::named(name.as_bytes()).ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
+    collections::check(kind, &stored).map_err(|why| format!("it is no {kind}: {why}"))?;
+    Ok((kind, if kind.is_string() { stored } else { collections::to_json(kind, &stored).into() }))
+}
