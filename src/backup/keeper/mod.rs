@@ -48,7 +48,7 @@ pub(crate) struct Keeper {
 impl Keeper {
     /// To be called before clients are let in: a write to a new cluster would make it an established one.
     pub(crate) async fn start(parts: KeeperParts) -> Self {
-        let (parts, tap, stop) = (Arc::new(parts), Arc::new(ChangeTap::default()), CancellationToken::new());
+        let (tap, parts, stop) = (Arc::new(ChangeTap::of(&parts.store)), Arc::new(parts), CancellationToken::new());
         parts.replicator.subscribe(tap.clone());
         let may_be_new = parts.config.restore_if_new && !fill::has_shards(&parts).await.unwrap_or(false);
         show(&parts, &Ledger::read(&parts.store).await.unwrap_or_default().0, may_be_new);

@@ -4,12 +4,13 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
 use crate::backup::format::SavedRow;
 use crate::clock::Lead;
-use crate::store::{Frame, Subscriber};
+use crate::store::{Frame, Store, Subscriber};
 use crate::types::{Key, ShardId, Value};
 
 /// The most that waits here, in bytes. Beyond it the record is broken off, and a backup has to close the gap.
@@ -22,6 +23,7 @@ pub(super) type ShardChanges = (ShardId, Vec<(u64, SavedRow)>);
 
 #[derive(Default)]
 pub(super) struct ChangeTap {
+    store: Weak<Store>,
     is_open: AtomicBool,
     tapped: Mutex<Tapped>,
 }
@@ -40,6 +42,16 @@ fn cost(key: &Key, value: Option<&Value>) -> usize {
 }
 
 impl ChangeTap {
+    pub(super) fn of(store: &Arc<Store>) -> Self {
+        Self { store: Arc::downgrade(store), ..Self::default() }
+    }
+
+    /// A row that was fetched waits for the journal, and a newer record of its key may be committed meanwhile.
+    fn is_overtaken(&self, frame: &Frame) -> bool {
+        let stored = self.store.upgrade().and_then(|store| store.known(&frame.shard, &frame.key).ok()?);
+        stored.is_some_and(|stored| stored.ballot() > frame.ballot)
+    }
+
     pub(super) fn open(&self) {
         *self.tapped.lock() = Tapped::default();
         self.is_open.store(true, Ordering::SeqCst);
@@ -98,6 +110,10 @@ impl Subscriber for ChangeTap {
 
     fn on_commit_together(&self, frames: &[Frame]) {
         let Some(first) = frames.first().filter(|first| self.is_open() && !first.shard.is_system()) else { return };
+        let frames: Vec<_> = frames.iter().filter(|frame| !self.is_overtaken(frame)).collect();
+        if frames.is_empty() {
+            return;
+        }
         let mut tapped = self.tapped.lock();
         let Tapped { position, bytes, shards } = &mut *tapped;
         *position += 1;
@@ -139,6 +155,24 @@ mod tests {
         rows.sort_unstable();
         assert_eq!(rows, [(1, "b", true), (3, "a", false)]);
         assert_eq!(tap.tapped.lock().bytes, 0);
+    }
+
+    /// The older value was shipped last, and a restore lost the write after it.
+    #[tokio::test]
+    async fn a_frame_that_comes_after_a_newer_one_is_left_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::new(dir.path()).unwrap();
+        let tap = ChangeTap::of(&store);
+        tap.open();
+        let rows_after = |version: i64| {
+            let ballot = Ballot(version << 12);
+            let frame = Frame { upd: ballot, ballot, ..frame("a", "k", Op::Put("v".into())) };
+            store.on_commit(&frame);
+            tap.on_commit(&frame);
+            tap.take(|_| true, Lead::NONE).unwrap().0.iter().map(|(_, rows)| rows.len()).sum::<usize>()
+        };
+        assert_eq!([2, 1, 3].map(rows_after), [1, 0, 1]);
+        store.close().await.unwrap();
     }
 
     #[test]
