@@ -1,0 +1,58 @@
+#!/usr/bin/env bash
+# Small collections on a three-node dev cluster, beside one redis-server with `appendfsync always`, in turns. 64 clients, 10,000 keys.
+# Prints the median of ROUNDS.
+#
+#   cargo build --release && benches/collections.sh
+#
+# Needs redis-server and redis-benchmark. ROUNDS, REQUESTS and BINARY may be set.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+rounds=${ROUNDS:-3} requests=${REQUESTS:-30000} binary=${BINARY:-target/release/outrigger}
+dir=$(mktemp -d "${TMPDIR:-/tmp}/og-collections.XXXX")
+pids=()
+trap 'kill "${pids[@]}" 2> /dev/null; wait 2> /dev/null; rm -rf "$dir"' EXIT
+
+"$binary" dev --nodes 3 --dir "$dir" > /dev/null 2>&1 &
+pids+=($!)
+ours=$dir/a/outrigger.sock
+is_ready() { [ "$(redis-cli -s "$1" HSET ready f v 2>&1)" = 0 ]; }
+wait_for() { for _ in $(seq 300); do is_ready "$1" && return; sleep 0.1; done; echo "nothing serves at $1" >&2; exit 1; }
+wait_for "$ours"
+redis-server --port 0 --unixsocket "$dir/redis.sock" --dir "$dir" --save '' --appendonly yes --appendfsync always > /dev/null &
+pids+=($!)
+wait_for "$dir/redis.sock"
+
+rate() { # socket clients requests command...
+  redis-benchmark -s "$1" -c "$2" -n "$3" -r 10000 --csv "${@:4}" 2> /dev/null | tail -1 | tr -d '"' | cut -d, -f2
+}
+on_all_nodes() { # command...: requests a second, until the last node's clients are done
+  local began=$EPOCHREALTIME node writers=()
+  for node in a b c; do
+    rate "$dir/$node/outrigger.sock" 21 $((requests / 3)) "$@" > /dev/null &
+    writers+=($!)
+  done
+  wait "${writers[@]}"
+  awk -v count="$requests" -v began="$began" -v now="$EPOCHREALTIME" 'BEGIN { print count / (now - began) }'
+}
+median() { sort -n | awk '{ v[NR] = $1 } END { print v[int((NR + 1) / 2)] }'; }
+row() { # title one|all command...
+  local figures=() theirs=()
+  for _ in $(seq "$rounds"); do
+    if [ "$2" = all ]; then figures+=("$(on_all_nodes "${@:3}")"); else figures+=("$(rate "$ours" 64 "$requests" "${@:3}")"); fi
+    theirs+=("$(rate "$dir/redis.sock" 64 "$requests" "${@:3}")")
+  done
+  awk -v title="$1" -v ours="$(printf '%s\n' "${figures[@]}" | median)" -v theirs="$(printf '%s\n' "${theirs[@]}" | median)" \
+    'BEGIN { printf "%-32s%10.0f%10.0f%8.2f\n", title, ours, theirs, ours / theirs }'
+}
+
+printf '%-32s%10s%10s%8s\n' 'per second' outrigger redis ratio
+row SET one SET k:__rand_int__ value
+row HSET one HSET h:__rand_int__ field value:__rand_int__
+row LPUSH one LPUSH l:__rand_int__ value
+row SADD one SADD s:__rand_int__ member:__rand_int__
+row ZADD one ZADD z:__rand_int__ 1 member:__rand_int__
+row 'HINCRBY, one key' one HINCRBY hot field 1
+row 'HINCRBY, one key, three nodes' all HINCRBY hot field 1
+row HGET one HGET h:__rand_int__ field
+row LRANGE one LRANGE l:__rand_int__ 0 4
