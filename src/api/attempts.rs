@@ -14,6 +14,7 @@
 //! A write that is not answered in time is not tried again: it may have been made.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -25,8 +26,10 @@ use super::error::ApiError;
 use super::guest::Guest;
 use super::load::{Demand, Pass, is_heavy};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
+use super::pages::PageSupply;
 use super::scratch::{RowVersion, Scratch, check_held, unchanged_since};
 use super::service::Service;
+use super::transact;
 use super::turns::Turn;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX, Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
@@ -56,7 +59,7 @@ pub(super) struct Attempts<'a> {
     /// The keys that the commands name, once a script has used others.
     named: Option<BTreeSet<Key>>,
     listable: Listable,
-    has_time_for_many: bool,
+    pages: Arc<PageSupply>,
     /// What must not have changed.
     pinned: BTreeMap<Key, RowVersion>,
     rows: RowsByKey,
@@ -139,6 +142,10 @@ impl Guest {
         Ok(Attempts { is_charged: true, ..self.begin_attempts(at.shard, vec![at.key], bytes).await? })
     }
 
+    pub(super) fn page_supply(&self, shard: ShardId) -> PageSupply {
+        PageSupply::new(Arc::clone(self.service()), shard)
+    }
+
     pub(super) fn scratch(&self, rows: &RowsByKey) -> Scratch {
         Scratch::new(rows, self.time(), self.lead(), self.config().value_bytes_max)
     }
@@ -146,6 +153,7 @@ impl Guest {
     async fn begin_attempts(&self, shard: ShardId, keys: Vec<Key>, bytes: usize) -> Result<Attempts<'_>, ApiError> {
         let (turns, pass, deadline) = self.service().begin_work(&shard, &keys, bytes).await?;
         let rows = self.service().rows_at_hand(&shard, &keys).await?;
+        let pages = Arc::new(self.page_supply(shard.clone()));
         Ok(Attempts {
             guest: self,
             shard,
@@ -155,7 +163,7 @@ impl Guest {
             is_proved: false,
             named: None,
             listable: Listable::NotYet,
-            has_time_for_many: false,
+            pages,
             is_charged: false,
             made: 0,
             deadline,
@@ -171,17 +179,40 @@ impl Attempts<'_> {
         self.guest.scratch(&self.rows).covering(&self.keys)
     }
 
+    pub(super) fn pages(&self) -> Arc<PageSupply> {
+        Arc::clone(&self.pages)
+    }
+
     pub(super) fn local_copy(&self) -> LocalCopy {
         LocalCopy {
             shard: self.shard.clone(),
             listable: self.listable.clone(),
-            has_time_for_many: self.has_time_for_many,
+            has_time_for_many: self.pages.has_time_for_many,
         }
     }
 
-    pub(super) fn allow_time_for_many(&mut self) {
-        self.has_time_for_many = true;
-        self.allow_time(TRANSACTION_KEYS_MAX, 0);
+    /// Gets what the work on the last scratch, which is `what`, has stopped for, so that it can be done again. Any other stop is the error to
+    /// tell the client. True where the rows were read anew.
+    pub(super) async fn provide(&mut self, what: &str, stop: Stop) -> Result<bool, ApiError> {
+        match stop {
+            Stop::NeedsTime => {
+                Arc::make_mut(&mut self.pages).has_time_for_many = true;
+                self.allow_time(TRANSACTION_KEYS_MAX, 0);
+            }
+            Stop::NeedsList => self.catch_up().await?,
+            Stop::NeedsLevel if !self.deadline.left().is_zero() => self.guest.service().ask_for_pages().await?,
+            Stop::NeedsPages(missing) => {
+                Arc::make_mut(&mut self.pages).refill(*missing, &self.deadline).await?;
+                if !self.keys.is_empty() {
+                    let rows = self.read(self.deadline.for_replicas()).await?;
+                    (self.rows, self.is_proved, self.listable) = (rows, true, Listable::NotYet);
+                    return Ok(true);
+                }
+            }
+            Stop::Waited => return Err(given_up(self.made, &self.deadline)),
+            stop => return Err(stop.error(what, self.deadline.within)),
+        }
+        Ok(false)
     }
 
     fn allow_time(&mut self, keys: usize, bytes: usize) {
@@ -189,7 +220,7 @@ impl Attempts<'_> {
     }
 
     /// Fetches what a majority has of the shard, so that the next attempt can list its keys.
-    pub(super) async fn catch_up(&mut self) -> Result<(), ApiError> {
+    async fn catch_up(&mut self) -> Result<(), ApiError> {
         let service = self.guest.let_through(Want::Read(&self.shard), &self.shard, 1, None).await?;
         let found = async {
             service.catch_up(&self.shard, Consistency::Quorum).await?;
@@ -236,14 +267,6 @@ impl Attempts<'_> {
         turns.map(|turns| self.turns.extend(turns)).is_some()
     }
 
-    /// What to tell the client where the work on the last scratch, which is `what`, was stopped.
-    pub(super) fn stopped(&self, what: &str, stop: Stop) -> ApiError {
-        match stop {
-            Stop::Waited => given_up(self.made, &self.deadline),
-            stop => stop.error(what, self.deadline.within),
-        }
-    }
-
     /// Puts what was done on the last scratch into effect.
     pub(super) async fn settle(&mut self, scratch: &Scratch) -> Result<Settled, ApiError> {
         let mut transaction = scratch.transaction();
@@ -263,7 +286,11 @@ impl Attempts<'_> {
                 return Ok(Settled::Done);
             }
         }
-        self.allow_time(self.keys.len(), self.pass.bytes().max(transaction.weight()));
+        // They need no conditions: whoever else writes a page writes its head too.
+        let pages = scratch.page_changes();
+        let rows = self.keys.len() + pages.len();
+        transaction.then.extend(pages);
+        self.allow_time(rows, self.pass.bytes().max(transaction.weight()));
         if self.made >= ATTEMPTS_MAX || self.deadline.left().is_zero() {
             return Err(given_up(self.made, &self.deadline));
         }
@@ -277,6 +304,7 @@ impl Attempts<'_> {
         };
         let Some(rows) = changed else { return Ok(Settled::Done) };
         (self.rows, self.is_proved, self.listable) = (rows, true, Listable::NotYet);
+        Arc::make_mut(&mut self.pages).is_contended = true;
         Ok(if self.is_same() { Settled::Again } else { Settled::Overtaken })
     }
 
@@ -324,8 +352,12 @@ impl Attempts<'_> {
     }
 
     async fn transact(&mut self, transaction: Transaction, left: Duration) -> Result<Transacted, ApiError> {
-        let service = self.guest.admit_transaction(&self.shard, &transaction).await?;
-        service.transact_with(&mut self.pass, &self.shard, transaction, left).await
+        if self.is_charged {
+            transact::check(&transaction)?;
+        } else {
+            self.guest.admit_transaction(&self.shard, &transaction).await?;
+        }
+        self.guest.service().transact_with(&mut self.pass, &self.shard, transaction, left).await
     }
 
     /// What reads of all keys came to.

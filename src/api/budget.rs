@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use super::error::ApiError;
 use crate::clock::Clock;
+use crate::collections::paged::WantedPage;
+use crate::types::Key;
 
 /// What a task does before it lets others run.
 pub(super) const SLICE_STEPS: usize = 1 << 20;
@@ -103,7 +105,18 @@ pub(super) enum Stop {
     NeedsList,
     /// It uses many keys that it was not given, and is to run again with the time of a large transaction.
     NeedsTime,
+    /// It has not found these pages, and is to run again once they were looked for.
+    NeedsPages(Box<MissingPages>),
+    /// It makes a collection too large for one value, and is to run again once the cluster has said whether that may get pages.
+    NeedsLevel,
     Failed(ApiError),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct MissingPages {
+    pub(super) pages: Vec<WantedPage>,
+    /// The keys of heads that came from this node's copy, and that the next attempt takes from there again.
+    pub(super) heads: Vec<Key>,
 }
 
 impl From<ApiError> for Stop {
@@ -120,10 +133,12 @@ impl Stop {
             Self::Spent => ApiError::TooLarge(format!(
                 "{what} took too much time (it may take {within}; do less at once): it was stopped, and nothing was written"
             )),
-            Self::Waited | Self::NeedsList | Self::NeedsTime => ApiError::Busy(format!(
-                "{what} may take {within}, and spent that waiting for its keys or for other long commands; nothing was written, \
+            Self::Waited | Self::NeedsList | Self::NeedsTime | Self::NeedsPages(_) | Self::NeedsLevel => {
+                ApiError::Busy(format!(
+                    "{what} may take {within}, and spent that waiting for its keys or for other long commands; nothing was written, \
                  try again"
-            )),
+                ))
+            }
             Self::Failed(why) => why,
         }
     }

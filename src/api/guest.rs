@@ -144,7 +144,7 @@ impl Guest {
     }
 
     /// For what asks the gate itself: `transact.rs` and `attempts.rs`. Dialects go through the methods here and there.
-    pub(super) fn service(&self) -> &Service {
+    pub(super) fn service(&self) -> &Arc<Service> {
         &self.service
     }
 

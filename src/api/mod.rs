@@ -34,6 +34,7 @@ mod local_copy;
 mod locks;
 pub(crate) mod messages;
 mod metrics;
+mod pages;
 mod place;
 mod port;
 mod presence;

@@ -8,7 +8,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use super::error::ApiError;
 use super::messages::Publication;
+use super::pages::WrittenPages;
 use crate::clock::Lead;
+use crate::collections::paged::{Life, PageWrites, life_of};
+
 use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Ballot, Causes, Key, Kind, Value};
@@ -41,6 +44,8 @@ fn bytes_of(row: Option<&Row>) -> usize {
 #[derive(Debug, Clone, Default)]
 struct Cell {
     before: RowVersion,
+    /// Of the collection that was there, if that had pages.
+    life: Option<Life>,
     now: Option<Row>,
     /// What was there before has made a difference.
     is_read: bool,
@@ -48,6 +53,13 @@ struct Cell {
     /// Only its bytes were written.
     keeps_expiry: bool,
     causes: Causes,
+}
+
+impl Cell {
+    fn of(row: Option<Row>) -> Self {
+        let life = row.as_ref().and_then(|row| life_of(&row.value));
+        Self { before: row.as_ref().map(|row| row.upd), life, now: row, ..Self::default() }
+    }
 }
 
 /// See the [module](self).
@@ -67,6 +79,7 @@ pub(super) struct Scratch {
     adopted: usize,
     /// How many random numbers were drawn.
     draws: u64,
+    pages: WrittenPages,
 }
 
 impl Scratch {
@@ -75,8 +88,8 @@ impl Scratch {
         // The replicas may have judged these rows by another clock.
         let ends = rows.values().filter_map(|row| row.value.expires()).map(|expires| expires.0 - 1);
         let time = ends.fold(time, i64::min);
-        let cell = |row: &Row| Cell { before: Some(row.upd), now: Some(row.clone()), ..Cell::default() };
-        let cells = rows.iter().map(|(key, row)| (key.clone(), cell(row))).collect();
+
+        let cells = rows.iter().map(|(key, row)| (key.clone(), Cell::of(Some(row.clone())))).collect();
         let held_bytes = rows.values().map(Some).map(bytes_of).sum();
         Self {
             held_bytes,
@@ -86,6 +99,7 @@ impl Scratch {
             cells,
             adopted: 0,
             draws: 0,
+            pages: WrittenPages::default(),
             messages: Vec::new(),
             message_bytes: 0,
         }
@@ -124,7 +138,7 @@ impl Scratch {
     pub(super) fn adopt(&mut self, key: &Key, row: Option<Row>) {
         self.adopted += 1;
         self.held_bytes += bytes_of(row.as_ref());
-        self.cells.insert(key.clone(), Cell { before: row.as_ref().map(|row| row.upd), now: row, ..Cell::default() });
+        self.cells.insert(key.clone(), Cell::of(row));
     }
 
     pub(super) fn check_size(&self) -> Result<(), ApiError> {
@@ -248,6 +262,38 @@ impl Scratch {
             }
         }
         transaction
+    }
+}
+
+/// Collections that have pages.
+impl Scratch {
+    pub(super) fn written_pages(&self) -> &WrittenPages {
+        &self.pages
+    }
+
+    /// Takes over what a command has written.
+    pub(super) fn write_pages(&mut self, all: Vec<PageWrites>) -> Result<(), ApiError> {
+        all.into_iter().try_for_each(|writes| self.pages.add(writes))
+    }
+
+    /// The keys that had one of these lives, if any key was taken from this node's copy.
+    pub(super) fn adopted_heads(&self, is_wanted: impl Fn(Life) -> bool) -> Vec<Key> {
+        let heads = self.cells.iter().filter(|(_, cell)| self.adopted > 0 && cell.life.is_some_and(&is_wanted));
+        heads.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// What belongs to its [transaction](Self::transaction) beside the keys: the pages of the collections that are left, and an anchor
+    /// for each that has come to its key.
+    pub(super) fn page_changes(&self) -> Vec<(Key, Change)> {
+        let mut changes = Vec::new();
+        for (key, cell) in self.cells.iter().filter(|(_, cell)| cell.is_written) {
+            let Some(life) = cell.now.as_ref().and_then(|row| life_of(&row.value)) else { continue };
+            if cell.life != Some(life) {
+                changes.push((life.anchor_key(), Change::Put(key.as_str().as_bytes().to_vec().into())));
+            }
+            changes.extend(self.pages.changes_of(life));
+        }
+        changes
     }
 }
 

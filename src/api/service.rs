@@ -43,6 +43,9 @@ const ORG_LISTS_MAX: usize = 4;
 /// knows whether anything was written.
 pub(super) const REPLICATOR_SLACK: Duration = Duration::from_millis(500);
 
+/// For so long after the cluster has refused pages it is not asked again.
+const PAGES_REFUSED_FOR: Duration = Duration::from_secs(2);
+
 /// The bounds that requests are held to.
 #[derive(Debug, Clone)]
 pub struct ServiceConfig {
@@ -83,6 +86,8 @@ pub struct Service {
     pub(crate) messages: Arc<Hub>,
     /// Of changes that are worked out here: those of one key would only come too late for each other.
     pub(super) turns: Queues,
+    /// Why collections may not get pages, and when the cluster said so.
+    pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
     has_page: AtomicBool,
     pub(super) tracer: OnceLock<Arc<Tracer>>,
     draining: AtomicBool,
@@ -129,6 +134,7 @@ impl Service {
             lock_queues: Queues::default(),
             messages: Hub::new(),
             turns: Queues::default(),
+            pages_refused: parking_lot::Mutex::default(),
             has_page: AtomicBool::new(false),
             tracer: OnceLock::new(),
             draining: AtomicBool::new(false),
@@ -263,6 +269,20 @@ impl Service {
             return Err(ApiError::Invalid(format!("{WHAT} needs a quorum: local writes take strings alone")));
         }
         self.require_protocol(ProtocolLevel::TYPED_VALUES, WHAT).await
+    }
+
+    /// Asks the cluster whether collections may get pages. One that may not stays one value, as far as that goes.
+    pub(super) async fn ask_for_pages(&self) -> Result<(), ApiError> {
+        match self.require_protocol(ProtocolLevel::PAGED_VALUES, "a collection of more than value_size_max").await {
+            Err(why @ ApiError::Rejected(_)) => *self.pages_refused.lock() = Some((why, self.monotonic())),
+            ended => ended?,
+        }
+        Ok(())
+    }
+
+    pub(super) fn recent_refusal_of_pages(&self) -> Option<ApiError> {
+        let (why, at) = self.pages_refused.lock().clone()?;
+        (self.monotonic() < at + PAGES_REFUSED_FOR).then_some(why)
     }
 
     /// The shard, if it can be read without waiting for it to be opened.

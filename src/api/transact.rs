@@ -99,7 +99,8 @@ impl Guest {
         // Before it costs the org anything.
         check(transaction)?;
         let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
-        self.let_through(want, shard, transaction.keys().len(), growth_by(transaction)).await
+        let named = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
+        self.let_through(want, shard, named, growth_by(transaction)).await
     }
 }
 
@@ -109,7 +110,7 @@ fn demand<'a>(shard: &'a ShardId, keys: &'a [Key], transaction: &Transaction, ti
 }
 
 /// Refuses what no node would take.
-fn check(transaction: &Transaction) -> Result<(), ApiError> {
+pub(super) fn check(transaction: &Transaction) -> Result<(), ApiError> {
     let Transaction { when, then, otherwise } = transaction;
     let parts = when.len().max(then.len()).max(otherwise.len());
     if parts > TRANSACTION_PARTS_MAX {

@@ -20,8 +20,10 @@ impl ProtocolLevel {
     pub const LARGE_TRANSACTIONS: Self = Self(4);
     /// Values that are hashes, lists, sets or sorted sets.
     pub(crate) const TYPED_VALUES: Self = Self(5);
+    /// Collections that lie in pages, and the internal keys of these.
+    pub(crate) const PAGED_VALUES: Self = Self(6);
     /// The newest that this build knows.
-    pub(crate) const NEWEST: Self = Self::TYPED_VALUES;
+    pub(crate) const NEWEST: Self = Self::PAGED_VALUES;
 
     /// None for the base, which is never written down: builds before levels refuse what names one.
     pub(crate) fn if_raised(self) -> Option<Self> {

@@ -1,4 +1,4 @@
-//! The stored form of every collection: a sequence of byte strings, any of which is found without reading the others.
+//! The stored form of a flat collection, and of the parts of a page: a sequence of byte strings, any of which is found without reading the others.
 //!
 //! ```text
 //!   format: 1 │ n, 4 bytes │ n ends, 4 bytes each │ the bytes of the n cells
@@ -26,7 +26,7 @@ pub(super) fn require(holds: bool, otherwise: &'static str) -> Result<(), Malfor
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Cells {
+pub struct Cells {
     bytes: Bytes,
     count: usize,
 }
@@ -84,6 +84,10 @@ impl Cells {
 
     pub(super) fn get(&self, place: usize) -> &[u8] {
         self.run(&(place..place.saturating_add(1)))
+    }
+
+    pub(super) fn shared(&self, place: usize) -> Bytes {
+        self.bytes.slice_ref(self.get(place))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
@@ -149,6 +153,46 @@ impl Cells {
     }
 }
 
+/// Makes [`Cells`] one by one.
+#[derive(Default)]
+pub(super) struct CellsBuilder {
+    ends: Vec<[u8; CELL_OVERHEAD_BYTES]>,
+    data: Vec<u8>,
+}
+
+impl CellsBuilder {
+    pub(super) fn push(&mut self, cell: &[u8]) {
+        self.push_joined(&[cell]);
+    }
+
+    pub(super) fn push_joined(&mut self, parts: &[&[u8]]) {
+        parts.iter().for_each(|part| self.data.extend_from_slice(part));
+        self.ends.push(narrow(self.data.len()).to_be_bytes());
+    }
+
+    /// Of the stored form.
+    pub(super) fn bytes(&self) -> usize {
+        HEADER_BYTES + CELL_OVERHEAD_BYTES * self.ends.len() + self.data.len()
+    }
+
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.reserve_exact(self.bytes());
+        out.push(FORMAT);
+        out.extend(narrow(self.ends.len()).to_be_bytes());
+        out.extend_from_slice(self.ends.as_flattened());
+        out.extend_from_slice(&self.data);
+    }
+
+    pub(super) fn finish(self) -> Cells {
+        if self.ends.is_empty() {
+            return Cells::default();
+        }
+        let mut bytes = Vec::new();
+        self.write(&mut bytes);
+        Cells { bytes: bytes.into(), count: self.ends.len() }
+    }
+}
+
 fn append_shifted(ends: &[[u8; CELL_OVERHEAD_BYTES]], shift: u32, bytes: &mut Vec<u8>) {
     let from = bytes.len();
     bytes.extend_from_slice(ends.as_flattened());
@@ -159,12 +203,12 @@ fn append_shifted(ends: &[[u8; CELL_OVERHEAD_BYTES]], shift: u32, bytes: &mut Ve
     }
 }
 
-fn read(number: [u8; 4]) -> usize {
+pub(super) fn read(number: [u8; 4]) -> usize {
     u32::from_be_bytes(number) as usize
 }
 
 /// The limit of a value is far below what four bytes hold.
-fn narrow(number: usize) -> u32 {
+pub(super) fn narrow(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 

@@ -1,9 +1,8 @@
-//! A hash: a cell for each field, and one for its value behind it.
-
-use bytes::Bytes;
+//! A hash. Flat, it has a cell for each field, and one for its value behind it.
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, are_distinct, require, search};
+use super::form::Form;
 use crate::types::Kind;
 
 /// So many fields keep the order in which they came: Redis does not promise that, but programs rely on it. More are sorted by name.
@@ -11,86 +10,96 @@ use crate::types::Kind;
 const UNSORTED_MAX: usize = 128;
 
 #[derive(Debug, Clone, Default)]
-pub struct Hash(pub(super) Cells);
+pub struct Hash(pub(super) Form);
 
 impl Collection for Hash {
     const KIND: Kind = Kind::Hash;
 
-    fn open(bytes: Bytes) -> Result<Self, Malformed> {
-        Cells::open(bytes).map(Self)
+    fn of(form: Form) -> Self {
+        Self(form)
     }
 
-    fn bytes(&self) -> &Bytes {
-        self.0.bytes()
-    }
-
-    fn len(&self) -> usize {
-        self.0.len() / 2
-    }
-
-    fn name(&self, place: usize) -> &[u8] {
-        self.0.get(2 * place)
+    fn form(&self) -> &Form {
+        &self.0
     }
 }
 
 impl Hash {
     pub fn value(&self, place: usize) -> &[u8] {
-        self.0.get(2 * place + 1)
+        self.element(place).value
     }
 
     pub fn get(&self, field: &[u8]) -> Option<&[u8]> {
-        self.find(field).ok().map(|place| self.value(place))
+        match &self.0 {
+            Form::Flat(cells) => find(cells, field).ok().map(|place| cells.get(2 * place + 1)),
+            Form::Paged(paged) => paged.value_of(field),
+        }
     }
 
     pub fn pairs(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        (0..self.len()).map(|place| (self.name(place), self.value(place)))
+        (0..self.len()).map(|place| self.element(place)).map(|field| (field.name, field.value))
     }
 
     /// With these fields and values, as if they were set one after the other.
     pub fn with<'a>(&self, pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) -> Self {
-        let mut pairs: Vec<_> = pairs.into_iter().enumerate().collect();
-        pairs.sort_by_key(|(_, (field, _))| *field);
-        pairs.dedup_by(|(_, later), (_, first)| (later.0 == first.0).then(|| *first = *later).is_some());
-        if !self.is_sorted() {
-            pairs.sort_unstable_by_key(|(arrival, _)| *arrival);
-        }
-        let mut splices = Vec::with_capacity(2 * pairs.len());
-        for (_, (field, value)) in pairs {
-            splices.extend(match self.find(field).map(|place| 2 * place + 1) {
-                Ok(old) => [Splice::insert(old, value), Splice::remove(old..old + 1)],
-                Err(place) => [field, value].map(|cell| Splice::insert(2 * place, cell)),
-            });
-        }
-        splices.sort_by_key(|splice| splice.places.start);
-        let after = Self(self.0.spliced(splices.iter().cloned()));
-        if after.is_sorted() == self.is_sorted() { after } else { after.sorted() }
+        let pairs = pairs.into_iter();
+        Self(match &self.0 {
+            Form::Flat(cells) => Form::Flat(with_pairs(cells, pairs)),
+            Form::Paged(paged) => Form::Paged(paged.with_named(pairs.map(|(field, value)| (field, Some(value))))),
+        })
     }
 
     pub fn without<'a>(&self, fields: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        Self(self.0.without(fields.into_iter().filter_map(|field| self.find(field).ok()).collect(), 2))
+        let fields = fields.into_iter();
+        Self(match &self.0 {
+            Form::Flat(cells) => {
+                Form::Flat(cells.without(fields.filter_map(|field| find(cells, field).ok()).collect(), 2))
+            }
+            Form::Paged(paged) => Form::Paged(paged.with_named(fields.map(|field| (field, None)))),
+        })
     }
+}
 
-    fn is_sorted(&self) -> bool {
-        self.len() > UNSORTED_MAX
+fn with_pairs<'a>(cells: &Cells, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Cells {
+    let mut pairs: Vec<_> = pairs.enumerate().collect();
+    pairs.sort_by_key(|(_, (field, _))| *field);
+    pairs.dedup_by(|(_, later), (_, first)| (later.0 == first.0).then(|| *first = *later).is_some());
+    if !is_sorted(cells) {
+        pairs.sort_unstable_by_key(|(arrival, _)| *arrival);
     }
+    let mut splices = Vec::with_capacity(2 * pairs.len());
+    for (_, (field, value)) in pairs {
+        splices.extend(match find(cells, field).map(|place| 2 * place + 1) {
+            Ok(old) => [Splice::insert(old, value), Splice::remove(old..old + 1)],
+            Err(place) => [field, value].map(|cell| Splice::insert(2 * place, cell)),
+        });
+    }
+    splices.sort_by_key(|splice| splice.places.start);
+    let after = cells.spliced(splices.iter().cloned());
+    if is_sorted(&after) == is_sorted(cells) { after } else { sorted(&after) }
+}
 
-    fn sorted(&self) -> Self {
-        let mut pairs: Vec<[&[u8]; 2]> = self.pairs().map(Into::into).collect();
-        pairs.sort_unstable();
-        Self(Cells::default().spliced(pairs.as_flattened().iter().map(|cell| Splice::insert(0, cell))))
-    }
+fn is_sorted(cells: &Cells) -> bool {
+    cells.len() / 2 > UNSORTED_MAX
+}
 
-    /// Where a field is, or where it belongs.
-    fn find(&self, field: &[u8]) -> Result<usize, usize> {
-        if self.is_sorted() {
-            return search(self.len(), |place| self.name(place), field);
-        }
-        self.0.iter().step_by(2).position(|name| name == field).ok_or(self.len())
-    }
+fn sorted(cells: &Cells) -> Cells {
+    let mut pairs: Vec<_> =
+        (0..cells.len() / 2).map(|place| [cells.get(2 * place), cells.get(2 * place + 1)]).collect();
+    pairs.sort_unstable();
+    Cells::default().spliced(pairs.as_flattened().iter().map(|cell| Splice::insert(0, cell)))
+}
 
-    pub(super) fn check(&self) -> Result<(), Malformed> {
-        require(self.0.len().is_multiple_of(2), "a field has no value")?;
-        require(!self.is_sorted() || self.names().is_sorted(), "its fields are out of order")?;
-        require(are_distinct(self.names()), "a field is there twice")
+/// Where a field is, or where it belongs.
+fn find(cells: &Cells, field: &[u8]) -> Result<usize, usize> {
+    if is_sorted(cells) {
+        return search(cells.len() / 2, |place| cells.get(2 * place), field);
     }
+    cells.iter().step_by(2).position(|name| name == field).ok_or(cells.len() / 2)
+}
+
+pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {
+    require(cells.len().is_multiple_of(2), "a field has no value")?;
+    require(!is_sorted(cells) || cells.iter().step_by(2).is_sorted(), "its fields are out of order")?;
+    require(are_distinct(cells.iter().step_by(2)), "a field is there twice")
 }

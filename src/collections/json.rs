@@ -9,7 +9,7 @@ use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::cells::Cells;
-use super::{Collection as _, Hash, List, Set, SortedSet};
+use super::{Collection as _, Form, Hash, List, Set, SortedSet};
 use crate::types::Kind;
 
 /// A hash is an object, a list or a set an array, a sorted set an array of `{"member", "score"}`.
@@ -23,13 +23,13 @@ pub fn to_json(kind: Kind, bytes: &Bytes) -> Vec<u8> {
         Kind::String => JsonBytes(bytes).serialize(&mut json),
         Kind::List | Kind::Set => json.collect_seq(cells.iter().map(JsonBytes)),
         Kind::Hash => {
-            let hash = Hash(cells);
+            let hash = Hash(Form::Flat(cells));
             let pairs = hash.pairs().map(|(field, value)| (JsonBytes(field), JsonBytes(value)));
             let is_text = hash.names().all(|field| std::str::from_utf8(field).is_ok());
             if is_text { json.collect_map(pairs) } else { json.collect_seq(pairs) }
         }
         Kind::SortedSet => json.collect_seq(
-            SortedSet(cells)
+            SortedSet(Form::Flat(cells))
                 .entries()
                 .map(|(score, name)| JsonMember { member: JsonBytes(name), score: JsonScore(score) }),
         ),

@@ -2,32 +2,23 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
-
 use super::Collection;
-use super::cells::{Cells, Malformed, Splice};
+use super::cells::Splice;
+use super::form::Form;
 use crate::types::Kind;
 
 #[derive(Debug, Clone, Default)]
-pub struct List(pub(super) Cells);
+pub struct List(pub(super) Form);
 
 impl Collection for List {
     const KIND: Kind = Kind::List;
 
-    fn open(bytes: Bytes) -> Result<Self, Malformed> {
-        Cells::open(bytes).map(Self)
+    fn of(form: Form) -> Self {
+        Self(form)
     }
 
-    fn bytes(&self) -> &Bytes {
-        self.0.bytes()
-    }
-
-    fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    fn name(&self, place: usize) -> &[u8] {
-        self.0.get(place)
+    fn form(&self) -> &Form {
+        &self.0
     }
 }
 
@@ -38,17 +29,30 @@ impl List {
         places: Range<usize>,
         elements: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>,
     ) -> Self {
-        let start = places.start;
-        let inserted = elements.into_iter().map(|element| Splice::insert(start, element));
-        Self(self.0.spliced(inserted.chain([Splice::remove(places)])))
+        Self(match &self.0 {
+            Form::Flat(cells) => {
+                let start = places.start;
+                let inserted = elements.into_iter().map(|element| Splice::insert(start, element));
+                Form::Flat(cells.spliced(inserted.chain([Splice::remove(places)])))
+            }
+            Form::Paged(paged) => Form::Paged(paged.spliced([places], elements)),
+        })
     }
 
     /// Only the elements at `places`.
     pub fn trimmed(&self, places: Range<usize>) -> Self {
-        Self(self.0.spliced([0..places.start, places.end..self.len()].into_iter().map(Splice::remove)))
+        self.without_all([0..places.start, places.end..self.len()].into_iter())
     }
 
-    pub fn without(&self, places: Vec<usize>) -> Self {
-        Self(self.0.without(places, 1))
+    pub fn without(&self, mut places: Vec<usize>) -> Self {
+        places.sort_unstable();
+        self.without_all(places.iter().map(|place| *place..place + 1))
+    }
+
+    fn without_all(&self, removed: impl Iterator<Item = Range<usize>> + Clone) -> Self {
+        Self(match &self.0 {
+            Form::Flat(cells) => Form::Flat(cells.spliced(removed.map(Splice::remove))),
+            Form::Paged(paged) => Form::Paged(paged.spliced(removed, [])),
+        })
     }
 }

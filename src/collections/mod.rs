@@ -1,81 +1,132 @@
-//! Hashes, lists, sets and sorted sets, each as the bytes of one value. Pure.
+//! Hashes, lists, sets and sorted sets. Pure.
 //!
-//! Commands know the four types by their methods alone; `cells.rs` has the stored form. Opening a collection reads its header and
-//! nothing else. A change returns a new collection, and copies what stays in whole runs.
+//! Commands know the four types by their methods alone. A small collection is *flat*: the bytes of one value (`cells.rs`). A large one
+//! is *paged* (`paged/`). Opening a collection reads its header and nothing else. A change returns a new collection.
 //!
 //! Bytes from outside go through [`check`]. Unchecked garbage yields wrong elements, and never a panic.
 
 mod cells;
+mod convert;
+mod element;
+mod form;
 mod hash;
 mod json;
 mod list;
+pub mod paged;
 pub mod rdb;
 mod set;
 mod sorted_set;
 #[cfg(test)]
 mod tests;
 
+use std::ops::{ControlFlow, Range};
+
 use bytes::Bytes;
 
 use self::cells::Cells;
 pub use self::cells::{CELL_OVERHEAD_BYTES, Malformed};
+pub use self::convert::{ELEMENTS_MAX, Storing};
+pub use self::element::Element;
+pub use self::form::Form;
 pub use self::hash::Hash;
 pub use self::json::{from_json, to_json};
 pub use self::list::List;
+
 pub use self::set::Set;
 pub use self::sorted_set::SortedSet;
-use crate::types::Kind;
+use crate::types::{Kind, Value};
 
 /// What the four types have in common. The default is the empty one, which is never stored.
 pub trait Collection: Default + Clone + 'static {
     const KIND: Kind;
 
-    fn open(bytes: Bytes) -> Result<Self, Malformed>;
+    fn of(form: Form) -> Self;
 
-    /// The stored form.
-    fn bytes(&self) -> &Bytes;
+    fn form(&self) -> &Form;
+
+    /// Opens a flat one.
+    fn open(bytes: Bytes) -> Result<Self, Malformed> {
+        Cells::open(bytes).map(Form::Flat).map(Self::of)
+    }
+
+    /// The stored form of a flat one. Of a paged one, the head that it was opened from.
+    fn bytes(&self) -> &Bytes {
+        self.form().bytes()
+    }
+
+    fn is_paged(&self) -> bool {
+        matches!(self.form(), Form::Paged(_))
+    }
 
     /// How many fields, elements or members it has.
-    fn len(&self) -> usize;
-
-    /// The field, element or member at `place`; empty past the end.
-    fn name(&self, place: usize) -> &[u8];
+    fn len(&self) -> usize {
+        self.form().len(Self::KIND)
+    }
 
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
+    /// Empty past the end. Its page stays in memory as long as the collection.
+    fn element(&self, place: usize) -> Element<'_> {
+        self.form().element(Self::KIND, place)
+    }
+
+    /// The field, element or member at `place`.
+    fn name(&self, place: usize) -> &[u8] {
+        self.element(place).name
+    }
+
     fn names(&self) -> impl DoubleEndedIterator<Item = &[u8]> + ExactSizeIterator + Clone {
         (0..self.len()).map(|place| self.name(place))
     }
+
+    /// Hands the elements at `places` to `visit` until that breaks off. It keeps no pages.
+    fn walk(&self, places: Range<usize>, is_reverse: bool, visit: impl FnMut(Element<'_>) -> ControlFlow<()>) {
+        self.form().walk(Self::KIND, places, is_reverse, visit);
+    }
 }
 
-/// Whether commands could have left these bytes as a value of this kind.
+/// Whether commands could have left these bytes as a flat value of this kind.
 pub fn check(kind: Kind, bytes: &Bytes) -> Result<(), Malformed> {
     let cells = || Cells::open(bytes.clone())?.checked();
     match kind {
         Kind::String => Ok(()),
         Kind::List => cells().map(drop),
-        Kind::Hash => Hash(cells()?).check(),
-        Kind::Set => Set(cells()?).check(),
-        Kind::SortedSet => SortedSet(cells()?).check(),
+        Kind::Hash => hash::check(&cells()?),
+        Kind::Set => set::check(&cells()?),
+        Kind::SortedSet => sorted_set::check(&cells()?),
     }
 }
 
-/// How many fields, elements or members a collection has.
+/// How many fields, elements or members a flat collection has.
 pub fn len(kind: Kind, bytes: &Bytes) -> usize {
-    Cells::or_empty(bytes).len() / if kind == Kind::Hash { 2 } else { 1 }
+    Form::Flat(Cells::or_empty(bytes)).len(kind)
+}
+
+/// How many fields, elements or members a collection of either form has.
+pub fn len_of(value: &Value) -> Result<usize, Malformed> {
+    Ok(Form::without_pages(value)?.len(value.kind()))
+}
+
+/// The bytes of a value, with about those of its pages.
+pub fn stored_bytes(value: &Value) -> usize {
+    match value.is_paged().then(|| Form::without_pages(value)) {
+        Some(Ok(Form::Paged(paged))) => paged.stored_bytes(),
+        _ => value.as_bytes().len(),
+    }
 }
 
 /// How Redis 7.2 would keep such a collection by default, for `OBJECT ENCODING`.
-pub fn redis_encoding(kind: Kind, bytes: &Bytes) -> &'static str {
-    let cells = Cells::or_empty(bytes);
-    let fits = |count, length| cells.len() <= count && cells.iter().all(|cell| cell.len() <= length);
-    match kind {
+pub fn redis_encoding(value: &Value) -> &'static str {
+    let cells = Cells::or_empty(&value.clone().into_bytes());
+    let fits =
+        |count, length| !value.is_paged() && cells.len() <= count && cells.iter().all(|cell| cell.len() <= length);
+    match value.kind() {
         Kind::String => "raw",
-        Kind::List if bytes.len() > 8 * 1024 => "quicklist",
+        Kind::List if value.is_paged() || value.as_bytes().len() > 8 * 1024 => "quicklist",
         Kind::Hash if !fits(2 * 512, 64) => "hashtable",
-        Kind::Set if Set(cells.clone()).as_few_integers().is_some() => "intset",
+        Kind::Set if !value.is_paged() && Set(Form::Flat(cells.clone())).as_few_integers().is_some() => "intset",
         Kind::Set if !fits(128, 64) => "hashtable",
         Kind::SortedSet if !fits(128, size_of::<f64>() + 64) => "skiplist",
         _ => "listpack",

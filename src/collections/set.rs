@@ -1,52 +1,57 @@
-//! A set: a cell for each member, in the order of their bytes.
-
-use bytes::Bytes;
+//! A set. Flat, it has a cell for each member, in the order of their bytes.
 
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, require, search};
+use super::form::Form;
 use crate::types::Kind;
 
 /// So many integers Redis keeps in the order of their values.
 const FEW_INTEGERS_MAX: usize = 512;
 
 #[derive(Debug, Clone, Default)]
-pub struct Set(pub(super) Cells);
+pub struct Set(pub(super) Form);
 
 impl Collection for Set {
     const KIND: Kind = Kind::Set;
 
-    fn open(bytes: Bytes) -> Result<Self, Malformed> {
-        Cells::open(bytes).map(Self)
+    fn of(form: Form) -> Self {
+        Self(form)
     }
 
-    fn bytes(&self) -> &Bytes {
-        self.0.bytes()
-    }
-
-    fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    fn name(&self, place: usize) -> &[u8] {
-        self.0.get(place)
+    fn form(&self) -> &Form {
+        &self.0
     }
 }
 
 impl Set {
     pub fn contains(&self, member: &[u8]) -> bool {
-        self.find(member).is_ok()
+        match &self.0 {
+            Form::Flat(cells) => find(cells, member).is_ok(),
+            Form::Paged(paged) => paged.value_of(member).is_some(),
+        }
     }
 
     pub fn with<'a>(&self, members: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let mut new: Vec<_> =
-            members.into_iter().filter_map(|member| Some((self.find(member).err()?, member))).collect();
-        new.sort_unstable();
-        new.dedup();
-        Self(self.0.spliced(new.iter().map(|(place, member)| Splice::insert(*place, member))))
+        let members = members.into_iter();
+        Self(match &self.0 {
+            Form::Flat(cells) => {
+                let mut new: Vec<_> = members.filter_map(|member| Some((find(cells, member).err()?, member))).collect();
+                new.sort_unstable();
+                new.dedup();
+                Form::Flat(cells.spliced(new.iter().map(|(place, member)| Splice::insert(*place, member))))
+            }
+            Form::Paged(paged) => Form::Paged(paged.with_named(members.map(|member| (member, Some(&[][..]))))),
+        })
     }
 
     pub fn without<'a>(&self, members: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        Self(self.0.without(members.into_iter().filter_map(|member| self.find(member).ok()).collect(), 1))
+        let members = members.into_iter();
+        Self(match &self.0 {
+            Form::Flat(cells) => {
+                Form::Flat(cells.without(members.filter_map(|member| find(cells, member).ok()).collect(), 1))
+            }
+            Form::Paged(paged) => Form::Paged(paged.with_named(members.map(|member| (member, None)))),
+        })
     }
 
     /// The places of a small set of integers, by value. Redis lists such a set in that order, and programs rely on it.
@@ -59,14 +64,14 @@ impl Set {
         numbers.sort_unstable();
         Some(numbers.into_iter().map(|(_, place)| place).collect())
     }
+}
 
-    fn find(&self, member: &[u8]) -> Result<usize, usize> {
-        search(self.len(), |place| self.name(place), member)
-    }
+fn find(cells: &Cells, member: &[u8]) -> Result<usize, usize> {
+    search(cells.len(), |place| cells.get(place), member)
+}
 
-    pub(super) fn check(&self) -> Result<(), Malformed> {
-        require(self.names().is_sorted_by(|one, next| one < next), "its members are out of order, or there twice")
-    }
+pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {
+    require(cells.iter().is_sorted_by(|one, next| one < next), "its members are out of order, or there twice")
 }
 
 /// An integer in its shortest spelling.

@@ -1,108 +1,147 @@
-//! A sorted set: a cell for each member, by score and then by name. A cell is the score, a big-endian IEEE 754 double, and the name.
+//! A sorted set. Flat, it has a cell for each member, by score and then by name.
 //!
-//! Ranks and scores are found by bisection; names by one pass, however many are looked for.
+//! There ranks and scores are found by bisection; names by one pass, however many are looked for.
 
 use std::collections::HashMap;
 use std::ops::Range;
 
-use bytes::Bytes;
-
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, are_distinct, partition, require};
+use super::form::{Form, flat_entry};
 use crate::types::Kind;
 
 /// For so many names, a pass for each is faster than hashing every member.
 const PASSES_MAX: usize = 4;
 
 #[derive(Debug, Clone, Default)]
-pub struct SortedSet(pub(super) Cells);
+pub struct SortedSet(pub(super) Form);
 
 impl Collection for SortedSet {
     const KIND: Kind = Kind::SortedSet;
 
-    fn open(bytes: Bytes) -> Result<Self, Malformed> {
-        Cells::open(bytes).map(Self)
+    fn of(form: Form) -> Self {
+        Self(form)
     }
 
-    fn bytes(&self) -> &Bytes {
-        self.0.bytes()
-    }
-
-    fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    fn name(&self, place: usize) -> &[u8] {
-        self.entry(place).1
+    fn form(&self) -> &Form {
+        &self.0
     }
 }
 
 impl SortedSet {
     /// The score and the member of a rank.
     pub fn entry(&self, rank: usize) -> (f64, &[u8]) {
-        entry_of(self.0.get(rank))
+        let member = self.element(rank);
+        (member.score, member.name)
     }
 
     pub fn score(&self, rank: usize) -> f64 {
-        self.entry(rank).0
+        self.element(rank).score
     }
 
     pub fn entries(&self) -> impl Iterator<Item = (f64, &[u8])> {
-        self.0.iter().map(entry_of)
+        (0..self.len()).map(|rank| self.entry(rank))
     }
 
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
-        self.entries().position(|(_, name)| name == member)
+        match &self.0 {
+            Form::Flat(cells) => rank_in(cells, member),
+            Form::Paged(paged) => Some(paged.rank_of(paged.score_of(member)?, member)),
+        }
     }
 
-    pub fn ranks<'a>(&self, members: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Vec<Option<usize>> {
-        if members.len() <= PASSES_MAX || self.is_empty() {
-            return members.map(|member| self.rank(member)).collect();
+    pub fn scores<'a>(&self, members: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Vec<Option<f64>> {
+        match &self.0 {
+            Form::Flat(cells) => ranks_in(cells, members).into_iter().map(|rank| Some(self.score(rank?))).collect(),
+            Form::Paged(paged) => members.map(|member| paged.score_of(member)).collect(),
         }
-        let mut found: HashMap<_, _> = members.clone().map(|member| (member, None)).collect();
-        for (rank, (_, name)) in self.entries().enumerate() {
-            if let Some(wanted) = found.get_mut(name) {
-                *wanted = Some(rank);
-            }
-        }
-        members.map(|member| *found.get(member)?).collect()
     }
 
-    /// The first rank whose score and member are not before what is looked for.
-    pub fn partition(&self, is_before: impl Fn((f64, &[u8])) -> bool) -> usize {
-        partition(self.len(), |rank| is_before(self.entry(rank)))
+    /// How many members have a lower score; with `is_behind`, or the same.
+    pub fn rank_of_score(&self, edge: f64, is_behind: bool) -> usize {
+        match &self.0 {
+            Form::Flat(cells) => rank_where(cells, |(score, _)| score < edge || is_behind && score == edge),
+            Form::Paged(paged) if is_behind => paged.rank_behind(edge),
+            Form::Paged(paged) => paged.rank_of(edge, &[]),
+        }
+    }
+
+    /// How many members have a lower name; with `is_behind`, or the same. All have to have one score.
+    pub fn rank_of_name(&self, edge: &[u8], is_behind: bool) -> usize {
+        match &self.0 {
+            Form::Flat(cells) => rank_where(cells, |(_, name)| name < edge || is_behind && name == edge),
+            Form::Paged(paged) if is_behind => paged.rank_of(self.score(0), &[edge, &[0]].concat()),
+            Form::Paged(paged) => paged.rank_of(self.score(0), edge),
+        }
     }
 
     /// With these scores. No member is among them twice, and no score is NaN.
     pub fn with<'a>(&self, entries: impl IntoIterator<Item = (f64, &'a [u8])>) -> Self {
         // Adding 0 turns -0 into 0.
-        let mut entries: Vec<_> = entries.into_iter().map(|(score, member)| (score + 0.0, member)).collect();
-        entries.sort_unstable_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.cmp(other.1)));
-        let old = self.ranks(entries.iter().map(|(_, member)| *member)).into_iter().flatten();
-        let inserted = entries.iter().map(|&(score, member)| Splice {
-            score: Some(score),
-            ..Splice::insert(self.partition(|entry| entry < (score, member)), member)
-        });
-        let mut splices: Vec<_> = inserted.chain(old.map(|rank| Splice::remove(rank..rank + 1))).collect();
-        splices.sort_by_key(|splice| splice.places.start);
-        Self(self.0.spliced(splices.iter().cloned()))
+        let entries = entries.into_iter().map(|(score, member)| (score + 0.0, member));
+        Self(match &self.0 {
+            Form::Flat(cells) => Form::Flat(with_entries(cells, entries.collect())),
+            Form::Paged(paged) => Form::Paged(
+                paged.with_scores(&entries.map(|(score, member)| (member, Some(score))).collect::<Vec<_>>()),
+            ),
+        })
     }
 
     pub fn without<'a>(&self, members: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
-        Self(self.0.without(self.ranks(members).into_iter().flatten().collect(), 1))
+        Self(match &self.0 {
+            Form::Flat(cells) => Form::Flat(cells.without(ranks_in(cells, members).into_iter().flatten().collect(), 1)),
+            Form::Paged(paged) => {
+                Form::Paged(paged.with_scores(&members.map(|member| (member, None)).collect::<Vec<_>>()))
+            }
+        })
     }
 
     pub fn without_ranks(&self, ranks: Range<usize>) -> Self {
-        Self(self.0.spliced([Splice::remove(ranks)].into_iter()))
-    }
-
-    pub(super) fn check(&self) -> Result<(), Malformed> {
-        require(self.entries().all(|(score, _)| !score.is_nan()), "a member has no score")?;
-        require(self.entries().is_sorted(), "its members are out of order")?;
-        require(are_distinct(self.names()), "a member is there twice")
+        Self(match &self.0 {
+            _ if ranks.len() >= self.len() => Form::default(),
+            Form::Flat(cells) => Form::Flat(cells.spliced([Splice::remove(ranks)].into_iter())),
+            Form::Paged(paged) => Form::Paged(paged.without_ranks(ranks)),
+        })
     }
 }
 
-fn entry_of(cell: &[u8]) -> (f64, &[u8]) {
-    cell.split_first_chunk().map_or((f64::NAN, cell), |(score, member)| (f64::from_be_bytes(*score), member))
+fn rank_in(cells: &Cells, member: &[u8]) -> Option<usize> {
+    cells.iter().position(|cell| flat_entry(cell).1 == member)
+}
+
+fn ranks_in<'a>(cells: &Cells, members: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Vec<Option<usize>> {
+    if members.len() <= PASSES_MAX || cells.len() == 0 {
+        return members.map(|member| rank_in(cells, member)).collect();
+    }
+    let mut found: HashMap<_, _> = members.clone().map(|member| (member, None)).collect();
+    for (rank, (_, name)) in cells.iter().map(flat_entry).enumerate() {
+        if let Some(wanted) = found.get_mut(name) {
+            *wanted = Some(rank);
+        }
+    }
+    members.map(|member| *found.get(member)?).collect()
+}
+
+/// The first rank whose score and member are not before what is looked for.
+fn rank_where(cells: &Cells, is_before: impl Fn((f64, &[u8])) -> bool) -> usize {
+    partition(cells.len(), |rank| is_before(flat_entry(cells.get(rank))))
+}
+
+fn with_entries(cells: &Cells, mut entries: Vec<(f64, &[u8])>) -> Cells {
+    entries.sort_unstable_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.cmp(other.1)));
+    let old = ranks_in(cells, entries.iter().map(|(_, member)| *member)).into_iter().flatten();
+    let inserted = entries.iter().map(|&(score, member)| Splice {
+        score: Some(score),
+        ..Splice::insert(rank_where(cells, |entry| entry < (score, member)), member)
+    });
+    let mut splices: Vec<_> = inserted.chain(old.map(|rank| Splice::remove(rank..rank + 1))).collect();
+    splices.sort_by_key(|splice| splice.places.start);
+    cells.spliced(splices.iter().cloned())
+}
+
+pub(super) fn check(cells: &Cells) -> Result<(), Malformed> {
+    let entries = cells.iter().map(flat_entry);
+    require(entries.clone().all(|(score, _)| !score.is_nan()), "a member has no score")?;
+    require(entries.clone().is_sorted(), "its members are out of order")?;
+    require(are_distinct(entries.map(|(_, member)| member)), "a member is there twice")
 }

@@ -65,6 +65,7 @@ pub use shard::context::{APPLY_BACKLOG_BYTES_MAX, APPLY_BACKLOG_FRAMES_MAX};
 pub use shard::cursor::Walked;
 pub use shard::frames::{APPLY_BATCH_BYTES_SOFT_MAX, APPLY_BATCH_FRAMES_MAX};
 pub use shard::list::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
+pub(crate) use shard::pages::{ReplacedRows, owner_in};
 pub use shard::reads::{Reads, Shown};
 pub use shard::scrub::{Agreed, Printed};
 pub use shard::{Shard, compare, expiry};

@@ -26,6 +26,8 @@ pub const SENTINEL_ORG: &str = "_";
 pub const NAME_BYTES_MAX: usize = 128;
 /// The longest key any configuration may allow, in bytes.
 pub const KEY_BYTES_LIMIT: usize = 64 * 1024;
+/// The longest name of an internal key, in bytes.
+const INTERNAL_BYTES_MAX: usize = 64;
 /// The largest value any configuration may allow, in bytes.
 pub const VALUE_BYTES_LIMIT: usize = 64 * 1024 * 1024;
 
@@ -243,12 +245,39 @@ impl fmt::Debug for ShardId {
 /// A key inside a shard: non-empty UTF-8 without NUL. Ordered by bytes, as SQLite's `BINARY` collation orders `TEXT`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(SmolStr);
-text_type!(Key, parse);
+text_type!(Key, parse_stored);
 
 impl Key {
     /// Checks everything but the configured size.
     pub fn parse(key: &str) -> Result<Self, InvalidInput> {
         Self::parse_bytes(key.as_bytes(), KEY_BYTES_LIMIT)
+    }
+
+    /// Parses a key that a node gave, or a file: it may be an internal one.
+    #[doc(hidden)]
+    pub fn parse_stored(key: &str) -> Result<Self, InvalidInput> {
+        let is_plain = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.');
+        match key.as_bytes() {
+            [0, name @ ..] if (1..=INTERNAL_BYTES_MAX).contains(&name.len()) && name.iter().all(is_plain) => {
+                Ok(Self(SmolStr::new(key)))
+            }
+            _ => Self::parse(key),
+        }
+    }
+
+    /// The key of a row that a shard keeps for itself: a NUL, which no client can name, and then `name`. That has up to 64 small
+    /// letters, digits and dots.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn internal(name: fmt::Arguments<'_>) -> Self {
+        Self(smol_str::format_smolstr!("\0{name}"))
+    }
+
+    /// Whether clients must not see it.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_internal(&self) -> bool {
+        self.0.starts_with('\0')
     }
 
     /// Where the system shard has the cluster's configuration.

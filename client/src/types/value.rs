@@ -126,6 +126,17 @@ impl Value {
         !self.kind.is_string()
     }
 
+    /// The first byte of a collection whose elements lie in pages.
+    #[doc(hidden)]
+    pub const PAGED_FORMAT: u8 = 2;
+
+    /// Whether it is the head of such a collection, as a node stores it.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_paged(&self) -> bool {
+        self.is_collection() && self.bytes.first() == Some(&Self::PAGED_FORMAT)
+    }
+
     /// The same bytes as a value of this type, whose encoding they have to be in.
     #[must_use]
     #[doc(hidden)]

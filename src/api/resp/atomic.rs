@@ -134,27 +134,25 @@ impl Context {
         let batch = Arc::new(batch);
         loop {
             let (commands, context, rows) = (Arc::clone(&batch), self.clone(), attempts.scratch());
-            let copy = attempts.local_copy();
+            let (copy, pages) = (attempts.local_copy(), attempts.pages());
             let run = move |budget: &Budget| {
                 let mut scratch = rows.clone();
                 let fetch: Fetch<'_> = &|key, scratch| copy.load(key, &context.guest, scratch, budget);
                 let unnamed = Some((&copy.shard, fetch));
-                let mut work = Workspace { scratch: &mut scratch, budget, keyspace: &context.keyspace, unnamed };
+                let mut work = Workspace::new(&mut scratch, budget, &context.keyspace, &pages, unnamed);
                 let answered = Answered::unless_stopped(context.version, |reply| {
                     commands.run(&mut work, &copy, &context.guest, reply)
                 })?;
                 Ok((scratch, answered))
             };
-            let ran = self.compute(ON_TASK_STEPS_MAX, &attempts.deadline, run).await;
-            if matches!(ran, Err(Stop::NeedsTime)) {
-                attempts.allow_time_for_many();
-                continue;
-            }
-            if matches!(ran, Err(Stop::NeedsList)) {
-                Box::pin(attempts.catch_up()).await?;
-                continue;
-            }
-            let (scratch, Answered { out, error, .. }) = ran.map_err(|stop| attempts.stopped(batch.name(), stop))?;
+            let (scratch, Answered { out, error, .. }) =
+                match self.compute(ON_TASK_STEPS_MAX, &attempts.deadline, run).await {
+                    Ok(ran) => ran,
+                    Err(stop) => {
+                        Box::pin(attempts.provide(batch.name(), stop)).await?;
+                        continue;
+                    }
+                };
             // Before anything is written.
             let mut share = self.guest.answer_share(&self.keyspace.shard.org);
             share.resize(out.len())?;

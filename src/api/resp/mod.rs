@@ -35,6 +35,7 @@ mod keyspace;
 mod notifications;
 mod numbers;
 mod operation;
+mod paging;
 mod parse;
 mod pubsub;
 mod queue;

@@ -3,6 +3,8 @@
 //! [`Operation::apply`] says what each shape means, in a transaction, in a script and alone. `shortcuts.rs` has faster ways to the
 //! same result for shapes that need no copy of the rows.
 
+use std::cell::OnceCell;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use super::reply::{Reply, check_reply_bytes};
 use super::spelling::key_of;
 use crate::api::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
 use crate::api::error::ApiError;
+use crate::api::pages::{PageReader, PageSupply};
 use crate::api::scratch::Scratch;
 use crate::store::update::{InvalidChange, Outcome, Update, Verdict};
 use crate::types::{KEY_BYTES_LIMIT, Key, Kind, ShardId, Value};
@@ -89,10 +92,24 @@ pub(super) trait View: Send + Sync {
         0
     }
 
+    /// What to answer of a collection that has pages, where its head does not tell.
+    fn of_pages(&self) -> Option<&dyn PagedView> {
+        None
+    }
+
     /// Whether the reply has to find room for all of the value.
     fn sends_value(&self) -> bool {
         false
     }
+}
+
+pub(super) trait PagedView {
+    fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop>;
+}
+
+/// Whether the answer takes more than the value.
+pub(super) fn needs_pages(view: &dyn View, value: Option<&Value>) -> bool {
+    value.is_some_and(Value::is_paged) && view.of_pages().is_some()
 }
 
 impl<F: Fn(Option<&Value>, &mut Reply<'_>) + Send + Sync> View for F {
@@ -180,9 +197,42 @@ pub(super) struct Workspace<'a> {
     pub(super) keyspace: &'a Keyspace,
     /// The shard of the scratch, and the way to its other keys. Edits and queries have none.
     pub(super) unnamed: Option<(&'a ShardId, Fetch<'a>)>,
+    pub(super) supply: &'a Arc<PageSupply>,
+    /// Of the command under way, once that has met a collection with pages.
+    pages: OnceCell<Rc<PageReader>>,
 }
 
-impl Workspace<'_> {
+impl<'a> Workspace<'a> {
+    pub(super) fn new(
+        scratch: &'a mut Scratch,
+        budget: &'a Budget,
+        keyspace: &'a Keyspace,
+        supply: &'a Arc<PageSupply>,
+        unnamed: Option<(&'a ShardId, Fetch<'a>)>,
+    ) -> Self {
+        Self { scratch, budget, keyspace, supply, unnamed, pages: OnceCell::new() }
+    }
+
+    /// Runs one command. Whatever that has come to does not count where it has missed a page.
+    pub(super) fn command<T>(&mut self, run: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
+        let ran = run(self);
+        match self.pages.take().map(|reader| reader.finish(self.budget)) {
+            None => ran,
+            Some(Ok(written)) => ran.and_then(|ran| Ok(self.scratch.write_pages(written).map(|()| ran)?)),
+            Some(Err(Stop::NeedsPages(mut missing))) => {
+                missing.heads = self.scratch.adopted_heads(|life| missing.pages.iter().any(|page| page.life == life));
+                Err(Stop::NeedsPages(missing))
+            }
+            Some(Err(stop)) => Err(stop),
+        }
+    }
+
+    pub(super) fn page_reader(&self) -> Rc<PageReader> {
+        Rc::clone(
+            self.pages.get_or_init(|| PageReader::new(self.supply, self.scratch.written_pages().clone(), self.budget)),
+        )
+    }
+
     /// The value of a key that the command has not named. What cannot be a key has none.
     pub(super) fn load(&mut self, name: &[u8]) -> Result<Option<Value>, Stop> {
         let Ok(key) = key_of(name, KEY_BYTES_LIMIT) else { return Ok(None) };
@@ -251,10 +301,10 @@ impl Operation {
         work.budget.pay(ITEM_STEPS)?;
         work.scratch.check_size()?;
         match self {
-            Self::Single(key, single) => single.apply(key, work, reply),
+            Self::Single(key, single) => work.command(|work| single.apply(key, work, reply)),
             Self::Several(several) => {
                 work.budget.pay(self.keys().len() * ITEM_STEPS)?;
-                several.apply(work, reply)
+                work.command(|work| several.apply(work, reply))
             }
         }
     }
@@ -266,7 +316,10 @@ impl Single {
         match self {
             Self::Read(view) => {
                 work.budget.pay(copy_steps(length) + view.steps(length))?;
-                view.answer(work.scratch.get(key).as_ref(), reply);
+                match (work.scratch.get(key), view.of_pages()) {
+                    (Some(head), Some(view)) if head.is_paged() => view.answer_paged(&head, work, reply)?,
+                    (value, _) => view.answer(value.as_ref(), reply),
+                }
             }
             Self::Write(update, answer) => {
                 work.budget.pay(copy_steps(length + update.change.weight()))?;

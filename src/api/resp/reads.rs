@@ -1,7 +1,7 @@
 //! Reads of this node's copy, answered on the connection's own task: whole runs of them at a time.
 
 use super::connection::Connection;
-use super::operation::{Single, View};
+use super::operation::{Single, View, needs_pages};
 use super::request::Request;
 use crate::api::budget::{SMALL_STEPS_MAX, copy_steps};
 use crate::api::command::{Address, Consistency};
@@ -22,6 +22,8 @@ struct PendingRead {
 /// Why a value that was read is not answered at once.
 enum Deferred {
     MuchWork(Value),
+    /// It is the head of a collection, and the answer lies in the pages.
+    Paged(Value),
     /// The reply has to wait for room for so many bytes.
     NoRoom(usize),
 }
@@ -87,6 +89,9 @@ impl Connection {
     }
 
     fn answer_read(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
+        if needs_pages(view, value) {
+            return value.cloned().map(Deferred::Paged);
+        }
         let length = value.map_or(0, |value| value.as_bytes().len());
         let steps = view.steps(length);
         self.slice.spend(copy_steps(length) + steps.min(SMALL_STEPS_MAX));
@@ -105,6 +110,9 @@ impl Connection {
         match deferred {
             Deferred::MuchWork(value) => {
                 self.start(Some(at), Class::Read, value.as_bytes().len(), context.view_large(value, view));
+            }
+            Deferred::Paged(head) => {
+                self.start(Some(at.clone()), Class::Read, head.as_bytes().len(), context.view_paged(at, head, view));
             }
             Deferred::NoRoom(length) => self.start(Some(at.clone()), Class::Read, length, context.read(at, view)),
         }

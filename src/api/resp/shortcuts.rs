@@ -2,7 +2,9 @@
 //!
 //! They save rounds or have no bound on their keys. `operation.rs` says what each means.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::future::try_join_all;
@@ -11,15 +13,17 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use super::atomic::CommandBatch;
 use super::context::{Answered, Context};
 use super::faulty::Faulty;
-use super::operation::{Answer, Program, Several, Single, Tally, View, Workspace, string_or_nil, value_before};
+use super::operation::{
+    Answer, Program, Several, Single, Tally, View, Workspace, needs_pages, string_or_nil, value_before,
+};
 use super::reply::{Reply, check_reply_bytes};
-use crate::api::budget::{Budget, ITEM_STEPS, SMALL_STEPS_MAX, Slice};
+use crate::api::budget::{Budget, ITEM_STEPS, SMALL_STEPS_MAX, Slice, Stop};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
 use crate::api::service::not_blind;
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
-use crate::types::{Key, Value};
+use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The most keys of one command under way at once.
 const FAN_OUT_MAX: usize = 64;
@@ -30,24 +34,30 @@ const KEY_STEPS: usize = 8 * ITEM_STEPS;
 /// One key.
 impl Context {
     pub(super) async fn read(self, at: Address, view: Box<dyn View>) -> Result<Answered, ApiError> {
-        let get = Get { at, consistency: self.consistency, timeout: None };
-        if view.sends_value() {
-            let (row, share) = self.guest.get_to_send(get).await?;
-            if let Some(row) = row.as_ref().filter(|row| view.steps(row.value.as_bytes().len()) > SMALL_STEPS_MAX) {
+        let get = Get { at: at.clone(), consistency: self.consistency, timeout: None };
+        let (row, share) = match view.sends_value() {
+            true => self.guest.get_to_send(get).await.map(|(row, share)| (row, Some(share)))?,
+            false => (self.guest.get(get).await?, None),
+        };
+        match row.map(|row| row.value) {
+            Some(head) if needs_pages(&*view, Some(&head)) => {
                 drop(share);
-                return Box::pin(self.view_large(row.value.clone(), view)).await;
+                Box::pin(self.view_paged(at, head, view)).await
             }
-            return Ok(Answered {
-                share: Some(share),
-                ..self.answer(|reply| view.answer(value_of(row.as_ref()), reply))
-            });
-        }
-        match self.guest.get(get).await? {
-            Some(row) if view.steps(row.value.as_bytes().len()) > SMALL_STEPS_MAX => {
-                Box::pin(self.view_large(row.value, view)).await
+            Some(value) if view.steps(value.as_bytes().len()) > SMALL_STEPS_MAX => {
+                drop(share);
+                Box::pin(self.view_large(value, view)).await
             }
-            row => Ok(self.answer(|reply| view.answer(value_of(row.as_ref()), reply))),
+            value => Ok(Answered { share, ..self.answer(|reply| view.answer(value.as_ref(), reply)) }),
         }
+    }
+
+    /// Answers from a collection with pages, whose head has been read.
+    pub(super) async fn view_paged(self, at: Address, head: Value, view: Box<dyn View>) -> Result<Answered, ApiError> {
+        let (Address { shard, key }, read) = (at, Single::Read(view));
+        // Nothing is written, so no version is compared.
+        let (keys, rows) = (vec![key.clone()], BTreeMap::from([(key.clone(), Row { value: head, upd: Ballot::ZERO })]));
+        self.query_rows(shard, keys, rows, Box::new(move |work, reply| read.apply(&key, work, reply))).await
     }
 
     /// Answers from a value that has been read, where that is much work.
@@ -116,15 +126,50 @@ impl Context {
 
 /// Reads of several keys.
 impl Context {
+    /// The keys are in one shard.
     pub(super) async fn query(self, keys: Vec<Key>, program: Program) -> Result<Answered, ApiError> {
+        let shard = keys.first().map(|key| self.keyspace.shard_of(key.as_str())).transpose()?;
+        let shard = shard.map_or_else(|| self.keyspace.shard.clone(), Cow::into_owned);
+        let rows = self.rows_of(&keys).await?;
+        self.query_rows(shard, keys, rows, program).await
+    }
+
+    async fn rows_of(&self, keys: &[Key]) -> Result<BTreeMap<Key, Row>, ApiError> {
         let rows = try_join_all(keys.iter().map(|key| self.get(key.clone()))).await?;
-        let rows = keys.into_iter().zip(rows).filter_map(|(key, row)| Some((key, row?))).collect();
-        let (scratch, version, keyspace) = (self.guest.scratch(&rows), self.version, self.keyspace.clone());
-        let work = move |budget: &Budget| {
-            let mut work = Workspace { scratch: &mut scratch.clone(), budget, keyspace: &keyspace, unnamed: None };
-            Answered::unless_stopped(version, |reply| program(&mut work, reply))
-        };
-        self.with_room(self.compute_read(SMALL_STEPS_MAX, work).await?)
+        Ok(keys.iter().zip(rows).filter_map(|(key, row)| Some((key.clone(), row?))).collect())
+    }
+
+    /// Runs a read on the `rows` of `keys`, and on later ones where it has missed a page. It has the time of [`Context::compute_read`].
+    async fn query_rows(
+        mut self,
+        shard: ShardId,
+        keys: Vec<Key>,
+        mut rows: BTreeMap<Key, Row>,
+        program: Program,
+    ) -> Result<Answered, ApiError> {
+        let (program, deadline) = (Arc::new(program), self.guest.deadline(self.guest.config().timeout_max));
+        let mut pages = Arc::new(self.guest.page_supply(shard));
+        Arc::make_mut(&mut pages).has_time_for_many = true;
+        loop {
+            let (scratch, program, supply) = (self.guest.scratch(&rows), Arc::clone(&program), Arc::clone(&pages));
+            let (version, keyspace) = (self.version, self.keyspace.clone());
+            let work = move |budget: &Budget| {
+                let mut scratch = scratch.clone();
+                let mut work = Workspace::new(&mut scratch, budget, &keyspace, &supply, None);
+                Answered::unless_stopped(version, |reply| work.command(|work| program(work, reply)))
+            };
+            match self.compute(SMALL_STEPS_MAX, &deadline, work).await {
+                Ok(answered) => return self.with_room(answered),
+                Err(Stop::NeedsPages(missing)) => {
+                    Box::pin(Arc::make_mut(&mut pages).refill(*missing, &deadline)).await?
+                }
+                Err(stop) => return Err(stop.error("the command", deadline.within)),
+            }
+            if pages.has_fetched() {
+                self.consistency = Consistency::Quorum;
+            }
+            rows = Box::pin(self.rows_of(&keys)).await?;
+        }
     }
 
     pub(super) async fn read_each(mut self, keys: Vec<Key>, tally: Tally) -> Result<Answered, ApiError> {

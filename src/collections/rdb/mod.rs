@@ -11,7 +11,7 @@ use self::input::RdbInput;
 pub use self::input::Unreadable;
 use self::packed::Unpacked;
 use super::cells::Cells;
-use super::{Collection, Hash, List, Set, SortedSet};
+use super::{Collection, Form, Hash, List, Set, SortedSet};
 use crate::types::Kind;
 
 const STRING: u8 = 0;
@@ -50,7 +50,7 @@ pub fn write(kind: Kind, bytes: &Bytes) -> Vec<u8> {
     write_length(super::len(kind, bytes), &mut out);
     let cells = Cells::or_empty(bytes);
     if kind == Kind::SortedSet {
-        for (score, member) in SortedSet(cells).entries() {
+        for (score, member) in SortedSet(Form::Flat(cells)).entries() {
             write_string(member, &mut out);
             out.extend(score.to_le_bytes());
         }

@@ -191,7 +191,7 @@ impl Feed {
     pub(super) fn push(&self) -> impl FnMut(&Frame, Previous) {
         let mut ring = None;
         move |frame, before| {
-            if self.is_recording.load(Ordering::Acquire) {
+            if self.is_recording.load(Ordering::Acquire) && !frame.key.is_internal() {
                 let bells = ring.get_or_insert_with(|| self.ring.lock()).push(frame, before);
                 bells.iter().for_each(|bell| bell.notify_one());
             }

@@ -47,6 +47,11 @@ impl Store {
         self.context.expiries.reached.store(reached.nanos(), Ordering::Relaxed);
     }
 
+    /// The shards with pages that have changed since they were last asked for their orphans.
+    pub(crate) fn take_shards_to_sweep(&self) -> std::collections::BTreeSet<ShardId> {
+        std::mem::take(&mut *self.context.sweeps.lock())
+    }
+
     /// The shards that hold expired values, or may.
     #[must_use]
     pub fn shards_with_expired(&self) -> Vec<ShardId> {

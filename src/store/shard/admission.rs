@@ -38,12 +38,16 @@ impl Shard {
     }
 
     fn check_sizes(&self, key: &Key, change: &Change) -> Result<(), InvalidInput> {
+        // The limits are for what clients send. A page is as large as its largest element, and a little more.
+        if key.is_internal() {
+            return Ok(());
+        }
         let (bytes, max) = (key.as_str().len(), self.config().key_bytes_max);
         if bytes > max {
             return Err(InvalidInput::KeyTooLarge { bytes, max });
         }
         let (bytes, max) = (change.weight(), self.config().value_bytes_max);
-        if bytes > max {
+        if bytes > max && !change.value().is_some_and(|value| value.is_paged()) {
             return Err(InvalidInput::ValueTooLarge { bytes, max });
         }
         Ok(())

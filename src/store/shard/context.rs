@@ -48,6 +48,8 @@ pub(in crate::store) struct StoreContext {
     pub(in crate::store) feed: Arc<Feed>,
     pub(in crate::store) summaries: Summaries,
     pub(in crate::store) expiries: Expiries,
+    /// The shards that may have pages without a key.
+    pub(in crate::store) sweeps: Mutex<BTreeSet<ShardId>>,
     /// Of the reads of single rows.
     pub(in crate::store) pace: Pace,
     pub(in crate::store) cache: Arc<RowCache>,
@@ -77,6 +79,7 @@ impl StoreContext {
             queue: ApplyQueue::default(),
             summaries: Summaries::default(),
             expiries: Expiries::default(),
+            sweeps: Mutex::default(),
             attachment: Attachment::default(),
             is_journalled: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),

@@ -47,7 +47,7 @@ impl Shard {
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
         let is_live = |op: &Op| op.value().is_some_and(|value| is_wanted(value.kind()) && !value.has_expired(time));
         let limit = limit.max(1);
-        self.check_settled(&KeyRange::new("", None), None)?;
+        self.check_settled(&KeyRange::for_clients("", None), None)?;
         if !self.query("looking at", queries::has_rowids)? {
             // A file that another program made so.
             return self.all_keys(only);
@@ -57,7 +57,12 @@ impl Shard {
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
             let waiting = overlay.excerpt(Eyes::Client, "", None, usize::MAX, || ()).frames;
-            keys.extend(waiting.into_iter().filter(|(_, pending)| is_live(&pending.op)).map(|(key, _)| key));
+            keys.extend(
+                waiting
+                    .into_iter()
+                    .filter(|(key, pending)| !key.is_internal() && is_live(&pending.op))
+                    .map(|(key, _)| key),
+            );
         }
         let from = if cursor == 0 { i64::MAX } else { number(cursor) };
         let moment = overlay.moment();

@@ -38,6 +38,9 @@ impl ShardFile {
         if let Some(first) = queries::first_expiry(&conn).map_err(Error::sqlite("reading", path))? {
             context.expiries.note(id, first);
         }
+        if queries::has_anchors(&conn).map_err(Error::sqlite("reading", path))? {
+            shard.found_pages();
+        }
         let gc_floor = meta.gc_floor;
         let writer = Writer::new(conn, meta, Arc::clone(disk), path.to_owned());
         let summary = writer.summary();

@@ -48,6 +48,7 @@ impl Shard {
         }
         let discards = state.discards.load(Ordering::SeqCst);
         let previous = self.previous_versions(frames);
+        self.before_pages_change(frames);
         let mut feed = context.feed.push();
         let tell_watchers = move |index, frame: &Frame| {
             let is_same_file = state.discards.load(Ordering::SeqCst) == discards;
@@ -62,12 +63,16 @@ impl Shard {
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
             context.expiries.note(self.id(), expires);
         }
+        self.may_have_orphans();
         context.show_backlog();
     }
 
     /// What the frames replace, by their index, where the feed needs to know. Read first, as the overlay is locked afterwards.
     fn previous_versions(&self, frames: &[Frame]) -> Vec<(usize, Previous)> {
-        let watched = frames.iter().enumerate().filter(|(_, frame)| self.context().feed.has_to_be_told(frame));
+        let watched = frames
+            .iter()
+            .enumerate()
+            .filter(|(_, frame)| !frame.key.is_internal() && self.context().feed.has_to_be_told(frame));
         watched.map(|(index, frame)| (index, self.shown_version(&frame.key))).collect()
     }
 

@@ -12,6 +12,7 @@
 //! | `admission`, `frames`, `queue`, `applier` | a write: room for it, its frame in memory, its row in the file |
 //! | `reads`, `weight`, `scans`, `list`, `cursor` | read keys and ranges |
 //! | `compare`, `scrub`, `tombstones`, `expiry` | serve repair and garbage collection |
+//! | `pages` | serve collections that lie in pages |
 //! | `backup`, `salvage` | copy it |
 
 mod admission;
@@ -27,6 +28,7 @@ pub(super) mod frames;
 mod latch;
 pub(super) mod list;
 pub(super) mod open_files;
+pub(super) mod pages;
 mod queue;
 pub(super) mod reads;
 mod salvage;

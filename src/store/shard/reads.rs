@@ -102,7 +102,7 @@ impl Shard {
     }
 
     /// Whether files are slow just now, and only this one can tell what it holds of the key.
-    pub(super) fn has_to_wait(&self, key: &Key) -> bool {
+    pub(crate) fn has_to_wait(&self, key: &Key) -> bool {
         self.context().pace.is_slow() && self.recall(key).is_none()
     }
 

@@ -22,7 +22,7 @@ use crate::store::sqlite::upserts::{PlacedFrame, apply_one, lay_over};
 use crate::store::sqlite::writer::FileFault;
 use crate::store::sqlite::{queries, schema};
 use crate::store::update::Op;
-use crate::types::{Ballot, Expiry, Flaw, KEY_BYTES_LIMIT, Key};
+use crate::types::{Ballot, Expiry, Flaw, Key};
 
 const TABLES: [&str; 2] = [
     "SELECT rowid, key, upd, 1, value FROM kv WHERE rowid >= ?1 ORDER BY rowid",
@@ -140,7 +140,7 @@ fn copy_table(from: &Connection, sql: &str, to: &Connection, is_wanted: &dyn Fn(
 }
 
 fn frame(from: &Connection, row: &rusqlite::Row<'_>) -> Option<(Key, PendingFrame)> {
-    let key = Key::parse_bytes(row.get_ref(1).ok()?.as_str().ok()?.as_bytes(), KEY_BYTES_LIMIT).ok()?;
+    let key = Key::parse_stored(row.get_ref(1).ok()?.as_str().ok()?).ok()?;
     let upd = Ballot(row.get(2).ok()?);
     let expires =
         || from.prepare_cached(EXPIRES).ok()?.query_row((key.as_str(), upd.0), |row| row.get(0)).ok().map(Expiry);

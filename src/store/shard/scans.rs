@@ -24,7 +24,7 @@ impl Shard {
     pub fn page(&self, query: &PageQuery) -> Result<Page, Error> {
         let want = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
         let limit = query.limit.clamp(1, PAGE_ITEMS_MAX);
-        let mut range = KeyRange::new(&query.prefix, query.after.as_ref());
+        let mut range = KeyRange::for_clients(&query.prefix, query.after.as_ref());
         loop {
             let mut page = Page::default();
             let mut bytes = 0;
@@ -43,7 +43,7 @@ impl Shard {
             self.check_settled(&range, page.next.as_ref())?;
             match &page.next {
                 // Everything so far was deleted: an empty page would look like the end.
-                Some(next) if page.items.is_empty() => range = KeyRange::new(&query.prefix, Some(next)),
+                Some(next) if page.items.is_empty() => range = KeyRange::for_clients(&query.prefix, Some(next)),
                 _ => return Ok(page),
             }
         }
@@ -97,7 +97,7 @@ impl Shard {
 
     /// Counts this shard. Blocking, and reads all of it.
     pub fn stats(&self) -> Result<ShardStats, Error> {
-        let range = KeyRange::new("", None);
+        let range = KeyRange::for_clients("", None);
         let (keys, last_upd) = {
             let eyes = Eyes::Client;
             self.snapshot(eyes, &range, usize::MAX, &mut || (), |snapshot| snapshot.count())?
@@ -167,10 +167,21 @@ impl Shard {
         mark: &mut dyn FnMut(),
         each: impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<(), Error> {
-        let range = KeyRange::new(&query.prefix, query.after.as_ref());
+        let range = KeyRange::for_clients(&query.prefix, query.after.as_ref());
         self.check_settled(&range, None)?;
         let want = if query.keys_only { ScanFor::Keys } else { ScanFor::Rows };
         self.scan_as_of(&range, want, usize::MAX, mark, each).map(drop)
+    }
+
+    /// [`Shard::walk_as_of`] through all rows with their values, those of internal keys first.
+    pub(crate) fn walk_all_as_of(
+        &self,
+        mark: &mut dyn FnMut(),
+        each: impl FnMut(Item) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        let range = KeyRange::new("", None);
+        self.check_settled(&range, None)?;
+        self.scan_as_of(&range, ScanFor::Rows, usize::MAX, mark, each).map(drop)
     }
 
     /// Sends all rows of `query` in portions, until `send` fails.

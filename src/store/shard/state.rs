@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::Shard;
 use super::context::StoreContext;
 use super::latch::Latch;
+use super::pages::PageState;
 use crate::store::memory::overlay::{Eyes, Overlay, PendingFrame};
 use crate::store::rows::{Stored, StoredRow, supersedes};
 use crate::store::sqlite::queries::KeyRange;
@@ -36,6 +37,7 @@ pub(in crate::store) struct ShardState {
     unsettled_count: AtomicUsize,
     /// It may hold a part of a transaction: see `tear.rs`.
     pub(in crate::store) torn: Latch,
+    pub(super) pages: PageState,
     /// One more for each handle of the file that is alive: of the open shard, and of closed ones that are still read.
     pub(in crate::store) handles: Arc<()>,
     /// How often the file was given up.
@@ -89,6 +91,7 @@ impl ShardState {
             unsettled: Mutex::default(),
             unsettled_count: AtomicUsize::new(0),
             torn: Latch::default(),
+            pages: PageState::default(),
             handles: Arc::default(),
             discards: AtomicU64::new(0),
             log: Mutex::default(),

@@ -13,6 +13,7 @@ use rusqlite::types::{Value as SqlValue, ValueRef};
 use rusqlite::{Connection, OptionalExtension, params_from_iter};
 
 use super::schema;
+use crate::collections::paged::ANCHORS_PREFIX;
 use crate::store::digest::{Buckets, Digest, Sum, bucket_of};
 use crate::store::error::Error;
 use crate::store::memory::overlay::{Excerpt, Eyes, Overlay, PendingFrame};
@@ -23,6 +24,9 @@ use crate::types::{Ballot, Expiry, Key, Kind, Value};
 
 /// How often a snapshot is opened again before the shard counts as too busy.
 const SNAPSHOT_TRIES_MAX: usize = 64;
+
+/// How many rows that are no client's one step of a walk passes over.
+const PASSED_ROWS_MAX: usize = 4_096;
 
 const POINT: &str = "\
     SELECT 1, value, upd, (SELECT ballot FROM outrigger_ballot AS b WHERE b.key = ?1), \
@@ -48,6 +52,9 @@ const POINT_AT: &str = "\
         (SELECT expires FROM outrigger_expiry AS e WHERE e.key = ?1 AND e.upd = kv.upd), \
         (SELECT type FROM outrigger_type AS t WHERE t.key = ?1 AND t.upd = kv.upd) \
         FROM kv WHERE rowid = ?2 AND key = ?1";
+/// Counting all rows is faster than counting a range.
+const KEY_COUNT: &str = "SELECT (SELECT count(*) FROM kv) - (SELECT count(*) FROM kv WHERE key < char(1))";
+
 const ROWS: &str = "\
     SELECT key, upd, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), value, \
         (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
@@ -124,9 +131,15 @@ pub(crate) fn damage(conn: &Connection) -> rusqlite::Result<Option<String>> {
     Ok(Some(found).filter(|found| found != "ok"))
 }
 
-/// Rows with a value, expired or not.
+/// Whether any collection has pages, or had.
+pub(crate) fn has_anchors(conn: &Connection) -> rusqlite::Result<bool> {
+    let anchors = KeyRange::new(ANCHORS_PREFIX, None).parameters(ScanFor::Keys);
+    conn.prepare("SELECT 1 FROM kv WHERE key >= ?1 AND key < ?2")?.exists(params_from_iter(anchors))
+}
+
+/// Clients' rows with a value, expired or not.
 pub(crate) fn key_count(conn: &Connection) -> rusqlite::Result<u64> {
-    conn.query_row("SELECT count(*) FROM kv", [], |row| row.get(0).map(i64::unsigned_abs))
+    conn.query_row(KEY_COUNT, [], |row| row.get(0).map(i64::unsigned_abs))
 }
 
 /// Whether both tables of rows have numbers for them.
@@ -145,20 +158,22 @@ pub(crate) fn keys_lying(conn: &Connection, from: i64, limit: usize) -> rusqlite
     let mut statement = conn.prepare_cached(
         "SELECT rowid, key, (SELECT expires FROM outrigger_expiry AS e WHERE e.key = kv.key AND e.upd = kv.upd), \
          (SELECT type FROM outrigger_type AS t WHERE t.key = kv.key AND t.upd = kv.upd) \
-         FROM kv WHERE rowid <= ?1 ORDER BY rowid DESC LIMIT ?2",
+         FROM kv WHERE rowid <= ?1 ORDER BY rowid DESC",
     )?;
-    let mut rows = statement.query((from, i64::try_from(limit).unwrap_or(i64::MAX)))?;
-    let (mut keys, mut seen, mut last) = (Vec::new(), 0, i64::MIN);
-    while let Some(row) = rows.next()? {
-        (seen, last) = (seen + 1, row.get(0)?);
-        // What is no key can be read by nobody.
+    let mut rows = statement.query([from])?;
+    let (mut keys, mut passed, mut last) = (Vec::new(), 0, i64::MIN);
+    while keys.len() < limit && passed < PASSED_ROWS_MAX {
+        let Some(row) = rows.next()? else { return Ok((keys, None)) };
+        last = row.get(0)?;
         if let Ok(key) = row.get_ref(1)?.as_str()
             && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
         {
             keys.push((key, expires(row.get_ref(2)?), kind(row.get_ref(3)?)));
+        } else {
+            passed += 1;
         }
     }
-    Ok((keys, last.checked_sub(1).filter(|_| seen == limit)))
+    Ok((keys, last.checked_sub(1)))
 }
 
 type Pairs = Vec<(Key, Ballot)>;
@@ -182,7 +197,7 @@ pub(crate) fn lying(
         // What is no key can be read by nobody, so it is not compared either.
         let Ok(key) = row.get_ref(1)?.as_str() else { continue };
         if buckets.contains(bucket_of(key))
-            && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+            && let Ok(key) = Key::parse_stored(key)
         {
             pairs.push((key, version(row.get_ref(2)?)));
         }
@@ -199,7 +214,7 @@ pub(crate) fn raised(conn: &Connection, after: Option<&Key>, limit: usize) -> ru
     let mut raised = Vec::new();
     while let Some(row) = rows.next()? {
         if let Ok(key) = row.get_ref(0)?.as_str()
-            && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+            && let Ok(key) = Key::parse_stored(key)
         {
             raised.push((key, version(row.get_ref(1)?)));
         }
@@ -284,7 +299,7 @@ pub(crate) fn expired(
     {
         if let Ok(key) = row.get_ref(0)?.as_str()
             && is_wanted(key)
-            && let Ok(key) = Key::parse_bytes(key.as_bytes(), crate::types::KEY_BYTES_LIMIT)
+            && let Ok(key) = Key::parse_stored(key)
         {
             let bytes = usize::try_from(row.get::<_, i64>(2)?).unwrap_or(usize::MAX);
             expired.push(Expired { key, expires: Expiry(row.get(1)?), bytes });
@@ -353,6 +368,13 @@ impl KeyRange {
             _ => prefix.to_owned(),
         };
         Self { start, end: keys::prefix_end(prefix) }
+    }
+
+    /// [`KeyRange::new`] without the internal keys, which come before all others.
+    pub(crate) fn for_clients(prefix: &str, after: Option<&Key>) -> Self {
+        let Self { start, end } = Self::new(prefix, after);
+        let visible = |key: String| if key.as_str() < "\u{1}" { "\u{1}".to_owned() } else { key };
+        Self { start: visible(start), end: end.map(visible) }
     }
 
     /// The keys after `after`, or all from the first on, and up to `upto`, or to the last.
@@ -495,7 +517,7 @@ impl<'a> Snapshot<'a> {
     fn item(&self, row: &rusqlite::Row<'_>, want: ScanFor<'_>) -> Result<FoundRow, Error> {
         let failed = || Error::sqlite("listing", self.path);
         let key = row.get_ref(0).map_err(failed())?;
-        let key = key.as_bytes().ok().map(|bytes| Key::parse_bytes(bytes, crate::types::KEY_BYTES_LIMIT));
+        let key = key.as_bytes().ok().and_then(|bytes| std::str::from_utf8(bytes).ok()).map(Key::parse_stored);
         let key = key
             .unwrap_or(Err(crate::types::InvalidInput::KeyNotUtf8))
             .map_err(|why| Error::UnreadableRow { path: self.path.to_owned(), why: why.to_string() })?;
@@ -513,9 +535,9 @@ impl<'a> Snapshot<'a> {
         let failed = || Error::sqlite("counting the rows of", self.path);
         let one = |sql: &str| self.conn.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(failed());
         let expired = "SELECT count(*) FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd \
-            WHERE e.expires <= ?1";
+            WHERE e.expires <= ?1 AND e.key >= char(1)";
         let expired: i64 = self.conn.query_row(expired, [self.time], |row| row.get(0)).map_err(failed())?;
-        let mut keys = one("SELECT count(*) FROM kv")? - expired;
+        let mut keys = one(KEY_COUNT)? - expired;
         let is_live = |op: &Op| op.value().is_some_and(|value| !value.has_expired(self.time));
         let mut last =
             one("SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))")?;

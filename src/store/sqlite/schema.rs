@@ -20,8 +20,10 @@ use crate::types::{Ballot, StorageId};
 pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The format of a new file.
 const FORMAT_STRINGS: i64 = 1;
-/// The format of a file that has held a collection, which builds before would serve as a string. A higher one is refused.
-const FORMAT: i64 = 2;
+/// The format of a file that has held a collection, which builds before would serve as a string.
+pub(crate) const FORMAT_COLLECTIONS: i64 = 2;
+/// The format of a file that has held internal keys. A higher one is refused.
+pub(crate) const FORMAT_PAGES: i64 = 3;
 /// A log that is used anew is cut to this size, in bytes.
 const WAL_BYTES_KEPT: i64 = 4 * 1024 * 1024;
 /// Prepared statements that a connection keeps.
@@ -261,16 +263,16 @@ fn missing_tables(conn: &Connection) -> rusqlite::Result<Vec<&'static str>> {
 
 fn check_format(conn: &Connection, path: &Path) -> Result<(), Error> {
     let format = meta(conn, "format").map_err(Error::sqlite("reading the format of", path))?;
-    if format > FORMAT {
-        let why = format!("format {format} is newer than this version's {FORMAT}; use the version that wrote it");
+    if format > FORMAT_PAGES {
+        let why = format!("format {format} is newer than this version's {FORMAT_PAGES}; use the version that wrote it");
         return Err(Error::UnusableFile { path: path.to_owned(), why });
     }
     Ok(())
 }
 
-/// Keeps builds before collections off the file, in the transaction that writes one.
-pub(crate) fn raise_format(conn: &Connection) -> rusqlite::Result<()> {
-    if meta(conn, "format")? < FORMAT { set_meta(conn, "format", FORMAT) } else { Ok(()) }
+/// Keeps builds before `format` off the file, in the transaction that writes what they cannot read.
+pub(crate) fn raise_format(conn: &Connection, format: i64) -> rusqlite::Result<()> {
+    if meta(conn, "format")? < format { set_meta(conn, "format", format) } else { Ok(()) }
 }
 
 /// A number of the meta table; 0 where it was never set.

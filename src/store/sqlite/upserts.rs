@@ -118,6 +118,10 @@ pub(crate) fn set_attributes(
     to: Option<&StoredRow>,
     from: Option<&StoredRow>,
 ) -> rusqlite::Result<()> {
+    let is_paged = |row: Option<&StoredRow>| row.and_then(|row| row.op.value()).is_some_and(Value::is_paged);
+    if key.is_internal() && from.is_none() || is_paged(to) && !is_paged(from) {
+        schema::raise_format(conn, schema::FORMAT_PAGES)?;
+    }
     set_type(conn, key, to, from)?;
     set_expiry(conn, key, to, from)
 }
@@ -128,7 +132,7 @@ fn set_type(conn: &Connection, key: &Key, to: Option<&StoredRow>, from: Option<&
     match (to.and_then(typed), from.and_then(typed)) {
         (Some((upd, kind)), before) => {
             if before.is_none() {
-                schema::raise_format(conn)?;
+                schema::raise_format(conn, schema::FORMAT_COLLECTIONS)?;
             }
             conn.prepare_cached(SET_TYPE)?.execute((key.as_str(), upd.0, kind.name())).map(drop)
         }

@@ -8,12 +8,12 @@ use crc::{CRC_64_REDIS, Crc};
 
 use super::expiry::{Since, Unit, expiry};
 use super::spec::{O_LENGTH, ONE_KEY, Spec};
-use crate::api::budget::ITEM_STEPS;
+use crate::api::budget::{ITEM_STEPS, Stop};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::faulty::{BUSY_KEY, Unless};
-use crate::api::resp::operation::{Answer, View};
-use crate::api::resp::reply::Reply;
+use crate::api::resp::operation::{Answer, PagedView, View, Workspace};
+use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
 use crate::collections::rdb::{self, Unreadable};
 use crate::store::update::{Change, Condition, Update, Verdict};
@@ -52,6 +52,18 @@ impl View for Dump {
 
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
         reply.bulk_or_nil(value.map(dump).as_deref());
+    }
+
+    fn of_pages(&self) -> Option<&dyn PagedView> {
+        Some(self)
+    }
+}
+
+impl PagedView for Dump {
+    fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        let flat = work.flattened(head, REPLY_BYTES_MAX)?;
+        reply.bulk(&dump(&Value::from(flat.bytes().clone()).of_kind(head.kind())));
+        Ok(())
     }
 }
 

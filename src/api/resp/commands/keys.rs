@@ -8,7 +8,8 @@ use crate::api::resp::operation::{Answer, Several, Tally};
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
-use crate::collections::redis_encoding;
+use crate::collections::{redis_encoding, stored_bytes};
+use crate::store::transaction::TRANSACTION_BYTES_MAX;
 use crate::store::update::Update;
 use crate::types::Value;
 
@@ -125,8 +126,14 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
         let value = work.scratch.get(&from).filter(|_| replaces || work.scratch.get(&to).is_none());
         reply.count(usize::from(value.is_some()));
-        if value.is_some() {
-            work.scratch.put(&to, value);
+        match value {
+            // Pages belong to one key.
+            Some(head) if head.is_paged() => {
+                let copy = work.value_of(&work.flattened(&head, TRANSACTION_BYTES_MAX)?, head.kind(), true)?;
+                work.scratch.put(&to, Some(copy.expiring(head.expires())));
+            }
+            Some(value) => work.scratch.put(&to, Some(value)),
+            None => {}
         }
         Ok(())
     }))
@@ -139,7 +146,7 @@ fn object(args: Args<'_>, limits: Limits<'_>, answer: fn(&Value, &mut Reply<'_>)
     }))
 }
 
-/// `SAMPLES` makes no difference: the answer is exact.
+/// `SAMPLES` makes no difference: nothing is sampled.
 fn memory_usage(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     for place in (3..args.len()).step_by(2) {
         if !args.is(place, "SAMPLES") || place + 1 == args.len() || integer(args.at(place + 1))? < 0 {
@@ -148,14 +155,14 @@ fn memory_usage(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
     }
     let key_bytes = args.at(2).len();
     Ok(Request::read(limits.key(args.at(2))?, move |value, reply| match value {
-        Some(value) => reply.count(key_bytes + value.as_bytes().len()),
+        Some(value) => reply.count(key_bytes + stored_bytes(value)),
         None => reply.nil(),
     }))
 }
 
 fn encoding(value: &Value, reply: &mut Reply<'_>) {
     reply.bulk(match value.as_bytes().len() {
-        _ if value.is_collection() => redis_encoding(value.kind(), &value.clone().into_bytes()).as_bytes(),
+        _ if value.is_collection() => redis_encoding(value).as_bytes(),
         _ if parse_i64(value.as_bytes()).is_some() => b"int",
         ..=EMBEDDED_BYTES_MAX => b"embstr",
         _ => b"raw",

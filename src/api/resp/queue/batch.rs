@@ -9,6 +9,7 @@ use crate::api::access::Want;
 use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::command::Address;
 use crate::api::guest::Guest;
+use crate::api::pages::PageSupply;
 use crate::api::presence::client_left;
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::{BlockingPop, Workspace};
@@ -24,6 +25,7 @@ pub(super) struct EditBatch {
     /// Where all commands of this round move elements to. Others wait for a round of their own, and so never share this key's fate.
     pub(super) target: Option<Key>,
     pub(super) rows: Scratch,
+    pub(super) pages: Arc<PageSupply>,
     pub(super) edits: Vec<Arc<EditCommand>>,
     pub(super) waiters: Vec<Arc<Waiter>>,
     /// For the time.
@@ -56,7 +58,7 @@ impl EditBatch {
             } else if let Some(edit) = edits.next() {
                 worked.results.push(match &edit.kind {
                     EditKind::FirstTry(pop) => self.pop(&edit.context, pop, scratch, budget)?,
-                    EditKind::Plain(single) => run(&edit.context, scratch, budget, |work, reply| {
+                    EditKind::Plain(single) => run(&edit.context, scratch, &self.pages, budget, |work, reply| {
                         single.apply(&self.at.key, work, reply).map(|()| true)
                     })?,
                 });
@@ -85,7 +87,7 @@ impl EditBatch {
         if let Err(why) = context.guest.check(Want::Write(&self.at.shard)) {
             return Ok(Err(why));
         }
-        let result = run(context, scratch, budget, &pop.program)?;
+        let result = run(context, scratch, &self.pages, budget, &pop.program)?;
         scratch.retain(|key| *key == self.at.key || Some(key) == self.target.as_ref());
         Ok(result)
     }
@@ -95,6 +97,7 @@ impl EditBatch {
 fn run(
     context: &Context,
     scratch: &mut Scratch,
+    pages: &Arc<PageSupply>,
     budget: &Budget,
     program: impl FnOnce(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop>,
 ) -> Result<QueueResult, Stop> {
@@ -102,7 +105,8 @@ fn run(
     let (before, mut has_answer) = (scratch.clone(), false);
     let mut share = context.guest.answer_share(&context.keyspace.shard.org);
     let ran = Answered::unless_stopped(context.version, |reply| {
-        has_answer = program(&mut Workspace { scratch, budget, keyspace: &context.keyspace, unnamed: None }, reply)?;
+        has_answer =
+            Workspace::new(scratch, budget, &context.keyspace, pages, None).command(|work| program(work, reply))?;
         // Before anything is written.
         Ok(share.resize(reply.bytes())?)
     });

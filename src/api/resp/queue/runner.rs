@@ -206,7 +206,12 @@ impl KeyRunner {
             let WorkedBatch { scratch, mut results, served } = match self.work_out(&opener, &attempts).await {
                 Ok(worked) => worked,
                 Err(stop) => {
-                    return self.fail(self.joining(target).count(), Vec::new(), &attempts.stopped("the command", stop));
+                    match Box::pin(attempts.provide("the command", stop)).await {
+                        Ok(true) => asked_for = self.edits.len(),
+                        Ok(false) => {}
+                        Err(why) => return self.fail(self.joining(target).count(), Vec::new(), &why),
+                    }
+                    continue;
                 }
             };
             if !scratch.writes() {
@@ -271,6 +276,7 @@ impl KeyRunner {
             at: self.at.clone(),
             target: opener.target.clone(),
             rows: attempts.scratch(),
+            pages: attempts.pages(),
             edits: self.joining(opener.target.as_ref()).map(|edit| Arc::clone(&edit.command)).collect(),
             // Edits do not wait behind waiters that cannot be served just now.
             waiters: if self.retry_at.is_none() { self.waiters.clone() } else { Vec::new() },

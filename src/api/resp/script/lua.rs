@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
@@ -18,6 +19,7 @@ use super::{compile, tools, values};
 use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;
+use crate::api::pages::PageSupply;
 use crate::api::resp::args::{Args, Limits, Refusal, shown};
 use crate::api::resp::commands::{Spec, explained, spec_of};
 use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
@@ -32,6 +34,7 @@ struct Desk<'a> {
     is_read_only: bool,
     scratch: &'a mut Scratch,
     keyspace: &'a Keyspace,
+    supply: &'a Arc<PageSupply>,
     key_bytes_max: usize,
     /// In which the script gets replies: see `redis.setresp`.
     version: Version,
@@ -52,11 +55,7 @@ impl Desk<'_> {
             Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
             Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
-                search(
-                    self.copy,
-                    &Workspace { scratch: self.scratch, budget, keyspace: self.keyspace, unnamed: None },
-                    &mut reply,
-                )?;
+                search(self.copy, &Workspace::new(self.scratch, budget, self.keyspace, self.supply, None), &mut reply)?;
             }
             Ok(Request::Publish(publish)) => {
                 budget.pay(publish.defer(self.scratch, self.keyspace, self.guest, &mut reply)?)?;
@@ -103,7 +102,7 @@ impl Desk<'_> {
         }
         let fetch: Fetch<'_> = &|key, scratch| self.copy.load(key, self.guest, scratch, budget);
         let unnamed = Some((&self.copy.shard, fetch));
-        operation.apply(&mut Workspace { scratch: self.scratch, budget, keyspace: self.keyspace, unnamed }, reply)
+        operation.apply(&mut Workspace::new(self.scratch, budget, self.keyspace, self.supply, unnamed), reply)
     }
 
     fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
@@ -126,7 +125,7 @@ impl Desk<'_> {
 /// Runs a script on the scratch, and answers. An error where it was stopped: then nothing of it may take effect.
 pub(in super::super) fn run(
     call: &ScriptCall,
-    Workspace { scratch, budget, keyspace, .. }: &mut Workspace<'_>,
+    Workspace { scratch, budget, keyspace, supply, .. }: &mut Workspace<'_>,
     copy: &LocalCopy,
     guest: &Guest,
     reply: &mut Reply<'_>,
@@ -144,7 +143,7 @@ pub(in super::super) fn run(
         }
     };
     let key_bytes_max = guest.config().key_bytes_max;
-    let desk = Desk { copy, guest, is_read_only, scratch, keyspace, key_bytes_max, version: Version::Resp2 };
+    let desk = Desk { copy, guest, is_read_only, scratch, keyspace, supply, key_bytes_max, version: Version::Resp2 };
     let meter = Meter::new(guest, budget);
     let ended = perform(call, &text, desk, &meter, reply);
     if !budget.has_time() {

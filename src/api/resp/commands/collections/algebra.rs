@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use self::SetOperator::{Difference, Intersection, Union};
 use self::Yields::{Count, Members, Stored};
 use super::arguments::{OptionReader, at_least, double_or, keys_at, magnitude, or_unlimited, refuse};
-use super::listing::{members, scored};
-use super::typed::{ELEMENT_STEPS, Ran, opened, program};
+use super::listing::members;
+use super::typed::{ELEMENT_STEPS, Ran, program};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{ALL_KEYS, NO_KEY, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;
-use crate::api::resp::reply::check_reply_bytes;
+use crate::api::resp::reply::{Reply, check_reply_bytes};
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, Set, SortedSet};
 use crate::types::{Key, Kind};
@@ -107,9 +107,26 @@ impl SetOperand {
         match self {
             Self::Plain(set) => Ok(names.map(|member| set.contains(member).then_some(1.0)).collect()),
             Self::Sorted(set) => {
-                work.pay_all(set)?;
-                Ok(set.ranks(names).into_iter().map(|rank| rank.map(|rank| set.score(rank))).collect())
+                work.budget.pay(8 * set.bytes().len())?;
+                Ok(set.scores(names))
             }
+        }
+    }
+}
+
+fn scored_entries(entries: &[(f64, &[u8])], with_scores: bool, reply: &mut Reply<'_>) {
+    if with_scores {
+        reply.pairs(entries.len())
+    } else {
+        reply.array(entries.len())
+    }
+    for (score, member) in entries {
+        if with_scores {
+            reply.pair();
+        }
+        reply.bulk(member);
+        if with_scores {
+            reply.double(*score);
         }
     }
 }
@@ -132,9 +149,9 @@ impl Combination {
     fn open(operator: SetOperator, keys: &[Key], allows_sorted: bool, work: &mut Workspace<'_>) -> Ran<Self> {
         let open = |key| match work.scratch.get(key).as_ref() {
             Some(value) if allows_sorted && value.kind() == Kind::SortedSet => {
-                opened(Some(value)).map(SetOperand::Sorted)
+                work.opened(Some(value)).map(SetOperand::Sorted)
             }
-            value => opened(value).map(SetOperand::Plain),
+            value => work.opened(value).map(SetOperand::Plain),
         };
         let operands = keys.iter().map(open).map(|operand| Ok((operand?, 1.0))).collect::<Ran<_>>()?;
         Ok(Self { operator, operands, aggregate: aggregate(b"sum")?, with_scores: false, count_max: usize::MAX })
@@ -279,7 +296,7 @@ fn of_sorted(
             None => {
                 // No score is NaN.
                 result.sort_unstable_by(|one, other| one.partial_cmp(other).unwrap_or(Ordering::Equal));
-                scored(result.into_iter(), combination.with_scores, reply);
+                scored_entries(&result, combination.with_scores, reply);
             }
         }
         Ok(())

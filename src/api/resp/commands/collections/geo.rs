@@ -44,7 +44,7 @@ pub(super) fn unit_meters(unit: &[u8]) -> Result<f64, Refusal> {
 }
 
 pub(super) fn point_of(set: &SortedSet, member: &[u8]) -> Option<GeoPoint> {
-    set.rank(member).map(|rank| GeoPoint::of_score(set.score(rank)))
+    set.scores([member].into_iter()).pop().flatten().map(GeoPoint::of_score)
 }
 
 pub(super) fn coordinates(point: GeoPoint, reply: &mut Reply<'_>) {
@@ -86,9 +86,9 @@ fn each(
 ) -> Result<Request, Refusal> {
     read(args, limits, Effort::Pass, move |set: &SortedSet, args, reply| {
         reply.array(args.len() - 2);
-        for rank in set.ranks(args.from(2)) {
-            match rank {
-                Some(rank) => found(GeoPoint::of_score(set.score(rank)), reply),
+        for score in set.scores(args.from(2)) {
+            match score {
+                Some(score) => found(GeoPoint::of_score(score), reply),
                 None => absent(reply),
             }
         }

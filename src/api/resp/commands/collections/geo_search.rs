@@ -1,5 +1,7 @@
 //! `GEOSEARCH` and its older forms. A search looks at every member.
 
+use std::ops::ControlFlow;
+
 use self::GeoSyntax::{AroundMember, AroundPoint, Keywords};
 use super::arguments::{OptionReader, double_or, magnitude, refuse};
 use super::geo::{coordinates, point_of, read_point, rounded_distance, unit_meters};
@@ -64,7 +66,7 @@ fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> 
     let keys = (source.clone(), target.clone());
     let run = program(args, move |args, work, reply| {
         let (set, mut search) = (work.open::<SortedSet>(&source)?, GeoSearch::default());
-        work.pay_all(&set)?;
+        work.pay_each(set.len())?;
         let parsed = search.parse(args, form, writes, !set.is_empty());
         let center = search.point.or_else(|| point_of(&set, search.member?));
         if center.is_none() && search.member.is_some() && !set.is_empty() {
@@ -185,11 +187,13 @@ impl<'a> GeoSearch<'a> {
 
     /// Distances in the unit that was asked for, and ranks.
     fn find(&self, set: &SortedSet, center: GeoPoint) -> Vec<(f64, usize)> {
-        let within =
-            |rank| Some((self.area?.distance(center, GeoPoint::of_score(set.score(rank)))? / self.unit_meters, rank));
+        let within = |score| Some(self.area?.distance(center, GeoPoint::of_score(score))? / self.unit_meters);
         let count = self.count.unwrap_or(usize::MAX);
-        let mut found: Vec<_> =
-            (0..set.len()).filter_map(within).take(if self.takes_any { count } else { usize::MAX }).collect();
+        let (mut found, mut ranks) = (Vec::new(), 0..);
+        set.walk(0..set.len(), false, |member| {
+            found.extend(within(member.score).zip(ranks.next()));
+            if self.takes_any && found.len() >= count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
         match self.is_descending {
             None if self.count.is_none() || self.takes_any => {}
             Some(true) => found.sort_by(|one, other| other.0.total_cmp(&one.0)),

@@ -1,7 +1,7 @@
 //! Commands on hashes.
 
 use super::arguments::refuse;
-use super::listing::{bounded_bulk, bulks};
+use super::listing::{all_of, bounded_bulk, list_each};
 use super::typed::{Adds, ELEMENT_STEPS, Effort, edit, length, query, read};
 use crate::api::budget::{LARGE_ITEM_STEPS, SLICE_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, wrong_arity};
@@ -10,7 +10,7 @@ use crate::api::resp::commands::spec::{O_1, O_LENGTH, O_LOG, O_NAMES, ONE_KEY, S
 use crate::api::resp::parse::parse_i64;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
-use crate::collections::{Collection as _, Hash};
+use crate::collections::{Collection as _, Element, Hash};
 
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
@@ -26,9 +26,9 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("hash", "2.0.0", O_NAMES, "The values of fields"),
     Spec::new("hgetall", 2, "readonly", ONE_KEY, get_all)
         .about("hash", "2.0.0", O_LENGTH, "All fields with their values"),
-    Spec::new("hkeys", 2, "readonly", ONE_KEY, |a, l| column(a, l, Hash::name))
+    Spec::new("hkeys", 2, "readonly", ONE_KEY, |a, l| column(a, l, |field| field.name))
         .about("hash", "2.0.0", O_LENGTH, "All fields"),
-    Spec::new("hvals", 2, "readonly", ONE_KEY, |a, l| column(a, l, Hash::value))
+    Spec::new("hvals", 2, "readonly", ONE_KEY, |a, l| column(a, l, |field| field.value))
         .about("hash", "2.0.0", O_LENGTH, "The values of all fields"),
     Spec::new("hdel", -3, "write", ONE_KEY, delete)
         .about("hash", "2.0.0", O_LENGTH, "Deletes fields"),
@@ -74,16 +74,17 @@ fn get_each(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn get_all(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     read(args, limits, Effort::ALL, |hash: &Hash, _, reply| {
         reply.map(hash.len());
-        for (field, value) in hash.pairs() {
-            reply.bulk(field);
-            reply.bulk(value);
-        }
+        list_each(hash, all_of(hash), reply, |field, reply| {
+            reply.bulk(field.name);
+            reply.bulk(field.value);
+        });
     })
 }
 
-fn column(args: Args<'_>, limits: Limits<'_>, at: fn(&Hash, usize) -> &[u8]) -> Result<Request, Refusal> {
+fn column(args: Args<'_>, limits: Limits<'_>, of: fn(Element<'_>) -> &[u8]) -> Result<Request, Refusal> {
     read(args, limits, Effort::ALL, move |hash: &Hash, _, reply| {
-        bulks((0..hash.len()).map(|place| at(hash, place)), reply);
+        reply.array(hash.len());
+        list_each(hash, all_of(hash), reply, |field, reply| reply.bulk(of(field)));
     })
 }
 

@@ -1,12 +1,19 @@
 //! Elements in replies.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use super::typed::{ELEMENT_STEPS, Ran};
 use crate::api::budget::copy_steps;
 use crate::api::resp::operation::Workspace;
-use crate::api::resp::reply::{Reply, check_reply_bytes};
-use crate::collections::{Collection as _, Set};
+use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
+use crate::collections::{Collection, Element, Set, SortedSet};
+
+/// Places of a collection, and whether to go through them downward.
+pub(super) type Span = (Range<usize>, bool);
+
+pub(super) fn all_of(collection: &impl Collection) -> Span {
+    (0..collection.len(), false)
+}
 
 /// `places` upward, or downward.
 pub(super) fn directed(places: Range<usize>, is_reverse: bool) -> impl ExactSizeIterator<Item = usize> + Clone {
@@ -14,9 +21,23 @@ pub(super) fn directed(places: Range<usize>, is_reverse: bool) -> impl ExactSize
     places.map(move |place| if is_reverse { end - 1 - (place - start) } else { place })
 }
 
-pub(super) fn bulks<'a>(elements: impl ExactSizeIterator<Item = &'a [u8]>, reply: &mut Reply<'_>) {
-    reply.array(elements.len());
-    elements.for_each(|element| reply.bulk(element));
+/// Answers each element at `places`. It ends once the reply is too long, for which the caller has to [check](super::typed::check_listed).
+pub(super) fn list_each(
+    from: &impl Collection,
+    (places, is_reverse): Span,
+    reply: &mut Reply<'_>,
+    answer: impl Fn(Element<'_>, &mut Reply<'_>),
+) {
+    let is_bounded = from.is_paged();
+    from.walk(places, is_reverse, |element| {
+        answer(element, reply);
+        if is_bounded && reply.bytes() > REPLY_BYTES_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+}
+
+pub(super) fn names(from: &impl Collection, span: Span, reply: &mut Reply<'_>) {
+    reply.array(span.0.len());
+    list_each(from, span, reply, |element, reply| reply.bulk(element.name));
 }
 
 /// An element of a reply that may repeat elements without end.
@@ -32,22 +53,18 @@ pub(super) fn members(set: &Set, reply: &mut Reply<'_>) {
     reply.set(set.len());
     match set.as_few_integers() {
         Some(places) => places.into_iter().for_each(|place| reply.bulk(set.name(place))),
-        None => set.names().for_each(|member| reply.bulk(member)),
+        None => list_each(set, all_of(set), reply, |member, reply| reply.bulk(member.name)),
     }
 }
 
-pub(super) fn scored<'a>(
-    entries: impl ExactSizeIterator<Item = (f64, &'a [u8])>,
-    with_scores: bool,
-    reply: &mut Reply<'_>,
-) {
+pub(super) fn scored(set: &SortedSet, span: Span, with_scores: bool, reply: &mut Reply<'_>) {
     if !with_scores {
-        return bulks(entries.map(|(_, member)| member), reply);
+        return names(set, span, reply);
     }
-    reply.pairs(entries.len());
-    for (score, member) in entries {
+    reply.pairs(span.0.len());
+    list_each(set, span, reply, |member, reply| {
         reply.pair();
-        reply.bulk(member);
-        reply.double(score);
-    }
+        reply.bulk(member.name);
+        reply.double(member.score);
+    });
 }

@@ -1,10 +1,14 @@
 //! Commands on lists. Those that take from an end are in `pops.rs`.
 
+use std::ops::{ControlFlow, Range};
+
 use super::arguments::{Indexes, OptionReader, at_least, magnitude, or_unlimited, refuse, signed_count};
-use super::listing::{bulks, directed};
+use super::listing::{Span, all_of, directed, names};
 use super::typed::{Adds, Effort, edit, length, read};
+use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_1, O_ANSWERED, O_LENGTH, ONE_KEY, Spec};
+use crate::api::resp::reply::REPLY_BYTES_MAX;
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, List};
 
@@ -36,11 +40,19 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("list", "6.0.6", O_LENGTH, "The indexes of elements that equal a given one"),
 ];
 
+/// The most equal elements that one command finds. Their indexes are too many for a reply, too.
+const FOUND_MAX: usize = REPLY_BYTES_MAX / 8;
+
 /// An end of a list or of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extremity {
     First,
     Last,
+}
+
+/// The places of up to `count` elements at an end.
+pub(super) fn outermost(length: usize, end: Extremity, count: usize) -> Range<usize> {
+    if end == Extremity::First { 0..count.min(length) } else { length.saturating_sub(count)..length }
 }
 
 /// The list once each of `elements` was pushed, and the name of the event.
@@ -69,7 +81,7 @@ fn push(args: Args<'_>, limits: Limits<'_>, end: Extremity, creates: bool) -> Re
 fn range(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let indexes = Indexes::parse(args.at(2), args.at(3))?;
     read(args, limits, Effort::Elements(indexes.count_max()), move |list: &List, _, reply| {
-        bulks(indexes.of(list.len()).map(|place| list.name(place)), reply);
+        names(list, (indexes.of(list.len()), false), reply);
     })
 }
 
@@ -95,10 +107,22 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     })
 }
 
+/// The places of the elements that equal `wanted`: up to `count` of them, after `skipped` others.
+fn places_of(list: &List, wanted: &[u8], (places, is_reverse): Span, skipped: usize, count: usize) -> Vec<usize> {
+    let (mut found, mut equal, mut each_place) = (Vec::new(), 0, directed(places.clone(), is_reverse));
+    list.walk(places, is_reverse, |element| {
+        let place = each_place.next().filter(|_| element.name == wanted);
+        equal += usize::from(place.is_some());
+        found.extend(place.filter(|_| equal > skipped));
+        if found.len() < count.min(FOUND_MAX + 1) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    found
+}
+
 fn insert(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let shift = ["BEFORE", "AFTER"].iter().position(|side| args.is(2, side)).ok_or_else(syntax)?;
     edit(args, limits, Adds::Arguments, move |list: &List, editor, reply| {
-        let Some(pivot) = list.names().position(|element| element == editor.args.at(3)) else {
+        let Some(pivot) = places_of(list, editor.args.at(3), all_of(list), 0, 1).pop() else {
             reply.integer(if list.is_empty() { 0 } else { -1 });
             return Ok(());
         };
@@ -122,9 +146,12 @@ fn trim(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 fn remove(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let count = integer(args.at(2))?;
     edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
-        let element = editor.args.at(3);
-        let equal = directed(0..list.len(), count < 0).filter(|place| list.name(*place) == element);
-        let places: Vec<_> = equal.take(or_unlimited(magnitude(count))).collect();
+        let places = places_of(list, editor.args.at(3), (0..list.len(), count < 0), 0, or_unlimited(magnitude(count)));
+        if places.len() > FOUND_MAX {
+            let why =
+                format!("LREM removes at most {FOUND_MAX} elements at once; nothing was written: give it a count");
+            return Err(ApiError::TooLarge(why).into());
+        }
         editor.work.pay_each(places.len())?;
         editor.save_counted(list, &list.without(places), "lrem", reply)
     })
@@ -150,9 +177,9 @@ fn position(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
     }
     read(args, limits, count.map_or(Effort::Pass, |_| Effort::ALL), move |list: &List, args, reply| {
-        let (places, element) = (directed(0..list.len(), rank < 0).take(or_unlimited(compared)), args.at(2));
-        let equal = places.filter(|place| list.name(*place) == element).skip(magnitude(rank) - 1);
-        let found: Vec<_> = equal.take(count.map_or(1, or_unlimited)).collect();
+        let places =
+            outermost(list.len(), if rank < 0 { Extremity::Last } else { Extremity::First }, or_unlimited(compared));
+        let found = places_of(list, args.at(2), (places, rank < 0), magnitude(rank) - 1, count.map_or(1, or_unlimited));
         if count.is_some() {
             reply.array(found.len());
         } else if found.is_empty() {

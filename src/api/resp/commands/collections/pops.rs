@@ -4,17 +4,17 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::arguments::{OptionReader, at_least, double_or, keys_at, pop_count, refuse};
-use super::listing::{bulks, directed, scored};
+use super::listing::{Span, list_each, names, scored};
 use super::lists::Extremity::{First, Last};
-use super::lists::{Extremity, pushed};
-use super::typed::{Adds, Ran, edit};
+use super::lists::{Extremity, outermost, pushed};
+use super::typed::{Adds, Ran, check_listed, edit};
 use crate::api::resp::args::{Args, Limits, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{KeyPlaces, NO_KEY, O_LENGTH, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::operation::{Wait, Workspace};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::api::resp::spelling::bytes_of;
-use crate::collections::{Collection, List, SortedSet};
+use crate::collections::{Collection, Element, List, SortedSet};
 use crate::types::Key;
 
 #[rustfmt::skip]
@@ -74,7 +74,7 @@ trait Poppable: Collection {
 
     fn event(end: Extremity) -> &'static str;
     fn cut(&self, places: Range<usize>) -> Self;
-    fn answer(&self, place: usize, reply: &mut Reply<'_>);
+    fn answer(element: Element<'_>, reply: &mut Reply<'_>);
 }
 
 impl Poppable for List {
@@ -89,8 +89,8 @@ impl Poppable for List {
         self.spliced(places, [])
     }
 
-    fn answer(&self, place: usize, reply: &mut Reply<'_>) {
-        reply.bulk(self.name(place));
+    fn answer(element: Element<'_>, reply: &mut Reply<'_>) {
+        reply.bulk(element.name);
     }
 }
 
@@ -106,9 +106,9 @@ impl Poppable for SortedSet {
         self.without_ranks(places)
     }
 
-    fn answer(&self, place: usize, reply: &mut Reply<'_>) {
-        reply.bulk(self.name(place));
-        reply.double(self.score(place));
+    fn answer(member: Element<'_>, reply: &mut Reply<'_>) {
+        reply.bulk(member.name);
+        reply.double(member.score);
     }
 }
 
@@ -120,36 +120,27 @@ fn ends(args: Args<'_>) -> Result<(Extremity, Extremity), Refusal> {
     Ok((end_at::<List>(args, 3)?, end_at::<List>(args, 4)?))
 }
 
-fn outermost(length: usize, end: Extremity, count: usize) -> Range<usize> {
-    if end == First { 0..count.min(length) } else { length.saturating_sub(count)..length }
-}
-
 /// Saves `from` without up to `count` elements, and returns their places, the outermost first.
-fn take<C: Poppable>(
-    from: &C,
-    key: &Key,
-    end: Extremity,
-    count: usize,
-    work: &mut Workspace<'_>,
-) -> Ran<impl ExactSizeIterator<Item = usize> + use<C>> {
+fn take<C: Poppable>(from: &C, key: &Key, end: Extremity, count: usize, work: &mut Workspace<'_>) -> Ran<Span> {
     let places = outermost(from.len(), end, count);
     if !places.is_empty() {
         work.pay_each(places.len())?;
         work.save(key, &from.cut(places.clone()), C::event(end))?;
     }
-    Ok(directed(places, end == Last))
+    Ok((places, end == Last))
 }
 
 fn pop_list(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
     let count = if args.len() > 3 { Err(wrong_arity(List::event(end))) } else { pop_count(args) }?;
     edit(args, limits, Adds::Nothing, move |list: &List, editor, reply| {
-        let mut taken = take(list, editor.key, end, count.unwrap_or(1), editor.work)?.map(|place| list.name(place));
+        let taken = take(list, editor.key, end, count.unwrap_or(1), editor.work)?;
         match count {
-            None => reply.bulk_or_nil(taken.next()),
+            None if list.is_empty() => reply.nil(),
+            None => reply.bulk(list.name(taken.0.start)),
             Some(_) if list.is_empty() => reply.nil_array(),
-            Some(_) => bulks(taken, reply),
+            Some(_) => names(list, taken, reply),
         }
-        Ok(())
+        Ok(check_listed(reply)?)
     })
 }
 
@@ -158,12 +149,12 @@ fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Requ
     edit(args, limits, Adds::Nothing, move |set: &SortedSet, editor, reply| {
         let taken = take(set, editor.key, end, count.unwrap_or(1), editor.work)?;
         if count.is_some() {
-            scored(taken.map(|rank| set.entry(rank)), true, reply);
+            scored(set, taken, true, reply);
         } else {
-            reply.array(2 * taken.len());
-            taken.for_each(|rank| set.answer(rank, reply));
+            reply.array(2 * taken.0.len());
+            list_each(set, taken, reply, SortedSet::answer);
         }
-        Ok(())
+        Ok(check_listed(reply)?)
     })
 }
 
@@ -213,17 +204,18 @@ fn take_first<C: Poppable>(
     };
     let from: C = work.open_to_change(key)?;
     let taken = take(&from, key, end, count.unwrap_or(1), work)?;
-    reply.array(1 + count.map_or(C::WIDTH * taken.len(), |_| 1));
+    reply.array(1 + count.map_or(C::WIDTH * taken.0.len(), |_| 1));
     reply.bulk(&bytes_of(key));
     if count.is_some() {
-        reply.array(taken.len());
+        reply.array(taken.0.len());
     }
-    for place in taken {
+    list_each(&from, taken, reply, |element, reply| {
         if count.is_some() && C::WIDTH > 1 {
             reply.array(C::WIDTH);
         }
-        from.answer(place, reply);
-    }
+        C::answer(element, reply);
+    });
+    check_listed(reply)?;
     Ok(true)
 }
 

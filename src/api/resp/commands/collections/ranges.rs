@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use self::RangeBy::{Name, Rank, Score};
 use super::arguments::{Indexes, OptionReader, lenient_double, refuse};
-use super::listing::{directed, scored};
+use super::listing::{Span, scored};
 use super::typed::{Adds, Effort, edit, program, read};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_ANSWERED, O_LENGTH, O_LOG, ONE_KEY, Spec, TWO_KEYS};
@@ -72,12 +72,12 @@ impl RangeEdge {
 
     /// How many members come before it.
     fn rank(&self, set: &SortedSet) -> usize {
-        set.partition(|(score, name)| match self {
-            Self::Lowest => false,
-            Self::Highest => true,
-            Self::Score(edge, is_behind) => score < *edge || *is_behind && score == *edge,
-            Self::Name(edge, is_behind) => name < edge.as_slice() || *is_behind && name == edge,
-        })
+        match self {
+            Self::Lowest => 0,
+            Self::Highest => set.len(),
+            Self::Score(edge, is_behind) => set.rank_of_score(*edge, *is_behind),
+            Self::Name(edge, is_behind) => set.rank_of_name(edge, *is_behind),
+        }
     }
 }
 
@@ -152,7 +152,7 @@ impl RangeQuery {
         Ok(Self { range, is_reverse, with_scores, skipped, count_max })
     }
 
-    fn entries<'a>(&self, set: &'a SortedSet) -> impl ExactSizeIterator<Item = (f64, &'a [u8])> {
+    fn span(&self, set: &SortedSet) -> Span {
         let all = self.range.of(set);
         let skipped = self.skipped.min(all.len());
         let count = self.count_max.min(all.len() - skipped);
@@ -161,14 +161,14 @@ impl RangeQuery {
             MemberRange::Ranks(_) => set.len() - all.end,
             MemberRange::Between(..) => all.end - skipped - count,
         };
-        directed(start..start + count, self.is_reverse).map(|rank| set.entry(rank))
+        (start..start + count, self.is_reverse)
     }
 }
 
 fn range(args: Args<'_>, limits: Limits<'_>, fixed: Option<(RangeBy, bool)>) -> Result<Request, Refusal> {
     let asked = RangeQuery::parse(args, fixed, false)?;
     read(args, limits, Effort::Elements(asked.count_max), move |set, _, reply| {
-        scored(asked.entries(set), asked.with_scores, reply);
+        scored(set, asked.span(set), asked.with_scores, reply);
     })
 }
 
@@ -177,8 +177,10 @@ fn store(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let keys = vec![to.clone(), from.clone()];
     let run = program(args, move |_, work, reply| {
         let set = work.open_to_change(&from)?;
-        let entries = asked.entries(&set);
-        work.pay_each(entries.len())?;
+        let (ranks, _) = asked.span(&set);
+        work.pay_each(ranks.len())?;
+        work.check_collection(ranks.len() * size_of::<(f64, &[u8])>())?;
+        let entries = ranks.map(|rank| set.entry(rank));
         work.store(&to, &SortedSet::default().with(entries), "zrangestore", reply)
     });
     Ok(Request::atomic(keys, run))
@@ -192,6 +194,10 @@ fn count(args: Args<'_>, limits: Limits<'_>, by: RangeBy) -> Result<Request, Ref
 fn remove(args: Args<'_>, limits: Limits<'_>, by: RangeBy, event: &'static str) -> Result<Request, Refusal> {
     let range = MemberRange::parse(by, args.at(2), args.at(3))?;
     edit(args, limits, Adds::Nothing, move |set: &SortedSet, editor, reply| {
-        editor.save_counted(set, &set.without_ranks(range.of(set)), event, reply)
+        let ranks = range.of(set);
+        if set.is_paged() {
+            editor.work.pay_each(ranks.len())?;
+        }
+        editor.save_counted(set, &set.without_ranks(ranks), event, reply)
     })
 }

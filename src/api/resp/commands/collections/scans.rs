@@ -3,27 +3,28 @@
 //! A page has the names whose checksums lie between two cursors. A name's checksum is the same on every node, whatever else comes
 //! and goes: so an element that stays through a whole scan is answered exactly once.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use super::arguments::{OptionReader, refuse};
-use super::typed::query;
+use super::typed::{ELEMENT_STEPS, Ran, check_listed, query};
 use crate::api::budget::copy_steps;
 use crate::api::glob::Glob;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
 use crate::api::resp::commands::database::cursor;
 use crate::api::resp::commands::spec::{O_LENGTH, ONE_KEY, Spec};
 use crate::api::resp::numbers::shortest;
-use crate::api::resp::reply::Reply;
+use crate::api::resp::operation::Workspace;
+
 use crate::api::resp::request::Request;
-use crate::collections::{Collection, Hash, Set, SortedSet};
+use crate::collections::{Collection, Element, Form, Hash, Set, SortedSet};
 
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
-    Spec::new("hscan", -3, "readonly", ONE_KEY, |a, l| scan::<Hash>(a, l, Some(value)))
+    Spec::new("hscan", -3, "readonly", ONE_KEY, |a, l| scan::<Hash>(a, l, Some(|field| field.value.to_vec())))
         .about("hash", "2.8.0", O_LENGTH, "Some fields with their values, and where to go on"),
     Spec::new("sscan", -3, "readonly", ONE_KEY, |a, l| scan::<Set>(a, l, None))
         .about("set", "2.8.0", O_LENGTH, "Some members, and where to go on"),
-    Spec::new("zscan", -3, "readonly", ONE_KEY, |a, l| scan::<SortedSet>(a, l, Some(score)))
+    Spec::new("zscan", -3, "readonly", ONE_KEY, |a, l| scan::<SortedSet>(a, l, Some(|member| shortest(member.score).as_bytes().to_vec())))
         .about("sorted-set", "2.8.0", O_LENGTH, "Some members with their scores, and where to go on"),
 ];
 
@@ -31,16 +32,14 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 const CURSORS: u64 = 1 << 32;
 /// So many elements are one page whatever `COUNT` says, as in Redis.
 const ONE_PAGE_MAX: usize = 128;
-/// Each page looks at every name, so pages grow with the collection.
+/// Each page of a flat collection looks at every name, so pages grow with the collection.
 const PAGES_MAX: usize = 64;
+/// The most elements of a larger one that a page looks at, and about the most bytes that it answers.
+const COUNT_MAX: usize = 100_000;
+const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-fn value(hash: &Hash, place: usize, reply: &mut Reply<'_>) {
-    reply.bulk(hash.value(place));
-}
-
-fn score(set: &SortedSet, rank: usize, reply: &mut Reply<'_>) {
-    reply.bulk(shortest(set.score(rank)).as_bytes());
-}
+/// What is answered behind a name.
+type ScanCompanion = fn(Element<'_>) -> Vec<u8>;
 
 fn pattern_and_count(args: Args<'_>, limits: Limits<'_>) -> Result<(Option<Glob>, usize), Refusal> {
     let (mut options, mut pattern, mut count) = (OptionReader::new(args, 3), None, 10);
@@ -65,29 +64,55 @@ fn page(start: u64, count: usize, length: usize) -> Range<u64> {
 fn scan<C: Collection>(
     args: Args<'_>,
     limits: Limits<'_>,
-    companion: Option<fn(&C, usize, &mut Reply<'_>)>,
+    companion: Option<ScanCompanion>,
 ) -> Result<Request, Refusal> {
     let Some(start) = cursor(until_nul(args.at(2))) else { return refuse("invalid cursor") };
     let options = pattern_and_count(args, limits);
     query(args, limits, move |from: &C, _, work, reply| {
         let (glob, count) = if from.is_empty() { &(None, 1) } else { options.as_ref().map_err(Refusal::clone)? };
-        work.budget.pay(copy_steps(from.bytes().len()) + 32 * from.len())?;
-        let (page, mut found) = (page(start, *count, from.len()), Vec::new());
-        for (place, name) in from.names().enumerate().filter(|(_, name)| page.contains(&crc32c::crc32c(name).into())) {
-            if glob.as_ref().map_or(Ok(true), |glob| glob.matches(name, work.budget))? {
-                found.push(place);
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        let next = each_of_page(from, start, *count, work, |element| {
+            work.budget.pay(ELEMENT_STEPS)?;
+            if glob.as_ref().map_or(Ok(true), |glob| glob.matches(element.name, work.budget))? {
+                bytes += element.name.len() + element.value.len();
+                found.push(element.name.to_vec());
+                found.extend(companion.map(|companion| companion(element)));
             }
-        }
-        work.pay_each(found.len())?;
+            Ok(bytes < PAGE_BYTES_MAX)
+        })?;
         reply.array(2);
-        reply.bulk((page.end % CURSORS).to_string().as_bytes());
-        reply.array(found.len() * companion.map_or(1, |_| 2));
-        for place in found {
-            reply.bulk(from.name(place));
-            if let Some(answer) = companion {
-                answer(from, place, reply);
-            }
-        }
-        Ok(())
+        reply.bulk(next.to_string().as_bytes());
+        reply.array(found.len());
+        found.iter().for_each(|word| reply.bulk(word));
+        Ok(check_listed(reply)?)
     })
+}
+
+/// Hands `each` the elements of the page at `start`; it tells whether there is room for more. Returns the next cursor.
+fn each_of_page<C: Collection>(
+    from: &C,
+    start: u64,
+    count: usize,
+    work: &Workspace<'_>,
+    mut each: impl FnMut(Element<'_>) -> Ran<bool>,
+) -> Ran<u64> {
+    let Form::Paged(paged) = from.form() else {
+        work.budget.pay(copy_steps(from.bytes().len()) + 32 * from.len())?;
+        let page = page(start, count, from.len());
+        let elements = (0..from.len()).map(|place| from.element(place));
+        for element in elements.filter(|element| page.contains(&crc32c::crc32c(element.name).into())) {
+            each(element)?;
+        }
+        return Ok(page.end % CURSORS);
+    };
+    let Ok(start) = u32::try_from(start) else { return Ok(0) };
+    let (mut left, mut ended) = (count.min(COUNT_MAX), Ok(true));
+    let next = paged.scan(start, |element| {
+        left = left.saturating_sub(1);
+        if ended.is_ok() {
+            ended = each(element);
+        }
+        if left > 0 && matches!(ended, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    ended.map(|_| next.map_or(0, u64::from))
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::arguments::{OptionReader, is_out_of_range, lenient_double, magnitude, refuse};
 use super::listing::{bounded_bulk, directed};
-use super::typed::{ELEMENT_STEPS, Ran, opened, program};
+use super::typed::{ELEMENT_STEPS, Ran, program};
 use crate::api::budget::{Stop, copy_steps};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
@@ -161,7 +161,7 @@ fn look_up(pattern: &[u8], element: &[u8], work: &mut Workspace<'_>) -> Result<O
     let value = work.load(&[before, element, after].concat())?;
     Ok(match field.strip_prefix(b"->") {
         Some(field) => {
-            opened::<Hash>(value.as_ref()).ok().and_then(|hash| Some(hash.bytes().slice_ref(hash.get(field)?)))
+            work.opened::<Hash>(value.as_ref()).ok().and_then(|hash| hash.get(field).map(Bytes::copy_from_slice))
         }
         None => value.filter(|value| !value.is_collection()).map(Value::into_bytes),
     })

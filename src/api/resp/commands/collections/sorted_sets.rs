@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::arguments::{OptionReader, double, refuse};
-use super::typed::{Adds, ELEMENT_STEPS, Effort, edit, length, read};
-use crate::api::budget::{Stop, copy_steps};
+use super::typed::{Adds, ELEMENT_STEPS, Effort, edit, length, pass_steps, read};
+use crate::api::budget::Stop;
 use crate::api::resp::args::{Args, Limits, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{O_1, O_LENGTH, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;
@@ -74,8 +74,8 @@ impl Scoring {
             let names = editor.args.from(first).step_by(width);
             pay_search(set, scores.len(), editor.work)?;
             let (mut new, mut counted, mut last) = (BTreeMap::new(), 0, None);
-            for ((rank, member), given) in set.ranks(names.clone()).into_iter().zip(names).zip(&scores) {
-                let before = new.get(member).copied().or(rank.map(|rank| set.score(rank)));
+            for ((old, member), given) in set.scores(names.clone()).into_iter().zip(names).zip(&scores) {
+                let before = new.get(member).copied().or(old);
                 last = self.score(before, *given)?;
                 if let Some(after) = last.filter(|_| last != before) {
                     counted += usize::from(before.is_none() || self.counts_changed);
@@ -98,7 +98,7 @@ impl Scoring {
 
 /// Pays for finding so many members by name. An edit has paid for the first.
 fn pay_search(set: &SortedSet, names: usize, work: &Workspace<'_>) -> Result<(), Stop> {
-    work.budget.pay(names.saturating_sub(1).min(8) * (8 * set.len() + copy_steps(set.bytes().len())))
+    work.budget.pay(names.saturating_sub(1).min(8) * pass_steps(set))
 }
 
 fn add(args: Args<'_>, limits: Limits<'_>, increments: bool) -> Result<Request, Refusal> {
@@ -137,7 +137,7 @@ fn score_or_nil(score: Option<f64>, reply: &mut Reply<'_>) {
 }
 
 fn scores(set: &SortedSet, args: Args<'_>, reply: &mut Reply<'_>) {
-    set.ranks(args.from(2)).into_iter().for_each(|rank| score_or_nil(rank.map(|rank| set.score(rank)), reply));
+    set.scores(args.from(2)).into_iter().for_each(|score| score_or_nil(score, reply));
 }
 
 fn each_score(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {

@@ -3,14 +3,17 @@
 //! A command gets a copy of its arguments when it runs, as Redis finds some faults in them only after it has looked at the key.
 //! It checks, then saves, then answers: a refusal leaves neither a change nor half a reply.
 
+use std::marker::PhantomData;
+
 use crate::api::budget::{SMALL_STEPS_MAX, Stop, copy_steps};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, wrong_type};
 use crate::api::resp::inline::LineWords;
-use crate::api::resp::operation::{View, Workspace};
-use crate::api::resp::reply::Reply;
+use crate::api::resp::operation::{PagedView, View, Workspace};
+use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
-use crate::collections::{CELL_OVERHEAD_BYTES, Collection};
+use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Form, Malformed};
+use crate::store::transaction::FOUND_BYTES_MAX;
 use crate::types::{Key, Value};
 
 /// What it takes to find, sort or answer one element.
@@ -53,44 +56,57 @@ impl Halt {
     }
 }
 
-pub(super) fn opened<C: Collection>(value: Option<&Value>) -> Result<C, Refusal> {
+fn malformed(why: Malformed) -> Refusal {
+    Refusal::new(format!("ERR {why}"))
+}
+
+/// The collection in a value, which `form` opens.
+fn opened<C: Collection>(
+    value: Option<&Value>,
+    form: impl FnOnce(&Value) -> Result<Form, Malformed>,
+) -> Result<C, Refusal> {
     match value {
         None => Ok(C::default()),
         Some(value) if value.kind() != C::KIND => Err(wrong_type()),
-        Some(value) => C::open(value.clone().into_bytes()).map_err(|why| Refusal::new(format!("ERR {why}"))),
+        Some(value) => form(value).map(C::of).map_err(malformed),
     }
 }
 
 impl Workspace<'_> {
-    pub(super) fn open<C: Collection>(&mut self, key: &Key) -> Ran<C> {
-        Ok(opened(self.scratch.get(key).as_ref())?)
+    pub(super) fn opened<C: Collection>(&self, value: Option<&Value>) -> Result<C, Refusal> {
+        opened(value, |value| self.form_of(value))
     }
 
-    /// Pays for one pass over it, and for a copy.
+    pub(super) fn open<C: Collection>(&mut self, key: &Key) -> Ran<C> {
+        let value = self.scratch.get(key);
+        Ok(self.opened(value.as_ref())?)
+    }
+
+    /// Pays for a copy of its value, and for one pass over that. Pages are paid for as they are read.
     pub(super) fn open_to_change<C: Collection>(&mut self, key: &Key) -> Ran<C> {
         let collection: C = self.open(key)?;
-        self.budget.pay(copy_steps(collection.bytes().len()) + 8 * collection.len())?;
+        self.budget.pay(pass_steps(&collection))?;
         Ok(collection)
     }
 
-    /// Pays for sorting, hashing or answering all of it.
+    /// Pays for sorting, hashing or answering all of it, which keeps all of it in memory.
     pub(super) fn pay_all(&self, collection: &impl Collection) -> Ran {
+        let bytes = collection.form().weight();
+        self.check_collection(bytes)?;
         self.pay_each(collection.len())?;
-        Ok(self.budget.pay(collection.bytes().len())?)
+        Ok(self.budget.pay(bytes)?)
     }
 
     pub(super) fn pay_each(&self, elements: usize) -> Ran {
         Ok(self.budget.pay(elements.saturating_mul(ELEMENT_STEPS))?)
     }
 
-    /// Ends the whole transaction where a collection is too large. Scripts written for Redis take a job from one key and add it to
-    /// another, and would lose it if only the second command failed.
+    /// Refuses to have a collection of so many bytes in memory at once.
     pub(super) fn check_collection(&self, bytes: usize) -> Ran {
-        let max = self.scratch.value_bytes_max();
-        if bytes > max {
+        if bytes > FOUND_BYTES_MAX {
             return Err(ApiError::TooLarge(format!(
-                "the collection would take more than value_size_max, {max} bytes; nothing was written: remove elements, \
-                 spread them over several keys, or raise store.value_size_max"
+                "this command holds whole collections in memory, of {FOUND_BYTES_MAX} bytes at most; nothing was written: read \
+                 the collection in ranges or by a scan"
             ))
             .into());
         }
@@ -98,12 +114,15 @@ impl Workspace<'_> {
     }
 
     /// Puts a changed collection, which expires when it would have. `event` is the name of its keyspace event.
+    ///
+    /// Where it is too large, the whole transaction ends. Scripts written for Redis take a job from one key and add it to another, and
+    /// would lose it if only the second command failed.
     pub(super) fn save<C: Collection>(&mut self, key: &Key, collection: &C, event: &str) -> Ran {
         if collection.is_empty() {
             self.scratch.put(key, None);
         } else {
-            self.check_collection(collection.bytes().len())?;
-            self.scratch.replace(key, Value::from(collection.bytes().clone()).of_kind(C::KIND));
+            let value = self.value_of(collection.form(), C::KIND, !self.scratch.is_written(key))?;
+            self.scratch.replace(key, value);
         }
         self.scratch.note(key, event);
         Ok(())
@@ -111,7 +130,6 @@ impl Workspace<'_> {
 
     /// Puts a result in the place of whatever the key holds, and answers its length.
     pub(super) fn store(&mut self, key: &Key, result: &impl Collection, event: &str, reply: &mut Reply<'_>) -> Ran {
-        self.check_collection(result.bytes().len())?;
         if !result.is_empty() || self.scratch.get(key).is_some() {
             self.scratch.put(key, None);
             self.save(key, result, event)?;
@@ -119,6 +137,12 @@ impl Workspace<'_> {
         reply.count(result.len());
         Ok(())
     }
+}
+
+/// What it takes to copy a collection's value and to look at each element in it.
+pub(super) fn pass_steps(collection: &impl Collection) -> usize {
+    let bytes = collection.bytes().len();
+    copy_steps(bytes) + if collection.is_paged() { bytes } else { 8 * collection.len() }
 }
 
 /// What a read takes.
@@ -136,15 +160,36 @@ impl Effort {
     pub(super) const ALL: Self = Self::Elements(usize::MAX);
 }
 
-struct TypedView<F> {
+struct TypedView<C, F> {
     effort: Effort,
     words: LineWords,
     answer: F,
+    of: PhantomData<fn(C)>,
 }
 
-impl<F: Fn(Option<&Value>, Args<'_>, &mut Reply<'_>) -> Result<(), Refusal> + Send + Sync> View for TypedView<F> {
+impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
+    fn tell(&self, opened: Result<C, Refusal>, reply: &mut Reply<'_>) {
+        match opened {
+            Ok(collection) => (self.answer)(&collection, self.words.args(), reply),
+            Err(refusal) => reply.refusal(&refusal),
+        }
+    }
+}
+
+impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for TypedView<C, F> {
+    fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
+        self.tell(work.opened(Some(head)), reply);
+        Ok(check_listed(reply)?)
+    }
+}
+
+impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>) + Send + Sync> View for TypedView<C, F> {
     fn answer(&self, value: Option<&Value>, reply: &mut Reply<'_>) {
-        (self.answer)(value, self.words.args(), reply).unwrap_or_else(|refusal| reply.refusal(&refusal));
+        self.tell(opened(value, Form::flat), reply);
+    }
+
+    fn of_pages(&self) -> Option<&dyn PagedView> {
+        Some(self)
     }
 
     fn steps(&self, length: usize) -> usize {
@@ -161,6 +206,16 @@ impl<F: Fn(Option<&Value>, Args<'_>, &mut Reply<'_>) -> Result<(), Refusal> + Se
     }
 }
 
+/// Refuses a reply whose elements were cut short, as there were too many.
+pub(super) fn check_listed(reply: &Reply<'_>) -> Result<(), ApiError> {
+    if reply.bytes() > REPLY_BYTES_MAX {
+        return Err(ApiError::TooLarge(format!(
+            "the reply would exceed {REPLY_BYTES_MAX} bytes; nothing was written: take the collection in ranges or by a scan"
+        )));
+    }
+    Ok(())
+}
+
 fn argument_steps(words: &LineWords) -> usize {
     words.weight() + 2 * ELEMENT_STEPS * words.args().from(2).len()
 }
@@ -174,19 +229,22 @@ pub(super) fn read<C: Collection>(
 ) -> Result<Request, Refusal> {
     // A view of a key without a value is answered on the spot, whatever that takes.
     if args.len() > SMALL_STEPS_MAX / ELEMENT_STEPS {
-        return query(args, limits, move |collection, args, work, reply| {
-            work.pay_all(collection).map(|()| answer(collection, args, reply))
+        return query(args, limits, move |collection: &C, args, work, reply| {
+            work.budget.pay(8 * collection.bytes().len())?;
+            answer(collection, args, reply);
+            Ok(())
         });
     }
-    let answer = move |value: Option<&Value>, args: Args<'_>, reply: &mut Reply<'_>| {
-        opened(value).map(|collection| answer(&collection, args, reply))
-    };
-    Ok(Request::view(limits.key(args.at(1))?, TypedView { effort, words: LineWords::copy(args), answer }))
+
+    Ok(Request::view(
+        limits.key(args.at(1))?,
+        TypedView { effort, words: LineWords::copy(args), answer, of: PhantomData },
+    ))
 }
 
 /// `HLEN`, `LLEN`, `SCARD` and `ZCARD`.
 pub(super) fn length<C: Collection>(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    Ok(Request::read(limits.key(args.at(1))?, |value, reply| match opened::<C>(value) {
+    Ok(Request::read(limits.key(args.at(1))?, |value, reply| match opened::<C>(value, Form::without_pages) {
         Ok(collection) => reply.count(collection.len()),
         Err(refusal) => reply.refusal(&refusal),
     }))

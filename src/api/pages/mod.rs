@@ -1,0 +1,17 @@
+//! The pages of large collections, as commands read and write them.
+//!
+//! ```text
+//!   command ─► PageReader ─► written by earlier commands ─► this node's copy ─► replaced since ─► fetched
+//!      ▲            │ another version, or none
+//!      └─ again ─ PageSupply::refill: asks a quorum
+//! ```
+//!
+//! A command cannot wait. Where a page is missing it runs to its end on wrong data, and its result is thrown away.
+
+mod reader;
+mod supply;
+mod written;
+
+pub(super) use self::reader::PageReader;
+pub(super) use self::supply::PageSupply;
+pub(super) use self::written::WrittenPages;

@@ -1,0 +1,120 @@
+//! The pages that one command reads and writes. It never waits for another node.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::supply::{MISSING_MAX, PageSupply};
+use super::written::WrittenPages;
+use crate::api::budget::{Budget, ITEM_STEPS, MissingPages, Stop};
+use crate::api::error::ApiError;
+use crate::collections::paged::{PageSource, PageWrites, TreeNode, WantedPage};
+use crate::store::Shard;
+use crate::store::transaction::FOUND_BYTES_MAX;
+
+/// What it takes to find a page, which most often is in memory.
+const PAGE_STEPS: usize = 16 * ITEM_STEPS;
+/// A command that reads more gets the time of a large transaction.
+const PAGES_IN_USUAL_TIME: usize = 512;
+
+pub(in crate::api) struct PageReader {
+    supply: Arc<PageSupply>,
+    copy: Option<Arc<Shard>>,
+    /// By the commands before this one.
+    earlier: RefCell<WrittenPages>,
+    /// They count once the command has ended: until then it may answer from what they replace.
+    writes: RefCell<Vec<PageWrites>>,
+    /// A copy of the command's.
+    budget: Budget,
+    read: Cell<usize>,
+    kept_bytes: Cell<usize>,
+    missing: RefCell<Vec<WantedPage>>,
+    stop: RefCell<Option<Stop>>,
+}
+
+impl PageReader {
+    pub(in crate::api) fn new(supply: &Arc<PageSupply>, earlier: WrittenPages, budget: &Budget) -> Rc<Self> {
+        Rc::new(Self {
+            supply: Arc::clone(supply),
+            copy: supply.local_copy(),
+            earlier: RefCell::new(earlier),
+            writes: RefCell::default(),
+            budget: budget.clone(),
+            read: Cell::new(0),
+            kept_bytes: Cell::new(0),
+            missing: RefCell::default(),
+            stop: RefCell::default(),
+        })
+    }
+
+    pub(in crate::api) fn write(&self, writes: PageWrites) {
+        self.writes.borrow_mut().push(writes);
+    }
+
+    /// Whether all that was made of its pages so far is right. A command that is told otherwise may as well end.
+    pub(in crate::api) fn check(&self) -> Result<(), Stop> {
+        let pages = self.missing.borrow().clone();
+        if !pages.is_empty() {
+            return Err(Stop::NeedsPages(Box::new(MissingPages { pages, heads: Vec::new() })));
+        }
+        self.stop.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    /// Ends the command: has `budget` pay, and returns what it has written.
+    pub(in crate::api) fn finish(&self, budget: &Budget) -> Result<Vec<PageWrites>, Stop> {
+        self.check()?;
+        budget.pay(self.read.get() * PAGE_STEPS)?;
+        // Or adding to them would copy them.
+        self.earlier.take();
+        Ok(self.writes.take())
+    }
+
+    fn find(&self, wanted: WantedPage) -> Result<Option<(TreeNode, usize)>, Stop> {
+        self.budget.pay(PAGE_STEPS)?;
+        if self.read.replace(self.read.get() + 1) >= PAGES_IN_USUAL_TIME && !self.supply.has_time_for_many {
+            return Err(Stop::NeedsTime);
+        }
+        let (key, open) = (wanted.key(), |page: &Bytes| Some((wanted.open(page)?, page.len())));
+        if let Some(found) = self.earlier.borrow().get(wanted.life, &key).and_then(open) {
+            return Ok(Some(found));
+        }
+        if let Some(copy) = &self.copy {
+            if copy.has_to_wait(&key) && !self.budget.has_time() {
+                return Err(Stop::Spent);
+            }
+            // What cannot be read here is asked of a quorum.
+            if let Some(found) = copy.read(&key).ok().flatten().and_then(|row| open(&row.value.into_bytes())) {
+                return Ok(Some(found));
+            }
+        }
+        Ok(self.supply.other_versions(wanted.life, &key).find_map(|page| open(&page)))
+    }
+
+    fn keep(&self, bytes: usize) -> Result<(), Stop> {
+        self.kept_bytes.set(self.kept_bytes.get() + bytes);
+        if self.kept_bytes.get() > FOUND_BYTES_MAX {
+            return Err(Stop::Failed(ApiError::TooLarge(format!(
+                "a command holds at most {FOUND_BYTES_MAX} bytes of collections in memory; nothing was written: take fewer \
+                 elements at once"
+            ))));
+        }
+        Ok(())
+    }
+}
+
+impl PageSource for PageReader {
+    fn page(&self, wanted: WantedPage, is_kept: bool) -> Option<TreeNode> {
+        if self.stop.borrow().is_some() || self.missing.borrow().len() >= MISSING_MAX {
+            return None;
+        }
+        let kept = |(node, bytes)| self.keep(if is_kept { bytes } else { 0 }).map(|()| node);
+        match self.find(wanted).and_then(|found| found.map(kept).transpose()) {
+            Ok(Some(node)) => return Some(node),
+            Ok(None) => self.missing.borrow_mut().push(wanted),
+            Err(stop) => *self.stop.borrow_mut() = Some(stop),
+        }
+        None
+    }
+}

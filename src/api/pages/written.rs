@@ -1,0 +1,54 @@
+//! The pages that commands have written on a scratch. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::api::error::ApiError;
+use crate::collections::paged::{Life, PageWrites};
+use crate::store::transaction::{TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX};
+use crate::store::update::Change;
+use crate::types::Key;
+
+/// None deletes.
+type PageRows = BTreeMap<Key, Option<Bytes>>;
+
+/// Cheap to copy.
+#[derive(Debug, Clone, Default)]
+pub(in crate::api) struct WrittenPages {
+    by_life: Option<Arc<BTreeMap<Life, PageRows>>>,
+    rows: usize,
+    bytes: usize,
+}
+
+impl WrittenPages {
+    pub(super) fn get(&self, life: Life, key: &Key) -> Option<&Bytes> {
+        self.by_life.as_ref()?.get(&life)?.get(key)?.as_ref()
+    }
+
+    pub(in crate::api) fn add(&mut self, PageWrites { life, rows }: PageWrites) -> Result<(), ApiError> {
+        let of_life = Arc::make_mut(self.by_life.get_or_insert_default()).entry(life).or_default();
+        let weight = |page: &Option<Bytes>| page.as_ref().map_or(0, Bytes::len);
+        for (key, page) in rows {
+            self.bytes += weight(&page);
+            match of_life.insert(key, page) {
+                Some(before) => self.bytes -= weight(&before),
+                None => self.rows += 1,
+            }
+        }
+        if self.rows >= TRANSACTION_KEYS_MAX || self.bytes >= TRANSACTION_BYTES_MAX {
+            return Err(ApiError::TooLarge(format!(
+                "a command or transaction rewrites at most {TRANSACTION_KEYS_MAX} pages and {TRANSACTION_BYTES_MAX} bytes of \
+                 collections; nothing was written: change fewer elements at once"
+            )));
+        }
+        Ok(())
+    }
+
+    pub(in crate::api) fn changes_of(&self, life: Life) -> impl Iterator<Item = (Key, Change)> {
+        let change = |page: &Option<Bytes>| page.clone().map_or(Change::Del, |page| Change::Put(page.into()));
+        let rows = self.by_life.as_ref().and_then(|by_life| by_life.get(&life));
+        rows.into_iter().flatten().map(move |(key, page)| (key.clone(), change(page)))
+    }
+}

@@ -1,0 +1,38 @@
+//! How a command opens and saves a collection of either form.
+
+use std::rc::Rc;
+
+use super::operation::Workspace;
+use crate::api::budget::Stop;
+use crate::api::error::ApiError;
+use crate::collections::paged::PageSource;
+use crate::collections::{Form, Malformed};
+use crate::types::{Kind, Value};
+
+impl Workspace<'_> {
+    pub(super) fn form_of(&self, value: &Value) -> Result<Form, Malformed> {
+        Form::open(value, || self.page_reader() as Rc<dyn PageSource>)
+    }
+
+    /// The value that a key gets for a collection. Its pages are written when the command ends.
+    pub(super) fn value_of(&self, form: &Form, kind: Kind, is_first_change: bool) -> Result<Value, Stop> {
+        let (value, writes) = self.supply.stored(form, kind, is_first_change, self.budget)?;
+        if let Some(writes) = writes {
+            self.page_reader().write(writes);
+        }
+        Ok(value)
+    }
+
+    /// All of a collection in the flat form, for a command that makes at most `bytes_max` of it.
+    pub(super) fn flattened(&self, value: &Value, bytes_max: usize) -> Result<Form, Stop> {
+        let form = self.form_of(value).map_err(|why| ApiError::Invalid(why.to_string()))?;
+        self.budget.pay(8 * form.weight())?;
+        let too_large = || {
+            ApiError::TooLarge(format!(
+                "the {} takes more than {bytes_max} bytes, the most that is copied or dumped at once: read it in ranges or by a scan",
+                value.kind()
+            ))
+        };
+        Ok(form.flattened(value.kind(), bytes_max).ok_or_else(too_large)?)
+    }
+}

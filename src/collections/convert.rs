@@ -1,0 +1,116 @@
+//! From one form to the other: when a collection gets pages and loses them, and portions of a large one as small ones.
+
+use std::ops::{ControlFlow, Range};
+
+use bytes::Bytes;
+
+use super::cells::{CELL_OVERHEAD_BYTES, Cells, CellsBuilder};
+use super::element::Element;
+use super::form::Form;
+use super::paged::{Life, PageWrites, Paged};
+use super::{Collection, Hash, List, Set, SortedSet};
+use crate::types::Kind;
+
+/// A larger collection gets pages. It loses them at half of this.
+const FLAT_BYTES_MAX: usize = 16 * 1024;
+/// So few elements stay one value up to a larger size: a queue of a few large jobs would get pages and lose them all the time.
+const FEW_ELEMENTS: usize = 16;
+const FEW_ELEMENTS_BYTES_MAX: usize = 128 * 1024;
+/// The most elements of a collection. Pages count them in four bytes.
+pub const ELEMENTS_MAX: usize = u32::MAX as usize;
+
+/// A flush takes three steps where a write of the head takes one, and so loses to other writers. They put it off.
+const CONTENDED_PATIENCE: usize = 4;
+
+/// What decides on the form in which a changed collection is stored.
+#[derive(Debug, Clone, Copy)]
+pub struct Storing {
+    pub value_bytes_max: usize,
+    /// Of the changes that go into one write.
+    pub is_first_change: bool,
+    /// Other nodes write the key too.
+    pub is_contended: bool,
+}
+
+impl Form {
+    /// Whether it is one value, and too large for that.
+    pub fn wants_pages(&self, kind: Kind, value_bytes_max: usize) -> bool {
+        let max = if self.len(kind) <= FEW_ELEMENTS { FEW_ELEMENTS_BYTES_MAX } else { FLAT_BYTES_MAX };
+        matches!(self, Self::Flat(cells) if cells.bytes().len() > max.min(value_bytes_max))
+    }
+
+    /// The value of its key, and the rows to write with it. `random` is asked only where pages are written.
+    pub fn stored(&self, kind: Kind, how: Storing, mut random: impl FnMut() -> u64) -> (Bytes, Option<PageWrites>) {
+        let with_pages = |(head, writes)| (head, Some(writes));
+        match self {
+            Self::Flat(_) if self.wants_pages(kind, how.value_bytes_max) => {
+                let elements = (0..self.len(kind)).map(|place| self.element(kind, place));
+                with_pages(Paged::create(kind, elements, Life(random()), random()))
+            }
+            Self::Flat(cells) => (cells.bytes().clone(), None),
+            Self::Paged(paged) if !paged.is_head_full(if how.is_contended { CONTENDED_PATIENCE } else { 1 }) => {
+                (paged.to_head(how.is_first_change), None)
+            }
+            Self::Paged(paged) => {
+                let max = FLAT_BYTES_MAX.min(how.value_bytes_max) / 2;
+                match (paged.len() * CELL_OVERHEAD_BYTES <= max).then(|| self.flattened(kind, max)).flatten() {
+                    Some(flat) => (flat.bytes().clone(), None),
+                    None => with_pages(paged.flushed(kind, random())),
+                }
+            }
+        }
+    }
+
+    /// All of it in the flat form, unless that takes more than `bytes_max`.
+    pub fn flattened(&self, kind: Kind, bytes_max: usize) -> Option<Self> {
+        if let Self::Flat(cells) = self {
+            return (cells.bytes().len() <= bytes_max).then(|| self.clone());
+        }
+        let (cells, bytes) = self.gather(kind, 0..self.len(kind), bytes_max);
+        (bytes <= bytes_max).then(|| assembled(kind, cells))
+    }
+
+    /// The elements from the place `start` on in the flat form, until they take more than `bytes`; and the place behind them.
+    pub fn portion(&self, kind: Kind, start: usize, bytes: usize) -> (Self, usize) {
+        let (cells, _) = self.gather(kind, start..self.len(kind), bytes);
+        let behind = start + Self::Flat(cells.clone()).len(kind);
+        (assembled(kind, cells), behind)
+    }
+
+    /// Elements as the cells of the flat form, in the order of their places, up to the first that exceeds `bytes_max`; and their bytes.
+    fn gather(&self, kind: Kind, places: Range<usize>, bytes_max: usize) -> (Cells, usize) {
+        let mut cells = CellsBuilder::default();
+        self.walk(kind, places, false, |Element { name, value, score }| {
+            match kind {
+                Kind::Hash => [name, value].into_iter().for_each(|cell| cells.push(cell)),
+                Kind::SortedSet => cells.push_joined(&[&score.to_be_bytes(), name]),
+                Kind::List | Kind::Set | Kind::String => cells.push(name),
+            }
+            if cells.bytes() > bytes_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        let bytes = cells.bytes();
+        (cells.finish(), bytes)
+    }
+
+    /// With the elements of `more`: behind its own in a list, and in the place of those of the same name otherwise.
+    pub fn extended(self, kind: Kind, more: &Self) -> Self {
+        let elements = (0..more.len(kind)).map(|place| more.element(kind, place));
+        match kind {
+            Kind::Hash => Hash(self).with(elements.map(|field| (field.name, field.value))).0,
+            Kind::Set => Set(self).with(elements.map(|member| member.name)).0,
+            Kind::SortedSet => SortedSet(self).with(elements.map(|member| (member.score, member.name))).0,
+            Kind::List | Kind::String => {
+                let list = List(self);
+                list.spliced(list.len()..list.len(), elements.map(|element| element.name)).0
+            }
+        }
+    }
+}
+
+/// Puts gathered cells into the order of the flat form.
+fn assembled(kind: Kind, cells: Cells) -> Form {
+    match kind {
+        Kind::Hash | Kind::Set => Form::default().extended(kind, &Form::Flat(cells)),
+        Kind::List | Kind::SortedSet | Kind::String => Form::Flat(cells),
+    }
+}

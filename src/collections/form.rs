@@ -1,0 +1,110 @@
+//! The two forms of a collection, and reading either.
+
+use std::ops::{ControlFlow, Range};
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::cells::{Cells, Malformed};
+use super::element::Element;
+use super::paged::{NoPages, PageSource, Paged};
+use crate::types::{Kind, Value};
+
+#[derive(Debug, Clone)]
+pub enum Form {
+    /// One value holds all of it.
+    Flat(Cells),
+    Paged(Paged),
+}
+
+impl Default for Form {
+    fn default() -> Self {
+        Self::Flat(Cells::default())
+    }
+}
+
+impl Form {
+    /// Opens a value that is a collection. Only a paged one asks for `pages`.
+    pub fn open(value: &Value, pages: impl FnOnce() -> Rc<dyn PageSource>) -> Result<Self, Malformed> {
+        if !value.is_paged() {
+            return Self::flat(value);
+        }
+        Paged::open(value.kind(), value.clone().into_bytes(), &pages()).map(Self::Paged)
+    }
+
+    /// Opens a value that has no pages.
+    pub fn flat(value: &Value) -> Result<Self, Malformed> {
+        Cells::open(value.clone().into_bytes()).map(Self::Flat)
+    }
+
+    /// Opens a value for its length and its weight. A paged one has no elements then.
+    pub fn without_pages(value: &Value) -> Result<Self, Malformed> {
+        Self::open(value, || Rc::new(NoPages))
+    }
+
+    /// The value of a flat one. Of a paged one, the head that it was opened from.
+    pub fn bytes(&self) -> &Bytes {
+        match self {
+            Self::Flat(cells) => cells.bytes(),
+            Self::Paged(paged) => paged.head(),
+        }
+    }
+
+    pub fn len(&self, kind: Kind) -> usize {
+        match self {
+            Self::Flat(cells) if kind == Kind::Hash => cells.len() / 2,
+            Self::Flat(cells) => cells.len(),
+            Self::Paged(paged) => paged.len(),
+        }
+    }
+
+    /// About how many bytes its elements take.
+    pub fn weight(&self) -> usize {
+        match self {
+            Self::Flat(cells) => cells.bytes().len(),
+            Self::Paged(paged) => paged.weight(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn element(&self, kind: Kind, place: usize) -> Element<'_> {
+        match self {
+            Self::Flat(cells) => flat_element(kind, cells, place),
+            Self::Paged(paged) => paged.element(kind, place),
+        }
+    }
+
+    pub(super) fn walk(
+        &self,
+        kind: Kind,
+        places: Range<usize>,
+        is_reverse: bool,
+        mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>,
+    ) {
+        match self {
+            Self::Flat(cells) => {
+                let mut places = places.start..places.end.min(self.len(kind));
+                let visit = |place| visit(flat_element(kind, cells, place));
+                let _ = if is_reverse { places.rev().try_for_each(visit) } else { places.try_for_each(visit) };
+            }
+            Self::Paged(paged) => paged.walk(kind, places, is_reverse, visit),
+        }
+    }
+}
+
+#[inline]
+fn flat_element(kind: Kind, cells: &Cells, place: usize) -> Element<'_> {
+    match kind {
+        Kind::Hash => Element::pair(cells.get(2 * place), cells.get(2 * place + 1)),
+        Kind::SortedSet => {
+            let (score, member) = flat_entry(cells.get(place));
+            Element::scored(score, member)
+        }
+        Kind::List | Kind::Set | Kind::String => Element::plain(cells.get(place)),
+    }
+}
+
+/// A cell of a flat sorted set: a big-endian IEEE 754 double, and the member.
+pub(super) fn flat_entry(cell: &[u8]) -> (f64, &[u8]) {
+    cell.split_first_chunk().map_or((f64::NAN, cell), |(score, member)| (f64::from_be_bytes(*score), member))
+}

@@ -1,0 +1,205 @@
+//! Changes to a sequence of cells, by position: what a node of a tree has yet to hand to its children.
+//!
+//! ```text
+//!   below     a b c d e f g          a mark: so many cells stay, so many go, so many of its own come in their place
+//!   marks     (2, 1, 2) (3, 0, 1)
+//!   cells     x y z
+//!   result    a b x y d e f z g
+//! ```
+//!
+//! A mark is three big-endian numbers of four bytes. What lies behind the last one stays.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::collections::cells::{Cells, CellsBuilder, narrow, partition, read};
+
+const MARK_BYTES: usize = 12;
+/// Past every place.
+const END: usize = 1 << 48;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Changes {
+    pub(super) marks: Bytes,
+    pub(super) cells: Cells,
+}
+
+/// The cells `own` take the place of those at `removed`.
+pub(super) struct ChangeMark {
+    pub(super) removed: Range<usize>,
+    pub(super) own: Range<usize>,
+}
+
+/// Neighbours in the result that come from one source.
+#[derive(Debug, Clone)]
+pub(super) struct Stretch {
+    pub(super) is_own: bool,
+    /// Among the own cells, or among those below.
+    pub(super) places: Range<usize>,
+}
+
+impl Changes {
+    /// Changes that make a sequence of `cells` out of nothing.
+    pub(super) fn of<'a>(cells: impl IntoIterator<Item = &'a [u8]>) -> Self {
+        let mut changes = ChangesBuilder::default();
+        cells.into_iter().for_each(|cell| changes.push(cell));
+        changes.finish()
+    }
+
+    pub(super) fn marks(&self) -> impl Iterator<Item = ChangeMark> {
+        let (mut below, mut own) = (0, 0);
+        self.marks.as_chunks::<MARK_BYTES>().0.iter().map(move |&[a, b, c, d, e, f, g, h, i, j, k, l]| {
+            let (start, first) = (below + read([a, b, c, d]), own);
+            (below, own) = (start + read([e, f, g, h]), first + read([i, j, k, l]));
+            ChangeMark { removed: start..below, own: first..own }
+        })
+    }
+
+    pub(super) fn removed(&self) -> usize {
+        self.marks().map(|mark| mark.removed.len()).sum()
+    }
+
+    /// How many cells the result has, where there are `below` before.
+    pub(super) fn len_after(&self, below: usize) -> usize {
+        (below + self.cells.len()).saturating_sub(self.removed())
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.marks.len() + self.cells.bytes().len()
+    }
+
+    pub(super) fn reader(&self) -> ResultReader<impl Iterator<Item = ChangeMark>> {
+        let ahead = Stretch { is_own: true, places: 0..0 };
+        ResultReader { marks: self.marks(), at: 0, ahead, own: None, below: 0 }
+    }
+
+    /// Where `probe` belongs in a sorted result, if it belongs at `place` below.
+    pub(super) fn rank(&self, place: usize, probe: &[u8]) -> usize {
+        let (mut removed, mut own) = (0, 0);
+        for mark in self.marks().take_while(|mark| mark.removed.start <= place) {
+            if place <= mark.removed.end {
+                let before = partition(mark.own.len(), |next| self.cells.get(mark.own.start + next) < probe);
+                return mark.removed.start - removed + own + before;
+            }
+            (removed, own) = (removed + mark.removed.len(), mark.own.end);
+        }
+        place - removed + own
+    }
+
+    /// These changes and then `later`, whose places are those of the result of these.
+    pub(super) fn then(&self, later: &Self) -> Self {
+        let (mut both, mut earlier, mut from) = (ChangesBuilder::default(), self.reader(), 0);
+        for mark in later.marks().chain([ChangeMark { removed: END..END, own: 0..0 }]) {
+            while let Some(Stretch { is_own, places }) = earlier.next_in(from..mark.removed.start) {
+                if is_own {
+                    both.push_all(&self.cells, places);
+                } else {
+                    both.drop_to(places.start);
+                    both.keep_to(places.end);
+                }
+            }
+            both.push_all(&later.cells, mark.own);
+            from = mark.removed.end;
+        }
+        both.finish()
+    }
+}
+
+/// Goes through a result once, from its start.
+pub(super) struct ResultReader<M> {
+    marks: M,
+    /// The place in the result at which `ahead` begins.
+    at: usize,
+    ahead: Stretch,
+    /// The own cells behind `ahead`.
+    own: Option<Range<usize>>,
+    /// Where the next cells that stay begin.
+    below: usize,
+}
+
+impl<M: Iterator<Item = ChangeMark>> ResultReader<M> {
+    /// The first stretch of these places of the result that it has not passed.
+    pub(super) fn next_in(&mut self, places: Range<usize>) -> Option<Stretch> {
+        while self.at.max(places.start) < places.end {
+            let Range { start, end } = self.ahead.places;
+            let skipped = places.start.saturating_sub(self.at);
+            if start + skipped < end {
+                let until = end.min(start + places.end - self.at);
+                (self.at, self.ahead.places.start) = (self.at + until - start, until);
+                return Some(Stretch { is_own: self.ahead.is_own, places: start + skipped..until });
+            }
+            self.at += end.saturating_sub(start);
+            self.ahead = self.following();
+        }
+        None
+    }
+
+    fn following(&mut self) -> Stretch {
+        if let Some(places) = self.own.take() {
+            return Stretch { is_own: true, places };
+        }
+        let Some(mark) = self.marks.next() else { return Stretch { is_own: false, places: self.below..2 * END } };
+        self.own = Some(mark.own);
+        Stretch { is_own: false, places: std::mem::replace(&mut self.below, mark.removed.end)..mark.removed.start }
+    }
+}
+
+/// Makes [`Changes`] from the start to the end. A place that it has passed counts as the one that it is at.
+#[derive(Default)]
+pub(super) struct ChangesBuilder {
+    /// How many stay, go and come.
+    marks: Vec<[usize; 3]>,
+    /// How many have stayed since the last mark.
+    kept: usize,
+    below: usize,
+    cells: CellsBuilder,
+}
+
+impl ChangesBuilder {
+    pub(super) fn keep_to(&mut self, place: usize) {
+        self.kept += place.saturating_sub(self.below);
+        self.below = self.below.max(place);
+    }
+
+    pub(super) fn drop_to(&mut self, place: usize) {
+        if place > self.below {
+            self.note(place - self.below, 0);
+            self.below = place;
+        }
+    }
+
+    pub(super) fn remove(&mut self, places: Range<usize>) {
+        self.keep_to(places.start);
+        self.drop_to(places.end);
+    }
+
+    pub(super) fn push(&mut self, cell: &[u8]) {
+        self.note(0, 1);
+        self.cells.push(cell);
+    }
+
+    pub(super) fn push_all(&mut self, cells: &Cells, places: Range<usize>) {
+        (places.start..places.end.min(cells.len())).for_each(|place| self.push(cells.get(place)));
+    }
+
+    /// Takes over changes to cells that begin at `offset`.
+    pub(super) fn append(&mut self, offset: usize, changes: &Changes) {
+        for mark in changes.marks() {
+            self.remove(offset + mark.removed.start..offset + mark.removed.end);
+            self.push_all(&changes.cells, mark.own);
+        }
+    }
+
+    fn note(&mut self, gone: usize, come: usize) {
+        match self.marks.last_mut() {
+            Some([_, removed, own]) if self.kept == 0 => (*removed, *own) = (*removed + gone, *own + come),
+            _ => self.marks.push([std::mem::take(&mut self.kept), gone, come]),
+        }
+    }
+
+    pub(super) fn finish(self) -> Changes {
+        let marks: Vec<_> = self.marks.as_flattened().iter().map(|number| narrow(*number).to_be_bytes()).collect();
+        Changes { marks: marks.into_flattened().into(), cells: self.cells.finish() }
+    }
+}

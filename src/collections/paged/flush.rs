@@ -1,0 +1,301 @@
+//! Handing changes down a tree, and keeping its nodes within their bounds.
+//!
+//! A node keeps the changes for its children until they are too many. Then those for the children with the most move one level down.
+//! So one written page carries many changes, however they are scattered.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::changes::{Changes, ChangesBuilder};
+use super::names::Life;
+use super::node::{PagePointer, PageSource, TreeChild, TreeNode, WantedPage};
+use crate::collections::cells::{CELL_OVERHEAD_BYTES, partition};
+
+/// How large nodes get. Trees that were written with other bounds are read all the same.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NodeBounds {
+    /// Unless it has one cell.
+    pub(super) leaf_bytes_max: usize,
+    pub(super) changes_bytes_max: usize,
+    pub(super) children_max: usize,
+}
+
+/// A node that is being changed.
+#[derive(Default)]
+pub(super) struct DraftNode {
+    floor: Bytes,
+    height: u8,
+    children: Vec<TreeChild>,
+    changes: Changes,
+}
+
+/// A child, and the changes that wait for it.
+struct ChildSlot {
+    floor: Bytes,
+    pointer: PagePointer,
+    changes: Changes,
+}
+
+/// The pages that one change of a collection writes.
+pub(super) struct Flush<'a> {
+    pub(super) life: Life,
+    pub(super) source: &'a dyn PageSource,
+    pub(super) bounds: NodeBounds,
+    pub(super) is_sorted: bool,
+    pub(super) stamp: u64,
+    pub(super) next_page: u64,
+    pub(super) written: BTreeMap<u64, Bytes>,
+    /// Pages that hold nothing any more. New nodes take them first.
+    pub(super) free: Vec<u64>,
+    /// Pages above others that were all removed unread.
+    pub(super) cut_off: Vec<PagePointer>,
+}
+
+impl Flush<'_> {
+    /// Writes a tree of `changes` to what lies below `top`, with its root in the page `root`. Returns the stored form of its new top.
+    pub(super) fn tree(&mut self, root: u64, top: Option<&TreeNode>, changes: &Changes) -> Vec<u8> {
+        let old = top.map(|top| self.read(top.pointer(0), top.height.saturating_sub(1))).unwrap_or_default();
+        let mut level = self.settle(DraftNode { changes: old.changes.then(changes), ..old });
+        let root_node = loop {
+            level = match <[DraftNode; 1]>::try_from(level) {
+                Ok([DraftNode { height: height @ 1.., children, changes, .. }]) if children.len() == 1 => {
+                    let only = children.into_iter().next().unwrap_or_default();
+                    let child = self.take(ChildSlot { floor: only.0, pointer: only.1, changes }, height - 1);
+                    self.settle(child)
+                }
+                Ok([only]) => break only,
+                Err(none) if none.is_empty() => break DraftNode::default(),
+                Err(many) => {
+                    let height = many.first().map_or(0, |first| first.height) + 1;
+                    let children = many.into_iter().map(|node| self.write(node, None)).collect();
+                    self.settle(DraftNode { height, children, ..DraftNode::default() })
+                }
+            };
+        };
+        let (height, mut top) = (root_node.height + 1, Vec::new());
+        let (_, pointer) = self.write(root_node, Some(root));
+        TreeNode::encode(height, &Changes::default(), &[(Bytes::new(), pointer)], &mut top);
+        top
+    }
+
+    fn read(&self, pointer: PagePointer, height: u8) -> DraftNode {
+        let wanted = WantedPage { life: self.life, pointer, height };
+        let node = match self.written.get(&pointer.page) {
+            Some(page) => wanted.open(page),
+            None => self.source.page(wanted, true),
+        };
+        let node = node.unwrap_or_default();
+        DraftNode { floor: Bytes::new(), height, children: node.all_children(), changes: node.changes }
+    }
+
+    /// Takes a child out of its page, with the changes that wait for it.
+    fn take(&mut self, ChildSlot { floor, pointer, changes }: ChildSlot, height: u8) -> DraftNode {
+        let is_gone = changes.removed() >= pointer.len;
+        let node = if is_gone {
+            DraftNode { floor, height, children: Vec::new(), changes: Changes::of(changes.cells.iter()) }
+        } else {
+            let old = self.read(pointer, height);
+            DraftNode { floor, changes: old.changes.then(&changes), ..old }
+        };
+        if is_gone && height > 0 {
+            self.cut_off.push(pointer);
+        } else {
+            self.written.remove(&pointer.page);
+            self.free.push(pointer.page);
+        }
+        node
+    }
+
+    fn write(&mut self, DraftNode { floor, height, children, changes }: DraftNode, page: Option<u64>) -> TreeChild {
+        let page = page.or_else(|| self.free.pop()).unwrap_or_else(|| {
+            self.next_page += 1;
+            self.next_page - 1
+        });
+        let mut bytes = self.stamp.to_be_bytes().to_vec();
+        TreeNode::encode(height, &changes, &children, &mut bytes);
+        let pointer = PagePointer {
+            page,
+            stamp: self.stamp,
+            bytes: children.iter().fold(bytes.len() as u64, |bytes, (_, child)| bytes.saturating_add(child.bytes)),
+            len: changes.len_after(len_of(&children)),
+            children: u8::try_from(children.len()).unwrap_or(u8::MAX),
+        };
+        self.written.insert(page, bytes.into());
+        (floor, pointer)
+    }
+
+    /// Writes what a node comes to.
+    fn put(&mut self, node: DraftNode, slots: &mut Vec<ChildSlot>) {
+        for node in self.settle(node) {
+            let (floor, pointer) = self.write(node, None);
+            slots.push(ChildSlot { floor, pointer, changes: Changes::default() });
+        }
+    }
+
+    /// Nodes of the same height that are within the bounds, and hold the same cells. None of them is empty.
+    fn settle(&mut self, node: DraftNode) -> Vec<DraftNode> {
+        let Some(below) = node.height.checked_sub(1) else { return self.split_leaf(node) };
+        let (floor, mut flushed, mut slots) = (node.floor.clone(), Vec::new(), Vec::<ChildSlot>::new());
+        if node.children.is_empty() {
+            self.put(DraftNode { height: below, ..node }, &mut flushed);
+        } else {
+            for (slot, is_due) in self.due(self.slots_of(node)) {
+                if is_due {
+                    let child = self.take(slot, below);
+                    self.put(child, &mut flushed);
+                } else {
+                    flushed.push(slot);
+                }
+            }
+        }
+        for slot in flushed {
+            match slots.pop_if(|left| self.fit_together(left, &slot)) {
+                Some(left) => {
+                    let both = joined(self.take(left, below), self.take(slot, below));
+                    self.put(both, &mut slots);
+                }
+                None => slots.push(slot),
+            }
+        }
+        if let Some(first) = slots.first_mut() {
+            first.floor = floor;
+        }
+        self.grouped(slots, below + 1)
+    }
+
+    fn slots_of(&self, DraftNode { children, changes, .. }: DraftNode) -> Vec<ChildSlot> {
+        let mut end = 0;
+        let part = |(_, child): &TreeChild| {
+            end += child.len;
+            (end - child.len..end, ChangesBuilder::default())
+        };
+        let mut parts: Vec<_> = children.iter().map(part).collect();
+        let last = children.len().saturating_sub(1);
+        for mark in changes.marks() {
+            let first = parts.partition_point(|(places, _)| places.end <= mark.removed.start).min(last);
+            for (places, part) in parts.iter_mut().skip(first).take_while(|(places, _)| places.start < mark.removed.end)
+            {
+                let [start, end] =
+                    [mark.removed.start, mark.removed.end].map(|place| place.clamp(places.start, places.end));
+                part.remove(start - places.start..end - places.start);
+            }
+            for cell in mark.own.take(changes.cells.len()).map(|own| changes.cells.get(own)) {
+                let is_below =
+                    |before: usize| children.get(before + 1).is_some_and(|(floor, _)| floor.as_ref() <= cell);
+                if let Some((places, part)) =
+                    parts.get_mut(if self.is_sorted { partition(last, is_below) } else { first })
+                {
+                    part.keep_to(mark.removed.start.clamp(places.start, places.end) - places.start);
+                    part.push(cell);
+                }
+            }
+        }
+        let slot = |((floor, pointer), (_, part)): (_, (_, ChangesBuilder))| ChildSlot {
+            floor,
+            pointer,
+            changes: part.finish(),
+        };
+        children.into_iter().zip(parts).map(slot).collect()
+    }
+
+    /// Tells of each child whether its changes move down now.
+    fn due(&self, slots: Vec<ChildSlot>) -> Vec<(ChildSlot, bool)> {
+        let with_due = |slot: ChildSlot| {
+            let is_due = frees_much(&slot.changes, slot.pointer);
+            (slot, is_due)
+        };
+        let mut slots: Vec<_> = slots.into_iter().map(with_due).collect();
+        let mut waiting: Vec<_> = slots.iter_mut().filter(|(_, is_due)| !is_due).collect();
+        waiting.sort_by_key(|(slot, _)| slot.changes.bytes());
+        let mut kept = 0;
+        for (slot, is_due) in waiting {
+            kept += slot.changes.bytes();
+            *is_due = kept > self.bounds.changes_bytes_max;
+        }
+        slots
+    }
+
+    /// Whether one of two neighbours is nearly empty, and they would not be split again soon.
+    fn fit_together(&self, left: &ChildSlot, right: &ChildSlot) -> bool {
+        let is_leaf = left.pointer.children == 0;
+        let [left, right] = [left, right].map(|ChildSlot { pointer, changes, .. }| match is_leaf {
+            true => (pointer.bytes as usize).saturating_add(changes.bytes()),
+            false => usize::from(pointer.children),
+        });
+        let max = if is_leaf { self.bounds.leaf_bytes_max } else { self.bounds.children_max };
+        left.min(right) <= max / 4 && left.saturating_add(right) <= 3 * max / 4
+    }
+
+    fn grouped(&self, slots: Vec<ChildSlot>, height: u8) -> Vec<DraftNode> {
+        let (count, max) = (slots.len(), self.bounds.children_max);
+        let groups = if count <= max { count.min(1) } else { count.div_ceil(3 * max / 4) };
+        let mut slots = slots.into_iter();
+        let group = |group: usize| {
+            let (mut children, mut all, mut offset) = (Vec::new(), ChangesBuilder::default(), 0);
+            for slot in slots.by_ref().take((group + 1) * count / groups - group * count / groups) {
+                all.append(offset, &slot.changes);
+                offset += slot.pointer.len;
+                children.push((slot.floor, slot.pointer));
+            }
+            let floor = children.first_mut().map(|(floor, _)| std::mem::take(floor)).unwrap_or_default();
+            DraftNode { floor, height, children, changes: all.finish() }
+        };
+        (0..groups).map(group).collect()
+    }
+
+    fn split_leaf(&self, leaf: DraftNode) -> Vec<DraftNode> {
+        let (cells, max) = (&leaf.changes.cells, self.bounds.leaf_bytes_max);
+        if cells.bytes().len() <= max {
+            return (cells.len() > 0).then_some(leaf).into_iter().collect();
+        }
+        let aim = cells.bytes().len().div_ceil(cells.bytes().len().div_ceil(3 * max / 4));
+        let (mut starts, mut bytes) = (vec![0], 0);
+        for (place, more) in cells.iter().map(|cell| cell.len() + CELL_OVERHEAD_BYTES).enumerate() {
+            if bytes > 0 && (bytes >= aim || bytes + more > max) {
+                starts.push(place);
+                bytes = 0;
+            }
+            bytes += more;
+        }
+        let part = |(start, end): (usize, usize)| {
+            let floor = match start.checked_sub(1) {
+                None => leaf.floor.clone(),
+                Some(before) if self.is_sorted => floor_between(cells.get(before), cells.get(start)),
+                Some(_) => Bytes::new(),
+            };
+            DraftNode {
+                floor,
+                changes: Changes::of((start..end).map(|place| cells.get(place))),
+                ..DraftNode::default()
+            }
+        };
+        starts.iter().copied().zip(starts.iter().copied().skip(1).chain([cells.len()])).map(part).collect()
+    }
+}
+
+/// Whether changes remove so much of a child that its room is to be given back now.
+pub(super) fn frees_much(changes: &Changes, child: PagePointer) -> bool {
+    4 * changes.removed() >= child.len
+}
+
+fn len_of(children: &[TreeChild]) -> usize {
+    children.iter().map(|(_, child)| child.len).sum()
+}
+
+fn joined(mut left: DraftNode, mut right: DraftNode) -> DraftNode {
+    let mut changes = ChangesBuilder::default();
+    changes.append(0, &left.changes);
+    changes.append(len_of(&left.children), &right.changes);
+    if let Some((floor, _)) = right.children.first_mut() {
+        *floor = right.floor;
+    }
+    left.children.append(&mut right.children);
+    DraftNode { changes: changes.finish(), ..left }
+}
+
+/// The shortest start of `right` that is above `left`.
+fn floor_between(left: &[u8], right: &[u8]) -> Bytes {
+    let common = left.iter().zip(right).take_while(|(left, right)| left == right).count();
+    Bytes::copy_from_slice(right.get(..=common).unwrap_or(right))
+}

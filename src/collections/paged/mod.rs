@@ -1,0 +1,279 @@
+//! Large collections: trees of *pages*, each page a row of its own under an internal key.
+//!
+//! ```text
+//!   the key's row: the head        format: 2 │ life, 8 bytes │ next page, 8 │ carried, 4 │ cells: the top node of each tree
+//!                                     │ changes move down when there are enough of them
+//!   a page: the root               changes │ children
+//!                                   ┌─┴─────────┐
+//!   pages                          …            …
+//!   pages: leaves                  cells        cells
+//! ```
+//!
+//! A change rewrites the head, which holds the last few. When it is full, the head and the pages that change are written by one
+//! transaction. Every node counts the cells below it, so a rank is found on one way down. A list has one tree in its own order, and a
+//! hash or a set one by name. A sorted set has one by score and one by name.
+//!
+//! Pages are overwritten where they lie. A pointer names the *stamp* of its page, so a reader notices any other version of it.
+
+mod changes;
+mod flush;
+mod named;
+mod names;
+mod node;
+mod scores;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+use std::rc::Rc;
+
+use bytes::{Buf as _, Bytes};
+
+use self::changes::{Changes, ChangesBuilder};
+use self::flush::{Flush, NodeBounds, frees_much};
+use self::named::{name_and_value, named_cell};
+pub use self::names::{ANCHORS_PREFIX, Life, PAGES_PREFIX, upload_key};
+pub use self::node::{PageSource, TreeNode, WantedPage, children_of};
+use self::scores::{score_and_member, scored_cell, sortable};
+use self::tree::Tree;
+use super::cells::{Cells, CellsBuilder, Malformed, narrow};
+use super::element::Element;
+use crate::types::{Key, Kind, Value};
+
+const FORMAT: u8 = Value::PAGED_FORMAT;
+const HEADER_BYTES: usize = 21;
+/// The pages in which the roots of a life's trees lie, for as long as it has them.
+pub const ROOT_PAGES: [u64; 2] = [0, 1];
+
+const BOUNDS: NodeBounds = NodeBounds { leaf_bytes_max: 8 * 1024, changes_bytes_max: 8 * 1024, children_max: 16 };
+/// Every write carries the head's changes again. Once that has cost as much as a flush of one tree does, they are flushed.
+const CARRIED_BYTES_MAX: usize = 16 * 1024;
+const HEAD_CHANGES_BYTES_MAX: usize = 8 * 1024;
+/// Removals in a row are one change, and their room is given back only by a flush.
+const HEAD_REMOVED_MAX: usize = 256;
+
+#[derive(Debug, Clone)]
+pub struct Paged {
+    /// As it was opened.
+    head: Bytes,
+    next_page: u64,
+    /// The bytes of changes that writes of the head have carried since the last flush.
+    carried: usize,
+    tree: Tree,
+    /// Of a sorted set: its members with their scores.
+    by_name: Option<Tree>,
+}
+
+/// What to write beside a head, in the same transaction.
+#[derive(Debug)]
+pub struct PageWrites {
+    pub life: Life,
+    /// None deletes.
+    pub rows: Vec<(Key, Option<Bytes>)>,
+}
+
+/// The life of a value that is the head of a paged collection.
+pub fn life_of(value: &Value) -> Option<Life> {
+    let mut rest = value.as_bytes().get(1..).filter(|_| value.is_paged())?;
+    rest.try_get_u64().ok().map(Life)
+}
+
+/// For what a head tells by itself.
+pub(super) struct NoPages;
+
+impl PageSource for NoPages {
+    fn page(&self, _: WantedPage, _: bool) -> Option<TreeNode> {
+        None
+    }
+}
+
+impl Paged {
+    pub(super) fn open(kind: Kind, head: Bytes, source: &Rc<dyn PageSource>) -> Result<Self, Malformed> {
+        let damaged = Malformed("its head is damaged");
+        let Some([FORMAT, numbers @ ..]) = head.first_chunk::<HEADER_BYTES>() else { return Err(damaged) };
+        let mut numbers = numbers.as_slice();
+        let (life, next_page, carried) = (Life(numbers.get_u64()), numbers.get_u64(), numbers.get_u32() as usize);
+        let tops = Cells::open(head.slice(HEADER_BYTES..))?;
+        let tree = |place| {
+            let top = TreeNode::open(&tops.shared(place)).filter(|top| top.children() == 1).ok_or(damaged)?;
+            Ok(Tree::new(life, Rc::clone(source), top))
+        };
+        let by_name = (kind == Kind::SortedSet).then(|| tree(1)).transpose()?;
+        Ok(Self { tree: tree(0)?, by_name, next_page, carried, head })
+    }
+
+    pub(super) fn head(&self) -> &Bytes {
+        &self.head
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.tree.len()
+    }
+
+    /// About what its elements take, each counted once.
+    pub(super) fn weight(&self) -> usize {
+        weight_of(&self.tree)
+    }
+
+    /// About what all its pages take.
+    pub(super) fn stored_bytes(&self) -> usize {
+        self.trees().map(weight_of).fold(0, usize::saturating_add)
+    }
+
+    fn trees(&self) -> impl Iterator<Item = &Tree> {
+        [&self.tree].into_iter().chain(&self.by_name)
+    }
+
+    fn with_tree(&self, tree: Tree) -> Self {
+        Self { head: self.head.clone(), tree, by_name: self.by_name.clone(), ..*self }
+    }
+
+    pub(super) fn element(&self, kind: Kind, place: usize) -> Element<'_> {
+        element_of(kind, self.tree.get(place))
+    }
+
+    pub(super) fn walk(
+        &self,
+        kind: Kind,
+        places: Range<usize>,
+        is_reverse: bool,
+        mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>,
+    ) {
+        self.tree.walk(places, is_reverse, &mut |cell| visit(element_of(kind, cell)));
+    }
+
+    /// Hands `visit` elements by the CRC-32C of their names, from `start` on, until it breaks off and that checksum is done. Returns the next.
+    pub fn scan(&self, start: u32, mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>) -> Option<u32> {
+        let Some(by_name) = &self.by_name else {
+            return self.tree.scan(start, |cell| visit(element_of(Kind::Hash, cell)));
+        };
+        by_name.scan(start, |cell| {
+            let (name, score) = name_and_value(cell);
+            visit(Element::scored(score_and_member(score).0, name))
+        })
+    }
+
+    pub(super) fn value_of(&self, name: &[u8]) -> Option<&[u8]> {
+        self.tree.value_of(name)
+    }
+
+    /// A hash or a set with these values, and without the names that have none.
+    pub(super) fn with_named<'a>(&self, named: impl IntoIterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Self {
+        self.with_tree(self.tree.with_named(named))
+    }
+
+    /// A list without the elements at `removed`, which come in order, and with `elements` where the last of them were.
+    pub(super) fn spliced<'a>(
+        &self,
+        removed: impl IntoIterator<Item = Range<usize>>,
+        elements: impl IntoIterator<Item = &'a [u8]>,
+    ) -> Self {
+        let mut changes = ChangesBuilder::default();
+        removed.into_iter().for_each(|places| changes.remove(places.start.min(self.len())..places.end.min(self.len())));
+        elements.into_iter().for_each(|element| changes.push(element));
+        self.with_tree(self.tree.changed(&changes.finish()))
+    }
+
+    /// Whether its changes are to be flushed, where they may grow to `patience` times the usual.
+    pub(super) fn is_head_full(&self, patience: usize) -> bool {
+        let is_full = |Tree { top, .. }: &Tree| {
+            top.changes.bytes() > patience * HEAD_CHANGES_BYTES_MAX
+                || top.changes.removed() > patience * HEAD_REMOVED_MAX
+                || frees_much(&top.changes, top.pointer(0))
+        };
+        self.carried > patience * patience * CARRIED_BYTES_MAX * self.trees().count() || self.trees().any(is_full)
+    }
+
+    /// The head with its changes, above the pages as they are. Only one change of a write `is_carried`.
+    pub(super) fn to_head(&self, is_carried: bool) -> Bytes {
+        let top = |Tree { top, .. }: &Tree| {
+            let mut bytes = Vec::new();
+            TreeNode::encode(top.height, &top.changes, &top.all_children(), &mut bytes);
+            bytes
+        };
+        let more: usize = self.trees().filter(|_| is_carried).map(|tree| tree.top.changes.bytes()).sum();
+        head_of(self.tree.life, self.next_page, self.carried + more, self.trees().map(top))
+    }
+
+    /// A head without changes, and the pages that took them.
+    pub(super) fn flushed(&self, kind: Kind, stamp: u64) -> (Bytes, PageWrites) {
+        self.flushed_within(BOUNDS, kind, stamp)
+    }
+
+    fn flushed_within(&self, bounds: NodeBounds, kind: Kind, stamp: u64) -> (Bytes, PageWrites) {
+        let flush = begin(kind, self.tree.life, &*self.tree.source, bounds, stamp, self.next_page);
+        finish(flush, self.trees().map(|tree| (Some(&tree.top), &tree.top.changes)))
+    }
+
+    /// The head and the pages of a new life that holds these elements.
+    pub(super) fn create<'a>(
+        kind: Kind,
+        elements: impl Iterator<Item = Element<'a>> + Clone,
+        life: Life,
+        stamp: u64,
+    ) -> (Bytes, PageWrites) {
+        let sorted = |cell: fn(Element<'_>) -> Vec<u8>| {
+            let mut cells: Vec<_> = elements.clone().map(cell).collect();
+            cells.sort_unstable();
+            Changes::of(cells.iter().map(Vec::as_slice))
+        };
+        let trees = match kind {
+            Kind::SortedSet => vec![
+                sorted(|member| scored_cell(member.score, member.name)),
+                sorted(|member| named_cell(member.name, &sortable(member.score))),
+            ],
+            Kind::Hash | Kind::Set => vec![sorted(|element| named_cell(element.name, element.value))],
+            Kind::List | Kind::String => vec![Changes::of(elements.clone().map(|element| element.name))],
+        };
+        let flush = begin(kind, life, &NoPages, BOUNDS, stamp, ROOT_PAGES.len() as u64);
+        finish(flush, trees.iter().map(|cells| (None, cells)))
+    }
+}
+
+fn weight_of(Tree { top, .. }: &Tree) -> usize {
+    (top.pointer(0).bytes as usize).saturating_add(top.changes.bytes())
+}
+
+fn element_of(kind: Kind, cell: &[u8]) -> Element<'_> {
+    match kind {
+        Kind::List | Kind::String => Element::plain(cell),
+        Kind::Hash | Kind::Set => {
+            let (name, value) = name_and_value(cell);
+            Element::pair(name, value)
+        }
+        Kind::SortedSet => {
+            let (score, member) = score_and_member(cell);
+            Element::scored(score, member)
+        }
+    }
+}
+
+fn begin(kind: Kind, life: Life, source: &dyn PageSource, bounds: NodeBounds, stamp: u64, next_page: u64) -> Flush<'_> {
+    let (written, free, cut_off) = (BTreeMap::new(), Vec::new(), Vec::new());
+    Flush { life, source, bounds, is_sorted: kind != Kind::List, stamp, next_page, written, free, cut_off }
+}
+
+fn finish<'a>(
+    mut flush: Flush<'_>,
+    trees: impl Iterator<Item = (Option<&'a TreeNode>, &'a Changes)>,
+) -> (Bytes, PageWrites) {
+    let tops: Vec<_> = trees.zip(ROOT_PAGES).map(|((top, changes), root)| flush.tree(root, top, changes)).collect();
+    let Flush { life, next_page, written, free, cut_off, .. } = flush;
+    let written = written.into_iter().map(|(page, bytes)| (life.page_key(page), Some(bytes)));
+    let freed = free.into_iter().map(|page| (life.page_key(page), None));
+    let notes =
+        cut_off.into_iter().map(|top| (life.cut_off_key(top.page), Some(top.stamp.to_be_bytes().to_vec().into())));
+    let rows = written.chain(freed).chain(notes).collect();
+    (head_of(life, next_page, 0, tops.into_iter()), PageWrites { life, rows })
+}
+
+fn head_of(life: Life, next_page: u64, carried: usize, tops: impl Iterator<Item = Vec<u8>>) -> Bytes {
+    let mut head =
+        [&[FORMAT][..], &life.0.to_be_bytes(), &next_page.to_be_bytes(), &narrow(carried).to_be_bytes()].concat();
+    let mut cells = CellsBuilder::default();
+    tops.for_each(|top| cells.push(&top));
+    cells.write(&mut head);
+    head.into()
+}

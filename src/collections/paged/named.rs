@@ -1,0 +1,74 @@
+//! Trees in which cells are found by name: the fields of a hash, and the members of a set or of a sorted set.
+//!
+//! ```text
+//!   CRC-32C of the name, 4 bytes │ its length, 4 bytes │ name │ value
+//! ```
+//!
+//! They are sorted by these bytes. So a checksum is a cursor that stays good, whatever comes and goes.
+
+use std::ops::ControlFlow;
+
+use super::changes::ChangesBuilder;
+use super::tree::Tree;
+use crate::collections::cells::{narrow, read};
+
+pub(super) fn named_cell(name: &[u8], value: &[u8]) -> Vec<u8> {
+    [&crc32c::crc32c(name).to_be_bytes(), &narrow(name.len()).to_be_bytes(), name, value].concat()
+}
+
+pub(super) fn name_and_value(cell: &[u8]) -> (&[u8], &[u8]) {
+    let &[_, _, _, _, a, b, c, d, ref rest @ ..] = cell else { return (&[], &[]) };
+    rest.split_at_checked(read([a, b, c, d])).unwrap_or_default()
+}
+
+impl Tree {
+    /// Where the cell that begins with `start` is or belongs, and the rest of it.
+    fn seek(&self, start: &[u8]) -> (usize, Option<&[u8]>) {
+        let place = self.rank(start);
+        (place, self.get(place).strip_prefix(start))
+    }
+
+    pub(in crate::collections) fn value_of(&self, name: &[u8]) -> Option<&[u8]> {
+        self.seek(&named_cell(name, &[])).1
+    }
+
+    /// With these values, or without the names that have none. Of a name that comes twice the last counts.
+    pub(super) fn with_named<'a, V: AsRef<[u8]>>(
+        &self,
+        named: impl IntoIterator<Item = (&'a [u8], Option<V>)>,
+    ) -> Self {
+        let mut named: Vec<_> = named.into_iter().map(|(name, value)| (named_cell(name, &[]), value)).collect();
+        named.reverse();
+        named.sort_by(|one, other| one.0.cmp(&other.0));
+        named.dedup_by(|earlier, later| earlier.0 == later.0);
+        let mut changes = ChangesBuilder::default();
+        for (mut cell, value) in named {
+            let ((place, old), value) = (self.seek(&cell), value.as_ref().map(AsRef::as_ref));
+            if old == value {
+                continue;
+            }
+            changes.remove(place..place + usize::from(old.is_some()));
+            if let Some(value) = value {
+                cell.extend_from_slice(value);
+                changes.push(&cell);
+            }
+        }
+        self.changed(&changes.finish())
+    }
+
+    /// Hands `visit` the cells whose checksums are `start` or more, until it breaks off, and then those that share the last checksum.
+    /// Returns the checksum to go on with, if any is left.
+    pub(super) fn scan(&self, start: u32, mut visit: impl FnMut(&[u8]) -> ControlFlow<()>) -> Option<u32> {
+        let (mut is_full, mut last, mut next) = (false, None, None);
+        self.walk(self.rank(&start.to_be_bytes())..self.len(), false, &mut |cell| {
+            let checksum = cell.first_chunk().copied().map(u32::from_be_bytes);
+            if is_full && checksum != last {
+                next = checksum;
+                return ControlFlow::Break(());
+            }
+            (is_full, last) = (visit(cell).is_break() || is_full, checksum);
+            ControlFlow::Continue(())
+        });
+        next
+    }
+}

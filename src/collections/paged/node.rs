@@ -1,0 +1,129 @@
+//! The stored form of a node of a tree, and where nodes come from.
+//!
+//! ```text
+//!   page     stamp, 8 bytes │ node
+//!   node     height, 1 byte │ cells: marks, own cells, then one for each child
+//!   child    page, 8 │ stamp, 8 │ bytes, 8 │ length, 4 │ children, 1 │ floor
+//! ```
+//!
+//! Numbers are big-endian. A leaf has the height 0 and no children, so its own cells are all that it holds.
+
+use std::cell::OnceCell;
+use std::rc::Rc;
+
+use bytes::{Buf as _, Bytes};
+
+use super::changes::Changes;
+use super::names::Life;
+use crate::collections::cells::{Cells, CellsBuilder, narrow};
+use crate::types::Key;
+
+const POINTER_BYTES: usize = 29;
+const STAMP_BYTES: usize = 8;
+
+/// What a node knows of a child.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) struct PagePointer {
+    pub(super) page: u64,
+    /// Drawn anew whenever the page is written. It tells the version that belongs here from every other.
+    pub(super) stamp: u64,
+    /// Of the page and all below it.
+    pub(super) bytes: u64,
+    /// How many cells it stands for.
+    pub(super) len: usize,
+    pub(super) children: u8,
+}
+
+/// A child, and its *floor*: in a sorted tree the cells from there on belong to it or to a later child. That of the first is not looked at.
+pub(super) type TreeChild = (Bytes, PagePointer);
+
+#[derive(Debug, Clone, Default)]
+pub struct TreeNode {
+    pub(super) height: u8,
+    pub(super) changes: Changes,
+    parts: Cells,
+    /// The children that were asked for. Copies of the node share them.
+    pub(super) loaded: Rc<[OnceCell<Option<Self>>]>,
+}
+
+impl TreeNode {
+    pub(super) fn encode(height: u8, changes: &Changes, children: &[TreeChild], out: &mut Vec<u8>) {
+        let mut parts = CellsBuilder::default();
+        parts.push(&changes.marks);
+        parts.push(changes.cells.bytes());
+        for (floor, PagePointer { page, stamp, bytes, len, children }) in children {
+            let numbers = [page, stamp, bytes].map(|number| number.to_be_bytes());
+            parts.push_joined(&[numbers.as_flattened(), &narrow(*len).to_be_bytes(), &[*children], floor]);
+        }
+        out.push(height);
+        parts.write(out);
+    }
+
+    pub(super) fn open(bytes: &Bytes) -> Option<Self> {
+        let height = *bytes.first()?;
+        let parts = Cells::open(bytes.slice(1..)).ok()?;
+        let children = parts.len().checked_sub(2).filter(|children| (*children == 0) == (height == 0))?;
+        let cells = if parts.get(1).is_empty() { Cells::default() } else { Cells::open(parts.shared(1)).ok()? };
+        let changes = Changes { marks: parts.shared(0), cells };
+        Some(Self { height, changes, parts, loaded: (0..children).map(|_| OnceCell::new()).collect() })
+    }
+
+    pub(super) fn children(&self) -> usize {
+        self.loaded.len()
+    }
+
+    pub(super) fn pointer(&self, child: usize) -> PagePointer {
+        let Some(mut bytes) = self.parts.get(2 + child).get(..POINTER_BYTES) else { return PagePointer::default() };
+        PagePointer {
+            page: bytes.get_u64(),
+            stamp: bytes.get_u64(),
+            bytes: bytes.get_u64(),
+            len: bytes.get_u32() as usize,
+            children: bytes.get_u8(),
+        }
+    }
+
+    pub(super) fn floor(&self, child: usize) -> &[u8] {
+        self.parts.get(2 + child).get(POINTER_BYTES..).unwrap_or_default()
+    }
+
+    pub(super) fn all_children(&self) -> Vec<TreeChild> {
+        let child = |child| (self.parts.bytes().slice_ref(self.floor(child)), self.pointer(child));
+        (0..self.children()).map(child).collect()
+    }
+}
+
+/// One version of a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct WantedPage {
+    pub life: Life,
+    pub(super) pointer: PagePointer,
+    pub(super) height: u8,
+}
+
+impl WantedPage {
+    pub fn key(&self) -> Key {
+        self.life.page_key(self.pointer.page)
+    }
+
+    /// None where the bytes are another version of the page, or no page.
+    pub fn open(&self, page: &Bytes) -> Option<TreeNode> {
+        let node = page.starts_with(&self.pointer.stamp.to_be_bytes()).then(|| page.slice(STAMP_BYTES..))?;
+        TreeNode::open(&node).filter(|node| node.height == self.height)
+    }
+}
+
+/// Where a paged collection finds its pages.
+pub trait PageSource {
+    /// None where the page cannot be had. The collection then gives wrong answers, so the source has to remember that.
+    /// A page that `is_kept` stays in memory as long as its collection.
+    fn page(&self, wanted: WantedPage, is_kept: bool) -> Option<TreeNode>;
+}
+
+/// The numbers and stamps of a page's children, and whether these are leaves. Garbage has none.
+pub fn children_of(page: &Bytes) -> (Vec<(u64, [u8; STAMP_BYTES])>, bool) {
+    let node = (page.len() > STAMP_BYTES).then(|| TreeNode::open(&page.slice(STAMP_BYTES..))).flatten();
+    let node = node.unwrap_or_default();
+    let children = (0..node.children()).map(|child| node.pointer(child));
+    (children.map(|child| (child.page, child.stamp.to_be_bytes())).collect(), node.height <= 1)
+}

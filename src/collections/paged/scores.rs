@@ -1,0 +1,75 @@
+//! A paged sorted set: a tree of cells that are a score and a member, and a tree of the members by name, whose values are their scores.
+//!
+//! A score is an IEEE 754 double with its sign bit set if it is positive, and all bits turned if not. So cells sort by their bytes.
+
+use std::ops::Range;
+
+use super::Paged;
+use super::changes::ChangesBuilder;
+
+const SIGN: u64 = 1 << 63;
+
+pub(super) fn sortable(score: f64) -> [u8; 8] {
+    // Adding 0 turns -0 into 0.
+    let bits = (score + 0.0).to_bits();
+    if bits & SIGN == 0 { bits | SIGN } else { !bits }.to_be_bytes()
+}
+
+pub(super) fn scored_cell(score: f64, member: &[u8]) -> Vec<u8> {
+    [&sortable(score), member].concat()
+}
+
+pub(super) fn score_and_member(cell: &[u8]) -> (f64, &[u8]) {
+    let Some((score, member)) = cell.split_first_chunk() else { return (0.0, cell) };
+    let bits = u64::from_be_bytes(*score);
+    (f64::from_bits(if bits & SIGN == 0 { !bits } else { bits & !SIGN }), member)
+}
+
+impl Paged {
+    pub(in crate::collections) fn score_of(&self, member: &[u8]) -> Option<f64> {
+        self.by_name.as_ref()?.value_of(member).map(|score| score_and_member(score).0)
+    }
+
+    /// How many members come before this score and name.
+    pub(in crate::collections) fn rank_of(&self, score: f64, member: &[u8]) -> usize {
+        self.tree.rank(&scored_cell(score, member))
+    }
+
+    /// How many members have this score at most.
+    pub(in crate::collections) fn rank_behind(&self, score: f64) -> usize {
+        self.tree.rank(&u64::from_be_bytes(sortable(score)).saturating_add(1).to_be_bytes())
+    }
+
+    /// With these scores, and without the members that have none. No member is among them twice with a score.
+    pub(in crate::collections) fn with_scores(&self, scores: &[(&[u8], Option<f64>)]) -> Self {
+        // A cell, and whether it comes or goes.
+        let mut cells = Vec::with_capacity(2 * scores.len());
+        for &(member, new) in scores {
+            let old = self.score_of(member);
+            if old != new {
+                cells.extend(old.map(|old| (scored_cell(old, member), false)));
+                cells.extend(new.map(|new| (scored_cell(new, member), true)));
+            }
+        }
+        cells.sort_unstable();
+        let mut changes = ChangesBuilder::default();
+        for (cell, comes) in cells {
+            let place = self.tree.rank(&cell);
+            changes.remove(place..place + usize::from(!comes));
+            if comes {
+                changes.push(&cell);
+            }
+        }
+        let named = scores.iter().map(|&(member, score)| (member, score.map(sortable)));
+        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(named));
+        Self { by_name, ..self.with_tree(self.tree.changed(&changes.finish())) }
+    }
+
+    pub(in crate::collections) fn without_ranks(&self, ranks: Range<usize>) -> Self {
+        // By their places, so that the source counts them as kept.
+        let members = ranks.clone().map(|rank| self.tree.get(rank)).take_while(|cell| !cell.is_empty());
+        let named = members.map(|cell| (score_and_member(cell).1, None::<&[u8]>));
+        let by_name = self.by_name.as_ref().map(|by_name| by_name.with_named(named));
+        Self { by_name, ..self.spliced([ranks], []) }
+    }
+}

@@ -1,0 +1,264 @@
+//! Paged collections beside flat ones that get the same changes, in trees whose nodes are tiny.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::collections::{Collection, Form, Hash, List, Set, SortedSet, Storing};
+
+const TINY: NodeBounds = NodeBounds { leaf_bytes_max: 96, changes_bytes_max: 120, children_max: 4 };
+const LIFE: Life = Life(7);
+
+#[derive(Default)]
+struct PageShelf {
+    rows: RefCell<BTreeMap<Key, Bytes>>,
+    read: Cell<usize>,
+    missed: Cell<usize>,
+    written_bytes: Cell<usize>,
+}
+
+impl PageSource for PageShelf {
+    fn page(&self, wanted: WantedPage, _: bool) -> Option<TreeNode> {
+        let found = self.rows.borrow().get(&wanted.key()).and_then(|page| wanted.open(page));
+        self.read.set(self.read.get() + 1);
+        self.missed.set(self.missed.get() + usize::from(found.is_none()));
+        found
+    }
+}
+
+impl PageShelf {
+    fn store<C: Collection>(self: &Rc<Self>, head: Bytes, writes: Option<PageWrites>) -> C {
+        self.written_bytes.set(self.written_bytes.get() + head.len());
+        for (key, page) in writes.into_iter().flat_map(|writes| writes.rows) {
+            self.written_bytes.set(self.written_bytes.get() + page.as_ref().map_or(0, Bytes::len));
+            let mut rows = self.rows.borrow_mut();
+            let _ = if let Some(page) = page { rows.insert(key, page) } else { rows.remove(&key) };
+        }
+        C::of(Form::open(&Value::from(head).of_kind(C::KIND), || Rc::clone(self) as _).unwrap())
+    }
+
+    fn save<C: Collection>(self: &Rc<Self>, changed: &C, random: &mut StdRng) -> C {
+        let how = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
+        let (head, writes) = changed.form().stored(C::KIND, how, || random.random());
+        self.store(head, writes)
+    }
+
+    /// Whether every page hangs on a root or on a note, and on one alone.
+    fn is_tidy(&self) -> bool {
+        let rows = self.rows.borrow();
+        let notes = rows.keys().filter_map(Life::of_anchor).filter_map(|(_, page)| page);
+        let roots = ROOT_PAGES.into_iter().filter(|root| rows.contains_key(&LIFE.page_key(*root)));
+        let (mut left, mut seen): (Vec<_>, _) = (roots.chain(notes).collect(), BTreeSet::new());
+        while let Some(page) = left.pop() {
+            assert!(seen.insert(LIFE.page_key(page)), "page {page} is used twice");
+            left.extend(children_of(&rows[&LIFE.page_key(page)]).0.into_iter().map(|(child, _)| child));
+        }
+        rows.keys().filter(|key| key.as_str().starts_with(PAGES_PREFIX)).eq(&seen)
+    }
+}
+
+fn paged_of(collection: &impl Collection) -> &Paged {
+    let Form::Paged(paged) = collection.form() else { panic!("it is flat") };
+    paged
+}
+
+fn elements_of(collection: &impl Collection, is_reverse: bool) -> Vec<(Vec<u8>, Vec<u8>, u64)> {
+    let mut all = Vec::new();
+    collection.walk(0..collection.len(), is_reverse, |element| {
+        all.push((element.name.to_vec(), element.value.to_vec(), element.score.to_bits()));
+        ControlFlow::Continue(())
+    });
+    all
+}
+
+/// Has `change` make the same random changes to a flat collection and to a paged one, which grow and then shrink.
+fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -> C, compare: impl Fn(&C, &C, &[u8])) {
+    for seed in 0..6 {
+        let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(seed));
+        let (mut flat, mut paged, mut height) = (C::default(), C::default(), 0);
+        for round in 0..400 {
+            let name =
+                |number: u32| format!("{number:0width$}", width = if number % 61 == 0 { 150 } else { 1 }).into_bytes();
+            let count = if random.random_bool(0.1) { 60 } else { 5 };
+            let names: Vec<_> = (0..random.random_range(0..count)).map(|_| name(random.random_range(0..700))).collect();
+            let names: Vec<_> = names.iter().map(Vec::as_slice).collect();
+            let (adds, chance) = (random.random_bool(if round < 200 { 0.9 } else { 0.25 }), random.random());
+            [flat, paged] = [flat, paged].map(|one| change(&one, adds, &names, &mut StdRng::seed_from_u64(chance)));
+            assert_eq!(paged.len(), flat.len(), "seed {seed}, round {round}");
+            paged = match paged.form() {
+                _ if flat.is_empty() => C::default(),
+                Form::Flat(_) => {
+                    shelf.rows.take();
+                    let elements = (0..flat.len()).map(|place| flat.element(place));
+                    let (head, writes) = Paged::create(C::KIND, elements, LIFE, random.random());
+                    shelf.store(head, Some(writes))
+                }
+                Form::Paged(paged) if random.random_bool(0.5) => shelf.store(paged.to_head(true), None),
+                Form::Paged(paged) => {
+                    let (head, writes) = paged.flushed_within(TINY, C::KIND, random.random());
+                    shelf.store(head, Some(writes))
+                }
+            };
+            names.iter().take(3).for_each(|name| compare(&flat, &paged, name));
+            if round % 8 == 0 && !flat.is_empty() {
+                let (mut want, got) = (elements_of(&flat, false), elements_of(&paged, false));
+                assert!(got.iter().rev().eq(&elements_of(&paged, true)));
+                assert!(got.iter().step_by(7).map(|(name, ..)| &name[..]).eq(paged.names().step_by(7)));
+                if matches!(C::KIND, Kind::Hash | Kind::Set) {
+                    want.sort_by_cached_key(|(name, ..)| named_cell(name, &[]));
+                }
+                assert_eq!(got, want, "seed {seed}, round {round}");
+                assert!(shelf.is_tidy(), "seed {seed}, round {round}");
+                height = height.max(paged_of(&paged).tree.top.height);
+            }
+        }
+        assert_eq!((shelf.missed.get(), height > 2), (0, true), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_paged_hash_is_as_a_flat_one() {
+    beside_flat(
+        |hash: &Hash, adds, names, _| match adds {
+            true => hash.with(names.iter().copied().zip(names.iter().copied().rev())),
+            false => hash.without(names.iter().copied()),
+        },
+        |flat, paged, field| assert_eq!(paged.get(field), flat.get(field)),
+    );
+}
+
+#[test]
+fn a_paged_set_is_as_a_flat_one() {
+    beside_flat(
+        |set: &Set, adds, names, _| {
+            if adds { set.with(names.iter().copied()) } else { set.without(names.iter().copied()) }
+        },
+        |flat, paged, member| assert_eq!(paged.contains(member), flat.contains(member)),
+    );
+}
+
+#[test]
+fn a_paged_list_is_as_a_flat_one() {
+    beside_flat(
+        |list: &List, adds, names, random| {
+            let (len, anywhere) = (list.len(), random.random_range(0..=list.len()));
+            let start = [0, len, anywhere][random.random_range(0..3)];
+            match random.random_range(0..10) {
+                _ if adds => {
+                    list.spliced(start..start + random.random_range(0..=1).min(len - start), names.iter().copied())
+                }
+                0 => list.trimmed(len / 9..len - len / 7),
+                1 => list.without((0..len).filter(|_| random.random_bool(0.1)).collect()),
+                _ => list.spliced(start.saturating_sub(names.len())..len.min(start + names.len()), []),
+            }
+        },
+        |flat, paged, name| assert_eq!(paged.name(name.len() * 3), flat.name(name.len() * 3)),
+    );
+}
+
+#[test]
+fn a_paged_sorted_set_is_as_a_flat_one() {
+    const SCORES: [f64; 8] = [f64::NEG_INFINITY, -2.5, -0.0, 0.0, 1e-300, 1.0, 7.0, f64::INFINITY];
+    beside_flat(
+        |set: &SortedSet, adds, names, random| {
+            let start = random.random_range(0..=set.len());
+            match random.random_range(0..4) {
+                _ if adds => {
+                    let members = names.iter().copied().collect::<BTreeSet<_>>();
+                    set.with(members.into_iter().map(|member| (SCORES[random.random_range(0..8)], member)))
+                }
+                0 => set.without_ranks(start..set.len().min(start + 2 * names.len())),
+                _ => set.without(names.iter().chain(names).copied().collect::<Vec<_>>().into_iter()),
+            }
+        },
+        |flat, paged, member| {
+            assert_eq!(paged.rank(member), flat.rank(member));
+            assert_eq!(paged.scores([member].into_iter()), flat.scores([member].into_iter()));
+            for (score, is_behind) in SCORES.into_iter().zip([true, false].into_iter().cycle().skip(member.len())) {
+                assert_eq!(paged.rank_of_score(score, is_behind), flat.rank_of_score(score, is_behind));
+            }
+        },
+    );
+}
+
+fn fields(numbers: Range<u32>) -> Vec<Vec<u8>> {
+    numbers.map(|number| format!("field:{number}").into_bytes()).collect()
+}
+
+fn hash_of(count: u32, shelf: &Rc<PageShelf>, random: &mut StdRng) -> Hash {
+    shelf.save(
+        &Hash::default().with(fields(0..count).iter().map(|field| (&field[..], &b"a value of 19 bytes"[..]))),
+        random,
+    )
+}
+
+#[test]
+fn a_change_writes_a_few_kilobytes_and_reads_a_few_pages_however_large_the_hash_is() {
+    let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
+    let mut hash = hash_of(60_000, &shelf, &mut random);
+    shelf.written_bytes.set(0);
+    for field in fields(0..2_000) {
+        hash = shelf.save(&hash.with([(&field[..], &b"another value of 25 bytes"[..])]), &mut random);
+    }
+    assert!(shelf.written_bytes.get() < 2_000 * 2_000, "{} bytes", shelf.written_bytes.get());
+    assert!(shelf.read.get() < 2_000 * 5, "{} pages", shelf.read.get());
+    assert_eq!((hash.len(), hash.get(b"field:1999")), (60_000, Some(&b"another value of 25 bytes"[..])));
+}
+
+#[test]
+fn a_list_that_is_trimmed_leaves_its_pages_unread_and_becomes_one_value_again() {
+    let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
+    let elements = fields(0..200_000);
+    let list: List = shelf.save(&List::default().spliced(0..0, elements.iter().map(Vec::as_slice)), &mut random);
+    let list = shelf.save(&list.trimmed(150_000..155_000), &mut random);
+    assert!(shelf.read.get() < 12, "{} pages", shelf.read.get());
+    assert!(list.is_paged() && list.names().eq(&elements[150_000..155_000]));
+    let list = shelf.save(&list.trimmed(7..10), &mut random);
+    assert!(!list.is_paged() && list.names().eq(&elements[150_007..150_010]));
+}
+
+#[test]
+fn a_scan_gives_each_field_that_stays_once_while_others_come_and_go() {
+    let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
+    let (mut hash, mut seen, mut cursor) = (hash_of(3_000, &shelf, &mut random), Vec::new(), Some(0));
+    for round in 0.. {
+        let (Some(start), until) = (cursor, seen.len() + 50) else { break };
+        cursor = paged_of(&hash).scan(start, |field| {
+            seen.push(field.name.to_vec());
+            if seen.len() < until { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        let (gone, new) =
+            (fields(2_000 + 10 * round..2_010 + 10 * round), fields(9_000 + 9 * round..9_009 + 9 * round));
+        let changed =
+            hash.without(gone.iter().map(Vec::as_slice)).with(new.iter().map(|field| (&field[..], &field[..])));
+        hash = shelf.save(&changed, &mut random);
+    }
+    let distinct: BTreeSet<_> = seen.iter().collect();
+    assert!(distinct.len() == seen.len() && fields(0..2_000).iter().all(|field| distinct.contains(field)));
+}
+
+#[test]
+fn a_page_of_another_version_is_missed_and_garbage_makes_nothing_panic() {
+    let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(1));
+    let hash = hash_of(2_000, &shelf, &mut random);
+    let (head, rows) = (hash.bytes().clone(), shelf.rows.borrow().clone());
+    let _: Hash = shelf.save(&hash.without(fields(0..900).iter().map(Vec::as_slice)), &mut random);
+    assert_eq!((shelf.store::<Hash>(head.clone(), None).get(b"field:1"), shelf.missed.get()), (None, 1));
+
+    for _ in 0..300 {
+        let mut rows = rows.clone();
+        for page in rows.values_mut() {
+            let mut bytes = page.to_vec();
+            let place = random.random_range(8..bytes.len().min(120));
+            bytes[place] = random.random();
+            *page = bytes.into();
+        }
+        *shelf.rows.borrow_mut() = rows;
+        let changed = shelf.store::<Hash>(head.clone(), None).without(fields(0..20).iter().map(Vec::as_slice));
+        changed.walk(0..100, random.random(), |_| ControlFlow::Continue(()));
+        paged_of(&changed).flushed_within(BOUNDS, Kind::Hash, 1);
+    }
+}

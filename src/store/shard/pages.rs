@@ -1,0 +1,139 @@
+//! What a shard does for collections that lie in pages: it keeps replaced pages for long reads, and finds those that lost their key.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::Shard;
+use crate::collections::paged::{ANCHORS_PREFIX, Life, life_of};
+use crate::store::error::Error;
+use crate::store::frame::Frame;
+use crate::store::rows::{Item, StoredRow};
+use crate::store::sqlite::queries::{KeyRange, ScanFor};
+use crate::types::{Key, Value};
+
+/// How many readers of one shard have rows kept for them.
+const KEEPERS_MAX: usize = 64;
+/// What is kept for one of them.
+const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A reader's head is of about the time at which it began, so later versions of a page are of no use to it.
+const VERSIONS_MAX: usize = 3;
+const ANCHORS_PER_SCAN: usize = 1_024;
+
+#[derive(Debug, Default)]
+pub(in crate::store) struct PageState {
+    has_pages: AtomicBool,
+    /// It has changed since its anchors were last looked at.
+    is_due: AtomicBool,
+    keepers: Mutex<Vec<Weak<ReplacedRows>>>,
+}
+
+/// The values that keys under a prefix had before they were written, since this was made.
+#[derive(Debug)]
+pub(crate) struct ReplacedRows {
+    prefix: String,
+    /// With their bytes.
+    rows: Mutex<(BTreeMap<Key, Vec<Bytes>>, usize)>,
+}
+
+impl ReplacedRows {
+    pub(crate) fn versions(&self, key: &Key) -> Vec<Bytes> {
+        self.rows.lock().0.get(key).cloned().unwrap_or_default()
+    }
+
+    fn keep(&self, key: &Key, before: impl FnOnce() -> Option<Bytes>) {
+        let (rows, bytes) = &mut *self.rows.lock();
+        if *bytes < KEPT_BYTES_MAX
+            && rows.get(key).is_none_or(|versions| versions.len() < VERSIONS_MAX)
+            && let Some(before) = before()
+        {
+            *bytes += before.len();
+            rows.entry(key.clone()).or_default().push(before);
+        }
+    }
+}
+
+impl Shard {
+    /// Keeps what frames replace under `prefix`, for as long as the result is held. None where too many ask for that.
+    pub(crate) fn keep_replaced(&self, prefix: String) -> Option<Arc<ReplacedRows>> {
+        let mut keepers = self.state.pages.keepers.lock();
+        keepers.retain(|keeper| keeper.strong_count() > 0);
+        let rows = (keepers.len() < KEEPERS_MAX).then(|| Arc::new(ReplacedRows { prefix, rows: Mutex::default() }))?;
+        keepers.push(Arc::downgrade(&rows));
+        Some(rows)
+    }
+
+    /// Before reads see these frames.
+    pub(super) fn before_pages_change(&self, frames: &[Frame]) {
+        let mut keys = frames.iter().map(|frame| &frame.key).filter(|key| key.is_internal()).peekable();
+        if keys.peek().is_none() {
+            return;
+        }
+        self.state.pages.has_pages.store(true, Ordering::Relaxed);
+        let keepers: Vec<_> = self.state.pages.keepers.lock().iter().filter_map(Weak::upgrade).collect();
+        for key in keys {
+            let before = || self.known_at_once(key).ok()??.row.and_then(StoredRow::into_row);
+            for keeper in keepers.iter().filter(|keeper| key.as_str().starts_with(&keeper.prefix)) {
+                keeper.keep(key, || before().map(|row| row.value.into_bytes()));
+            }
+        }
+    }
+
+    /// Its file was opened, and has anchors.
+    pub(super) fn found_pages(&self) {
+        if !self.state.pages.has_pages.swap(true, Ordering::Relaxed) {
+            self.may_have_orphans();
+        }
+    }
+
+    /// Any write may have taken a collection from its key.
+    pub(super) fn may_have_orphans(&self) {
+        let PageState { has_pages, is_due, .. } = &self.state.pages;
+        if has_pages.load(Ordering::Relaxed) && !is_due.swap(true, Ordering::SeqCst) {
+            self.context().sweeps.lock().insert(self.id().clone());
+        }
+    }
+
+    /// The anchors whose keys have another life or none, as far as this copy knows, and the notes on pages that were cut off:
+    /// `limit` of those that are `is_wanted` at most, and whether there are others. Blocking.
+    pub(crate) fn orphans(&self, limit: usize, is_wanted: impl Fn(&Key) -> bool) -> Result<(Vec<Item>, bool), Error> {
+        self.state.pages.is_due.store(false, Ordering::SeqCst);
+        let (mut orphans, mut has_others, mut after) = (Vec::new(), false, None);
+        loop {
+            let mut anchors = Vec::new();
+            self.scan(&KeyRange::new(ANCHORS_PREFIX, after.as_ref()), ScanFor::Agreed, usize::MAX, |anchor| {
+                anchors.push(anchor);
+                if anchors.len() < ANCHORS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+            let is_last = anchors.len() < ANCHORS_PER_SCAN;
+            after = anchors.last().map(|anchor| anchor.key.clone());
+            for anchor in anchors {
+                if self.is_owned(&anchor)? {
+                    continue;
+                }
+                if orphans.len() >= limit {
+                    return Ok((orphans, true));
+                }
+                if is_wanted(&anchor.key) { orphans.push(anchor) } else { has_others = true }
+            }
+            if is_last {
+                return Ok((orphans, has_others));
+            }
+        }
+    }
+
+    fn is_owned(&self, anchor: &Item) -> Result<bool, Error> {
+        let owner = anchor.value.as_ref().and_then(owner_in);
+        let (Some((life, None)), Some(owner)) = (Life::of_anchor(&anchor.key), owner) else { return Ok(false) };
+        Ok(self.stored(&owner)?.as_ref().and_then(|row| row.op.value()).and_then(life_of) == Some(life))
+    }
+}
+
+/// The key that an anchor names.
+pub(crate) fn owner_in(anchor: &Value) -> Option<Key> {
+    Key::parse_stored(std::str::from_utf8(anchor.as_bytes()).ok()?).ok()
+}
