@@ -4,6 +4,7 @@
 //! thread after each large value.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -33,13 +34,13 @@ pub(super) enum Replaced {
 impl Service {
     /// Carries out a batch; one result per operation, in its order. A write's result is its outcome; a read's has the
     /// row as `after`.
-    pub async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
+    pub async fn batch(self: &Arc<Self>, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
         self.batch_within(batch, &mut self.answers.share(), Replaced::Values).await
     }
 
     /// Carries out a batch, with `share` grown by the values that are read.
     pub(super) async fn batch_within(
-        &self,
+        self: &Arc<Self>,
         mut batch: Batch,
         share: &mut Share,
         replaced: Replaced,
@@ -54,6 +55,7 @@ impl Service {
             batch,
             replaced,
             reads: Mutex::new(BatchReads { bytes: 0, share, refusal: None }),
+            assembling: tokio::sync::Mutex::new(()),
         };
         let next_of = |mut ops: std::vec::IntoIter<(usize, BatchOp)>| {
             ops.next().map(|(place, op)| async move { (place, run.carry_out(op).await, ops) })
@@ -77,10 +79,12 @@ impl Service {
 
 /// What the operations of one batch share.
 struct BatchRun<'a> {
-    service: &'a Service,
+    service: &'a Arc<Service>,
     batch: Batch,
     replaced: Replaced,
     reads: Mutex<BatchReads<'a>>,
+    /// One paged collection at a time: its size is known only afterwards.
+    assembling: tokio::sync::Mutex<()>,
 }
 
 impl BatchRun<'_> {
@@ -99,7 +103,14 @@ impl BatchRun<'_> {
             }
             BatchOp::Get(key) => {
                 self.reads.lock().check()?;
-                let row = self.service.get(Get { at: at(key), consistency: reads, timeout }).await?;
+                let get = Get { at: at(key), consistency: reads, timeout };
+                let mut row = self.service.get(get.clone()).await?;
+                // Before the next operation on its key, so that a later head is as good as this one.
+                if let Some(head) = row.take_if(|row| row.value.is_paged()) {
+                    let _turn = self.assembling.lock().await;
+                    self.reads.lock().check()?;
+                    row = Box::pin(self.service.assemble(get, head)).await?;
+                }
                 self.reads.lock().add(value_bytes(row.as_ref()))?;
                 Ok(Outcome { verdict: Verdict::Unchanged, before: row.clone(), after: row })
             }

@@ -195,3 +195,9 @@ impl Guest {
         })
     }
 }
+
+/// Whether a row is a lock, which is never restored: that would take it from its holder, and give it to one that has no token for it.
+#[must_use]
+pub fn is_lock(key: &str, expires: Option<Expiry>) -> bool {
+    expires.is_some() && key.starts_with(PREFIX)
+}

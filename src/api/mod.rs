@@ -55,6 +55,8 @@ pub use error::ApiError;
 pub use gate::{Gate, TOKENS_REREAD_EVERY};
 pub use in_memory::RespInMemory;
 pub use listener::{CONNECTIONS_MAX, Config, REFUSALS_MAX, SOCKET_MODE, Server, serve};
+pub use locks::is_lock;
+pub(crate) use pages::{Destination, Upload};
 pub use place::Error;
 pub use port::PortError;
 #[doc(hidden)]

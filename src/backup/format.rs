@@ -198,6 +198,10 @@ impl BackupManifest {
         self.shards.iter().flat_map(|shard| &shard.chunks)
     }
 
+    pub(super) fn has_pages(&self) -> bool {
+        self.chunks().any(|chunk| chunk.internal > 0)
+    }
+
     /// How many keys it has, and what its chunks take up in bytes.
     #[must_use]
     pub fn size(&self) -> (u64, u64) {
@@ -227,6 +231,13 @@ pub(super) struct SavedChunk {
     /// Of its object.
     pub(super) bytes: u64,
     pub(super) keys: u64,
+    /// How many rows it has beside those of `keys`: pages, and what goes with them.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) internal: u64,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// What a chunk holds.
@@ -243,6 +254,11 @@ impl SavedRow {
         let Some(value) = value else { return Self(key, None, Kind::String, None) };
         let (kind, expires) = (value.kind(), value.expires().map(|expires| lead.shown(expires)));
         Self(key, Some(value.into_bytes()), kind, expires)
+    }
+
+    /// Whether it is a part of a paged collection.
+    pub(super) fn is_paged(&self) -> bool {
+        self.0.is_internal() || self.1.clone().is_some_and(|bytes| Value::from(bytes).of_kind(self.2).is_paged())
     }
 
     /// About what it takes in an object.
@@ -262,6 +278,12 @@ pub(super) struct ChangeSlice {
     pub(super) shards: Vec<(ShardId, Vec<(u64, SavedRow)>)>,
     /// Shards whose changes have been held back for a while, as the node was catching up on them.
     pub(super) behind: Vec<ShardId>,
+}
+
+impl ChangeSlice {
+    pub(super) fn has_pages(&self) -> bool {
+        self.shards.iter().flat_map(|(_, rows)| rows).any(|(_, row)| row.is_paged())
+    }
 }
 
 #[cfg(test)]

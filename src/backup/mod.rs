@@ -25,6 +25,7 @@ mod seal;
 mod staging;
 #[cfg(test)]
 mod tests;
+mod tree;
 
 pub use choice::RestorePoint;
 pub use error::BackupError;
@@ -35,3 +36,4 @@ pub use place::{BackupConfig, Location};
 pub use repository::Repository;
 pub use run::{BackupRun, Maker, RunFigures};
 pub use staging::Staged;
+pub use tree::SavedTree;

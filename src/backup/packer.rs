@@ -105,8 +105,10 @@ impl ChunkPacker {
             return Ok(());
         }
         let name = ChunkName { run: *run, number: next_number.fetch_add(1, Ordering::Relaxed) };
-        let object = keys.seal(&name.within(*history), &content)?;
-        self.chunks.push(SavedChunk { name, hash, bytes: object.len() as u64, keys: rows.0.len() as u64 });
+        let object = keys.seal(&name.within(*history), &content, rows.0.iter().any(SavedRow::is_paged))?;
+        let internal = rows.0.iter().filter(|row| row.0.is_internal()).count() as u64;
+        let (bytes, keys) = (object.len() as u64, rows.0.len() as u64 - internal);
+        self.chunks.push(SavedChunk { name, hash, bytes, keys, internal });
         let spooled = self.spool(object)?;
         self.new.push((name, spooled));
         Ok(())

@@ -62,7 +62,7 @@ impl Repository {
     pub(super) async fn chunk(&self, history: BackupId, chunk: &SavedChunk) -> Result<ChunkRows, BackupError> {
         let name = chunk.name.within(history);
         let rows: ChunkRows = self.read(name.clone()).await?;
-        if rows.0.len() as u64 != chunk.keys {
+        if rows.0.len() as u64 != chunk.keys.saturating_add(chunk.internal) {
             return Err(self.damaged(&name, "it does not have the rows that its manifest counts"));
         }
         Ok(rows)
@@ -85,9 +85,11 @@ impl Repository {
         &self,
         name: String,
         content: impl Serialize + Send + 'static,
+        has_pages: bool,
     ) -> Result<bytes::Bytes, BackupError> {
         let keys = Arc::clone(&self.keys);
-        elsewhere(move || keys.seal(&name, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?)).await
+        elsewhere(move || keys.seal(&name, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, has_pages))
+            .await
     }
 
     pub(super) fn damaged(&self, name: &str, why: &str) -> BackupError {

@@ -203,7 +203,8 @@ impl BackupRun {
         let parent = self.parent.map(|parent| parent.run).unwrap_or_default();
         let name = BackupName { history, ended: now.max(run.millis()), run, parent };
         let objects = &self.repository.objects;
-        objects.put(&name.to_string(), self.repository.sealed(name.to_string(), manifest).await?).await?;
+        let has_pages = manifest.has_pages();
+        objects.put(&name.to_string(), self.repository.sealed(name.to_string(), manifest, has_pages).await?).await?;
         // A node that stood still for long may find that another has cleared away what it built on.
         if let Some(parent) = self.parent
             && !self.repository.backups().await?.contains(&parent)

@@ -21,6 +21,8 @@ use crate::token;
 const MAGIC: &[u8; 4] = b"OGBK";
 /// Of the repository: names, seals and what is in them.
 const FORMAT: u8 = 1;
+/// Of an object that has pages or heads of large collections, or names chunks that do. Builds before could restore neither.
+const FORMAT_PAGES: u8 = 2;
 const HASHED: u8 = 0;
 const ENCRYPTED: u8 = 1;
 const HEAD_BYTES: usize = 6;
@@ -80,19 +82,20 @@ impl Keyring {
         }
     }
 
-    pub(super) fn seal(&self, name: &str, content: &[u8]) -> Result<Bytes, BackupError> {
+    pub(super) fn seal(&self, name: &str, content: &[u8], has_pages: bool) -> Result<Bytes, BackupError> {
+        let format = if has_pages { FORMAT_PAGES } else { FORMAT };
         let unsealed = |why: &str| BackupError::Failed(format!("cannot make {name}: {why}"));
         let mut body = zstd::bulk::compress(content, COMPRESSION_LEVEL).map_err(|why| unsealed(&why.to_string()))?;
         if content.len().max(body.len() + 2 * SALT_BYTES) > OBJECT_BYTES_MAX {
             return Err(unsealed(&format!("it has more than the {OBJECT_BYTES_MAX} bytes that an object may have")));
         }
         let Some(key) = self.0.first() else {
-            let mut object = [MAGIC, &[FORMAT, HASHED][..], &body].concat();
+            let mut object = [MAGIC, &[format, HASHED][..], &body].concat();
             object.extend_from_slice(checksum(name, &object).as_ref());
             return Ok(object.into());
         };
         let salt: [u8; SALT_BYTES] = rand::random();
-        let head = [MAGIC, &[FORMAT, ENCRYPTED][..], &key.id, &salt].concat();
+        let head = [MAGIC, &[format, ENCRYPTED][..], &key.id, &salt].concat();
         let with = Aad::from([&head, name.as_bytes()].concat());
         let sealed =
             key.cipher(&salt).and_then(|(key, nonce)| key.seal_in_place_append_tag(nonce, with, &mut body).ok());
@@ -105,18 +108,18 @@ impl Keyring {
         let damaged = |why: &str| BackupError::Damaged { object: format!("{place}/{name}"), why: why.to_owned() };
         let unfit = |why: &str| BackupError::Key(format!("{place}/{name} {why}"));
         let body = match object.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk().copied()) {
-            Some([FORMAT, HASHED]) if !self.0.is_empty() => {
+            Some([FORMAT | FORMAT_PAGES, HASHED]) if !self.0.is_empty() => {
                 return Err(unfit("is not encrypted, and a key was given: leave the key out, or use another prefix"));
             }
-            Some([FORMAT, HASHED]) => {
+            Some([FORMAT | FORMAT_PAGES, HASHED]) => {
                 let (before, hash) = object.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut off"))?;
                 let body = before.get(HEAD_BYTES..).filter(|_| checksum(name, before).as_ref() == hash);
                 body.ok_or_else(|| damaged("its hash does not match"))?
             }
-            Some([FORMAT, ENCRYPTED]) if self.0.is_empty() => {
+            Some([FORMAT | FORMAT_PAGES, ENCRYPTED]) if self.0.is_empty() => {
                 return Err(unfit("is encrypted, and no key was given: name its file (--key-file, backup.key_file)"));
             }
-            Some([FORMAT, ENCRYPTED]) => {
+            Some([FORMAT | FORMAT_PAGES, ENCRYPTED]) => {
                 let parts = object.split_at_mut_checked(HEAD_BYTES + ID_BYTES + SALT_BYTES);
                 let (head, body) = parts.ok_or_else(|| damaged("it is cut off"))?;
                 let (before, salt) = head.split_at(HEAD_BYTES + ID_BYTES);
@@ -127,9 +130,10 @@ impl Keyring {
                 let body = key.cipher(salt).and_then(|(key, nonce)| key.open_in_place(nonce, with, body).ok());
                 &*body.ok_or_else(|| damaged("it fails authentication"))?
             }
-            Some([format, _]) if format > FORMAT => {
-                let why =
-                    format!("{place}/{name} has format {format}, and this version reads {FORMAT}: take a newer one");
+            Some([format, _]) if format > FORMAT_PAGES => {
+                let why = format!(
+                    "{place}/{name} has format {format}, and this version reads up to {FORMAT_PAGES}: take a newer one"
+                );
                 return Err(BackupError::Failed(why));
             }
             _ => return Err(damaged("it is no object of a backup")),
@@ -160,8 +164,10 @@ mod tests {
 
     #[test]
     fn no_changed_byte_no_cut_and_no_other_name_gets_through() {
-        for keys in [keyring(&[]), keyring(&["one"])] {
-            let object = keys.seal("a", b"content").unwrap().to_vec();
+        for (secrets, has_pages) in [(&[][..], false), (&[], true), (&["one"], false), (&["one"], true)] {
+            let keys = keyring(secrets);
+            let object = keys.seal("a", b"content", has_pages).unwrap().to_vec();
+            assert_eq!(object[MAGIC.len()], 1 + u8::from(has_pages));
             assert_eq!(keys.open("p", "a", object.clone()).unwrap(), b"content");
             assert!(matches!(keys.open("p", "b", object.clone()), Err(BackupError::Damaged { .. })));
             for at in 0..object.len() {
@@ -176,7 +182,7 @@ mod tests {
     #[test]
     fn any_line_decrypts_and_a_key_that_does_not_fit_is_told_from_damage() {
         let open = |sealed_by: &[&str], opened_by: &[&str]| {
-            keyring(opened_by).open("p", "a", keyring(sealed_by).seal("a", b"content").unwrap().to_vec())
+            keyring(opened_by).open("p", "a", keyring(sealed_by).seal("a", b"content", false).unwrap().to_vec())
         };
         assert!(open(&["old"], &["new", "old"]).is_ok());
         for unfit in [open(&["new", "old"], &["old"]), open(&["old"], &[]), open(&[], &["new"])] {

@@ -5,15 +5,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, OptionalExtension as _, params};
 
 use super::choice::RestorePoint;
 use super::error::{BackupError, elsewhere};
 use super::format::{BackupId, ChangeSlice, ChunkRows, SAVED_SHARDS_MAX, SavedChunk, SavedRow, SegmentName, show_date};
 use super::repository::{REQUESTS_MAX, Repository};
 use super::scratch;
+use super::tree::SavedTree;
 use crate::types::{Expiry, Key, Kind, ShardId, Value};
 
 /// The most rows of a page, and the bytes after which no further one joins it.
@@ -80,7 +82,7 @@ impl StagingFile {
     }
 
     fn count(&self) -> rusqlite::Result<Vec<(ShardId, u64)>> {
-        let mut count = self.connection.prepare("SELECT count(*) FROM kv WHERE shard = ?")?;
+        let mut count = self.connection.prepare("SELECT count(*) FROM kv WHERE shard = ? AND key >= char(1)")?;
         let mut shards = Vec::new();
         for (shard, number) in &self.numbers {
             let keys: i64 = count.query_row([number], |row| row.get(0))?;
@@ -178,12 +180,14 @@ impl Staged {
         elsewhere(move || file.lock().apply(changes)).await
     }
 
-    /// The shard's next rows in key order, none at its end. They expire at dates, and their types are not checked. Blocking.
+    /// The shard's next rows in key order, none at its end, and none of internal keys. They expire at dates, and their types are not
+    /// checked. Blocking.
     pub fn page(&self, shard: &ShardId, after: Option<&Key>) -> Result<Vec<(Key, Value)>, BackupError> {
         let file = self.file.lock();
-        let sql = "SELECT key, value, type, expires FROM kv WHERE shard = ? AND key > ? ORDER BY key";
+        let sql = "SELECT key, value, type, expires FROM kv WHERE shard = ? AND key >= ? ORDER BY key";
         let mut statement = file.connection.prepare_cached(sql).map_err(unusable)?;
-        let found = statement.query(params![file.numbers.get(shard), after.map_or("", Key::as_str)]);
+        let start = after.map_or_else(|| "\u{1}".to_owned(), |after| format!("{after}\0"));
+        let found = statement.query(params![file.numbers.get(shard), start]);
         let (mut found, mut page, mut bytes) = (found.map_err(unusable)?, Vec::new(), 0);
         while page.len() < PAGE_ROWS_MAX
             && bytes < PAGE_BYTES_SOFT_MAX
@@ -199,6 +203,20 @@ impl Staged {
             ));
         }
         Ok(page)
+    }
+
+    /// The collection of which a row of `shard` is the head.
+    #[must_use]
+    pub fn tree(&self, shard: &ShardId, head: Value) -> SavedTree {
+        let (file, shard) = (Arc::clone(&self.file), shard.clone());
+        SavedTree::new(head, move |key| {
+            let file = file.lock();
+            let statement = file.connection.prepare_cached("SELECT value FROM kv WHERE shard = ? AND key = ?");
+            let found = statement.and_then(|mut statement| {
+                statement.query_row(params![file.numbers.get(&shard), key.as_str()], |row| row.get::<_, Vec<u8>>(0))
+            });
+            Ok(found.optional().map_err(unusable)?.map(Bytes::from))
+        })
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use outrigger::client::{self, Client, Expect, Item};
+use outrigger::client::{self, Client, Expect, Item, Shape};
 use outrigger::clock::OsClock;
 use outrigger::types::{Ballot, Kind, VALUE_BYTES_LIMIT};
 use serde_json::json;
@@ -28,13 +28,17 @@ EXAMPLES
   date | outrigger put now             the same: no VALUE is standard input
   outrigger put mood fine --consistency local   on this node alone, handed on
                                        once there is a quorum; may lose then
-  outrigger put session/7 alice --ttl 30m       expires; see `outrigger ttl`")]
+  outrigger put session/7 alice --ttl 30m       expires; see `outrigger ttl`
+  outrigger put --type list jobs '[\"a\",\"b\"]'   a collection, as `get` prints it")]
 pub(super) struct Put {
     /// The key inside the shard
     key: String,
     /// The value; `-` reads standard input. So does none, but then an empty input is refused
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
+    /// The value is the JSON of a whole hash, list, set or zset
+    #[arg(long = "type", value_name = "TYPE", value_parser = parse_kind)]
+    kind: Option<Kind>,
     /// How long the value lives, such as 30s or 7d; for ever where this is left out
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
@@ -127,9 +131,9 @@ pub(super) struct List {
 impl Put {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
         let value = value(self.value)?;
-        let upd = match self.ttl {
-            Some(ttl) => client.put_for(&self.key, value, ttl).await?,
-            None => client.put(&self.key, value).await?,
+        let written = client.put_typed(&self.key, self.kind.unwrap_or_default(), value, None, self.ttl).await?;
+        let client::Cas::Written(upd) = written else {
+            return Err(Failure::other("the node says that a condition does not hold, and there was none"));
         };
         let line = if json { json_line(&json!({ "key": self.key, "upd": upd })) } else { upd.to_string() };
         Ok(output::print(&format!("{line}\n"))?)
@@ -138,7 +142,7 @@ impl Put {
 
 impl Ttl {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
-        let Some(found) = client.get(&self.key).await? else { return Err(no_value(&self.key)) };
+        let Some(found) = client.describe(&self.key).await? else { return Err(no_value(&self.key)) };
         let left = found.expires.map(|expires| expires.after(OsClock::shared().now().wall));
         // Whole seconds are what people ask for; the last one is told in full.
         let left = left.map(|left| if left.as_secs() > 0 { Duration::from_secs(left.as_secs()) } else { left });
@@ -154,7 +158,7 @@ impl Get {
         let mut out = io::stdout().lock();
         if json {
             let item = Item { key: self.key, value: Some(found.value), upd: found.upd, expires: found.expires };
-            writeln!(out, "{}", json_item(kind, &item))?;
+            writeln!(out, "{}", typed_line(kind, json_item(&item)))?;
         } else {
             out.write_all(&found.value)?;
             // A prompt at the end of the value's last line helps nobody; a file wants the bytes alone.
@@ -212,16 +216,16 @@ impl List {
         let mut out = io::BufWriter::new(io::stdout().lock());
         let (mut first, is_terminal) = (true, io::stdout().is_terminal());
         loop {
-            let item = match listing.next_typed().await {
+            let item = match listing.next_shaped().await {
                 Ok(item) => item,
                 Err(error) => {
                     out.flush()?;
                     return Err(error.into());
                 }
             };
-            let Some((kind, item)) = item else { break };
+            let Some((shape, item)) = item else { break };
             if json {
-                writeln!(out, "{}", json_item(kind, &item))?;
+                writeln!(out, "{}", shaped_line(shape, json_item(&item)))?;
             } else if self.keys_only {
                 // A program that reads them needs the keys as they are.
                 writeln!(out, "{}", if is_terminal { one_line(&item.key) } else { item.key })?;
@@ -230,13 +234,13 @@ impl List {
                     writeln!(out, "{:<19}  {:>10}  KEY  VALUE", "UPD", "SIZE")?;
                 }
                 let value = item.value.unwrap_or_default();
-                let size = output::bytes(value.len() as u64);
+                let size = if shape.length.is_some() { "-".to_owned() } else { output::bytes(value.len() as u64) };
                 writeln!(
                     out,
                     "{:<19}  {size:>10}  {}  {}",
                     item.upd.0,
                     one_line(&item.key),
-                    typed_preview(kind, &value)
+                    typed_preview(shape, &value)
                 )?;
             }
         }
@@ -256,7 +260,11 @@ fn parse_expect(text: &str) -> Result<Expect, String> {
     upd.map_err(|_| "want a version (the number that put, cas and get --json print) or `absent`".to_owned())
 }
 
-fn json_item(kind: Kind, item: &Item) -> String {
+fn parse_kind(text: &str) -> Result<Kind, String> {
+    Kind::named(text.as_bytes()).ok_or_else(|| "want string, hash, list, set or zset".to_owned())
+}
+
+fn json_item(item: &Item) -> serde_json::Value {
     let mut object = json!({ "key": item.key, "upd": item.upd });
     if let (Some(value), Some(fields)) = (&item.value, object.as_object_mut()) {
         fields.insert("value".to_owned(), STANDARD.encode(value).into());
@@ -264,19 +272,32 @@ fn json_item(kind: Kind, item: &Item) -> String {
     if let (Some(expires), Some(fields)) = (item.expires, object.as_object_mut()) {
         fields.insert("expires".to_owned(), json!(expires));
     }
-    typed_line(kind, object)
+    object
+}
+
+/// The line of an item of a list or a watch. A large collection has its length in the place of a value.
+pub(super) fn shaped_line(shape: Shape, mut object: serde_json::Value) -> String {
+    if let Some((fields, length)) = object.as_object_mut().zip(shape.length) {
+        fields.remove("value");
+        fields.insert("length".to_owned(), length.into());
+    }
+    typed_line(shape.kind, object)
 }
 
 /// The line of an object that has a value of this type.
-pub(super) fn typed_line(kind: Kind, mut object: serde_json::Value) -> String {
+fn typed_line(kind: Kind, mut object: serde_json::Value) -> String {
     if let Some(fields) = object.as_object_mut().filter(|_| !kind.is_string()) {
         fields.insert("type".to_owned(), kind.name().into());
     }
     json_line(&object)
 }
 
-pub(super) fn typed_preview(kind: Kind, value: &[u8]) -> String {
-    if kind.is_string() { preview(value) } else { format!("({kind}) {}", preview(value)) }
+pub(super) fn typed_preview(Shape { kind, length, .. }: Shape, value: &[u8]) -> String {
+    match length {
+        Some(length) => format!("({kind}) {}", output::count(length, "element")),
+        None if kind.is_string() => preview(value),
+        None => format!("({kind}) {}", preview(value)),
+    }
 }
 
 /// The value as given, or what standard input holds, up to the largest that any node takes.

@@ -31,8 +31,12 @@ const FORMAT: u32 = 1;
 /// What [`MANIFEST_BEFORE`] says of a backup with values that expire. Builds that would restore these to stay for ever read that file
 /// alone, and so refuse the backup. Builds that know expiry read [`MANIFEST`].
 const FORMAT_EXPIRING: u32 = 2;
-/// What both manifests say of a backup with a collection, which builds before would restore as a string. A higher one is refused.
+/// What both manifests say of a backup with a collection, which builds before would restore as a string.
 const FORMAT_TYPED: u32 = 3;
+/// What both say of a backup with pages of large collections, which builds before cannot put together. A higher one is refused.
+const FORMAT_PAGES: u32 = 4;
+/// The rows of internal keys, which begin with a NUL.
+const INTERNAL_ROWS: &str = "kv WHERE key >= char(0) AND key < char(1)";
 /// No manifest is larger, in bytes: some hundred for each of a hundred thousand shards.
 const MANIFEST_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How much of a file is read at once.
@@ -128,7 +132,14 @@ impl Manifest {
         for org in &orgs {
             sync(org).map_err(|error| cannot("write", org, &error))?;
         }
-        let format = if self.has_rows_in(directory, "outrigger_type")? { FORMAT_TYPED } else { self.format };
+        let format =
+            if self.has_any(directory, |file| file.prepare(&format!("SELECT 1 FROM {INTERNAL_ROWS}"))?.exists([]))? {
+                FORMAT_PAGES
+            } else if self.has_rows_in(directory, "outrigger_type")? {
+                FORMAT_TYPED
+            } else {
+                self.format
+            };
         let manifest = Self { format, ..self.clone() };
         if !directory.join(MANIFEST_BEFORE).is_dir() {
             Self::write_as(&manifest.as_before(directory)?, directory, MANIFEST_BEFORE)?;
@@ -155,8 +166,12 @@ impl Manifest {
     /// Whether a value in one of its files has a row in `table`.
     fn has_rows_in(&self, directory: &Path, table: &str) -> Result<bool, Failure> {
         let any = format!("SELECT 1 FROM {table} CROSS JOIN kv USING (key, upd)");
+        self.has_any(directory, |file| Ok(has_table(file, table)? && file.prepare(&any)?.exists([])?))
+    }
+
+    fn has_any(&self, directory: &Path, has: impl Fn(&Connection) -> rusqlite::Result<bool>) -> Result<bool, Failure> {
         for path in self.shards.iter().map(|entry| entry.path(directory)) {
-            let found = open(&path).and_then(|file| Ok(has_table(&file, table)? && file.prepare(&any)?.exists([])?));
+            let found = open(&path).and_then(|file| has(&file));
             if found.map_err(|why| Failure::Other(format!("cannot read {}: {why}", path.display())))? {
                 return Ok(true);
             }
@@ -204,10 +219,11 @@ impl Manifest {
         }
         let unreadable = |why: serde_json::Error| Failure::Other(format!("{} cannot be read: {why}", path.display()));
         let Head { format } = serde_json::from_slice(&text).map_err(unreadable)?;
-        if format != FORMAT && format != FORMAT_TYPED && !(format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE))
+        if ![FORMAT, FORMAT_TYPED, FORMAT_PAGES].contains(&format)
+            && !(format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE))
         {
             let why = format!(
-                "is of format {format}, and this version reads {FORMAT} and {FORMAT_TYPED}: restore with the version that wrote it"
+                "is of format {format}, and this version reads {FORMAT}, {FORMAT_TYPED} and {FORMAT_PAGES}: restore with the version that wrote it"
             );
             return Err(Failure::Other(format!("{} {why}", path.display())));
         }
@@ -308,10 +324,10 @@ pub(super) fn value(stored: ValueRef<'_>) -> Vec<u8> {
     }
 }
 
-/// Live keys, and the latest version in it, deletions included.
+/// Live keys of clients, and the latest version in it, deletions included.
 pub(super) fn count(file: &Connection) -> rusqlite::Result<(u64, Ballot)> {
     let one = |sql: &str| file.query_row(sql, [], |row| row.get::<_, i64>(0));
-    let keys = one("SELECT count(*) FROM kv")?;
+    let keys = one("SELECT count(*) FROM kv")? - one(&format!("SELECT count(*) FROM {INTERNAL_ROWS}"))?;
     let last =
         one("SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))")?;
     Ok((u64::try_from(keys).unwrap_or(0), Ballot(last)))

@@ -6,9 +6,10 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use outrigger::client::{self, Cas, Client, Consistency, Expect, Versioned};
+use outrigger::client::{self, Cas, Client, Consistency, Described, Expect, Versioned};
 use outrigger::store::{CANONICAL_KINDS, ns_from_key};
 use outrigger::types::{Ballot, Kind, Namespace, ShardId};
 use serde_json::json;
@@ -175,8 +176,8 @@ impl Mover<'_> {
             loop {
                 let page = retried(|| lister.page(start, after.as_deref(), client::PAGE_ITEMS_MAX, true)).await?;
                 for key in page.items.into_iter().map(|item| item.key).filter(is_wanted) {
-                    let Some((kind, old)) = retried(|| source.get_typed(&key)).await? else { continue };
-                    let new = retried(|| target.get_typed(&key)).await?;
+                    let Some((kind, old)) = retried(|| read(&source, &key)).await? else { continue };
+                    let new = retried(|| read(&target, &key)).await?;
                     let stays = if kind.is_string() { obstacle(&old, new.as_ref()) } else { Some(IS_COLLECTION) };
                     self.count(&key)?;
                     rows.push(MisplacedRow { from: from.clone(), key, upd: old.upd, stays });
@@ -241,7 +242,7 @@ impl Mover<'_> {
             return Ok(Some(HAS_CHANGED));
         };
         if let Cas::Mismatch(_) = retried(|| target.cas(&row.key, Expect::Absent, old.value.clone())).await? {
-            let new = retried(|| target.get_typed(&row.key)).await?;
+            let new = retried(|| read(target, &row.key)).await?;
             if let Some(why) = new.map_or(Some(HAS_CHANGED), |new| obstacle(&old, Some(&new))) {
                 return Ok(Some(why));
             }
@@ -251,6 +252,18 @@ impl Mover<'_> {
             // A try whose answer was lost may have deleted it.
             || retried(|| source.get(&row.key)).await?.is_none();
         Ok((!is_done).then_some(HAS_CHANGED))
+    }
+}
+
+/// A collection that is too large to be read comes without its value: only strings are compared and moved.
+async fn read(client: &Client, key: &str) -> Result<Option<(Kind, Versioned)>, client::Error> {
+    match client.get_typed(key).await {
+        Err(client::Error::Problem(problem)) if problem.status == 413 => match client.describe(key).await? {
+            Some(found) if found.kind.is_string() => Err(client::Error::Problem(problem)),
+            found => Ok(found
+                .map(|Described { kind, upd, expires, .. }| (kind, Versioned { value: Bytes::new(), upd, expires }))),
+        },
+        read => read,
     }
 }
 

@@ -202,7 +202,7 @@ fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
     while let Some(row) = rows.next().map_err(failed)? {
         let column = |number: usize| row.get_ref(number).map_err(failed);
         // Another program wrote it; no node shows it to clients.
-        let Some(key) = column(0)?.as_str().ok().and_then(|key| Key::parse(key).ok()) else { continue };
+        let Some(key) = column(0)?.as_str().ok().and_then(|key| Key::parse_stored(key).ok()) else { continue };
         let kind = column(3)?.as_str().map_or(Some(Kind::String), |name| Kind::named(name.as_bytes()));
         let kind =
             kind.ok_or_else(|| Failure::other("it has a type that this version does not know: take a newer one"))?;

@@ -9,13 +9,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use futures_util::FutureExt as _;
-use outrigger::client::{self, Change, Client};
-use outrigger::types::Kind;
+use outrigger::client::{self, Change, Client, Shape};
 use serde_json::json;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-use super::data::{typed_line, typed_preview};
+use super::data::{shaped_line, typed_preview};
 use super::escape::one_line;
 use super::failure::Failure;
 use super::output;
@@ -72,17 +71,17 @@ impl Watch {
         let mut out = io::BufWriter::new(io::stdout().lock());
         let mut watch = client.watch(&self.prefix, self.since.as_deref()).await?;
         loop {
-            let next = match watch.next_typed().now_or_never() {
+            let next = match watch.next_shaped().now_or_never() {
                 Some(next) => next,
                 None => {
                     // Nothing more is here now: what is has to be seen.
                     out.flush()?;
-                    watch.next_typed().await
+                    watch.next_shaped().await
                 }
             };
             let error = match next {
-                Ok((kind, change)) => {
-                    write(&mut out, kind, &change, watch.id(), json)?;
+                Ok((shape, change)) => {
+                    write(&mut out, shape, &change, watch.id(), json)?;
                     continue;
                 }
                 Err(error) => error,
@@ -123,7 +122,7 @@ async fn resume(watch: &mut client::Watch) -> Result<(), Failure> {
     }
 }
 
-fn write(out: &mut impl io::Write, kind: Kind, change: &Change, id: Option<&str>, json: bool) -> io::Result<()> {
+fn write(out: &mut impl io::Write, shape: Shape, change: &Change, id: Option<&str>, json: bool) -> io::Result<()> {
     if json {
         let object = match change {
             Change::Snapshot => json!({ "event": "snapshot" }),
@@ -139,13 +138,13 @@ fn write(out: &mut impl io::Write, kind: Kind, change: &Change, id: Option<&str>
                 json!({ "event": "del", "key": key, "upd": upd, "reason": "expired", "id": id })
             }
         };
-        return writeln!(out, "{}", typed_line(kind, object));
+        return writeln!(out, "{}", shaped_line(shape, object));
     }
     match change {
         Change::Snapshot => writeln!(out, "snapshot"),
         Change::SnapshotEnd => writeln!(out, "snapshot-end  {}", id.unwrap_or_default()),
         Change::Put { key, value, upd, .. } => {
-            writeln!(out, "put  {upd}  {}  {}", one_line(key), typed_preview(kind, value))
+            writeln!(out, "put  {upd}  {}  {}", one_line(key), typed_preview(shape, value))
         }
         Change::Del { key, upd, has_expired } => {
             writeln!(out, "del  {upd}  {}{}", one_line(key), if *has_expired { "  (expired)" } else { "" })

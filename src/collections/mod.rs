@@ -13,6 +13,7 @@ mod hash;
 mod json;
 mod list;
 pub mod paged;
+mod portions;
 pub mod rdb;
 mod set;
 mod sorted_set;

@@ -27,6 +27,7 @@ mod fake;
 mod full_disks;
 mod identity;
 mod in_process;
+mod large;
 mod load;
 mod local_writes;
 mod locks;

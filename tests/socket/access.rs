@@ -378,6 +378,26 @@ async fn a_transaction_is_judged_as_a_whole() {
     assert_eq!(ask(ACME, "beta/x", json!({"then": [get]})).await, forbidden());
 }
 
+#[tokio::test]
+async fn an_upload_takes_the_right_to_write_and_counts_against_the_limits() {
+    let (tenants, upload) = (Tenants::start().await, format!("/v1/uploads/acme/pay/{:032x}", 7));
+    let add = format!("POST {upload}?type=list&offset=0");
+    for line in [&add, &format!("PUT {upload}?key=l&length=1"), &format!("DELETE {upload}")] {
+        assert_eq!(tenants.ask(Some(READER), line, br#"["a"]"#).await.status, 403, "{line}");
+    }
+    assert_eq!(tenants.ask(Some(ACME), &add, br#"["a"]"#).await.status, 200);
+
+    let limit = OrgLimit { org: Pattern::Any, bytes_max: Some(200_000), requests_per_second_max: Some(1) };
+    let (node, large) = (guarded(Vec::new(), vec![limit]).await, json!(vec!["x".repeat(100); 3_000]).to_string());
+    assert_eq!(node.http(&add, large.as_bytes()).await.status, 507);
+    assert_eq!(node.http("PUT /v1/kv/other/a/l?type=list", large.as_bytes()).await.status, 507);
+    let mut statuses = Vec::new();
+    for _ in 0..10 {
+        statuses.push(node.http(&format!("DELETE {upload}"), b"").await.status);
+    }
+    assert!(statuses.contains(&429), "{statuses:?}");
+}
+
 /// Else a tenant would read and write a hundred keys for the price of one.
 #[tokio::test]
 async fn a_transaction_counts_each_of_its_keys_and_all_of_its_bytes() {

@@ -22,6 +22,7 @@ mod expiry;
 mod heavy;
 mod http;
 mod http_transactions;
+mod large;
 mod listening;
 mod locks;
 mod long_work;

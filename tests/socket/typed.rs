@@ -84,7 +84,7 @@ async fn a_collection_is_json_wherever_http_shows_a_value() {
 #[tokio::test]
 async fn what_is_no_collection_is_not_written_as_one() {
     let node = Node::start().await;
-    let large = format!("[\"{}\"]", "x".repeat(VALUE_BYTES_MAX));
+    let large = format!("[\"{}\"]", "x".repeat(VALUE_BYTES_MAX + 1));
     for (how, body, status) in [
         ("?type=list", "[]", 400),
         ("?type=list", HASH, 400),
@@ -168,6 +168,15 @@ async fn no_collection_is_proposed_beside_an_older_member() {
         let answer = node.http(head, body.as_bytes()).await;
         assert!(answer.text().contains("needs protocol level 5: c speaks version 4"), "{}", answer.text());
     }
+    let large = serde_json::to_vec(&vec!["element"; VALUE_BYTES_MAX / 4]).unwrap();
+    let upload = format!("/v1/uploads/_/default/{:032x}", 7);
+    for (head, status) in
+        [("PUT /v1/kv/_/default/k?type=list".to_owned(), 413), (format!("POST {upload}?type=list&offset=0"), 409)]
+    {
+        let answer = node.http(&head, &large).await;
+        assert!(answer.status == status && answer.text().contains("needs protocol level 6"), "{}", answer.text());
+    }
+    assert_eq!(node.http(&format!("DELETE {upload}"), b"").await.status, 204, "nothing is proposed");
 }
 
 /// Agreement whose first round takes long, both to reach the replicas and to come back.

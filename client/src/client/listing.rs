@@ -13,7 +13,7 @@ use hyper::header::{ACCEPT, HeaderValue};
 use serde::{Deserialize, Deserializer};
 
 use super::wire::{self, Body, Sender};
-use super::{Error, Problem};
+use super::{Error, Problem, Shape};
 use crate::types::{Ballot, Expiry, KEY_BYTES_LIMIT, Kind, VALUE_BYTES_LIMIT};
 
 /// The longest line of a stream, in bytes: the largest value in base64, the longest key with every byte escaped.
@@ -24,7 +24,7 @@ pub(super) const LINE_BYTES_MAX: usize = VALUE_BYTES_LIMIT / 3 * 4 + 6 * KEY_BYT
 pub struct Item {
     /// The key inside its shard.
     pub key: String,
-    /// Its value; absent where only keys were asked for.
+    /// Its value; absent where only keys were asked for, and of a large collection (see [`Shape::length`]).
     #[serde(default, deserialize_with = "base64_bytes")]
     pub value: Option<Bytes>,
     /// Its version.
@@ -37,8 +37,8 @@ pub struct Item {
 /// An item as a node sends it.
 #[derive(Deserialize)]
 pub(super) struct TypedItem {
-    #[serde(rename = "type", default)]
-    pub(super) kind: Kind,
+    #[serde(flatten)]
+    pub(super) shape: Shape,
     #[serde(flatten)]
     pub(super) item: Item,
 }
@@ -101,8 +101,13 @@ impl Listing {
         Ok(self.next_typed().await?.map(|(_, item)| item))
     }
 
-    /// [`Listing::next`] with the type of the value. An item without its value counts as a string.
+    /// [`Listing::next`] with the type of the value. Where only keys were asked for, all count as strings.
     pub async fn next_typed(&mut self) -> Result<Option<(Kind, Item)>, Error> {
+        Ok(self.next_shaped().await?.map(|(shape, item)| (shape.kind, item)))
+    }
+
+    /// [`Listing::next_typed`] with the length of a large collection, which comes without its value.
+    pub async fn next_shaped(&mut self) -> Result<Option<(Shape, Item)>, Error> {
         loop {
             if let Some(line) = self.take_line() {
                 if line.iter().all(u8::is_ascii_whitespace) {
@@ -144,7 +149,7 @@ impl Listing {
 }
 
 /// An item, or the problem that cut the stream short after its head had already promised success.
-fn parse_line(line: &[u8]) -> Result<(Kind, Item), Error> {
+fn parse_line(line: &[u8]) -> Result<(Shape, Item), Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum ListingLine {
@@ -152,7 +157,7 @@ fn parse_line(line: &[u8]) -> Result<(Kind, Item), Error> {
         Problem(Problem),
     }
     match serde_json::from_slice(line) {
-        Ok(ListingLine::Item(TypedItem { kind, item })) => Ok((kind, item)),
+        Ok(ListingLine::Item(TypedItem { shape, item })) => Ok((shape, item)),
         Ok(ListingLine::Problem(problem)) if problem.status != 0 => Err(Error::Problem(problem)),
         _ => Err(Error::Unreadable(format!("a line of {} bytes is not an item", line.len()))),
     }

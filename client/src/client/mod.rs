@@ -5,8 +5,10 @@ mod batch;
 mod error;
 mod listing;
 mod lock;
+mod shape;
 mod stream;
 mod transaction;
+mod upload;
 mod watch;
 mod wire;
 
@@ -29,8 +31,10 @@ pub use batch::{BATCH_BYTES_SOFT_MAX, BATCH_OPS_MAX, BatchDone, BatchOp};
 pub use error::{Error, Problem, Written};
 pub use listing::{Item, Listing, Page};
 pub use lock::{Holder, Holders, Lock};
+pub use shape::{Described, Shape};
 pub use stream::{Stream, connect};
 pub use transaction::{Condition, Operation, Transacted, Transaction};
+pub use upload::Upload;
 pub use watch::{Change, Mirror, WATCH_SILENCE_MAX, Watch};
 use wire::{Answer, Body, Sender};
 
@@ -343,6 +347,14 @@ impl Client {
     }
 
     async fn copy_with(&self, shard: &ShardId, query: &str) -> Result<Option<Copy>, Error> {
+        match self.ask_for_copy(shard, &format!("{query}&format={}", backup::FILE_FORMAT)).await {
+            // A node before that format.
+            Err(error) if error.is_bad_request() => self.ask_for_copy(shard, query).await,
+            copy => copy,
+        }
+    }
+
+    async fn ask_for_copy(&self, shard: &ShardId, query: &str) -> Result<Option<Copy>, Error> {
         let (org, namespace) = (escape(shard.org.as_str()), escape(shard.namespace.as_str()));
         let path = format!("/v1/backup/{org}/{namespace}?{query}");
         let request = self.options.begin(Method::GET, &path).body(Body::default());

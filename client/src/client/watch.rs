@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::listing::{Item, LINE_BYTES_MAX, TypedItem};
 use super::wire::{self, Body, Sender};
-use super::{Builder, Error, Problem, Versioned};
+use super::{Builder, Error, Problem, Shape, Versioned};
 use crate::types::{Ballot, Expiry, Kind};
 
 /// A node says something every few seconds, if only that nothing happened. One that is silent for this long is not waited
@@ -31,7 +31,7 @@ pub enum Change {
     Put {
         /// The key inside its shard.
         key: String,
-        /// Its value.
+        /// Its value. Empty for a large collection, which no JSON is: [`Watch::next_shaped`] tells its type and length.
         value: Bytes,
         /// Its version.
         upd: Ballot,
@@ -118,6 +118,11 @@ impl Watch {
 
     /// [`Watch::next`] with the type of the value that was put. Other changes count as those of a string.
     pub async fn next_typed(&mut self) -> Result<(Kind, Change), Error> {
+        self.next_shaped().await.map(|(shape, change)| (shape.kind, change))
+    }
+
+    /// [`Watch::next_typed`] with the length of a large collection, which comes without its value.
+    pub async fn next_shaped(&mut self) -> Result<(Shape, Change), Error> {
         match self.told().await {
             Ok(change) => Ok(change),
             Err(error) => {
@@ -127,18 +132,18 @@ impl Watch {
         }
     }
 
-    async fn told(&mut self) -> Result<(Kind, Change), Error> {
+    async fn told(&mut self) -> Result<(Shape, Change), Error> {
         loop {
             let Some(connection) = &mut self.connection else { return Err(self.ended(&"it has ended")) };
             while let Some(event) = connection.events.next()? {
                 if let Some(id) = event.id {
                     self.id = Some(id);
                 }
-                if let Some((kind, change)) = read(&event.name, &event.data)? {
+                if let Some((shape, change)) = read(&event.name, &event.data)? {
                     if change == Change::Snapshot {
                         self.id = None;
                     }
-                    return Ok((kind, change));
+                    return Ok((shape, change));
                 }
             }
             match tokio::time::timeout(WATCH_SILENCE_MAX, connection.body.frame()).await {
@@ -170,7 +175,7 @@ struct Deleted {
 }
 
 /// What an event tells; none where it is of a kind that only a later version knows.
-fn read(name: &str, data: &[u8]) -> Result<Option<(Kind, Change)>, Error> {
+fn read(name: &str, data: &[u8]) -> Result<Option<(Shape, Change)>, Error> {
     fn json<'a, T: Deserialize<'a>>(data: &'a [u8]) -> Result<T, Error> {
         serde_json::from_slice(data).map_err(|why| Error::Unreadable(why.to_string()))
     }
@@ -178,8 +183,8 @@ fn read(name: &str, data: &[u8]) -> Result<Option<(Kind, Change)>, Error> {
         "snapshot" => Change::Snapshot,
         "snapshot-end" => Change::SnapshotEnd,
         "put" => {
-            let TypedItem { kind, item: Item { key, value, upd, expires } } = json(data)?;
-            return Ok(Some((kind, Change::Put { key, value: value.unwrap_or_default(), upd, expires })));
+            let TypedItem { shape, item: Item { key, value, upd, expires } } = json(data)?;
+            return Ok(Some((shape, Change::Put { key, value: value.unwrap_or_default(), upd, expires })));
         }
         "del" => {
             let Deleted { key, upd, reason } = json(data)?;
@@ -188,7 +193,7 @@ fn read(name: &str, data: &[u8]) -> Result<Option<(Kind, Change)>, Error> {
         "error" => return Err(Error::Problem(json::<Problem>(data)?)),
         _ => return Ok(None),
     };
-    Ok(Some((Kind::String, change)))
+    Ok(Some((Shape::default(), change)))
 }
 
 /// One of the Server-Sent Events.
@@ -260,6 +265,8 @@ fn check_bytes(bytes: usize) -> Result<(), Error> {
 }
 
 /// What the changes of a watch add up to: the rows under its prefix, as its node has them.
+///
+/// Of a large collection it has the version and an empty value: [`Client::get`](super::Client::get) reads that.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mirror {
     rows: BTreeMap<String, Versioned>,

@@ -4,7 +4,7 @@
 //! where none is named. `GET /v1/backup/{org}/{ns}?consistency=` answers with a whole SQLite database, or 404.
 //! `consistency` is `quorum` by default: the copy has every write that any node acknowledged before the request. `local`
 //! takes this node's copy, where that is sound and whole. With `salvage=true` beside it the answer is whatever the node has, and the
-//! header `Outrigger-Flaw` says what is wrong with that.
+//! header `Outrigger-Flaw` says what is wrong with that. A copy with pages is given only to a caller that says `format=3`.
 
 use std::io;
 
@@ -25,6 +25,7 @@ use crate::api::command::{Consistency, named_org};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::blocking;
+use crate::store::ShardCopy;
 use crate::types::Flaw;
 
 /// How much of a copy is read at once.
@@ -42,6 +43,9 @@ struct BackupListOptions {
 struct CopyOptions {
     #[serde(default)]
     salvage: bool,
+    /// The latest format of shard files that the caller knows.
+    #[serde(default)]
+    format: i64,
     consistency: Option<String>,
 }
 
@@ -70,6 +74,14 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
         }
     };
     let copied = copied.ok_or_else(|| ApiError::NotFound(format!("there is no shard {shard}")))?;
+    // Earlier programs would leave the pages out of a repository, and say nothing.
+    if copied.copy.has_pages() && options.format < ShardCopy::FORMAT_PAGES {
+        let format = ShardCopy::FORMAT_PAGES;
+        return Err(ApiError::Invalid(format!(
+            "shard {shard} has large collections, so its file is of format {format}: back it up with an outrigger as new as this \
+             node, or add format={format} to the request"
+        )));
+    }
     let (bytes, flaw) = (copied.copy.bytes(), copied.flaw);
     let pieces = futures_util::stream::unfold(Some((copied, 0)), |state| async move {
         let (copied, at) = state?;

@@ -19,14 +19,16 @@ use super::conditions::{Conditions, ReadVerdict};
 use super::entries::{self, ListEntry, Placeholder};
 use super::format::{Blob, Format};
 use super::request::{self, Options, PutOptions};
-use super::typed::{self, JSON_TIMES_MAX, JsonView, TYPE};
+use super::typed::{self, IN_PORTIONS, JSON_TIMES_MAX, JsonView, TYPE};
 use crate::api::access::Want;
 use crate::api::command::{Address, Consistency, Get, List, Scope, Write};
 use crate::api::error::{ApiError, date};
 use crate::api::guest::Guest;
 use crate::api::list::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, Whole};
+use crate::api::pages::{ASSEMBLED_BYTES_MAX, Destination, Upload};
 use crate::api::service::not_blind;
 use crate::clock::Lead;
+use crate::collections;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::store::{Item, ListQuery};
 use crate::types::{Ballot, Expiry, Key, Kind, Org, ShardId, Value};
@@ -88,12 +90,26 @@ async fn get(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiEr
     let conditions = Conditions::of(&head.headers)?;
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
     let org = at.shard.org.clone();
-    let (row, share) = guest.get_to_send(Get { at, consistency, timeout }).await?;
+    let get = Get { at, consistency, timeout };
+    let (mut row, mut share) = guest.get_to_send(get.clone()).await?;
+    let needs_pages = |row: &mut Row| {
+        row.value.is_paged() && head.method == Method::GET && conditions.of_read(row.upd) == ReadVerdict::Whole
+    };
+    if let Some(paged) = row.take_if(needs_pages) {
+        let bytes = collections::stored_bytes(&paged.value).min(ASSEMBLED_BYTES_MAX);
+        share.resize_by(bytes, &guest.deadline(guest.timeout(timeout))).await?;
+        row = Box::pin(guest.assemble(get, paged)).await?;
+    }
     let mut row = row.ok_or(not_found)?;
     let expires = row.value.expires().map(|expires| guest.lead().shown(expires));
     let mut response = match conditions.of_read(row.upd) {
         ReadVerdict::Failed => return Err(ApiError::ConditionFailed { current: Some(row.upd) }),
         ReadVerdict::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        // A `HEAD`. Only the pages could tell its `Content-Length`, and a stream has none.
+        ReadVerdict::Whole if row.value.is_paged() => {
+            let nothing = Body::from_stream(futures_util::stream::empty::<Result<Bytes, Infallible>>());
+            ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.kind().name())], nothing).into_response()
+        }
         ReadVerdict::Whole if row.value.is_collection() => {
             JsonView::new(guest, &org).show(&mut row.value).await?;
             ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.kind().name())], row.value.into_bytes())
@@ -122,21 +138,27 @@ async fn put(guest: &Guest, at: Address, head: &Parts, body: Body) -> Result<Res
     // Before the body takes up room.
     guest.check(Want::Write(&at.shard))?;
     let max = guest.config().value_bytes_max;
-    let sent = request::body(guest, body, if kind.is_string() { max } else { JSON_TIMES_MAX * max }, "the value").await;
-    let sent = sent.map_err(|why| match why {
-        ApiError::TooLarge(why) => {
+    let body_max = if kind.is_string() { max } else { ASSEMBLED_BYTES_MAX.max(JSON_TIMES_MAX * max) };
+    let sent = request::body(guest, body, body_max, "the value").await.map_err(|why| match why {
+        ApiError::TooLarge(why) if kind.is_string() => {
             ApiError::TooLarge(format!("{why} by store.value_size_max; split it, or raise that on all nodes"))
         }
+        ApiError::TooLarge(why) => ApiError::TooLarge(format!("{why}; {IN_PORTIONS}")),
         why => why,
     })?;
-    let bytes = sent.bytes.clone();
     let (value, _input) = if kind.is_string() {
-        (Value::from(bytes), None)
+        (Value::from(sent.bytes.clone()), None)
     } else {
-        let (value, input) =
-            Box::pin(sent.parse(guest, &at.shard.org, move |_, _| typed::parse(kind, bytes, max))).await?;
+        let parse = move |json: &[u8], _: &Guest| typed::parse_large(kind, json, max);
+        let (value, input) = Box::pin(sent.parse(guest, &at.shard.org, parse)).await?;
         (value, Some(input))
     };
+    // A local write of a collection is refused below, whatever its size.
+    if value.as_bytes().len() > max && consistency == Consistency::Quorum {
+        let upload = Upload { shard: at.shard, id: rand::random(), timeout };
+        let to = Destination { key: at.key, condition, expires, keeps_expiry: lifetime.keep_ttl };
+        return written(&Box::pin(guest.upload_whole(&upload, value, &to)).await?);
+    }
     let update = Update { condition, change: lifetime.put(value, expires) };
     let outcome = guest.write(Write { at, update, consistency, timeout }).await?;
     written(&outcome)
@@ -158,7 +180,7 @@ fn check_blind(consistency: Consistency, condition: &Condition) -> Result<(), Ap
 }
 
 /// The answer to a write: 204, with the version where there is a value now.
-fn written(outcome: &Outcome) -> Result<Response, ApiError> {
+pub(super) fn written(outcome: &Outcome) -> Result<Response, ApiError> {
     check(outcome)?;
     let mut response = StatusCode::NO_CONTENT.into_response();
     if let Some(row) = &outcome.after {
@@ -245,6 +267,9 @@ pub(super) struct ItemBody {
     kind: Kind,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Blob>,
+    /// In the place of the value of a paged collection: how many elements it has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    length: Option<usize>,
     upd: Ballot,
     /// In Unix nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -272,8 +297,10 @@ impl ItemBody {
     pub(super) fn new(item: Item, lead: Lead) -> Self {
         let expires = item.value.as_ref().and_then(Value::expires).map(|expires| lead.shown(expires));
         let kind = item.value.as_ref().map(Value::kind).unwrap_or_default();
-        let value = item.value.map(|value| Blob(value.into_bytes()));
-        Self { key: item.key, kind, value, upd: item.upd, expires, reason: None }
+        let paged = item.value.as_ref().filter(|value| value.is_paged());
+        let length = paged.map(|head| collections::len_of(head).unwrap_or_default());
+        let value = item.value.filter(|_| length.is_none()).map(|value| Blob(value.into_bytes()));
+        Self { key: item.key, kind, value, length, upd: item.upd, expires, reason: None }
     }
 }
 

@@ -18,6 +18,7 @@ mod spans;
 mod txn;
 mod typed;
 mod unread;
+mod uploads;
 mod watch;
 
 use std::convert::Infallible;
@@ -109,6 +110,7 @@ fn router() -> Router {
         .route("/v1/kv/{*rest}", any(kv::handle))
         .route("/v1/batch/{org}/{ns}", post(batch::handle))
         .route("/v1/txn/{org}/{ns}", post(txn::handle))
+        .route("/v1/uploads/{org}/{ns}/{id}", post(uploads::add).put(uploads::finish).delete(uploads::discard))
         .route("/v1/locks/{*rest}", any(locks::handle))
         .route("/v1/backup", get(backup::list))
         .route("/v1/backup/{org}/{ns}", get(backup::copy))

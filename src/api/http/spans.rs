@@ -7,10 +7,11 @@ use crate::api::guest::Guest;
 use crate::traces::TraceSpan;
 
 /// A span names one of these, and nothing of the path behind it, where keys stand.
-const ROUTES: [&str; 10] = [
+const ROUTES: [&str; 11] = [
     "/v1/kv",
     "/v1/batch",
     "/v1/txn",
+    "/v1/uploads",
     "/v1/locks",
     "/v1/watch",
     "/v1/backup",

@@ -36,6 +36,8 @@ use crate::api::batch::check_read;
 use crate::api::command::Consistency;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
+use crate::api::pages::VersionAssembler;
+use crate::api::room::Share;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
     TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transacted, Transaction,
@@ -163,20 +165,56 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     let body = request::body(&guest, request.into_body(), BODY_BYTES_MAX, "the transaction").await?;
     let parse = move |body: &[u8], guest: &Guest| TxnParser { guest, keys: BTreeSet::new() }.transaction(format, body);
     let (transaction, _input) = body.parse(&guest, &shard.org, parse).await?;
-    let [then, otherwise] = [&transaction.then, &transaction.otherwise]
-        .map(|branch| branch.iter().map(|(_, change)| *change == Change::Read).collect::<Vec<_>>());
+    let [then, otherwise] = [&transaction.then, &transaction.otherwise].map(|branch| {
+        branch.iter().map(|(key, change)| (*change == Change::Read).then(|| key.clone())).collect::<Vec<_>>()
+    });
+    let assembler = guest.assembler(&shard, &transaction).await;
     let transacted = guest.transact(&shard, transaction, timeout).await?;
-    let is_get = if transacted.succeeded { then } else { otherwise };
+    let gets = if transacted.succeeded { then } else { otherwise };
+    let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();
     let (frame, mut results) = told(transacted, &is_get);
+    let mut share = guest.answer_share(&shard.org);
+    Box::pin(assemble(&guest, assembler, &gets, &mut results, &mut share)).await;
     JsonView::new(&guest, &shard.org).show_reads(&mut results, &is_get).await;
     let mut results = result_bodies(results, &is_get, guest.lead());
-    let mut share = guest.answer_share(&shard.org);
     let counted = share.resize(results.iter_mut().filter_map(ResultBody::value).map(|value| value.0.len()).sum());
     // One that wrote is answered also where there is no room: what it read may be gone by now.
     if !is_get.contains(&false) {
         counted?;
     }
     Ok(entries::answer(answer_format, &frame, results, share))
+}
+
+/// Replaces the heads that `gets` have found by all of their collections. Each fails by itself, as the transaction stands.
+async fn assemble(
+    guest: &Guest,
+    mut assembler: VersionAssembler<'_>,
+    gets: &[Option<Key>],
+    results: &mut [Result<Outcome, ApiError>],
+    share: &mut Share,
+) {
+    let found =
+        results.iter().zip(gets).filter_map(|(result, key)| key.as_ref().and(result.as_ref().ok()?.after.as_ref()));
+    found.for_each(|row| assembler.keep(&row.value));
+    let (deadline, mut bytes, mut room) = (guest.deadline(guest.config().timeout_max), 0, Ok(()));
+    for (result, key) in results.iter_mut().zip(gets) {
+        let (Ok(Outcome { after: Some(row), .. }), Some(key)) = (&mut *result, key) else { continue };
+        if !row.value.is_paged() {
+            continue;
+        }
+        let whole = match room.clone() {
+            Ok(()) => assembler.assemble(key, row, &deadline).await,
+            Err(why) => Err(why),
+        };
+        if let Ok(value) = &whole {
+            bytes += value.as_bytes().len();
+            room = check_read(bytes).and_then(|()| share.resize(bytes));
+        }
+        match room.clone().and(whole) {
+            Ok(value) => row.value = value,
+            Err(why) => *result = Err(why),
+        }
+    }
 }
 
 fn told(

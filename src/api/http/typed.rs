@@ -11,16 +11,22 @@ use crate::api::batch::BATCH_REPLY_BYTES_MAX;
 use crate::api::budget::{SLICE_STEPS, Slice};
 use crate::api::error::{ApiError, shortened};
 use crate::api::guest::Guest;
+use crate::api::pages::ASSEMBLED_BYTES_MAX;
 use crate::api::room::Share;
-use crate::collections;
+use crate::collections::{self, Form};
 use crate::store::Item;
 use crate::store::update::Outcome;
 use crate::types::{Kind, Org, Value};
 
 pub(super) const TYPE: HeaderName = HeaderName::from_static("outrigger-type");
 
+/// The way out for a collection that is too large for one request.
+pub(super) const IN_PORTIONS: &str = "send it in portions to /v1/uploads";
+
 /// JSON is so many times as long as its collection at most: a control character takes six bytes.
 pub(super) const JSON_TIMES_MAX: usize = 6;
+/// The most strings in the JSON of a collection beyond that. Each takes about 70 bytes while it is parsed.
+const STRINGS_MAX: usize = 4 * 1024 * 1024;
 /// What it takes to turn one byte into JSON.
 const BYTE_STEPS: usize = 16;
 
@@ -39,10 +45,30 @@ pub(super) fn parse(kind: Kind, sent: Bytes, bytes_max: usize) -> Result<Value, 
     if kind.is_string() {
         return Ok(Value::parse(sent, bytes_max)?);
     }
-    let stored = collections::from_json(kind, &sent).map_err(|why| {
+    Ok(Value::parse(flat(kind, &sent)?, bytes_max)?.of_kind(kind))
+}
+
+/// The collection that a client means by this JSON. `bytes_max` bounds each of its elements, and not their sum.
+pub(super) fn parse_large(kind: Kind, json: &[u8], bytes_max: usize) -> Result<Value, ApiError> {
+    let quotes = || memchr::memchr_iter(b'"', json).count() - memchr::memmem::find_iter(json, b"\\\"").count();
+    if json.len() > JSON_TIMES_MAX * bytes_max && quotes() / 2 > STRINGS_MAX {
+        return Err(ApiError::TooLarge(format!("the {kind} has more than {STRINGS_MAX} strings; {IN_PORTIONS}")));
+    }
+    let value = Value::from(flat(kind, json)?).of_kind(kind);
+    let longest = Form::flat(&value).map_or(0, |form| form.longest(kind));
+    if longest > bytes_max {
+        return Err(ApiError::TooLarge(format!(
+            "an element of the {kind} has {longest} bytes, more than the {bytes_max} allowed by store.value_size_max; split it, or \
+             raise that on all nodes"
+        )));
+    }
+    Ok(value)
+}
+
+fn flat(kind: Kind, json: &[u8]) -> Result<Bytes, ApiError> {
+    collections::from_json(kind, json).map_err(|why| {
         ApiError::Invalid(format!("want the JSON of a {kind} that is not empty: {}", shortened(&why, ECHO_BYTES_MAX)))
-    })?;
-    Ok(Value::parse(stored, bytes_max)?.of_kind(kind))
+    })
 }
 
 /// Turns the collections of one answer into JSON, which counts in the room for answers until it is sent.
@@ -72,7 +98,7 @@ impl<'a> JsonView<'a> {
         Self { guest, org, slice: Slice::default(), bytes: 0, share: None, refusal: None }
     }
 
-    /// Replaces the bytes of a collection by its JSON. Its type and its expiry stay.
+    /// Replaces the bytes of a flat collection by its JSON. Its type and its expiry stay.
     pub(super) async fn show(&mut self, value: &mut Value) -> Result<(), ApiError> {
         if value.is_collection() {
             let json = Box::pin(self.json(value)).await.inspect_err(|why| self.refusal = Some(why.clone()))?;
@@ -81,9 +107,14 @@ impl<'a> JsonView<'a> {
         Ok(())
     }
 
+    /// For lists and watches, which leave a paged collection out: each change of it would send all of it.
+    pub(super) async fn show_unless_paged(&mut self, value: &mut Value) -> Result<(), ApiError> {
+        if value.is_paged() { Ok(()) } else { self.show(value).await }
+    }
+
     pub(super) async fn show_item(&mut self, item: &mut Item) -> Result<(), ApiError> {
         match &mut item.value {
-            Some(value) => self.show(value).await,
+            Some(value) => self.show_unless_paged(value).await,
             None => Ok(()),
         }
     }
@@ -110,7 +141,7 @@ impl<'a> JsonView<'a> {
             return Err(ApiError::TooLarge(why));
         }
         let (kind, stored) = (value.kind(), value.clone().into_bytes());
-        let steps = stored.len() * BYTE_STEPS;
+        let (steps, is_assembled) = (stored.len() * BYTE_STEPS, stored.len() > self.guest.config().value_bytes_max);
         let json = if steps <= SLICE_STEPS {
             self.slice.pause(steps).await;
             collections::to_json(kind, &stored)
@@ -119,6 +150,10 @@ impl<'a> JsonView<'a> {
             let made = self.guest.compute(self.org, &deadline, move |_| Ok(collections::to_json(kind, &stored))).await;
             made.map_err(|stop| stop.error("the read", deadline.within))?
         };
+        // So that what is read can be written back.
+        if is_assembled && json.len() > ASSEMBLED_BYTES_MAX {
+            return Err(ApiError::too_large_to_assemble(kind));
+        }
         self.bytes += json.len();
         let share = self.share.get_or_insert_with(|| Arc::new(Mutex::new(self.guest.answer_share(self.org))));
         share.lock().resize(self.bytes)?;

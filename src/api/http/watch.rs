@@ -107,7 +107,7 @@ async fn shown(told: Result<Vec<Told>, ApiError>, guest: &Guest, shard: &ShardId
     guest.check(Want::Read(shard))?;
     for change in &mut told {
         if let Told::Put { value, .. } = change {
-            view.show(value).await?;
+            view.show_unless_paged(value).await?;
         }
     }
     Ok(told)

@@ -8,10 +8,14 @@
 //!
 //! A command cannot wait. Where a page is missing it runs to its end on wrong data, and its result is thrown away.
 
+mod assemble;
 mod reader;
 mod supply;
+mod upload;
 mod written;
 
+pub(super) use self::assemble::{ASSEMBLED_BYTES_MAX, VersionAssembler};
 pub(super) use self::reader::PageReader;
 pub(super) use self::supply::PageSupply;
+pub(crate) use self::upload::{Destination, Upload};
 pub(super) use self::written::WrittenPages;

@@ -11,19 +11,22 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::lease::{BackupLease, Filling};
 use super::parts::{FAILING_MAX, KeeperParts, with_progress};
-use crate::api::ApiError;
-use crate::api::command::{Address, Consistency, Write};
+use crate::api::command::{Address, Consistency, Get, Write};
+use crate::api::{ApiError, Destination, Upload, is_lock};
 use crate::backup::choice::RestorePoint;
 use crate::backup::error::{BackupError, elsewhere};
 use crate::backup::format::{BackupId, show_date};
 use crate::backup::repository::Repository;
 use crate::backup::run::joined;
 use crate::backup::staging::Staged;
+use crate::backup::tree::SavedTree;
 use crate::collections;
 use crate::store::update::{Change, Condition, Update};
 use crate::types::{Expiry, Key, ShardId, Value};
 
 const WRITES_AT_ONCE: usize = 256;
+/// Each holds a portion and the pages that it changes.
+const UPLOADS_AT_ONCE: usize = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
@@ -115,42 +118,106 @@ async fn write_shard(
 ) -> Result<(), BackupError> {
     let mut after = None;
     loop {
-        let (staged, of) = (Arc::clone(staged), shard.clone());
-        let page = elsewhere(move || staged.page(&of, after.as_ref())).await?;
+        let (from, of) = (Arc::clone(staged), shard.clone());
+        let page = elsewhere(move || from.page(&of, after.as_ref())).await?;
         let Some((last, _)) = page.last() else { return Ok(()) };
         after = Some(last.clone());
         let rows = page.len() as u64;
-        let writes = stream::iter(page).map(|(key, value)| write_row(parts, shard, key, value));
+        let wanted = page.into_iter().filter_map(|(key, value)| as_restored(parts, key, value));
+        let (heads, values): (Vec<_>, Vec<_>) = wanted.partition(|(_, value)| value.is_paged());
+        let writes = stream::iter(values).map(|(key, value)| write_row(parts, shard, key, value));
         writes.buffer_unordered(WRITES_AT_ONCE).try_collect::<()>().await?;
+        let uploads = stream::iter(heads).map(|(key, head)| Box::pin(write_tree(parts, staged, shard, key, head)));
+        uploads.buffer_unordered(UPLOADS_AT_ONCE).try_collect::<()>().await?;
         written.fetch_add(rows, Ordering::Relaxed);
     }
 }
 
-async fn write_row(parts: &KeeperParts, shard: &ShardId, key: Key, value: Value) -> Result<(), BackupError> {
+/// The row with its expiry in the cluster's time; none where it is not to be restored.
+fn as_restored(parts: &KeeperParts, key: Key, value: Value) -> Option<(Key, Value)> {
     let expires = value.expires().map(|Expiry(date)| Expiry(parts.store.lead().time_at(date)));
-    // The holders of locks are those of another time.
-    if expires.is_some_and(|expires| expires.is_past(parts.store.time()) || key.as_str().starts_with("lock/")) {
-        return Ok(());
-    }
-    // The error is shown to all who may see the status.
-    let refused =
-        |why: &dyn std::fmt::Display| BackupError::Failed(format!("a row of {shard} cannot be restored: {why}"));
-    collections::check(value.kind(), &value.clone().into_bytes()).map_err(|why| refused(&why))?;
-    let write = Write {
-        at: Address { shard: shard.clone(), key: key.clone() },
-        update: Update { condition: Condition::Absent, change: Change::Put(value.expiring(expires)) },
-        consistency: Consistency::Quorum,
-        timeout: None,
-    };
+    let value = value.expiring(expires);
+    (!value.has_expired(parts.store.time()) && !is_lock(key.as_str(), expires)).then_some((key, value))
+}
+
+/// The error is shown to all who may see the status, so it names no key.
+fn refused(shard: &ShardId, why: &dyn std::fmt::Display) -> BackupError {
+    BackupError::Failed(format!("a row of {shard} cannot be restored: {why}"))
+}
+
+/// Repeats a step while the cluster is busy or has no quorum, for a while.
+async fn persist<T, F: Future<Output = Result<T, ApiError>>>(
+    parts: &KeeperParts,
+    step: impl Fn() -> F,
+) -> Result<T, ApiError> {
     let began = parts.monotonic();
     loop {
-        match Box::pin(parts.service.write(write.clone())).await {
-            Ok(outcome) if outcome.after.is_some() || expires.is_some() => return Ok(()),
-            Ok(outcome) => return Err(refused(&format!("it was not written: {:?}", outcome.verdict))),
+        match Box::pin(step()).await {
             Err(ApiError::Busy(_) | ApiError::NoQuorum(_) | ApiError::Timeout(_))
                 if parts.since(began) < FAILING_MAX => {}
-            Err(why) => return Err(refused(&why)),
+            ended => return ended,
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }
+}
+
+async fn write_row(parts: &KeeperParts, shard: &ShardId, key: Key, value: Value) -> Result<(), BackupError> {
+    collections::check(value.kind(), &value.clone().into_bytes()).map_err(|why| refused(shard, &why))?;
+    let expires = value.expires();
+    let write = Write {
+        at: Address { shard: shard.clone(), key },
+        update: Update { condition: Condition::Absent, change: Change::Put(value) },
+        consistency: Consistency::Quorum,
+        timeout: None,
+    };
+    match persist(parts, || parts.service.write(write.clone())).await {
+        Ok(outcome) if outcome.after.is_some() || expires.is_some() => Ok(()),
+        Ok(outcome) => Err(refused(shard, &format!("it was not written: {:?}", outcome.verdict))),
+        Err(why) => Err(refused(shard, &why)),
+    }
+}
+
+/// Restores a paged collection. One whose pages are damaged is left out: no other try would end otherwise.
+async fn write_tree(
+    parts: &KeeperParts,
+    staged: &Staged,
+    shard: &ShardId,
+    key: Key,
+    head: Value,
+) -> Result<(), BackupError> {
+    let (service, failed) = (&parts.service, |why: ApiError| refused(shard, &why));
+    let at = Address { shard: shard.clone(), key: key.clone() };
+    let get = Get { at, consistency: Consistency::Quorum, timeout: None };
+    if persist(parts, || service.get(get.clone())).await.map_err(failed)?.is_some() {
+        return Ok(());
+    }
+    let to = Destination { key, condition: Condition::Absent, expires: head.expires(), keeps_expiry: false };
+    let upload = Upload { shard: shard.clone(), id: rand::random(), timeout: None };
+    let length = match send_portions(parts, &upload, &staged.tree(shard, head)).await {
+        Err(error @ BackupError::Damaged { .. }) => {
+            tracing::error!(%shard, key = ?to.key, %error, "a key is not restored; all others are");
+            return persist(parts, || service.discard_upload(&upload)).await.map_err(failed);
+        }
+        sent => sent?,
+    };
+    match persist(parts, || service.finish_upload(&upload, length, &to)).await {
+        // A try whose answer was lost has used the upload up.
+        Err(why @ ApiError::NotFound(_)) => {
+            let found = persist(parts, || service.get(get.clone())).await.map_err(failed)?;
+            found.map(drop).ok_or_else(|| failed(why))
+        }
+        finished => finished.map(drop).map_err(failed),
+    }
+}
+
+/// Returns the upload's length.
+async fn send_portions(parts: &KeeperParts, upload: &Upload, tree: &SavedTree) -> Result<usize, BackupError> {
+    let (mut next, mut length) = (Some(0), 0);
+    while let Some(start) = next {
+        let tree = tree.clone();
+        let (portion, behind) = elsewhere(move || tree.portion(start)).await?;
+        let added = persist(parts, || parts.service.add_portion(upload, length, &portion)).await;
+        (next, length) = (behind, added.map_err(|why| refused(&upload.shard, &why))?);
+    }
+    Ok(length)
 }

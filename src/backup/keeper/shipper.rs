@@ -176,7 +176,8 @@ impl<'a> Shipper<'a> {
             *unconfirmed = (!slices.is_empty()).then(|| (name, Arc::new(slices)));
         }
         if let Some((name, slices)) = unconfirmed.clone() {
-            let object = self.repository.sealed(name.within(self.history), slices).await?;
+            let has_pages = slices.iter().any(ChangeSlice::has_pages);
+            let object = self.repository.sealed(name.within(self.history), slices, has_pages).await?;
             self.repository.objects.put(&name.within(self.history), object).await?;
             *unconfirmed = None;
             self.queue.lock().next = name.place.next();

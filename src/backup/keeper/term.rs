@@ -24,8 +24,8 @@ use crate::backup::repository::Repository;
 use crate::backup::run::{BackupRun, Maker, RunFigures};
 use crate::clock::Lead;
 use crate::replication::Replicator as _;
+use crate::store::Shard;
 use crate::store::digest::{Sum, Summary};
-use crate::store::{ListQuery, Shard};
 use crate::telemetry;
 use crate::types::ShardId;
 
@@ -245,7 +245,7 @@ fn pack(
     wanted: &CancellationToken,
 ) -> Result<(ChunkPacker, Sum, u64), BackupError> {
     let (mut position, mut sum, mut packed) = (0, Sum::default(), Ok(()));
-    let walked = shard.walk_as_of(&ListQuery::default(), &mut || position = tap.position(), |item| {
+    let walked = shard.walk_all_as_of(&mut || position = tap.position(), |item| {
         sum = sum.plus(Sum::of(item.key.as_str(), item.upd, true));
         packed = match wanted.is_cancelled() {
             true => Err(BackupError::failed("the backup was broken off")),

@@ -5,8 +5,11 @@
 //! ```
 //!
 //! A chunk is done once every row of it is: each round of it reads what is there through a quorum and writes only what
-//! is still to be written, so that a round may fail in any way and simply be made again.
+//! is still to be written, so that a round may fail in any way and simply be made again. A large collection goes alone, in
+//! portions (`large.rs`).
 
+mod job;
+mod large;
 mod rows;
 
 use std::path::PathBuf;
@@ -16,10 +19,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use outrigger::backup::{BackupId, Location, show_date};
-use outrigger::client::{
-    self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Consistency, Expect, Problem, Written,
-};
+use outrigger::backup::{BackupId, Location, SavedTree, show_date};
+use outrigger::client::Consistency;
 use outrigger::clock::OsClock;
 use outrigger::types::{Expiry, Kind, ShardId};
 use parking_lot::Mutex;
@@ -28,6 +29,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use self::job::RestoreJob;
 use super::failure::Failure;
 use super::global::Global;
 use super::manifest::{self, Entry, Manifest};
@@ -37,9 +39,6 @@ use super::{output, progress};
 
 /// Rows left out that are named; of more only the number is told.
 const LEFT_OUT_NAMED_MAX: usize = 100;
-/// The pause before a round is made again, at first and at most.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Write the rows of a backup into this cluster
 ///
@@ -117,7 +116,9 @@ struct Counts {
     kept: AtomicU64,
     /// It was a lock.
     locks: AtomicU64,
-    /// No node can hold it.
+    /// Not rows: the elements of large collections that were sent.
+    elements: AtomicU64,
+    /// No node can hold it, or it is damaged.
     left_out: AtomicU64,
     /// The first of these: where, and why.
     named: Mutex<Vec<SkippedRow>>,
@@ -159,14 +160,23 @@ impl Counts {
             String::new()
         };
         let rows = output::count(count, "row");
-        Err(Failure::Other(format!("{rows} left out that the nodes cannot hold; all others are restored{more}")))
+        Err(Failure::Other(format!(
+            "{rows} left out that the nodes cannot hold, or the backup has in part; all others are restored{more}"
+        )))
     }
 }
 
-/// Some rows of one shard.
-struct Chunk {
-    shard: ShardId,
-    rows: Vec<Row>,
+/// What a job takes at once.
+enum Chunk {
+    Rows(ShardId, Vec<Row>),
+    Large(ShardId, LargeRow),
+}
+
+/// A collection of several portions.
+struct LargeRow {
+    key: String,
+    tree: SavedTree,
+    expires: Option<Expiry>,
 }
 
 struct Row {
@@ -177,6 +187,8 @@ struct Row {
     expires: Option<Expiry>,
     /// A write of it may have happened.
     tried: bool,
+    /// A batch has refused it. A request of its own takes a larger collection.
+    goes_alone: bool,
 }
 
 impl Restore {
@@ -243,7 +255,14 @@ impl Restore {
         output::confirm(self.yes, "restored")?;
 
         let (counts, Source { shards, rows, moment, read, .. }) = (Arc::new(Counts::default()), source);
-        let line = || format!("restore: {} of {}", counts.figures().iter().sum::<u64>(), output::count(rows, "row"));
+        let line = || {
+            let of_rows =
+                format!("restore: {} of {}", counts.figures().iter().sum::<u64>(), output::count(rows, "row"));
+            match counts.elements.load(Ordering::Relaxed) {
+                0 => of_rows,
+                elements => format!("{of_rows}, {} of large collections", output::count(elements, "element")),
+            }
+        };
         let ended = progress::show(line, self.write_all(global, read, &counts)).await;
         let took = OsClock::shared().now().monotonic.saturating_sub(began);
         let summary = summary((shards, rows, moment), &counts, took, ended.is_ok(), global.client.json);
@@ -317,8 +336,11 @@ impl Restore {
             working.spawn(async move {
                 loop {
                     let next = chunks.lock().await.recv().await;
-                    let Some(chunk) = next else { return Ok(()) };
-                    job.restore(chunk).await?;
+                    match next {
+                        Some(Chunk::Rows(shard, rows)) => job.restore(&shard, rows).await?,
+                        Some(Chunk::Large(shard, row)) => job.restore_large(&shard, row).await?,
+                        None => return Ok(()),
+                    }
                 }
             });
         }
@@ -349,218 +371,4 @@ fn summary(of: (usize, u64, Option<String>), counts: &Counts, took: Duration, co
     format!(
         "{shards}, {rows} in {seconds:.1} s: {written} written, {unchanged} were there already, {kept} kept{locks}\n"
     )
-}
-
-/// What each of the jobs knows.
-struct RestoreJob {
-    builder: client::Builder,
-    if_absent: bool,
-    retry_for: Duration,
-    counts: Arc<Counts>,
-}
-
-/// Why a round left rows undone.
-struct Undone(client::Error);
-
-impl RestoreJob {
-    /// Restores all rows but those that no node can hold. As one of these has its whole batch refused, that is halved until it is
-    /// alone.
-    async fn restore(&self, chunk: Chunk) -> Result<(), Failure> {
-        let Chunk { shard, rows } = chunk;
-        let client = self.builder.clone().shard(shard.org.as_str(), shard.namespace.as_str())?.build();
-        let mut waiting = vec![rows];
-        while let Some(mut rows) = waiting.pop() {
-            let Some(refused) = self.make_rounds(&client, &shard, &mut rows).await? else { continue };
-            let half = rows.split_off(rows.len() / 2);
-            match rows.is_empty() {
-                true => half.into_iter().for_each(|row| self.counts.leave_out(&shard, row.key, refused.to_string())),
-                false => waiting.extend([half, rows]),
-            }
-        }
-        Ok(())
-    }
-
-    /// Makes rounds until every row is done, or one that is left is refused for what it is: then why.
-    async fn make_rounds(
-        &self,
-        client: &Client,
-        shard: &ShardId,
-        rows: &mut Vec<Row>,
-    ) -> Result<Option<client::Error>, Failure> {
-        let clock = OsClock::shared();
-        let (mut pause, mut since) = (PAUSE_MIN, clock.now().monotonic);
-        while !rows.is_empty() {
-            let before = rows.len();
-            let Err(Undone(error)) = self.round(client, rows).await else { continue };
-            if is_about_a_row(&error) {
-                return Ok(Some(error));
-            }
-            let of_shard = |message| format!("shard {shard}: {message}");
-            if !error.is_unavailable() {
-                return Err(Failure::from(error).map(of_shard));
-            }
-            if rows.len() < before {
-                (pause, since) = (PAUSE_MIN, clock.now().monotonic);
-            }
-            if clock.now().monotonic.saturating_sub(since) >= self.retry_for {
-                let tried = humantime::format_duration(self.retry_for);
-                return Err(Failure::from(error).map(of_shard).map(|message| format!("tried for {tried}: {message}")));
-            }
-            tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
-            pause = (pause * 2).min(PAUSE_MAX);
-        }
-        Ok(None)
-    }
-
-    /// Reads what is there and writes what is to be; takes the rows that are done away. An error is the first of those
-    /// that left some.
-    async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), Undone> {
-        let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
-        let found = client.batch_typed(&gets, &[]).await.map_err(Undone)?;
-        let (mut left, mut writes, mut first) = (Vec::new(), Vec::new(), Ok(()));
-        for (row, found) in std::mem::take(rows).into_iter().zip(found) {
-            match value_of(client, &row.key, found).await {
-                Ok(Some((kind, value, expires)))
-                    if kind == row.kind && value == row.value && is_alike(expires, row.expires) =>
-                {
-                    let count = if row.tried { &self.counts.written } else { &self.counts.unchanged };
-                    count.fetch_add(1, Ordering::Relaxed);
-                }
-                Ok(Some(_)) if self.if_absent => {
-                    self.counts.kept.fetch_add(1, Ordering::Relaxed);
-                }
-                Ok(_) => writes.push(row),
-                Err(error) => {
-                    first = first.and(Err(Undone(error)));
-                    left.push(row);
-                }
-            }
-        }
-        let expect = self.if_absent.then_some(Expect::Absent);
-        let results = put_all(client, &writes, expect).await;
-        for (mut row, result) in writes.into_iter().zip(results) {
-            match result {
-                Ok(PutResult::Written) => {
-                    self.counts.written.fetch_add(1, Ordering::Relaxed);
-                }
-                // Another client was first: the next round tells with what.
-                Ok(PutResult::Mismatch) => left.push(row),
-                Err(error) => {
-                    row.tried |= may_have_happened(&error);
-                    first = first.and(Err(Undone(error)));
-                    left.push(row);
-                }
-            }
-        }
-        *rows = left;
-        first
-    }
-}
-
-/// Whether a key or value is such that no other try would end otherwise.
-fn is_about_a_row(error: &client::Error) -> bool {
-    match error {
-        client::Error::Problem(problem) => matches!(problem.status, 400 | 413),
-        client::Error::Invalid(_) => true,
-        _ => false,
-    }
-}
-
-/// Whether both expire at the same time, but for what is lost on the way of a time to live.
-fn is_alike(there: Option<Expiry>, here: Option<Expiry>) -> bool {
-    const NANOS_LOST_MAX: u64 = 1_000_000_000;
-    match (there, here) {
-        (Some(there), Some(here)) => there.0.abs_diff(here.0) <= NANOS_LOST_MAX,
-        (there, here) => there == here,
-    }
-}
-
-/// What a batch found at a key, and when it expires. A value that the answer had no room for is read alone.
-async fn value_of(
-    client: &Client,
-    key: &str,
-    found: Result<(Kind, BatchDone), Problem>,
-) -> Result<Option<(Kind, Bytes, Option<Expiry>)>, client::Error> {
-    match found {
-        Ok((kind, BatchDone { value, expires, .. })) => Ok(value.map(|value| (kind, value, expires))),
-        Err(problem) if problem.status == 413 => {
-            Ok(client.get_typed(key).await?.map(|(kind, row)| (kind, row.value, row.expires)))
-        }
-        Err(problem) => Err(client::Error::Problem(problem)),
-    }
-}
-
-enum PutResult {
-    Written,
-    Mismatch,
-}
-
-/// Writes rows, as one batch where they fit; one result for each.
-async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<Result<PutResult, client::Error>> {
-    let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
-    if bytes > BATCH_BYTES_SOFT_MAX {
-        // A chunk ends with the row that fills it, so these are few.
-        let mut results = Vec::new();
-        for row in rows {
-            results.push(put_one(client, row, expect).await);
-        }
-        return results;
-    }
-    if rows.is_empty() {
-        return Vec::new();
-    }
-    let now = OsClock::shared().now().wall;
-    let put = |row: &Row| {
-        let ttl = row.expires.map(|expires| expires.after(now));
-        BatchOp::Put { key: row.key.clone(), value: row.value.clone(), expect, ttl }
-    };
-    let ops: Vec<_> = rows.iter().map(put).collect();
-    let kinds: Vec<_> = rows.iter().map(|row| row.kind).collect();
-    match client.batch_typed(&ops, &kinds).await {
-        Ok(results) => results.into_iter().map(put_of).collect(),
-        Err(error) => {
-            // None of them has a result. The error is told once; what holds for it holds for all.
-            let unknown = may_have_happened(&error);
-            let mut results: Vec<_> = rows.iter().skip(1).map(|_| Err(no_result(unknown))).collect();
-            results.insert(0, Err(error));
-            results
-        }
-    }
-}
-
-fn no_result(unknown: bool) -> client::Error {
-    client::Error::Problem(Problem {
-        kind: "about:blank".to_owned(),
-        title: "its batch had no result".to_owned(),
-        status: 503,
-        detail: String::new(),
-        written: Some(if unknown { Written::Unknown } else { Written::No }),
-    })
-}
-
-fn put_of(result: Result<(Kind, BatchDone), Problem>) -> Result<PutResult, client::Error> {
-    match result {
-        Ok(_) => Ok(PutResult::Written),
-        Err(problem) if problem.status == 412 => Ok(PutResult::Mismatch),
-        Err(problem) => Err(client::Error::Problem(problem)),
-    }
-}
-
-async fn put_one(client: &Client, row: &Row, expect: Option<Expect>) -> Result<PutResult, client::Error> {
-    let ttl = row.expires.map(|expires| expires.after(OsClock::shared().now().wall));
-    Ok(match client.put_typed(&row.key, row.kind, row.value.clone(), expect, ttl).await? {
-        Cas::Written(_) => PutResult::Written,
-        Cas::Mismatch(_) => PutResult::Mismatch,
-    })
-}
-
-fn may_have_happened(error: &client::Error) -> bool {
-    match error {
-        client::Error::Problem(problem) => problem.written != Some(Written::No),
-        client::Error::Broken { .. } | client::Error::Unreadable(_) => true,
-        client::Error::NotReachable { .. }
-        | client::Error::WatchEnded { .. }
-        | client::Error::Invalid(_)
-        | client::Error::MalformedRequest { .. } => false,
-    }
 }

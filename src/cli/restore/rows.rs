@@ -1,17 +1,21 @@
 //! The rows of a backup, in chunks for the jobs that write them. All of it blocks.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use outrigger::backup::Staged;
+use outrigger::api::is_lock;
+use outrigger::backup::{BackupError, SavedTree, Staged};
 use outrigger::clock::OsClock;
 use outrigger::collections;
-use outrigger::types::{Expiry, Kind, ShardId};
+use outrigger::types::{Expiry, Key, Kind, ShardId, Value};
+use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OptionalExtension as _};
 use tokio::sync::mpsc;
 
-use super::{Chunk, Counts, Row};
+use super::{Chunk, Counts, LargeRow, Row};
 use crate::cli::failure::Failure;
 use crate::cli::manifest::{self, Entry};
 
@@ -27,7 +31,14 @@ pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, c
     let file = manifest::open(&path).map_err(|error| failed(&error))?;
     let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(|error| failed(&error))?;
     let mut stored = statement.query([]).map_err(|error| failed(&error))?;
-    let mut chunker = Chunker::new(entry.shard(), chunks, counts);
+    // A connection of its own, as jobs read pages while this one goes on.
+    let pages = Arc::new(Mutex::new(manifest::open(&path).map_err(|error| failed(&error))?));
+    let tree = |head| {
+        let (pages, path) = (Arc::clone(&pages), path.clone());
+        let unread = move |why| BackupError::Failed(format!("cannot read {}: {why}", path.display()));
+        SavedTree::new(head, move |key| page_in(&pages.lock(), key).map_err(&unread))
+    };
+    let mut chunker = Chunker::new(entry.shard(), &tree, chunks, counts);
     while let Some(row) = stored.next().map_err(|error| failed(&error))? {
         let column = |number: usize| row.get_ref(number).map_err(|error| failed(&error));
         let key = match column(0)? {
@@ -35,6 +46,8 @@ pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, c
             other => Err(format!("it is no text but {}", other.data_type())),
         };
         let key = match key {
+            // Pages are found from their heads.
+            Ok(key) if Key::parse_stored(&key).is_ok_and(|key| key.is_internal()) => continue,
             Ok(key) => key,
             // Another program wrote it; no node shows it to clients.
             Err(why) => {
@@ -51,10 +64,16 @@ pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, c
     Ok(())
 }
 
+fn page_in(file: &Connection, key: &Key) -> rusqlite::Result<Option<Bytes>> {
+    let mut statement = file.prepare_cached("SELECT value FROM kv WHERE key = ?1")?;
+    statement.query_row([key.as_str()], |row| Ok(manifest::value(row.get_ref(0)?).into())).optional()
+}
+
 /// Sends the rows that were read from a repository; ends early where nobody takes them.
 pub(super) fn of_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
     for (shard, _) in &staged.shards {
-        let (mut chunker, mut page) = (Chunker::new(shard.clone(), chunks, counts), staged.page(shard, None)?);
+        let tree = |head| staged.tree(shard, head);
+        let (mut chunker, mut page) = (Chunker::new(shard.clone(), &tree, chunks, counts), staged.page(shard, None)?);
         while let Some(last) = page.last().map(|(key, _)| key.clone()) {
             for (key, value) in page {
                 let (kind, expires) = (value.kind(), value.expires());
@@ -72,6 +91,8 @@ pub(super) fn of_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &
 /// Gathers the rows of one shard that are to be restored.
 struct Chunker<'a> {
     shard: ShardId,
+    /// The collection of a head.
+    tree: &'a dyn Fn(Value) -> SavedTree,
     chunks: &'a mpsc::Sender<Chunk>,
     counts: &'a Counts,
     now: i64,
@@ -80,8 +101,13 @@ struct Chunker<'a> {
 }
 
 impl<'a> Chunker<'a> {
-    fn new(shard: ShardId, chunks: &'a mpsc::Sender<Chunk>, counts: &'a Counts) -> Self {
-        Self { shard, chunks, counts, now: OsClock::shared().now().wall, rows: Vec::new(), bytes: 0 }
+    fn new(
+        shard: ShardId,
+        tree: &'a dyn Fn(Value) -> SavedTree,
+        chunks: &'a mpsc::Sender<Chunk>,
+        counts: &'a Counts,
+    ) -> Self {
+        Self { shard, tree, chunks, counts, now: OsClock::shared().now().wall, rows: Vec::new(), bytes: 0 }
     }
 
     /// False where nobody takes rows any more.
@@ -89,15 +115,18 @@ impl<'a> Chunker<'a> {
         if expires.is_some_and(|expires| expires.is_past(self.now)) {
             return true;
         }
-        // It would take the lock from its holder, and give it to one that has no token for it.
-        if expires.is_some() && key.starts_with("lock/") {
+        if is_lock(&key, expires) {
             self.counts.locks.fetch_add(1, Ordering::Relaxed);
             return true;
         }
-        match as_sent(type_name, value) {
-            Ok((kind, value)) => {
+        match self.as_sent(type_name, value) {
+            Ok(Sent::Portions(tree)) => {
+                let large = Chunk::Large(self.shard.clone(), LargeRow { key, tree, expires });
+                return self.chunks.blocking_send(large).is_ok();
+            }
+            Ok(Sent::Whole(kind, value)) => {
                 self.bytes += value.len();
-                self.rows.push(Row { key, kind, value, expires, tried: false });
+                self.rows.push(Row { key, kind, value, expires, tried: false, goes_alone: false });
             }
             Err(why) => self.counts.leave_out(&self.shard, key, why),
         }
@@ -108,14 +137,30 @@ impl<'a> Chunker<'a> {
     fn send(&mut self) -> bool {
         let rows = std::mem::take(&mut self.rows);
         self.bytes = 0;
-        rows.is_empty() || self.chunks.blocking_send(Chunk { shard: self.shard.clone(), rows }).is_ok()
+        rows.is_empty() || self.chunks.blocking_send(Chunk::Rows(self.shard.clone(), rows)).is_ok()
+    }
+
+    /// A stored value as clients send it, with the type that its file names.
+    fn as_sent(&self, type_name: Option<&str>, stored: Bytes) -> Result<Sent, String> {
+        let Some(name) = type_name else { return Ok(Sent::Whole(Kind::String, stored)) };
+        let kind =
+            Kind::named(name.as_bytes()).ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
+        let mut value = Value::from(stored).of_kind(kind);
+        if value.is_paged() {
+            let tree = (self.tree)(value);
+            value = match tree.portion(0).map_err(|why| why.to_string())? {
+                (all, None) => all,
+                (_, Some(_)) => return Ok(Sent::Portions(tree)),
+            };
+        }
+        let flat = value.into_bytes();
+        collections::check(kind, &flat).map_err(|why| format!("it is no {kind}: {why}"))?;
+        Ok(Sent::Whole(kind, if kind.is_string() { flat } else { collections::to_json(kind, &flat).into() }))
     }
 }
 
-/// A stored value as clients send it, with the type that its file names.
-fn as_sent(type_name: Option<&str>, stored: Bytes) -> Result<(Kind, Bytes), String> {
-    let Some(name) = type_name else { return Ok((Kind::String, stored)) };
-    let kind = Kind::named(name.as_bytes()).ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
-    collections::check(kind, &stored).map_err(|why| format!("it is no {kind}: {why}"))?;
-    Ok((kind, if kind.is_string() { stored } else { collections::to_json(kind, &stored).into() }))
+/// How a value goes to the node.
+enum Sent {
+    Whole(Kind, Bytes),
+    Portions(SavedTree),
 }

@@ -9,6 +9,7 @@
 //! transaction, no log that grows. Its name is taken away before it is read, so that whatever becomes of the reader the
 //! room comes back; a name left by a process that died is taken away at the next start.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -42,9 +43,18 @@ static NUMBER: AtomicU64 = AtomicU64::new(0);
 pub struct ShardCopy {
     file: Box<dyn File>,
     bytes: u64,
+    has_pages: bool,
 }
 
 impl ShardCopy {
+    /// The format that a reader of a copy with pages has to know.
+    pub(crate) const FORMAT_PAGES: i64 = schema::FORMAT_PAGES;
+
+    /// Whether it has rows of internal keys.
+    pub(crate) fn has_pages(&self) -> bool {
+        self.has_pages
+    }
+
     /// The size of the database, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -176,6 +186,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     drop(backup);
     lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
     tell_dates(&conn, lead).map_err(failed())?;
+    to.note_pages(&conn).map_err(failed())?;
     // That was true of this node's copy, among its peers; a node that restores it has to compare anew.
     schema::unmark_whole(&conn).map_err(failed())?;
     let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(failed())?;
@@ -199,6 +210,7 @@ pub(super) fn tell_dates(copy: &Connection, lead: Lead) -> rusqlite::Result<()> 
 pub(super) struct Named<'a> {
     disk: &'a dyn Disk,
     pub(super) path: PathBuf,
+    has_pages: Cell<bool>,
 }
 
 impl<'a> Named<'a> {
@@ -211,13 +223,20 @@ impl<'a> Named<'a> {
         if disk.kind(&directory).ok() != Some(Some(Kind::Directory)) {
             disk::create_directory(disk, &directory).map_err(|source| Error::io("creating", &directory, source))?;
         }
-        Ok(Self { disk, path: directory.join(format!("{PREFIX}{}.db", NUMBER.fetch_add(1, Ordering::Relaxed))) })
+        let path = directory.join(format!("{PREFIX}{}.db", NUMBER.fetch_add(1, Ordering::Relaxed)));
+        Ok(Self { disk, path, has_pages: Cell::new(false) })
+    }
+
+    /// Once `copy`, its database, has all rows.
+    pub(super) fn note_pages(&self, copy: &Connection) -> rusqlite::Result<()> {
+        self.has_pages.set(copy.prepare("SELECT 1 FROM kv WHERE key >= char(0) AND key < char(1)")?.exists([])?);
+        Ok(())
     }
 
     pub(super) fn into_copy(self) -> Result<ShardCopy, Error> {
         let file = self.disk.open(&self.path).map_err(|source| Error::io("opening", &self.path, source))?;
         let bytes = file.bytes().map_err(|source| Error::io("looking at", &self.path, source))?;
-        Ok(ShardCopy { file, bytes })
+        Ok(ShardCopy { file, bytes, has_pages: self.has_pages.get() })
     }
 }
 

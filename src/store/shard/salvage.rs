@@ -91,6 +91,7 @@ impl Shard {
         let overlay = self.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ());
         let made = Named::beside(config, sources)?;
         let (mut to, _) = schema::open_writer(&*config.disk, &config.root_dir, &made.path)?;
+        let named = &made;
         let fill = move || {
             to.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")?;
             for from in sources.iter().filter_map(|path| open_damaged(&*config.disk, path)) {
@@ -99,6 +100,7 @@ impl Shard {
             to.execute_batch("COMMIT")?;
             lay_over(&mut to, &overlay, Ballot::ZERO)?;
             tell_dates(&to, self.context().lead())?;
+            named.note_pages(&to)?;
             to.close().map_err(|(_, error)| error)
         };
         fill().map_err(Error::sqlite("copying a shard to", &made.path))?;

@@ -19,8 +19,8 @@ class Problem extends Error {
 
 const shardPath = (shard) => shard.split("/").map(encodeURIComponent).join("/");
 
-async function send(path, query, options) {
-  const headers = token ? { authorization: "Bearer " + token } : {};
+async function send(path, query, options, condition) {
+  const headers = { ...condition, ...(token ? { authorization: "Bearer " + token } : {}) };
   if (options?.body) headers["content-type"] = "application/json";
   const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
   const target = `/v1/${path}?${new URLSearchParams(query)}`;
@@ -40,6 +40,18 @@ async function operate(shard, operation, query) {
   const [result] = (await response.json()).results;
   if (result.status >= 400) throw new Problem(result);
   return result;
+}
+
+/* A batch takes no collection of more than value_size_max. A request of its own does, where the key can stand in a path. */
+async function carryOut(shard, operation) {
+  try {
+    await operate(shard, operation);
+  } catch (problem) {
+    const { key, value, if_upd, if_absent, ...query } = operation.put ?? {};
+    if (problem.status !== 413 || (query.type ?? "string") === "string" || key === "." || key === "..") throw problem;
+    const condition = if_absent ? { "if-none-match": "*" } : { "if-match": `"${if_upd}"` };
+    await send(`kv/${shardPath(shard)}/${encodeURIComponent(key)}`, query, { method: "PUT", body: fromBase64(value) }, condition);
+  }
 }
 
 /* Null where the key has no value. */

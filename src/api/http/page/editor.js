@@ -109,7 +109,7 @@ async function write(make, done) {
   showState();
   try {
     const operation = make();
-    await operate(mine.shard, operation);
+    await carryOut(mine.shard, operation);
     Object.assign(mine, { key: (operation.put ?? operation.del).key, isEdited: false });
     isWritten = true;
   } catch (error) {

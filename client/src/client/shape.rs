@@ -1,0 +1,49 @@
+//! What is known of a value without its bytes.
+
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use serde::Deserialize;
+
+use super::{Client, Error};
+use crate::types::{Ballot, Expiry, Kind};
+
+/// What a listing or a watch tells beside a value.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Shape {
+    /// Its type.
+    #[serde(rename = "type", default)]
+    pub kind: Kind,
+    /// How many elements a large collection has, whose value is left out: [`Client::get`] reads that. None where the value is there.
+    #[serde(default)]
+    pub length: Option<u64>,
+}
+
+/// A value without its bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Described {
+    /// Its type.
+    pub kind: Kind,
+    /// Its version.
+    pub upd: Ballot,
+    /// When it expires; never where there is none.
+    pub expires: Option<Expiry>,
+}
+
+impl Client {
+    /// Reads all but the bytes, however large the value is; `None` where the key has no value.
+    pub async fn describe(&self, key: &str) -> Result<Option<Described>, Error> {
+        let path = self.key_path(key)?;
+        let mut answer = self.send("get", self.request(Method::HEAD, &path, Bytes::new(), None)?).await?;
+        if !answer.status.is_success() && answer.status != StatusCode::NOT_FOUND {
+            // The refusal of a `HEAD` has no body to say why.
+            answer = self.send("get", self.request(Method::GET, &path, Bytes::new(), None)?).await?;
+        }
+        if answer.status == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        let answer = answer.success()?;
+        Ok(Some(Described { kind: answer.kind()?, upd: answer.required_etag()?, expires: answer.expires()? }))
+    }
+}

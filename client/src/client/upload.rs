@@ -1,0 +1,67 @@
+//! Writing a collection of any size, in portions.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use serde::Deserialize;
+
+use super::{Answer, Builder, Cas, Client, Error, Expect, cas_of, escape};
+use crate::types::{Kind, ShardId};
+
+/// A collection on its way to a key: see [`Client::upload`]. One that is dropped expires on the nodes after ten minutes.
+#[derive(Debug)]
+pub struct Upload<'a> {
+    client: &'a Client,
+    kind: Kind,
+    path: String,
+    length: u64,
+}
+
+impl Client {
+    /// Begins a hash, list, set or sorted set that is too large for [`Client::put_typed`]. No reader sees any of it before
+    /// [`Upload::finish`]. It always needs a quorum.
+    #[must_use]
+    pub fn upload(&self, kind: Kind) -> Upload<'_> {
+        let ShardId { org, namespace } = &self.options.shard;
+        // The keys of these hashes come from the system's randomness, and differ each time.
+        let [high, low] = [0, 1].map(|half| RandomState::new().hash_one(half));
+        let path =
+            format!("/v1/uploads/{}/{}/{high:016x}{low:016x}?", escape(org.as_str()), escape(namespace.as_str()));
+        Upload { client: self, kind, path, length: 0 }
+    }
+}
+
+impl Upload<'_> {
+    /// Adds a portion of up to about 1 MiB, given as the JSON of a collection. After an error that
+    /// [leaves it open](Error::is_unavailable), send the same portion again: it is added once.
+    pub async fn add(&mut self, portion: impl Into<Bytes>) -> Result<(), Error> {
+        #[derive(Deserialize)]
+        struct Added {
+            length: u64,
+        }
+        let query = format!("type={}&offset={}", self.kind, self.length);
+        let Added { length } = self.send(Method::POST, &query, portion.into(), None).await?.success()?.json()?;
+        self.length = length;
+        Ok(())
+    }
+
+    /// Has `key` get all portions at one moment, if it is as expected. That uses the upload up: once more, the answer is 404.
+    pub async fn finish(&self, key: &str, expect: Option<Expect>, ttl: Option<Duration>) -> Result<Cas, Error> {
+        let ttl = ttl.map_or_else(String::new, |ttl| format!("&ttl={}ns", ttl.as_nanos()));
+        let query = format!("key={}&length={}{ttl}", escape(key), self.length);
+        cas_of(&self.send(Method::PUT, &query, Bytes::new(), expect).await?)
+    }
+
+    /// Gives its room back at once.
+    pub async fn discard(self) -> Result<(), Error> {
+        self.send(Method::DELETE, "", Bytes::new(), None).await?.success().map(drop)
+    }
+
+    async fn send(&self, method: Method, query: &str, body: Bytes, expect: Option<Expect>) -> Result<Answer, Error> {
+        // The client's consistency is for keys.
+        let of_uploads = Builder { consistency: None, ..self.client.options.clone() }.build();
+        self.client.send("upload", of_uploads.request(method, &format!("{}{query}", self.path), body, expect)?).await
+    }
+}

@@ -1,0 +1,104 @@
+//! `/v1/uploads/{org}/{ns}/{id}`: a collection of any size, in portions. The client draws the id, 32 hexadecimal digits, by chance.
+//!
+//! | request | what it does |
+//! | --- | --- |
+//! | `POST ?type=&offset=` | adds the collection in the body behind `offset` elements; answers `{"length":N}`, the next offset |
+//! | `PUT ?key=&length=` | moves all of it to `key`, with the conditions and lifetimes of any `PUT` |
+//! | `DELETE` | discards it |
+
+use axum::extract::Request;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::conditions::Conditions;
+use super::kv::{json, written};
+use super::node::shard_in;
+use super::request::{self, Lifetime};
+use super::typed::{self, JSON_TIMES_MAX};
+use crate::api::access::Want;
+use crate::api::error::ApiError;
+use crate::api::guest::Guest;
+use crate::api::pages::{Destination, Upload};
+use crate::types::{Key, Kind};
+
+const ID_DIGITS: usize = 32;
+/// What a portion may take beside one field and its value of the largest size.
+const PORTION_BYTES_SOFT_MAX: usize = 1024 * 1024;
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PortionOptions {
+    #[serde(rename = "type")]
+    kind: Kind,
+    offset: usize,
+    timeout: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct FinishOptions {
+    key: String,
+    length: usize,
+    ttl: Option<String>,
+    #[serde(default)]
+    keep_ttl: bool,
+    timeout: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DiscardOptions {
+    timeout: Option<String>,
+}
+
+fn upload_in(uri: &Uri, timeout: Option<&str>, guest: &Guest) -> Result<Upload, ApiError> {
+    let rest = uri.path().strip_prefix("/v1/uploads/").unwrap_or_default();
+    let is_id = |id: &&str| id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let id = rest.rsplit('/').next().filter(is_id).and_then(|id| u128::from_str_radix(id, 16).ok());
+    let id = id.ok_or_else(|| {
+        ApiError::Invalid(format!("the id of an upload: want {ID_DIGITS} hexadecimal digits, drawn by chance"))
+    })?;
+    Ok(Upload { shard: shard_in(rest)?, id, timeout: request::timeout(timeout, guest)? })
+}
+
+pub(super) async fn add(guest: Guest, request: Request) -> Result<Response, ApiError> {
+    let PortionOptions { kind, offset, timeout } = request::query(request.uri())?;
+    let upload = upload_in(request.uri(), timeout.as_deref(), &guest)?;
+    if kind.is_string() {
+        return Err(ApiError::Invalid("type=string: want hash, list, set or zset".to_owned()));
+    }
+    // Before the body takes up room.
+    guest.check(Want::Write(&upload.shard))?;
+    let element_max = guest.config().value_bytes_max;
+    let max = PORTION_BYTES_SOFT_MAX + 2 * element_max;
+    let sent = request::body(&guest, request.into_body(), JSON_TIMES_MAX * max, "the portion").await?;
+    let parse = move |json: &[u8], _: &Guest| typed::parse_large(kind, json, element_max);
+    let (portion, _input) = sent.parse(&guest, &upload.shard.org, parse).await?;
+    if portion.as_bytes().len() > max {
+        let why = format!("the portion takes more than {max} bytes; nothing was added: send fewer elements at once");
+        return Err(ApiError::TooLarge(why));
+    }
+    let length = Box::pin(guest.add_portion(&upload, offset, &portion)).await?;
+    Ok(json(&json!({ "length": length })))
+}
+
+pub(super) async fn finish(guest: Guest, request: Request) -> Result<Response, ApiError> {
+    let FinishOptions { key, length, ttl, keep_ttl, timeout } = request::query(request.uri())?;
+    let upload = upload_in(request.uri(), timeout.as_deref(), &guest)?;
+    let to = Destination {
+        key: Key::parse_bytes(key.as_bytes(), guest.config().key_bytes_max)?,
+        condition: Conditions::of(request.headers())?.of_write(),
+        expires: Lifetime { ttl, keep_ttl }.expires(&guest)?,
+        keeps_expiry: keep_ttl,
+    };
+    written(&Box::pin(guest.finish_upload(&upload, length, &to)).await?)
+}
+
+pub(super) async fn discard(guest: Guest, request: Request) -> Result<Response, ApiError> {
+    let DiscardOptions { timeout } = request::query(request.uri())?;
+    let upload = upload_in(request.uri(), timeout.as_deref(), &guest)?;
+    guest.discard_upload(&upload).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}

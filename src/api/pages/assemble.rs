@@ -1,0 +1,148 @@
+//! All of a paged collection as one flat value, for HTTP, which has no reads of single elements.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::reader::PageReader;
+use super::supply::PageSupply;
+use super::written::WrittenPages;
+use crate::api::budget::{Budget, Deadline, Stop};
+use crate::api::command::{Address, Consistency, Get};
+use crate::api::error::ApiError;
+use crate::api::guest::Guest;
+use crate::api::service::Service;
+use crate::collections::Form;
+use crate::collections::paged::{PageSource, life_of};
+use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
+use crate::store::update::{Change, Row};
+use crate::types::{Key, Kind, ShardId, Value};
+
+/// The most bytes of a collection that is read or written whole.
+pub(in crate::api) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+impl ApiError {
+    pub(in crate::api) fn too_large_to_assemble(kind: Kind) -> Self {
+        Self::TooLarge(format!(
+            "the {kind} takes more than {ASSEMBLED_BYTES_MAX} bytes, the most that HTTP reads at once: read it in parts over the \
+             Redis protocol (HSCAN, SSCAN, ZSCAN, LRANGE)"
+        ))
+    }
+}
+
+impl Service {
+    /// What `get` answers, which has found `row`. Where writers have replaced its pages, that is a later row.
+    pub(in crate::api) async fn assemble(self: &Arc<Self>, mut get: Get, row: Row) -> Result<Option<Row>, ApiError> {
+        let deadline = self.deadline(get.timeout.unwrap_or(self.config().timeout_max));
+        let (mut pages, mut found) = (self.pages_for_all(&get.at.shard), Some(row));
+        while let Some(Row { value, upd }) = found.take_if(|row| row.value.is_paged()) {
+            match self.flatten(&get.at, &value, &mut pages, &deadline).await {
+                Ok(value) => return Ok(Some(Row { value, upd })),
+                Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut pages).refill(*missing, &deadline).await?,
+                Err(stop) => return Err(stop.error("the read", deadline.within)),
+            }
+            if pages.has_fetched() {
+                get.consistency = Consistency::Quorum;
+            }
+            found = self.get(get.clone()).await?;
+        }
+        Ok(found)
+    }
+
+    pub(super) fn pages_for_all(self: &Arc<Self>, shard: &ShardId) -> Arc<PageSupply> {
+        let mut pages = PageSupply::new(Arc::clone(self), shard.clone());
+        pages.has_time_for_many = true;
+        Arc::new(pages)
+    }
+
+    async fn flatten(
+        &self,
+        at: &Address,
+        head: &Value,
+        pages: &mut Arc<PageSupply>,
+        deadline: &Deadline,
+    ) -> Result<Value, Stop> {
+        keep_pages_of(head, pages);
+        let (head, pages) = (head.clone(), Arc::clone(pages));
+        let work = move |budget: &Budget| {
+            let (kind, reader) = (head.kind(), PageReader::new(&pages, WrittenPages::default(), budget));
+            let form = Form::open(&head, || Rc::clone(&reader) as Rc<dyn PageSource>);
+            let flat = form.map_err(|why| ApiError::Invalid(why.to_string()))?.flattened(kind, ASSEMBLED_BYTES_MAX);
+            reader.check()?;
+            let flat = flat.ok_or_else(|| ApiError::too_large_to_assemble(kind))?;
+            Ok(Value::from(flat.bytes().clone()).of_kind(kind).expiring(head.expires()))
+        };
+        self.compute(&at.shard.org, deadline, work).await
+    }
+}
+
+fn keep_pages_of(head: &Value, pages: &mut Arc<PageSupply>) {
+    if let Some(life) = life_of(head) {
+        Arc::make_mut(pages).keep_replaced(life);
+    }
+}
+
+/// Assembles the very versions that a transaction has read: later ones would not be of its moment.
+pub(in crate::api) struct VersionAssembler<'a> {
+    service: &'a Arc<Service>,
+    shard: &'a ShardId,
+    pages: Arc<PageSupply>,
+}
+
+impl Guest {
+    /// Ends a read that the gate has let through: see [`Service::assemble`].
+    pub(in crate::api) async fn assemble(&self, get: Get, row: Row) -> Result<Option<Row>, ApiError> {
+        self.service().assemble(get, row).await
+    }
+
+    /// For a transaction that is about to be made. From now on, pages that are replaced under its first reads are kept.
+    pub(in crate::api) async fn assembler<'a>(
+        &'a self,
+        shard: &'a ShardId,
+        transaction: &Transaction,
+    ) -> VersionAssembler<'a> {
+        let service = self.service();
+        let mut assembler = VersionAssembler { service, shard, pages: service.pages_for_all(shard) };
+        let Some(copy) = service.open_shard(shard) else { return assembler };
+        for (key, change) in transaction.then.iter().chain(&transaction.otherwise).take(SMALL_KEYS_MAX) {
+            if *change == Change::Read
+                && let Ok(Some(row)) = copy.read_elsewhere(key).await
+            {
+                assembler.keep(&row.value);
+            }
+        }
+        assembler
+    }
+}
+
+impl VersionAssembler<'_> {
+    /// Keeps the pages of this value that are replaced from now on.
+    pub(in crate::api) fn keep(&mut self, value: &Value) {
+        keep_pages_of(value, &mut self.pages);
+    }
+
+    /// The flat value of this version of a paged collection.
+    pub(in crate::api) async fn assemble(&self, key: &Key, row: &Row, deadline: &Deadline) -> Result<Value, ApiError> {
+        let (at, mut pages) = (Address { shard: self.shard.clone(), key: key.clone() }, Arc::clone(&self.pages));
+        let failure = loop {
+            match self.service.flatten(&at, &row.value, &mut pages, deadline).await {
+                Ok(value) => return Ok(value),
+                Err(Stop::NeedsPages(missing)) => match Arc::make_mut(&mut pages).refill(*missing, deadline).await {
+                    Ok(()) => {}
+                    Err(why) => break why,
+                },
+                Err(stop) => return Err(stop.error("the read", deadline.within)),
+            }
+        };
+        // A page of another version is a loss only under a head that is still the latest.
+        let now = self.service.get(Get { at, consistency: Consistency::Quorum, timeout: None }).await?;
+        if now.is_some_and(|now| now.upd == row.upd) {
+            return Err(failure);
+        }
+        Err(ApiError::Busy(format!(
+            "the {} has changed since the transaction, and its version {} cannot be put together any more; the transaction stands: \
+             read the key again",
+            row.value.kind(),
+            row.upd
+        )))
+    }
+}

@@ -1,0 +1,78 @@
+//! A paged collection in a backup, read in portions. All of it blocks.
+//!
+//! A restore never writes pages as they are. Their life may go on in the cluster with other versions of them, or be swept right now.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::error::BackupError;
+use crate::collections::paged::{PageSource, TreeNode, WantedPage};
+use crate::collections::{self, Form};
+use crate::types::{Key, Kind, Value};
+
+type ReadPage = dyn Fn(&Key) -> Result<Option<Bytes>, BackupError> + Send + Sync;
+
+/// A head, and the rows among which its pages are.
+#[derive(Clone)]
+pub struct SavedTree {
+    head: Value,
+    read: Arc<ReadPage>,
+}
+
+fn damaged(why: impl ToString) -> BackupError {
+    BackupError::Damaged { object: "the collection".to_owned(), why: why.to_string() }
+}
+
+impl SavedTree {
+    /// `read` gives the value of an internal key of the head's shard.
+    pub fn new(head: Value, read: impl Fn(&Key) -> Result<Option<Bytes>, BackupError> + Send + Sync + 'static) -> Self {
+        Self { head, read: Arc::new(read) }
+    }
+
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        self.head.kind()
+    }
+
+    /// Elements from the place `start` on as a checked, flat collection; and where the next portion begins, if there is one.
+    /// [`BackupError::Damaged`] concerns this collection alone.
+    pub fn portion(&self, start: usize) -> Result<(Value, Option<usize>), BackupError> {
+        let (kind, pages) =
+            (self.kind(), Rc::new(SavedPages { read: Arc::clone(&self.read), fault: RefCell::new(None) }));
+        let form = Form::open(&self.head, || Rc::clone(&pages) as Rc<dyn PageSource>).map_err(damaged)?;
+        let (portion, behind) = form.next_portion(kind, start);
+        pages.fault.take().map_or(Ok(()), Err)?;
+        // That refuses an empty one too, so every portion gets further.
+        collections::check(kind, portion.bytes()).map_err(damaged)?;
+        Ok((Value::from(portion.bytes().clone()).of_kind(kind), (behind < form.len(kind)).then_some(behind)))
+    }
+}
+
+struct SavedPages {
+    read: Arc<ReadPage>,
+    /// The first. No page is read after it.
+    fault: RefCell<Option<BackupError>>,
+}
+
+impl SavedPages {
+    fn open(&self, wanted: WantedPage) -> Result<TreeNode, BackupError> {
+        let key = wanted.key();
+        let lacking = |how| {
+            damaged(format!("its page {} is {how}; take it from another backup", key.as_str().trim_matches('\0')))
+        };
+        let page = (self.read)(&key)?.ok_or_else(|| lacking("missing"))?;
+        wanted.open(&page).ok_or_else(|| lacking("of another version"))
+    }
+}
+
+impl PageSource for SavedPages {
+    fn page(&self, wanted: WantedPage, _: bool) -> Option<TreeNode> {
+        if self.fault.borrow().is_some() {
+            return None;
+        }
+        self.open(wanted).map_err(|why| self.fault.replace(Some(why))).ok()
+    }
+}

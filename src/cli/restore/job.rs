@@ -1,0 +1,269 @@
+//! One of the jobs of a restore: it reads what is there, and writes the rows that differ.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger::client::{self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Expect, Problem, Written};
+use outrigger::clock::{Clock, OsClock};
+use outrigger::types::{Expiry, Kind, ShardId};
+
+use super::{Counts, Row};
+use crate::cli::failure::Failure;
+
+/// The pause before a round is made again, at first and at most.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// What each of the jobs knows.
+pub(super) struct RestoreJob {
+    pub(super) builder: client::Builder,
+    pub(super) if_absent: bool,
+    pub(super) retry_for: Duration,
+    pub(super) counts: Arc<Counts>,
+}
+
+/// Pauses between the tries of one step.
+pub(super) struct Patience {
+    /// Each clock counts from its own start.
+    clock: Arc<dyn Clock>,
+    pause: Duration,
+    since: Duration,
+    retry_for: Duration,
+}
+
+impl Patience {
+    /// Returns when the step is to be tried again after this error, or says why it is not.
+    pub(super) async fn wait(&mut self, shard: &ShardId, error: client::Error) -> Result<(), Failure> {
+        let of_shard = |message| format!("shard {shard}: {message}");
+        if !error.is_unavailable() {
+            return Err(Failure::from(error).map(of_shard));
+        }
+        if self.clock.now().monotonic.saturating_sub(self.since) >= self.retry_for {
+            let tried = humantime::format_duration(self.retry_for);
+            return Err(Failure::from(error).map(of_shard).map(|message| format!("tried for {tried}: {message}")));
+        }
+        tokio::time::sleep(self.pause.mul_f64(rand::random_range(0.5..1.0))).await;
+        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        Ok(())
+    }
+}
+
+/// Why a round left rows undone.
+struct Undone(client::Error);
+
+impl RestoreJob {
+    pub(super) fn client(&self, shard: &ShardId) -> Result<Client, Failure> {
+        Ok(self.builder.clone().shard(shard.org.as_str(), shard.namespace.as_str())?.build())
+    }
+
+    /// From now on.
+    pub(super) fn patience(&self) -> Patience {
+        let clock = OsClock::shared();
+        Patience { pause: PAUSE_MIN, since: clock.now().monotonic, retry_for: self.retry_for, clock }
+    }
+
+    /// Restores all rows but those that no node can hold. As one of these has its whole batch refused, that is halved until it is
+    /// alone.
+    pub(super) async fn restore(&self, shard: &ShardId, rows: Vec<Row>) -> Result<(), Failure> {
+        let (client, mut waiting) = (self.client(shard)?, vec![rows]);
+        while let Some(mut rows) = waiting.pop() {
+            let Some(refused) = self.make_rounds(&client, shard, &mut rows).await? else { continue };
+            let half = rows.split_off(rows.len() / 2);
+            if !rows.is_empty() {
+                waiting.extend([half, rows]);
+                continue;
+            }
+            for row in half {
+                match row.kind.is_string() || row.goes_alone {
+                    true => self.counts.leave_out(shard, row.key, refused.to_string()),
+                    false => waiting.push(vec![Row { goes_alone: true, ..row }]),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes rounds until every row is done, or one that is left is refused for what it is: then why.
+    async fn make_rounds(
+        &self,
+        client: &Client,
+        shard: &ShardId,
+        rows: &mut Vec<Row>,
+    ) -> Result<Option<client::Error>, Failure> {
+        let mut patience = self.patience();
+        while !rows.is_empty() {
+            let before = rows.len();
+            let Err(Undone(error)) = self.round(client, rows).await else { continue };
+            if is_about_a_row(&error) {
+                return Ok(Some(error));
+            }
+            if rows.len() < before {
+                patience = self.patience();
+            }
+            patience.wait(shard, error).await?;
+        }
+        Ok(None)
+    }
+
+    /// Reads what is there and writes what is to be; takes the rows that are done away. An error is the first of those
+    /// that left some.
+    async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), Undone> {
+        let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
+        let found = client.batch_typed(&gets, &[]).await.map_err(Undone)?;
+        let (mut left, mut writes, mut first) = (Vec::new(), Vec::new(), Ok(()));
+        for (row, found) in std::mem::take(rows).into_iter().zip(found) {
+            match value_of(client, &row.key, found).await {
+                Ok(Some((kind, value, expires)))
+                    if kind == row.kind && value == row.value && is_alike(expires, row.expires) =>
+                {
+                    let count = if row.tried { &self.counts.written } else { &self.counts.unchanged };
+                    count.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(Some(_)) if self.if_absent => {
+                    self.counts.kept.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(_) => writes.push(row),
+                Err(error) => {
+                    first = first.and(Err(Undone(error)));
+                    left.push(row);
+                }
+            }
+        }
+        let expect = self.if_absent.then_some(Expect::Absent);
+        let results = put_all(client, &writes, expect).await;
+        for (mut row, result) in writes.into_iter().zip(results) {
+            match result {
+                Ok(PutResult::Written) => {
+                    self.counts.written.fetch_add(1, Ordering::Relaxed);
+                }
+                // Another client was first: the next round tells with what.
+                Ok(PutResult::Mismatch) => left.push(row),
+                Err(error) => {
+                    row.tried |= may_have_happened(&error);
+                    first = first.and(Err(Undone(error)));
+                    left.push(row);
+                }
+            }
+        }
+        *rows = left;
+        first
+    }
+}
+
+/// Whether a key or value is such that no other try would end otherwise.
+fn is_about_a_row(error: &client::Error) -> bool {
+    match error {
+        client::Error::Problem(problem) => matches!(problem.status, 400 | 413),
+        client::Error::Invalid(_) => true,
+        _ => false,
+    }
+}
+
+/// Whether both expire at the same time, but for what is lost on the way of a time to live.
+fn is_alike(there: Option<Expiry>, here: Option<Expiry>) -> bool {
+    const NANOS_LOST_MAX: u64 = 1_000_000_000;
+    match (there, here) {
+        (Some(there), Some(here)) => there.0.abs_diff(here.0) <= NANOS_LOST_MAX,
+        (there, here) => there == here,
+    }
+}
+
+/// What a batch found at a key, and when it expires. A value that the answer had no room for is read alone.
+async fn value_of(
+    client: &Client,
+    key: &str,
+    found: Result<(Kind, BatchDone), Problem>,
+) -> Result<Option<(Kind, Bytes, Option<Expiry>)>, client::Error> {
+    let problem = match found {
+        Ok((kind, BatchDone { value, expires, .. })) => return Ok(value.map(|value| (kind, value, expires))),
+        Err(problem) if problem.status == 413 => match client.get_typed(key).await {
+            Err(client::Error::Problem(problem)) => problem,
+            read => return Ok(read?.map(|(kind, row)| (kind, row.value, row.expires))),
+        },
+        Err(problem) => problem,
+    };
+    // A collection that is too large to be read, or has lost a page, is to be replaced: no JSON is empty.
+    if matches!(problem.status, 413 | 500)
+        && let Some(found) = client.describe(key).await?.filter(|found| !found.kind.is_string())
+    {
+        return Ok(Some((found.kind, Bytes::new(), found.expires)));
+    }
+    Err(client::Error::Problem(problem))
+}
+
+enum PutResult {
+    Written,
+    Mismatch,
+}
+
+/// Writes rows, as one batch where they fit; one result for each.
+async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<Result<PutResult, client::Error>> {
+    let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
+    if bytes > BATCH_BYTES_SOFT_MAX || rows.iter().any(|row| row.goes_alone) {
+        // A chunk ends with the row that fills it, so these are few.
+        let mut results = Vec::new();
+        for row in rows {
+            results.push(put_one(client, row, expect).await);
+        }
+        return results;
+    }
+    if rows.is_empty() {
+        return Vec::new();
+    }
+    let now = OsClock::shared().now().wall;
+    let put = |row: &Row| {
+        let ttl = row.expires.map(|expires| expires.after(now));
+        BatchOp::Put { key: row.key.clone(), value: row.value.clone(), expect, ttl }
+    };
+    let ops: Vec<_> = rows.iter().map(put).collect();
+    let kinds: Vec<_> = rows.iter().map(|row| row.kind).collect();
+    match client.batch_typed(&ops, &kinds).await {
+        Ok(results) => results.into_iter().map(put_of).collect(),
+        Err(error) => {
+            // None of them has a result. The error is told once; what holds for it holds for all.
+            let unknown = may_have_happened(&error);
+            let mut results: Vec<_> = rows.iter().skip(1).map(|_| Err(no_result(unknown))).collect();
+            results.insert(0, Err(error));
+            results
+        }
+    }
+}
+
+fn no_result(unknown: bool) -> client::Error {
+    client::Error::Problem(Problem {
+        kind: "about:blank".to_owned(),
+        title: "its batch had no result".to_owned(),
+        status: 503,
+        detail: String::new(),
+        written: Some(if unknown { Written::Unknown } else { Written::No }),
+    })
+}
+
+fn put_of(result: Result<(Kind, BatchDone), Problem>) -> Result<PutResult, client::Error> {
+    match result {
+        Ok(_) => Ok(PutResult::Written),
+        Err(problem) if problem.status == 412 => Ok(PutResult::Mismatch),
+        Err(problem) => Err(client::Error::Problem(problem)),
+    }
+}
+
+async fn put_one(client: &Client, row: &Row, expect: Option<Expect>) -> Result<PutResult, client::Error> {
+    let ttl = row.expires.map(|expires| expires.after(OsClock::shared().now().wall));
+    Ok(match client.put_typed(&row.key, row.kind, row.value.clone(), expect, ttl).await? {
+        Cas::Written(_) => PutResult::Written,
+        Cas::Mismatch(_) => PutResult::Mismatch,
+    })
+}
+
+pub(super) fn may_have_happened(error: &client::Error) -> bool {
+    match error {
+        client::Error::Problem(problem) => problem.written != Some(Written::No),
+        client::Error::Broken { .. } | client::Error::Unreadable(_) => true,
+        client::Error::NotReachable { .. }
+        | client::Error::WatchEnded { .. }
+        | client::Error::Invalid(_)
+        | client::Error::MalformedRequest { .. } => false,
+    }
+}

@@ -1,0 +1,145 @@
+//! A collection of several portions: they are uploaded one by one, and take the key's place at one moment.
+//!
+//! It is not compared with what is there, which would mean reading all of that.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use outrigger::backup::{BackupError, SavedTree};
+use outrigger::client::{self, Cas, Client, Expect, Upload};
+use outrigger::clock::OsClock;
+use outrigger::collections;
+use outrigger::types::ShardId;
+
+use super::LargeRow;
+use super::job::{RestoreJob, may_have_happened};
+use crate::cli::failure::Failure;
+
+/// How often one collection is begun: an upload is gone once it has expired, or a last step whose answer was lost has used it up.
+const UPLOADS_MAX: usize = 3;
+
+/// Why an upload has not reached its key.
+enum Unsent {
+    /// Another may.
+    Gone(String),
+    /// None will, and other rows may.
+    LeftOut(String),
+    Failed(Failure),
+}
+
+impl From<Failure> for Unsent {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// The error, where it says nothing of this collection.
+fn sort_out(error: client::Error) -> Result<client::Error, Unsent> {
+    match &error {
+        client::Error::Problem(problem) if problem.status == 404 => Err(Unsent::Gone(error.to_string())),
+        client::Error::Problem(problem) if matches!(problem.status, 400 | 409 | 413) => {
+            Err(Unsent::LeftOut(error.to_string()))
+        }
+        _ => Ok(error),
+    }
+}
+
+impl RestoreJob {
+    pub(super) async fn restore_large(&self, shard: &ShardId, row: LargeRow) -> Result<(), Failure> {
+        let (client, mut is_tried, mut why) = (self.client(shard)?, false, String::new());
+        for _ in 0..UPLOADS_MAX {
+            match self.upload(&client, shard, &row, &mut is_tried).await {
+                Ok(is_written) => {
+                    let count = if is_written || is_tried { &self.counts.written } else { &self.counts.kept };
+                    count.fetch_add(1, Ordering::Relaxed);
+                    return Ok(());
+                }
+                Err(Unsent::Failed(failure)) => return Err(failure),
+                Err(Unsent::Gone(gone)) => why = format!("{gone}; the node has to be as new as this program"),
+                Err(Unsent::LeftOut(refusal)) => {
+                    why = refusal;
+                    break;
+                }
+            }
+        }
+        self.counts.leave_out(shard, row.key, why);
+        Ok(())
+    }
+
+    /// False where the key has a value that is to be kept. `is_tried` is set once the key may have been written.
+    async fn upload(
+        &self,
+        client: &Client,
+        shard: &ShardId,
+        row: &LargeRow,
+        is_tried: &mut bool,
+    ) -> Result<bool, Unsent> {
+        if self.if_absent && self.has_value(client, shard, &row.key).await? {
+            return Ok(false);
+        }
+        let mut upload = client.upload(row.tree.kind());
+        let ended = match self.send_portions(&mut upload, shard, &row.tree).await {
+            Ok(()) => self.finish(&upload, shard, row, is_tried).await,
+            Err(unsent) => Err(unsent),
+        };
+        if matches!(ended, Ok(false) | Err(Unsent::LeftOut(_))) {
+            // Where this fails, it expires.
+            let _ = upload.discard().await;
+        }
+        ended
+    }
+
+    async fn has_value(&self, client: &Client, shard: &ShardId, key: &str) -> Result<bool, Unsent> {
+        let mut patience = self.patience();
+        loop {
+            match client.describe(key).await {
+                Ok(found) => return Ok(found.is_some()),
+                Err(error) => patience.wait(shard, sort_out(error)?).await?,
+            }
+        }
+    }
+
+    async fn send_portions(&self, upload: &mut Upload<'_>, shard: &ShardId, tree: &SavedTree) -> Result<(), Unsent> {
+        let mut next = Some(0);
+        while let Some(start) = next {
+            let tree = tree.clone();
+            let read = tokio::task::spawn_blocking(move || {
+                let (portion, behind) = tree.portion(start)?;
+                let (kind, flat) = (portion.kind(), portion.into_bytes());
+                Ok((Bytes::from(collections::to_json(kind, &flat)), collections::len(kind, &flat), behind))
+            });
+            let (json, elements, behind) = match read.await.map_err(Failure::other)? {
+                Ok(read) => read,
+                Err(damage @ BackupError::Damaged { .. }) => return Err(Unsent::LeftOut(damage.to_string())),
+                Err(error) => return Err(Failure::from(error).into()),
+            };
+            let mut patience = self.patience();
+            while let Err(error) = upload.add(json.clone()).await {
+                patience.wait(shard, sort_out(error)?).await?;
+            }
+            self.counts.elements.fetch_add(elements as u64, Ordering::Relaxed);
+            next = behind;
+        }
+        Ok(())
+    }
+
+    async fn finish(
+        &self,
+        upload: &Upload<'_>,
+        shard: &ShardId,
+        row: &LargeRow,
+        is_tried: &mut bool,
+    ) -> Result<bool, Unsent> {
+        let mut patience = self.patience();
+        loop {
+            let ttl = row.expires.map(|expires| expires.after(OsClock::shared().now().wall));
+            match upload.finish(&row.key, self.if_absent.then_some(Expect::Absent), ttl).await {
+                Ok(ended) => return Ok(matches!(ended, Cas::Written(_))),
+                Err(error) => {
+                    *is_tried |= may_have_happened(&error);
+                    patience.wait(shard, sort_out(error)?).await?;
+                }
+            }
+        }
+    }
+}

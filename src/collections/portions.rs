@@ -1,0 +1,51 @@
+//! A large collection as a row of flat ones, each of which one transaction can add to another.
+
+use super::form::Form;
+use super::{Collection as _, Hash, Set};
+use crate::types::Kind;
+
+/// A portion ends with the element that takes it beyond so many bytes.
+const PORTION_BYTES: usize = 512 * 1024;
+/// Each member of a sorted set goes into another page of one of its trees, and all those pages are in memory at once.
+const SCORED_PORTION_BYTES: usize = 64 * 1024;
+
+impl Form {
+    /// The portion that begins at the place `start`, and the place behind it.
+    pub fn next_portion(&self, kind: Kind, start: usize) -> (Self, usize) {
+        self.portion(kind, start, if kind == Kind::SortedSet { SCORED_PORTION_BYTES } else { PORTION_BYTES })
+    }
+
+    /// All portions of a flat one. Those of a hash or a set come in the order of its pages: in that of the names each would rewrite all.
+    pub fn portions(&self, kind: Kind) -> Vec<Self> {
+        let (mut portions, mut start) = (Vec::new(), 0);
+        if !matches!(kind, Kind::Hash | Kind::Set) {
+            while start < self.len(kind) {
+                let (portion, behind) = self.next_portion(kind, start);
+                portions.push(portion);
+                start = behind;
+            }
+            return portions;
+        }
+        let mut places: Vec<_> = (0..self.len(kind)).collect();
+        places.sort_by_cached_key(|place| crc32c::crc32c(self.element(kind, *place).name));
+        let mut elements = places.into_iter().map(|place| self.element(kind, place)).peekable();
+        while elements.peek().is_some() {
+            let (mut pairs, mut bytes) = (Vec::new(), 0);
+            while let Some(element) = elements.next_if(|_| bytes <= PORTION_BYTES) {
+                bytes += element.name.len() + element.value.len() + 2 * super::CELL_OVERHEAD_BYTES;
+                pairs.push((element.name, element.value));
+            }
+            portions.push(match kind {
+                Kind::Hash => Hash::default().with(pairs).form().clone(),
+                _ => Set::default().with(pairs.into_iter().map(|(member, _)| member)).form().clone(),
+            });
+        }
+        portions
+    }
+
+    /// The bytes of the longest field, value, element or member of a flat one.
+    pub fn longest(&self, kind: Kind) -> usize {
+        let elements = (0..self.len(kind)).map(|place| self.element(kind, place));
+        elements.map(|element| element.name.len().max(element.value.len())).max().unwrap_or(0)
+    }
+}

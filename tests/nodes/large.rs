@@ -1,0 +1,166 @@
+//! Collections in pages on real nodes: through every kind of backup, and on the command line.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use outrigger::types::Kind;
+use rusqlite::Connection;
+use serde_json::{Value, json};
+
+use crate::common::{Cluster, Node, until};
+use crate::operator::{done, err, fails_with, out, outrigger, raw};
+
+/// Key, type and length. All but the last have several portions.
+const COLLECTIONS: [(&str, Kind, usize); 5] = [
+    ("hash", Kind::Hash, 1_500),
+    ("list", Kind::List, 1_500),
+    ("set", Kind::Set, 1_500),
+    ("zset", Kind::SortedSet, 500),
+    ("middling", Kind::List, 100),
+];
+
+fn json_of(kind: Kind, length: usize) -> String {
+    let names = (0..length).map(|n| format!("{n:0400}"));
+    let json = match kind {
+        Kind::Hash => json!(names.map(|name| (name, "v")).collect::<BTreeMap<_, _>>()),
+        Kind::SortedSet => names.zip(0..).map(|(name, n)| json!({ "member": name, "score": n.to_string() })).collect(),
+        _ => names.collect(),
+    };
+    json.to_string()
+}
+
+/// An upload gives them pages, though each would fit into one value. The set expires.
+async fn fill(node: &Node, collections: &[(&str, Kind, usize)]) {
+    let client = node.client();
+    for (key, kind, length) in collections {
+        let mut upload = client.upload(*kind);
+        upload.add(json_of(*kind, *length)).await.unwrap();
+        upload.finish(key, None, (*kind == Kind::Set).then_some(Duration::from_secs(3600))).await.unwrap();
+    }
+}
+
+async fn assert_has(node: &Node, collections: &[(&str, Kind, usize)]) {
+    for (key, kind, length) in collections {
+        let (found, row) = node.quorum_reader().get_typed(key).await.unwrap().unwrap();
+        assert!(found == *kind && row.value == json_of(*kind, *length), "{key}");
+        assert_eq!(row.expires.is_some(), *kind == Kind::Set, "{key}");
+    }
+}
+
+fn summary(node: &Node, args: &[&str]) -> Value {
+    serde_json::from_str(&done(&outrigger(node, &[args, &["--json"]].concat()))).unwrap()
+}
+
+/// The formats of the objects in a folder of a repository.
+fn formats(folder: &Path) -> Vec<u8> {
+    let of = |path: &Path| if path.is_dir() { formats(path) } else { vec![fs::read(path).unwrap()[4]] };
+    fs::read_dir(folder).unwrap().flat_map(|entry| of(&entry.unwrap().path())).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_brings_them_back_over_whatever_is_there() {
+    let (cluster, dir) = (Cluster::start(3).await, tempfile::tempdir().unwrap());
+    let ([a, b, c], backup) = ([0, 1, 2].map(|n| &cluster.nodes[n]), dir.path().join("backup"));
+    fill(a, &COLLECTIONS).await;
+    assert_eq!(summary(b, &["backup", backup.to_str().unwrap()])["keys"], 5);
+    for manifest in ["_manifest.json", "manifest.json"] {
+        assert_eq!(serde_json::from_slice::<Value>(&fs::read(backup.join(manifest)).unwrap()).unwrap()["format"], 4);
+    }
+    assert!(done(&outrigger(b, &["list"])).contains("-  list  (list) 1500 elements"));
+    let listed = summary(b, &["list", "zset"]);
+    assert_eq!((&listed["type"], &listed["length"], listed.get("value")), (&json!("zset"), &json!(500), None));
+
+    let restore = |more: &[&str]| {
+        let told = summary(c, &[&["restore", backup.to_str().unwrap(), "--yes"], more].concat());
+        ["written", "unchanged", "kept"].map(|count| told[count].as_u64().unwrap())
+    };
+    assert_eq!(raw(a, "LTRIM list 700 -1\r\nDEL hash\r\nRENAME zset moved\r\n"), "+OK\r\n:1\r\n+OK\r\n");
+    assert_eq!(restore(&["--if-absent"]), [2, 1, 2]);
+    assert_eq!(restore(&[]), [4, 1, 0]);
+    assert_has(a, &COLLECTIONS).await;
+    assert_has(b, &[("moved", Kind::SortedSet, 500)]).await;
+    done(&outrigger(a, &["put", "--type", "set", "small", r#"["a"]"#]));
+    assert_eq!(raw(a, "SCARD small\r\n"), ":1\r\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_collection_is_named_and_the_others_are_restored() {
+    let (cluster, dir) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
+    let (node, backup) = (&cluster.nodes[0], dir.path().join("backup"));
+    fill(node, &COLLECTIONS).await;
+    done(&outrigger(node, &["backup", backup.to_str().unwrap()]));
+    let path = backup.join("_/default.db");
+    let file = Connection::open(&path).unwrap();
+    for (key, spoil) in [("list", "DELETE FROM kv"), ("middling", "UPDATE kv SET value = zeroblob(100)")] {
+        let pages = "SELECT char(0, 112) || lower(hex(substr(value, 2, 8))) || '.' FROM kv WHERE key = ?1";
+        let pages: String = file.query_row(pages, [key], |row| row.get(0)).unwrap();
+        assert_eq!(file.execute(&format!("{spoil} WHERE key = ?1"), [pages + "3"]).unwrap(), 1);
+    }
+    drop(file);
+    // As a backup of a torn copy would be: its hash is right.
+    let (bytes, manifest) = (fs::read(&path).unwrap(), backup.join("_manifest.json"));
+    let hash = ring::digest::digest(&ring::digest::SHA256, &bytes);
+    let mut told: Value = serde_json::from_slice(&fs::read(&manifest).unwrap()).unwrap();
+    told["shards"][0]["sha256"] = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>().into();
+    told["shards"][0]["bytes"] = bytes.len().into();
+    fs::write(manifest, told.to_string()).unwrap();
+
+    assert_eq!(raw(node, "FLUSHDB\r\nSET list live\r\n"), "+OK\r\n+OK\r\n");
+    let restored = outrigger(node, &["restore", backup.to_str().unwrap(), "--yes"]);
+    fails_with(&restored, 1, "2 rows left out");
+    for (key, why) in [("list", "is missing"), ("middling", "is of another version")] {
+        let is_named = |line: &str| line.contains(&format!("key {key:?}")) && line.contains(why);
+        assert!(err(&restored).lines().any(is_named), "{}", err(&restored));
+    }
+    assert_has(node, &[COLLECTIONS[0], COLLECTIONS[2], COLLECTIONS[3]]).await;
+    assert_eq!(raw(node, "GET list\r\nDBSIZE\r\n"), "$4\r\nlive\r\n:4\r\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repository_has_its_new_format_only_with_pages() {
+    let (old, mut new, dir) = (Cluster::start(1).await, Cluster::prepare(1), tempfile::tempdir().unwrap());
+    let (from, place) = (&old.nodes[0], format!("file://{}", dir.path().display()));
+    from.client().put("string", "v").await.unwrap();
+    done(&outrigger(from, &["backup", &place]));
+    assert_eq!(formats(dir.path()), [1, 1]);
+    fill(from, &COLLECTIONS).await;
+    assert_eq!(summary(from, &["backup", &place])["keys"], 6);
+    assert!(formats(&dir.path().join("backups")).contains(&2));
+
+    // Here the middling one does not fit into a batch.
+    let to = &mut new.nodes[0];
+    start_with(to, "[store]\nvalue_size_max = \"16KiB\"\n").await;
+    let restored = summary(to, &["restore", &place, "--yes"]);
+    assert_eq!([&restored["rows"], &restored["written"]], [6, 6]);
+    assert_has(to, &COLLECTIONS).await;
+}
+
+async fn start_with(node: &mut Node, settings: &str) {
+    fs::write(node.config(), fs::read_to_string(node.config()).unwrap() + settings).unwrap();
+    node.start();
+    node.ready().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_fills_itself_from_a_scheduled_backup_and_the_changes_after_it() {
+    let (mut old, mut new, dir) = (Cluster::start(1).await, Cluster::prepare(1), tempfile::tempdir().unwrap());
+    let (from, place) = (&mut old.nodes[0], format!("file://{}", dir.path().display()));
+    let (before, after) = COLLECTIONS.split_at(2);
+    fill(from, before).await;
+    from.terminate();
+    start_with(from, &format!("[backup]\nto = {place:?}\n")).await;
+    until("there is a backup", async || {
+        out(&outrigger(from, &["restore", &place, "--list", "--json"])).contains(r#""keys":2"#)
+    })
+    .await;
+    fill(from, after).await;
+    assert_eq!(raw(from, "LTRIM list 0 1399\r\n"), "+OK\r\n");
+    // It ships what is left as it stops.
+    from.terminate();
+    assert!(formats(&dir.path().join("changes")).contains(&2));
+
+    start_with(&mut new.nodes[0], &format!("[backup]\nto = {place:?}\nrestore_if_new = true\n")).await;
+    assert_has(&new.nodes[0], &[&[COLLECTIONS[0], ("list", Kind::List, 1_400)], after].concat()).await;
+}
