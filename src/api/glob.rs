@@ -5,12 +5,12 @@ use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 /// A pattern that was read once: a class costs the same however long it was written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Glob {
-    elements: Vec<Element>,
+    elements: Vec<GlobElement>,
     classes: Vec<ByteSet>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Element {
+enum GlobElement {
     Star,
     Any,
     Byte(u8),
@@ -29,17 +29,17 @@ impl Glob {
             let element;
             (element, pattern) = match pattern {
                 [] => return glob,
-                [b'*', rest @ ..] => (Element::Star, rest),
-                [b'?', rest @ ..] => (Element::Any, rest),
+                [b'*', rest @ ..] => (GlobElement::Star, rest),
+                [b'?', rest @ ..] => (GlobElement::Any, rest),
                 [b'[', rest @ ..] => {
                     let (class, rest) = ByteSet::read(rest);
                     let place = u32::try_from(glob.classes.len()).unwrap_or(u32::MAX);
                     glob.classes.push(class);
-                    (Element::Class(place), rest)
+                    (GlobElement::Class(place), rest)
                 }
-                [b'\\', byte, rest @ ..] | [byte, rest @ ..] => (Element::Byte(*byte), rest),
+                [b'\\', byte, rest @ ..] | [byte, rest @ ..] => (GlobElement::Byte(*byte), rest),
             };
-            if element != Element::Star || glob.elements.last() != Some(&Element::Star) {
+            if element != GlobElement::Star || glob.elements.last() != Some(&GlobElement::Star) {
                 glob.elements.push(element);
             }
         }
@@ -55,8 +55,8 @@ impl Glob {
         loop {
             match (self.elements.get(p), text.get(t), back) {
                 (None, None, _) => return Ok(true),
-                (Some(Element::Star), ..) if p + 1 == self.elements.len() => return Ok(true),
-                (Some(Element::Star), ..) => (p, back) = (p + 1, Some((p + 1, t + 1))),
+                (Some(GlobElement::Star), ..) if p + 1 == self.elements.len() => return Ok(true),
+                (Some(GlobElement::Star), ..) => (p, back) = (p + 1, Some((p + 1, t + 1))),
                 (Some(element), Some(byte), _) if self.is(*element, *byte) => (p, t) = (p + 1, t + 1),
                 (_, Some(_), Some((star, from))) => {
                     budget.pay(2 * (p - star))?;
@@ -67,11 +67,11 @@ impl Glob {
         }
     }
 
-    fn is(&self, element: Element, byte: u8) -> bool {
+    fn is(&self, element: GlobElement, byte: u8) -> bool {
         match element {
-            Element::Star | Element::Any => true,
-            Element::Byte(literal) => literal == byte,
-            Element::Class(place) => self.classes.get(place as usize).is_some_and(|class| class.has(byte)),
+            GlobElement::Star | GlobElement::Any => true,
+            GlobElement::Byte(literal) => literal == byte,
+            GlobElement::Class(place) => self.classes.get(place as usize).is_some_and(|class| class.has(byte)),
         }
     }
 }

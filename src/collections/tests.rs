@@ -93,8 +93,11 @@ fn a_sorted_set_is_a_map_in_the_order_of_its_scores() {
         expected.sort_by(|one, other| one.partial_cmp(other).unwrap());
         assert_eq!(after.entries().collect::<Vec<_>>(), expected);
         let ranks: Vec<_> = names.iter().map(|name| expected.iter().position(|entry| entry.1 == *name)).collect();
-        assert_eq!(after.ranks(names.iter().copied()), ranks);
-        let negative = after.partition(|(score, _)| score < 0.0);
+        assert!(names.iter().map(|name| after.rank(name)).eq(ranks.iter().copied()));
+        assert!(
+            after.scores(names.iter().copied()).into_iter().eq(ranks.iter().map(|rank| Some(expected[(*rank)?].0)))
+        );
+        let negative = after.rank_of_score(0.0, false);
         assert!(after.without_ranks(0..negative).entries().eq(expected.into_iter().filter(|entry| entry.0 >= 0.0)));
         after
     });
@@ -158,7 +161,7 @@ fn garbage_is_refused_or_harmless() {
             assert_eq!(check(kind, &bytes), Ok(()));
         }
         let bytes = spoil(&rdb::read(object, 1_000).unwrap().1);
-        let (cells, name) = (Cells::or_empty(&bytes), &b"a"[..]);
+        let (cells, name) = (Form::Flat(Cells::or_empty(&bytes)), &b"a"[..]);
         let changed = [
             Hash(cells.clone()).without([name]).with([(name, name)]).0,
             List(cells.clone()).spliced(1..2, [name]).0,

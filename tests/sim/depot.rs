@@ -1,11 +1,17 @@
 //! Workers of a job queue, who speak the Redis protocol. They push jobs onto one list, move them to a second and pop them from both,
 //! waiting or not; and they count in the fields of a hash. `queues` judges the lists at the end, [`Tally`] each answer of the hash.
+//!
+//! In a bulky depot jobs are padded and the hash has ballast, so that all three lie in pages.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger::api::RespInMemory;
-use outrigger::collections::{Collection, Hash, List};
+use outrigger::collections::paged::{PageSource, TreeNode, WantedPage};
+use outrigger::collections::{Collection, Form, Hash, List};
+use outrigger::store::Shard;
 use outrigger::types::{Key, ShardId};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -30,11 +36,15 @@ const TODO: &str = "todo";
 const DOING: &str = "doing";
 const HASH: &str = "tally";
 const FIELDS: [&str; 2] = ["x", "y"];
+/// Bytes of padding. Three of the largest give a list pages, and the small ones stay in its head for a while.
+const PADDINGS: [usize; 4] = [0, 300, 5_000, 50_000];
+const PADDING: char = '~';
 
 /// All that workers asked, and were told.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Depot {
     pub(crate) is_open: bool,
+    pub(crate) is_bulky: bool,
     steps: Vec<Step>,
     tallies: BTreeMap<&'static str, Tally>,
 }
@@ -71,8 +81,11 @@ pub(crate) async fn work(node: RespInMemory, log: Log, mut random: StdRng) {
             continue;
         }
         let (waits, field) = (random.random_bool(0.5), *FIELDS.choose(&mut random).expect("a field"));
-        match random.random_range(0..10) {
-            0..=2 => worker.push(format!("{}-{made}", worker.number)).await,
+        let is_bulky = worker.log.with(|log| log.depot.is_bulky);
+        let padding = if is_bulky { *PADDINGS.choose(&mut random).expect("a padding") } else { 0 };
+        match random.random_range(0..if is_bulky { 12 } else { 10 }) {
+            0..=2 | 10 => worker.push(format!("{}-{made}", worker.number), padding).await,
+            11 => worker.load(made, padding / 40).await,
             3 => worker.take(TODO, None, waits).await,
             4..=5 => worker.take(TODO, Some(DOING), waits).await,
             6 => worker.take(DOING, None, waits).await,
@@ -90,8 +103,11 @@ struct Worker {
 
 impl Worker {
     async fn ask(&mut self, command: &str) -> Said {
-        let said = self.redis.ask(command).await;
-        tell!("client {}: {command} -> {said:?}", self.number);
+        let mut said = self.redis.ask(command).await;
+        if let Said::Words(words) = &mut said {
+            words.iter_mut().for_each(|word| word.truncate(word.trim_end_matches(PADDING).len()));
+        }
+        tell!("client {}: {} -> {said:?}", self.number, command.split("~~").next().unwrap_or_default());
         said
     }
 
@@ -116,8 +132,15 @@ impl Worker {
         });
     }
 
-    async fn push(&mut self, job: String) {
-        let command = format!("RPUSH {TODO} {job}");
+    /// Rewrites fields of the hash that nobody counts in.
+    async fn load(&mut self, first: usize, bytes: usize) {
+        let value = PADDING.to_string().repeat(bytes + 2);
+        let fields: Vec<_> = (first..first + 20).map(|field| format!("ballast-{} {value}", field % 50)).collect();
+        self.ask(&format!("HSET {HASH} {}", fields.join(" "))).await;
+    }
+
+    async fn push(&mut self, job: String, padding: usize) {
+        let command = format!("RPUSH {TODO} {job}{}", PADDING.to_string().repeat(padding));
         let call = self.call(None, Some(TODO), Some(job));
         let said = self.ask(&command).await;
         self.returns(call, said);
@@ -176,11 +199,13 @@ impl Worker {
 /// At the end every node's own copy follows from what the workers were told.
 pub(crate) fn close(nodes: &BTreeMap<String, Handle>, depot: &Depot) {
     for (name, handle) in nodes.iter().filter(|(_, handle)| depot.is_open && handle.holds(&shard())) {
-        let jobs = |key| stored::<List>(handle, key).names().map(|job| String::from_utf8_lossy(job).into()).collect();
+        let job = |padded: &[u8]| String::from_utf8_lossy(padded).trim_end_matches(PADDING).to_owned();
+        let jobs = |key| stored::<List>(handle, key).names().map(job).collect();
         if let Err(why) = queues::check(&depot.steps, &BTreeMap::from([TODO, DOING].map(|key| (key, jobs(key))))) {
             story::fail(format!("by the lists of {name}, {why}"));
         }
         let hash = stored::<Hash>(handle, HASH);
+        assert!(hash.names().all(|field| hash.get(field).is_some()), "on {name}, the hash has lost its order");
         for (field, tally) in &depot.tallies {
             let number = hash.get(field.as_bytes()).map(|number| String::from_utf8_lossy(number).parse());
             tally.clone().hold(&format!("on {name}, {field}"), tally.told, number.unwrap_or(Ok(0)).expect("a number"));
@@ -195,5 +220,16 @@ fn stored<C: Collection>(handle: &Handle, key: &str) -> C {
     let open = handle.manager.open(&shard()).expect("the depot's file");
     let Some(row) = open.read(&Key::parse(key).expect("a key")).expect("a row") else { return C::default() };
     assert_eq!(row.value.kind(), C::KIND, "{key} has lost its type");
-    C::open(row.value.as_bytes().to_vec().into()).expect("a collection")
+    sometimes!(row.value.is_paged(), "a collection lay in pages");
+    C::of(Form::open(&row.value, || Rc::new(OwnPages(open))).expect("a collection"))
+}
+
+/// A node's own copy, which has every page once all is quiet.
+struct OwnPages(Arc<Shard>);
+
+impl PageSource for OwnPages {
+    fn page(&self, wanted: WantedPage, _: bool) -> Option<TreeNode> {
+        let row = self.0.read(&wanted.key()).expect("a row");
+        Some(row.and_then(|row| wanted.open(&row.value.into_bytes())).unwrap_or_else(|| panic!("{wanted:?} is lost")))
+    }
 }

@@ -46,7 +46,8 @@ impl Redis {
 
 fn failure(command: &str, why: &str) -> Said {
     let kind = why.split(' ').next().unwrap_or_default();
-    assert!(kind != "WRONGTYPE", "a key has lost its type: {command}: {why}");
+    assert!(kind != "WRONGTYPE", "a key has lost its type: {command:.60}: {why}");
+    assert!(!why.contains("page of this collection is lost"), "{command:.60}: {why}");
     if REFUSALS.contains(&kind) { Said::Refused(why.to_owned()) } else { Said::Unknown(why.to_owned()) }
 }
 

@@ -75,6 +75,7 @@ pub(crate) const DECLARED: &[&str] = &[
     "a blocked client got a job",
     "the fate of a pop was unknown",
     "a field of a hash was counted up",
+    "a collection lay in pages",
 ];
 
 static SEEN: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());

@@ -34,20 +34,13 @@ async fn each_family_answers() {
 }
 
 #[tokio::test]
-async fn an_element_that_does_not_fit_stays_where_it_was() {
-    let (node, half) = (Node::start().await, "x".repeat(VALUE_BYTES_MAX / 2));
-    assert_eq!(said(&node, &format!("RPUSH from {half}; RPUSH to {half}")).await, ":1 :1");
-    for commands in [
-        &format!("RPUSH to {half}"),
-        &format!("MULTI; LPOP from; RPUSH to {half}; EXEC"),
-        "RPOPLPUSH from to",
-        "SORT from ALPHA GET # GET # STORE to",
-        "EVAL redis.pcall('rpush','to',redis.call('lpop','from')) 0",
-    ] {
-        let answer = said(&node, commands).await;
-        assert!(answer.contains("the collection would take more than value_size_max"), "{answer}");
-        assert_eq!(said(&node, "LLEN from; LLEN to").await, ":1 :1");
-    }
+async fn a_collection_outgrows_the_limit_of_a_value_and_shrinks_again() {
+    let (node, full) = (Node::start().await, "x".repeat(VALUE_BYTES_MAX));
+    assert_eq!(said(&node, &format!("RPUSH from a {full}; RPUSH to {full} b")).await, ":2 :2");
+    let commands = "MULTI; RPOPLPUSH from to; RENAME to moved; COPY moved copy; LPUSH copy c; LSET moved 0 d; EXEC";
+    assert_eq!(said(&node, commands).await, format!("+OK{} {full} +OK :1 :4 +OK", " +QUEUED".repeat(5)));
+    assert_eq!(said(&node, "LRANGE moved 0 -1; LINDEX copy 1; DBSIZE").await, format!("d {full} b {full} :3"));
+    assert_eq!(said(&node, "LTRIM copy 0 0; MEMORY USAGE copy; OBJECT ENCODING copy").await, "+OK :14 listpack");
 }
 
 #[tokio::test]

@@ -9,6 +9,9 @@ use crate::collections::paged::PageSource;
 use crate::collections::{Form, Malformed};
 use crate::types::{Kind, Value};
 
+/// So much is copied in the time that any command has.
+const USUAL_BYTES_MAX: usize = 256 * 1024;
+
 impl Workspace<'_> {
     pub(super) fn form_of(&self, value: &Value) -> Result<Form, Malformed> {
         Form::open(value, || self.page_reader() as Rc<dyn PageSource>)
@@ -23,9 +26,17 @@ impl Workspace<'_> {
         Ok(value)
     }
 
+    /// Stops the command unless it has the time of a large transaction. It is then run again with that.
+    pub(super) fn take_time_for_many(&self) -> Result<(), Stop> {
+        if self.supply.has_time_for_many { Ok(()) } else { Err(Stop::NeedsTime) }
+    }
+
     /// All of a collection in the flat form, for a command that makes at most `bytes_max` of it.
     pub(super) fn flattened(&self, value: &Value, bytes_max: usize) -> Result<Form, Stop> {
         let form = self.form_of(value).map_err(|why| ApiError::Invalid(why.to_string()))?;
+        if form.weight() > USUAL_BYTES_MAX {
+            self.take_time_for_many()?;
+        }
         self.budget.pay(8 * form.weight())?;
         let too_large = || {
             ApiError::TooLarge(format!(

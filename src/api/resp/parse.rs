@@ -22,8 +22,6 @@ const INLINE_BYTES_MAX: usize = 64 * 1024;
 const LINE_BYTES_MAX: usize = 32;
 /// A bulk string longer than this is not skipped: the connection is closed. Redis' own limit.
 const BULK_BYTES_LIMIT: usize = 512 * 1024 * 1024;
-/// By how much the answer of `DUMP` is longer than the value.
-const DUMP_FRAME_BYTES_MAX: usize = 16;
 
 /// Bytes that are no RESP command. The connection cannot go on, as it is unknown where the next command would begin.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -182,13 +180,10 @@ impl Parser {
         Ok(Some(usize::try_from(count).unwrap_or(0)))
     }
 
-    /// How much of the next argument does not count against its bound: `RESTORE` has to take the dump of the largest value.
-    fn frame_bytes(&self, buf: &[u8]) -> usize {
+    /// Whether the next argument is the dump that `RESTORE` takes. A collection may be larger than any value.
+    fn is_dump_next(&self, buf: &[u8]) -> bool {
         let is_restore = |name: &[u8]| name.eq_ignore_ascii_case(b"restore");
-        match &*self.args {
-            [name, _, _] if buf.get(name.clone()).is_some_and(is_restore) => DUMP_FRAME_BYTES_MAX,
-            _ => 0,
-        }
+        matches!(&*self.args, [name, _, _] if buf.get(name.clone()).is_some_and(is_restore))
     }
 
     /// One argument; false where it is not all there.
@@ -209,7 +204,7 @@ impl Parser {
                     .ok_or_else(|| ProtocolError("invalid bulk length".to_owned()))?;
                 self.at = end;
                 self.args_bytes = self.args_bytes.saturating_add(bytes);
-                self.longest = self.longest.max(bytes.saturating_sub(self.frame_bytes(buf)));
+                self.longest = self.longest.max(if self.is_dump_next(buf) { 0 } else { bytes });
                 self.skipping |= self.longest > self.bulk_bytes_max || self.args_bytes > self.command_bytes_max;
                 self.bulk = Some(bytes);
                 bytes

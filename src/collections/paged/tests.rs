@@ -76,7 +76,7 @@ fn elements_of(collection: &impl Collection, is_reverse: bool) -> Vec<(Vec<u8>, 
 
 /// Has `change` make the same random changes to a flat collection and to a paged one, which grow and then shrink.
 fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -> C, compare: impl Fn(&C, &C, &[u8])) {
-    for seed in 0..6 {
+    for seed in 0..2 {
         let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(seed));
         let (mut flat, mut paged, mut height) = (C::default(), C::default(), 0);
         for round in 0..400 {

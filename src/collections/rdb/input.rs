@@ -5,6 +5,8 @@ use std::borrow::Cow;
 /// Why an object is no value here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unreadable {
+    /// Of the dump around the object.
+    WrongChecksum,
     Malformed,
     /// Such as a stream.
     OtherType,

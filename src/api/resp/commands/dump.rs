@@ -15,9 +15,11 @@ use crate::api::resp::faulty::{BUSY_KEY, Unless};
 use crate::api::resp::operation::{Answer, PagedView, View, Workspace};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
+use crate::collections::Form;
 use crate::collections::rdb::{self, Unreadable};
+use crate::store::transaction::TRANSACTION_BYTES_MAX;
 use crate::store::update::{Change, Condition, Update, Verdict};
-use crate::types::{InvalidInput, Value};
+use crate::types::{Expiry, InvalidInput, Key, Value};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
@@ -32,6 +34,10 @@ static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 /// What every Redis since 2.6 reads. Sorted sets need Redis 4, whatever this says.
 const VERSION: u16 = 6;
+/// By how much the dump of a string is longer than that.
+const FRAME_BYTES_MAX: usize = 16;
+/// The first byte of such a dump.
+const STRING_TYPE: u8 = 0;
 
 const OK_OR_BUSY_KEY: &Answer = &Answer::of(|outcome, reply| match outcome.verdict {
     Verdict::ConditionFailed => reply.error(BUSY_KEY),
@@ -98,20 +104,54 @@ fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         }
         place += 1;
     }
-    match restored(args, since, limits) {
-        Ok(value) => Ok(Request::write(key, Update { condition, change: Change::Put(value) }, answer)),
-        Err(refusal) if condition == Condition::Always => Err(refusal),
-        Err(refusal) => Ok(Request::faulty(key, refusal, Unless::Present)),
-    }
+    let value = |expires| Ok((undump(args.at(3), limits.value_bytes_max), expires));
+    let refusal = match expiry_of(args, since, limits).and_then(value) {
+        Ok((Ok(value), expires)) => {
+            return Ok(Request::write(key, Update { condition, change: Change::Put(value.expiring(expires)) }, answer));
+        }
+        Ok((Err(Unreadable::TooLarge { .. }), expires)) if args.at(3).first() != Some(&STRING_TYPE) => {
+            return Ok(restore_large(key, args.at(3).to_vec(), expires, condition == Condition::Always));
+        }
+        Ok((Err(why), _)) => refusal_of(why, limits.value_bytes_max),
+        Err(refusal) => refusal,
+    };
+    if condition == Condition::Always { Err(refusal) } else { Ok(Request::faulty(key, refusal, Unless::Present)) }
 }
 
-fn restored(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Value, Refusal> {
-    let expires = match integer(args.at(2))? {
-        0 => None,
-        ..0 => return Err(Refusal::new("ERR Invalid TTL value, must be >= 0")),
-        millis => Some(expiry("restore", millis, Unit::Millis, since, limits)?),
-    };
-    Ok(undump(args.at(3), limits.value_bytes_max)?.expiring(expires))
+/// Of a collection that is too large for one value.
+fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: bool) -> Request {
+    Request::edit(key, dumped.len(), move |key, work, reply| {
+        if !replaces && work.scratch.get(key).is_some() {
+            reply.error(BUSY_KEY);
+            return Ok(());
+        }
+        work.take_time_for_many()?;
+        work.budget.pay(restore_steps(dumped.len()))?;
+        let flat = match undump(&dumped, TRANSACTION_BYTES_MAX) {
+            Ok(flat) => flat,
+            Err(Unreadable::TooLarge { .. }) => {
+                let why =
+                    format!("RESTORE takes a collection of at most {TRANSACTION_BYTES_MAX} bytes; nothing was written");
+                return Err(ApiError::TooLarge(why).into());
+            }
+            Err(why) => {
+                reply.refusal(&refusal_of(why, TRANSACTION_BYTES_MAX));
+                return Ok(());
+            }
+        };
+        let value = work.value_of(&Form::flat(&flat).unwrap_or_default(), flat.kind(), true)?;
+        work.scratch.put(key, Some(value.expiring(expires)));
+        reply.ok();
+        Ok(())
+    })
+}
+
+fn expiry_of(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Option<Expiry>, Refusal> {
+    match integer(args.at(2))? {
+        0 => Ok(None),
+        ..0 => Err(Refusal::new("ERR Invalid TTL value, must be >= 0")),
+        millis => expiry("restore", millis, Unit::Millis, since, limits).map(Some),
+    }
 }
 
 fn check_use(is_frequency: bool, count: i64) -> Result<(), Refusal> {
@@ -124,20 +164,22 @@ fn check_use(is_frequency: bool, count: i64) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The value in what `DUMP` answered, here or in Redis.
-fn undump(dumped: &[u8], value_bytes_max: usize) -> Result<Value, Refusal> {
+/// The value in what `DUMP` answered, here or in Redis. The time that it takes goes by `bytes_max`.
+fn undump(dumped: &[u8], bytes_max: usize) -> Result<Value, Unreadable> {
+    if dumped.len() > bytes_max.saturating_add(FRAME_BYTES_MAX) {
+        return Err(Unreadable::TooLarge { bytes: dumped.len() });
+    }
     let whole = dumped.split_last_chunk::<8>().filter(|(all, sum)| CHECKSUM.checksum(all) == u64::from_le_bytes(**sum));
-    let object = whole.and_then(|(all, _)| all.split_last_chunk::<2>());
-    let Some((object, _)) = object else {
-        return Err(Refusal::new("ERR DUMP payload version or checksum are wrong"));
-    };
-    match rdb::read(object, value_bytes_max) {
-        Ok((kind, bytes)) => Ok(Value::from(bytes).of_kind(kind)),
-        Err(Unreadable::Malformed) => Err(Refusal::new("ERR Bad data format")),
-        Err(Unreadable::OtherType) => Err(Refusal::new("ERR Bad data format: this type cannot be restored here")),
-        Err(Unreadable::TooLarge { bytes }) => {
-            Err(ApiError::from(InvalidInput::ValueTooLarge { bytes, max: value_bytes_max }).into())
-        }
+    let (object, _) = whole.and_then(|(all, _)| all.split_last_chunk::<2>()).ok_or(Unreadable::WrongChecksum)?;
+    rdb::read(object, bytes_max).map(|(kind, bytes)| Value::from(bytes).of_kind(kind))
+}
+
+fn refusal_of(why: Unreadable, max: usize) -> Refusal {
+    match why {
+        Unreadable::WrongChecksum => Refusal::new("ERR DUMP payload version or checksum are wrong"),
+        Unreadable::Malformed => Refusal::new("ERR Bad data format"),
+        Unreadable::OtherType => Refusal::new("ERR Bad data format: this type cannot be restored here"),
+        Unreadable::TooLarge { bytes } => ApiError::from(InvalidInput::ValueTooLarge { bytes, max }).into(),
     }
 }
 

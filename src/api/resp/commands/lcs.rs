@@ -19,7 +19,7 @@ pub(super) static COMMANDS: &[Spec] = &[
 
 /// What to answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum LcsForm {
     Text,
     Length,
     /// Where they are in both values.
@@ -67,9 +67,9 @@ fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             let why = "ERR If you want both the length and indexes, please just use IDX.";
             return Err(Refusal::new(why));
         }
-        (true, _) => Form::Length,
-        (_, true) => Form::Places { run_min, with_lengths },
-        _ => Form::Text,
+        (true, _) => LcsForm::Length,
+        (_, true) => LcsForm::Places { run_min, with_lengths },
+        _ => LcsForm::Text,
     };
     Ok(Request::query(keys.clone(), move |work, reply| {
         let [one, other] = keys.each_ref().map(|key| work.scratch.get(key).unwrap_or_default());
@@ -100,11 +100,11 @@ fn steps(one: &[u8], other: &[u8]) -> usize {
 
 impl Common {
     /// Takes as long as `one` and `other` have pairs of bytes, and one bit of memory for each.
-    fn of(one: &[u8], other: &[u8], form: Form, budget: &Budget) -> Result<Self, Stop> {
+    fn of(one: &[u8], other: &[u8], form: LcsForm, budget: &Budget) -> Result<Self, Stop> {
         budget.pay(steps(one, other))?;
         // Of each pair of beginnings: whether dropping the last byte of the first leaves more in common than dropping that of
         // the second.
-        let mut drops_first = Bits::new(if form == Form::Length { 0 } else { one.len() * other.len() });
+        let mut drops_first = Bits::new(if form == LcsForm::Length { 0 } else { one.len() * other.len() });
         // How much the beginnings of `other` have in common with that of `one`.
         let mut lengths = vec![0_u32; other.len() + 1];
         for (row, byte) in one.iter().enumerate() {
@@ -122,7 +122,7 @@ impl Common {
             }
         }
         let mut common = Self { length: lengths.last().map_or(0, |length| *length as usize), ..Self::default() };
-        if form != Form::Length {
+        if form != LcsForm::Length {
             common.trace(one, other, &drops_first);
         }
         Ok(common)
@@ -152,11 +152,11 @@ impl Common {
         }
     }
 
-    fn answer(&self, form: Form, reply: &mut Reply<'_>) {
+    fn answer(&self, form: LcsForm, reply: &mut Reply<'_>) {
         let (run_min, with_lengths) = match form {
-            Form::Text => return reply.bulk(&self.text),
-            Form::Length => return reply.count(self.length),
-            Form::Places { run_min, with_lengths } => (run_min, with_lengths),
+            LcsForm::Text => return reply.bulk(&self.text),
+            LcsForm::Length => return reply.count(self.length),
+            LcsForm::Places { run_min, with_lengths } => (run_min, with_lengths),
         };
         let length = |run: &RangeInclusive<usize>| run.end() - run.start() + 1;
         let runs = self.runs.iter().filter(|(run, _)| length(run) >= run_min);
@@ -204,9 +204,9 @@ mod tests {
 
     use super::*;
 
-    const ALL: Form = Form::Places { run_min: 0, with_lengths: false };
+    const ALL: LcsForm = LcsForm::Places { run_min: 0, with_lengths: false };
 
-    fn of(one: &[u8], other: &[u8], form: Form) -> Common {
+    fn of(one: &[u8], other: &[u8], form: LcsForm) -> Common {
         Common::of(one, other, form, &Budget::of_steps(usize::MAX)).unwrap()
     }
 
@@ -240,7 +240,7 @@ mod tests {
             let (one, other) = (one.as_bytes(), other.as_bytes());
             let common = of(one, other, ALL);
             prop_assert_eq!(common.length, length(one, other));
-            prop_assert_eq!(of(one, other, Form::Length).length, common.length);
+            prop_assert_eq!(of(one, other, LcsForm::Length).length, common.length);
             for (value, which) in [(one, 0), (other, 1)] {
                 let runs = common.runs.iter().rev().map(|run| if which == 0 { &run.0 } else { &run.1 });
                 let told: Vec<u8> = runs.flat_map(|run| value[run.clone()].iter().copied()).collect();

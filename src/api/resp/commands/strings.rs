@@ -55,9 +55,9 @@ pub(super) const STRING_BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// Where the option stands that says how long a value lives. It may be repeated, and then the last one counts.
 #[derive(Default)]
-struct Life(Option<usize>);
+struct SetLifetime(Option<usize>);
 
-impl Life {
+impl SetLifetime {
     /// Takes the option at `place`, which is a time or the `word` for none, and tells how many arguments that were.
     fn take(&mut self, args: Args<'_>, place: usize, word: &str) -> Result<usize, Refusal> {
         let is_time = ["EX", "PX", "EXAT", "PXAT"].iter().any(|name| args.is(place, name)) && place + 1 < args.len();
@@ -70,7 +70,7 @@ impl Life {
 fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let value = limits.value(args.at(2))?;
-    let (mut condition, mut answer, mut life) = (Condition::Always, Answer::OK_OR_NIL, Life::default());
+    let (mut condition, mut answer, mut life) = (Condition::Always, Answer::OK_OR_NIL, SetLifetime::default());
     let mut place = 3;
     while place < args.len() {
         place += if let Some((asked, taken)) = condition_at(args, place, limits)? {
@@ -116,7 +116,7 @@ fn condition_at(args: Args<'_>, place: usize, limits: Limits<'_>) -> Result<Opti
 
 fn get_expiring(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
-    let (mut life, mut place) = (Life::default(), 2);
+    let (mut life, mut place) = (SetLifetime::default(), 2);
     while place < args.len() {
         place += life.take(args, place, "PERSIST")?;
     }

@@ -5,7 +5,7 @@ use super::sorted_sets::{Scoring, number_steps};
 use super::sphere::GeoPoint;
 use super::typed::{Effort, read};
 use crate::api::resp::args::{Args, Limits, Refusal, syntax};
-use crate::api::resp::commands::spec::{O_LENGTH, ONE_KEY, Spec};
+use crate::api::resp::commands::spec::{O_LOG, ONE_KEY, Spec};
 use crate::api::resp::reply::{LineReply, Reply};
 use crate::api::resp::request::Request;
 use crate::collections::SortedSet;
@@ -13,14 +13,14 @@ use crate::collections::SortedSet;
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("geoadd", -5, "write", ONE_KEY, add)
-        .about("geo", "3.2.0", O_LENGTH, "Adds members at given points, or moves them")
+        .about("geo", "3.2.0", O_LOG, "Adds members at given points, or moves them")
         .costs(number_steps),
     Spec::new("geopos", -2, "readonly", ONE_KEY, |a, l| each(a, l, coordinates, |reply| reply.nil_array()))
-        .about("geo", "3.2.0", O_LENGTH, "The longitude and latitude of members"),
+        .about("geo", "3.2.0", O_LOG, "The longitude and latitude of members"),
     Spec::new("geohash", -2, "readonly", ONE_KEY, |a, l| each(a, l, geohash, |reply| reply.nil()))
-        .about("geo", "3.2.0", O_LENGTH, "The geohashes of members"),
+        .about("geo", "3.2.0", O_LOG, "The geohashes of members"),
     Spec::new("geodist", -4, "readonly", ONE_KEY, distance)
-        .about("geo", "3.2.0", O_LENGTH, "The distance between two members"),
+        .about("geo", "3.2.0", O_LOG, "The distance between two members"),
 ];
 
 pub(super) fn read_point(options: &mut OptionReader<'_>) -> Result<GeoPoint, Refusal> {

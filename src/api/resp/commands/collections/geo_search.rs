@@ -6,9 +6,10 @@ use self::GeoSyntax::{AroundMember, AroundPoint, Keywords};
 use super::arguments::{OptionReader, double_or, magnitude, refuse};
 use super::geo::{coordinates, point_of, read_point, rounded_distance, unit_meters};
 use super::sphere::{GeoArea, GeoPoint};
-use super::typed::program;
+use super::typed::{HELD_ELEMENT_BYTES, Ran, program};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_LENGTH, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, SortedSet};
@@ -73,7 +74,7 @@ fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> 
             return refuse("could not decode requested zset member");
         }
         parsed?;
-        let found = search.find(&set, center.unwrap_or_default());
+        let found = search.find(&set, center.unwrap_or_default(), work)?;
         work.pay_each(4 * found.len())?;
         let Some(target) = &target else {
             search.answer(&set, &found, reply);
@@ -186,21 +187,24 @@ impl<'a> GeoSearch<'a> {
     }
 
     /// Distances in the unit that was asked for, and ranks.
-    fn find(&self, set: &SortedSet, center: GeoPoint) -> Vec<(f64, usize)> {
+    fn find(&self, set: &SortedSet, center: GeoPoint, work: &Workspace<'_>) -> Ran<Vec<(f64, usize)>> {
         let within = |score| Some(self.area?.distance(center, GeoPoint::of_score(score))? / self.unit_meters);
         let count = self.count.unwrap_or(usize::MAX);
         let (mut found, mut ranks) = (Vec::new(), 0..);
         set.walk(0..set.len(), false, |member| {
             found.extend(within(member.score).zip(ranks.next()));
-            if self.takes_any && found.len() >= count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            let is_over = self.takes_any && found.len() >= count
+                || work.check_collection(found.len() * HELD_ELEMENT_BYTES).is_err();
+            if is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
+        work.check_collection(found.len() * HELD_ELEMENT_BYTES)?;
         match self.is_descending {
             None if self.count.is_none() || self.takes_any => {}
             Some(true) => found.sort_by(|one, other| other.0.total_cmp(&one.0)),
             _ => found.sort_by(|one, other| one.0.total_cmp(&other.0)),
         }
         found.truncate(count);
-        found
+        Ok(found)
     }
 
     fn answer(&self, set: &SortedSet, found: &[(f64, usize)], reply: &mut Reply<'_>) {

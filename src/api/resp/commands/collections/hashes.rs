@@ -17,11 +17,11 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("hget", 3, "readonly", ONE_KEY, get)
         .about("hash", "2.0.0", O_LOG, "The value of a field"),
     Spec::new("hset", -4, "write", ONE_KEY, |a, l| set(a, l, "hset", |added, reply| reply.count(added)))
-        .about("hash", "2.0.0", O_LENGTH, "Sets fields"),
+        .about("hash", "2.0.0", O_LOG, "Sets fields"),
     Spec::new("hmset", -4, "write", ONE_KEY, |a, l| set(a, l, "hmset", |_, reply| reply.ok()))
-        .about("hash", "2.0.0", O_LENGTH, "Sets fields, as HSET does"),
+        .about("hash", "2.0.0", O_LOG, "Sets fields, as HSET does"),
     Spec::new("hsetnx", 4, "write", ONE_KEY, set_if_absent)
-        .about("hash", "2.0.0", O_LENGTH, "Sets a field, unless there is one"),
+        .about("hash", "2.0.0", O_LOG, "Sets a field, unless there is one"),
     Spec::new("hmget", -3, "readonly", ONE_KEY, get_each)
         .about("hash", "2.0.0", O_NAMES, "The values of fields"),
     Spec::new("hgetall", 2, "readonly", ONE_KEY, get_all)
@@ -31,7 +31,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("hvals", 2, "readonly", ONE_KEY, |a, l| column(a, l, |field| field.value))
         .about("hash", "2.0.0", O_LENGTH, "The values of all fields"),
     Spec::new("hdel", -3, "write", ONE_KEY, delete)
-        .about("hash", "2.0.0", O_LENGTH, "Deletes fields"),
+        .about("hash", "2.0.0", O_LOG, "Deletes fields"),
     Spec::new("hlen", 2, "readonly", ONE_KEY, length::<Hash>)
         .about("hash", "2.0.0", O_1, "How many fields there are"),
     Spec::new("hexists", 3, "readonly", ONE_KEY, |a, l| measure(a, l, |_| 1))
@@ -39,9 +39,9 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("hstrlen", 3, "readonly", ONE_KEY, |a, l| measure(a, l, <[u8]>::len))
         .about("hash", "3.2.0", O_LOG, "The length of a field's value"),
     Spec::new("hincrby", 4, "write", ONE_KEY, add)
-        .about("hash", "2.0.0", O_LENGTH, "Adds to the integer of a field"),
+        .about("hash", "2.0.0", O_LOG, "Adds to the integer of a field"),
     Spec::new("hincrbyfloat", 4, "write", ONE_KEY, add_float)
-        .about("hash", "2.6.0", O_LENGTH, "Adds to the number of a field, which may have a fraction")
+        .about("hash", "2.6.0", O_LOG, "Adds to the number of a field, which may have a fraction")
         .costs(|bytes| LARGE_ITEM_STEPS + 128 * bytes),
 ];
 

@@ -9,9 +9,9 @@ use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::collections::{Collection, Element, Set, SortedSet};
 
 /// Places of a collection, and whether to go through them downward.
-pub(super) type Span = (Range<usize>, bool);
+pub(super) type Listed = (Range<usize>, bool);
 
-pub(super) fn all_of(collection: &impl Collection) -> Span {
+pub(super) fn all_of(collection: &impl Collection) -> Listed {
     (0..collection.len(), false)
 }
 
@@ -24,7 +24,7 @@ pub(super) fn directed(places: Range<usize>, is_reverse: bool) -> impl ExactSize
 /// Answers each element at `places`. It ends once the reply is too long, for which the caller has to [check](super::typed::check_listed).
 pub(super) fn list_each(
     from: &impl Collection,
-    (places, is_reverse): Span,
+    (places, is_reverse): Listed,
     reply: &mut Reply<'_>,
     answer: impl Fn(Element<'_>, &mut Reply<'_>),
 ) {
@@ -35,7 +35,7 @@ pub(super) fn list_each(
     });
 }
 
-pub(super) fn names(from: &impl Collection, span: Span, reply: &mut Reply<'_>) {
+pub(super) fn names(from: &impl Collection, span: Listed, reply: &mut Reply<'_>) {
     reply.array(span.0.len());
     list_each(from, span, reply, |element, reply| reply.bulk(element.name));
 }
@@ -57,7 +57,7 @@ pub(super) fn members(set: &Set, reply: &mut Reply<'_>) {
     }
 }
 
-pub(super) fn scored(set: &SortedSet, span: Span, with_scores: bool, reply: &mut Reply<'_>) {
+pub(super) fn scored(set: &SortedSet, span: Listed, with_scores: bool, reply: &mut Reply<'_>) {
     if !with_scores {
         return names(set, span, reply);
     }

@@ -3,11 +3,11 @@
 use std::ops::{ControlFlow, Range};
 
 use super::arguments::{Indexes, OptionReader, at_least, magnitude, or_unlimited, refuse, signed_count};
-use super::listing::{Span, all_of, directed, names};
+use super::listing::{Listed, all_of, directed, names};
 use super::typed::{Adds, Effort, edit, length, read};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
-use crate::api::resp::commands::spec::{O_1, O_ANSWERED, O_LENGTH, ONE_KEY, Spec};
+use crate::api::resp::commands::spec::{O_1, O_ANSWERED, O_LENGTH, O_LOG, ONE_KEY, Spec};
 use crate::api::resp::reply::REPLY_BYTES_MAX;
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, List};
@@ -15,25 +15,25 @@ use crate::collections::{Collection as _, List};
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("lpush", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::First, true))
-        .about("list", "1.0.0", O_LENGTH, "Adds elements at the head"),
+        .about("list", "1.0.0", O_LOG, "Adds elements at the head"),
     Spec::new("rpush", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::Last, true))
-        .about("list", "1.0.0", O_LENGTH, "Adds elements at the tail"),
+        .about("list", "1.0.0", O_LOG, "Adds elements at the tail"),
     Spec::new("lpushx", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::First, false))
-        .about("list", "2.2.0", O_LENGTH, "Adds elements at the head, if there is a list"),
+        .about("list", "2.2.0", O_LOG, "Adds elements at the head, if there is a list"),
     Spec::new("rpushx", -3, "write", ONE_KEY, |a, l| push(a, l, Extremity::Last, false))
-        .about("list", "2.2.0", O_LENGTH, "Adds elements at the tail, if there is a list"),
+        .about("list", "2.2.0", O_LOG, "Adds elements at the tail, if there is a list"),
     Spec::new("llen", 2, "readonly", ONE_KEY, length::<List>)
         .about("list", "1.0.0", O_1, "How many elements there are"),
     Spec::new("lrange", 4, "readonly", ONE_KEY, range)
         .about("list", "1.0.0", O_ANSWERED, "The elements from one index to another"),
     Spec::new("lindex", 3, "readonly", ONE_KEY, get)
-        .about("list", "1.0.0", O_1, "The element at an index"),
+        .about("list", "1.0.0", O_LOG, "The element at an index"),
     Spec::new("lset", 4, "write", ONE_KEY, set)
-        .about("list", "1.0.0", O_LENGTH, "Replaces the element at an index"),
+        .about("list", "1.0.0", O_LOG, "Replaces the element at an index"),
     Spec::new("linsert", 5, "write", ONE_KEY, insert)
         .about("list", "2.2.0", O_LENGTH, "Adds an element before or after another"),
     Spec::new("ltrim", 4, "write", ONE_KEY, trim)
-        .about("list", "1.0.0", O_LENGTH, "Keeps only the elements from one index to another"),
+        .about("list", "1.0.0", O_LOG, "Keeps only the elements from one index to another"),
     Spec::new("lrem", 4, "write", ONE_KEY, remove)
         .about("list", "1.0.0", O_LENGTH, "Removes elements that equal a given one"),
     Spec::new("lpos", -3, "readonly", ONE_KEY, position)
@@ -108,7 +108,7 @@ fn set(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// The places of the elements that equal `wanted`: up to `count` of them, after `skipped` others.
-fn places_of(list: &List, wanted: &[u8], (places, is_reverse): Span, skipped: usize, count: usize) -> Vec<usize> {
+fn places_of(list: &List, wanted: &[u8], (places, is_reverse): Listed, skipped: usize, count: usize) -> Vec<usize> {
     let (mut found, mut equal, mut each_place) = (Vec::new(), 0, directed(places.clone(), is_reverse));
     list.walk(places, is_reverse, |element| {
         let place = each_place.next().filter(|_| element.name == wanted);

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 
 use super::arguments::{magnitude, pop_count, refuse, signed_count};
 use super::listing::bounded_bulk;
-use super::typed::{Adds, Ran, edit, query};
+use super::typed::{Adds, HELD_ELEMENT_BYTES, Ran, edit, query};
 use crate::api::resp::args::{Args, Limits, Refusal, syntax};
-use crate::api::resp::commands::spec::{O_ANSWERED, O_LENGTH, ONE_KEY, Spec};
+use crate::api::resp::commands::spec::{O_ANSWERED, O_LOG, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::{Reply, check_reply_bytes};
 use crate::api::resp::request::Request;
@@ -15,7 +15,7 @@ use crate::collections::{Collection, Hash, Set, SortedSet};
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("spop", -2, "write", ONE_KEY, pop)
-        .about("set", "1.0.0", O_LENGTH, "Takes random members"),
+        .about("set", "1.0.0", O_LOG, "Takes random members"),
     Spec::new("srandmember", -2, "readonly", ONE_KEY, random_members)
         .about("set", "1.0.0", O_ANSWERED, "Random members"),
     Spec::new("hrandfield", -2, "readonly", ONE_KEY, random_fields)
@@ -36,6 +36,7 @@ fn below(bound: usize, work: &mut Workspace<'_>) -> usize {
 
 /// Up to `count` different places: the beginning of a shuffle, which remembers only the places that it has swapped.
 fn distinct(length: usize, count: usize, work: &mut Workspace<'_>) -> Ran<Vec<usize>> {
+    work.check_collection(count.min(length) * HELD_ELEMENT_BYTES)?;
     work.pay_each(2 * count.min(length))?;
     if count >= length {
         return Ok((0..length).collect());

@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::arguments::{OptionReader, at_least, double_or, keys_at, pop_count, refuse};
-use super::listing::{Span, list_each, names, scored};
+use super::listing::{Listed, list_each, names, scored};
 use super::lists::Extremity::{First, Last};
 use super::lists::{Extremity, outermost, pushed};
 use super::typed::{Adds, Ran, check_listed, edit};
 use crate::api::resp::args::{Args, Limits, Refusal, syntax, wrong_arity};
-use crate::api::resp::commands::spec::{KeyPlaces, NO_KEY, O_LENGTH, ONE_KEY, Spec, TWO_KEYS};
+use crate::api::resp::commands::spec::{KeyPlaces, NO_KEY, O_LOG, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::operation::{Wait, Workspace};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
@@ -20,46 +20,46 @@ use crate::types::Key;
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("lpop", -2, "write", ONE_KEY, |a, l| pop_list(a, l, First))
-        .about("list", "1.0.0", O_LENGTH, "Takes elements from the head"),
+        .about("list", "1.0.0", O_LOG, "Takes elements from the head"),
     Spec::new("rpop", -2, "write", ONE_KEY, |a, l| pop_list(a, l, Last))
-        .about("list", "1.0.0", O_LENGTH, "Takes elements from the tail"),
+        .about("list", "1.0.0", O_LOG, "Takes elements from the tail"),
     Spec::new("blpop", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<List>(a, l, First))
-        .about("list", "2.0.0", O_LENGTH, "Takes the head of the first list that has one, or waits")
+        .about("list", "2.0.0", O_LOG, "Takes the head of the first list that has one, or waits")
         .blocking(),
     Spec::new("brpop", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<List>(a, l, Last))
-        .about("list", "2.0.0", O_LENGTH, "Takes the tail of the first list that has one, or waits")
+        .about("list", "2.0.0", O_LOG, "Takes the tail of the first list that has one, or waits")
         .blocking(),
     Spec::new("lmpop", -4, "write", NO_KEY, |a, l| pop_first::<List>(a, l, None))
-        .about("list", "7.0.0", O_LENGTH, "Takes elements from the first list that has any")
+        .about("list", "7.0.0", O_LOG, "Takes elements from the first list that has any")
         .counts_keys(1),
     Spec::new("blmpop", -5, "write", NO_KEY, |a, l| pop_first::<List>(a, l, Some(a.at(1))))
-        .about("list", "7.0.0", O_LENGTH, "Takes elements from the first list that has any, or waits")
+        .about("list", "7.0.0", O_LOG, "Takes elements from the first list that has any, or waits")
         .counts_keys(2).blocking(),
     Spec::new("lmove", 5, "write", TWO_KEYS, |a, l| move_one(a, l, ends(a)?, None))
-        .about("list", "6.2.0", O_LENGTH, "Moves an element from one list to another"),
+        .about("list", "6.2.0", O_LOG, "Moves an element from one list to another"),
     Spec::new("blmove", 6, "write", TWO_KEYS, |a, l| move_one(a, l, ends(a)?, Some(a.at(5))))
-        .about("list", "6.2.0", O_LENGTH, "Moves an element from one list to another, or waits")
+        .about("list", "6.2.0", O_LOG, "Moves an element from one list to another, or waits")
         .blocking(),
     Spec::new("rpoplpush", 3, "write", TWO_KEYS, |a, l| move_one(a, l, (Last, First), None))
-        .about("list", "1.2.0", O_LENGTH, "Moves the tail of one list to the head of another"),
+        .about("list", "1.2.0", O_LOG, "Moves the tail of one list to the head of another"),
     Spec::new("brpoplpush", 4, "write", TWO_KEYS, |a, l| move_one(a, l, (Last, First), Some(a.at(3))))
-        .about("list", "2.2.0", O_LENGTH, "Moves the tail of one list to the head of another, or waits")
+        .about("list", "2.2.0", O_LOG, "Moves the tail of one list to the head of another, or waits")
         .blocking(),
     Spec::new("zpopmin", -2, "write", ONE_KEY, |a, l| pop_sorted(a, l, First))
-        .about("sorted-set", "5.0.0", O_LENGTH, "Takes the members with the lowest scores"),
+        .about("sorted-set", "5.0.0", O_LOG, "Takes the members with the lowest scores"),
     Spec::new("zpopmax", -2, "write", ONE_KEY, |a, l| pop_sorted(a, l, Last))
-        .about("sorted-set", "5.0.0", O_LENGTH, "Takes the members with the highest scores"),
+        .about("sorted-set", "5.0.0", O_LOG, "Takes the members with the highest scores"),
     Spec::new("bzpopmin", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<SortedSet>(a, l, First))
-        .about("sorted-set", "5.0.0", O_LENGTH, "Takes the lowest member of the first set that has one, or waits")
+        .about("sorted-set", "5.0.0", O_LOG, "Takes the lowest member of the first set that has one, or waits")
         .blocking(),
     Spec::new("bzpopmax", -3, "write", ALL_BUT_LAST, |a, l| wait_for_one::<SortedSet>(a, l, Last))
-        .about("sorted-set", "5.0.0", O_LENGTH, "Takes the highest member of the first set that has one, or waits")
+        .about("sorted-set", "5.0.0", O_LOG, "Takes the highest member of the first set that has one, or waits")
         .blocking(),
     Spec::new("zmpop", -4, "write", NO_KEY, |a, l| pop_first::<SortedSet>(a, l, None))
-        .about("sorted-set", "7.0.0", O_LENGTH, "Takes members from the first set that has any")
+        .about("sorted-set", "7.0.0", O_LOG, "Takes members from the first set that has any")
         .counts_keys(1),
     Spec::new("bzmpop", -5, "write", NO_KEY, |a, l| pop_first::<SortedSet>(a, l, Some(a.at(1))))
-        .about("sorted-set", "7.0.0", O_LENGTH, "Takes members from the first set that has any, or waits")
+        .about("sorted-set", "7.0.0", O_LOG, "Takes members from the first set that has any, or waits")
         .counts_keys(2).blocking(),
 ];
 
@@ -121,7 +121,7 @@ fn ends(args: Args<'_>) -> Result<(Extremity, Extremity), Refusal> {
 }
 
 /// Saves `from` without up to `count` elements, and returns their places, the outermost first.
-fn take<C: Poppable>(from: &C, key: &Key, end: Extremity, count: usize, work: &mut Workspace<'_>) -> Ran<Span> {
+fn take<C: Poppable>(from: &C, key: &Key, end: Extremity, count: usize, work: &mut Workspace<'_>) -> Ran<Listed> {
     let places = outermost(from.len(), end, count);
     if !places.is_empty() {
         work.pay_each(places.len())?;

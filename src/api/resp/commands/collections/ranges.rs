@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use self::RangeBy::{Name, Rank, Score};
 use super::arguments::{Indexes, OptionReader, lenient_double, refuse};
-use super::listing::{Span, scored};
-use super::typed::{Adds, Effort, edit, program, read};
+use super::listing::{Listed, scored};
+use super::typed::{Adds, Effort, HELD_ELEMENT_BYTES, edit, program, read};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_ANSWERED, O_LENGTH, O_LOG, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::request::Request;
@@ -152,7 +152,7 @@ impl RangeQuery {
         Ok(Self { range, is_reverse, with_scores, skipped, count_max })
     }
 
-    fn span(&self, set: &SortedSet) -> Span {
+    fn span(&self, set: &SortedSet) -> Listed {
         let all = self.range.of(set);
         let skipped = self.skipped.min(all.len());
         let count = self.count_max.min(all.len() - skipped);
@@ -179,7 +179,7 @@ fn store(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         let set = work.open_to_change(&from)?;
         let (ranks, _) = asked.span(&set);
         work.pay_each(ranks.len())?;
-        work.check_collection(ranks.len() * size_of::<(f64, &[u8])>())?;
+        work.check_collection(ranks.len() * HELD_ELEMENT_BYTES)?;
         let entries = ranks.map(|rank| set.entry(rank));
         work.store(&to, &SortedSet::default().with(entries), "zrangestore", reply)
     });

@@ -11,7 +11,7 @@ use crate::api::budget::copy_steps;
 use crate::api::glob::Glob;
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
 use crate::api::resp::commands::database::cursor;
-use crate::api::resp::commands::spec::{O_LENGTH, ONE_KEY, Spec};
+use crate::api::resp::commands::spec::{O_ANSWERED, ONE_KEY, Spec};
 use crate::api::resp::numbers::shortest;
 use crate::api::resp::operation::Workspace;
 
@@ -21,11 +21,11 @@ use crate::collections::{Collection, Element, Form, Hash, Set, SortedSet};
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("hscan", -3, "readonly", ONE_KEY, |a, l| scan::<Hash>(a, l, Some(|field| field.value.to_vec())))
-        .about("hash", "2.8.0", O_LENGTH, "Some fields with their values, and where to go on"),
+        .about("hash", "2.8.0", O_ANSWERED, "Some fields with their values, and where to go on"),
     Spec::new("sscan", -3, "readonly", ONE_KEY, |a, l| scan::<Set>(a, l, None))
-        .about("set", "2.8.0", O_LENGTH, "Some members, and where to go on"),
+        .about("set", "2.8.0", O_ANSWERED, "Some members, and where to go on"),
     Spec::new("zscan", -3, "readonly", ONE_KEY, |a, l| scan::<SortedSet>(a, l, Some(|member| shortest(member.score).as_bytes().to_vec())))
-        .about("sorted-set", "2.8.0", O_LENGTH, "Some members with their scores, and where to go on"),
+        .about("sorted-set", "2.8.0", O_ANSWERED, "Some members with their scores, and where to go on"),
 ];
 
 /// How many checksums there are.

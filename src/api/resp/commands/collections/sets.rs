@@ -11,9 +11,9 @@ use crate::collections::{Collection as _, Set};
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("sadd", -3, "write", ONE_KEY, add)
-        .about("set", "1.0.0", O_LENGTH, "Adds members"),
+        .about("set", "1.0.0", O_LOG, "Adds members"),
     Spec::new("srem", -3, "write", ONE_KEY, remove)
-        .about("set", "1.0.0", O_LENGTH, "Removes members"),
+        .about("set", "1.0.0", O_LOG, "Removes members"),
     Spec::new("scard", 2, "readonly", ONE_KEY, length::<Set>)
         .about("set", "1.0.0", O_1, "How many members there are"),
     Spec::new("smembers", 2, "readonly", ONE_KEY, |a, l| read(a, l, Effort::ALL, |set, _, reply| members(set, reply)))
@@ -23,7 +23,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("smismember", -3, "readonly", ONE_KEY, contains_each)
         .about("set", "6.2.0", O_NAMES, "Whether there are such members"),
     Spec::new("smove", 4, "write", TWO_KEYS, move_member)
-        .about("set", "1.0.0", O_LENGTH, "Moves a member from one set to another"),
+        .about("set", "1.0.0", O_LOG, "Moves a member from one set to another"),
 ];
 
 fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {

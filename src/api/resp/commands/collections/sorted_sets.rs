@@ -6,7 +6,7 @@ use super::arguments::{OptionReader, double, refuse};
 use super::typed::{Adds, ELEMENT_STEPS, Effort, edit, length, pass_steps, read};
 use crate::api::budget::Stop;
 use crate::api::resp::args::{Args, Limits, Refusal, syntax, wrong_arity};
-use crate::api::resp::commands::spec::{O_1, O_LENGTH, ONE_KEY, Spec};
+use crate::api::resp::commands::spec::{O_1, O_LOG, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
@@ -15,22 +15,22 @@ use crate::collections::{Collection as _, SortedSet};
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
     Spec::new("zadd", -4, "write", ONE_KEY, |a, l| add(a, l, false))
-        .about("sorted-set", "1.2.0", O_LENGTH, "Adds members, or changes their scores")
+        .about("sorted-set", "1.2.0", O_LOG, "Adds members, or changes their scores")
         .costs(number_steps),
     Spec::new("zincrby", 4, "write", ONE_KEY, |a, l| add(a, l, true))
-        .about("sorted-set", "1.2.0", O_LENGTH, "Adds to the score of a member"),
+        .about("sorted-set", "1.2.0", O_LOG, "Adds to the score of a member"),
     Spec::new("zrem", -3, "write", ONE_KEY, remove)
-        .about("sorted-set", "1.2.0", O_LENGTH, "Removes members"),
+        .about("sorted-set", "1.2.0", O_LOG, "Removes members"),
     Spec::new("zcard", 2, "readonly", ONE_KEY, length::<SortedSet>)
         .about("sorted-set", "1.2.0", O_1, "How many members there are"),
     Spec::new("zscore", 3, "readonly", ONE_KEY, |a, l| read(a, l, Effort::Pass, scores))
-        .about("sorted-set", "1.2.0", O_LENGTH, "The score of a member"),
+        .about("sorted-set", "1.2.0", O_LOG, "The score of a member"),
     Spec::new("zmscore", -3, "readonly", ONE_KEY, each_score)
-        .about("sorted-set", "6.2.0", O_LENGTH, "The scores of members"),
+        .about("sorted-set", "6.2.0", O_LOG, "The scores of members"),
     Spec::new("zrank", -3, "readonly", ONE_KEY, |a, l| rank(a, l, false))
-        .about("sorted-set", "2.0.0", O_LENGTH, "How many members come before a given one"),
+        .about("sorted-set", "2.0.0", O_LOG, "How many members come before a given one"),
     Spec::new("zrevrank", -3, "readonly", ONE_KEY, |a, l| rank(a, l, true))
-        .about("sorted-set", "2.0.0", O_LENGTH, "How many members come after a given one"),
+        .about("sorted-set", "2.0.0", O_LOG, "How many members come after a given one"),
 ];
 
 /// What it takes to parse a command that is full of numbers.

@@ -19,6 +19,11 @@ use crate::types::{Key, Value};
 /// What it takes to find, sort or answer one element.
 pub(super) const ELEMENT_STEPS: usize = 256;
 
+/// What an element that a command holds takes in memory, beside its bytes.
+pub(super) const HELD_ELEMENT_BYTES: usize = 48;
+/// A command that deals with more at once gets the time of a large transaction.
+const ELEMENTS_IN_USUAL_TIME: usize = 4_096;
+
 /// Why a command ends early.
 pub(super) enum Halt {
     /// This is its answer, and its transaction goes on.
@@ -92,21 +97,24 @@ impl Workspace<'_> {
     /// Pays for sorting, hashing or answering all of it, which keeps all of it in memory.
     pub(super) fn pay_all(&self, collection: &impl Collection) -> Ran {
         let bytes = collection.form().weight();
-        self.check_collection(bytes)?;
+        self.check_collection(bytes + collection.len() * HELD_ELEMENT_BYTES)?;
         self.pay_each(collection.len())?;
         Ok(self.budget.pay(bytes)?)
     }
 
     pub(super) fn pay_each(&self, elements: usize) -> Ran {
+        if elements > ELEMENTS_IN_USUAL_TIME {
+            self.take_time_for_many()?;
+        }
         Ok(self.budget.pay(elements.saturating_mul(ELEMENT_STEPS))?)
     }
 
-    /// Refuses to have a collection of so many bytes in memory at once.
+    /// Refuses to have elements of so many bytes in memory at once.
     pub(super) fn check_collection(&self, bytes: usize) -> Ran {
         if bytes > FOUND_BYTES_MAX {
             return Err(ApiError::TooLarge(format!(
-                "this command holds whole collections in memory, of {FOUND_BYTES_MAX} bytes at most; nothing was written: read \
-                 the collection in ranges or by a scan"
+                "the elements that this command holds in memory would exceed {FOUND_BYTES_MAX} bytes; nothing was written: \
+                 take fewer at once, in ranges or by a scan"
             ))
             .into());
         }
