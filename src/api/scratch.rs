@@ -288,7 +288,8 @@ impl Scratch {
         let mut changes = Vec::new();
         for (key, cell) in self.cells.iter().filter(|(_, cell)| cell.is_written) {
             let Some(life) = cell.now.as_ref().and_then(|row| life_of(&row.value)) else { continue };
-            if cell.life != Some(life) {
+            // What a key held that was not read is only a guess.
+            if !cell.is_read || cell.life != Some(life) {
                 changes.push((life.anchor_key(), Change::Put(key.as_str().as_bytes().to_vec().into())));
             }
             changes.extend(self.pages.changes_of(life));
@@ -354,5 +355,16 @@ mod tests {
         let mut scratch = scratch(&[("a", late.clone())]);
         assert_eq!(scratch.get(&key("a")), Some(late.clone()));
         assert_eq!(scratch.update(&key("a"), &Update::read(), true).after.unwrap().value, late);
+    }
+
+    /// A copy that has missed a `RENAME` may show one life under both keys. Without its anchor, the renamed collection would be swept.
+    #[test]
+    fn a_head_that_comes_to_a_key_written_blindly_gets_its_anchor() {
+        let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).of_kind(Kind::List);
+        let mut scratch = scratch(&[("from", head.clone()), ("to", head)]);
+        let moved = scratch.get(&key("from"));
+        scratch.put(&key("from"), None);
+        scratch.put(&key("to"), moved);
+        assert_eq!(scratch.page_changes(), [(Life(9).anchor_key(), Change::Put("to".into()))]);
     }
 }

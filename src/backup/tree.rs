@@ -22,7 +22,7 @@ pub struct SavedTree {
     read: Arc<ReadPage>,
 }
 
-fn damaged(why: impl ToString) -> BackupError {
+fn damaged(why: impl std::fmt::Display) -> BackupError {
     BackupError::Damaged { object: "the collection".to_owned(), why: why.to_string() }
 }
 

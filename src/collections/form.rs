@@ -14,7 +14,7 @@ use crate::types::{Kind, Value};
 pub enum Form {
     /// One value holds all of it.
     Flat(Cells),
-    Paged(Paged),
+    Paged(Box<Paged>),
 }
 
 impl Default for Form {
@@ -29,7 +29,7 @@ impl Form {
         if !value.is_paged() {
             return Self::flat(value);
         }
-        Paged::open(value.kind(), value.clone().into_bytes(), &pages()).map(Self::Paged)
+        Paged::open(value.kind(), value.clone().into_bytes(), &pages()).map(Paged::into_form)
     }
 
     /// Opens a value that has no pages.
@@ -89,6 +89,12 @@ impl Form {
             }
             Self::Paged(paged) => paged.walk(kind, places, is_reverse, visit),
         }
+    }
+}
+
+impl Paged {
+    pub(super) fn into_form(self) -> Form {
+        Form::Paged(Box::new(self))
     }
 }
 

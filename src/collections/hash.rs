@@ -45,7 +45,7 @@ impl Hash {
         let pairs = pairs.into_iter();
         Self(match &self.0 {
             Form::Flat(cells) => Form::Flat(with_pairs(cells, pairs)),
-            Form::Paged(paged) => Form::Paged(paged.with_named(pairs.map(|(field, value)| (field, Some(value))))),
+            Form::Paged(paged) => paged.with_named(pairs.map(|(field, value)| (field, Some(value)))).into_form(),
         })
     }
 
@@ -55,7 +55,7 @@ impl Hash {
             Form::Flat(cells) => {
                 Form::Flat(cells.without(fields.filter_map(|field| find(cells, field).ok()).collect(), 2))
             }
-            Form::Paged(paged) => Form::Paged(paged.with_named(fields.map(|field| (field, None)))),
+            Form::Paged(paged) => paged.with_named(fields.map(|field| (field, None))).into_form(),
         })
     }
 }

@@ -35,7 +35,7 @@ impl List {
                 let inserted = elements.into_iter().map(|element| Splice::insert(start, element));
                 Form::Flat(cells.spliced(inserted.chain([Splice::remove(places)])))
             }
-            Form::Paged(paged) => Form::Paged(paged.spliced([places], elements)),
+            Form::Paged(paged) => paged.spliced([places], elements).into_form(),
         })
     }
 
@@ -52,7 +52,7 @@ impl List {
     fn without_all(&self, removed: impl Iterator<Item = Range<usize>> + Clone) -> Self {
         Self(match &self.0 {
             Form::Flat(cells) => Form::Flat(cells.spliced(removed.map(Splice::remove))),
-            Form::Paged(paged) => Form::Paged(paged.spliced(removed, [])),
+            Form::Paged(paged) => paged.spliced(removed, []).into_form(),
         })
     }
 }

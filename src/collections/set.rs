@@ -40,7 +40,7 @@ impl Set {
                 new.dedup();
                 Form::Flat(cells.spliced(new.iter().map(|(place, member)| Splice::insert(*place, member))))
             }
-            Form::Paged(paged) => Form::Paged(paged.with_named(members.map(|member| (member, Some(&[][..]))))),
+            Form::Paged(paged) => paged.with_named(members.map(|member| (member, Some(&[][..])))).into_form(),
         })
     }
 
@@ -50,7 +50,7 @@ impl Set {
             Form::Flat(cells) => {
                 Form::Flat(cells.without(members.filter_map(|member| find(cells, member).ok()).collect(), 1))
             }
-            Form::Paged(paged) => Form::Paged(paged.with_named(members.map(|member| (member, None)))),
+            Form::Paged(paged) => paged.with_named(members.map(|member| (member, None))).into_form(),
         })
     }
 

@@ -81,9 +81,9 @@ impl SortedSet {
         let entries = entries.into_iter().map(|(score, member)| (score + 0.0, member));
         Self(match &self.0 {
             Form::Flat(cells) => Form::Flat(with_entries(cells, entries.collect())),
-            Form::Paged(paged) => Form::Paged(
-                paged.with_scores(&entries.map(|(score, member)| (member, Some(score))).collect::<Vec<_>>()),
-            ),
+            Form::Paged(paged) => {
+                paged.with_scores(&entries.map(|(score, member)| (member, Some(score))).collect::<Vec<_>>()).into_form()
+            }
         })
     }
 
@@ -91,7 +91,7 @@ impl SortedSet {
         Self(match &self.0 {
             Form::Flat(cells) => Form::Flat(cells.without(ranks_in(cells, members).into_iter().flatten().collect(), 1)),
             Form::Paged(paged) => {
-                Form::Paged(paged.with_scores(&members.map(|member| (member, None)).collect::<Vec<_>>()))
+                paged.with_scores(&members.map(|member| (member, None)).collect::<Vec<_>>()).into_form()
             }
         })
     }
@@ -100,7 +100,7 @@ impl SortedSet {
         Self(match &self.0 {
             _ if ranks.len() >= self.len() => Form::default(),
             Form::Flat(cells) => Form::Flat(cells.spliced([Splice::remove(ranks)].into_iter())),
-            Form::Paged(paged) => Form::Paged(paged.without_ranks(ranks)),
+            Form::Paged(paged) => paged.without_ranks(ranks).into_form(),
         })
     }
 }

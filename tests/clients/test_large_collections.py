@@ -20,7 +20,7 @@ Command = tuple[Any, ...]
 SIZE = 6_000
 
 
-def ask(client: redis.Redis, command: Command) -> Any:
+def ask(client: redis.Redis, command: Command) -> object:
     try:
         return client.execute_command(*command)
     except redis.ResponseError as error:

@@ -43,6 +43,15 @@ async fn a_collection_outgrows_the_limit_of_a_value_and_shrinks_again() {
     assert_eq!(said(&node, "LTRIM copy 0 0; MEMORY USAGE copy; OBJECT ENCODING copy").await, "+OK :14 listpack");
 }
 
+/// A restore would refuse the collection that held it.
+#[tokio::test]
+async fn a_script_cannot_add_an_element_longer_than_a_value_and_loses_none_over_that() {
+    let node = Node::start().await;
+    let script = format!("redis.pcall('rpush','to',redis.call('lpop','from'):rep({}))", VALUE_BYTES_MAX + 1);
+    let answer = said(&node, &format!("RPUSH from x; EVAL {script} 0; LLEN from; LLEN to")).await;
+    assert!(answer.contains("more than value_size_max") && answer.ends_with(":1 :0"), "{answer}");
+}
+
 #[tokio::test]
 async fn replies_that_repeat_elements_are_bounded() {
     let (node, long) = (Node::start().await, "x".repeat(60_000));

@@ -7,7 +7,7 @@ use crate::api::budget::Stop;
 use crate::api::error::ApiError;
 use crate::collections::paged::PageSource;
 use crate::collections::{Form, Malformed};
-use crate::types::{Kind, Value};
+use crate::types::{InvalidInput, Kind, Value};
 
 /// So much is copied in the time that any command has.
 const USUAL_BYTES_MAX: usize = 256 * 1024;
@@ -24,6 +24,12 @@ impl Workspace<'_> {
             self.page_reader().write(writes);
         }
         Ok(value)
+    }
+
+    /// Ends the whole transaction where an element is too long, as one from a script or a dump can be.
+    pub(super) fn check_element(&self, bytes: usize) -> Result<(), ApiError> {
+        let max = self.scratch.value_bytes_max();
+        if bytes > max { Err(InvalidInput::ValueTooLarge { bytes, max }.into()) } else { Ok(()) }
     }
 
     /// Stops the command unless it has the time of a large transaction. It is then run again with that.

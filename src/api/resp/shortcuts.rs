@@ -161,7 +161,7 @@ impl Context {
             match self.compute(SMALL_STEPS_MAX, &deadline, work).await {
                 Ok(answered) => return self.with_room(answered),
                 Err(Stop::NeedsPages(missing)) => {
-                    Box::pin(Arc::make_mut(&mut pages).refill(*missing, &deadline)).await?
+                    Box::pin(Arc::make_mut(&mut pages).refill(*missing, &deadline)).await?;
                 }
                 Err(stop) => return Err(stop.error("the command", deadline.within)),
             }

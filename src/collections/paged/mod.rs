@@ -35,7 +35,7 @@ use self::changes::{Changes, ChangesBuilder};
 use self::flush::{Flush, NodeBounds, frees_much};
 use self::named::{name_and_value, named_cell};
 pub use self::names::{ANCHORS_PREFIX, Life, PAGES_PREFIX, upload_key};
-pub use self::node::{PageSource, TreeNode, WantedPage, children_of};
+pub use self::node::{ChildPage, PageSource, TreeNode, WantedPage, children_of};
 use self::scores::{score_and_member, scored_cell, sortable};
 use self::tree::Tree;
 use super::cells::{Cells, CellsBuilder, Malformed, narrow};
@@ -210,7 +210,7 @@ impl Paged {
     /// The head and the pages of a new life that holds these elements.
     pub(super) fn create<'a>(
         kind: Kind,
-        elements: impl Iterator<Item = Element<'a>> + Clone,
+        elements: &(impl Iterator<Item = Element<'a>> + Clone),
         life: Life,
         stamp: u64,
     ) -> (Bytes, PageWrites) {

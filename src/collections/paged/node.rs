@@ -120,10 +120,25 @@ pub trait PageSource {
     fn page(&self, wanted: WantedPage, is_kept: bool) -> Option<TreeNode>;
 }
 
-/// The numbers and stamps of a page's children, and whether these are leaves. Garbage has none.
-pub fn children_of(page: &Bytes) -> (Vec<(u64, [u8; STAMP_BYTES])>, bool) {
+/// A page below another.
+#[derive(Debug, Clone, Copy)]
+pub struct ChildPage {
+    pub page: u64,
+    pub stamp: [u8; STAMP_BYTES],
+    pub height: u8,
+    /// Of it and all below it.
+    pub bytes: u64,
+}
+
+/// The children of a page that is not above `height_max`. Garbage has none.
+pub fn children_of(page: &Bytes, height_max: u8) -> Vec<ChildPage> {
     let node = (page.len() > STAMP_BYTES).then(|| TreeNode::open(&page.slice(STAMP_BYTES..))).flatten();
-    let node = node.unwrap_or_default();
-    let children = (0..node.children()).map(|child| node.pointer(child));
-    (children.map(|child| (child.page, child.stamp.to_be_bytes())).collect(), node.height <= 1)
+    let node = node.filter(|node| node.height <= height_max).unwrap_or_default();
+    let child = |PagePointer { page, stamp, bytes, .. }| ChildPage {
+        page,
+        stamp: stamp.to_be_bytes(),
+        height: node.height - 1,
+        bytes,
+    };
+    (0..node.children()).map(|place| child(node.pointer(place))).collect()
 }

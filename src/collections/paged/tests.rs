@@ -54,7 +54,7 @@ impl PageShelf {
         let (mut left, mut seen): (Vec<_>, _) = (roots.chain(notes).collect(), BTreeSet::new());
         while let Some(page) = left.pop() {
             assert!(seen.insert(LIFE.page_key(page)), "page {page} is used twice");
-            left.extend(children_of(&rows[&LIFE.page_key(page)]).0.into_iter().map(|(child, _)| child));
+            left.extend(children_of(&rows[&LIFE.page_key(page)], u8::MAX).into_iter().map(|child| child.page));
         }
         rows.keys().filter(|key| key.as_str().starts_with(PAGES_PREFIX)).eq(&seen)
     }
@@ -93,7 +93,7 @@ fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -
                 Form::Flat(_) => {
                     shelf.rows.take();
                     let elements = (0..flat.len()).map(|place| flat.element(place));
-                    let (head, writes) = Paged::create(C::KIND, elements, LIFE, random.random());
+                    let (head, writes) = Paged::create(C::KIND, &elements, LIFE, random.random());
                     shelf.store(head, Some(writes))
                 }
                 Form::Paged(paged) if random.random_bool(0.5) => shelf.store(paged.to_head(true), None),

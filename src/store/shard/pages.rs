@@ -22,7 +22,7 @@ const KEEPERS_MAX: usize = 64;
 const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A reader's head is of about the time at which it began, so later versions of a page are of no use to it.
 const VERSIONS_MAX: usize = 3;
-const ANCHORS_PER_SCAN: usize = 1_024;
+const ROWS_PER_SCAN: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(in crate::store) struct PageState {
@@ -107,9 +107,9 @@ impl Shard {
             let mut anchors = Vec::new();
             self.scan(&KeyRange::new(ANCHORS_PREFIX, after.as_ref()), ScanFor::Agreed, usize::MAX, |anchor| {
                 anchors.push(anchor);
-                if anchors.len() < ANCHORS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if anchors.len() < ROWS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
-            let is_last = anchors.len() < ANCHORS_PER_SCAN;
+            let is_last = anchors.len() < ROWS_PER_SCAN;
             after = anchors.last().map(|anchor| anchor.key.clone());
             for anchor in anchors {
                 if self.is_owned(&anchor)? {
@@ -124,6 +124,16 @@ impl Shard {
                 return Ok((orphans, has_others));
             }
         }
+    }
+
+    /// Some keys of the pages that a life has here. Blocking.
+    pub(crate) fn some_pages_of(&self, life: Life) -> Result<Vec<Key>, Error> {
+        let mut keys = Vec::new();
+        self.scan(&KeyRange::new(&life.pages_prefix(), None), ScanFor::Agreed, usize::MAX, |page| {
+            keys.push(page.key);
+            if keys.len() < ROWS_PER_SCAN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        Ok(keys)
     }
 
     fn is_owned(&self, anchor: &Item) -> Result<bool, Error> {

@@ -139,7 +139,9 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
                 return Ok(());
             }
         };
-        let value = work.value_of(&Form::flat(&flat).unwrap_or_default(), flat.kind(), true)?;
+        let form = Form::flat(&flat).unwrap_or_default();
+        work.check_element(form.longest(flat.kind()))?;
+        let value = work.value_of(&form, flat.kind(), true)?;
         work.scratch.put(key, Some(value.expiring(expires)));
         reply.ok();
         Ok(())
@@ -217,7 +219,7 @@ mod tests {
 
     #[test]
     fn what_is_no_value_is_refused() {
-        let line = |dumped: &[u8]| undump(dumped, 100).unwrap_err().line;
+        let line = |dumped: &[u8]| refusal_of(undump(dumped, 100).unwrap_err(), 100).line;
         assert_eq!(line(b""), "ERR DUMP payload version or checksum are wrong");
         assert_eq!(line(b"\x00\x01w\x06\x00\x07\xe5\xa62\xecm\xb6]"), "ERR DUMP payload version or checksum are wrong");
         assert_eq!(line(&sealed(b"\x0f\x01\x01v")), "ERR Bad data format: this type cannot be restored here");

@@ -6,11 +6,14 @@ use super::{Core, Effect, Task};
 use crate::clock::Now;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::quorum::traced::RoundMessage;
-use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, HEAVY_BYTES, OpId, Refusal};
+use crate::replication::register::{Address, Bundle, BundleBody, BundleMessage, OpId, Refusal};
 use crate::replication::wire::Batch;
 use crate::store::transaction::Transacted;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, NodeId};
+
+/// From this weight on, a `Learn` only names its bundle.
+const LEARN_BY_NAME_BYTES_MIN: usize = 8 * 1024;
 
 impl Core {
     /// Asks every replica of the shard, this node's own included.
@@ -35,11 +38,11 @@ impl Core {
         }
     }
 
-    /// A heavy `Learn` without its records: a majority has just accepted them.
+    /// A large `Learn` without its records: a majority has just accepted them.
     fn learn_by_name(&self, message: &BundleMessage) -> Option<BundleMessage> {
         let BundleBody::Learn(bundle) = &message.body else { return None };
         let is_known = self.handles.greeter.protocol_level() >= ProtocolLevel::LARGE_TRANSACTIONS;
-        (is_known && message.weight() >= HEAVY_BYTES).then(|| {
+        (is_known && message.weight() >= LEARN_BY_NAME_BYTES_MIN).then(|| {
             let name = Bundle { shard: bundle.shard.clone(), records: Vec::new(), ..*bundle };
             BundleMessage { shard: message.shard.clone(), body: BundleBody::Learn(name) }
         })

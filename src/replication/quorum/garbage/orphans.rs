@@ -4,9 +4,10 @@
 //! node. Pages go from the leaves up, and the anchor last: what is left can always be found. It only deletes, which a full disk allows.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, try_join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use metrics::counter;
 
@@ -15,14 +16,16 @@ use crate::collections::paged::{Life, ROOT_PAGES, children_of, life_of};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
 use crate::replication::{Decision, Proposal};
-use crate::store::update::{Row, Update};
-use crate::store::{Item, Room, owner_in};
+use crate::store::transaction::{Transacted, Transaction};
+use crate::store::update::{Change, Condition, Row, Update, Verdict};
+use crate::store::{Item, Room, Shard, owner_in};
 use crate::telemetry;
-use crate::types::{Key, ShardId};
+use crate::types::{Ballot, Key, ShardId, Value};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A look reads all anchors of a shard. The next waits so many times as long as that took.
 const LOOK_REST: u32 = 100;
+const LOOK_REST_MAX: Duration = Duration::from_secs(5 * 60);
 /// When to look again at what was left to another node, or has failed.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// How many anchors one look takes up, and how many are swept at once.
@@ -30,6 +33,8 @@ const ANCHORS_MAX: usize = 1_024;
 const AT_ONCE_MAX: usize = 8;
 /// After so long other shards have their turn.
 const TURN_MAX: Duration = Duration::from_secs(10);
+/// No further page joins a deletion of so many bytes: votes carry them.
+const GROUP_BYTES: u64 = 256 * 1024;
 const STEP_WITHIN: Duration = Duration::from_secs(5);
 /// How many times as long as some deletions took this node rests after them, unless there are many anchors or little room.
 const REST: u32 = 2;
@@ -53,14 +58,10 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
         tokio::time::sleep(LOOK_EVERY).await;
         handles.manager.take_shards_to_sweep().into_iter().for_each(|shard| shards.entry(shard).or_default().1 = true);
         for (shard, (next, is_due)) in shards.iter_mut().filter(|(_, (next, is_due))| *is_due && *next <= now()) {
-            let (rest, is_left) = match tokio::time::timeout(TURN_MAX, turn(&handles, shard)).await {
-                Ok(Ok(ended)) => ended,
-                Ok(Err(error)) => {
-                    tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-                    (LOOK_AGAIN_AFTER, true)
-                }
-                Err(_) => (Duration::ZERO, true),
-            };
+            let (rest, is_left) = turn(&handles, shard).await.unwrap_or_else(|error| {
+                tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
+                (LOOK_AGAIN_AFTER, true)
+            });
             (*next, *is_due) = (now() + rest, is_left);
         }
         shards.retain(|_, (next, is_due)| *is_due || *next > now());
@@ -80,74 +81,128 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<(Duration, bool), Sw
             membership.home(&shard, key, |member| here.contains(&member.replica())).is_some_and(|home| home.node == me)
         }
     };
-    let (orphans, has_others) = blocking(move || open.orphans(ANCHORS_MAX, is_home)).await?;
-    let rest = handles.clock.now().monotonic.saturating_sub(began) * LOOK_REST;
-    let sweep = Sweep { handles, shard, is_hurried: orphans.len() >= ANCHORS_MAX };
-    stream::iter(orphans).map(Ok).try_for_each_concurrent(AT_ONCE_MAX, |anchor| sweep.anchor(anchor)).await?;
-    Ok((if sweep.is_hurried { Duration::ZERO } else { rest }, has_others))
+    let copy = Arc::clone(&open);
+    let (orphans, has_others) = blocking(move || copy.orphans(ANCHORS_MAX, is_home)).await?;
+    let rest = (handles.clock.now().monotonic.saturating_sub(began) * LOOK_REST).min(LOOK_REST_MAX);
+    let (is_hurried, open) = (orphans.len() >= ANCHORS_MAX, &open);
+    let sweep = |Item { key, value, upd }| {
+        let sweep = Sweep { handles, open, is_hurried, anchor: (key, upd), owner: None };
+        sweep.run(value.unwrap_or_default())
+    };
+    match tokio::time::timeout(TURN_MAX, stream::iter(orphans).map(Ok).try_for_each_concurrent(AT_ONCE_MAX, sweep))
+        .await
+    {
+        Ok(swept) => swept.map(|()| (if is_hurried { Duration::ZERO } else { rest }, has_others)),
+        Err(_) => Ok((Duration::ZERO, true)),
+    }
 }
 
+/// Of one anchor, or one note on pages that were cut off.
+///
+/// Each deletion is a transaction with the anchor, and the first also with its key. So a copy that has a deletion and still shows the
+/// collection is torn (rule 17), and no backup is taken of it.
 struct Sweep<'a> {
     handles: &'a Handles,
-    shard: &'a ShardId,
+    open: &'a Arc<Shard>,
     is_hurried: bool,
+    /// With its version.
+    anchor: (Key, Ballot),
+    /// Until something was deleted.
+    owner: Option<Key>,
 }
 
 impl Sweep<'_> {
-    async fn anchor(&self, Item { key, value, upd }: Item) -> Result<(), SweepError> {
-        let value = value.unwrap_or_default();
-        match Life::of_anchor(&key) {
-            Some((life, Some(page))) => self.pages(life, page, Some(value.as_bytes().to_vec())).await?,
+    async fn run(mut self, value: Value) -> Result<(), SweepError> {
+        let (anchor, version) = self.anchor.clone();
+        match Life::of_anchor(&anchor) {
+            Some((life, Some(page))) => self.pages(life, page, u8::MAX, Some(value.as_bytes().to_vec())).await?,
             Some((life, None)) => {
                 let Some(owner) = owner_in(&value) else { return Ok(()) };
                 // In this order: the anchor named the owner before that was read, and after. A `RENAME` rewrites it.
-                let is_owned =
-                    self.agree(owner, Update::read()).await?.is_some_and(|row| life_of(&row.value) == Some(life));
-                if is_owned || self.agree(key.clone(), Update::read()).await?.is_none_or(|row| row.upd != upd) {
+                let is_owned = self.read(owner.clone()).await?.is_some_and(|row| life_of(&row.value) == Some(life));
+                if is_owned || self.read(anchor.clone()).await?.is_none_or(|row| row.upd != version) {
                     return Ok(());
                 }
+                self.owner = Some(owner);
                 for root in ROOT_PAGES {
-                    self.pages(life, root, None).await?;
+                    self.pages(life, root, u8::MAX, None).await?;
                 }
+                self.rest_of(life).await?;
             }
             None => return Ok(()),
         }
-        self.agree(key, Update::del()).await.map(drop)
+        self.delete(vec![anchor]).await
     }
 
     /// Deletes a page and all below it. While its life goes on, only the version with `stamp` says which pages those are.
-    fn pages(&self, life: Life, page: u64, stamp: Option<Vec<u8>>) -> BoxFuture<'_, Result<(), SweepError>> {
+    fn pages(
+        &mut self,
+        life: Life,
+        page: u64,
+        height_max: u8,
+        stamp: Option<Vec<u8>>,
+    ) -> BoxFuture<'_, Result<(), SweepError>> {
         Box::pin(async move {
-            let found = self.agree(life.page_key(page), Update::read()).await?.map(|row| row.value.into_bytes());
+            let found = self.read(life.page_key(page)).await?.map(|row| row.value.into_bytes());
             let Some(found) = found.filter(|found| stamp.as_ref().is_none_or(|stamp| found.starts_with(stamp))) else {
                 return Ok(());
             };
-            let (children, are_leaves) = children_of(&found);
-            if are_leaves {
-                self.delete(life, children.into_iter().map(|(leaf, _)| leaf).collect()).await?;
-            } else {
-                for (child, of_child) in children {
-                    self.pages(life, child, stamp.as_ref().map(|_| of_child.to_vec())).await?;
+            let (mut group, mut bytes) = (Vec::new(), 0_u64);
+            for child in children_of(&found, height_max) {
+                if child.height > 0 {
+                    self.pages(life, child.page, child.height, stamp.as_ref().map(|_| child.stamp.to_vec())).await?;
+                    continue;
+                }
+                group.push(life.page_key(child.page));
+                bytes = bytes.saturating_add(child.bytes);
+                if bytes >= GROUP_BYTES {
+                    bytes = 0;
+                    self.delete(std::mem::take(&mut group)).await?;
                 }
             }
-            self.delete(life, vec![page]).await
+            group.push(life.page_key(page));
+            self.delete(group).await
         })
     }
 
-    async fn delete(&self, life: Life, pages: Vec<u64>) -> Result<(), SweepError> {
-        let began = self.handles.clock.now().monotonic;
-        let deleted =
-            try_join_all(pages.into_iter().map(|page| self.agree(life.page_key(page), Update::del()))).await?;
-        counter!(telemetry::SWEPT_PAGES).increment(deleted.iter().flatten().count() as u64);
+    /// Deletes the pages of an ended life to which no other leads, as in a tree that has lost one.
+    async fn rest_of(&mut self, life: Life) -> Result<(), SweepError> {
+        loop {
+            let copy = Arc::clone(self.open);
+            let pages = blocking(move || copy.some_pages_of(life)).await?;
+            if pages.is_empty() {
+                return Ok(());
+            }
+            for page in pages {
+                self.delete(vec![page]).await?;
+            }
+        }
+    }
+
+    async fn delete(&mut self, keys: Vec<Key>) -> Result<(), SweepError> {
+        let (began, (anchor, version)) = (self.handles.clock.now().monotonic, self.anchor.clone());
+        let pages = keys.iter().filter(|key| **key != anchor).count();
+        let owner = self.owner.clone().map(|owner| (owner, Change::Read));
+        let then = keys.into_iter().map(|key| (key, Change::Del)).chain(owner).collect();
+        let transaction =
+            Transaction { when: vec![(anchor, Condition::UpdIs(version))], then, ..Transaction::default() };
+        let (shard, timeout) = (self.open.id().clone(), Some(STEP_WITHIN));
+        let outcomes = match self.handles.ask(|reply| Input::Transact { shard, transaction, timeout, reply }).await? {
+            Some(Decision::Accept(Transacted { succeeded: true, outcomes })) => outcomes,
+            _ => return Err(SweepError::Undecided),
+        };
+        let deleted = outcomes.iter().take(pages).filter(|outcome| outcome.verdict == Verdict::Written).count();
+        self.owner.take_if(|_| deleted > 0);
+        counter!(telemetry::SWEPT_PAGES).increment(deleted as u64);
         if !self.is_hurried && self.handles.manager.room() == Room::Plenty {
             tokio::time::sleep((self.handles.clock.now().monotonic.saturating_sub(began) * REST).min(REST_MAX)).await;
         }
         Ok(())
     }
 
-    /// The row before.
-    async fn agree(&self, key: Key, update: Update) -> Result<Option<Row>, SweepError> {
-        let proposal = Proposal { shard: self.shard.clone(), key, update, timeout: Some(STEP_WITHIN) };
+    async fn read(&self, key: Key) -> Result<Option<Row>, SweepError> {
+        let proposal =
+            Proposal { shard: self.open.id().clone(), key, update: Update::read(), timeout: Some(STEP_WITHIN) };
         match self.handles.ask(|reply| Input::Propose { proposal, reply }).await? {
             Some(Decision::Accept(outcome)) => Ok(outcome.before),
             _ => Err(SweepError::Undecided),

@@ -12,7 +12,7 @@ use crate::types::Key;
 /// completed whatever it weighs.
 pub(super) const BUNDLE_BYTES_MAX: usize = 72 << 20;
 /// From so many bytes on, the time of a step goes by its size.
-pub(in crate::replication) const HEAVY_BYTES: usize = 1 << 20;
+pub(super) const HEAVY_BYTES: usize = 1 << 20;
 /// What a step is expected to carry in a second, at the least.
 const USUAL_BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 /// The slowest link on which a heavy bundle is completed while clients ask for its keys.

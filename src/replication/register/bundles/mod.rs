@@ -28,7 +28,7 @@ mod turns;
 mod waiting;
 
 pub(in crate::replication) use claims::Claims;
-pub(in crate::replication) use heavy::{HEAVY_BYTES, weigh};
+pub(in crate::replication) use heavy::weigh;
 pub(super) use index::Bundles;
 pub(super) use round::Transactions;
 
@@ -144,7 +144,7 @@ pub enum BundleBody {
     Accept(Bundle),
     /// Gives it: the bundle is on disk.
     Accepted(Ballot),
-    /// It is chosen: to be noted down. From protocol level 4 on a heavy one travels without its records, which its voters have.
+    /// It is chosen: to be noted down. From protocol level 4 on one of 8 KiB or more travels without its records, which its voters have.
     Learn(Bundle),
     /// That is done, and nothing above this round was promised on any of its keys before.
     Noted(Ballot),

@@ -116,9 +116,9 @@ impl SetOperand {
 
 fn scored_entries(entries: &[(f64, &[u8])], with_scores: bool, reply: &mut Reply<'_>) {
     if with_scores {
-        reply.pairs(entries.len())
+        reply.pairs(entries.len());
     } else {
-        reply.array(entries.len())
+        reply.array(entries.len());
     }
     for (score, member) in entries {
         if with_scores {

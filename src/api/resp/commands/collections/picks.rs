@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::arguments::{magnitude, pop_count, refuse, signed_count};
 use super::listing::bounded_bulk;
-use super::typed::{Adds, HELD_ELEMENT_BYTES, Ran, edit, query};
+use super::typed::{Adds, HELD_ELEMENT_BYTES, Ran, check_listed, edit, query};
 use crate::api::resp::args::{Args, Limits, Refusal, syntax};
 use crate::api::resp::commands::spec::{O_ANSWERED, O_LOG, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;
@@ -63,7 +63,7 @@ fn pop(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         } else {
             reply.bulk_or_nil(taken.next());
         }
-        Ok(())
+        Ok(check_listed(reply)?)
     })
 }
 

@@ -329,8 +329,10 @@ pub(super) fn edit<C: Collection>(
         // With room for a score.
         Adds::Arguments => args.from(2).map(|word| word.len() + 2 * CELL_OVERHEAD_BYTES).sum(),
     };
+    let longest = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
     let words = LineWords::copy(args);
     Ok(Request::edit(limits.key(args.at(1))?, growth, move |key, work, reply| {
+        work.check_element(longest)?;
         work.budget.pay(argument_steps(&words))?;
         let before = work.open_to_change(key);
         let ran = before.and_then(|before| change(&before, &mut Editor { args: words.args(), work, key }, reply));
