@@ -74,6 +74,7 @@ async fn a_directory_brings_them_back_over_whatever_is_there() {
 
     let restore = |more: &[&str]| {
         let told = summary(c, &[&["restore", backup.to_str().unwrap(), "--yes"], more].concat());
+        assert!(told["seconds"].as_f64().unwrap() > 0.001, "{told}");
         ["written", "unchanged", "kept"].map(|count| told[count].as_u64().unwrap())
     };
     assert_eq!(raw(a, "LTRIM list 700 -1\r\nDEL hash\r\nRENAME zset moved\r\n"), "+OK\r\n:1\r\n+OK\r\n");
@@ -163,4 +164,22 @@ async fn a_new_cluster_fills_itself_from_a_scheduled_backup_and_the_changes_afte
 
     start_with(&mut new.nodes[0], &format!("[backup]\nto = {place:?}\nrestore_if_new = true\n")).await;
     assert_has(&new.nodes[0], &[&[COLLECTIONS[0], ("list", Kind::List, 1_400)], after].concat()).await;
+}
+
+/// Recovery can leave a tree without a page. The pages below that one are then found by their keys alone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_collection_that_lost_its_root_says_so_and_leaves_nothing_behind() {
+    let mut cluster = Cluster::start(1).await;
+    let node = &mut cluster.nodes[0];
+    fill(node, &COLLECTIONS[..1]).await;
+    assert!(node.terminate().success());
+    let path = node.data().join("_/default.db");
+    let run = |sql: &str| Connection::open(&path).unwrap().query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
+    run("UPDATE kv SET value = x'00' WHERE key < char(1) AND hex(key) LIKE '%2E30' RETURNING upd");
+    node.start();
+    node.ready().await;
+    let answer = raw(node, "HGET hash field\r\n");
+    assert!(answer.contains("a page of this collection is lost"), "{answer}");
+    assert_eq!(raw(node, "DEL hash\r\n"), ":1\r\n");
+    until("all pages are swept", async || run("SELECT count(*) FROM kv") == 0).await;
 }

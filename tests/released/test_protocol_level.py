@@ -172,3 +172,28 @@ def test_a_rolling_upgrade_under_load_sends_nothing_new_early(node: Node, member
         loads[2].goes_on()
         until(lambda: level(c) == 4)
     assert not any("a batch was dropped" in member.log.read_text() for member in members)
+
+
+def test_a_collection_stays_one_value_until_every_member_knows_pages(node: Node, members: list[Member]) -> None:
+    before_pages = os.environ.get("PROGRAM_B5A954E") or pytest.skip("PROGRAM_B5A954E names no build of that commit")
+    a, b, c = members
+    for member, program in zip(members, [node.program, node.program, before_pages], strict=True):
+        member.start(program)
+    until(lambda: all(one.sees_all() for one in members))
+    jobs = [b"%01000d" % n for n in range(1_200)]
+    assert client(a).rpush("jobs", *jobs[:900]) == 900 and client(c).rpush("jobs", jobs[900]) == 901
+    with pytest.raises(redis.ResponseError, match="needs protocol level 6: c speaks version 5"):
+        client(b).rpush("jobs", *jobs[901:])
+    assert level(a) == 5
+
+    def is_pushed() -> bool:
+        with contextlib.suppress(redis.ResponseError):
+            return bool(client(b).rpush("jobs", *jobs[901:]))
+        return False
+
+    c.start(node.program)
+    until(is_pushed)
+    until(lambda: all(one.sees_all() for one in members) and client(c).lrange("jobs", 0, -1) == jobs)
+    assert level(b) == 6
+    b.stop()
+    assert "later version" in Node(before_pages, b.directory).attempt("serve", "--config=outrigger.toml").stderr

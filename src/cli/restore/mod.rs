@@ -21,7 +21,7 @@ use bytes::Bytes;
 use clap::Args;
 use outrigger::backup::{BackupId, Location, SavedTree, show_date};
 use outrigger::client::Consistency;
-use outrigger::clock::OsClock;
+use outrigger::clock::{Clock, OsClock};
 use outrigger::types::{Expiry, Kind, ShardId};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -193,9 +193,10 @@ struct Row {
 
 impl Restore {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let began = OsClock::shared().now().monotonic;
+        // It counts from when it is made.
+        let stopwatch = &*OsClock::shared();
         if let Some(location) = repository::found(&self.dir)? {
-            return Box::pin(self.run_on_repository(global, &location, began)).await;
+            return Box::pin(self.run_on_repository(global, &location, stopwatch)).await;
         }
         self.repository.refuse()?;
         if self.at.is_some() || self.history.is_some() || self.list {
@@ -220,10 +221,15 @@ impl Restore {
                 chosen.iter().try_for_each(|entry| rows::of_file(&dir, entry, chunks, counts))
             },
         };
-        self.restore(global, source, began).await
+        self.restore(global, source, stopwatch).await
     }
 
-    async fn run_on_repository(&self, global: &Global, location: &Location, began: Duration) -> Result<(), Failure> {
+    async fn run_on_repository(
+        &self,
+        global: &Global,
+        location: &Location,
+        stopwatch: &dyn Clock,
+    ) -> Result<(), Failure> {
         let (selection, repository) = (Selection::of(global)?, self.repository.open(location)?);
         if self.list {
             return repository::list(&repository, self.history, global.client.json).await;
@@ -241,10 +247,15 @@ impl Restore {
             rows: staged.shards.iter().map(|(_, keys)| keys).sum(),
             read: move |chunks: &_, counts: &_| rows::of_staged(&staged, chunks, counts),
         };
-        self.restore(global, source, began).await
+        self.restore(global, source, stopwatch).await
     }
 
-    async fn restore(&self, global: &Global, source: Source<impl ReadRows>, began: Duration) -> Result<(), Failure> {
+    async fn restore(
+        &self,
+        global: &Global,
+        source: Source<impl ReadRows>,
+        stopwatch: &dyn Clock,
+    ) -> Result<(), Failure> {
         if source.shards == 0
             && let Some(failure) = Selection::of(global)?.not_found("in this backup")
         {
@@ -264,7 +275,7 @@ impl Restore {
             }
         };
         let ended = progress::show(line, self.write_all(global, read, &counts)).await;
-        let took = OsClock::shared().now().monotonic.saturating_sub(began);
+        let took = stopwatch.now().monotonic;
         let summary = summary((shards, rows, moment), &counts, took, ended.is_ok(), global.client.json);
         match ended {
             Ok(()) => {
