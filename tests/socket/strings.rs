@@ -338,7 +338,9 @@ async fn the_dump_of_the_largest_value_is_restored() {
     let rest = client.rest().await;
     let mut client = node.connect().await;
     let too_long = format!("-ERR an argument exceeds value_size_max = {VALUE_BYTES_MAX} bytes\r\n");
-    for (name, more, answer) in [("RESTORE", 17, &*too_long), ("SETEX", 1, &too_long), ("restore", 16, "+OK\r\n")] {
+    // The dump of a collection may be longer, so this one is refused only once its type is known.
+    let no_value = "-ERR the value has 65553 bytes, more than value_size_max = 65536\r\n";
+    for (name, more, answer) in [("RESTORE", 17, no_value), ("SETEX", 1, &too_long), ("restore", 16, "+OK\r\n")] {
         client.send(&command(&[name.as_bytes(), b"b", b"0", &rest[..VALUE_BYTES_MAX + more]])).await;
         client.expect(answer).await;
     }
