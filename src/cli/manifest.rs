@@ -219,9 +219,9 @@ impl Manifest {
         }
         let unreadable = |why: serde_json::Error| Failure::Other(format!("{} cannot be read: {why}", path.display()));
         let Head { format } = serde_json::from_slice(&text).map_err(unreadable)?;
-        if ![FORMAT, FORMAT_TYPED, FORMAT_PAGES].contains(&format)
-            && !(format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE))
-        {
+        let known = [FORMAT, FORMAT_TYPED, FORMAT_PAGES].contains(&format)
+            || (format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE));
+        if !known {
             let why = format!(
                 "is of format {format}, and this version reads {FORMAT}, {FORMAT_TYPED} and {FORMAT_PAGES}: restore with the version that wrote it"
             );

@@ -80,8 +80,9 @@ fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -
         let (shelf, mut random) = (Rc::new(PageShelf::default()), StdRng::seed_from_u64(seed));
         let (mut flat, mut paged, mut height) = (C::default(), C::default(), 0);
         for round in 0..400 {
-            let name =
-                |number: u32| format!("{number:0width$}", width = if number % 61 == 0 { 150 } else { 1 }).into_bytes();
+            let name = |number: u32| {
+                format!("{number:0width$}", width = if number.is_multiple_of(61) { 150 } else { 1 }).into_bytes()
+            };
             let count = if random.random_bool(0.1) { 60 } else { 5 };
             let names: Vec<_> = (0..random.random_range(0..count)).map(|_| name(random.random_range(0..700))).collect();
             let names: Vec<_> = names.iter().map(Vec::as_slice).collect();
