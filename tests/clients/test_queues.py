@@ -198,9 +198,20 @@ def test_laravel(cluster: Cluster) -> None:
         assert_each_done_once(cluster, "laravel")
 
 
-def test_bull(cluster: Cluster) -> None:
+def run_with_npm_package(cluster: Cluster, package: str, file: str) -> None:
+    """Runs the file with the nodes' URLs, in a namespace that is named after the package."""
     packages = os.environ.get("NODE_PACKAGES", "NODE_PACKAGES")
-    needs("node", f"{packages}/node_modules/bull")
-    command, program = ["node", "--input-type=module", "-", *urls(cluster, "bull")], (HERE / "bull.mjs").read_text()
+    needs("node", f"{packages}/node_modules/{package}")
+    command, program = ["node", "--input-type=module", "-", *urls(cluster, package)], (HERE / file).read_text()
     subprocess.run(command, input=program, text=True, cwd=packages, timeout=2 * PATIENCE, check=True)
+
+
+def test_bull(cluster: Cluster) -> None:
+    run_with_npm_package(cluster, "bull", "bull.mjs")
     assert_each_done_once(cluster, "bull")
+
+
+def test_node_resque(cluster: Cluster) -> None:
+    """The port of Resque to Node.js. Resque itself is in neither Debian nor npm."""
+    run_with_npm_package(cluster, "node-resque", "node_resque.mjs")
+    assert_each_done_once(cluster, "node-resque")
