@@ -119,6 +119,25 @@ def test_random_commands_through_all_nodes_answer_as_redis_does(cluster: Cluster
     assert real.zrange("dumped", 0, -1, withscores=True) == real.zrange("z", 0, -1, withscores=True)
 
 
+def test_searches_among_many_places_find_what_redis_does(cluster: Cluster, real: redis.Redis) -> None:
+    client, chance = cluster.client("places"), random.Random(1)
+
+    def place() -> tuple[float, float]:
+        """Half of them in a town on the date line."""
+        if chance.random() < 0.5:
+            return (chance.uniform(-0.1, 0.1) % 360 - 180, chance.uniform(-16.9, -16.7))
+        return (chance.uniform(-180, 180), chance.uniform(-70, 70))
+
+    places = [place() for _ in range(SIZE)]
+    for each in (client, real):
+        fill(each, "GEOADD", "g", SIZE, lambda n: (*places[n], n))
+    for _ in range(100):
+        km = 10 ** chance.uniform(-1, 3)
+        area = chance.choice([("BYRADIUS", km), ("BYBOX", km, km / 2)])
+        command = ("geosearch", "g", "FROMLONLAT", *place(), *area, "km", "ASC", "COUNT", 200)
+        assert client.execute_command(*command) == real.execute_command(*command), command
+
+
 def test_a_long_queue_gives_each_job_once_and_in_order_to_workers_on_all_nodes(cluster: Cluster) -> None:
     backlog, each = 3_000, 40
     fill(cluster.client("backlog"), "RPUSH", "jobs", backlog, lambda n: (f"old {n:0300}",))

@@ -1,4 +1,4 @@
-//! `GEOSEARCH` and its older forms. A search looks at every member.
+//! `GEOSEARCH` and its older forms. A search looks at the members of a few squares around its area.
 
 use std::ops::ControlFlow;
 
@@ -67,7 +67,7 @@ fn search(args: Args<'_>, limits: Limits<'_>, form: GeoSyntax, writes: bool) -> 
     let keys = (source.clone(), target.clone());
     let run = program(args, move |args, work, reply| {
         let (set, mut search) = (work.open::<SortedSet>(&source)?, GeoSearch::default());
-        work.pay_each(set.len())?;
+
         let parsed = search.parse(args, form, writes, !set.is_empty());
         let center = search.point.or_else(|| point_of(&set, search.member?));
         if center.is_none() && search.member.is_some() && !set.is_empty() {
@@ -190,13 +190,24 @@ impl<'a> GeoSearch<'a> {
     fn find(&self, set: &SortedSet, center: GeoPoint, work: &Workspace<'_>) -> Ran<Vec<(f64, usize)>> {
         let within = |score| Some(self.area?.distance(center, GeoPoint::of_score(score))? / self.unit_meters);
         let count = self.count.unwrap_or(usize::MAX);
-        let (mut found, mut ranks) = (Vec::new(), 0..);
-        set.walk(0..set.len(), false, |member| {
-            found.extend(within(member.score).zip(ranks.next()));
-            let is_over = self.takes_any && found.len() >= count
-                || work.check_collection(found.len() * HELD_ELEMENT_BYTES).is_err();
-            if is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
+        let scores = self.area.map(|area| area.scores_around(center)).unwrap_or_default();
+        let ranks_of =
+            |(start, end): (f64, f64)| set.rank_of_score(start, false)..set.rank_of_score(end, end.is_infinite());
+        let near: Vec<_> = scores.into_iter().map(ranks_of).collect();
+        work.pay_each(near.iter().map(ExactSizeIterator::len).sum())?;
+        let is_over = |found: usize| {
+            self.takes_any && found >= count || work.check_collection(found * HELD_ELEMENT_BYTES).is_err()
+        };
+        let mut found = Vec::new();
+        for mut ranks in near {
+            set.walk(ranks.clone(), false, |member| {
+                if is_over(found.len()) {
+                    return ControlFlow::Break(());
+                }
+                found.extend(within(member.score).zip(ranks.next()));
+                ControlFlow::Continue(())
+            });
+        }
         work.check_collection(found.len() * HELD_ELEMENT_BYTES)?;
         match self.is_descending {
             None if self.count.is_none() || self.takes_any => {}

@@ -2,12 +2,18 @@
 //!
 //! The constants are those of Redis, so that scores and distances are the same here and there.
 
+use std::collections::BTreeSet;
+use std::f64::consts::FRAC_PI_2;
+
 const LONGITUDE_MAX: f64 = 180.0;
 /// Where the square map of Web Mercator ends.
 const LATITUDE_MAX: f64 = 85.051_128_78;
 const EARTH_RADIUS_METERS: f64 = 6_372_797.560_856;
 /// Into how many cells each axis is cut.
-const CELLS: f64 = (1 << 26) as f64;
+const CELLS: f64 = (1 << CELL_BITS) as f64;
+const CELL_BITS: u32 = 26;
+/// A search looks at so many squares of cells along each axis, at most.
+const SQUARES_ACROSS_MAX: i64 = 3;
 const GEOHASH_DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
 
 /// In degrees.
@@ -37,11 +43,7 @@ impl GeoPoint {
     }
 
     fn bits(self, latitude_max: f64) -> u64 {
-        let spread = |degrees: f64, max: f64| {
-            let cell = ((degrees + max) / (2.0 * max) * CELLS) as u64;
-            (0..32).fold(0, |bits, bit| bits | (cell >> bit & 1) << (2 * bit))
-        };
-        spread(self.longitude, LONGITUDE_MAX) << 1 | spread(self.latitude, latitude_max)
+        interleaved(cell_of(self.longitude, LONGITUDE_MAX), cell_of(self.latitude, latitude_max))
     }
 
     /// The standard geohash, whose map reaches the poles. There are bits for ten digits, and the last is 0.
@@ -62,6 +64,16 @@ impl GeoPoint {
     }
 }
 
+/// On an axis from `-max` to `max`.
+fn cell_of(degrees: f64, max: f64) -> i64 {
+    ((degrees + max) / (2.0 * max) * CELLS) as i64
+}
+
+fn interleaved(column: i64, row: i64) -> u64 {
+    let spread = |cell: i64| (0..32).fold(0, |bits, bit| bits | (cell.cast_unsigned() >> bit & 1) << (2 * bit));
+    spread(column) << 1 | spread(row)
+}
+
 /// In meters, around a center.
 #[derive(Clone, Copy)]
 pub(super) enum GeoArea {
@@ -70,6 +82,44 @@ pub(super) enum GeoArea {
 }
 
 impl GeoArea {
+    /// Ranges of scores, in order, that have all points of the area. Each excludes its end, unless that is infinite.
+    pub(super) fn scores_around(self, center: GeoPoint) -> Vec<(f64, f64)> {
+        let (across, along) = self.reach(center);
+        // Two cells more for what rounding does.
+        let cells =
+            |middle: f64, reach: f64, max: f64| (cell_of(middle - reach, max) - 2, cell_of(middle + reach, max) + 2);
+        let (west, east) = cells(center.longitude, across, LONGITUDE_MAX);
+        let (south, north) = cells(center.latitude, along, LATITUDE_MAX);
+        let (south, north) = (south.max(0), north.min((1 << CELL_BITS) - 1));
+        // The scores of a square of `1 << shift` cells a side follow each other.
+        let is_few = |shift: &u32| {
+            ((east >> shift) - (west >> shift)).max((north >> shift) - (south >> shift)) < SQUARES_ACROSS_MAX
+        };
+        let shift = (0..CELL_BITS).find(is_few).unwrap_or(CELL_BITS);
+        let columns = (west >> shift..=east >> shift).map(|column| column.rem_euclid(1 << (CELL_BITS - shift)));
+        let squares: BTreeSet<u64> = columns
+            .flat_map(|column| (south >> shift..=north >> shift).map(move |row| interleaved(column, row)))
+            .collect();
+        let edge = |square: u64| (square << (2 * shift)) as f64;
+        // Scores beyond the map stand for points on its edges, as that of longitude 180 does.
+        let (before, behind) = ((f64::NEG_INFINITY, 0.0), (CELLS * CELLS, f64::INFINITY));
+        let on_map = squares.into_iter().map(|square| (edge(square), edge(square + 1)));
+        [before].into_iter().chain(on_map).chain([behind]).collect()
+    }
+
+    /// By how many degrees of longitude and of latitude its points differ from the center, at most.
+    fn reach(self, center: GeoPoint) -> (f64, f64) {
+        let (across, along) = match self {
+            Self::Circle { radius } => (radius, radius),
+            Self::Rectangle { width, height } => (width / 2.0, height / 2.0),
+        };
+        let along = (along / EARTH_RADIUS_METERS).to_degrees().min(2.0 * LATITUDE_MAX);
+        // By the haversine formula, where a degree of longitude is shortest.
+        let shortest = (center.latitude.abs() + along).min(LATITUDE_MAX).to_radians().cos();
+        let sine = (across / (2.0 * EARTH_RADIUS_METERS)).min(FRAC_PI_2).sin() / shortest;
+        (2.0 * sine.min(1.0).asin().to_degrees(), along)
+    }
+
     /// How far from the center a point is, if it is within the area.
     pub(super) fn distance(self, center: GeoPoint, point: GeoPoint) -> Option<f64> {
         match self {
@@ -80,5 +130,54 @@ impl GeoArea {
                     .then(|| center.distance(point))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
+
+    use super::*;
+
+    #[test]
+    fn the_scores_around_a_center_have_all_points_of_the_area() {
+        let (mut chance, mut inside) = (StdRng::seed_from_u64(1), 0);
+        for _ in 0..5_000 {
+            // A third of the centers are on an edge of the map.
+            let mut place = |max: f64| chance.random_range(-1.2 * max..1.2 * max).clamp(-max, max);
+            let center = GeoPoint { longitude: place(LONGITUDE_MAX), latitude: place(LATITUDE_MAX) };
+            let meters = 10_f64.powf(chance.random_range(-1.0..7.7));
+            let area = match chance.random() {
+                true => GeoArea::Circle { radius: meters },
+                false => GeoArea::Rectangle { width: meters * chance.random_range(0.1..9.0), height: meters },
+            };
+            let ranges = area.scores_around(center);
+            assert!(ranges.len() <= 11 && ranges.iter().flat_map(|(start, end)| [start, end]).is_sorted());
+            let degrees = (meters / EARTH_RADIUS_METERS).to_degrees();
+            for _ in 0..20 {
+                let east = degrees * chance.random_range(-1.5..1.5) / center.latitude.to_radians().cos();
+                let longitude = (center.longitude + east + 180.0).rem_euclid(360.0) - 180.0;
+                let latitude =
+                    (center.latitude + degrees * chance.random_range(-1.1..1.1)).clamp(-LATITUDE_MAX, LATITUDE_MAX);
+                let score = GeoPoint { longitude, latitude }.score();
+                if area.distance(center, GeoPoint::of_score(score)).is_some() {
+                    inside += 1;
+                    assert!(ranges.iter().any(|(start, end)| (start..end).contains(&&score)), "{longitude} {latitude}");
+                }
+            }
+        }
+        assert!(inside > 20_000, "{inside}");
+    }
+
+    #[test]
+    fn a_small_area_has_few_scores_and_an_endless_one_all() {
+        let share = |radius| {
+            let ranges = GeoArea::Circle { radius }.scores_around(GeoPoint { longitude: 13.4, latitude: 52.5 });
+            ranges.iter().map(|(start, end)| end - start).filter(|width| width.is_finite()).sum::<f64>()
+                / (CELLS * CELLS)
+        };
+        assert!(share(1_000.0) < 1e-6);
+        assert_eq!(share(f64::INFINITY), 1.0);
     }
 }
