@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use self::SetOperator::{Difference, Intersection, Union};
 use self::Yields::{Count, Members, Stored};
 use super::arguments::{OptionReader, at_least, double_or, keys_at, magnitude, or_unlimited, refuse};
-use super::listing::members;
+use super::listing::{begin_scored, members};
 use super::typed::{ELEMENT_STEPS, Ran, program};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{ALL_KEYS, NO_KEY, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;
-use crate::api::resp::reply::{Reply, check_reply_bytes};
+use crate::api::resp::reply::check_reply_bytes;
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, Set, SortedSet};
 use crate::types::{Key, Kind};
@@ -110,23 +110,6 @@ impl SetOperand {
                 work.budget.pay(8 * set.bytes().len())?;
                 Ok(set.scores(names))
             }
-        }
-    }
-}
-
-fn scored_entries(entries: &[(f64, &[u8])], with_scores: bool, reply: &mut Reply<'_>) {
-    if with_scores {
-        reply.pairs(entries.len());
-    } else {
-        reply.array(entries.len());
-    }
-    for (score, member) in entries {
-        if with_scores {
-            reply.pair();
-        }
-        reply.bulk(member);
-        if with_scores {
-            reply.double(*score);
         }
     }
 }
@@ -296,7 +279,8 @@ fn of_sorted(
             None => {
                 // No score is NaN.
                 result.sort_unstable_by(|one, other| one.partial_cmp(other).unwrap_or(Ordering::Equal));
-                scored_entries(&result, combination.with_scores, reply);
+                let answer = begin_scored(result.len(), combination.with_scores, reply);
+                result.iter().for_each(|(score, member)| answer(*score, member, reply));
             }
         }
         Ok(())

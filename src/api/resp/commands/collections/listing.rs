@@ -58,13 +58,20 @@ pub(super) fn members(set: &Set, reply: &mut Reply<'_>) {
 }
 
 pub(super) fn scored(set: &SortedSet, span: Listed, with_scores: bool, reply: &mut Reply<'_>) {
+    let answer = begin_scored(span.0.len(), with_scores, reply);
+    list_each(set, span, reply, |member, reply| answer(member.score, member.name, reply));
+}
+
+/// Begins a reply of so many members of a sorted set. Returns what answers each.
+pub(super) fn begin_scored(count: usize, with_scores: bool, reply: &mut Reply<'_>) -> fn(f64, &[u8], &mut Reply<'_>) {
     if !with_scores {
-        return names(set, span, reply);
+        reply.array(count);
+        return |_, member, reply| reply.bulk(member);
     }
-    reply.pairs(span.0.len());
-    list_each(set, span, reply, |member, reply| {
+    reply.pairs(count);
+    |score, member, reply| {
         reply.pair();
-        reply.bulk(member.name);
-        reply.double(member.score);
-    });
+        reply.bulk(member);
+        reply.double(score);
+    }
 }
