@@ -25,6 +25,11 @@ pub struct Now {
 pub trait Clock: Send + Sync + std::fmt::Debug + 'static {
     /// Reads both clocks.
     fn now(&self) -> Now;
+
+    /// Reads the monotonic clock alone.
+    fn monotonic(&self) -> Duration {
+        self.now().monotonic
+    }
 }
 
 /// The latest time that a machine's clock is believed, in Unix nanoseconds: in the year 2116. Numbers only rise, so a clock that
@@ -51,7 +56,11 @@ impl Clock for OsClock {
     fn now(&self) -> Now {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let wall = i64::try_from(wall.as_nanos()).unwrap_or(WALL_NANOS_MAX).min(WALL_NANOS_MAX);
-        Now { wall, monotonic: self.started.elapsed() }
+        Now { wall, monotonic: self.monotonic() }
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.started.elapsed()
     }
 }
 
@@ -211,7 +220,7 @@ impl SteadyClock {
 
 impl Clock for SteadyClock {
     fn now(&self) -> Now {
-        self.at(self.inner.now().monotonic)
+        self.at(self.inner.monotonic())
     }
 }
 

@@ -23,6 +23,7 @@ use super::access::Want;
 use super::budget::{Deadline, ITEM_STEPS, Slice, Stop};
 use super::command::{Address, Consistency};
 use super::error::ApiError;
+use super::fair::FairPlace;
 use super::guest::Guest;
 use super::load::{Demand, Pass, is_heavy};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
@@ -71,6 +72,8 @@ pub(super) struct Attempts<'a> {
     pub(super) deadline: Deadline,
     pass: Pass,
     turns: Vec<Turn<'a>>,
+    /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
+    wide_place: Option<FairPlace>,
 }
 
 impl Service {
@@ -97,6 +100,7 @@ impl Service {
         shard: &ShardId,
         keys: &[Key],
         bytes: usize,
+        is_wide: bool,
     ) -> Result<(Vec<Turn<'_>>, Pass, Deadline), ApiError> {
         let _span = crate::traces::span("wait for key");
         let demand = demand(shard, keys, bytes);
@@ -106,7 +110,7 @@ impl Service {
         let turns = match tokio::time::timeout(deadline.within, &mut turns).await {
             Ok(turns) => turns,
             // The command that has the keys may itself wait for its weight.
-            Err(_) if self.load.weigh_at_once(demand).is_none_or(is_heavy) => {
+            Err(_) if is_wide || self.load.weigh_at_once(demand).is_none_or(is_heavy) => {
                 let patience = self.config().timeout_max.saturating_sub(deadline.within);
                 tokio::time::timeout(patience, turns).await.map_err(|_| given_up(0, &deadline))?
             }
@@ -151,7 +155,7 @@ impl Guest {
     }
 
     async fn begin_attempts(&self, shard: ShardId, keys: Vec<Key>, bytes: usize) -> Result<Attempts<'_>, ApiError> {
-        let (turns, pass, deadline) = self.service().begin_work(&shard, &keys, bytes).await?;
+        let (turns, pass, deadline) = self.service().begin_work(&shard, &keys, bytes, false).await?;
         let rows = self.service().rows_at_hand(&shard, &keys).await?;
         let pages = Arc::new(self.page_supply(shard.clone()));
         Ok(Attempts {
@@ -169,6 +173,7 @@ impl Guest {
             deadline,
             pass,
             turns,
+            wide_place: None,
         })
     }
 }
@@ -196,6 +201,7 @@ impl Attempts<'_> {
     pub(super) async fn provide(&mut self, what: &str, stop: Stop) -> Result<bool, ApiError> {
         match stop {
             Stop::NeedsTime => {
+                self.take_wide_place().await?;
                 Arc::make_mut(&mut self.pages).has_time_for_many = true;
                 self.allow_time(TRANSACTION_KEYS_MAX, 0);
             }
@@ -213,6 +219,39 @@ impl Attempts<'_> {
             stop => return Err(stop.error(what, self.deadline.within)),
         }
         Ok(false)
+    }
+
+    async fn take_wide_place(&mut self) -> Result<(), ApiError> {
+        if self.wide_place.is_some() {
+            return Ok(());
+        }
+        let (service, org) = (self.guest.service(), self.shard.org.clone());
+        let mut place = std::pin::pin!(service.wide_commands.take(Some(&org)));
+        self.wide_place = tokio::task::unconstrained(&mut place).now_or_never();
+        if self.wide_place.is_some() {
+            return Ok(());
+        }
+        self.give_way();
+        let patience = service.config().timeout_max;
+        let place = tokio::time::timeout(patience, place).await;
+        self.wide_place = Some(place.map_err(|_| Stop::Waited.error("the command", patience))?);
+        self.begin_again().await
+    }
+
+    /// Gives back all that others may wait for, so that no commands wait in a circle.
+    fn give_way(&mut self) {
+        self.turns.clear();
+        self.pass.leave();
+    }
+
+    async fn begin_again(&mut self) -> Result<(), ApiError> {
+        let service = self.guest.service();
+        (self.turns, self.pass, self.deadline) =
+            service.begin_work(&self.shard, &self.keys, 0, self.wide_place.is_some()).await?;
+        (self.rows, self.is_proved) = (service.rows_at_hand(&self.shard, &self.keys).await?, false);
+        self.listable = Listable::NotYet;
+        Arc::make_mut(&mut self.pages).expect_older_heads();
+        Ok(())
     }
 
     fn allow_time(&mut self, keys: usize, bytes: usize) {
@@ -248,13 +287,8 @@ impl Attempts<'_> {
         if has_waited || self.take_free_turns(&further) {
             return Ok(true);
         }
-        // All is given back first, so that no commands wait in a circle.
-        self.turns.clear();
-        self.pass.leave();
-        let service = self.guest.service();
-        (self.turns, self.pass, self.deadline) = service.begin_work(&self.shard, &self.keys, 0).await?;
-        (self.rows, self.listable) = (service.rows_at_hand(&self.shard, &self.keys).await?, Listable::NotYet);
-        Ok(false)
+        self.give_way();
+        self.begin_again().await.map(|()| false)
     }
 
     /// Takes the turns of `keys` if their rows are light, and no other command has them.

@@ -81,11 +81,11 @@ pub(super) struct Deadline {
 
 impl Deadline {
     pub(super) fn after(clock: &Arc<dyn Clock>, within: Duration) -> Self {
-        Self { clock: Arc::clone(clock), started: clock.now().monotonic, within }
+        Self { clock: Arc::clone(clock), started: clock.monotonic(), within }
     }
 
     pub(super) fn left(&self) -> Duration {
-        self.within.saturating_sub(self.clock.now().monotonic.saturating_sub(self.started))
+        self.within.saturating_sub(self.clock.monotonic().saturating_sub(self.started))
     }
 
     /// How long to wait for the replicas. With the last moments alone, a healthy cluster would leave the outcome unknown.

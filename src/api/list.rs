@@ -94,7 +94,7 @@ impl Whole {
         match self {
             Self::Nothing => Ok(None),
             Self::Shard { rows, .. } => rows.next().await.map_err(|error| ApiError::from_store(error, Written::No)),
-            Self::Org { until, clock, .. } if clock.now().monotonic > *until => {
+            Self::Org { until, clock, .. } if clock.monotonic() > *until => {
                 Err(ApiError::from_store(StoreError::Stalled(LIST_WAIT_MAX), Written::No))
             }
             Self::Org { items, .. } => {
@@ -147,7 +147,7 @@ impl Service {
                 let listing = self.gather(shards, query, rows_max).await?;
                 let items: Vec<_> = listing.items.into_iter().map(|(_, item)| item).collect();
                 let clock = Arc::clone(&self.clock);
-                let until = clock.now().monotonic + LIST_WAIT_MAX;
+                let until = clock.monotonic() + LIST_WAIT_MAX;
                 Ok(Whole::Org { items: items.into_iter(), until, clock, _turn })
             }
         }

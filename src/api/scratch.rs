@@ -3,7 +3,7 @@
 //! Commands run on a [`Scratch`] one after the other, each on what those before it left. It notes which rows made a difference, so
 //! that its [`Transaction`] takes effect where these are still the same, and not otherwise.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use super::error::ApiError;
@@ -285,9 +285,11 @@ impl Scratch {
     /// What belongs to its [transaction](Self::transaction) beside the keys: the pages of the collections that are left, and an anchor
     /// for each that has come to its key.
     pub(super) fn page_changes(&self) -> Vec<(Key, Change)> {
-        let mut changes = Vec::new();
+        let (mut changes, mut lives) = (Vec::new(), BTreeSet::new());
         for (key, cell) in self.cells.iter().filter(|(_, cell)| cell.is_written) {
-            let Some(life) = cell.now.as_ref().and_then(|row| life_of(&row.value)) else { continue };
+            // Rows from before and after a `RENAME` show one life twice. The conditions refuse that.
+            let life = cell.now.as_ref().and_then(|row| life_of(&row.value));
+            let Some(life) = life.filter(|life| lives.insert(*life)) else { continue };
             // What a key held that was not read is only a guess.
             if !cell.is_read || cell.life != Some(life) {
                 changes.push((life.anchor_key(), Change::Put(key.as_str().as_bytes().to_vec().into())));

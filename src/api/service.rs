@@ -80,6 +80,8 @@ pub struct Service {
     pub(super) computations: Places,
     /// For those that may take longer than a script could wait.
     pub(super) long_computations: Places,
+    /// For commands that turn out to change many rows, from then until they have ended. Taken before turns and weight.
+    pub(super) wide_commands: Places,
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
     pub(super) lock_queues: Queues,
@@ -129,6 +131,7 @@ impl Service {
             store_jobs: Places::new(BLOCKING_JOBS_MAX),
             computations: Places::new(COMPUTATIONS_MAX),
             long_computations: Places::new(COMPUTATIONS_MAX),
+            wide_commands: Places::new(COMPUTATIONS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
@@ -219,7 +222,7 @@ impl Service {
 
     /// Time since some fixed moment, to take differences of.
     pub(super) fn monotonic(&self) -> Duration {
-        self.clock.now().monotonic
+        self.clock.monotonic()
     }
 
     /// Counts a request as under way for as long as the token lives.

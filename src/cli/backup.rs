@@ -146,7 +146,7 @@ impl Backup {
         manifest.shards.sort_by_key(Entry::shard);
         manifest.ended = rfc3339(clock.now().wall);
         manifest.write(directory).map_err(|failure| unfinished(directory, failure))?;
-        let took = clock.now().monotonic.saturating_sub(began.monotonic);
+        let took = clock.monotonic().saturating_sub(began.monotonic);
         let printed = output::print(&summary(&manifest, directory, took, global.client.json));
         if is_local && client.cluster().await.is_ok_and(|now| !holds_all(&now)) {
             output::tell("note: this node need not have every shard; take a backup of each node that is left\n");

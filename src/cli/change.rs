@@ -39,7 +39,7 @@ pub(super) struct Wait {
 /// Tries until it is done or the time for it is over.
 pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait) -> Result<ClusterStatus, Failure> {
     let clock = OsClock::shared();
-    let (began, mut shown) = (clock.now().monotonic, None);
+    let (began, mut shown) = (clock.monotonic(), None);
     loop {
         let why = match attempt(client, change, wait).await {
             Ok(now) => return Ok(now),
@@ -51,7 +51,7 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
             }
             _ => None,
         };
-        let (is_known, tried_for) = (known.is_some(), clock.now().monotonic.saturating_sub(began));
+        let (is_known, tried_for) = (known.is_some(), clock.monotonic().saturating_sub(began));
         if let Some(now) = known.filter(|_| tried_for >= CONFIRM_WITHIN) {
             tell("no majority answers; as far as this node knows, it is so already");
             return Ok(now);

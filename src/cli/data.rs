@@ -214,7 +214,7 @@ impl List {
         let mut listing = client.list(&self.prefix, self.keys_only).await?;
         // Written through a buffer as items come, so that a long list takes no more memory than a short one.
         let mut out = io::BufWriter::new(io::stdout().lock());
-        let (mut first, is_terminal) = (true, io::stdout().is_terminal());
+        let (mut first, mut left_out, is_terminal) = (true, 0, io::stdout().is_terminal());
         loop {
             let item = match listing.next_shaped().await {
                 Ok(item) => item,
@@ -224,6 +224,7 @@ impl List {
                 }
             };
             let Some((shape, item)) = item else { break };
+            left_out += u64::from(json && shape.length.is_some());
             if json {
                 writeln!(out, "{}", shaped_line(shape, json_item(&item)))?;
             } else if self.keys_only {
@@ -244,7 +245,12 @@ impl List {
                 )?;
             }
         }
-        Ok(out.flush()?)
+        out.flush()?;
+        if left_out > 0 {
+            let count = output::count(left_out, "large collection");
+            output::tell(&format!("Listed without a value: {count}. `get` reads one, and `backup` all.\n"));
+        }
+        Ok(())
     }
 }
 
@@ -317,7 +323,10 @@ fn value(given: Option<String>) -> Result<Vec<u8>, Failure> {
     }
     if bytes.len() > VALUE_BYTES_LIMIT {
         let limit = output::bytes(VALUE_BYTES_LIMIT as u64);
-        return Err(Failure::Usage(format!("the value on standard input has more than {limit}, which no node takes")));
+        return Err(Failure::Usage(format!(
+            "the value on standard input has more than {limit}, which no node takes at once; a larger \
+             collection goes in portions to /v1/uploads"
+        )));
     }
     Ok(bytes)
 }

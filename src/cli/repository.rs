@@ -123,7 +123,7 @@ impl RepositoryOptions {
         }
         let (clock, selection, repository) = (OsClock::shared(), Selection::of(global)?, self.open(location)?);
         let (client, scratch, began, date_began) =
-            (global.client()?.build(), self.scratch(), clock.now().monotonic, date());
+            (global.client()?.build(), self.scratch(), clock.monotonic(), date());
         let mut shards = client.copyable(selection.org()).await?.shards;
         shards.retain(|shard| selection.has(shard));
         if let Some(failure) = selection.not_found("to back up").filter(|_| shards.is_empty()) {
@@ -142,7 +142,7 @@ impl RepositoryOptions {
         progress::show(line, saved.buffer_unordered(jobs).try_collect::<()>()).await?;
         let BackupName { history, ended, .. } = run.finish(date()).await?;
         let RunFigures { shards, keys, bytes, uploaded_bytes } = run.figures();
-        let seconds = clock.now().monotonic.saturating_sub(began).as_secs_f64();
+        let seconds = clock.monotonic().saturating_sub(began).as_secs_f64();
         let summary = if global.client.json {
             let (to, history) = (location.to_string(), history.to_string());
             json!({ "to": to, "history": history, "ended": show_date(ended), "shards": shards, "keys": keys,

@@ -92,6 +92,29 @@ impl Form {
         (cells.finish(), bytes)
     }
 
+    /// Whether it could have just been [extended](Self::extended) by `more`.
+    pub fn ends_with(self, kind: Kind, more: &Self) -> bool {
+        let mut elements = (0..more.len(kind)).map(|place| more.element(kind, place));
+        match kind {
+            Kind::Hash => {
+                let hash = Hash(self);
+                elements.all(|field| hash.get(field.name) == Some(field.value))
+            }
+            Kind::Set => {
+                let set = Set(self);
+                elements.all(|member| set.contains(member.name))
+            }
+            Kind::SortedSet => {
+                let scores = SortedSet(self).scores(elements.clone().map(|member| member.name));
+                elements.map(|member| Some(member.score)).eq(scores)
+            }
+            Kind::List | Kind::String => self
+                .len(kind)
+                .checked_sub(more.len(kind))
+                .is_some_and(|start| elements.eq((start..self.len(kind)).map(|place| self.element(kind, place)))),
+        }
+    }
+
     /// With the elements of `more`: behind its own in a list, and in the place of those of the same name otherwise.
     pub fn extended(self, kind: Kind, more: &Self) -> Self {
         let elements = (0..more.len(kind)).map(|place| more.element(kind, place));

@@ -67,7 +67,7 @@ impl Sampler {
         // The recorder gives its counts out as text alone.
         let (recorded, status) = (self.metrics.render(), self.view.replicator.status());
         let now = RunningTotals {
-            at: self.view.manager.clock().now().monotonic,
+            at: self.view.manager.clock().monotonic(),
             requests: sum_of(&recorded, telemetry::REQUESTS),
             proposals: status.decisions.accept + status.decisions.reject + status.decisions.timeout,
             timeouts: status.decisions.timeout,
@@ -103,14 +103,14 @@ pub(super) async fn count_stored(view: Arc<NodeView>) {
     let (clock, mut census, mut rest) = (view.manager.clock(), Census::default(), CENSUS_REST_MIN);
     loop {
         tokio::time::sleep(rest).await;
-        let (store, began) = (view.manager.clone(), clock.now().monotonic);
+        let (store, began) = (view.manager.clone(), clock.monotonic());
         let Ok((orgs, kept)) = blocking::spawn(move || (census.take(&store), census)).await else { return };
         census = kept;
         match orgs {
             Ok(orgs) => view.readings.lock().set_stored(orgs),
             Err(error) => tracing::debug!(%error, "keys and bytes stay as they were last counted"),
         }
-        let took = clock.now().monotonic.saturating_sub(began);
+        let took = clock.monotonic().saturating_sub(began);
         rest = took.saturating_mul(CENSUS_REST_FACTOR).clamp(CENSUS_REST_MIN, CENSUS_REST_MAX);
     }
 }

@@ -159,7 +159,7 @@ impl SpanPoster {
     }
 
     fn log(&mut self, error: &PostError) {
-        let now = self.clock.now().monotonic;
+        let now = self.clock.monotonic();
         if self.logged.is_none_or(|logged| now >= logged + LOG_EVERY) {
             self.logged = Some(now);
             tracing::warn!(collector = %self.url, %error, "spans were dropped; traces.endpoint wants a collector's port for OTLP over HTTP, usually 4318");

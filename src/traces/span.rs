@@ -80,7 +80,7 @@ impl SpanParent {
             parents: Arc::clone(&self.ids),
             name: name.into(),
             is_server: false,
-            started: self.tracer.clock.now().monotonic,
+            started: self.tracer.clock.monotonic(),
             attributes: Vec::new(),
             has_failed: false,
         }))
@@ -139,7 +139,7 @@ impl TraceSpan {
 impl Drop for OpenSpan {
     fn drop(&mut self) {
         let tracer = &self.own.tracer;
-        let ended = tracer.clock.now().monotonic;
+        let ended = tracer.clock.monotonic();
         for (own, parent) in self.own.ids.iter().zip(self.parents.iter()) {
             let Ok(place) = tracer.queue.try_reserve() else {
                 tracer.overflowed.increment(1);

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use outrigger::client::Operation;
 use outrigger::types::Kind;
 use rusqlite::Connection;
 use serde_json::{Value, json};
@@ -84,6 +85,20 @@ async fn a_directory_brings_them_back_over_whatever_is_there() {
     assert_has(b, &[("moved", Kind::SortedSet, 500)]).await;
     done(&outrigger(a, &["put", "--type", "set", "small", r#"["a"]"#]));
     assert_eq!(raw(a, "SCARD small\r\n"), ":1\r\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_answers_with_all_that_it_deletes() {
+    let (cluster, keys) = (Cluster::start(1).await, Vec::from_iter((0..100).map(|n| format!("k{n}"))));
+    let (node, json) = (&cluster.nodes[0], json_of(Kind::List, 50));
+    fill(node, &keys.iter().map(|key| (key.as_str(), Kind::List, 50)).collect::<Vec<_>>()).await;
+    assert!(err(&outrigger(node, &["list", "--json"])).contains("without a value: 100 large collections"));
+    let client = node.client();
+    let taken =
+        keys.iter().fold(client.transaction(), |all, key| all.then(Operation::get(key)).then(Operation::del(key)));
+    for result in taken.send().await.unwrap().results.into_iter().step_by(2) {
+        assert!(result.unwrap().value.unwrap() == json);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

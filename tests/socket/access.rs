@@ -398,6 +398,19 @@ async fn an_upload_takes_the_right_to_write_and_counts_against_the_limits() {
     assert!(statuses.contains(&429), "{statuses:?}");
 }
 
+#[tokio::test]
+async fn a_compressed_dump_counts_by_what_it_expands_to() {
+    let limit = OrgLimit { org: Pattern::Any, bytes_max: Some(200_000), requests_per_second_max: None };
+    let node = guarded(Vec::new(), vec![limit]).await;
+    let mut client = node.connect().await;
+    // In LZF: 152 bytes that are an `x`, and 50 times the 264 bytes before.
+    let element = [&[0xc3, 0x40, 152, 0x73, 0x91, 0, b'x'][..], &[0xe0, 255, 0].repeat(50)].concat();
+    let mut dumped = [&[1, 40][..], &element.repeat(40), &[6, 0]].concat();
+    dumped.extend(crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(&dumped).to_le_bytes());
+    client.send(&command(&[b"RESTORE".as_slice(), b"l", b"0", &dumped])).await;
+    client.expect("-QUOTA").await;
+}
+
 /// Else a tenant would read and write a hundred keys for the price of one.
 #[tokio::test]
 async fn a_transaction_counts_each_of_its_keys_and_all_of_its_bytes() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use outrigger::api::command::{Address, Consistency, Write};
-use outrigger::client::{BatchOp, Cas, Change, Client, Expect, Operation};
+use outrigger::client::{BatchOp, Cas, Change, Client, Expect, Mirror, Operation};
 use outrigger::store::update::Update;
 use outrigger::types::{Key, Kind, ShardId};
 use serde_json::{Value, json};
@@ -142,6 +142,9 @@ async fn lists_and_watches_tell_the_length_and_no_value() {
     let ten = json!(vec!["x".repeat(10_000); 10]).to_string();
     assert_eq!(node.http("PUT /v1/kv/_/default/l?type=list", ten.as_bytes()).await.status, 204);
     let (shape, change) = watch.next_shaped().await.unwrap();
+    let mut mirror = Mirror::default();
+    mirror.apply_shaped(shape, change.clone());
+    assert_eq!([mirror.shape("l"), mirror.shape("none")], [Some(shape), None]);
     assert!(
         shape.length == Some(10) && matches!(change, Change::Put { key, value, .. } if key == "l" && value.is_empty())
     );
@@ -173,6 +176,39 @@ async fn no_portion_is_lost_or_added_twice() {
     assert_eq!([finish(LENGTH + 4, "").await, finish(LENGTH + 4, "").await], [204, 404]);
     assert_eq!(node.typed("LLEN a/b; LINDEX a/b 1; LINDEX a/b -2; TTL a/b").await, ":6004 $1 b $1 a :-1");
     assert_eq!(node.http("POST /v1/uploads/_/default/short?type=list&offset=0", small).await.status, 400);
+}
+
+/// As after a condition that failed: the portion counted as sent before, and the key got the earlier one.
+#[tokio::test]
+async fn another_portion_of_the_same_length_is_no_repetition() {
+    let node = Node::start().await;
+    let scored = |score| format!(r#"[{{"member":"a","score":"{score}"}}]"#);
+    let portions = [
+        (Kind::List, r#"["a"]"#, r#"["b"]"#),
+        (Kind::Set, r#"["a"]"#, r#"["b"]"#),
+        (Kind::Hash, r#"{"a":"1"}"#, r#"{"a":"2"}"#),
+        (Kind::SortedSet, &scored(1), &scored(2)),
+    ];
+    for (id, (kind, first, other)) in portions.into_iter().enumerate() {
+        let add = format!("POST /v1/uploads/_/default/{id:032x}?type={kind}&offset=0");
+        for (portion, status) in [(first, 200), (other, 400), (first, 200)] {
+            assert_eq!(node.http(&add, portion.as_bytes()).await.status, status, "{kind} {portion}");
+        }
+    }
+}
+
+/// More of them than may be under way at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_copies_take_turns() {
+    let node = with_list().await;
+    let copy = async |from: String, to: String| node.typed(&format!("COPY {from} {to} REPLACE")).await;
+
+    for n in 0..6 {
+        assert_eq!(copy("l".to_owned(), format!("a{n}")).await, ":1");
+    }
+    let copies = (0..6).map(|n| copy(format!("a{n}"), format!("b{n}")));
+    assert_eq!(futures_util::future::join_all(copies).await, [":1"; 6]);
+    assert_eq!(node.typed("LLEN b0; LLEN b5").await, format!(":{LENGTH} :{LENGTH}"));
 }
 
 #[tokio::test]

@@ -34,7 +34,7 @@ impl Client {
 }
 
 impl Upload<'_> {
-    /// Adds a portion of up to about 1 MiB, given as the JSON of a collection. After an error that
+    /// Adds a portion, given as the JSON of a collection: up to 1 MiB of a list, or 64 KiB of another type. After an error that
     /// [leaves it open](Error::is_unavailable), send the same portion again: it is added once.
     pub async fn add(&mut self, portion: impl Into<Bytes>) -> Result<(), Error> {
         #[derive(Deserialize)]

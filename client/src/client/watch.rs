@@ -266,38 +266,63 @@ fn check_bytes(bytes: usize) -> Result<(), Error> {
 
 /// What the changes of a watch add up to: the rows under its prefix, as its node has them.
 ///
-/// Of a large collection it has the version and an empty value: [`Client::get`](super::Client::get) reads that.
+/// Of a large collection it has the version and an empty value: [`Mirror::shape`] tells that, and [`Client::get`](super::Client::get) reads it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mirror {
-    rows: BTreeMap<String, Versioned>,
+    shown: MirroredRows,
     /// A snapshot that is not complete yet.
-    incoming: Option<BTreeMap<String, Versioned>>,
+    incoming: Option<MirroredRows>,
     is_whole: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct MirroredRows {
+    rows: BTreeMap<String, Versioned>,
+    /// Of those that are no strings.
+    shapes: BTreeMap<String, Shape>,
 }
 
 impl Mirror {
     /// Takes in a change. A snapshot takes the place of all rows at once, when it is complete.
     pub fn apply(&mut self, change: Change) {
+        self.apply_shaped(Shape::default(), change);
+    }
+
+    /// [`Mirror::apply`] for what [`Watch::next_shaped`] returns.
+    pub fn apply_shaped(&mut self, shape: Shape, change: Change) {
+        let MirroredRows { rows, shapes } = self.incoming.as_mut().unwrap_or(&mut self.shown);
         match change {
-            Change::Snapshot => self.incoming = Some(BTreeMap::new()),
+            Change::Snapshot => self.incoming = Some(MirroredRows::default()),
             Change::SnapshotEnd => {
-                if let Some(rows) = self.incoming.take() {
-                    (self.rows, self.is_whole) = (rows, true);
+                if let Some(snapshot) = self.incoming.take() {
+                    (self.shown, self.is_whole) = (snapshot, true);
                 }
             }
             Change::Put { key, value, upd, expires } => {
-                self.incoming.as_mut().unwrap_or(&mut self.rows).insert(key, Versioned { value, upd, expires });
+                if shape == Shape::default() {
+                    shapes.remove(&key);
+                } else {
+                    shapes.insert(key.clone(), shape);
+                }
+                rows.insert(key, Versioned { value, upd, expires });
             }
             Change::Del { key, .. } => {
-                self.incoming.as_mut().unwrap_or(&mut self.rows).remove(&key);
+                shapes.remove(&key);
+                rows.remove(&key);
             }
         }
+    }
+
+    /// The type of a row, and its length where its value is left out. What came through [`Mirror::apply`] counts as a string.
+    #[must_use]
+    pub fn shape(&self, key: &str) -> Option<Shape> {
+        self.shown.rows.contains_key(key).then(|| self.shown.shapes.get(key).copied().unwrap_or_default())
     }
 
     /// The rows by key.
     #[must_use]
     pub fn rows(&self) -> &BTreeMap<String, Versioned> {
-        &self.rows
+        &self.shown.rows
     }
 
     /// False until a first snapshot was complete: before that there are no rows, or only those that changed.

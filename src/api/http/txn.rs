@@ -168,7 +168,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     let [then, otherwise] = [&transaction.then, &transaction.otherwise].map(|branch| {
         branch.iter().map(|(key, change)| (*change == Change::Read).then(|| key.clone())).collect::<Vec<_>>()
     });
-    let assembler = guest.assembler(&shard, &transaction).await;
+    let assembler = Box::pin(guest.assembler(&shard, &transaction)).await?;
     let transacted = guest.transact(&shard, transaction, timeout).await?;
     let gets = if transacted.succeeded { then } else { otherwise };
     let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();

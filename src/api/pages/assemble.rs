@@ -1,24 +1,31 @@
 //! All of a paged collection as one flat value, for HTTP, which has no reads of single elements.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use super::reader::PageReader;
-use super::supply::PageSupply;
+use super::supply::{COPY_WAIT_MAX, PageSupply};
 use super::written::WrittenPages;
-use crate::api::budget::{Budget, Deadline, Stop};
+use crate::api::access::Want;
+use crate::api::budget::{Budget, Deadline, ITEM_STEPS, Slice, Stop};
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::service::Service;
-use crate::collections::Form;
+use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{PageSource, life_of};
+use crate::collections::{self, Form};
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Row};
+use crate::store::{ReplacedRows, Shard};
 use crate::types::{Key, Kind, ShardId, Value};
 
 /// The most bytes of a collection that is read or written whole.
 pub(in crate::api) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The most bytes of paged collections that one transaction gets and replaces. Their pages take a little more.
+const TAKEN_BYTES_MAX: usize = ReplacedRows::BYTES_MAX / 4 * 3;
 
 impl ApiError {
     pub(in crate::api) fn too_large_to_assemble(kind: Kind) -> Self {
@@ -94,27 +101,78 @@ impl Guest {
         self.service().assemble(get, row).await
     }
 
-    /// For a transaction that is about to be made. From now on, pages that are replaced under its first reads are kept.
+    /// For a transaction that is about to be made. From now on, pages that are replaced under its reads are kept.
+    ///
+    /// Refuses one that would take a collection from its key, and might not be able to answer with it afterwards.
     pub(in crate::api) async fn assembler<'a>(
         &'a self,
         shard: &'a ShardId,
         transaction: &Transaction,
-    ) -> VersionAssembler<'a> {
+    ) -> Result<VersionAssembler<'a>, ApiError> {
         let service = self.service();
         let mut assembler = VersionAssembler { service, shard, pages: service.pages_for_all(shard) };
-        let Some(copy) = service.open_shard(shard) else { return assembler };
-        for (key, change) in transaction.then.iter().chain(&transaction.otherwise).take(SMALL_KEYS_MAX) {
-            if *change == Change::Read
-                && let Ok(Some(row)) = copy.read_elsewhere(key).await
-            {
-                assembler.keep(&row.value);
-            }
+
+        if service.replicator.protocol_level() < ProtocolLevel::PAGED_VALUES {
+            return Ok(assembler);
         }
-        assembler
+        let branches = [&transaction.then, &transaction.otherwise];
+        // A caller that may not write is refused next.
+        let taken =
+            if self.may(Want::Write(shard)) { branches.map(|branch| taken_by(branch)) } else { Default::default() };
+        let copy = if service.replicator.has_copy(shard) && taken.iter().any(|keys| !keys.is_empty()) {
+            // What keeps the file from being opened is for the transaction to tell.
+            tokio::time::timeout(COPY_WAIT_MAX, service.find(shard)).await.ok().and_then(Result::ok).flatten()
+        } else {
+            service.open_shard(shard)
+        };
+        let Some(copy) = copy else { return Ok(assembler) };
+        // Further ones are kept from the transaction's end on.
+        let first = branches.into_iter().flatten().take(SMALL_KEYS_MAX).filter(|(_, change)| *change == Change::Read);
+        assembler.keep_all(&copy, first.map(|(key, _)| key).collect()).await;
+        let mut taken_bytes = 0;
+        for keys in taken {
+            taken_bytes = taken_bytes.max(assembler.keep_all(&copy, keys).await);
+        }
+        if taken_bytes > TAKEN_BYTES_MAX {
+            return Err(ApiError::TooLarge(format!(
+                "a transaction both gets and writes at most {TAKEN_BYTES_MAX} bytes of large collections; nothing was written: get \
+                 them first, and write them on the condition of their versions"
+            )));
+        }
+        if taken_bytes > 0 && !assembler.pages.is_keeping() {
+            let why = "too many reads of this shard's large collections are under way; nothing was written, try again";
+            return Err(ApiError::Busy(why.to_owned()));
+        }
+        Ok(assembler)
     }
 }
 
+/// The keys that a branch gets, and writes afterwards.
+fn taken_by(branch: &[(Key, Change)]) -> Vec<&Key> {
+    let (mut got, mut taken) = (BTreeSet::new(), Vec::new());
+    for (key, change) in branch {
+        if *change == Change::Read {
+            got.insert(key);
+        } else if got.remove(key) {
+            taken.push(key);
+        }
+    }
+    taken
+}
+
 impl VersionAssembler<'_> {
+    /// [Keeps](Self::keep) what these keys have in `copy`. Returns about how many bytes their pages have.
+    async fn keep_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
+        let (mut bytes, mut slice) = (0, Slice::default());
+        for key in keys {
+            let Ok(Some(Row { value, .. })) = copy.read_elsewhere(key).await else { continue };
+            self.keep(&value);
+            bytes += if value.is_paged() { collections::stored_bytes(&value) } else { 0 };
+            slice.pause(ITEM_STEPS + value.as_bytes().len()).await;
+        }
+        bytes
+    }
+
     /// Keeps the pages of this value that are replaced from now on.
     pub(in crate::api) fn keep(&mut self, value: &Value) {
         keep_pages_of(value, &mut self.pages);
@@ -126,10 +184,12 @@ impl VersionAssembler<'_> {
         let failure = loop {
             match self.service.flatten(&at, &row.value, &mut pages, deadline).await {
                 Ok(value) => return Ok(value),
-                Err(Stop::NeedsPages(missing)) => match Arc::make_mut(&mut pages).refill(*missing, deadline).await {
-                    Ok(()) => {}
-                    Err(why) => break why,
-                },
+                Err(Stop::NeedsPages(missing)) => {
+                    match Arc::make_mut(&mut pages).refill_for_same_heads(*missing, deadline).await {
+                        Ok(()) => {}
+                        Err(why) => break why,
+                    }
+                }
                 Err(stop) => return Err(stop.error("the read", deadline.within)),
             }
         };
@@ -144,5 +204,18 @@ impl VersionAssembler<'_> {
             row.value.kind(),
             row.upd
         )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_get_before_a_write_takes_a_collection() {
+        let (get, del) = (Change::Read, Change::Del);
+        let branch = [("a", &get), ("b", &del), ("b", &get), ("c", &get), ("a", &del), ("d", &del)];
+        let branch = branch.map(|(key, change)| (Key::parse(key).unwrap(), change.clone()));
+        assert_eq!(taken_by(&branch), [&branch[0].0]);
     }
 }

@@ -89,7 +89,7 @@ impl PageReader {
                 return Ok(Some(found));
             }
         }
-        Ok(self.supply.other_versions(wanted.life, &key).find_map(|page| open(&page)))
+        Ok(self.supply.other_versions(&key).find_map(|page| open(&page)))
     }
 
     fn keep(&self, bytes: usize) -> Result<(), Stop> {

@@ -22,7 +22,7 @@ use crate::types::{Key, Kind, ShardId, Value};
 /// From so many missing pages on, the copy is behind as a whole, and catches up.
 pub(super) const MISSING_MAX: usize = 64;
 /// How long a request waits for a first copy of the shard, before it asks for single pages.
-const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
+pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(in crate::api) struct PageSupply {
@@ -30,8 +30,8 @@ pub(in crate::api) struct PageSupply {
     shard: ShardId,
     /// Keeps the file open.
     held: Option<Arc<Shard>>,
-    /// What writers have replaced since the first miss: a long read goes on with the collection as it was.
-    replaced: BTreeMap<Life, Arc<ReplacedRows>>,
+    /// What writers have replaced since the last miss: a long read goes on with the collection as it was.
+    replaced: Option<Arc<ReplacedRows>>,
     fetched: BTreeMap<Key, Bytes>,
     /// A quorum had other versions of these. No head that is read after that may point to them.
     gone: HashSet<WantedPage>,
@@ -54,7 +54,7 @@ impl PageSupply {
             service,
             shard,
             held: None,
-            replaced: BTreeMap::new(),
+            replaced: None,
             fetched: BTreeMap::new(),
             gone: HashSet::new(),
             refills: 0,
@@ -100,17 +100,26 @@ impl PageSupply {
     }
 
     /// Versions of a page that the local copy does not show.
-    pub(super) fn other_versions(&self, life: Life, key: &Key) -> impl Iterator<Item = Bytes> {
-        let replaced = self.replaced.get(&life).map(|rows| rows.versions(key));
+    pub(super) fn other_versions(&self, key: &Key) -> impl Iterator<Item = Bytes> {
+        let replaced = self.replaced.as_ref().map(|rows| rows.versions(key));
         replaced.into_iter().flatten().chain(self.fetched.get(key).cloned())
     }
 
-    /// Keeps the pages of this life that are replaced from now on.
+    /// Keeps the pages of this life that are replaced from now on, unless too many requests have that done.
     pub(in crate::api) fn keep_replaced(&mut self, life: Life) {
-        if !self.replaced.contains_key(&life) {
-            let kept = self.service.store().shard(&self.shard).keep_replaced(life.pages_prefix());
-            self.replaced.extend(kept.map(|kept| (life, kept)));
+        if self.replaced.is_none() {
+            self.replaced = self.service.store().shard(&self.shard).keep_replaced();
         }
+        self.replaced.iter().for_each(|replaced| replaced.cover(life));
+    }
+
+    /// The next heads come from this node's copy, and may point to pages that a quorum has no more.
+    pub(in crate::api) fn expect_older_heads(&mut self) {
+        self.gone.clear();
+    }
+
+    pub(super) fn is_keeping(&self) -> bool {
+        self.replaced.is_some()
     }
 
     /// Whether a quorum was asked, so that only a quorum can tell the heads that fit.
@@ -121,6 +130,17 @@ impl PageSupply {
     /// Prepares the next attempt, for which the heads have to be read anew. Most often a writer has come between a head and its
     /// pages, so the first time that is all.
     pub(in crate::api) async fn refill(&mut self, missing: MissingPages, deadline: &Deadline) -> Result<(), ApiError> {
+        self.refill_for_same_heads(missing, deadline).await?;
+        // Those are of earlier heads, and would take the room of what the next attempt needs.
+        self.replaced.iter().for_each(|replaced| replaced.clear());
+        Ok(())
+    }
+
+    pub(super) async fn refill_for_same_heads(
+        &mut self,
+        missing: MissingPages,
+        deadline: &Deadline,
+    ) -> Result<(), ApiError> {
         if missing.pages.iter().any(|page| self.gone.contains(page)) {
             let detail = "a page of this collection is lost on all replicas, as can happen through `cluster recover`; nothing was \
                           written: delete the key, or restore it from a backup";
@@ -132,9 +152,11 @@ impl PageSupply {
         }
         self.refills += 1;
         missing.pages.iter().for_each(|page| self.keep_replaced(page.life));
-        if self.held.is_none() {
+        if self.refills == 1 {
             let found = tokio::time::timeout(COPY_WAIT_MAX, self.service.find(&self.shard)).await;
             self.held = found.ok().and_then(Result::ok).flatten();
+        } else if self.held.is_none() {
+            self.held = self.local_copy();
         }
         if self.has_fetched() { self.fetch(missing, deadline).await } else { Ok(()) }
     }

@@ -84,14 +84,13 @@ impl Service {
         let (mut pages, deadline) = (self.pages_for_all(&upload.shard), self.deadline(self.config().timeout_max));
         while !deadline.left().is_zero() {
             let (key, staged) = (upload.at().key, self.staged(upload).await?);
-            if let Some(length) = check_offset(staged.as_ref().map(|row| &row.value), offset, portion)? {
-                return Ok(length);
-            }
+
             let scratch = self.scratch_of(staged.map(|row| (key.clone(), row)));
             let (supply, portion) = (Arc::clone(&pages), portion.clone());
-            let work = move |budget: &Budget| extend(scratch, &key, &portion, &supply, budget);
+            let work = move |budget: &Budget| extend(scratch, &key, offset, &portion, &supply, budget);
             match self.compute(&upload.shard.org, &deadline, work).await {
-                Ok((transaction, length)) => {
+                Ok((None, length)) => return Ok(length),
+                Ok((Some(transaction), length)) => {
                     if Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?.succeeded {
                         return Ok(length);
                     }
@@ -189,39 +188,48 @@ fn unwritten(error: ApiError) -> ApiError {
     }
 }
 
-/// Refuses a portion that is neither the next nor the last one again. The upload's length where it must not be added once more.
-fn check_offset(staged: Option<&Value>, offset: usize, portion: &Value) -> Result<Option<usize>, ApiError> {
-    let Some(staged) = staged else { return if offset == 0 { Ok(None) } else { Err(no_upload()) } };
-    let kind = staged.kind();
-    if kind != portion.kind() {
-        return Err(ApiError::Invalid(format!("this upload is a {kind}: for a {}, take another id", portion.kind())));
-    }
-    let [length, more] = [staged, portion].map(|value| collections::len_of(value).map_err(malformed));
-    let (length, more) = (length?, more?);
+/// Whether the upload has `portion` already, as its last. Refuses one that is neither that nor the next.
+fn is_repeated(staged: Form, offset: usize, kind: Kind, portion: &Form) -> Result<bool, ApiError> {
+    let (length, more) = (staged.len(kind), portion.len(kind));
+    // Names may have been there before.
+    let fits = |added| if kind == Kind::List { added == more } else { added <= more };
     match length.checked_sub(offset) {
-        Some(0) => Ok(None),
-        Some(added) if kind == Kind::List && added == more => Ok(Some(length)),
-        // Names may have been there before, and to set them again does no harm.
-        Some(added) if kind != Kind::List && added <= more => Ok(None),
+        Some(0) => Ok(false),
+        Some(added) if fits(added) && staged.ends_with(kind, portion) => Ok(true),
         _ => Err(ApiError::Invalid(format!(
-            "offset={offset}, and the upload has {length} elements; nothing was added: go on from offset {length}"
+            "offset={offset}, and the upload has {length} elements; nothing was added: go on from offset {length}, or begin \
+             again with another id"
         ))),
     }
 }
 
-/// The transaction that adds `portion` to what `key` has, and the length after it.
+/// The transaction that adds `portion` to what `key` has, unless it is there; and the length after it.
 fn extend(
     mut scratch: Scratch,
     key: &Key,
+    offset: usize,
     portion: &Value,
     supply: &Arc<PageSupply>,
     budget: &Budget,
-) -> Result<(Transaction, usize), Stop> {
+) -> Result<(Option<Transaction>, usize), Stop> {
     let (kind, reader) = (portion.kind(), PageReader::new(supply, WrittenPages::default(), budget));
     let mut form = Form::flat(portion).map_err(malformed)?;
-    if let Some(staged) = scratch.get(key) {
-        let before = Form::open(&staged, || Rc::clone(&reader) as Rc<dyn PageSource>).map_err(malformed)?;
-        form = before.extended(kind, &form);
+    match scratch.get(key) {
+        None if offset == 0 => {}
+        None => return Err(no_upload().into()),
+        Some(staged) if staged.kind() != kind => {
+            let why = format!("this upload is a {}: for a {kind}, take another id", staged.kind());
+            return Err(ApiError::Invalid(why).into());
+        }
+        Some(staged) => {
+            let before = Form::open(&staged, || Rc::clone(&reader) as Rc<dyn PageSource>).map_err(malformed)?;
+            let is_repeated = is_repeated(before.clone(), offset, kind, &form);
+            reader.check()?;
+            if is_repeated? {
+                return Ok((None, before.len(kind)));
+            }
+            form = before.extended(kind, &form);
+        }
     }
     reader.check()?;
     let (value, writes) = supply.stored(&form, kind, true, budget)?;
@@ -230,7 +238,7 @@ fn extend(
     scratch.write_pages(writes.into_iter().collect())?;
     let mut transaction = scratch.transaction();
     transaction.then.extend(scratch.page_changes());
-    Ok((transaction, form.len(kind)))
+    Ok((Some(transaction), form.len(kind)))
 }
 
 /// Each step counts as one write.

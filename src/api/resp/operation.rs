@@ -104,6 +104,9 @@ pub(super) trait View: Send + Sync {
 }
 
 pub(super) trait PagedView {
+    /// About how long the reply gets at most.
+    fn reply_bytes(&self, head: &Value) -> usize;
+
     fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop>;
 }
 

@@ -1,6 +1,7 @@
 //! Reads of this node's copy, answered on the connection's own task: whole runs of them at a time.
 
 use super::connection::Connection;
+use super::flight::Weight;
 use super::operation::{Single, View, needs_pages};
 use super::request::Request;
 use crate::api::budget::{SMALL_STEPS_MAX, copy_steps};
@@ -112,7 +113,9 @@ impl Connection {
                 self.start(Some(at), Class::Read, value.as_bytes().len(), context.view_large(value, view));
             }
             Deferred::Paged(head) => {
-                self.start(Some(at.clone()), Class::Read, head.as_bytes().len(), context.view_paged(at, head, view));
+                let reply_bytes = view.of_pages().map_or(0, |view| view.reply_bytes(&head));
+                let weight = Weight::from(head.as_bytes().len()).at_least(reply_bytes);
+                self.start(Some(at.clone()), Class::Read, weight, context.view_paged(at, head, view));
             }
             Deferred::NoRoom(length) => self.start(Some(at.clone()), Class::Read, length, context.read(at, view)),
         }

@@ -186,14 +186,22 @@ async fn write_tree(
     head: Value,
 ) -> Result<(), BackupError> {
     let (service, failed) = (&parts.service, |why: ApiError| refused(shard, &why));
+    let (expires, tree) = (head.expires(), staged.tree(shard, head));
+    let first = tree.clone();
+    // What is wrong with it is told below.
+    if let Ok((whole, None)) = elsewhere(move || first.portion(0)).await
+        && whole.as_bytes().len() <= service.config().value_bytes_max
+    {
+        return write_row(parts, shard, key, whole.expiring(expires)).await;
+    }
     let at = Address { shard: shard.clone(), key: key.clone() };
     let get = Get { at, consistency: Consistency::Quorum, timeout: None };
     if persist(parts, || service.get(get.clone())).await.map_err(failed)?.is_some() {
         return Ok(());
     }
-    let to = Destination { key, condition: Condition::Absent, expires: head.expires(), keeps_expiry: false };
+    let to = Destination { key, condition: Condition::Absent, expires, keeps_expiry: false };
     let upload = Upload { shard: shard.clone(), id: rand::random(), timeout: None };
-    let length = match send_portions(parts, &upload, &staged.tree(shard, head)).await {
+    let length = match send_portions(parts, &upload, &tree).await {
         Err(error @ BackupError::Damaged { .. }) => {
             tracing::error!(%shard, key = ?to.key, %error, "a key is not restored; all others are");
             return persist(parts, || service.discard_upload(&upload)).await.map_err(failed);

@@ -111,14 +111,14 @@ impl BackupLease {
 
     /// For how long this node may have been cut off, or standing still.
     pub(super) fn unconfirmed_for(&self) -> Duration {
-        self.clock.now().monotonic.saturating_sub(*self.confirmed.lock())
+        self.clock.monotonic().saturating_sub(*self.confirmed.lock())
     }
 
     /// Writes the ledger, and so proves that no other node has held the lease since this tenure began.
     pub(super) async fn save(&self) -> Result<(), LeaseError> {
         let unconfirmed = |why: &dyn std::fmt::Display| LeaseError::Unconfirmed(why.to_string());
         let mut version = self.version.lock().await;
-        let began = self.clock.now().monotonic;
+        let began = self.clock.monotonic();
         // Twice: the write before may have happened, though its answer never came.
         for _ in 0..2 {
             let value = serde_json::to_vec(&*self.ledger.lock()).map_err(|why| unconfirmed(&why))?;

@@ -45,7 +45,7 @@ impl KeeperParts {
     }
 
     pub(super) fn monotonic(&self) -> Duration {
-        self.store.clock().now().monotonic
+        self.store.clock().monotonic()
     }
 
     pub(super) fn since(&self, then: Duration) -> Duration {

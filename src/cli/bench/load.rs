@@ -145,9 +145,9 @@ impl Load {
             let key = key(rng.random_range(0..self.keys));
             let is_read = rng.random_bool(self.reads);
             let op = if is_read { Op::Read(key) } else { Op::Write(key, self.values.at(rng.random_range(0..VALUES))) };
-            let started = self.clock.now().monotonic;
+            let started = self.clock.monotonic();
             let outcome = self.exchange(&mut connection, op).await;
-            let ended = self.clock.now().monotonic;
+            let ended = self.clock.monotonic();
             match outcome {
                 Ok(found) => tally.lock().succeeded(is_read, found, started, ended),
                 Err(failed) => {

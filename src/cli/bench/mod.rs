@@ -185,9 +185,9 @@ impl Bench {
     async fn measure(&self, load: &Arc<Load>) -> Result<(Tallies, Duration), Failure> {
         let shared = load.tallies()?;
         let seconds = Duration::from_secs(self.seconds);
-        let started = load.clock.now().monotonic;
+        let started = load.clock.monotonic();
         let line = || {
-            let passed = load.clock.now().monotonic.saturating_sub(started);
+            let passed = load.clock.monotonic().saturating_sub(started);
             Tallies::sum(&shared).map_or_else(|_| String::new(), |sum| sum.progress(passed, seconds))
         };
         let all = async {
@@ -199,7 +199,7 @@ impl Bench {
                 () = load.stop.cancelled() => {}
             }
             load.stop.cancel();
-            let stopped = load.clock.now().monotonic;
+            let stopped = load.clock.monotonic();
             running.await.map(|()| stopped)
         };
         let stopped = progress::show_every(PROGRESS_EVERY, line, all).await?;
@@ -240,8 +240,8 @@ impl Keys {
         self.client.put(&key(0), load.values.at(0)).await?;
         let put = |n| BatchOp::Put { key: key(n), value: load.values.at(n as usize), expect: None, ttl: None };
         let line = || format!("bench: {} of {} keys written", self.done.load(Ordering::Relaxed), self.count);
-        let began = load.clock.now().monotonic;
-        let is_over = || at_most.is_some_and(|most| load.clock.now().monotonic.saturating_sub(began) >= most);
+        let began = load.clock.monotonic();
+        let is_over = || at_most.is_some_and(|most| load.clock.monotonic().saturating_sub(began) >= most);
         let written = progress::show_every(PROGRESS_EVERY, line, self.each(put, is_over)).await;
         self.count = written.map_err(|failure| failure.with("; some keys of the bench may be there, under bench/"))?;
         Ok(self.count)

@@ -40,7 +40,7 @@ impl Patience {
         if !error.is_unavailable() {
             return Err(Failure::from(error).map(of_shard));
         }
-        if self.clock.now().monotonic.saturating_sub(self.since) >= self.retry_for {
+        if self.clock.monotonic().saturating_sub(self.since) >= self.retry_for {
             let tried = humantime::format_duration(self.retry_for);
             return Err(Failure::from(error).map(of_shard).map(|message| format!("tried for {tried}: {message}")));
         }
@@ -61,7 +61,7 @@ impl RestoreJob {
     /// From now on.
     pub(super) fn patience(&self) -> Patience {
         let clock = OsClock::shared();
-        Patience { pause: PAUSE_MIN, since: clock.now().monotonic, retry_for: self.retry_for, clock }
+        Patience { pause: PAUSE_MIN, since: clock.monotonic(), retry_for: self.retry_for, clock }
     }
 
     /// Restores all rows but those that no node can hold. As one of these has its whole batch refused, that is halved until it is

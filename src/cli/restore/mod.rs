@@ -45,7 +45,8 @@ const LEFT_OUT_NAMED_MAX: usize = 100;
 /// Every file is compared with its hash before anything is written. Each row is then written like any other, through
 /// the quorum and as a new version, so others may go on meanwhile. Keys that exist get the backup's value, or with
 /// --if-absent stay as they are; keys that the backup does not have stay. A row whose value is there already is left
-/// alone, so a restore that was interrupted can simply be run again. A row that the nodes cannot hold, as it is larger than they
+/// alone unless it is a large collection, so a restore that was interrupted can simply be run again.
+/// A row that the nodes cannot hold, as it is larger than they
 /// are configured for, is left out and named at the end, and the exit status is 1. Locks are not restored: their holders
 /// are those of another time.
 ///
@@ -323,7 +324,7 @@ impl Restore {
         let text = format!(
             "{}.\n\
              Into cluster {cluster:?} through node {node}: {}, {}. {existing}\n\
-             Keys that are not in the backup stay as they are. Rows whose value is the same already are not written.\n",
+             Keys that are not in the backup stay as they are. Rows whose value is the same already are not written, but for large collections.\n",
             source.about,
             output::count(source.shards as u64, "shard"),
             output::count(source.rows, "row"),

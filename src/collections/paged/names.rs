@@ -36,6 +36,12 @@ impl Life {
         Key::internal(format_args!("a{:016x}.{page:x}", self.0))
     }
 
+    /// The life whose page this is.
+    pub fn of_page(key: &Key) -> Option<Self> {
+        let (life, _) = key.as_str().strip_prefix(PAGES_PREFIX)?.split_once('.')?;
+        u64::from_str_radix(life, 16).ok().map(Self)
+    }
+
     /// The life that an anchor names; or that of a page that was cut off, and its number.
     pub fn of_anchor(key: &Key) -> Option<(Self, Option<u64>)> {
         let mut numbers = key.as_str().strip_prefix(ANCHORS_PREFIX)?.split('.').map(|hex| u64::from_str_radix(hex, 16));

@@ -137,7 +137,7 @@ impl WriterThread {
         &mut self,
         submission: &Submission,
     ) -> Option<Result<Option<WriterEvent>, JournalError>> {
-        let started = self.clock.now().monotonic;
+        let started = self.clock.monotonic();
         let mut was_full = false;
         let done = loop {
             match blocking::timed(|| self.carry_out(submission)).await {
@@ -158,7 +158,7 @@ impl WriterThread {
             self.tell(WriterEvent::RoomAgain);
         }
         if let (Submission::Append { entries, .. }, Ok(_)) = (submission, &done) {
-            self.sync_seconds.record((self.clock.now().monotonic - started).as_secs_f64());
+            self.sync_seconds.record((self.clock.monotonic() - started).as_secs_f64());
             self.batch_entries.record(entries.len() as f64);
         }
         Some(done)

@@ -241,7 +241,7 @@ impl Feed {
     /// Forgets what nobody has watched for long.
     pub(super) fn expire(&self) {
         let mut ring = self.ring.lock();
-        ring.expire(self.clock.now().monotonic);
+        ring.expire(self.clock.monotonic());
         self.is_recording.store(ring.is_recording(), Ordering::Release);
     }
 }
@@ -262,7 +262,7 @@ pub(crate) struct KeyAlarm {
 
 impl Drop for KeyAlarm {
     fn drop(&mut self) {
-        let now = self.feed.clock.now().monotonic;
+        let now = self.feed.clock.monotonic();
         self.feed.ring.lock().clear_alarm(&self.shard, &self.key, self.id, now);
     }
 }
@@ -335,7 +335,7 @@ fn reason(cut: Cut) -> &'static str {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let now = self.feed.clock.now().monotonic;
+        let now = self.feed.clock.monotonic();
         self.feed.ring.lock().leave(self.id, now);
         self.feed.watchers.decrement(1.0);
     }

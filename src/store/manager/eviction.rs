@@ -19,7 +19,7 @@ impl Store {
     /// Blocking: it syncs what it closes.
     pub fn evict_idle(&self) {
         self.context.feed.expire();
-        let now = self.context.clock.now().monotonic;
+        let now = self.context.clock.monotonic();
         self.context.cache.shrink_if_due(now);
         let is_unused = |shard: &Shard| now.saturating_sub(shard.last_used()) >= self.context.config.idle_evict_after;
         let shards = self.residents();

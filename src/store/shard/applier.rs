@@ -57,13 +57,13 @@ impl Applier {
         let context = &self.context;
         let (mut failed, mut retry_after, mut retry_at) = (Vec::new(), RETRY_AFTER_MIN, Duration::ZERO);
         loop {
-            let pause = retry_at.saturating_sub(context.clock.now().monotonic);
+            let pause = retry_at.saturating_sub(context.clock.monotonic());
             let next = tokio::select! {
                 biased;
                 () = context.queue.back_off(pause), if !failed.is_empty() => None,
                 next = context.queue.pop(&*context.clock, &context.backlog) => next,
             };
-            let began = context.clock.now().monotonic;
+            let began = context.clock.monotonic();
             let is_first = failed.is_empty();
             let is_retry = next.is_none();
             if is_first && is_retry {
@@ -73,7 +73,7 @@ impl Applier {
                 match blocking::timed(|| self.serve(&shard)).await {
                     AfterBatch::Nothing => {}
                     AfterBatch::More => context.queue.push_again(shard, context.gathered_at()),
-                    AfterBatch::MoreAtOnce => context.queue.push_again(shard, context.clock.now().monotonic),
+                    AfterBatch::MoreAtOnce => context.queue.push_again(shard, context.clock.monotonic()),
                     AfterBatch::Later => failed.push(shard),
                 }
                 context.show_backlog();
@@ -81,7 +81,7 @@ impl Applier {
             if is_first || is_retry {
                 retry_after = if is_first { RETRY_AFTER_MIN } else { (retry_after * 2).min(RETRY_AFTER_MAX) };
                 // To open a locked file takes seconds: half of the time at least is for other shards.
-                let now = context.clock.now().monotonic;
+                let now = context.clock.monotonic();
                 retry_at = now + retry_after.max(now.saturating_sub(began));
             }
         }
@@ -95,10 +95,10 @@ impl Applier {
             let _held = opened?;
             loop {
                 let open = shard.open(OpenedBy::Applier)?;
-                let started = self.context.clock.now().monotonic;
+                let started = self.context.clock.monotonic();
                 // None: `Shard::close` came between the two lines.
                 if let Some(written) = open.write(batch) {
-                    let took = self.context.clock.now().monotonic.saturating_sub(started);
+                    let took = self.context.clock.monotonic().saturating_sub(started);
                     self.seconds.record(took.as_secs_f64());
                     return written;
                 }

@@ -145,7 +145,7 @@ impl StoreContext {
 
     /// Until when frames that arrive now may gather: not where an answered write is durable only in its file.
     pub(in crate::store) fn gathered_at(&self) -> Duration {
-        let now = self.clock.now().monotonic;
+        let now = self.clock.monotonic();
         if self.files_carry_durability() { now } else { now + GATHER_FOR }
     }
 

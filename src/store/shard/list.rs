@@ -101,10 +101,10 @@ struct PortionSender {
 impl PortionSender {
     /// Waits until the receiver has room for `portion`, within its time.
     async fn send(&mut self, portion: Vec<Item>) -> Result<(), Error> {
-        let began = self.clock.now().monotonic;
+        let began = self.clock.monotonic();
         let within = LIST_STALL_MAX.min(self.left);
         let sent = tokio::time::timeout(within, self.sender.send(portion)).await;
-        let waited = self.clock.now().monotonic.saturating_sub(began);
+        let waited = self.clock.monotonic().saturating_sub(began);
         self.left = self.left.saturating_sub(waited);
         match sent {
             Ok(sent) => sent.map_err(|_| Error::Closed),

@@ -1,6 +1,6 @@
 //! What a shard does for collections that lie in pages: it keeps replaced pages for long reads, and finds those that lost their key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -16,10 +16,9 @@ use crate::store::rows::{Item, StoredRow};
 use crate::store::sqlite::queries::{KeyRange, ScanFor};
 use crate::types::{Key, Value};
 
-/// How many readers of one shard have rows kept for them.
+/// How many requests of one shard have rows kept for them.
 const KEEPERS_MAX: usize = 64;
-/// What is kept for one of them.
-const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
+
 /// A reader's head is of about the time at which it began, so later versions of a page are of no use to it.
 const VERSIONS_MAX: usize = 3;
 const ROWS_PER_SCAN: usize = 1_024;
@@ -32,22 +31,47 @@ pub(in crate::store) struct PageState {
     keepers: Mutex<Vec<Weak<ReplacedRows>>>,
 }
 
-/// The values that keys under a prefix had before they were written, since this was made.
-#[derive(Debug)]
-pub(crate) struct ReplacedRows {
-    prefix: String,
-    /// With their bytes.
-    rows: Mutex<(BTreeMap<Key, Vec<Bytes>>, usize)>,
+impl PageState {
+    /// The shard's file is gone. A sweep that was due may have ended without a look.
+    pub(super) fn reset(&self) {
+        self.is_due.store(false, Ordering::SeqCst);
+    }
+}
+
+/// The values that the pages of some lives had before they were written.
+#[derive(Debug, Default)]
+pub(crate) struct ReplacedRows(Mutex<KeptPages>);
+
+#[derive(Debug, Default)]
+struct KeptPages {
+    lives: BTreeSet<Life>,
+    rows: BTreeMap<Key, Vec<Bytes>>,
+    bytes: usize,
 }
 
 impl ReplacedRows {
-    pub(crate) fn versions(&self, key: &Key) -> Vec<Bytes> {
-        self.rows.lock().0.get(key).cloned().unwrap_or_default()
+    /// No further page is kept beside so many bytes.
+    pub(crate) const BYTES_MAX: usize = 64 * 1024 * 1024;
+
+    /// Keeps what frames replace of this life from now on.
+    pub(crate) fn cover(&self, life: Life) {
+        self.0.lock().lives.insert(life);
     }
 
-    fn keep(&self, key: &Key, before: impl FnOnce() -> Option<Bytes>) {
-        let (rows, bytes) = &mut *self.rows.lock();
-        if *bytes < KEPT_BYTES_MAX
+    /// Forgets the pages so far, and goes on for the same lives.
+    pub(crate) fn clear(&self) {
+        let kept = &mut *self.0.lock();
+        (kept.rows, kept.bytes) = (BTreeMap::new(), 0);
+    }
+
+    pub(crate) fn versions(&self, key: &Key) -> Vec<Bytes> {
+        self.0.lock().rows.get(key).cloned().unwrap_or_default()
+    }
+
+    fn keep(&self, life: Life, key: &Key, before: impl FnOnce() -> Option<Bytes>) {
+        let KeptPages { lives, rows, bytes } = &mut *self.0.lock();
+        if lives.contains(&life)
+            && *bytes < Self::BYTES_MAX
             && rows.get(key).is_none_or(|versions| versions.len() < VERSIONS_MAX)
             && let Some(before) = before()
         {
@@ -58,11 +82,11 @@ impl ReplacedRows {
 }
 
 impl Shard {
-    /// Keeps what frames replace under `prefix`, for as long as the result is held. None where too many ask for that.
-    pub(crate) fn keep_replaced(&self, prefix: String) -> Option<Arc<ReplacedRows>> {
+    /// Keeps replaced pages for as long as the result is held. None where too many ask for that.
+    pub(crate) fn keep_replaced(&self) -> Option<Arc<ReplacedRows>> {
         let mut keepers = self.state.pages.keepers.lock();
         keepers.retain(|keeper| keeper.strong_count() > 0);
-        let rows = (keepers.len() < KEEPERS_MAX).then(|| Arc::new(ReplacedRows { prefix, rows: Mutex::default() }))?;
+        let rows = (keepers.len() < KEEPERS_MAX).then(Arc::<ReplacedRows>::default)?;
         keepers.push(Arc::downgrade(&rows));
         Some(rows)
     }
@@ -75,10 +99,10 @@ impl Shard {
         }
         self.state.pages.has_pages.store(true, Ordering::Relaxed);
         let keepers: Vec<_> = self.state.pages.keepers.lock().iter().filter_map(Weak::upgrade).collect();
-        for key in keys {
+        for (life, key) in keys.filter_map(|key| Some((Life::of_page(key)?, key))) {
             let before = || self.known_at_once(key).ok()??.row.and_then(StoredRow::into_row);
-            for keeper in keepers.iter().filter(|keeper| key.as_str().starts_with(&keeper.prefix)) {
-                keeper.keep(key, || before().map(|row| row.value.into_bytes()));
+            for keeper in &keepers {
+                keeper.keep(life, key, || before().map(|row| row.value.into_bytes()));
             }
         }
     }

@@ -60,7 +60,7 @@ impl ApplyQueue {
             // Before the look, so that what comes after it is not missed.
             let (changed, hurried) = (self.changed.notified(), backlog.hurried.notified());
             let at_once = self.stopping.is_cancelled() || backlog.is_urgent();
-            let due = match self.take_due(clock.now().monotonic, at_once) {
+            let due = match self.take_due(clock.monotonic(), at_once) {
                 Ok(shard) => return Some(shard),
                 Err(due) => due,
             };

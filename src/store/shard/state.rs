@@ -130,7 +130,7 @@ impl Shard {
 
     /// Counts as a use.
     pub(in crate::store) fn touch(&self) {
-        let now = self.context().clock.now().monotonic;
+        let now = self.context().clock.monotonic();
         self.state.last_used.fetch_max(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
@@ -159,6 +159,7 @@ impl Shard {
         self.state.gc_floor.store(0, Ordering::SeqCst);
         *self.state.log.lock() = LeftLog::None;
         self.state.reusable_bytes.store(0, Ordering::Relaxed);
+        self.state.pages.reset();
         self.state.overlay.file_gone();
     }
 

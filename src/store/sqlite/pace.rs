@@ -39,9 +39,9 @@ impl Pace {
 
     /// Does a read of a row, and counts it.
     pub(crate) fn read<T>(&self, read: impl FnOnce() -> T) -> T {
-        let began = self.clock.now().monotonic;
+        let began = self.clock.monotonic();
         let (done, owed) = blocking::owing(read);
-        let took = self.clock.now().monotonic.saturating_sub(began) + owed;
+        let took = self.clock.monotonic().saturating_sub(began) + owed;
         let score = self.score.load(Ordering::Relaxed);
         let new = if took > QUICK_MAX { (score + SLOW_WEIGHT).min(SCORE_MAX) } else { score.saturating_sub(1) };
         if new != score {

@@ -76,6 +76,9 @@ function fromHex(text) {
 const datumOf = (bytes) => textOf(bytes) ?? { base64: toBase64(bytes) };
 const bytesOf = (datum) => typeof datum === "string" ? utf8(datum) : fromBase64(datum.base64);
 
+/* Slow work, such as reading a large collection, is followed by a pause of so many times its length. */
+const REST_TIMES = 4, REST_MS_MAX = 20000;
+
 /* Has `work` run once at a time and with a pause between, however often it is asked for. The last wish is never lost. */
 function throttled(pauseMs, work) {
   let isRunning = false, isWanted = false;
@@ -86,8 +89,9 @@ function throttled(pauseMs, work) {
     try {
       while (isWanted) {
         isWanted = false;
+        const began = performance.now();
         await work();
-        await pause(pauseMs);
+        await pause(Math.min(Math.max(pauseMs, REST_TIMES * (performance.now() - began)), pauseMs + REST_MS_MAX));
       }
     } finally {
       isRunning = false;

@@ -66,6 +66,10 @@ impl View for Dump {
 }
 
 impl PagedView for Dump {
+    fn reply_bytes(&self, head: &Value) -> usize {
+        Form::without_pages(head).map_or(0, |form| form.weight())
+    }
+
     fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         let flat = work.flattened(head, REPLY_BYTES_MAX)?;
         reply.bulk(&dump(&Value::from(flat.bytes().clone()).of_kind(head.kind())));
@@ -118,9 +122,10 @@ fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if condition == Condition::Always { Err(refusal) } else { Ok(Request::faulty(key, refusal, Unless::Present)) }
 }
 
-/// Of a collection that is too large for one value.
+/// Of a collection that is too large for one value. No edit: a quota has to count what the dump expands to.
 fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: bool) -> Request {
-    Request::edit(key, dumped.len(), move |key, work, reply| {
+    Request::atomic(vec![key.clone()], move |work, reply| {
+        let key = &key;
         if !replaces && work.scratch.get(key).is_some() {
             reply.error(BUSY_KEY);
             return Ok(());

@@ -56,12 +56,17 @@ impl EditBatch {
                 }
                 worked.served.push((reserved, self.pop(&waiter.context, &waiter.pop, scratch, budget)?));
             } else if let Some(edit) = edits.next() {
-                worked.results.push(match &edit.kind {
-                    EditKind::FirstTry(pop) => self.pop(&edit.context, pop, scratch, budget)?,
+                let result = match &edit.kind {
+                    EditKind::FirstTry(pop) => self.pop(&edit.context, pop, scratch, budget),
                     EditKind::Plain(single) => run(&edit.context, scratch, &self.pages, budget, |work, reply| {
                         single.apply(&self.at.key, work, reply).map(|()| true)
-                    })?,
-                });
+                    }),
+                };
+                match result {
+                    // It may have to wait for a place. Those before it need not.
+                    Err(Stop::NeedsTime) if !worked.results.is_empty() || !worked.served.is_empty() => break,
+                    result => worked.results.push(result?),
+                }
             } else {
                 break;
             }
@@ -112,10 +117,9 @@ fn run(
     });
     match ran {
         Ok(answered) => Ok(Ok(has_answer.then_some(Answered { share: Some(share), ..answered }))),
-        Err(Stop::Failed(why)) => {
+        Err(stop) => {
             *scratch = before;
-            Ok(Err(why))
+            if let Stop::Failed(why) = stop { Ok(Err(why)) } else { Err(stop) }
         }
-        Err(stop) => Err(stop),
     }
 }

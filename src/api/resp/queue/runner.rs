@@ -206,10 +206,12 @@ impl KeyRunner {
             let WorkedBatch { scratch, mut results, served } = match self.work_out(&opener, &attempts).await {
                 Ok(worked) => worked,
                 Err(stop) => {
+                    // Only the first edit asks for time.
+                    let concerned = if stop == Stop::NeedsTime { 1 } else { usize::MAX };
                     match Box::pin(attempts.provide("the command", stop)).await {
                         Ok(true) => asked_for = self.edits.len(),
                         Ok(false) => {}
-                        Err(why) => return self.fail(self.joining(target).count(), Vec::new(), &why),
+                        Err(why) => return self.fail(self.joining(target).take(concerned).count(), Vec::new(), &why),
                     }
                     continue;
                 }

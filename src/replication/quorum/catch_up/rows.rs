@@ -58,10 +58,10 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     }
     let ended = |outcome| metrics::counter!(telemetry::COMPARISONS, "outcome" => outcome).increment(1);
     loop {
-        let began = handles.clock.now().monotonic;
+        let began = handles.clock.monotonic();
         let mut with = With::new(&node, &handles);
         let compared = with.compare(async |rows| {
-            let took = handles.clock.now().monotonic.saturating_sub(began);
+            let took = handles.clock.monotonic().saturating_sub(began);
             metrics::histogram!(telemetry::COMPARISON_SECONDS).record(took.as_secs_f64());
             // Nobody listens any more only while the node stops.
             let _ = handles.inputs.send(Input::Level { peer, task, rows }).await;
@@ -584,7 +584,7 @@ pub(in crate::replication::quorum) struct Heard {
 
 /// The shards in which a comparison came to nothing though something differs: each node sees to its own digests.
 pub(super) async fn suspect(handles: &Handles, shards: Vec<ShardId>) {
-    let now = handles.clock.now().monotonic;
+    let now = handles.clock.monotonic();
     let due = handles.suspects.lock().differ(now, shards);
     for shard in due {
         let verified = match handles.manager.find(&shard).await {

@@ -65,7 +65,7 @@ pub(in crate::replication::quorum) async fn collect(handles: Handles, grace: Dur
         let (due, floor) = collector.schedule.due(now);
         for shard in due {
             collector.see_to(&shard, floor).await;
-            let until = collector.handles.clock.now().monotonic + every * PUT_OFF_LOOKS;
+            let until = collector.handles.clock.monotonic() + every * PUT_OFF_LOOKS;
             collector.schedule.put_off(&shard, until);
         }
     }

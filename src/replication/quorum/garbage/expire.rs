@@ -166,12 +166,12 @@ async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<Expire
 
 /// How long it took; none where it was not agreed on.
 async fn delete(handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<Option<Duration>, HelperError> {
-    let (began, count) = (handles.clock.now().monotonic, keys.len());
+    let (began, count) = (handles.clock.monotonic(), keys.len());
     let (shard, transaction) = (shard.clone(), nothing_on(keys));
     let deletion = |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), reply };
     let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
     counter!(telemetry::EXPIRED).increment(count as u64);
-    Ok(Some(handles.clock.now().monotonic.saturating_sub(began)))
+    Ok(Some(handles.clock.monotonic().saturating_sub(began)))
 }
 
 async fn pause(handles: &Handles, rest: Duration) {

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::stream::{self, StreamExt};
 use metrics::counter;
 
+use super::rota::Rota;
 use crate::clock::Clock as _;
 use crate::collections::paged::{Life, ROOT_PAGES, children_of, life_of};
 use crate::replication::quorum::Input;
@@ -23,8 +24,11 @@ use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, Value};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A look reads all anchors of a shard. The next waits so many times as long as that took.
+/// A look reads all anchors of a shard. The next at that shard waits so many times as long as it took.
 const LOOK_REST: u32 = 100;
+/// And so does the next at any shard.
+const NODE_REST: u32 = 20;
+const NODE_REST_MAX: Duration = Duration::from_secs(10);
 const LOOK_REST_MAX: Duration = Duration::from_secs(5 * 60);
 /// When to look again at what was left to another node, or has failed.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
@@ -49,32 +53,71 @@ enum SweepError {
     Undecided,
 }
 
+/// When a shard is looked at, by the monotonic clock.
+#[derive(Default)]
+struct SweepPlan {
+    not_before: Duration,
+    /// None until it changes again.
+    due: Option<Duration>,
+    is_in_rota: bool,
+}
+
+/// What a shard's turn came to.
+struct SweepTurn {
+    look_took: Duration,
+    /// How soon it needs another, even if it does not change.
+    again_after: Option<Duration>,
+}
+
 /// Sweeps until the driver ends.
 pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
-    let now = || handles.clock.now().monotonic;
-    // When each shard may be looked at next, and whether it is to be.
-    let mut shards = BTreeMap::<ShardId, (Duration, bool)>::new();
+    let now = || handles.clock.monotonic();
+    let (mut plans, mut rota, mut planned) = (BTreeMap::<ShardId, SweepPlan>::new(), Rota::in_order(), now());
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        handles.manager.take_shards_to_sweep().into_iter().for_each(|shard| shards.entry(shard).or_default().1 = true);
-        for (shard, (next, is_due)) in shards.iter_mut().filter(|(_, (next, is_due))| *is_due && *next <= now()) {
-            let (rest, is_left) = turn(&handles, shard).await.unwrap_or_else(|error| {
-                tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
-                (LOOK_AGAIN_AFTER, true)
+        if now() >= planned + LOOK_EVERY {
+            planned = now();
+            for shard in handles.manager.take_shards_to_sweep() {
+                plans.entry(shard).or_default().due = Some(planned);
+            }
+            plans.retain(|shard, plan| {
+                if !plan.is_in_rota && plan.due.is_some_and(|due| due.max(plan.not_before) <= planned) {
+                    plan.is_in_rota = true;
+                    rota.join(shard.clone());
+                }
+                plan.due.is_some() || plan.not_before > planned
             });
-            (*next, *is_due) = (now() + rest, is_left);
         }
-        shards.retain(|_, (next, is_due)| *is_due || *next > now());
+        let Some(shard) = rota.begin() else {
+            tokio::time::sleep(LOOK_EVERY).await;
+            continue;
+        };
+        let SweepTurn { look_took, again_after } = turn(&handles, &shard).await.unwrap_or_else(|error| {
+            tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
+            SweepTurn { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) }
+        });
+        rota.end(&shard);
+        let has_more = again_after == Some(Duration::ZERO);
+        let rest = if has_more { Duration::ZERO } else { (look_took * LOOK_REST).min(LOOK_REST_MAX) };
+        let due = again_after.map(|after| now() + after);
+        plans.insert(shard, SweepPlan { not_before: now() + rest, due, is_in_rota: false });
+        if !has_more && handles.manager.room() == Room::Plenty {
+            tokio::time::sleep((look_took * NODE_REST).min(NODE_REST_MAX)).await;
+        }
     }
 }
 
-/// Returns how long the shard is to be left alone, and whether it has more to sweep.
-async fn turn(handles: &Handles, shard: &ShardId) -> Result<(Duration, bool), SweepError> {
-    let Some(open) = handles.manager.find(shard).await.map_err(HelperError::from)? else {
-        return Ok((Duration::ZERO, false));
-    };
-    let (here, membership, me) = (connected(handles).await, handles.greeter.membership(), handles.greeter.node());
-    let began = handles.clock.now().monotonic;
+async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperError> {
+    let without_look = |again_after| Ok(SweepTurn { look_took: Duration::ZERO, again_after });
+    if !handles.manager.exists(shard) {
+        return without_look(None);
+    }
+    let membership = handles.greeter.membership();
+    // Only a replica is a home. This node may become one.
+    if !handles.me().is_some_and(|me| membership.is_replica(shard, me)) {
+        return without_look(Some(LOOK_AGAIN_AFTER));
+    }
+    let Some(open) = handles.manager.find(shard).await? else { return without_look(None) };
+    let (here, me, began) = (connected(handles).await, handles.greeter.node(), handles.clock.monotonic());
     let is_home = {
         let shard = shard.clone();
         move |key: &Key| {
@@ -83,18 +126,24 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<(Duration, bool), Sw
     };
     let copy = Arc::clone(&open);
     let (orphans, has_others) = blocking(move || copy.orphans(ANCHORS_MAX, is_home)).await?;
-    let rest = (handles.clock.now().monotonic.saturating_sub(began) * LOOK_REST).min(LOOK_REST_MAX);
+    let look_took = handles.clock.monotonic().saturating_sub(began);
     let (is_hurried, open) = (orphans.len() >= ANCHORS_MAX, &open);
     let sweep = |Item { key, value, upd }| {
         let sweep = Sweep { handles, open, is_hurried, anchor: (key, upd), owner: None };
         sweep.run(value.unwrap_or_default())
     };
-    match tokio::time::timeout(TURN_MAX, stream::iter(orphans).map(Ok).try_for_each_concurrent(AT_ONCE_MAX, sweep))
-        .await
-    {
-        Ok(swept) => swept.map(|()| (if is_hurried { Duration::ZERO } else { rest }, has_others)),
-        Err(_) => Ok((Duration::ZERO, true)),
-    }
+    // One that fails stops no other. Where many do, there is no quorum.
+    let ended = stream::iter(orphans).map(sweep).buffer_unordered(AT_ONCE_MAX);
+    let failures = ended.filter_map(|ended| std::future::ready(ended.err())).take(AT_ONCE_MAX);
+    let again_after = match tokio::time::timeout(TURN_MAX, failures.collect::<Vec<_>>()).await.as_deref() {
+        Ok([error, ..]) => {
+            tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
+            Some(LOOK_AGAIN_AFTER)
+        }
+        Ok([]) if !is_hurried => has_others.then_some(LOOK_AGAIN_AFTER),
+        Ok([]) | Err(_) => Some(Duration::ZERO),
+    };
+    Ok(SweepTurn { look_took, again_after })
 }
 
 /// Of one anchor, or one note on pages that were cut off.
@@ -180,7 +229,7 @@ impl Sweep<'_> {
     }
 
     async fn delete(&mut self, keys: Vec<Key>) -> Result<(), SweepError> {
-        let (began, (anchor, version)) = (self.handles.clock.now().monotonic, self.anchor.clone());
+        let (began, (anchor, version)) = (self.handles.clock.monotonic(), self.anchor.clone());
         let pages = keys.iter().filter(|key| **key != anchor).count();
         let owner = self.owner.clone().map(|owner| (owner, Change::Read));
         let then = keys.into_iter().map(|key| (key, Change::Del)).chain(owner).collect();
@@ -195,7 +244,7 @@ impl Sweep<'_> {
         self.owner.take_if(|_| deleted > 0);
         counter!(telemetry::SWEPT_PAGES).increment(deleted as u64);
         if !self.is_hurried && self.handles.manager.room() == Room::Plenty {
-            tokio::time::sleep((self.handles.clock.now().monotonic.saturating_sub(began) * REST).min(REST_MAX)).await;
+            tokio::time::sleep((self.handles.clock.monotonic().saturating_sub(began) * REST).min(REST_MAX)).await;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ mod heavy;
 mod level;
 mod lost;
 mod outbox;
+mod pages;
 mod placement;
 mod played;
 mod protocol_level;

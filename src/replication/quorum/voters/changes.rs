@@ -137,7 +137,7 @@ impl Due {
             self.0 = None;
             return;
         };
-        let now = handles.clock.now().monotonic;
+        let now = handles.clock.monotonic();
         let since = match &self.0 {
             Some((same, since)) if *same == task => *since,
             _ => {

@@ -64,7 +64,7 @@ pub(super) enum Order {
 /// Looks at every state of `scenario`, at most `states_max`, until one violates an invariant.
 pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Report {
     let clock = OsClock::shared();
-    let began = clock.now().monotonic;
+    let began = clock.monotonic();
     let scenario = Rc::new(scenario);
     let first = World::new(&scenario);
     let mut visited = Visited::default();
@@ -110,7 +110,7 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
     }
     report.exhausted &= report.found.is_none();
     report.states = visited.len();
-    report.took = clock.now().monotonic - began;
+    report.took = clock.monotonic() - began;
     report
 }
 

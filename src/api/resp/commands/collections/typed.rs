@@ -185,6 +185,11 @@ impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> TypedView<C, F> {
 }
 
 impl<C: Collection, F: Fn(&C, Args<'_>, &mut Reply<'_>)> PagedView for TypedView<C, F> {
+    fn reply_bytes(&self, head: &Value) -> usize {
+        let (Effort::Elements(count), Ok(form)) = (self.effort, Form::without_pages(head)) else { return 0 };
+        (form.weight() / form.len(C::KIND).max(1)).saturating_mul(count).min(form.weight())
+    }
+
     fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         self.tell(work.opened(Some(head)), reply);
         Ok(check_listed(reply)?)

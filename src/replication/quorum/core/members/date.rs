@@ -34,7 +34,7 @@ impl Date {
     }
 
     pub(super) fn now(&self) -> Now {
-        self.at(self.clock.now().monotonic)
+        self.at(self.clock.monotonic())
     }
 
     /// How far it is ahead of the system's clock, in nanoseconds.

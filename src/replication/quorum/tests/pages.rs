@@ -1,0 +1,60 @@
+//! Pages whose collection has gone are deleted, and kept for a reader that asks.
+
+use super::*;
+use crate::collections::paged::{Life, upload_key};
+use crate::collections::{Collection as _, List, Storing};
+use crate::types::{Expiry, Kind};
+
+/// The head of a paged list at `owner`, its anchor, and its pages.
+fn rows_of(life: Life, owner: &Key, expires: Option<Expiry>) -> Vec<(Key, Value)> {
+    let list = List::default().spliced(0..0, std::iter::repeat_n(&[0; 100][..], 200));
+    let how = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
+    let (head, writes) = list.form().stored(Kind::List, how, || life.0);
+    let pages = writes.unwrap().rows.into_iter().map(|(key, page)| (key, page.unwrap().into()));
+    let head = (owner.clone(), Value::from(head).of_kind(Kind::List).expiring(expires));
+    [head, (life.anchor_key(), owner.as_str().as_bytes().to_vec().into())].into_iter().chain(pages).collect()
+}
+
+fn commit(cluster: &Cluster, ballot: Ballot, rows: impl IntoIterator<Item = (Key, Op)>) {
+    let frame = |(key, op)| Frame { shard: shard(), seq: 0, key, op, upd: ballot, ballot };
+    let frames: Vec<_> = rows.into_iter().map(frame).collect();
+    cluster.nodes.iter().for_each(|node| node.manager.on_commit_together(&frames));
+}
+
+fn puts(rows: &[(Key, Value)]) -> impl Iterator<Item = (Key, Op)> {
+    rows.iter().map(|(key, value)| (key.clone(), Op::Put(value.clone())))
+}
+
+async fn count_left(node: &Node, rows: &[(Key, Value)]) -> usize {
+    let open = node.manager.get(&shard()).await.unwrap();
+    rows.iter().filter(|(key, _)| open.stored(key).unwrap().is_some_and(|row| row.op != Op::Del)).count()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_abandoned_upload_goes_with_its_pages() {
+    let cluster = Cluster::start().await;
+    let abandoned = rows_of(Life(1), &upload_key(1), Some(Expiry(cluster.nodes[0].manager.time())));
+    let under_way = rows_of(Life(2), &upload_key(2), None);
+    commit(&cluster, Ballot(1), puts(&abandoned).chain(puts(&under_way)));
+    for node in &cluster.nodes {
+        until("the sweep", async || count_left(node, &abandoned).await == 0).await;
+        assert_eq!(count_left(node, &under_way).await, under_way.len());
+    }
+}
+
+/// Each collection took one of a shard's 64 places. A transaction that got and deleted more was not told what they had held.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_reader_has_the_pages_of_many_collections_kept() {
+    let (cluster, lives) = (Cluster::start().await, (0..100).map(Life));
+    let rows: Vec<_> = lives.clone().flat_map(|life| rows_of(life, &key(&format!("k{}", life.0)), None)).collect();
+    commit(&cluster, Ballot(1), puts(&rows));
+    let kept = cluster.nodes[0].manager.get(&shard()).await.unwrap().keep_replaced().unwrap();
+    lives.skip(1).for_each(|life| kept.cover(life));
+    commit(&cluster, Ballot(2), rows.iter().map(|(key, _)| (key.clone(), Op::Del)));
+    for (key, value) in &rows {
+        let is_covered = Life::of_page(key).is_some_and(|life| life != Life(0));
+        assert_eq!(kept.versions(key), Vec::from_iter(is_covered.then(|| value.clone().into_bytes())), "{key:?}");
+    }
+    kept.clear();
+    assert!(rows.iter().all(|(key, _)| kept.versions(key).is_empty()));
+}
