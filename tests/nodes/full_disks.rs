@@ -9,6 +9,7 @@ use crate::common::{Cluster, Node, until};
 use crate::outcomes::{http, problem, resp};
 
 const DISK_BYTES: u64 = 64 << 20;
+const SPARE_BYTES: u64 = DISK_BYTES / 16;
 const VALUE_BYTES: usize = 500_000;
 
 /// A node's data directory as a file system, gone with the test.
@@ -40,6 +41,15 @@ impl Mounted {
     fn fill(&self) {
         let mut ballast = fs::File::options().create(true).append(true).open(self.0.join("ballast")).unwrap();
         while ballast.write_all(&[1; 4096]).is_ok() {}
+    }
+
+    /// The node may remove its spare file at any moment. Without that room it cannot delete.
+    fn fill_but_for_spare(&self) {
+        self.fill();
+        if !self.holds_spare() {
+            let ballast = fs::File::options().write(true).open(self.0.join("ballast")).unwrap();
+            ballast.set_len(ballast.metadata().unwrap().len().saturating_sub(SPARE_BYTES)).unwrap();
+        }
     }
 
     /// Also what the node gives back meanwhile.
@@ -149,7 +159,7 @@ async fn every_kind_of_deletion_works_where_another_program_filled_all_disks() {
         until("the spare file is given back", async || {
             let holds = disk.holds_spare();
             if holds && rustix::fs::statvfs(&disk.0).unwrap().f_bavail > 0 {
-                disk.fill();
+                disk.fill_but_for_spare();
             }
             !holds
         })
