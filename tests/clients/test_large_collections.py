@@ -14,10 +14,27 @@ from typing import Any
 
 import pytest
 import redis
-from conftest import Cluster, until
+from conftest import PATIENCE, Cluster, until
 
 Command = tuple[Any, ...]
 SIZE = 6_000
+
+
+class PatientRedis(redis.Redis):
+    """Repeats what ran out of time and wrote nothing: a build for tests computes far longer than a release."""
+
+    def execute_command(self, *args: object, **options: object) -> object:
+        for _ in range(4):
+            try:
+                return super().execute_command(*args, **options)
+            except redis.ResponseError as error:
+                if "may take" not in str(error) or "nothing was written" not in str(error):
+                    raise
+        return super().execute_command(*args, **options)
+
+
+def connect(cluster: Cluster, namespace: str, node: str = "a", **options: object) -> redis.Redis:
+    return cluster.client(namespace, node, PatientRedis, socket_timeout=PATIENCE, **options)
 
 
 def ask(client: redis.Redis, command: Command) -> object:
@@ -90,7 +107,7 @@ def draw(chance: random.Random) -> Command:
 
 
 def test_random_commands_through_all_nodes_answer_as_redis_does(cluster: Cluster, real: redis.Redis) -> None:
-    nodes = [cluster.client("large~quorum", node) for node in "abc"]
+    nodes = [connect(cluster, "large~quorum", node) for node in "abc"]
     chance = random.Random(int(os.environ.get("SEED", "1")))
     for client in (nodes[0], real):
         fill(client, "HSET", "h", SIZE, lambda n: (f"name:{n}", n))
@@ -120,7 +137,7 @@ def test_random_commands_through_all_nodes_answer_as_redis_does(cluster: Cluster
 
 
 def test_searches_among_many_places_find_what_redis_does(cluster: Cluster, real: redis.Redis) -> None:
-    client, chance = cluster.client("places"), random.Random(1)
+    client, chance = connect(cluster, "places"), random.Random(1)
 
     def place() -> tuple[float, float]:
         """Half of them in a town on the date line."""
@@ -140,10 +157,10 @@ def test_searches_among_many_places_find_what_redis_does(cluster: Cluster, real:
 
 def test_a_long_queue_gives_each_job_once_and_in_order_to_workers_on_all_nodes(cluster: Cluster) -> None:
     backlog, each = 3_000, 40
-    fill(cluster.client("backlog"), "RPUSH", "jobs", backlog, lambda n: (f"old {n:0300}",))
+    fill(connect(cluster, "backlog"), "RPUSH", "jobs", backlog, lambda n: (f"old {n:0300}",))
 
     def work(worker: int) -> list[bytes]:
-        client, taken = cluster.client("backlog", "abc"[worker % 3]), []
+        client, taken = connect(cluster, "backlog", "abc"[worker % 3]), []
         for n in range(each):
             client.rpush("jobs", f"{worker} {n:0300}")
             taken.append(client.blmove("jobs", "done", 30) if n % 10 == 0 else client.lpop("jobs"))
@@ -153,13 +170,13 @@ def test_a_long_queue_gives_each_job_once_and_in_order_to_workers_on_all_nodes(c
         taken = list(pool.map(work, range(9)))
     assert all(jobs == sorted(jobs) for jobs in taken)
     assert sorted(job for jobs in taken for job in jobs) == [b"old %0300d" % n for n in range(9 * each)]
-    left = cluster.client("backlog~quorum", "b").lrange("jobs", backlog - 9 * each, -1)
+    left = connect(cluster, "backlog~quorum", "b").lrange("jobs", backlog - 9 * each, -1)
     for worker in range(9):
         assert [job for job in left if job.startswith(b"%d " % worker)] == [b"%d %0300d" % (worker, n) for n in range(each)]
 
 
 def test_a_long_read_shows_one_moment_while_another_node_rewrites_the_pages(cluster: Cluster) -> None:
-    writer, reader, is_over = cluster.client("moment", "a"), cluster.client("moment", "b"), threading.Event()
+    writer, reader, is_over = connect(cluster, "moment", "a"), connect(cluster, "moment", "b"), threading.Event()
     fill(writer, "HSET", "accounts", 40_000, lambda n: (n, 10))
     transfer = "for i=1,#ARGV do redis.call('hincrby',KEYS[1],ARGV[i],i%2*2-1) end"
     until(lambda: reader.hlen("accounts") == 40_000)
@@ -181,7 +198,7 @@ def test_a_long_read_shows_one_moment_while_another_node_rewrites_the_pages(clus
 
 
 def test_pages_go_with_their_key_however_that_goes_and_stay_with_one_that_is_renamed(cluster: Cluster) -> None:
-    client, watcher = cluster.client("swept"), cluster.client("swept", "b").pubsub()
+    client, watcher = connect(cluster, "swept"), connect(cluster, "swept", "b").pubsub()
     for key in ("deleted", "replaced", "expired", "trimmed", "renamed"):
         fill(client, "RPUSH", key, 4_000, lambda n: (f"{n:0100}",))
     until(lambda: has_file(cluster, "swept", "c") and internal_rows(cluster, "swept", "c") > 250)
@@ -200,7 +217,7 @@ def test_pages_go_with_their_key_however_that_goes_and_stay_with_one_that_is_ren
 
 @pytest.mark.skipif(sqlite3.sqlite_version_info < (3, 42), reason="SQLite before 3.42")
 def test_the_documented_query_reads_a_large_hash_from_its_file(cluster: Cluster) -> None:
-    client, chance = cluster.client("sql", decode_responses=True), random.Random(1)
+    client, chance = connect(cluster, "sql", decode_responses=True), random.Random(1)
     fill(client, "HSET", "user:7", 8_000, lambda n: (f"field {n}", "é" * (n % 40)))
     for turn in range(60):
         client.hset("user:7", mapping={f"field {chance.randrange(9_000)}": turn for _ in range(chance.choice([1, 30]))})

@@ -24,6 +24,9 @@ pub(super) const HELD_ELEMENT_BYTES: usize = 48;
 /// A command that deals with more at once gets the time of a large transaction.
 const ELEMENTS_IN_USUAL_TIME: usize = 4_096;
 
+/// So does a change with more arguments, where each may rewrite a page.
+const PAGED_ARGUMENTS_IN_USUAL_TIME: usize = 1_024;
+
 /// Why a command ends early.
 pub(super) enum Halt {
     /// This is its answer, and its transaction goes on.
@@ -338,6 +341,11 @@ pub(super) fn edit<C: Collection>(
     let words = LineWords::copy(args);
     Ok(Request::edit(limits.key(args.at(1))?, growth, move |key, work, reply| {
         work.check_element(longest)?;
+        if words.args().len() > PAGED_ARGUMENTS_IN_USUAL_TIME
+            && work.scratch.get(key).is_some_and(|value| value.is_paged())
+        {
+            work.take_time_for_many()?;
+        }
         work.budget.pay(argument_steps(&words))?;
         let before = work.open_to_change(key);
         let ran = before.and_then(|before| change(&before, &mut Editor { args: words.args(), work, key }, reply));
