@@ -26,10 +26,10 @@ use crate::types::{Ballot, Key, ShardId, Value};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A look reads all anchors of a shard. The next at that shard waits so many times as long as it took.
 const LOOK_REST: u32 = 100;
-/// And so does the next at any shard.
+const LOOK_REST_MAX: Duration = Duration::from_secs(5 * 60);
+/// The next at any shard waits so many times as long, unless there is a backlog or little room.
 const NODE_REST: u32 = 20;
 const NODE_REST_MAX: Duration = Duration::from_secs(10);
-const LOOK_REST_MAX: Duration = Duration::from_secs(5 * 60);
 /// When to look again at what was left to another node, or has failed.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// How many anchors one look takes up, and how many are swept at once.

@@ -24,7 +24,7 @@ pub(super) const HELD_ELEMENT_BYTES: usize = 48;
 /// A command that deals with more at once gets the time of a large transaction.
 const ELEMENTS_IN_USUAL_TIME: usize = 4_096;
 
-/// So does a change with more arguments, where each may rewrite a page.
+/// A change of a paged collection with more arguments gets that time too: each may rewrite a page.
 const PAGED_ARGUMENTS_IN_USUAL_TIME: usize = 1_024;
 
 /// Why a command ends early.
