@@ -5,18 +5,25 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use rmp_serde::decode::ReadRefReader;
-use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, SeqAccess, Visitor};
+use serde::de::{Deserialize, DeserializeOwned, Deserializer, Error as _, IgnoredAny, SeqAccess, Visitor};
 
 /// How deep what is read may be nested. What this program writes takes less than half of it.
 const DEPTH_MAX: usize = 32;
 /// Memory is taken for so many entries of a list on its word alone.
-const BELIEVED_ENTRIES_MAX: usize = 256;
+pub const BELIEVED_ENTRIES_MAX: usize = 256;
 /// How the error of [`at_most`] begins. serde has no other way to tell one error from another.
 pub const TOO_LONG: &str = "a list of more than";
 
 /// Reads one value; bytes after it are left alone.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     T::deserialize(&mut reader(bytes))
+}
+
+/// Reads one value, and leaves `bytes` at what follows it.
+pub fn decode_next<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, rmp_serde::decode::Error> {
+    let mut reader = rmp_serde::Deserializer::new(bytes);
+    reader.set_max_depth(DEPTH_MAX);
+    T::deserialize(&mut reader)
 }
 
 /// Reads the value behind the first one, if there is one of this type.

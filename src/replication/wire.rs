@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::register::{BundleMessage, Message, Record};
+use super::register::{BundleMessage, Message, Packer, Record, Unpacker};
 use crate::cluster::timekeeping::Reading;
 use crate::messagepack::{self, at_most};
 use crate::store::digest::{Buckets, Digest, Fingerprint, Summary};
@@ -34,6 +34,44 @@ pub struct Batch {
     #[serde(rename = "b", default, skip_serializing_if = "Vec::is_empty")]
     #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
     pub bundles: Vec<BundleMessage>,
+}
+
+impl Batch {
+    /// What [`encode`] makes of it, in less time. It takes about so many bytes.
+    pub(crate) fn encode(&self, bytes: usize) -> Result<Bytes, Malformed> {
+        let mut encoded = Vec::with_capacity(bytes);
+        self.pack(&mut Packer(&mut encoded)).map_err(|error| Malformed(error.to_string()))?;
+        Ok(encoded.into())
+    }
+
+    fn pack(&self, packer: &mut Packer<'_>) -> Result<(), rmp_serde::encode::Error> {
+        let Self { epoch, wall, correction, messages, bundles } = self;
+        packer.fields(4 + u8::from(!bundles.is_empty()));
+        packer.text("e")?.any(epoch)?;
+        packer.text("w")?.any(wall)?;
+        packer.text("k")?.any(correction)?;
+        packer.text("m")?.messages(messages)?;
+        if bundles.is_empty() { Ok(()) } else { packer.text("b")?.any(bundles) }
+    }
+
+    /// What [`decode`] makes of it, in less time where this release wrote it.
+    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+        Self::unpack(&mut Unpacker::new(bytes)).map_or_else(|| decode(bytes), Ok)
+    }
+
+    fn unpack(unpacker: &mut Unpacker<'_>) -> Option<Self> {
+        let fields = unpacker.fields()?;
+        let epoch = unpacker.field("e")?.any()?;
+        let wall = unpacker.field("w")?.any()?;
+        let correction = unpacker.field("k")?.any()?;
+        let messages = unpacker.field("m")?.messages(BATCH_MESSAGES_MAX)?;
+        let bundles = match fields {
+            4 => Vec::new(),
+            5 => at_most::<_, _, BATCH_MESSAGES_MAX>(&mut messagepack::reader(unpacker.field("b")?.rest())).ok()?,
+            _ => return None,
+        };
+        Some(Self { epoch, wall, correction, messages, bundles })
+    }
 }
 
 /// A request on a stream of its own: each asks for what the answer to the one before showed to differ.
@@ -176,14 +214,7 @@ pub struct Malformed(String);
 
 /// Encodes anything of this file.
 pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
-    encode_sized(message, 128)
-}
-
-/// [`encode`] for what takes about so many bytes.
-pub(crate) fn encode_sized(message: &impl Serialize, bytes: usize) -> Result<Bytes, Malformed> {
-    let mut encoded = Vec::with_capacity(bytes);
-    rmp_serde::encode::write_named(&mut encoded, message).map_err(|error| Malformed(error.to_string()))?;
-    Ok(encoded.into())
+    rmp_serde::to_vec_named(message).map(Bytes::from).map_err(|error| Malformed(error.to_string()))
 }
 
 /// Puts a node's reading behind a hello or a batch. Older nodes do not look there.
@@ -200,7 +231,7 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
 mod tests {
     use super::*;
     use crate::cluster::hello::Hello;
-    use crate::replication::register::{Address, Body, LINEAGE_MAX, Lineage};
+    use crate::replication::register::{Address, Body, BundleBody, LINEAGE_MAX, Lineage};
 
     /// The address space that this process has ever taken, in KiB: also what was only reserved. Nothing else in these tests
     /// reserves what a bomb would.
@@ -247,7 +278,7 @@ mod tests {
             for at in 0..seed.len().min(200) {
                 for claim in CLAIMS {
                     let bomb = [&seed[..at], claim, &seed[at + 1..]].concat();
-                    let _ = decode::<Batch>(&bomb);
+                    let _ = Batch::decode(&bomb);
                     let _ = decode::<Answer>(&bomb);
                     let _ = decode::<Request>(&bomb);
                     let _ = Hello::decode(&bomb);
@@ -270,6 +301,22 @@ mod tests {
     }
 
     #[test]
+    fn a_batch_has_the_bytes_of_serde_and_other_forms_are_read_too() {
+        let (shard, ballot) = (ShardId::parse("", "s").unwrap(), Ballot(1 << 60));
+        let address = Address { shard: shard.clone(), key: Key::parse("k").unwrap() };
+        let settled = BundleMessage { shard, body: BundleBody::Settled(ballot) };
+        // Only nodes of 0.1.0 grant.
+        for (count, granted, bundles) in [(0, false, vec![]), (65_536, false, vec![settled]), (1, true, vec![])] {
+            let message = Message { address: address.clone(), body: Body::Accepted { ballot, granted } };
+            let batch = Batch { epoch: 3, wall: ballot.0, correction: -5, messages: vec![message; count], bundles };
+            let bytes = encode(&batch).unwrap();
+            assert!(batch.encode(0).unwrap() == bytes);
+            assert!(encode(&Batch::decode(&bytes).unwrap()).unwrap() == bytes);
+            assert_eq!(Batch::unpack(&mut Unpacker::new(&bytes)).is_some(), !granted);
+        }
+    }
+
+    #[test]
     fn a_batch_and_a_lineage_hold_no_more_than_they_may() {
         let address = Address { shard: ShardId::parse("", "s").unwrap(), key: Key::parse("k").unwrap() };
         let body = Body::Commit { ballot: Ballot(1) };
@@ -278,8 +325,8 @@ mod tests {
             encode(&Batch { epoch: 1, wall: 1, correction: 0, messages: vec![message.clone(); n], bundles: Vec::new() })
                 .unwrap()
         };
-        assert_eq!(decode::<Batch>(&batch(BATCH_MESSAGES_MAX)).unwrap().messages.len(), BATCH_MESSAGES_MAX);
-        assert!(decode::<Batch>(&batch(BATCH_MESSAGES_MAX + 1)).is_err());
+        assert_eq!(Batch::decode(&batch(BATCH_MESSAGES_MAX)).unwrap().messages.len(), BATCH_MESSAGES_MAX);
+        assert!(Batch::decode(&batch(BATCH_MESSAGES_MAX + 1)).is_err());
         let lineage = |n: usize| rmp_serde::to_vec(&vec![Ballot(1); n]).unwrap();
         assert!(messagepack::decode::<Lineage>(&lineage(LINEAGE_MAX)).is_ok());
         assert!(messagepack::decode::<Lineage>(&lineage(LINEAGE_MAX + 1)).is_err());

@@ -357,7 +357,11 @@ impl World {
             assert_eq!(Hello::decode(&hello.encode()).unwrap(), hello);
         }
         // Where the reading of it ended, apart from what stood there.
-        let ended = wire::decode::<Batch>(input).err().map(|why| why.to_string());
+        let read = wire::decode::<Batch>(input);
+        if let Ok(batch) = &read {
+            assert_eq!(wire::encode(&Batch::decode(input).unwrap()).unwrap(), wire::encode(batch).unwrap());
+        }
+        let ended = Batch::decode(input).err().map(|why| why.to_string());
         kinds.extend(ended.map(|why| why.chars().filter(|c| c.is_ascii_alphabetic() || *c == '`').collect()));
         hash(&kinds)
     }

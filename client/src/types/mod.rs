@@ -10,6 +10,7 @@ mod map;
 mod value;
 
 use std::fmt;
+use std::hash::{Hash, Hasher};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use smol_str::SmolStr;
@@ -116,6 +117,7 @@ macro_rules! text_type {
         impl $name {
             /// The text itself.
             #[must_use]
+            #[inline]
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -213,7 +215,7 @@ impl NodeId {
 }
 
 /// One (org, namespace): the unit of storage.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ShardId {
     /// The org.
     #[serde(rename = "o")]
@@ -227,6 +229,17 @@ impl ShardId {
     /// Parses both names; an empty org is the sentinel.
     pub fn parse(org: &str, namespace: &str) -> Result<Self, InvalidInput> {
         Ok(Self { org: Org::parse(org)?, namespace: Namespace::parse(namespace)? })
+    }
+}
+
+/// In line, and without a mark after each name: a write looks its shard up some forty times.
+impl Hash for ShardId {
+    #[inline]
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let (org, namespace) = (self.org.0.as_bytes(), self.namespace.0.as_bytes());
+        state.write_usize(org.len() * (NAME_BYTES_MAX + 1) + namespace.len());
+        state.write(org);
+        state.write(namespace);
     }
 }
 
@@ -250,7 +263,8 @@ text_type!(Key, parse_stored);
 impl Key {
     /// Checks everything but the configured size.
     pub fn parse(key: &str) -> Result<Self, InvalidInput> {
-        Self::parse_bytes(key.as_bytes(), KEY_BYTES_LIMIT)
+        Self::check_length(key.len(), KEY_BYTES_LIMIT)?;
+        Self::without_nul(key)
     }
 
     /// Parses a key that a node gave, or a file: it may be an internal one.
@@ -288,13 +302,19 @@ impl Key {
 
     /// Checks raw bytes from a client against `max`, the configured `key_size_max` in bytes.
     pub fn parse_bytes(key: &[u8], max: usize) -> Result<Self, InvalidInput> {
-        if key.is_empty() {
-            return Err(InvalidInput::EmptyKey);
+        Self::check_length(key.len(), max)?;
+        Self::without_nul(std::str::from_utf8(key).map_err(|_| InvalidInput::KeyNotUtf8)?)
+    }
+
+    fn check_length(bytes: usize, max: usize) -> Result<(), InvalidInput> {
+        match bytes {
+            0 => Err(InvalidInput::EmptyKey),
+            _ if bytes > max => Err(InvalidInput::KeyTooLarge { bytes, max }),
+            _ => Ok(()),
         }
-        if key.len() > max {
-            return Err(InvalidInput::KeyTooLarge { bytes: key.len(), max });
-        }
-        let text = std::str::from_utf8(key).map_err(|_| InvalidInput::KeyNotUtf8)?;
+    }
+
+    fn without_nul(text: &str) -> Result<Self, InvalidInput> {
         if text.contains('\0') {
             return Err(InvalidInput::KeyHasNul);
         }

@@ -1,5 +1,7 @@
 //! What registers say to each other. One message concerns one key; the driver sends them in batches.
 
+use std::hash::{Hash, Hasher};
+
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::record::{Record, Vote};
@@ -8,13 +10,22 @@ use crate::store::update::{Op, Update};
 use crate::types::{Ballot, Key, ShardId};
 
 /// Which register: one key of one shard.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub struct Address {
     #[serde(rename = "s")]
     pub shard: ShardId,
     /// The key in it.
     #[serde(rename = "k")]
     pub key: Key,
+}
+
+/// In line, as for its [`ShardId`].
+impl Hash for Address {
+    #[inline]
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.shard.hash(state);
+        state.write(self.key.as_str().as_bytes());
+    }
 }
 
 /// As a list, without the names of its fields: every write has a dozen addresses. All releases read both forms.

@@ -29,6 +29,7 @@ mod lost;
 mod message;
 #[cfg(all(test, feature = "model"))]
 mod model;
+mod packed;
 mod proposer;
 mod record;
 mod refusals;
@@ -47,6 +48,7 @@ pub(super) use bundles::{Claims, weigh};
 pub(super) use gaps::{Gap, Gaps};
 pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};
+pub(super) use packed::{Packer, Unpacker};
 pub use proposer::{Proposer, ProposerConfig, ProposerCounts};
 pub use record::{LINEAGE_MAX, Lineage, LocalWrite, Record, Vote};
 pub use round::OpId;

@@ -1,6 +1,7 @@
 //! The asking half of a node: at most one round per key, updates that wait folded into one (rules 4-6).
 
 use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -205,7 +206,7 @@ impl Proposer {
         if let Err(why) = self.find_quorum(&address.shard) {
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
-        let queue = self.keys.entry(address.clone()).or_default();
+        let queue = self.keys.entry(address.clone()).or_insert_with(KeyQueue::for_one);
         if queue.waiting.len() >= self.config.queue_max {
             let why = Rejection::Busy(format!("{} updates wait for this key already", queue.waiting.len()));
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
@@ -260,7 +261,7 @@ impl Proposer {
             attempt: None,
             held,
             tries: 0,
-            asked: Arc::default(),
+            asked: Arc::clone(&self.reachable),
             step_deadline: Duration::ZERO,
         });
         if only_reads {
@@ -282,6 +283,9 @@ impl Proposer {
     /// Takes in an answer of the replica numbered `voter`.
     pub fn on_message(&mut self, now: Now, voter: usize, message: Message) {
         let Message { address, body } = message;
+        if let Body::Accepted { ballot, .. } = body {
+            return self.on_accepted(address, ballot, voter);
+        }
         let Some(mut round) = self.keys.get_mut(&address).and_then(|queue| queue.round.take()) else { return };
         let required = round.updates.iter().any(|pending| pending.settles).then_some(self.config.me);
         let going_on = match body {
@@ -301,7 +305,7 @@ impl Proposer {
                 }
                 _ => true,
             },
-            Body::Accepted { ballot, .. } if ballot == round.ballot => self.on_accepted(&address, &mut round, voter),
+
             Body::Refused { ballot, above, why } if ballot == round.ballot => {
                 // A clock too far ahead to follow only means that this ballot's successor is refused again.
                 let _ = self.clock.merge(above, now.wall);
@@ -483,24 +487,19 @@ impl Proposer {
         false
     }
 
-    fn on_accepted(&mut self, address: &Address, round: &mut Round, voter: usize) -> bool {
-        let Phase::Accepting(ballotting) = &mut round.phase else { return true };
-        ballotting.votes.insert(voter);
-        if !round.electors.quorums.is_met(|voter| ballotting.votes.contains(&voter)) {
-            return true;
-        }
-        let Phase::Accepting(done) = std::mem::replace(&mut round.phase, Phase::BackingOff) else { return true };
-        let outcomes = match done.carried {
+    fn on_accepted(&mut self, address: Address, ballot: Ballot, voter: usize) {
+        let Entry::Occupied(mut queue) = self.keys.entry(address) else { return };
+        let is_chosen = |round: &mut Box<Round>| round.ballot == ballot && round.count_vote(voter);
+        let Some(round) = queue.get_mut().round.take_if(is_chosen) else { return };
+        let Phase::Accepting(Ballotting { record, carried, .. }) = round.phase else { return };
+        let outcomes = match carried {
             Carried::Write(attempt, took_effect) => attempt.outcomes(took_effect),
             Carried::Answers(outcomes) => outcomes,
         };
-        self.actions.push(Action::Chosen {
-            address: address.clone(),
-            record: done.record,
-            announce: true,
-            decisions: decisions(outcomes),
-        });
-        false
+        let next = (!queue.get().waiting.is_empty()).then(|| queue.key().clone());
+        let address = next.clone().unwrap_or_else(|| queue.remove_entry().0);
+        self.actions.push(Action::Chosen { address, record, announce: true, decisions: decisions(outcomes) });
+        self.actions.extend(next.map(Action::Start));
     }
 
     fn on_refused(&mut self, now: Now, address: &Address, round: &mut Round, voter: usize, why: Refusal) -> bool {

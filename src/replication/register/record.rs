@@ -1,6 +1,8 @@
 //! What is voted on.
 
-use serde::{Deserialize, Serialize, Serializer};
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::messagepack::at_most;
 use crate::store::StoredRow;
@@ -14,7 +16,11 @@ pub const LINEAGE_MAX: usize = 16;
 /// ([`Ballot::ZERO`] or the GC floor), so that its list is known to be whole.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Lineage(#[serde(deserialize_with = "at_most::<_, _, LINEAGE_MAX>")] pub(super) Vec<Ballot>);
+pub struct Lineage(#[serde(deserialize_with = "read_lineage")] pub(super) Arc<[Ballot]>);
+
+fn read_lineage<'de, D: Deserializer<'de>>(reader: D) -> Result<Arc<[Ballot]>, D::Error> {
+    at_most::<_, _, LINEAGE_MAX>(reader).map(Arc::from)
+}
 
 /// What a lineage tells about one ballot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

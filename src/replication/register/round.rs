@@ -375,6 +375,13 @@ impl Round {
         }
     }
 
+    /// Takes a replica's vote for its record; true once that is chosen.
+    pub(super) fn count_vote(&mut self, voter: usize) -> bool {
+        let Phase::Accepting(ballotting) = &mut self.phase else { return false };
+        ballotting.votes.insert(voter);
+        self.electors.quorums.is_met(|voter| ballotting.votes.contains(&voter))
+    }
+
     /// Gives up the votes asked for, so that a new ballot can be tried: what was sent out may yet be chosen.
     pub(super) fn recall(&mut self) {
         let Phase::Accepting(ballotting) = std::mem::replace(&mut self.phase, Phase::BackingOff) else { return };
@@ -450,6 +457,11 @@ pub(super) struct KeyQueue {
 }
 
 impl KeyQueue {
+    /// Most keys have one update at a time.
+    pub(super) fn for_one() -> Self {
+        Self { round: None, waiting: VecDeque::with_capacity(1) }
+    }
+
     /// Whether time has something to do here.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         self.waiting.iter().any(|pending| pending.deadline <= now)
@@ -485,10 +497,10 @@ mod tests {
     /// in 250 ended with an error.
     #[test]
     fn what_a_chosen_record_tells_of_a_try_outlives_its_lineage() {
-        let ballots = |of: &[i64]| of.iter().copied().map(Ballot).collect();
+        let ballots = |of: &[i64]| of.iter().copied().map(Ballot).collect::<Vec<_>>();
         let chosen = |ballot, of: &[i64]| {
             let ballot = Ballot(ballot);
-            Base::chosen(&Record { ballot, upd: ballot, op: Op::Del, lineage: Lineage(ballots(of)) })
+            Base::chosen(&Record { ballot, upd: ballot, op: Op::Del, lineage: Lineage(ballots(of).into()) })
         };
         let fate = |lineage: &[i64]| {
             let one = Try { upd: Ballot(30), ballots: ballots(&[30]), outcomes: Vec::new() };

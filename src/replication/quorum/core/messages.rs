@@ -6,7 +6,7 @@ use super::{Core, Effect, Task};
 use crate::clock::Now;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
-use crate::replication::wire::{self, Batch};
+use crate::replication::wire::Batch;
 use crate::store::Stored;
 use crate::transport::Event;
 use crate::types::{Ballot, NodeId, ShardId};
@@ -22,7 +22,7 @@ impl Core {
                 self.requests.home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
             }
-            Event::Message { node, message } => match wire::decode::<Batch>(&message) {
+            Event::Message { node, message } => match Batch::decode(&message) {
                 Ok(batch) => {
                     let is_empty = batch.messages.is_empty() && batch.bundles.is_empty();
                     match self.members.slot_of(&node) {

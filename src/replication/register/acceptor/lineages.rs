@@ -40,8 +40,7 @@ impl Lineages {
     pub(super) fn remember(&mut self, address: &Address, record: &Record) {
         if let Some(known) = self.young.get_mut(address) {
             if known.0 < record.ballot {
-                known.0 = record.ballot;
-                known.1.0.clone_from(&record.lineage.0);
+                *known = (record.ballot, record.lineage.clone());
             }
             return;
         }

@@ -386,8 +386,8 @@ impl Acceptor {
             return Ok(self.refuse(ballot, Refusal::Bundled, Ballot::ZERO));
         }
         let effective = self.effective(address, stored);
-        let is_promised = self.keys.get(address).is_some_and(|state| state.promised == ballot)
-            && effective == ballot
+        let is_promised = effective == ballot
+            && self.keys.get(address).is_some_and(|state| state.promised == ballot)
             && ballot > self.refused_upto(address, stored);
         if ballot <= effective && !is_promised {
             return Ok(self.refuse(ballot, Refusal::Outbid, effective));

@@ -100,7 +100,7 @@ impl Bundle {
     }
 
     /// The work of handling it, in bytes.
-    fn cost(&self) -> usize {
+    pub(in crate::replication) fn cost(&self) -> usize {
         self.weight() + self.records.len() * KEY_COST_BYTES
     }
 }
@@ -205,6 +205,16 @@ impl BundleMessage {
             BundleBody::Accept(bundle) | BundleBody::Learn(bundle) => bundle.keys().cloned().collect(),
             _ => Vec::new(),
         }
+    }
+
+    /// The work of handling it, in bytes.
+    pub(in crate::replication) fn cost(&self) -> usize {
+        let keys = match &self.body {
+            BundleBody::Read { keys, .. } | BundleBody::Prepare { keys, .. } => keys.len(),
+            BundleBody::Held { votes, .. } | BundleBody::Promised { votes, .. } => votes.len(),
+            _ => 0,
+        };
+        self.weight().max(keys * KEY_COST_BYTES)
     }
 
     /// The round that it is about.

@@ -66,8 +66,8 @@ impl Copy {
             let stored = Stored { row: Some(StoredRow { op: Op::Del, upd: ballot, ballot }), floor: Ballot::ZERO };
             let mut record = record.clone();
             match fault {
-                Some(Fault::LineageIgnored) => record.lineage.0 = vec![ballot],
-                Some(Fault::ShortLineageTrusted) => record.lineage.0.push(ballot),
+                Some(Fault::LineageIgnored) => record.lineage.0 = [ballot].into(),
+                Some(Fault::ShortLineageTrusted) => record.lineage.0 = [&*record.lineage.0, &[ballot]].concat().into(),
                 _ => {}
             }
             copy.gaps.open(Gap::left_by(&record, &stored, whole));
@@ -83,7 +83,7 @@ impl Copy {
             next.push(self.take(write, &[write[0].1.ballot], fault));
             for (key, record) in write {
                 for remembered in 0..=record.lineage.len() {
-                    let lineage = Lineage(record.lineage.0[..remembered].to_vec());
+                    let lineage = Lineage(record.lineage.0[..remembered].into());
                     next.push(self.take(&[(*key, Record { lineage, ..record.clone() })], &[], fault));
                 }
             }

@@ -267,7 +267,7 @@ pub(super) fn answer(fault: Option<Fault>, proposer: &mut Proposer, now: Now, fr
             *op = Some(Op::Del);
         }
         (Some(Fault::BaseAlone), Body::Promised { vote: Vote::Record { lineage, .. }, .. }) => {
-            *lineage = Lineage(vec![Ballot::ZERO]);
+            *lineage = Lineage([Ballot::ZERO].into());
         }
         _ => {}
     }

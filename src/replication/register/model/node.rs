@@ -153,7 +153,7 @@ fn horizon(scenario: &Scenario) -> Ballot {
 pub(super) fn seed(scenario: &Scenario) -> Record {
     let ballot = Ballot::at(WALL, Slot::new(0).unwrap());
     let value = Value::from("5").expiring(scenario.expires.then_some(EXPIRY));
-    Record { ballot, upd: ballot, op: Op::Put(value), lineage: Lineage(vec![Ballot::ZERO]) }
+    Record { ballot, upd: ballot, op: Op::Put(value), lineage: Lineage([Ballot::ZERO].into()) }
 }
 
 /// What the driver answers to a pull.

@@ -277,7 +277,7 @@ impl PeerState {
         let bytes = self.outbox_bytes + (messages.len() + 1) * LINEAGE_BYTES;
         (self.outbox_bytes, self.held_since) = (0, None);
         let mut batch = Batch { bundles: std::mem::take(&mut self.bundles), ..stamp.batch(messages) };
-        let sent = wire::encode_sized(&batch, bytes).map_err(|malformed| malformed.to_string());
+        let sent = batch.encode(bytes).map_err(|malformed| malformed.to_string());
         match sent.and_then(|bytes| transport.send(&self.node, bytes).map_err(|error| error.to_string())) {
             Ok(()) => {
                 self.batch_messages.record(batch.messages.len() as f64);

@@ -1,0 +1,112 @@
+//! The shortcuts beside rmp-serde: the same bytes, and the same reading of any bytes.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::{Index, select};
+use proptest::test_runner::RngSeed;
+
+use super::*;
+use crate::replication::register::Vote;
+use crate::types::{Causes, Expiry, Kind};
+
+fn ballot() -> impl Strategy<Value = Ballot> + Clone {
+    let edges = [i64::MIN, -1, 0, 127, 128, i64::from(u32::MAX), i64::from(u32::MAX) + 1, i64::MAX];
+    prop_oneof![select(edges.to_vec()), 1_i64 << 60..1 << 61].prop_map(Ballot)
+}
+
+/// The lengths lie on both sides of those at which MessagePack changes its marker.
+fn address() -> impl Strategy<Value = Address> {
+    let text = |lengths: &[usize]| select(lengths.to_vec()).prop_map(|length| "a".repeat(length));
+    let key = prop_oneof![9 => text(&[1, 31, 32, 255, 256]), 1 => text(&[65_535, 65_536]), 3 => select(vec!["é", "\0p.1"]).prop_map(String::from)];
+    (text(&[0, 1, 32]), text(&[1, 2, 128]), key).prop_map(|(org, namespace, key)| Address {
+        shard: ShardId::parse(&org, &namespace).unwrap(),
+        key: Key::parse_stored(&key).unwrap(),
+    })
+}
+
+fn record() -> impl Strategy<Value = Record> {
+    let length = prop_oneof![9 => select(vec![0, 1, 255, 256]), 1 => select(vec![65_535, 65_536])];
+    let kind = select(vec![Kind::String, Kind::String, Kind::Hash, Kind::SortedSet]);
+    let value = (length, kind, prop::option::of(ballot()), 0_u64..1 << 33).prop_map(|(length, kind, end, causes)| {
+        let expires = end.map(|Ballot(nanos)| Expiry(nanos));
+        Value::from(vec![7; length]).of_kind(kind).expiring(expires).caused_by(Causes::from(causes))
+    });
+    (ballot(), ballot(), prop::option::weighted(0.9, value), vec(ballot(), 0..=LINEAGE_MAX)).prop_map(
+        |(ballot, upd, value, lineage)| Record {
+            ballot,
+            upd,
+            op: value.map_or(Op::Del, Op::Put),
+            lineage: Lineage(lineage.into()),
+        },
+    )
+}
+
+/// With a shortcut or without, but in the forms that this release sends.
+fn message() -> impl Strategy<Value = Message> {
+    let promised =
+        |record: Record| Body::Promised { ballot: record.ballot, vote: Vote::of_record(&record, true, None) };
+    let body = prop_oneof![
+        record().prop_map(|record| Body::Accept { record, next: None }),
+        record().prop_map(|record| Body::Chosen { record }),
+        record().prop_map(promised),
+        ballot().prop_map(|ballot| Body::Accepted { ballot, granted: false }),
+        ballot().prop_map(|ballot| Body::Commit { ballot }),
+        ballot().prop_map(|ballot| Body::Prepare { ballot, holds: None }),
+    ];
+    (address(), body).prop_map(|(address, body)| Message { address, body })
+}
+
+fn entry() -> impl Strategy<Value = Entry> {
+    prop_oneof![
+        (address(), record()).prop_map(|(address, record)| Entry::Accepted(address, record)),
+        (address(), record()).prop_map(|(address, record)| Entry::Chosen(address, record)),
+        (address(), ballot()).prop_map(|(address, ballot)| Entry::Committed(address, ballot)),
+    ]
+}
+
+fn by_serde(value: &impl Serialize) -> Vec<u8> {
+    rmp_serde::to_vec_named(value).unwrap()
+}
+
+fn packed(messages: &[Message]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Packer(&mut bytes).messages(messages).unwrap();
+    bytes
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(32), failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// Compared as bytes, since equal values may differ in their causes.
+    #[test]
+    fn messages_have_the_bytes_of_serde_and_are_read_back(messages in vec(message(), 0..18)) {
+        let bytes = packed(&messages);
+        prop_assert!(bytes == by_serde(&messages));
+        let mut unpacker = Unpacker::new(&bytes);
+        prop_assert!(unpacker.messages(17).is_some_and(|read| by_serde(&read) == bytes));
+        prop_assert!(unpacker.rest().is_empty());
+    }
+
+    #[test]
+    fn entries_have_the_bytes_of_serde(entries in vec(entry(), 0..18)) {
+        let mut bytes = Vec::new();
+        Packer(&mut bytes).entries(&entries).unwrap();
+        prop_assert!(bytes == by_serde(&entries));
+    }
+
+    #[test]
+    fn what_is_read_of_spoilt_bytes_is_what_serde_reads(
+        messages in vec(message(), 1..3),
+        changes in vec((any::<Index>(), any::<u8>()), 32),
+    ) {
+        let whole = packed(&messages);
+        for (place, byte) in changes {
+            let (mut changed, place) = (whole.clone(), place.index(whole.len()));
+            changed[place] = byte;
+            if let Some(read) = Unpacker::new(&changed).messages(usize::MAX) {
+                prop_assert!(by_serde(&read) == by_serde(&messagepack::decode::<Vec<Message>>(&changed).unwrap()));
+            }
+            prop_assert!(Unpacker::new(&whole[..place]).messages(usize::MAX).is_none());
+        }
+    }
+}
