@@ -327,7 +327,7 @@ impl Guest {
         let stored = match self.gate.stored(&shard.org, now) {
             Some(stored) => stored,
             None => {
-                let stored = self.service.stored_bytes(shard).await?;
+                let stored = Box::pin(self.service.stored_bytes(shard)).await?;
                 self.gate.found(&shard.org, stored, now);
                 stored
             }

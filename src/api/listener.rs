@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use super::access::Peer;
 use super::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
+use super::cancel::Cancellation;
 use super::gate::Gate;
 use super::guest::{Guest, STRANGER_TIMEOUT};
 use super::metrics::Dialect;
@@ -273,8 +275,8 @@ impl Door {
         if let Some(place) = self.place(&guest) {
             let door = self.clone();
             self.connections.spawn(async move {
-                let abort = door.abort.clone();
-                let _ = abort.run_until_cancelled(door.serve(stream, guest, place)).await;
+                let abort = Cancellation::of(door.abort.clone());
+                let _ = abort.or(pin!(door.serve(stream, guest, place))).await;
             });
         } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
             let why = self.too_many(&guest);

@@ -15,6 +15,7 @@ mod backlog;
 mod backup;
 mod batch;
 mod budget;
+mod cancel;
 mod catalog;
 mod clear;
 pub mod command;

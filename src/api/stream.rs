@@ -15,9 +15,10 @@ use bytes::{Buf, Bytes, BytesMut};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::time::Sleep;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 
 use super::backlog::{ALLOWANCE_BYTES, Backlog};
+use super::cancel::Cancellation;
 use super::presence::Presence;
 use super::socket::{ReadHalf, Socket, Stream};
 
@@ -37,13 +38,13 @@ const DISCARD_PIECE_BYTES: usize = 8 * 1024;
 pub(super) struct GracefulStream {
     reader: ReadHalf,
     socket: Arc<Socket>,
-    stop: Pin<Box<WaitForCancellationFutureOwned>>,
+    stop: Cancellation,
 }
 
 impl GracefulStream {
     pub(super) fn new(stream: Stream, stop: CancellationToken) -> Self {
         let (reader, socket) = Socket::split(stream);
-        Self { reader, socket: Arc::new(socket), stop: Box::pin(stop.cancelled_owned()) }
+        Self { reader, socket: Arc::new(socket), stop: Cancellation::of(stop) }
     }
 
     pub(super) fn presence(&self) -> Presence {
@@ -63,7 +64,7 @@ impl GracefulStream {
 
 impl AsyncRead for GracefulStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.socket.is_deaf() && self.stop.as_mut().poll(context).is_ready() {
+        if !self.socket.is_deaf() && Pin::new(&mut self.stop).poll(context).is_ready() {
             self.socket.end_input();
         }
         Pin::new(&mut self.reader).poll_read(context, buf)

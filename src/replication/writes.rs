@@ -34,7 +34,7 @@ pub(crate) async fn update(
     let _held_open = match shard.if_open() {
         None if needs_file() => {
             let _span = crate::traces::span("open shard");
-            Some(shard.opened().await?)
+            Some(Box::pin(shard.opened()).await?)
         }
         open => open,
     };
@@ -44,7 +44,7 @@ pub(crate) async fn update(
     let timeout = proposal.timeout;
     let outcome = result(replicator.propose(proposal).await)?;
     if !replicator.is_durable() && outcome.verdict == Verdict::Written {
-        shard.applied(timeout).await?;
+        Box::pin(shard.applied(timeout)).await?;
     }
     Ok(outcome)
 }

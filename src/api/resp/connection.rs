@@ -2,7 +2,7 @@
 //!
 //! [`Connection::dispatch`] makes all the decisions and never waits; [`serve`](super::serve) waits and decides nothing.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ use crate::api::messages::By;
 use crate::api::metrics::{Class, DialectMetrics};
 use crate::api::room::Share;
 use crate::traces::TraceSpan;
-use crate::types::Key;
+use crate::types::{Key, KeyMap, Seeded};
 
 /// No further command is begun while this many bytes of replies wait for one before them, or to be handed to the stream.
 const OUTPUT_BYTES_MAX: usize = 1024 * 1024;
@@ -100,9 +100,9 @@ pub(super) struct Connection {
     answer_share: Option<Share>,
     /// Why the command being read is thrown away, where it is not for its size.
     turned_away: Option<ApiError>,
-    pub(super) busy_keys: HashSet<Address>,
+    pub(super) busy_keys: HashSet<Address, Seeded>,
     /// How many edits are under way, of the busy keys that have nothing else.
-    pub(super) queued_edits: HashMap<Address, usize>,
+    pub(super) queued_edits: KeyMap<Address, usize>,
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The peers are to take in what this connection has subscribed to or published, before it goes on.
     pub(super) waits_for_peers: bool,
@@ -155,8 +155,8 @@ impl Connection {
             share,
             answer_share: None,
             turned_away: None,
-            busy_keys: HashSet::new(),
-            queued_edits: HashMap::new(),
+            busy_keys: HashSet::default(),
+            queued_edits: KeyMap::default(),
             subscriptions: None,
             waits_for_peers: false,
             admission: Admission::default(),

@@ -1,12 +1,12 @@
 //! One connection's loop: waits for the client, for what is under way and for time, and decides nothing.
 
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::StreamExt;
@@ -18,6 +18,7 @@ use super::args::Refusal;
 use super::connection::{Connection, Ended};
 use super::pubsub::Subscriptions;
 use crate::api::backlog::Backlog;
+use crate::api::cancel::Cancellation;
 use crate::api::error::ApiError;
 use crate::api::guest::{Guest, STRANGER_TIMEOUT};
 
@@ -33,9 +34,9 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     backlog: Arc<Backlog>,
 ) -> Ended {
     let connection = Connection::new(guest, shared, input, Arc::clone(&backlog));
-    let client = Arc::clone(&connection.client);
+    let killed = Cancellation::of(connection.client.killed().clone());
     // Whatever it waits for, and whether or not its client reads.
-    client.killed().run_until_cancelled(converse(stream, connection, &backlog)).await.unwrap_or(Ended::Killed)
+    killed.or(pin!(converse(stream, connection, &backlog))).await.unwrap_or(Ended::Killed)
 }
 
 async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
@@ -132,7 +133,9 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
 /// Hands replies to the stream; where there are none, waits until the client has taken some of those that wait there.
 async fn push(writer: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut, backlog: &Backlog) -> std::io::Result<()> {
     if !output.is_empty() {
-        let count = writer.write_buf(output).await?;
+        // Not `write_buf`: that takes `writev`, which is the longer way through the kernel.
+        let count = writer.write(output).await?;
+        output.advance(count);
         return if count == 0 { Err(std::io::ErrorKind::WriteZero.into()) } else { Ok(()) };
     }
     let taken = backlog.taken();

@@ -108,8 +108,8 @@ impl Files {
     fn frame(&mut self, commit: &Commit) -> Frame {
         self.seq += 1;
         let Commit { address: Address { shard, key }, record } = commit;
-        let Record { ballot, upd, op, .. } = record.clone();
-        Frame { shard: shard.clone(), seq: self.seq, key: key.clone(), op, upd, ballot }
+        let Record { ballot, upd, ref op, .. } = *record;
+        Frame { shard: shard.clone(), seq: self.seq, key: key.clone(), op: op.clone(), upd, ballot }
     }
 
     /// Shows a local write to this node's clients. One that `is_newest` frees their reads from what a restart left open of the key.
