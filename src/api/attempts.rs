@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::access::Want;
-use super::budget::{Deadline, ITEM_STEPS, Slice, Stop};
+use super::budget::{Deadline, READ_STEPS, Slice, Stop};
 use super::command::{Address, Consistency};
 use super::error::ApiError;
 use super::fair::FairPlace;
@@ -82,7 +82,7 @@ impl Service {
         let (mut rows, mut bytes, mut slice) = (RowsByKey::new(), 0, Slice::default());
         if let Some(open) = self.open_shard(shard) {
             for key in keys {
-                slice.pause(ITEM_STEPS).await;
+                slice.pause(READ_STEPS).await;
                 let Ok(Some(row)) = open.read_elsewhere(key).await else { continue };
                 slice.pause(row.value.as_bytes().len()).await;
                 bytes += row.value.as_bytes().len();
@@ -146,7 +146,7 @@ impl Guest {
         Ok(Attempts { is_charged: true, ..self.begin_attempts(at.shard, vec![at.key], bytes).await? })
     }
 
-    pub(super) fn page_supply(&self, shard: ShardId) -> PageSupply {
+    fn page_supply(&self, shard: ShardId) -> PageSupply {
         PageSupply::new(Arc::clone(self.service()), shard)
     }
 

@@ -1,7 +1,7 @@
 //! Batches: many operations on one shard, each with its own result.
 //!
 //! A batch of a few kilobytes can name a gigabyte of values. So what it reads is counted as it is read, and other tasks get the
-//! thread after each large value.
+//! thread after each large value, and after each slice of small ones.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
+use super::budget::{READ_STEPS, SLICE_STEPS, Slice};
 use super::command::{Address, Batch, BatchOp, Get, Write};
 use super::error::{ApiError, Written};
 use super::room::Share;
@@ -63,11 +64,11 @@ impl Service {
         let mut waiting = by_key.into_values();
         let mut next_key = || next_of(waiting.next()?.into_iter());
         let mut running: FuturesUnordered<_> = (0..CONCURRENCY_MAX).map_while(|_| next_key()).collect();
+        let mut slice = Slice::default();
         while let Some((place, result, rest)) = running.next().await {
             running.extend(next_of(rest).or_else(&mut next_key));
-            if result.as_ref().is_ok_and(|outcome| value_bytes(outcome.before.as_ref()) >= LARGE_VALUE_BYTES) {
-                tokio::task::yield_now().await;
-            }
+            let bytes = result.as_ref().map_or(0, |outcome| value_bytes(outcome.before.as_ref()));
+            slice.pause(if bytes >= LARGE_VALUE_BYTES { SLICE_STEPS } else { READ_STEPS }).await;
             if let Some(slot) = results.get_mut(place) {
                 *slot = Some(result);
             }

@@ -18,6 +18,8 @@ pub(super) const SLICE_STEPS: usize = 1 << 20;
 pub(super) const SMALL_STEPS_MAX: usize = SLICE_STEPS / 8;
 /// What it takes to deal with one command, or one key of many.
 pub(super) const ITEM_STEPS: usize = 256;
+/// What it takes to look a key up in a file.
+pub(super) const READ_STEPS: usize = 32 * ITEM_STEPS;
 /// What it takes to go through a table of the node, or to begin a job of several keys.
 pub(super) const LARGE_ITEM_STEPS: usize = SLICE_STEPS / 32;
 /// How much is done between two looks at the clock.

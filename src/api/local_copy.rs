@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::budget::{Budget, ITEM_STEPS, Stop};
+use super::budget::{Budget, READ_STEPS, Stop};
 use super::error::{ApiError, Written};
 use super::guest::Guest;
 use super::scratch::Scratch;
@@ -14,9 +14,6 @@ use super::transact::KEYS_PER_SECOND;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{ListQuery, Shard, Walked};
 use crate::types::{Key, Kind, ShardId};
-
-/// What it takes to look a key up in a file.
-const READ_STEPS: usize = 32 * ITEM_STEPS;
 
 /// Made by [`attempts`](super::attempts), which has checked the caller's right to read.
 pub(super) struct LocalCopy {

@@ -8,7 +8,7 @@ use super::reader::PageReader;
 use super::supply::{COPY_WAIT_MAX, PageSupply};
 use super::written::WrittenPages;
 use crate::api::access::Want;
-use crate::api::budget::{Budget, Deadline, ITEM_STEPS, Slice, Stop};
+use crate::api::budget::{Budget, Deadline, READ_STEPS, Slice, Stop};
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
@@ -44,18 +44,14 @@ impl Service {
         while let Some(Row { value, upd }) = found.take_if(|row| row.value.is_paged()) {
             match self.flatten(&get.at, &value, &mut pages, &deadline).await {
                 Ok(value) => return Ok(Some(Row { value, upd })),
-                Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut pages).refill(*missing, &deadline).await?,
-                Err(stop) => return Err(stop.error("the read", deadline.within)),
-            }
-            if pages.has_fetched() {
-                get.consistency = Consistency::Quorum;
+                Err(stop) => pages.before_retry(stop, "the read", &deadline, &mut get.consistency).await?,
             }
             found = self.get(get.clone()).await?;
         }
         Ok(found)
     }
 
-    pub(super) fn pages_for_all(self: &Arc<Self>, shard: &ShardId) -> Arc<PageSupply> {
+    pub(in crate::api) fn pages_for_all(self: &Arc<Self>, shard: &ShardId) -> Arc<PageSupply> {
         let mut pages = PageSupply::new(Arc::clone(self), shard.clone());
         pages.has_time_for_many = true;
         Arc::new(pages)
@@ -165,10 +161,11 @@ impl VersionAssembler<'_> {
     async fn keep_all(&mut self, copy: &Arc<Shard>, keys: Vec<&Key>) -> usize {
         let (mut bytes, mut slice) = (0, Slice::default());
         for key in keys {
+            slice.pause(READ_STEPS).await;
             let Ok(Some(Row { value, .. })) = copy.read_elsewhere(key).await else { continue };
             self.keep(&value);
             bytes += if value.is_paged() { collections::stored_bytes(&value) } else { 0 };
-            slice.pause(ITEM_STEPS + value.as_bytes().len()).await;
+            slice.pause(value.as_bytes().len()).await;
         }
         bytes
     }

@@ -123,8 +123,24 @@ impl PageSupply {
     }
 
     /// Whether a quorum was asked, so that only a quorum can tell the heads that fit.
-    pub(in crate::api) fn has_fetched(&self) -> bool {
+    fn has_fetched(&self) -> bool {
         self.refills > 1
+    }
+
+    /// Prepares the next attempt of a read, `what`, that has missed pages, and says how to read its heads. Any other stop is its end.
+    pub(in crate::api) async fn before_retry(
+        self: &mut Arc<Self>,
+        stop: Stop,
+        what: &str,
+        deadline: &Deadline,
+        heads: &mut Consistency,
+    ) -> Result<(), ApiError> {
+        let Stop::NeedsPages(missing) = stop else { return Err(stop.error(what, deadline.within)) };
+        Arc::make_mut(self).refill(*missing, deadline).await?;
+        if self.has_fetched() {
+            *heads = Consistency::Quorum;
+        }
+        Ok(())
     }
 
     /// Prepares the next attempt, for which the heads have to be read anew. Most often a writer has come between a head and its

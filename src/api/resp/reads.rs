@@ -4,7 +4,7 @@ use super::connection::Connection;
 use super::flight::Weight;
 use super::operation::{Single, View, needs_pages};
 use super::request::Request;
-use crate::api::budget::{SMALL_STEPS_MAX, copy_steps};
+use crate::api::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
 use crate::api::command::{Address, Consistency};
 use crate::api::error::{ApiError, Written};
 use crate::api::metrics::Class;
@@ -74,6 +74,7 @@ impl Connection {
             {
                 self.defer(Address { shard: shard.clone(), key: read.key }, read.view, deferred);
             }
+            self.slice.spend(reads.take_file_reads() * READ_STEPS);
             *next = match self.next_request() {
                 Some((Request::OnKey(key, Single::Read(view)), bytes))
                     if !self.session.is_tracking && self.is_free(shard, &key) =>

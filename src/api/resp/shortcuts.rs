@@ -17,7 +17,7 @@ use super::operation::{
     Answer, Program, Several, Single, Tally, View, Workspace, needs_pages, string_or_nil, value_before,
 };
 use super::reply::{Reply, check_reply_bytes};
-use crate::api::budget::{Budget, ITEM_STEPS, SMALL_STEPS_MAX, Slice, Stop};
+use crate::api::budget::{Budget, ITEM_STEPS, READ_STEPS, SMALL_STEPS_MAX, Slice};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
 use crate::api::service::not_blind;
@@ -28,7 +28,7 @@ use crate::types::{Ballot, Key, ShardId, Value};
 /// The most keys of one command under way at once.
 const FAN_OUT_MAX: usize = 64;
 
-/// What it takes to read or write one key of many.
+/// What it takes to write one key of many.
 const KEY_STEPS: usize = 8 * ITEM_STEPS;
 
 /// One key.
@@ -148,8 +148,7 @@ impl Context {
         program: Program,
     ) -> Result<Answered, ApiError> {
         let (program, deadline) = (Arc::new(program), self.guest.deadline(self.guest.config().timeout_max));
-        let mut pages = Arc::new(self.guest.page_supply(shard));
-        Arc::make_mut(&mut pages).has_time_for_many = true;
+        let mut pages = self.guest.service().pages_for_all(&shard);
         loop {
             let (scratch, program, supply) = (self.guest.scratch(&rows), Arc::clone(&program), Arc::clone(&pages));
             let (version, keyspace) = (self.version, self.keyspace.clone());
@@ -160,13 +159,9 @@ impl Context {
             };
             match self.compute(SMALL_STEPS_MAX, &deadline, work).await {
                 Ok(answered) => return self.with_room(answered),
-                Err(Stop::NeedsPages(missing)) => {
-                    Box::pin(Arc::make_mut(&mut pages).refill(*missing, &deadline)).await?;
+                Err(stop) => {
+                    Box::pin(pages.before_retry(stop, "the command", &deadline, &mut self.consistency)).await?;
                 }
-                Err(stop) => return Err(stop.error("the command", deadline.within)),
-            }
-            if pages.has_fetched() {
-                self.consistency = Consistency::Quorum;
             }
             rows = Box::pin(self.rows_of(&keys)).await?;
         }
@@ -216,7 +211,7 @@ impl Context {
         let mut slice = Slice::default();
         while let Some((bytes, kept)) = reads.try_next().await? {
             each(kept);
-            slice.pause(KEY_STEPS + bytes).await;
+            slice.pause(READ_STEPS + bytes).await;
         }
         Ok(())
     }

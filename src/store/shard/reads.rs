@@ -28,6 +28,7 @@ pub struct Reads<'a> {
     /// Lent once the file has to be asked.
     reader: Option<LentReader<'a>>,
     began: Began,
+    file_reads: usize,
 }
 
 /// What of the file later reads may rely on.
@@ -138,7 +139,7 @@ impl Shard {
 
 impl<'a> Reads<'a> {
     pub(in crate::store) fn new(shard: &'a Shard) -> Self {
-        Self { shard, reader: None, began: Began::Nothing }
+        Self { shard, reader: None, began: Began::Nothing, file_reads: 0 }
     }
 
     /// Whether [`Reads::get`] would wait for a slow disk. Then [`Shard::read_elsewhere`] has nobody else wait.
@@ -157,12 +158,18 @@ impl<'a> Reads<'a> {
         Ok(show(shown.filter(|(value, _)| !self.shard.context().has_expired(value))))
     }
 
+    /// How often the file was asked since the last call.
+    pub(crate) fn take_file_reads(&mut self) -> usize {
+        std::mem::take(&mut self.file_reads)
+    }
+
     /// Asks the file, for an answer that is not older than `moment`.
     fn read(&mut self, moment: Moment, key: &Key) -> Result<Option<StoredRow>, Error> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
             None => self.shard.file()?.reader()?,
         };
+        self.file_reads += 1;
         let began = self.began;
         let read = |conn: &_| {
             let began = began.at(moment, conn)?;

@@ -10,6 +10,8 @@ use crate::clock::Clock;
 
 /// A read that takes longer waited: for the disk, or for its turn on a busy processor.
 const QUICK_MAX: Duration = Duration::from_micros(200);
+/// A read that takes longer found the disk stalled, and so would the next.
+const SLOW_MAX: Duration = Duration::from_millis(100);
 /// One slow read counts as much as so many quick ones: files are slow where more than one read in nine is. Turns on a processor are
 /// waited for less often.
 const SLOW_WEIGHT: u32 = 8;
@@ -43,7 +45,13 @@ impl Pace {
         let (done, owed) = blocking::owing(read);
         let took = self.clock.monotonic().saturating_sub(began) + owed;
         let score = self.score.load(Ordering::Relaxed);
-        let new = if took > QUICK_MAX { (score + SLOW_WEIGHT).min(SCORE_MAX) } else { score.saturating_sub(1) };
+        let new = if took > SLOW_MAX {
+            SCORE_MAX
+        } else if took > QUICK_MAX {
+            (score + SLOW_WEIGHT).min(SCORE_MAX)
+        } else {
+            score.saturating_sub(1)
+        };
         if new != score {
             self.score.store(new, Ordering::Relaxed);
         }
@@ -71,5 +79,7 @@ mod tests {
         assert!(!read(20));
         assert!(read(4));
         assert!(!read(20));
+        pace.read(|| clock.advance(SLOW_MAX * 2));
+        assert!(pace.is_slow(), "one read has met a stalled disk");
     }
 }
