@@ -75,6 +75,7 @@ Pods are started in parallel: none is ready before a majority is there.
   readinessProbe:
     httpGet: { path: /readyz, port: admin }
     periodSeconds: 3
+    timeoutSeconds: 3
     failureThreshold: 2
   # Both doors: a process whose socket nobody gets in by is of no use to the application. Errors are answers, so that a node
   # without a quorum, or with more clients than it takes, is left alone. Earlier images pass over the query.

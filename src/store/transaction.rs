@@ -91,6 +91,11 @@ impl Transaction {
         self.mentions().map(|key| key.as_str().len()).sum::<usize>() + self.value_bytes()
     }
 
+    /// The work of taking it in, in bytes.
+    pub(crate) fn cost(&self) -> usize {
+        self.mentions().count() * KEY_COST_BYTES
+    }
+
     /// True where it needs protocol level 4.
     pub(crate) fn is_large(&self) -> bool {
         let exceeds = |(keys, bytes)| keys > SMALL_KEYS_MAX || bytes > SMALL_BYTES_MAX;

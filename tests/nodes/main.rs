@@ -32,6 +32,7 @@ mod load;
 mod local_writes;
 mod locks;
 mod messages;
+mod one_worker;
 mod operator;
 mod outcomes;
 mod placement;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   propose ─► inbox ─► ┌──────────── driver task ─────────────┐ ─► journal thread ─► fsync ─┐
-//!   peers ───► events ► │ wait for anything, take all that is  │ ◄────── WriterEvent ────────┘
+//!   peers ───► events ► │ wait for anything, take more that is │ ◄────── WriterEvent ────────┘
 //!   ticks ────────────► │ there, Core::pump: one batch each    │ ─► one batch per peer ─► transport
 //!                       └──────────────────────────────────────┘ ─► subscribers (the store), decisions
 //! ```
@@ -82,6 +82,10 @@ use crate::types::{Ballot, NodeId, ShardId};
 const INPUTS_MAX: usize = 16_384;
 /// Inputs and events taken in before what follows from them goes out.
 const TAKEN_AT_ONCE: usize = 512;
+/// Updates under way at once from which on it pays to wait a moment for more.
+const CROWD: usize = 8;
+/// Fewer inputs are not worth a batch of their own while more wait.
+const BATCH_INPUTS_MIN: usize = 16;
 /// How often in a row tasks that have more to bring may run first.
 const YIELDS_MAX: usize = 4;
 /// How often time passes for rounds in flight.
@@ -184,7 +188,7 @@ impl QuorumReplicator {
         let helpers = this.spawn_helpers(&config, handles, channels, calls, leads);
         core.bar_at_start(damage);
         shown.send_replace(core.status());
-        let driver = Driver { core, inbox, events, written, shown };
+        let driver = Driver { core, inbox, events, written, shown, taken: 0 };
         tokio::spawn(async move {
             driver.run().await;
             // They end with it.
@@ -509,6 +513,8 @@ struct Driver {
     events: mpsc::Receiver<Event>,
     written: mpsc::UnboundedReceiver<WriterEvent>,
     shown: watch::Sender<QuorumStatus>,
+    /// Inputs since the last batches went out.
+    taken: usize,
 }
 
 impl Driver {
@@ -527,10 +533,7 @@ impl Driver {
                     let now = self.core.now();
                     self.core.on_event(now, event);
                 }
-                Some(input) = self.inbox.recv() => {
-                    let now = self.core.now();
-                    self.core.on_input(now, input);
-                }
+                Some(input) = self.inbox.recv() => self.take(input),
                 _ = tick.tick(), if self.core.is_busy() => {
                     let now = self.core.now();
                     self.core.on_tick(now);
@@ -543,7 +546,7 @@ impl Driver {
             }
             self.take_what_waits();
             for _ in 0..YIELDS_MAX {
-                if !self.core.is_crowded() {
+                if self.core.under_way() < CROWD || self.has_half() {
                     break;
                 }
                 // Tasks that have more to bring run first, and share the batches: these cost more than what is in them.
@@ -557,17 +560,33 @@ impl Driver {
             if self.core.take_news() {
                 self.shown.send_replace(self.core.status());
             }
+            if self.has_half() && !self.inbox.is_empty() {
+                // The transport sends this half before the other is begun.
+                tokio::task::yield_now().await;
+            }
+            self.taken = 0;
         }
         // What still comes is refused, not left without an answer, which would mean "unknown".
         self.inbox.close();
         while let Ok(input) = self.inbox.try_recv() {
-            let now = self.core.now();
-            self.core.on_input(now, input);
+            self.take(input);
         }
         // Ending the journal's thread waits for the disk; but not for room on a full one, once nobody listens.
         let Self { core, written, .. } = self;
         drop(written);
         let _ = crate::blocking::spawn(move || core.finish()).await;
+    }
+
+    fn take(&mut self, input: Input) {
+        let now = self.core.now();
+        self.core.on_input(now, input);
+        self.taken += 1;
+    }
+
+    /// Whether the next batches have half of all that clients wait for. With all of it in one, this node and its peers would take
+    /// turns to be idle.
+    fn has_half(&self) -> bool {
+        self.taken >= BATCH_INPUTS_MIN && 2 * self.taken >= self.core.under_way() + self.inbox.len()
     }
 
     /// What arrived meanwhile shares the batches that go out next. False where there was nothing.
@@ -584,11 +603,8 @@ impl Driver {
                 let now = self.core.now();
                 self.core.on_event(now, event);
             });
-            let input = self.inbox.try_recv().map(|input| {
-                let now = self.core.now();
-                self.core.on_input(now, input);
-            });
-            if event.is_err() && input.is_err() {
+            let input = if self.has_half() { None } else { self.inbox.try_recv().ok() };
+            if input.map(|input| self.take(input)).is_none() && event.is_err() {
                 break;
             }
             any = true;

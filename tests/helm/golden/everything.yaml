@@ -763,6 +763,7 @@ spec:
             path: /readyz
             port: admin
           periodSeconds: 3
+          timeoutSeconds: 3
         resources:
           limits:
             memory: 1Gi

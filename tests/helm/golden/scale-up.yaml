@@ -379,6 +379,7 @@ spec:
             path: /readyz
             port: admin
           periodSeconds: 3
+          timeoutSeconds: 3
         resources:
           limits:
             memory: 1Gi

@@ -15,6 +15,14 @@ use crate::types::{Ballot, Key, NodeId};
 /// From this weight on, a `Learn` only names its bundle.
 const LEARN_BY_NAME_BYTES_MIN: usize = 8 * 1024;
 
+/// From this cost on, a step takes milliseconds.
+const LONG_STEP_BYTES_MIN: usize = 1 << 20;
+
+/// Does a step of a bundle, of this cost in bytes. During a long one, another thread serves the reads, probes and peers' connections.
+pub(super) fn step<T>(cost: usize, work: impl FnOnce() -> T) -> T {
+    if cost >= LONG_STEP_BYTES_MIN { crate::blocking::in_place(work) } else { work() }
+}
+
 impl Core {
     /// Asks every replica of the shard, this node's own included.
     pub(super) fn ask_all(&mut self, now: Now, ballot: Ballot, message: &BundleMessage) {
@@ -134,7 +142,7 @@ impl Core {
             _ => None,
         };
         if self.members.admit_answer(from, voted) {
-            self.rounds.on_bundle_answer(now, from, message);
+            step(message.cost(), || self.rounds.on_bundle_answer(now, from, message));
         }
     }
 

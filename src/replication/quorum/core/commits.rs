@@ -4,6 +4,7 @@
 //!   learn, install ─► take ─► (fsync) ─► effect ─► publish ─► committed: configuration, helpers, pulls, clients
 //! ```
 
+use super::bundles::step;
 use super::effect::Group;
 use super::{Core, Effect};
 use crate::clock::Now;
@@ -11,6 +12,7 @@ use crate::cluster::membership::Membership;
 use crate::replication::Decision;
 use crate::replication::register::{Address, Body, Commit, Learned, Message, Record, Sealed};
 use crate::store::Stored;
+use crate::store::transaction::KEY_COST_BYTES;
 
 impl Core {
     /// Commits a record that is chosen, from this node's own vote or from what the round brought.
@@ -64,7 +66,9 @@ impl Core {
                 self.publish(&commit);
                 self.committed(now, &commit);
             }
-            Effect::Together(group) => self.commit_together(now, &group),
+            Effect::Together(group) => {
+                step(group.commits.len() * KEY_COST_BYTES, move || self.commit_together(now, &group));
+            }
             Effect::Answer(id, transacted) => self.requests.answer(now, id, Decision::Accept(transacted)),
             Effect::Accepted(accepted) => self.requests.accepted(now, accepted, &mut self.members, &mut self.files),
             Effect::Done(done) => {

@@ -3,6 +3,7 @@
 
 use tokio::sync::oneshot;
 
+use super::bundles::step;
 use super::{Core, Task};
 use crate::clock::Now;
 use crate::replication::Decision;
@@ -16,10 +17,12 @@ impl Core {
         match input {
             Input::Propose { proposal, reply } => requests.propose(now, proposal, reply, members, rounds, files),
             Input::Transact { shard, transaction, timeout, reply } => {
-                match requests.unfit_to_transact(&shard, &transaction, members, rounds, files) {
-                    Some(rejection) => requests.tell(reply, Decision::Reject(rejection)),
-                    None => requests.transact(now, shard, transaction, timeout, reply, rounds),
-                }
+                step(transaction.cost(), || {
+                    match requests.unfit_to_transact(&shard, &transaction, members, rounds, files) {
+                        Some(rejection) => requests.tell(reply, Decision::Reject(rejection)),
+                        None => requests.transact(now, shard, transaction, timeout, reply, rounds),
+                    }
+                });
             }
             Input::Accept { proposal, reply } => {
                 if let Some(task) = requests.accept(now, proposal, reply, members, rounds, files) {

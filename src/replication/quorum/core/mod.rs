@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
 
+use self::bundles::step;
 use self::effect::Effect;
 pub(super) use self::files::Appender;
 use self::files::{Files, Task};
@@ -132,8 +133,8 @@ impl Core {
         self.requests.is_finished()
     }
 
-    pub(super) fn is_crowded(&self) -> bool {
-        self.requests.is_crowded()
+    pub(super) fn under_way(&self) -> usize {
+        self.requests.under_way()
     }
 
     /// True while time matters.
@@ -278,7 +279,7 @@ impl Core {
             Action::Decide(id, decision) => self.decide(now, id, decision, Ballot::ZERO),
             Action::Contended(address) => self.requests.on_contended(now, address),
             Action::AskAll { .. } if self.members.me().is_none() => {}
-            Action::AskAll { ballot, message } => self.ask_all(now, ballot, &message),
+            Action::AskAll { ballot, message } => step(message.cost(), || self.ask_all(now, ballot, &message)),
             Action::Settled { bundle, noted, ended } => self.settled_bundle(now, bundle, &noted, ended),
             Action::Transacted(id, decision) => self.requests.answer(now, id, decision),
         }

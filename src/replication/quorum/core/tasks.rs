@@ -1,6 +1,7 @@
 //! What needs to know a key's row: runs at once where memory or an open file tells it. Where a file has to be opened for that, or a
 //! slow one has to be read, other threads do it, and the task waits.
 
+use super::bundles::step;
 use super::{Core, Task};
 use crate::clock::Now;
 use crate::replication::Decision;
@@ -47,8 +48,10 @@ impl Core {
                 self.learn(now, &address, record, stored);
             }
             Task::Bundle { epoch, .. } if epoch != self.members.epoch() => {}
-            Task::Bundle { from, address, message, .. } => self.on_bundle(now, from, address, message),
-            Task::Settle { bundle, ended, .. } => self.on_settled(now, bundle, ended),
+            Task::Bundle { from, address, message, .. } => {
+                step(message.cost(), || self.on_bundle(now, from, address, message));
+            }
+            Task::Settle { bundle, ended, .. } => step(bundle.cost(), || self.on_settled(now, bundle, ended)),
             Task::Accept { address, op, id } => {
                 match self.requests.write_down(now, &address, op, id, stored, &mut self.rounds) {
                     Ok(sealed) => self.take(now, sealed),

@@ -31,8 +31,8 @@ const UNTOLD_BUNDLES_BYTES_MAX: usize = 2 * PARCEL_BYTES_MIN;
 /// How long what is chosen waits for something else to tell a peer. No client waits for that, and a batch costs more than what
 /// is in it.
 const COMMITS_HELD_MAX: Duration = Duration::from_millis(2);
-/// Where so many messages gather for a spare peer in that time, writes take about as long themselves, and it waits longer.
-const STREAM_MESSAGES_MIN: usize = 16;
+/// Where so many messages gather for a spare peer in that time, more are likely to follow, and it waits longer.
+const STREAM_MESSAGES_MIN: usize = 4;
 const STREAM_HELD_MAX: Duration = Duration::from_millis(6);
 
 /// How long it counts what a peer's clock showed. It may have been set since.

@@ -27,9 +27,6 @@ use crate::replication::register::{Address, OpId};
 use crate::store::transaction::Transacted;
 use crate::types::{Ballot, KeyMap};
 
-/// Updates under way at once from which on it pays to wait a moment for more.
-const CROWD: usize = 8;
-
 /// Decisions whose record is chosen, at this ballot, and not visible here yet.
 #[derive(Debug)]
 struct Withheld {
@@ -74,9 +71,9 @@ impl Requests {
         }
     }
 
-    /// True while many updates are under way here.
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.clients.len() >= CROWD
+    /// How many updates are under way here.
+    pub(crate) fn under_way(&self) -> usize {
+        self.clients.len()
     }
 
     pub(crate) fn latest_op(&self) -> OpId {
