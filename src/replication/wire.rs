@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::register::{BundleMessage, Message, Packer, Record, Unpacker};
+use super::register::{BundleMessage, Message, PackedReader, PackedWriter, Record};
 use crate::cluster::timekeeping::Reading;
 use crate::messagepack::{self, at_most};
 use crate::store::digest::{Buckets, Digest, Fingerprint, Summary};
@@ -40,34 +40,34 @@ impl Batch {
     /// What [`encode`] makes of it, in less time. It takes about so many bytes.
     pub(crate) fn encode(&self, bytes: usize) -> Result<Bytes, Malformed> {
         let mut encoded = Vec::with_capacity(bytes);
-        self.pack(&mut Packer(&mut encoded)).map_err(|error| Malformed(error.to_string()))?;
+        self.pack(&mut PackedWriter(&mut encoded)).map_err(|error| Malformed(error.to_string()))?;
         Ok(encoded.into())
     }
 
-    fn pack(&self, packer: &mut Packer<'_>) -> Result<(), rmp_serde::encode::Error> {
+    fn pack(&self, writer: &mut PackedWriter<'_>) -> Result<(), rmp_serde::encode::Error> {
         let Self { epoch, wall, correction, messages, bundles } = self;
-        packer.fields(4 + u8::from(!bundles.is_empty()));
-        packer.text("e")?.any(epoch)?;
-        packer.text("w")?.any(wall)?;
-        packer.text("k")?.any(correction)?;
-        packer.text("m")?.messages(messages)?;
-        if bundles.is_empty() { Ok(()) } else { packer.text("b")?.any(bundles) }
+        writer.fields(4 + u8::from(!bundles.is_empty()));
+        writer.text("e")?.any(epoch)?;
+        writer.text("w")?.any(wall)?;
+        writer.text("k")?.any(correction)?;
+        writer.text("m")?.messages(messages)?;
+        if bundles.is_empty() { Ok(()) } else { writer.text("b")?.any(bundles) }
     }
 
     /// What [`decode`] makes of it, in less time where this release wrote it.
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        Self::unpack(&mut Unpacker::new(bytes)).map_or_else(|| decode(bytes), Ok)
+        Self::unpack(&mut PackedReader::new(bytes)).map_or_else(|| decode(bytes), Ok)
     }
 
-    fn unpack(unpacker: &mut Unpacker<'_>) -> Option<Self> {
-        let fields = unpacker.fields()?;
-        let epoch = unpacker.field("e")?.any()?;
-        let wall = unpacker.field("w")?.any()?;
-        let correction = unpacker.field("k")?.any()?;
-        let messages = unpacker.field("m")?.messages(BATCH_MESSAGES_MAX)?;
+    fn unpack(reader: &mut PackedReader<'_>) -> Option<Self> {
+        let fields = reader.fields()?;
+        let epoch = reader.field("e")?.any()?;
+        let wall = reader.field("w")?.any()?;
+        let correction = reader.field("k")?.any()?;
+        let messages = reader.field("m")?.messages(BATCH_MESSAGES_MAX)?;
         let bundles = match fields {
             4 => Vec::new(),
-            5 => at_most::<_, _, BATCH_MESSAGES_MAX>(&mut messagepack::reader(unpacker.field("b")?.rest())).ok()?,
+            5 => at_most::<_, _, BATCH_MESSAGES_MAX>(&mut messagepack::reader(reader.field("b")?.rest())).ok()?,
             _ => return None,
         };
         Some(Self { epoch, wall, correction, messages, bundles })
@@ -312,7 +312,7 @@ mod tests {
             let bytes = encode(&batch).unwrap();
             assert!(batch.encode(0).unwrap() == bytes);
             assert!(encode(&Batch::decode(&bytes).unwrap()).unwrap() == bytes);
-            assert_eq!(Batch::unpack(&mut Unpacker::new(&bytes)).is_some(), !granted);
+            assert_eq!(Batch::unpack(&mut PackedReader::new(&bytes)).is_some(), !granted);
         }
     }
 

@@ -14,7 +14,7 @@ use memchr::memmem::Finder;
 use super::{Durability, JournalError, full_or_io, io};
 use crate::disk::{self, Disk, File};
 use crate::messagepack;
-use crate::replication::register::{Entry, Packer};
+use crate::replication::register::{Entry, PackedWriter};
 
 const MAGIC: [u8; 4] = *b"OUTJ";
 const PREFIX_BYTES: usize = 24;
@@ -112,7 +112,7 @@ fn file_name(first: u64) -> String {
 pub(super) fn encode(number: u64, entries: &[Entry]) -> Result<Vec<u8>, JournalError> {
     let mut batch = Vec::with_capacity((entries.len() + 1) * USUAL_ENTRY_BYTES);
     batch.resize(PREFIX_BYTES, 0);
-    Packer(&mut batch).entries(entries).map_err(|error| JournalError::Encoding(error.to_string()))?;
+    PackedWriter(&mut batch).entries(entries).map_err(|error| JournalError::Encoding(error.to_string()))?;
     let length = batch.len() - PREFIX_BYTES;
     let length_field = u32::try_from(length).map_err(|_| JournalError::Encoding(format!("{length} bytes at once")))?;
     let body = batch.get(PREFIX_BYTES..).unwrap_or_default();

@@ -48,7 +48,7 @@ pub(super) use bundles::{Claims, weigh};
 pub(super) use gaps::{Gap, Gaps};
 pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};
-pub(super) use packed::{Packer, Unpacker};
+pub(super) use packed::{PackedReader, PackedWriter};
 pub use proposer::{Proposer, ProposerConfig, ProposerCounts};
 pub use record::{LINEAGE_MAX, Lineage, LocalWrite, Record, Vote};
 pub use round::OpId;

@@ -44,9 +44,9 @@ const COMMIT: &[u8] = b"\x81\xa6Commit\x81\xa6ballot";
 const CHOSEN: &[u8] = b"\x81\xa6Chosen\x81\xa6record";
 
 /// Appends to a buffer what `rmp_serde::encode::write_named` would.
-pub(in crate::replication) struct Packer<'a>(pub(in crate::replication) &'a mut Vec<u8>);
+pub(in crate::replication) struct PackedWriter<'a>(pub(in crate::replication) &'a mut Vec<u8>);
 
-impl Packer<'_> {
+impl PackedWriter<'_> {
     pub(in crate::replication) fn any(&mut self, value: &impl Serialize) -> Result<(), Error> {
         rmp_serde::encode::write_named(self.0, value)
     }
@@ -93,7 +93,7 @@ impl Packer<'_> {
     fn record(&mut self, Record { ballot, upd, op, lineage }: &Record) -> Result<&mut Self, Error> {
         self.put(RECORD).ballot(*ballot)?.ballot(*upd)?.any(op)?;
         self.list(lineage.len())?;
-        lineage.0.iter().try_fold(self, |packer, ballot| packer.ballot(*ballot))
+        lineage.0.iter().try_fold(self, |writer, ballot| writer.ballot(*ballot))
     }
 
     #[inline]
@@ -129,14 +129,14 @@ impl Packer<'_> {
     }
 }
 
-/// Reads what a [`Packer`] wrote. `None` says only that the bytes are in another form, or in none: rmp-serde tells which.
-pub(in crate::replication) struct Unpacker<'a> {
+/// Reads what a [`PackedWriter`] wrote. `None` says only that the bytes are in another form, or in none: rmp-serde tells which.
+pub(in crate::replication) struct PackedReader<'a> {
     rest: &'a [u8],
     /// The last message's shard and its bytes. The next message is most often of the same.
     shard: Option<(&'a [u8], ShardId)>,
 }
 
-impl<'a> Unpacker<'a> {
+impl<'a> PackedReader<'a> {
     pub(in crate::replication) fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes, shard: None }
     }

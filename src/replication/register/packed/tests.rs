@@ -70,7 +70,7 @@ fn by_serde(value: &impl Serialize) -> Vec<u8> {
 
 fn packed(messages: &[Message]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    Packer(&mut bytes).messages(messages).unwrap();
+    PackedWriter(&mut bytes).messages(messages).unwrap();
     bytes
 }
 
@@ -82,15 +82,15 @@ proptest! {
     fn messages_have_the_bytes_of_serde_and_are_read_back(messages in vec(message(), 0..18)) {
         let bytes = packed(&messages);
         prop_assert!(bytes == by_serde(&messages));
-        let mut unpacker = Unpacker::new(&bytes);
-        prop_assert!(unpacker.messages(17).is_some_and(|read| by_serde(&read) == bytes));
-        prop_assert!(unpacker.rest().is_empty());
+        let mut reader = PackedReader::new(&bytes);
+        prop_assert!(reader.messages(17).is_some_and(|read| by_serde(&read) == bytes));
+        prop_assert!(reader.rest().is_empty());
     }
 
     #[test]
     fn entries_have_the_bytes_of_serde(entries in vec(entry(), 0..18)) {
         let mut bytes = Vec::new();
-        Packer(&mut bytes).entries(&entries).unwrap();
+        PackedWriter(&mut bytes).entries(&entries).unwrap();
         prop_assert!(bytes == by_serde(&entries));
     }
 
@@ -103,10 +103,10 @@ proptest! {
         for (place, byte) in changes {
             let (mut changed, place) = (whole.clone(), place.index(whole.len()));
             changed[place] = byte;
-            if let Some(read) = Unpacker::new(&changed).messages(usize::MAX) {
+            if let Some(read) = PackedReader::new(&changed).messages(usize::MAX) {
                 prop_assert!(by_serde(&read) == by_serde(&messagepack::decode::<Vec<Message>>(&changed).unwrap()));
             }
-            prop_assert!(Unpacker::new(&whole[..place]).messages(usize::MAX).is_none());
+            prop_assert!(PackedReader::new(&whole[..place]).messages(usize::MAX).is_none());
         }
     }
 }
