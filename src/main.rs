@@ -41,22 +41,11 @@ fn main() -> ExitCode {
 }
 
 fn run(story: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    // Also for one worker: only this kind of runtime has another thread stand in during long work.
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
-        builder.worker_threads(workers());
-    }
-    let runtime = builder.enable_all().build().map_err(Failure::other)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Failure::other)?;
     let outcome = runtime.block_on(story);
     // A blocking task that hangs on a broken disk must not keep a drained process alive.
     runtime.shutdown_timeout(Duration::from_secs(1));
     outcome
-}
-
-/// How many threads serve: one core is left to the application, the journal and the shard files. On two cores a second worker
-/// is woken for little each time, and a write costs a seventh more.
-fn workers() -> usize {
-    std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
 }
 
 /// Allows as many open files as this process may allow itself. Few by default, for the sake of programs that use `select`;
