@@ -51,14 +51,14 @@ impl Proposer {
 
     /// Brings to its end whatever lies on these keys, where nothing runs here that does so anyway. Nobody is told.
     pub fn settle_bundles(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) {
-        let is_busy = |key: &Key| self.transactions.is_busy(&address(shard, key));
-        if self.find_quorum(shard).is_err() || keys.iter().any(is_busy) {
-            return;
+        self.begin_settling(now, Goal::settling(shard, keys, here, deadline));
+    }
+
+    fn begin_settling(&mut self, now: Now, wanted: Goal) {
+        let is_free = wanted.addresses().all(|address| !self.transactions.is_busy(&address));
+        if is_free && self.find_quorum(&wanted.shard).is_ok() {
+            self.begin(now, wanted);
         }
-        let deadline = deadline + handling(keys.len(), 0);
-        let transaction = Transaction::read(keys);
-        let wanted = Goal::new(shard.clone(), transaction, Purpose::Settle { here }, deadline);
-        self.begin(now, wanted);
     }
 
     /// Whether a transaction or a settling round of this node has the key.
@@ -326,7 +326,7 @@ impl Proposer {
         let quorums = &round.electors.quorums;
         match resolve(&round.keys, promises, quorums) {
             Some(Resolved::Wider { all, latest })
-                if all.len() <= self.transactions.width_for(&round.wanted, latest.len()) =>
+                if all.len() <= self.transactions.width_for(&round.wanted, latest.records.len()) =>
             {
                 round.keys = all.into_iter().collect();
                 self.prepare_all(now, round);
@@ -354,7 +354,7 @@ impl Proposer {
             }
             Some(Resolved::Ready(ground)) => self.decide_on(now, ballot, round, ground),
             Some(Resolved::Wider { latest, .. }) if self.may_step_aside(&round, &latest) => {
-                self.step_aside(now, round, latest);
+                self.step_aside(now, round, &latest);
             }
             Some(Resolved::Wider { .. }) | None => {
                 self.back_off(now, &mut round);
@@ -364,15 +364,16 @@ impl Proposer {
     }
 
     /// Only a round that has sent nothing can begin anew.
-    fn may_step_aside(&self, round: &BundleRound, keys: &[Key]) -> bool {
+    fn may_step_aside(&self, round: &BundleRound, bundle: &Bundle) -> bool {
         let is_free = |key: &Key| round.wanted.has(key) || !self.is_bundling(&round.wanted.shard, key);
-        round.tries.is_empty() && keys.iter().all(is_free)
+        round.tries.is_empty() && bundle.keys().all(is_free)
     }
 
-    /// The bundles in the round's way have more keys than one Prepare. It waits while the latest is settled by its own `keys`.
-    fn step_aside(&mut self, now: Now, round: BundleRound, keys: Vec<Key>) {
+    /// The bundles in the round's way have more keys than one Prepare. It waits while the latest is settled by its own keys.
+    fn step_aside(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
         self.free_keys(now, &round);
-        self.settle_bundles(now, &round.wanted.shard, keys, false, round.wanted.deadline);
+        let settling = Goal::settling(&latest.shard, latest.keys().cloned().collect(), false, round.wanted.deadline);
+        self.begin_settling(now, Goal { reaches: latest.ballot, ..settling });
         self.transactions.waiting.push_front(round.wanted);
         self.begin_waiting(now);
     }
@@ -418,7 +419,8 @@ impl Proposer {
         let is_certain =
             is_certain && (is_snapshot || took_effect || matches!(round.wanted.purpose, Purpose::Settle { .. }));
         let is_settled = round.tries.is_empty() || took_effect;
-        if writes.is_empty() && is_certain && is_settled && !has_expired {
+        let is_reached = bases.values().all(|base| base.ballot >= round.wanted.reaches);
+        if writes.is_empty() && is_certain && is_settled && is_reached && !has_expired {
             return self.answer_from(now, &round, &bases, transacted);
         }
         let record = |(key, base): (Key, Base)| {

@@ -82,8 +82,8 @@ pub(super) enum Resolved {
     /// A bundle with more keys lies there: they have to be asked for as well.
     Wider {
         all: BTreeSet<Key>,
-        /// Those of the latest such bundle.
-        latest: Vec<Key>,
+        /// The latest such bundle.
+        latest: Bundle,
     },
     /// This lies on top of the ground and may be chosen, and nothing newer is on any of its keys.
     Complete(Bundle, Ground),
@@ -130,7 +130,7 @@ pub(super) fn resolve(keys: &[Key], promises: &BTreeMap<usize, Promise>, quorums
     let open_ones = || told.iter().map(|told| told.bundle).filter(may_be_open);
     if let Some(wider) = open_ones().find(|bundle| !bundle.keys().all(|key| bases.contains_key(key))) {
         let all = keys.iter().chain(open_ones().flat_map(Bundle::keys)).cloned().collect();
-        return Some(Resolved::Wider { all, latest: wider.keys().cloned().collect() });
+        return Some(Resolved::Wider { all, latest: wider.clone() });
     }
     let is_absent = |key: &Key| bases.get(key).is_some_and(|base| base.record.is_none());
     let (mut open, mut took, mut overwritten, mut has_dead) = (None, Vec::new(), Vec::new(), false);

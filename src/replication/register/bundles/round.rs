@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::heavy::{HEAVY_BYTES, journey};
+use super::heavy::{HEAVY_BYTES, handling, journey};
 use super::resolve::Promise;
 use super::turns::Turns;
 use super::{BUNDLE_KEYS_MAX, Bundle, NARROW_KEYS_MAX, address};
@@ -38,7 +38,7 @@ impl std::hash::Hash for Transactions {
     /// All that decides what comes next, patience apart.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
         for (ballot, BundleRound { wanted, keys, phase, tries, refused, .. }) in &self.running {
-            (ballot, &wanted.transaction, wanted.purpose, keys, phase, tries, refused).hash(into);
+            (ballot, &wanted.transaction, wanted.purpose, wanted.reaches, keys, phase, tries, refused).hash(into);
         }
         self.waiting.len().hash(into);
         self.waiting.iter().for_each(|wanted| (&wanted.transaction, wanted.purpose).hash(into));
@@ -81,6 +81,8 @@ pub(super) struct Goal {
     /// Of the transaction, in order.
     pub(super) keys: Arc<[Key]>,
     pub(super) is_large: bool,
+    /// The round of a bundle that it is to clear away. A majority may know nothing of that one, so keys below it are written again.
+    pub(super) reaches: Ballot,
     /// While it waits: the place of the key that held it up last.
     pub(super) held_at: usize,
 }
@@ -88,7 +90,12 @@ pub(super) struct Goal {
 impl Goal {
     pub(super) fn new(shard: ShardId, transaction: Transaction, purpose: Purpose, deadline: Duration) -> Self {
         let (keys, is_large) = (transaction.keys().into_iter().cloned().collect(), transaction.is_large());
-        Self { shard, transaction, purpose, deadline, keys, is_large, held_at: 0 }
+        Self { shard, transaction, purpose, deadline, keys, is_large, reaches: Ballot::ZERO, held_at: 0 }
+    }
+
+    pub(super) fn settling(shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) -> Self {
+        let deadline = deadline + handling(keys.len(), 0);
+        Self::new(shard.clone(), Transaction::read(keys), Purpose::Settle { here }, deadline)
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = Address> {

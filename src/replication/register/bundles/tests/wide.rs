@@ -46,6 +46,21 @@ fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
     assert_eq!(values, ["1", "2", "1"].map(|value| Op::Put(value.into())));
 }
 
+/// The round hears the one replica that has the bundle. The round that it steps aside for hears the other two.
+#[test]
+fn a_round_steps_aside_once_for_a_bundle_that_a_majority_never_saw() {
+    let mut world = World::new(VOTERS, None);
+    world.leave_bundle(&["a", "b"]);
+    world.tick(Duration::from_secs(1));
+    world.forbid_widening();
+    let now = world.now(2);
+    world.nodes[2].proposer.settle_bundles(now, &world::shard(), vec![key("a")], true, now.monotonic + PATIENCE);
+    world.pump(2);
+    world.rest();
+    assert!(world.is_tidy());
+    assert_eq!(world.stored(2, &key("b")).row.unwrap().op, Op::Del, "it never took effect");
+}
+
 #[test]
 fn a_bundle_that_was_passed_is_settled_without_most_of_the_keys_written_since() {
     let mut world = World::new(VOTERS, None);
