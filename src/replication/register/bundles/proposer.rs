@@ -363,18 +363,25 @@ impl Proposer {
         }
     }
 
-    /// Only a round that has sent nothing can begin anew.
+    /// Only a round that has sent nothing can begin anew. One that clears the way for another backs off first: two bundles that
+    /// different majorities tell of would have it go back and forth without a pause.
     fn may_step_aside(&self, round: &BundleRound, bundle: &Bundle) -> bool {
         let is_free = |key: &Key| round.wanted.has(key) || !self.is_bundling(&round.wanted.shard, key);
-        round.tries.is_empty() && bundle.keys().all(is_free)
+        round.tries.is_empty() && (round.wanted.clears.is_none() || round.retries > 0) && bundle.keys().all(is_free)
     }
 
     /// The bundles in the round's way have more keys than one Prepare. It waits while the latest is settled by its own keys.
     fn step_aside(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
         self.free_keys(now, &round);
         let settling = Goal::settling(&latest.shard, latest.keys().cloned().collect(), false, round.wanted.deadline);
-        self.begin_settling(now, Goal { reaches: latest.ballot, ..settling });
-        self.transactions.waiting.push_front(round.wanted);
+        let clears = Some(latest.ballot);
+        if round.wanted.clears.is_some() {
+            // The new round takes its place and its time, so that they do not pile up.
+            self.begin_settling(now, Goal { clears, deadline: round.wanted.deadline, ..settling });
+        } else {
+            self.begin_settling(now, Goal { clears, ..settling });
+            self.transactions.waiting.push_front(round.wanted);
+        }
         self.begin_waiting(now);
     }
 
@@ -419,8 +426,8 @@ impl Proposer {
         let is_certain =
             is_certain && (is_snapshot || took_effect || matches!(round.wanted.purpose, Purpose::Settle { .. }));
         let is_settled = round.tries.is_empty() || took_effect;
-        let is_reached = bases.values().all(|base| base.ballot >= round.wanted.reaches);
-        if writes.is_empty() && is_certain && is_settled && is_reached && !has_expired {
+        let is_clear = round.wanted.clears.is_none_or(|bundle| bases.values().all(|base| base.ballot >= bundle));
+        if writes.is_empty() && is_certain && is_settled && is_clear && !has_expired {
             return self.answer_from(now, &round, &bases, transacted);
         }
         let record = |(key, base): (Key, Base)| {

@@ -38,7 +38,7 @@ impl std::hash::Hash for Transactions {
     /// All that decides what comes next, patience apart.
     fn hash<H: std::hash::Hasher>(&self, into: &mut H) {
         for (ballot, BundleRound { wanted, keys, phase, tries, refused, .. }) in &self.running {
-            (ballot, &wanted.transaction, wanted.purpose, wanted.reaches, keys, phase, tries, refused).hash(into);
+            (ballot, &wanted.transaction, wanted.purpose, wanted.clears, keys, phase, tries, refused).hash(into);
         }
         self.waiting.len().hash(into);
         self.waiting.iter().for_each(|wanted| (&wanted.transaction, wanted.purpose).hash(into));
@@ -82,7 +82,7 @@ pub(super) struct Goal {
     pub(super) keys: Arc<[Key]>,
     pub(super) is_large: bool,
     /// The round of a bundle that it is to clear away. A majority may know nothing of that one, so keys below it are written again.
-    pub(super) reaches: Ballot,
+    pub(super) clears: Option<Ballot>,
     /// While it waits: the place of the key that held it up last.
     pub(super) held_at: usize,
 }
@@ -90,7 +90,7 @@ pub(super) struct Goal {
 impl Goal {
     pub(super) fn new(shard: ShardId, transaction: Transaction, purpose: Purpose, deadline: Duration) -> Self {
         let (keys, is_large) = (transaction.keys().into_iter().cloned().collect(), transaction.is_large());
-        Self { shard, transaction, purpose, deadline, keys, is_large, reaches: Ballot::ZERO, held_at: 0 }
+        Self { shard, transaction, purpose, deadline, keys, is_large, clears: None, held_at: 0 }
     }
 
     pub(super) fn settling(shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) -> Self {

@@ -11,17 +11,17 @@ impl World {
         }
     }
 
-    /// Has node 2 accept a transaction of its own that no other hears of, and restart.
-    fn leave_bundle(&mut self, names: &[&str]) {
-        self.transact(2, adds_to_all(names), PATIENCE);
+    /// Has node `n` accept a transaction of its own that no other hears of, and restart.
+    fn leave_bundle(&mut self, n: usize, names: &[&str]) {
+        self.transact(n, adds_to_all(names), PATIENCE);
         let is_vote =
             |packet: &Packet| matches!(&packet.said, Said::Several(BundleMessage { body: BundleBody::Accept(_), .. }));
         while !self.network.is_empty() || self.nodes.iter().any(|node| !node.disk.is_idle()) {
-            self.network.retain(|packet| packet.to == 2 || !is_vote(packet));
+            self.network.retain(|packet| packet.to == n || !is_vote(packet));
             self.deliver(0, false);
             (0..VOTERS).for_each(|n| self.sync(n));
         }
-        self.crash(2);
+        self.crash(n);
     }
 }
 
@@ -33,7 +33,7 @@ fn adds_to_all(names: &[&str]) -> Transaction {
 #[test]
 fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
     let mut world = World::new(VOTERS, None);
-    world.leave_bundle(&["a", "b"]);
+    world.leave_bundle(2, &["a", "b"]);
     world.forbid_widening();
     world.nodes[1].proposer.set_reachable([1, 2].into());
     world.transact(1, adds_to_all(&["b", "c"]), PATIENCE);
@@ -50,7 +50,7 @@ fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
 #[test]
 fn a_round_steps_aside_once_for_a_bundle_that_a_majority_never_saw() {
     let mut world = World::new(VOTERS, None);
-    world.leave_bundle(&["a", "b"]);
+    world.leave_bundle(2, &["a", "b"]);
     world.tick(Duration::from_secs(1));
     world.forbid_widening();
     let now = world.now(2);
@@ -61,10 +61,46 @@ fn a_round_steps_aside_once_for_a_bundle_that_a_majority_never_saw() {
     assert_eq!(world.stored(2, &key("b")).row.unwrap().op, Op::Del, "it never took effect");
 }
 
+/// Each of two overlapping bundles lies on one replica, which no Prepare of all that bundle's keys reaches.
+#[test]
+fn rounds_do_not_step_aside_for_each_other_without_end() {
+    let mut world = World::new(VOTERS, None);
+    world.leave_bundle(0, &["b", "c"]);
+    world.tick(Duration::from_secs(1));
+    world.transact(2, adds_to_all(&["a", "b"]), PATIENCE);
+    let hears = |packet: &Packet, names: &[(usize, &str)]| match &packet.said {
+        Said::Several(BundleMessage { body: BundleBody::Prepare { keys, .. }, .. }) => {
+            !names.iter().any(|(to, name)| packet.to == *to && keys.contains(&key(name)))
+        }
+        Said::Several(BundleMessage { body: BundleBody::Accept(_), .. }) => packet.to == 2,
+        _ => true,
+    };
+    let run_dry = |world: &mut World, unheard: &[(usize, &str)]| {
+        (0..1_000).any(|_| {
+            (0..VOTERS).for_each(|n| world.sync(n));
+            world.network.retain(|packet| hears(packet, unheard));
+            world.deliver(0, false);
+            world.network.is_empty() && world.nodes.iter().all(|node| node.disk.is_idle())
+        })
+    };
+    assert!(run_dry(&mut world, &[(0, "b")]));
+    world.crash(2);
+    world.tick(Duration::from_secs(1));
+    world.forbid_widening();
+    world.transact(1, adds_to_all(&["b", "d"]), PATIENCE);
+    for _ in 0..20 {
+        assert!(run_dry(&mut world, &[(0, "d"), (2, "a"), (0, "c")]), "no round backs off");
+        assert!(world.nodes[1].proposer.transactions.waiting.len() <= 1);
+        world.tick(Duration::from_millis(10));
+    }
+    world.rest();
+    assert_eq!(world.answers.len(), 1);
+}
+
 #[test]
 fn a_bundle_that_was_passed_is_settled_without_most_of_the_keys_written_since() {
     let mut world = World::new(VOTERS, None);
-    world.leave_bundle(&["a", "b", "c", "d"]);
+    world.leave_bundle(2, &["a", "b", "c", "d"]);
     world.tick(Duration::from_secs(1));
     world.transact(0, adds_to_all(&["a", "b", "c"]), PATIENCE);
     world.deliver_among(&[0, 1]);
