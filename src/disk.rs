@@ -328,6 +328,16 @@ pub fn create_directory(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Gives `path` these bytes durably: after a power failure it has all of them, or what it had before. They are written to `draft`
+/// first, which lies in the same directory.
+pub fn replace_file(path: &Path, draft: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = fs::File::create(draft)?;
+    file.write_all_at(bytes, 0)?;
+    file.sync_all()?;
+    fs::rename(draft, path)?;
+    OsDisk.sync_directory(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{PermissionsExt as _, symlink};

@@ -12,6 +12,7 @@ use futures_util::StreamExt as _;
 use outrigger::client::{self, Client, Copyable};
 use outrigger::clock::OsClock;
 use outrigger::cluster::status::{ClusterStatus, Role};
+use outrigger::disk::{Disk as _, OsDisk};
 use outrigger::types::ShardId;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -213,7 +214,7 @@ fn make_empty(directory: &Path) -> Result<(), Failure> {
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-            let made = fs::create_dir_all(directory).and_then(|()| manifest::sync(parent));
+            let made = fs::create_dir_all(directory).and_then(|()| OsDisk.sync_directory(parent));
             made.map_err(|error| cannot("make", directory, &error))
         }
         Err(error) => Err(cannot("use", directory, &error)),

@@ -10,9 +10,10 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use outrigger::disk::{self, Disk as _, OsDisk};
 use outrigger::types::{Ballot, Flaw, Namespace, Org, ShardId};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest;
@@ -130,7 +131,7 @@ impl Manifest {
     pub(super) fn write(&self, directory: &Path) -> Result<(), Failure> {
         let orgs: BTreeSet<_> = self.shards.iter().map(|entry| directory.join(entry.org.as_str())).collect();
         for org in &orgs {
-            sync(org).map_err(|error| cannot("write", org, &error))?;
+            OsDisk.sync_directory(org).map_err(|error| cannot("write", org, &error))?;
         }
         let format =
             if self.has_any(directory, |file| file.prepare(&format!("SELECT 1 FROM {INTERNAL_ROWS}"))?.exists([]))? {
@@ -181,12 +182,9 @@ impl Manifest {
 
     fn write_as(manifest: &impl Serialize, directory: &Path, name: &str) -> Result<(), Failure> {
         let (path, unfinished) = (directory.join(name), directory.join(format!("{MANIFEST}.partial")));
-        let failed = |error| cannot("write", &path, &error);
         let mut text = serde_json::to_vec_pretty(manifest).map_err(Failure::other)?;
         text.push(b'\n');
-        let mut file = File::create(&unfinished).map_err(failed)?;
-        file.write_all(&text).and_then(|()| file.sync_all()).map_err(failed)?;
-        fs::rename(&unfinished, &path).and_then(|()| sync(directory)).map_err(failed)
+        disk::replace_file(&path, &unfinished, &text).map_err(|error| cannot("write", &path, &error))
     }
 
     /// Reads the manifest of the backup in `directory`.
@@ -331,11 +329,6 @@ pub(super) fn count(file: &Connection) -> rusqlite::Result<(u64, Ballot)> {
     let last =
         one("SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))")?;
     Ok((u64::try_from(keys).unwrap_or(0), Ballot(last)))
-}
-
-/// Makes the entries of a directory durable.
-pub(super) fn sync(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }
 
 /// What could not be done to a file.

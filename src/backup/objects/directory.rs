@@ -1,7 +1,7 @@
 //! Objects as files. All of it blocks.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::path::Path;
 
 use super::{ObjectPage, PAGE_NAMES_MAX};
@@ -14,15 +14,8 @@ const FOLDERS_MAX: usize = 4;
 
 pub(super) fn put(path: &Path, object: &[u8]) -> Result<(), BackupError> {
     let (folder, draft) = (path.parent().unwrap_or(path), path.with_extension("partial"));
-    let write = || {
-        disk::create_directory(&*OsDisk::shared(), folder)?;
-        let mut file = File::create(&draft)?;
-        file.write_all(object)?;
-        file.sync_all()?;
-        fs::rename(&draft, path)?;
-        File::open(folder)?.sync_all()
-    };
-    write().map_err(|error| {
+    let made = disk::create_directory(&*OsDisk::shared(), folder);
+    made.and_then(|()| disk::replace_file(path, &draft, object)).map_err(|error| {
         // It may never have been made.
         let _ = fs::remove_file(&draft);
         BackupError::file("write", path, &error)

@@ -14,6 +14,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use outrigger::config::{Environment, Overrides, Setup};
+use outrigger::disk;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -164,8 +165,7 @@ fn found(dir: &Path, count: u8) -> Result<Roster, Failure> {
     let body = toml::to_string(&roster).map_err(Failure::other)?;
     let head = "# The nodes of an `outrigger dev` cluster and the ports that they keep.\n\n";
     let (new, path) = (dir.join("dev.toml.new"), dir.join("dev.toml"));
-    let written = File::create(&new).and_then(|file| write_durably(file, &format!("{head}{body}")));
-    let named = written.and_then(|()| fs::rename(&new, &path)).and_then(|()| File::open(dir)?.sync_all());
+    let named = disk::replace_file(&path, &new, format!("{head}{body}").as_bytes());
     named.map_err(|error| failed("write", &path, &error))?;
     Ok(roster)
 }
