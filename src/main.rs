@@ -15,6 +15,7 @@ use tracing::{error, info, warn};
 
 use cli::Failure;
 use cli::lock::watchdog;
+use cli::workers::workers;
 
 /// Before a node starts over: a disk that fails again and again must not keep the others busy.
 const START_OVER_PAUSE: Duration = Duration::from_secs(2);
@@ -41,7 +42,8 @@ fn main() -> ExitCode {
 }
 
 fn run(story: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Failure::other)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()?).enable_all().build();
+    let runtime = runtime.map_err(Failure::other)?;
     let outcome = runtime.block_on(story);
     // A blocking task that hangs on a broken disk must not keep a drained process alive.
     runtime.shutdown_timeout(Duration::from_secs(1));

@@ -10,7 +10,7 @@
 //!   backup    restore    manifest: what a backup says of itself
 //!   move_keys rows that Redis clients wrote before 0.1.0, into the clients' shard
 //!   bench     load on the socket, and what came of it
-//!   completions    for a shell
+//!   completions    for a shell                   workers     on how many threads a node serves
 //!   output    tables, colours, closed pipes      progress    logging
 //!   stderr    for which a node never waits       variables   of the environment that have no effect
 //!   global    the options of all commands        failure     what is said where one fails, and the exit status
@@ -46,6 +46,7 @@ mod top;
 mod txn;
 mod variables;
 mod watch;
+pub(crate) mod workers;
 
 use clap::{Arg, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 

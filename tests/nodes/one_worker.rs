@@ -1,4 +1,4 @@
-//! A node with one thread to serve on, as on one core: long work leaves that thread to the others.
+//! A node with one thread to serve on, as on one or two cores: long work leaves that thread to the others.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -1,0 +1,49 @@
+//! On how many threads a node serves.
+
+use std::ffi::OsStr;
+use std::num::NonZeroUsize;
+
+use super::failure::Failure;
+
+const VARIABLE: &str = "TOKIO_WORKER_THREADS";
+
+/// As many as the environment names, or [`usual`].
+pub(crate) fn workers() -> Result<usize, Failure> {
+    if let Some(text) = std::env::var_os(VARIABLE) {
+        return named(&text);
+    }
+    let allowed = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = rustix::thread::sched_getaffinity(None).map_or(allowed, |cores| cores.count() as usize);
+    Ok(usual(cores, allowed))
+}
+
+/// One of the machine's `cores` is left to the journal, the shard files and the application. A worker that has to share its core
+/// with these holds up the tasks that it has taken. A container's limit may leave fewer `allowed`.
+fn usual(cores: usize, allowed: usize) -> usize {
+    cores.saturating_sub(1).min(allowed).max(1)
+}
+
+fn named(text: &OsStr) -> Result<usize, Failure> {
+    let count = text.to_str().and_then(|text| text.trim().parse::<NonZeroUsize>().ok());
+    let why = || format!("{VARIABLE} is {text:?}: give a number from 1 on, or leave it out");
+    count.map(usize::from).ok_or_else(|| Failure::Configuration(why()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_core_is_left_to_others_unless_a_limit_does_that() {
+        let machines = [(1, 1), (2, 2), (8, 8), (64, 2), (64, 1)];
+        assert_eq!(machines.map(|(cores, allowed)| usual(cores, allowed)), [1, 1, 7, 2, 1]);
+    }
+
+    #[test]
+    fn a_count_that_is_none_is_refused_by_its_name() {
+        assert!(matches!(named(OsStr::new("3\r")), Ok(3)));
+        for text in ["0", "", "500m", "1.5", "-1"] {
+            assert!(matches!(named(OsStr::new(text)), Err(Failure::Configuration(why)) if why.contains(VARIABLE)));
+        }
+    }
+}
