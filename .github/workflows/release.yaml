@@ -17,7 +17,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with: { persist-credentials: false }
@@ -26,7 +26,7 @@ jobs:
           grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
           grep -Fx "version: ${GITHUB_REF_NAME#v}" helm/Chart.yaml
           grep -Fx "appVersion: \"${GITHUB_REF_NAME#v}\"" helm/Chart.yaml
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools
       - run: sudo apt-get update && sudo apt-get install -y fakeroot umoci
       - run: .ci/release/package "$(.ci/release/compile)" target/dist
       - uses: actions/upload-artifact@v4
