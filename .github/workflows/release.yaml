@@ -28,7 +28,7 @@ jobs:
           grep -Fx "appVersion: \"${GITHUB_REF_NAME#v}\"" helm/Chart.yaml
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools
       - run: sudo apt-get update && sudo apt-get install -y fakeroot umoci
-      - run: .ci/release/package "$(.ci/release/compile)" target/dist
+      - run: program=$(GUIDED=1 .ci/release/compile) && .ci/release/package "$program" target/dist
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}

@@ -169,7 +169,7 @@ impl Node {
         };
         command.arg("serve").arg("--config").arg(self.config());
         // On two cores a node would take one, and its tasks would never run side by side.
-        command.env("TOKIO_WORKER_THREADS", "2");
+        command.env("TOKIO_WORKER_THREADS", std::env::var_os("TOKIO_WORKER_THREADS").unwrap_or("2".into()));
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.child = Some(command.spawn().unwrap());
     }
