@@ -24,6 +24,8 @@ use super::socket::{ReadHalf, Socket, Stream};
 
 /// Replies that wait are put together up to this many bytes, so that memory is given back piece by piece.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
+/// The most bytes that one write copies into the queue, so that its caller can let other tasks run.
+const PUT_BYTES_MAX: usize = 1024 * 1024;
 /// The most bytes that are read and thrown away so that a client which sends on gets to read.
 const DISCARD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// How many of them at once.
@@ -223,14 +225,16 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         self.backlog.is_over() || self.backlog.queued() < ALLOWANCE_BYTES || has_room()
     }
 
-    /// Queues all of it.
+    /// Queues the first bytes, and tells how many.
     fn put(&mut self, bufs: &[IoSlice<'_>]) -> usize {
         let mut put = 0;
-        for buf in bufs.iter().filter(|buf| !buf.is_empty()) {
-            put += buf.len();
+        for buf in bufs {
+            let part = buf.get(..PUT_BYTES_MAX - put).unwrap_or(buf);
+            put += part.len();
             match self.queue.back_mut() {
-                Some(last) if last.len() + buf.len() <= PIECE_BYTES_MAX => last.extend_from_slice(buf),
-                _ => self.queue.push_back(BytesMut::from(&**buf)),
+                _ if part.is_empty() => {}
+                Some(last) if last.len() + part.len() <= PIECE_BYTES_MAX => last.extend_from_slice(part),
+                _ => self.queue.push_back(BytesMut::from(part)),
             }
         }
         self.backlog.queue(put);
@@ -377,6 +381,16 @@ mod tests {
         guarded.shutdown().await.unwrap();
         let _unread = slow.await.unwrap();
         assert_eq!((backlog.queued(), guarded.queue.capacity()), (0, 0));
+    }
+
+    /// A reply of 64 MiB was copied in one go.
+    #[tokio::test]
+    async fn a_long_reply_is_queued_in_parts() {
+        let (ours, _theirs) = tokio::io::duplex(8);
+        let (mut guarded, backlog) = guarded(ours, 1024);
+        guarded.write_all(&[b'x'; 8]).await.unwrap();
+        assert_eq!(guarded.write(&vec![b'x'; 3 * PUT_BYTES_MAX]).await.unwrap(), PUT_BYTES_MAX);
+        assert_eq!(backlog.queued(), PUT_BYTES_MAX);
     }
 
     #[tokio::test(start_paused = true)]

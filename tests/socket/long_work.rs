@@ -99,6 +99,15 @@ async fn others_are_served_in_the_midst_of_reads_from_the_file() {
     }
 }
 
+/// They counted by their replies alone, and many had their answer before the connection came to wait for it.
+#[tokio::test]
+async fn others_are_served_in_the_midst_of_reads_that_need_not_wait_after_all() {
+    let node = with_value().await;
+    for key in ["v", "w"] {
+        assert_served_during(&node, &format!("READWRITE\r\n{}", format!("STRLEN {key}\r\n").repeat(1_200))).await;
+    }
+}
+
 /// Sixteen `KEYS` took all places and all of their shard's readers, and went on when their clients had left.
 #[tokio::test]
 async fn searches_hold_up_nobody_and_end_when_their_clients_leave() {

@@ -33,7 +33,7 @@ use super::spans;
 use super::tracking::{self, Tracking};
 use super::watched::SharedWatched;
 use crate::api::backlog::Backlog;
-use crate::api::budget::{ITEM_STEPS, Slice, copy_steps};
+use crate::api::budget::{ITEM_STEPS, READ_STEPS, Slice, copy_steps};
 use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
@@ -531,7 +531,8 @@ impl Connection {
             None => self.alone = false,
         }
         self.flight.remove(finished.weight, finished.class);
-        self.slice.spend(copy_steps(finished.answered.out.len()));
+        // It may never have let other tasks run: what it waited for can be there at the first look.
+        self.slice.spend(READ_STEPS + copy_steps(finished.answered.out.len().max(finished.weight.bytes)));
         finished.answered.share.into_iter().for_each(|share| self.keep_room(share));
         self.replies.fill(finished.slot, finished.answered.out);
     }

@@ -18,7 +18,7 @@ pub(super) struct Weight {
     /// The memory that it holds from the beginning.
     input_bytes: usize,
     /// That, or the row that it finds or leaves.
-    bytes: usize,
+    pub(super) bytes: usize,
 }
 
 impl From<usize> for Weight {

@@ -18,6 +18,7 @@ use super::args::Refusal;
 use super::connection::{Connection, Ended};
 use super::pubsub::Subscriptions;
 use crate::api::backlog::Backlog;
+use crate::api::budget::copy_steps;
 use crate::api::cancel::Cancellation;
 use crate::api::error::ApiError;
 use crate::api::guest::{Guest, STRANGER_TIMEOUT};
@@ -94,9 +95,8 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
             }
             written = push(&mut writer, &mut connection.replies.output, backlog),
                 if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
-                if written.is_err() {
-                    return connection.finish_writes().await;
-                }
+                let Ok(bytes) = written else { return connection.finish_writes().await };
+                connection.slice.spend(copy_steps(bytes));
                 connection.shrink();
             }
             read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
@@ -130,18 +130,23 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
     connection.ended()
 }
 
-/// Hands replies to the stream; where there are none, waits until the client has taken some of those that wait there.
-async fn push(writer: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut, backlog: &Backlog) -> std::io::Result<()> {
+/// Hands replies to the stream, and tells how many bytes. Where there are none, waits until the client has taken some of those
+/// that wait there.
+async fn push(
+    writer: &mut (impl AsyncWrite + Unpin),
+    output: &mut BytesMut,
+    backlog: &Backlog,
+) -> std::io::Result<usize> {
     if !output.is_empty() {
         // Not `write_buf`: that takes `writev`, which is the longer way through the kernel.
         let count = writer.write(output).await?;
         output.advance(count);
-        return if count == 0 { Err(std::io::ErrorKind::WriteZero.into()) } else { Ok(()) };
+        return if count == 0 { Err(std::io::ErrorKind::WriteZero.into()) } else { Ok(count) };
     }
     let taken = backlog.taken();
     poll_fn(|context| {
         ready!(Pin::new(&mut *writer).poll_flush(context))?;
-        if backlog.taken() == taken { Poll::Pending } else { Poll::Ready(Ok(())) }
+        if backlog.taken() == taken { Poll::Pending } else { Poll::Ready(Ok(0)) }
     })
     .await
 }
