@@ -389,7 +389,8 @@ mod tests {
         let (ours, _theirs) = tokio::io::duplex(8);
         let (mut guarded, backlog) = guarded(ours, 1024);
         guarded.write_all(&[b'x'; 8]).await.unwrap();
-        assert_eq!(guarded.write(&vec![b'x'; 3 * PUT_BYTES_MAX]).await.unwrap(), PUT_BYTES_MAX);
+        let written = AsyncWriteExt::write(&mut guarded, &vec![0; 3 * PUT_BYTES_MAX]).await;
+        assert_eq!(written.unwrap(), PUT_BYTES_MAX);
         assert_eq!(backlog.queued(), PUT_BYTES_MAX);
     }
 
