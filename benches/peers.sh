@@ -7,11 +7,14 @@
 #
 # Needs redis-server, redis-benchmark and python3. For etcd: `etcd`, `protoc` and, for its first run, a few minutes to build a client.
 # What is not installed is left out, and said so. ROUNDS, SECONDS_EACH, KEYS, SIZE and BINARY may be set.
+# ONLY=synced compares with the Redis that syncs alone, so that there is time for many rounds.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 rounds=${ROUNDS:-3} seconds=${SECONDS_EACH:-5} keys=${KEYS:-10000} size=${SIZE:-256}
 binary=${BINARY:-target/release/outrigger}
+only=${ONLY:-}
+[[ $only =~ ^(synced)?$ ]] || { echo "ONLY is $only: give synced, or leave it out" >&2; exit 2; }
 json=; [ "${1:-}" = --json ] && json=1
 dir=$(mktemp -d "${TMPDIR:-/tmp}/og-peers.XXXX")
 pids=()
@@ -34,7 +37,9 @@ for n in 0 1 2; do
 done
 
 etcd_load=benches/etcd-load/target/release/examples/etcd-load
-if ! command -v etcd >/dev/null; then
+if [ -n "$only" ]; then
+  etcd_load=
+elif ! command -v etcd >/dev/null; then
   say 'etcd is not installed: its rows are left out'; etcd_load=
 elif ! command -v protoc >/dev/null && [ ! -x $etcd_load ]; then
   say 'protoc is not installed, which the load on etcd is built with: its rows are left out'; etcd_load=
@@ -119,6 +124,7 @@ for round in $(seq "$rounds"); do
     run synced$clients benches/writers.py "$socket" $clients "$seconds" "$keys" "$size"
     run synced$clients.peer benches/writers.py "$dir/r0.sock" $clients "$seconds" "$keys" "$size" wait
   done
+  [ -z "$only" ] || continue
   run own spread own
   run same spread same
   run set1 redis "$socket" set 1 1 $((per_round / 8))
@@ -147,6 +153,7 @@ pause=$(awk -F, 'END { gsub(/"/, ""); print $8 }' "$dir/pause.csv")
 rows=()
 row() { # title row field unit peer: field 1 is a rate, where more is better, and 2 a latency, where less is
   local ours theirs
+  [[ $2 == "$only"* ]] || return 0
   ours=$(cut -d, -f"$3" "$dir/$2" | median)
   theirs=$([ -s "$dir/$2.peer" ] && cut -d, -f"$3" "$dir/$2.peer" | median || true)
   rows+=("$(awk -v t="$1" -v o="$ours" -v p="$theirs" -v u="$4" -v n="$5" \
