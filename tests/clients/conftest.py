@@ -3,6 +3,7 @@
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import time
 
@@ -17,6 +18,14 @@ def until(is_so):
     while not is_so():
         assert time.monotonic() < deadline
         time.sleep(0.005)
+
+
+def needs_gems(gems, file):
+    """Skips the test unless Ruby finds that file of the gems. Gems that are there and do not load are a failure."""
+    find = ["ruby", "-e", "exit Gem.find_files(ARGV[0]).any?", file]
+    if not shutil.which("ruby") or subprocess.run(find, timeout=PATIENCE).returncode != 0:
+        # --conservative keeps Debian's redis gem, which the other tests in Ruby use.
+        pytest.skip(f"needs ruby and `gem install --conservative {gems}`")
 
 
 class Cluster:

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 
 import pytest
+from conftest import needs_gems
 
 HERE = pathlib.Path(__file__).parent
 PROGRAMS = {
@@ -28,4 +29,11 @@ def test_program(cluster, program, tmp_path):
     ran = subprocess.run(
         [*command, HERE / program, cluster.socket()], env=environment, capture_output=True, text=True, timeout=300
     )
+    assert ran.stdout == "ok\n", ran.stdout + ran.stderr
+
+
+def test_flipper(cluster):
+    needs_gems("flipper flipper-redis", "flipper/adapters/redis.rb")
+    urls = [cluster.tcp_url("flipper~quorum", node) for node in "abc"]
+    ran = subprocess.run(["ruby", HERE / "flipper.rb", *urls], capture_output=True, text=True, timeout=300)
     assert ran.stdout == "ok\n", ran.stdout + ran.stderr

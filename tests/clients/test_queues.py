@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster, until
+from conftest import PATIENCE, Cluster, needs_gems, until
 
 HERE = pathlib.Path(__file__).parent
 JOBS = range(12)
@@ -189,6 +189,14 @@ def test_sidekiq(cluster: Cluster) -> None:
     with workers(cluster, "sidekiq", "sidekiq", "-c", "2", "-r", "./sidekiq.rb"):
         subprocess.run(["ruby", HERE / "sidekiq.rb", *urls(cluster, "sidekiq")], timeout=2 * PATIENCE, check=True)
         assert_each_done_once(cluster, "sidekiq")
+
+
+def test_resque(cluster: Cluster) -> None:
+    """The workers read their node's copy. Only the program that checks on them has quorum reads."""
+    needs_gems("resque", "resque.rb")
+    with workers(cluster, "resque", "ruby", "resque.rb", "{}"):
+        subprocess.run(["ruby", HERE / "resque.rb", *urls(cluster, "resque~quorum")], timeout=2 * PATIENCE, check=True)
+        assert_each_done_once(cluster, "resque")
 
 
 def test_laravel(cluster: Cluster) -> None:
