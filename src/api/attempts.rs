@@ -80,15 +80,18 @@ impl Service {
     /// What is not at hand is taken for absent. If it is not, the refusal says so in the time that a read would take.
     async fn rows_at_hand(&self, shard: &ShardId, keys: &[Key]) -> Result<RowsByKey, ApiError> {
         let (mut rows, mut bytes, mut slice) = (RowsByKey::new(), 0, Slice::default());
-        if let Some(open) = self.open_shard(shard) {
-            for key in keys {
-                slice.pause(READ_STEPS).await;
-                let Ok(Some(row)) = open.read_elsewhere(key).await else { continue };
-                slice.pause(row.value.as_bytes().len()).await;
-                bytes += row.value.as_bytes().len();
-                check_held(bytes)?;
-                rows.insert(key.clone(), row);
-            }
+        let open = self.open_shard(shard);
+        for key in keys {
+            slice.pause(READ_STEPS).await;
+            let row = match &open {
+                Some(open) => open.read_elsewhere(key).await.ok().flatten(),
+                None => self.row_in_memory(shard, key),
+            };
+            let Some(row) = row else { continue };
+            slice.pause(row.value.as_bytes().len()).await;
+            bytes += row.value.as_bytes().len();
+            check_held(bytes)?;
+            rows.insert(key.clone(), row);
         }
         Ok(rows)
     }

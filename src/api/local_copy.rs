@@ -40,7 +40,11 @@ impl LocalCopy {
         }
         budget.pay(READ_STEPS)?;
         scratch.check_size()?;
-        scratch.adopt(key, guest.service().open_shard(&self.shard).and_then(|open| open.read(key).ok()).flatten());
+        let row = match guest.service().open_shard(&self.shard) {
+            Some(open) => open.read(key).ok().flatten(),
+            None => guest.service().row_in_memory(&self.shard, key),
+        };
+        scratch.adopt(key, row);
         Ok(())
     }
 

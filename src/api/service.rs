@@ -26,7 +26,7 @@ use crate::store::feed::Feed;
 use crate::store::update::{Outcome, Row, Update};
 use crate::store::{Rejection, Shard, Store};
 use crate::traces::Tracer;
-use crate::types::ShardId;
+use crate::types::{Key, ShardId};
 
 /// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
 const BLOCKING_JOBS_MAX: usize = 16;
@@ -291,6 +291,12 @@ impl Service {
     /// The shard, if it can be read without waiting for it to be opened.
     pub(super) fn open_shard(&self, shard: &ShardId) -> Option<Arc<Shard>> {
         if self.replicator.has_copy(shard) { self.store.cached(shard) } else { None }
+    }
+
+    /// The row of a key in a shard that is not [open](Self::open_shard), where memory has it. So it is with new shards, and with more
+    /// than may be open at once.
+    pub(super) fn row_in_memory(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        self.store.resident(shard).filter(|_| self.replicator.has_copy(shard))?.read_from_memory(key)
     }
 
     /// Reads one key. A local read of a shard that is not stored here finds nothing and creates nothing.

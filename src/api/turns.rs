@@ -1,16 +1,16 @@
 //! Queues of requests on this node: for a lock, and to change a value that others change. Each key has a queue of its own, for as
 //! long as it is in use.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::command::Address;
+use crate::types::KeyMap;
 
 /// The queues, and how many places each has.
 #[derive(Debug, Default)]
-pub(super) struct Queues(parking_lot::Mutex<HashMap<Address, (KeyMutex, usize)>>);
+pub(super) struct Queues(parking_lot::Mutex<KeyMap<Address, (KeyMutex, usize)>>);
 
 type KeyMutex = Arc<Mutex<()>>;
 

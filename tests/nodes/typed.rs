@@ -96,3 +96,24 @@ async fn a_backup_brings_types_into_another_cluster() {
     assert_eq!(json(done(&outrigger(to, &["get", "zset", "--json"])))["type"], "zset");
     assert!(done(&outrigger(to, &["list"])).contains(r#"list  (list) ["b","a","b"]"#));
 }
+
+/// How many rounds the node has ended.
+async fn rounds(node: &Node) -> u64 {
+    let (metrics, name) = (node.admin("/metrics").await.unwrap(), outrigger::telemetry::FOLDED_UPDATES);
+    metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix("_count ")?.parse().ok()).unwrap()
+}
+
+/// While a shard's file was not open its keys were taken for absent, so each change of one was first refused by the replicas.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_in_a_shard_whose_file_is_not_open_takes_one_round() {
+    const CHANGES: u64 = 20;
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.nodes[0];
+    assert_eq!(raw(node, "SELECT 1\r\nRPUSH raises-the-level v\r\n"), "+OK\r\n:1\r\n");
+    let before = rounds(node).await;
+    for length in 1..=CHANGES {
+        assert_eq!(raw(node, "RPUSH list v\r\n"), format!(":{length}\r\n"));
+    }
+    let taken = rounds(node).await - before;
+    assert!((CHANGES..CHANGES * 3 / 2).contains(&taken), "{taken} rounds");
+}

@@ -61,6 +61,8 @@ async fn stream(hub: &Hub, outlet: &Outlet, answers: &mpsc::Sender<Bytes>) -> Op
             tokio::task::yield_now().await;
         } else {
             outlet.bell.notified().await;
+            // A task that is woken runs next. Other publishers go first, so that their messages leave in the same packet.
+            tokio::task::yield_now().await;
         }
     }
 }
@@ -99,4 +101,33 @@ async fn follow(hub: Arc<Hub>, transport: Arc<dyn Transport>, peer: NodeId) -> N
         hub.forget(&peer).await;
     }
     peer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::messages::{By, Publication, Topic};
+    use crate::types::ShardId;
+
+    /// On a node with one worker each message left in a packet of its own, which halved their rate.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn messages_of_publishers_that_are_ready_leave_together() {
+        const PUBLISHERS: usize = 16;
+        let (hub, (answers, mut batches)) = (Hub::new(), mpsc::channel(PUBLISHERS));
+        let outlet = hub.open(&NodeId::parse("b").unwrap());
+        let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, Bytes::new());
+        tokio::spawn(async move {
+            for _ in 0..PUBLISHERS {
+                let (outlet, message) = (outlet.clone(), Publication { channel: channel.clone(), payload: "m".into() });
+                tokio::spawn(async move { outlet.put_message(message, 1) });
+            }
+            stream(&hub, &outlet, &answers).await
+        });
+        let mut sizes = Vec::new();
+        while sizes.iter().sum::<usize>() < PUBLISHERS {
+            sizes.push(messagepack::decode::<Vec<RelayItem>>(&batches.recv().await.unwrap()).unwrap().len());
+        }
+        // The runtime's own upkeep may end a turn early.
+        assert!(sizes.len() <= 2, "{sizes:?}");
+    }
 }

@@ -64,6 +64,13 @@ impl Shard {
         Ok(row.filter(|row| !context.has_expired(&row.value)))
     }
 
+    /// What [`Shard::read`] would return, where memory alone tells it. Opens no file.
+    pub(crate) fn read_from_memory(&self, key: &Key) -> Option<Row> {
+        let context = self.check().ok().filter(|_| self.is_settled(key))?;
+        let row = self.row_by(Eyes::Client, key, |_| Err(Error::Closed)).ok()??.into_row();
+        row.filter(|row| !context.has_expired(&row.value))
+    }
+
     /// Reads `key` as [`Shard::read`] does. Where that has to wait for a slow disk, other tasks of this thread go on meanwhile.
     pub async fn read_elsewhere(self: &Arc<Self>, key: &Key) -> Result<Option<Row>, Error> {
         if !self.has_to_wait(key) {
