@@ -24,8 +24,6 @@ use super::socket::{ReadHalf, Socket, Stream};
 
 /// Replies that wait are put together up to this many bytes, so that memory is given back piece by piece.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
-/// The most bytes that one write copies into the queue, so that its caller can let other tasks run.
-const PUT_BYTES_MAX: usize = 1024 * 1024;
 /// The most bytes that are read and thrown away so that a client which sends on gets to read.
 const DISCARD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// How many of them at once.
@@ -225,16 +223,14 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         self.backlog.is_over() || self.backlog.queued() < ALLOWANCE_BYTES || has_room()
     }
 
-    /// Queues the first bytes, and tells how many.
+    /// Queues all of it. hyper reads no request until its answer is taken, and only at a request is a stuck client told why.
     fn put(&mut self, bufs: &[IoSlice<'_>]) -> usize {
         let mut put = 0;
-        for buf in bufs {
-            let part = buf.get(..PUT_BYTES_MAX - put).unwrap_or(buf);
-            put += part.len();
+        for buf in bufs.iter().filter(|buf| !buf.is_empty()) {
+            put += buf.len();
             match self.queue.back_mut() {
-                _ if part.is_empty() => {}
-                Some(last) if last.len() + part.len() <= PIECE_BYTES_MAX => last.extend_from_slice(part),
-                _ => self.queue.push_back(BytesMut::from(part)),
+                Some(last) if last.len() + buf.len() <= PIECE_BYTES_MAX => last.extend_from_slice(buf),
+                _ => self.queue.push_back(BytesMut::from(&**buf)),
             }
         }
         self.backlog.queue(put);
@@ -383,15 +379,14 @@ mod tests {
         assert_eq!((backlog.queued(), guarded.queue.capacity()), (0, 0));
     }
 
-    /// A reply of 64 MiB was copied in one go.
+    /// Where a bound was met within an answer of HTTP, its client was cut off without a word.
     #[tokio::test]
-    async fn a_long_reply_is_queued_in_parts() {
+    async fn a_reply_that_passes_the_bound_is_queued_whole() {
         let (ours, _theirs) = tokio::io::duplex(8);
         let (mut guarded, backlog) = guarded(ours, 1024);
         guarded.write_all(&[b'x'; 8]).await.unwrap();
-        let written = AsyncWriteExt::write(&mut guarded, &vec![0; 3 * PUT_BYTES_MAX]).await;
-        assert_eq!(written.unwrap(), PUT_BYTES_MAX);
-        assert_eq!(backlog.queued(), PUT_BYTES_MAX);
+        assert_eq!(AsyncWriteExt::write(&mut guarded, &vec![0; 3 << 20]).await.unwrap(), 3 << 20);
+        assert_eq!(backlog.queued(), 3 << 20);
     }
 
     #[tokio::test(start_paused = true)]

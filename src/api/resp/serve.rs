@@ -25,6 +25,8 @@ use crate::api::guest::{Guest, STRANGER_TIMEOUT};
 
 /// How long a client may take to send the rest of a command.
 const HALF_SENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most bytes that are handed to the stream before other tasks may run. It copies what the client does not take.
+const PUSHED_BYTES_MAX: usize = 1024 * 1024;
 
 /// Serves one connection until either side ends it. `input` is what was read of it already.
 pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
@@ -139,7 +141,7 @@ async fn push(
 ) -> std::io::Result<usize> {
     if !output.is_empty() {
         // Not `write_buf`: that takes `writev`, which is the longer way through the kernel.
-        let count = writer.write(output).await?;
+        let count = writer.write(output.get(..PUSHED_BYTES_MAX).unwrap_or(output)).await?;
         output.advance(count);
         return if count == 0 { Err(std::io::ErrorKind::WriteZero.into()) } else { Ok(count) };
     }
@@ -172,5 +174,20 @@ async fn elapsed(timer: Pin<&mut Option<Sleep>>) {
     match timer.as_pin_mut() {
         Some(sleep) => sleep.await,
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::backlog::WaitingReplies;
+
+    /// A reply of 64 MiB was copied in one go.
+    #[tokio::test]
+    async fn a_long_reply_is_handed_on_in_parts() {
+        let (backlog, mut output) = (WaitingReplies::new(1, 1).backlog(), BytesMut::zeroed(PUSHED_BYTES_MAX + 7));
+        for part in [PUSHED_BYTES_MAX, 7] {
+            assert_eq!(push(&mut Vec::new(), &mut output, &backlog).await.unwrap(), part);
+        }
     }
 }
