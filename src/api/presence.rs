@@ -4,6 +4,7 @@
 //! nothing, and fails with `EPIPE` once the other side receives no more, however much of its input is still unread.
 //!
 //! TCP cannot tell the two apart without sending. There the end of the input counts as leaving, as it does in Redis.
+//! So it does everywhere for a blocked client, which [hangs up](Presence::has_hung_up) to stop waiting.
 
 use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
@@ -45,17 +46,23 @@ impl Presence {
         })
     }
 
+    /// True once the client has left, or sends no more.
+    pub(super) fn has_hung_up(&self) -> bool {
+        self.has_left()
+            || matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.has_client_ended_input()))
+    }
+
     /// Waits until the client has left. For the connection's own task: the socket stays open while this waits.
     pub(super) async fn left(&self) {
-        self.left_for(TCP_GRACE).await;
+        self.until(Self::has_left, TCP_GRACE).await;
     }
 
-    /// The same without the grace for TCP, for work that answers nothing once [`Presence::has_left`] holds.
-    pub(super) async fn just_left(&self) {
-        self.left_for(Duration::ZERO).await;
+    /// Waits until [`Presence::has_hung_up`] holds.
+    pub(super) async fn hung_up(&self) {
+        self.until(Self::has_hung_up, Duration::ZERO).await;
     }
 
-    async fn left_for(&self, tcp_grace: Duration) {
+    async fn until(&self, is_so: fn(&Self) -> bool, tcp_grace: Duration) {
         let Self::Socket(socket) = self else { return std::future::pending().await };
         if let Some(socket) = socket.upgrade() {
             let _ = socket.input_ended().await;
@@ -63,7 +70,7 @@ impl Presence {
                 tokio::time::sleep(tcp_grace).await;
             }
         }
-        while !self.has_left() {
+        while !is_so(self) {
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
     }
@@ -81,6 +88,11 @@ impl Presence {
 /// How a request ends whose client has left. Only the metrics see it.
 pub(super) fn client_left() -> ApiError {
     ApiError::SlowClient("the client left before its answer".to_owned())
+}
+
+/// How the wait of a blocked client ends that has hung up.
+pub(super) fn client_hung_up() -> ApiError {
+    ApiError::SlowClient("the client has shut down its sending side, so it waits no more; nothing was taken".to_owned())
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Su
 use outrigger::store::transaction::{Transacted, Transaction};
 use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::ShardId;
+use tokio::io::AsyncWriteExt;
 
 use crate::support::{Client, Node, Scripted};
 
@@ -43,6 +44,18 @@ async fn blocked_clients_leave_the_watchers_their_places() {
     assert!(node.typed("SUBSCRIBE __keyspace@0__:k").await.starts_with("*3 $9 subscribe"));
     node.typed("MULTI; RPUSH 13:127 x; EXEC").await;
     clients[12].expect("*2\r\n$6\r\n13:127\r\n$1\r\nx\r\n").await;
+}
+
+/// ioredis' `disconnect()` shuts down the sending side. A worker that was shutting down so took one more job.
+#[tokio::test]
+async fn a_client_that_sends_no_more_waits_no_more() {
+    let node = Node::start().await;
+    let mut worker = blocked(&node, "BRPOP jobs 0", 1).await;
+    worker.0.shutdown().await.unwrap();
+    assert_eq!(node.typed("LPUSH jobs x").await, ":1");
+    assert!(worker.rest().await.starts_with(b"-ERR the client has shut down its sending side"));
+    assert_eq!(node.typed("BRPOP jobs 0").await, "*2 $4 jobs $1 x", "what is there takes no waiting");
+    assert!(node.typed("BRPOP jobs 0").await.ends_with("nothing was taken"));
 }
 
 /// `CLIENT UNBLOCK` was lost on a pop that was still trying its keys, which then waited for ever.

@@ -102,7 +102,7 @@ async fn every_command_answers_as_redis_does() {
         (&["GET"], "-ERR wrong number of arguments for 'get' command\r\n"),
         (&["MSET", "a"], "-ERR wrong number of arguments for 'mset' command\r\n"),
         (&["MSET", "a", "1", "b"], "-ERR wrong number of arguments for 'mset' command\r\n"),
-        (&["GET", ""], "-ERR the key is empty\r\n"),
+        (&["GET", ""], "$-1\r\n"),
         (
             &["FCALL", "c"],
             "-ERR unknown command 'FCALL', with args beginning with: 'c' (Outrigger has scripts (EVAL), but no functions: see COMMAND LIST, or docs/guide/redis.md)\r\n",

@@ -374,6 +374,16 @@ async fn a_key_may_have_any_bytes() {
     assert_eq!(node.typed("GET a\u{fdd0}00\u{fdd0}ff").await, "$-1", "its spelling is another key");
 }
 
+/// django-cacheops gives each script its prefix as a key, and has none unless one is set.
+#[tokio::test]
+async fn a_key_may_have_no_bytes() {
+    let node = Node::start().await;
+    assert_eq!(node.typed(r#"EVAL "return KEYS[1] .. 'conj'" 1 """#).await, "$4 conj");
+    assert_eq!(node.typed(r#"SET "" v; KEYS *; KEYS ?*; RANDOMKEY; GET """#).await, "+OK *1 $0  *0 $0  $1 v");
+    assert_eq!(node.http("GET /v1/kv/_/default/%EF%B7%90empty", b"").await.text(), "v");
+    assert_eq!(node.typed("GET \u{fdd0}empty").await, "$-1", "its spelling is another key");
+}
+
 /// Rate limiters that read and write back have no way to send `READWRITE`.
 #[tokio::test]
 async fn a_user_name_asks_for_quorum_reads() {

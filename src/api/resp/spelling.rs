@@ -2,6 +2,7 @@
 //!
 //! | Redis key | stored as |
 //! | --- | --- |
+//! | no bytes | [`EMPTY`] |
 //! | no text | each NUL, each byte that is no UTF-8 and each byte of a [`MARK`] as a mark and two hexadecimal digits |
 //! | text that is such a spelling, with any marks behind it | with one more mark behind it |
 //! | any other text | itself |
@@ -12,12 +13,15 @@ use crate::types::{InvalidInput, Key};
 
 /// A noncharacter, which Unicode keeps for a program's internal use.
 const MARK: char = '\u{fdd0}';
+/// The spelling of no bytes. Libraries send them for a prefix that is not set.
+const EMPTY: &str = "\u{fdd0}empty";
 
 /// The key that is stored for `bytes`. Its spelling may have `max` bytes.
 pub(super) fn key_of(bytes: &[u8], max: usize) -> Result<Key, InvalidInput> {
     match Key::parse_bytes(bytes, max) {
         Ok(key) if unspell(key.as_str()).is_some() => Key::parse_bytes(format!("{key}{MARK}").as_bytes(), max),
         Err(InvalidInput::KeyNotUtf8 | InvalidInput::KeyHasNul) => Key::parse_bytes(spell(bytes).as_bytes(), max),
+        Err(InvalidInput::EmptyKey) => Key::parse_bytes(EMPTY.as_bytes(), max),
         parsed => parsed,
     }
 }
@@ -57,12 +61,15 @@ fn spell(bytes: &[u8]) -> String {
     text
 }
 
-/// The bytes that are no text and are spelled so, marks at the end apart.
+/// The bytes that are no key as they stand and are spelled so, marks at the end apart.
 fn unspell(text: &str) -> Option<Vec<u8>> {
     if text.is_ascii() {
         return None;
     }
     let text = text.trim_end_matches(MARK);
+    if text == EMPTY {
+        return Some(Vec::new());
+    }
     let (plain, escapes) = text.split_once(MARK)?;
     let mut bytes = plain.as_bytes().to_vec();
     for escape in escapes.split(MARK) {
@@ -80,7 +87,8 @@ mod tests {
 
     #[test]
     fn keys_and_bytes_are_one_to_one() {
-        let pieces: [&[u8]; 8] = [b"\0", b"\xff", b"\xc3", b"\xa4", b"00", b"ff", b"41", "\u{fdd0}".as_bytes()];
+        let pieces: [&[u8]; 10] =
+            [b"", b"empty", b"\0", b"\xff", b"\xc3", b"\xa4", b"00", b"ff", b"41", "\u{fdd0}".as_bytes()];
         let mut all = vec![Vec::new()];
         for _ in 0..5 {
             all = all.iter().flat_map(|head| pieces.map(|piece| [head, piece].concat())).collect();

@@ -114,7 +114,7 @@ impl Draw {
     }
 
     fn scripted(&mut self, command: Words) -> Words {
-        let is_key = |word: &&Vec<u8>| (1..=1024).contains(&word.len());
+        let is_key = |word: &&Vec<u8>| word.len() <= 1024;
         let keys: Words = command.iter().filter(is_key).filter(|_| self.random.random_bool(0.5)).cloned().collect();
         let name = *["EVAL", "EVAL", "EVAL", "EVAL_RO"].choose(&mut self.random).unwrap();
         let head = [name.to_owned(), self.text("caller"), keys.len().to_string()];

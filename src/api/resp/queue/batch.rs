@@ -10,7 +10,7 @@ use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::command::Address;
 use crate::api::guest::Guest;
 use crate::api::pages::PageSupply;
-use crate::api::presence::client_left;
+use crate::api::presence::{client_hung_up, client_left};
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::{BlockingPop, Workspace};
 use crate::api::resp::reply::Reply;
@@ -54,9 +54,14 @@ impl EditBatch {
                 if waiter.pop.wait.target != self.target {
                     break;
                 }
-                worked.served.push((reserved, self.pop(&waiter.context, &waiter.pop, scratch, budget)?));
+                let result = match waiter.context.guest.presence().has_hung_up() {
+                    true => Err(client_hung_up()),
+                    false => self.pop(&waiter.context, &waiter.pop, scratch, budget)?,
+                };
+                worked.served.push((reserved, result));
             } else if let Some(edit) = edits.next() {
                 let result = match &edit.kind {
+                    EditKind::FirstTry(_) if edit.context.guest.presence().has_left() => Ok(Err(client_left())),
                     EditKind::FirstTry(pop) => self.pop(&edit.context, pop, scratch, budget),
                     EditKind::Plain(single) => run(&edit.context, scratch, &self.pages, budget, |work, reply| {
                         single.apply(&self.at.key, work, reply).map(|()| true)
@@ -85,9 +90,6 @@ impl EditBatch {
         scratch: &mut Scratch,
         budget: &Budget,
     ) -> Result<QueueResult, Stop> {
-        if context.guest.presence().has_left() {
-            return Ok(Err(client_left()));
-        }
         // A token may have been taken back meanwhile.
         if let Err(why) = context.guest.check(Want::Write(&self.at.shard)) {
             return Ok(Err(why));

@@ -30,7 +30,7 @@ use super::operation::{BlockingPop, Single};
 use crate::api::access::Want;
 use crate::api::command::Address;
 use crate::api::error::ApiError;
-use crate::api::presence::client_left;
+use crate::api::presence::client_hung_up;
 
 /// The most keys that one command waits for. Each takes a round to try, and an alarm of the feed.
 const WAITED_KEYS_MAX: usize = 128;
@@ -82,7 +82,7 @@ impl Context {
         let give_up = async {
             let ended = tokio::select! {
                 () = time_over => Ok(None),
-                () = self.guest.presence().just_left() => Err(client_left()),
+                () = self.guest.presence().hung_up() => Err(client_hung_up()),
                 answered = begun.unblocker.unblocked(&self) => Ok(answered),
             };
             place.waiter.withdraw(ended).await;
