@@ -7,6 +7,7 @@
 //! So it does everywhere for a blocked client, which [hangs up](Presence::has_hung_up) to stop waiting.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -35,6 +36,12 @@ impl Presence {
 
     pub(super) fn is_over_tcp(&self) -> bool {
         matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.is_tcp()))
+    }
+
+    /// See [`Socket::addresses`].
+    pub(super) fn addresses(&self) -> Option<[SocketAddr; 2]> {
+        let Self::Socket(socket) = self else { return None };
+        socket.upgrade()?.addresses()
     }
 
     /// True once no answer can reach the client. One system call, from any thread.

@@ -1,7 +1,7 @@
 //! A client's connection, over the Unix socket or over TCP.
 
 use std::io::{self, IoSlice};
-use std::net::Shutdown;
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
@@ -50,6 +50,12 @@ impl Socket {
 
     pub(super) fn is_tcp(&self) -> bool {
         matches!(self.writer, Either::Right(_))
+    }
+
+    /// The client's and this side's; none on a Unix socket, and where the connection has ended.
+    pub(super) fn addresses(&self) -> Option<[SocketAddr; 2]> {
+        let Either::Right(writer) = &self.writer else { return None };
+        Some([writer.peer_addr().ok()?, writer.local_addr().ok()?])
     }
 
     pub(super) fn is_deaf(&self) -> bool {

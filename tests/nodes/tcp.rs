@@ -64,6 +64,37 @@ async fn both_dialects_and_the_command_line_work_and_the_port_is_free_again_afte
     until("it listens again", async || outrigger(node, &["--socket", &url, "get", "a"]).status.success()).await;
 }
 
+/// All clients showed the socket's path as their address, so to kill one by it ended all of them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_known_by_its_address() {
+    let cluster = start("").await;
+    let node = &cluster.nodes[0];
+    let (mut killed, spared) = (send(node, "PING\r\n"), send(node, "PING\r\n"));
+    let [killed_line, spared_line] =
+        [&killed, &spared].map(|client| format!(" addr={} laddr={} ", client.local_addr().unwrap(), node.peer));
+    until("both are listed", async || {
+        let list = raw(node, "CLIENT LIST\r\n");
+        list.contains(&killed_line) && list.contains(&spared_line) && list.matches(" flags=N ").count() == 2
+    })
+    .await;
+    assert_eq!(raw(node, &format!("CLIENT KILL ADDR {}\r\n", killed.local_addr().unwrap())), ":1\r\n");
+    // Its end may come as a reset.
+    let _ = killed.read_to_end(&mut Vec::new());
+    assert!(raw(node, "CLIENT LIST\r\n").contains(&spared_line));
+}
+
+/// Health checks and the pages of job queues read it.
+#[tokio::test(flavor = "multi_thread")]
+async fn info_tells_the_memory_in_use() {
+    let cluster = start("").await;
+    until("the memory is measured", async || {
+        let info = ask(&cluster.nodes[0], "INFO memory\r\nQUIT\r\n");
+        let used = info.lines().find_map(|line| line.strip_prefix("used_memory:")?.parse::<u64>().ok());
+        used.is_some_and(|bytes| bytes > 1 << 20)
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_is_not_given_to_a_waiter_that_has_left() {
     let cluster = start("").await;

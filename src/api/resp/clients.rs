@@ -3,6 +3,7 @@
 //! A caller sees those whose shard it may read, and ends those whose shard it may write; its own it always sees.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ pub(super) struct ClientFilter {
     pub(super) ids: Option<BTreeSet<i64>>,
     pub(super) kind: Option<ClientKind>,
     pub(super) address: Option<Bytes>,
+    pub(super) local_address: Option<Bytes>,
     pub(super) user: Option<Bytes>,
     pub(super) but_me: bool,
 }
@@ -37,8 +39,8 @@ pub(super) struct ClientFilter {
 /// All of them, by number. No more than the socket has places for.
 #[derive(Debug)]
 pub(super) struct Clients {
-    /// Where they all are connected to, as Redis shows a Unix socket.
-    address: String,
+    /// Of both ends of each connection to the Unix socket, as Redis shows it.
+    unix_address: String,
     known: Mutex<ClientTable>,
 }
 
@@ -53,6 +55,8 @@ struct ClientTable {
 pub(super) struct Client {
     id: i64,
     opened: Duration,
+    /// Its own and the node's, if it came over TCP.
+    addresses: Option<[String; 2]>,
     killed: CancellationToken,
     shown: Mutex<(Session, Activity)>,
     pub(super) tracking: Mutex<Option<Tracking>>,
@@ -78,17 +82,18 @@ pub(super) struct Activity {
 
 impl Clients {
     pub(super) fn at(path: &str) -> Self {
-        Self { address: format!("{path}:0"), known: Mutex::default() }
+        Self { unix_address: format!("{path}:0"), known: Mutex::default() }
     }
 
     /// One more, until it [leaves](Self::leave).
-    pub(super) fn enter(&self, now: Duration) -> Arc<Client> {
+    pub(super) fn enter(&self, now: Duration, addresses: Option<[SocketAddr; 2]>) -> Arc<Client> {
+        let addresses = addresses.map(|both| both.map(|address| address.to_string()));
         let mut known = self.known.lock();
         known.last_id += 1;
         let id = known.last_id;
         let shown = Mutex::new((Session::new(id), Activity { last: now, ..Activity::default() }));
         let (killed, tracking, invalidations) = Default::default();
-        let client = Arc::new(Client { id, opened: now, killed, shown, tracking, invalidations });
+        let client = Arc::new(Client { id, opened: now, addresses, killed, shown, tracking, invalidations });
         known.clients.insert(id, Arc::clone(&client));
         client
     }
@@ -113,15 +118,21 @@ impl Clients {
         found.filter(|client| id == me.id || guest.may(Want::Read(&client.session().keyspace.home())))
     }
 
+    /// The client's end of its connection, and the node's.
+    fn addresses<'a>(&'a self, client: &'a Client) -> [&'a String; 2] {
+        client.addresses.as_ref().map_or([&self.unix_address; 2], <[String; 2]>::each_ref)
+    }
+
     /// Those that are meant, and that `me` may see or end.
     fn find(&self, which: &ClientFilter, me: &Client, may: impl Fn(&Session) -> bool) -> Vec<Arc<Client>> {
         let is_meant = |client: &&Arc<Client>| {
             let (session, activity) = &*client.shown.lock();
             let is = |wanted: Option<&Bytes>, value: &str| wanted.is_none_or(|wanted| *wanted == value.as_bytes());
-            let is_me = client.id == me.id;
+            let (is_me, [address, local_address]) = (client.id == me.id, self.addresses(client));
             which.ids.as_ref().is_none_or(|ids| ids.contains(&client.id))
                 && which.kind.is_none_or(|kind| kind == activity.kind())
-                && is(which.address.as_ref(), &self.address)
+                && is(which.address.as_ref(), address)
+                && is(which.local_address.as_ref(), local_address)
                 && is(which.user.as_ref(), &session.user())
                 && if is_me { !which.but_me } else { may(session) }
         };
@@ -146,17 +157,18 @@ impl Clients {
     pub(super) fn line(&self, client: &Client, now: Duration) -> String {
         let redirect = client.redirect();
         let (session, activity) = &*client.shown.lock();
-        let address = &self.address;
+        let [address, local_address] = self.addresses(client);
         let mut flags = String::new();
         [
             (activity.kind() == ClientKind::Pubsub, 'P'),
             (activity.is_in_multi, 'x'),
             (session.is_tracking, 't'),
-            (true, 'U'),
+            (client.addresses.is_none(), 'U'),
         ]
         .iter()
         .filter(|(is_so, _)| *is_so)
         .for_each(|(_, flag)| flags.push(*flag));
+        let flags = if flags.is_empty() { "N" } else { &flags };
         let (age, idle) = (now.saturating_sub(client.opened).as_secs(), now.saturating_sub(activity.last).as_secs());
         let multi = if activity.is_in_multi { 0 } else { -1 };
         let Activity { channels, patterns, shard_channels, input_bytes, input_bytes_free, in_flight_bytes, .. } =
@@ -164,8 +176,8 @@ impl Clients {
         let Activity { output_bytes, held_replies, held_bytes, .. } = activity;
         let total = input_bytes + input_bytes_free + in_flight_bytes + output_bytes + held_bytes;
         format!(
-            "id={id} addr={address} laddr={address} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} sub={channels} \
-             psub={patterns} ssub={shard_channels} multi={multi} qbuf={input_bytes} qbuf-free={input_bytes_free} \
+            "id={id} addr={address} laddr={local_address} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} \
+             sub={channels} psub={patterns} ssub={shard_channels} multi={multi} qbuf={input_bytes} qbuf-free={input_bytes_free} \
              argv-mem={in_flight_bytes} multi-mem=0 rbs={output_bytes} rbp={output_bytes} obl={output_bytes} \
              oll={held_replies} omem={held_bytes} tot-mem={total} events=r cmd={command} user={user} redir={redirect} resp={proto} \
              lib-name={library} lib-ver={version}\n",

@@ -135,7 +135,7 @@ impl Connection {
         let bulk_bytes_max = value_bytes_max.max(key_bytes_max);
         let parser = Parser::new(bulk_bytes_max, COMMAND_BYTES_MAX.max(2 * bulk_bytes_max));
         let last = guest.monotonic();
-        let client = shared.clients.enter(last);
+        let client = shared.clients.enter(last, guest.presence().addresses());
         let share = guest.share();
         Self {
             guest,

@@ -147,9 +147,10 @@ fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
             which.ids = Some([id.ok_or_else(|| Refusal::new("ERR client-id should be greater than 0"))?].into());
         } else if args.is(place, "TYPE") {
             which.kind = Some(kind(value)?);
-        } else if args.is(place, "ADDR") || args.is(place, "LADDR") {
-            // Both ends of a Unix socket have its path.
+        } else if args.is(place, "ADDR") {
             which.address = Some(copy(value));
+        } else if args.is(place, "LADDR") {
+            which.local_address = Some(copy(value));
         } else if args.is(place, "USER") {
             which.user = Some(copy(value));
         } else if args.is(place, "SKIPME") && (args.is(place + 1, "yes") || args.is(place + 1, "no")) {

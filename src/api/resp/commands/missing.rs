@@ -8,14 +8,15 @@ const FUNCTIONS: &str = "\
 const OTHERS: &str = "\
     acl asking bgrewriteaof bgsave client|pause \
     client|unpause cluster command|getkeysandflags config|resetstat config|rewrite \
-    config|set debug failover lastsave latency lolwut memory|doctor memory|malloc-stats memory|purge \
+    debug failover lastsave latency lolwut memory|doctor memory|malloc-stats memory|purge \
     memory|stats migrate module monitor move psync replconf replicaof \
     restore-asking save script|debug script|kill shutdown slaveof slowlog swapdb sync";
 
-const REASONS: [(&str, &str); 4] = [
+const REASONS: [(&str, &str); 5] = [
     (TYPES, "has no streams and no HyperLogLog"),
     (FUNCTIONS, "has scripts (EVAL), but no functions"),
     ("wait waitaof", "answers a write once a majority has it, unless it is local"),
+    ("config|set", "takes its settings from a file, and sends keyspace events without being asked"),
     (OTHERS, "does not have this command of Redis"),
 ];
 

@@ -63,7 +63,7 @@ fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
         let is = |section: &Bytes| ALL.contains(&&**section) || name.as_bytes().eq_ignore_ascii_case(section);
         sections.is_empty() || sections.iter().any(is)
     };
-    let sections = [server(guest, shared), clients(shared), memory(), persistence(), stats(shared), replication()];
+    let sections = [server(guest, shared), clients(shared), memory(guest), persistence(), stats(shared), replication()];
     let sections = sections.into_iter().chain([cluster(guest)]).filter(|(name, _)| is_asked(name));
     let texts: Vec<String> = sections.map(|(name, lines)| section(name, &lines)).collect();
     texts.join("\r\n")
@@ -117,8 +117,16 @@ fn clients(shared: &Shared) -> Section {
     ("Clients", lines)
 }
 
-fn memory() -> Section {
-    ("Memory", vec!["maxmemory:0".to_owned(), "maxmemory_policy:noeviction".to_owned()])
+fn memory(guest: &Guest) -> Section {
+    let used = guest.memory_bytes().into_iter().flat_map(|bytes| {
+        let mebibytes = bytes as f64 / f64::from(1 << 20);
+        [
+            format!("used_memory:{bytes}"),
+            format!("used_memory_human:{mebibytes:.2}M"),
+            format!("used_memory_rss:{bytes}"),
+        ]
+    });
+    ("Memory", used.chain(["maxmemory:0", "maxmemory_policy:noeviction"].map(str::to_owned)).collect())
 }
 
 fn persistence() -> Section {
