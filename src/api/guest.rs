@@ -173,12 +173,6 @@ impl Guest {
         self.service.observe().report(self.cluster())
     }
 
-    /// The node's resident memory, as it was last measured.
-    pub(super) fn memory_bytes(&self) -> Option<u64> {
-        let observe = self.service.observe();
-        observe.vitals().get(&observe.cluster().node)?.memory_bytes
-    }
-
     pub(super) fn health(&self) -> Result<(), ApiError> {
         self.service.observe().health().map_err(ApiError::Unhealthy)
     }

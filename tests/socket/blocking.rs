@@ -50,10 +50,12 @@ async fn blocked_clients_leave_the_watchers_their_places() {
 #[tokio::test]
 async fn a_client_that_sends_no_more_waits_no_more() {
     let node = Node::start().await;
-    let mut worker = blocked(&node, "BRPOP jobs 0", 1).await;
+    let mut worker = blocked(&node, "BRPOP jobs 0\r\nBRPOP behind 0", 1).await;
+    assert_eq!(node.typed("LPUSH behind x").await, ":1");
     worker.0.shutdown().await.unwrap();
     assert_eq!(node.typed("LPUSH jobs x").await, ":1");
     assert!(worker.rest().await.starts_with(b"-ERR the client has shut down its sending side"));
+    assert_eq!(node.typed("LLEN behind").await, ":1");
     assert_eq!(node.typed("BRPOP jobs 0").await, "*2 $4 jobs $1 x", "what is there takes no waiting");
     assert!(node.typed("BRPOP jobs 0").await.ends_with("nothing was taken"));
 }

@@ -168,7 +168,7 @@ impl Context {
                         error: error.filter(|_| !batch.is_multi),
                         share: Some(share),
                         selects: batch.selects,
-                        has_blocked: false,
+                        ..Answered::default()
                     });
                 }
                 Settled::Overtaken => return Ok(self.answer(|reply| reply.nil_array())),

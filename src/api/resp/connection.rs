@@ -526,6 +526,9 @@ impl Connection {
             // The transaction has checked the name.
             let _ = self.select(database);
         }
+        if finished.answered.is_last {
+            (self.held_back, self.session.ended) = (None, true);
+        }
         match finished.key {
             Some(key) => self.release(&key),
             None => self.alone = false,

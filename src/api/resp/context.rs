@@ -42,6 +42,8 @@ pub(super) struct Answered {
     pub(super) selects: Option<u8>,
     /// It has waited for an element, so its time says nothing of this node.
     pub(super) has_blocked: bool,
+    /// No later command of its connection is carried out.
+    pub(super) is_last: bool,
 }
 
 impl Answered {

@@ -318,7 +318,7 @@ mod tests {
             (By::Channel, "__keyspace@0__:a", at("default", "a")),
             (By::Channel, "__keyspace@0__:a*", at("default", "a*")),
             (By::Channel, "__keyspace@0__:wf/mail/1", at("mail", "wf/mail/1")),
-            (By::Channel, "__keyspace@0__:", None),
+            (By::Channel, "__keyspace@0__:", at("default", "\u{fdd0}empty")),
             (By::Channel, "__keyspace@1__:a", at("default.1", "a")),
             (By::Channel, "__keyspace@16__:a", None),
             (By::Channel, "__keyevent@0__:set", at("default", "")),

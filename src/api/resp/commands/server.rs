@@ -17,6 +17,7 @@ use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared};
+use crate::cluster::status::{ClusterReport, ClusterStatus};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
@@ -63,8 +64,10 @@ fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
         let is = |section: &Bytes| ALL.contains(&&**section) || name.as_bytes().eq_ignore_ascii_case(section);
         sections.is_empty() || sections.iter().any(is)
     };
-    let sections = [server(guest, shared), clients(shared), memory(guest), persistence(), stats(shared), replication()];
-    let sections = sections.into_iter().chain([cluster(guest)]).filter(|(name, _)| is_asked(name));
+    let ClusterReport { status, vitals, .. } = guest.cluster_report();
+    let used = vitals.get(&status.node).and_then(|own| own.memory_bytes);
+    let sections = [server(&status, guest, shared), clients(shared), memory(used), persistence(), stats(shared)];
+    let sections = sections.into_iter().chain([replication(), cluster(&status)]).filter(|(name, _)| is_asked(name));
     let texts: Vec<String> = sections.map(|(name, lines)| section(name, &lines)).collect();
     texts.join("\r\n")
 }
@@ -89,12 +92,12 @@ fn section(name: &str, lines: &[String]) -> String {
 
 type Section = (&'static str, Vec<String>);
 
-fn server(guest: &Guest, shared: &Shared) -> Section {
+fn server(cluster: &ClusterStatus, guest: &Guest, shared: &Shared) -> Section {
     let uptime_seconds = guest.monotonic().saturating_sub(shared.started).as_secs();
     let lines = vec![
         format!("redis_version:{REDIS_VERSION}"),
         "redis_mode:standalone".to_owned(),
-        format!("outrigger_version:{}", guest.cluster().version),
+        format!("outrigger_version:{}", cluster.version),
         format!("os:{} {}", std::env::consts::OS, std::env::consts::ARCH),
         format!("arch_bits:{}", usize::BITS),
         format!("process_id:{}", std::process::id()),
@@ -117,8 +120,8 @@ fn clients(shared: &Shared) -> Section {
     ("Clients", lines)
 }
 
-fn memory(guest: &Guest) -> Section {
-    let used = guest.memory_bytes().into_iter().flat_map(|bytes| {
+fn memory(used_bytes: Option<u64>) -> Section {
+    let used = used_bytes.into_iter().flat_map(|bytes| {
         let mebibytes = bytes as f64 / f64::from(1 << 20);
         [
             format!("used_memory:{bytes}"),
@@ -147,8 +150,7 @@ fn replication() -> Section {
     ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()])
 }
 
-fn cluster(guest: &Guest) -> Section {
-    let cluster = guest.cluster();
+fn cluster(cluster: &ClusterStatus) -> Section {
     let live = cluster.nodes.iter().filter(|node| node.live).count();
     let lines = vec![
         "cluster_enabled:0".to_owned(),

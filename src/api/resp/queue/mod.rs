@@ -92,12 +92,14 @@ impl Context {
             ended = &mut answer => ended,
             () = give_up => answer.await,
         };
+        // A pop that was sent behind this one would take an element.
+        let is_last = matches!(&ended, Err(why) if *why == client_hung_up());
         let answered = match ended {
             Ok(Some(answered)) => answered,
             Ok(None) => self.answer(|reply| reply.nil_array()),
             Err(why) => self.answer(|reply| reply.failure(&why)),
         };
-        Ok(Answered { has_blocked: true, ..answered })
+        Ok(Answered { has_blocked: true, is_last, ..answered })
     }
 
     /// Where a pop looks for elements, each key once.
