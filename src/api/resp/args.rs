@@ -48,6 +48,43 @@ impl<'a> Args<'a> {
     }
 }
 
+/// The options at the end of a command, read from left to right.
+pub(super) struct OptionReader<'a> {
+    args: Args<'a>,
+    place: usize,
+}
+
+impl<'a> OptionReader<'a> {
+    pub(super) fn new(args: Args<'a>, place: usize) -> Self {
+        Self { args, place }
+    }
+
+    pub(super) fn left(&self) -> usize {
+        self.args.len().saturating_sub(self.place)
+    }
+
+    /// Takes the next word if it is `name`, and at least `operands` words follow it.
+    pub(super) fn takes(&mut self, name: &str, operands: usize) -> bool {
+        let is = self.left() > operands && self.args.is(self.place, name);
+        self.place += usize::from(is);
+        is
+    }
+
+    pub(super) fn word(&mut self) -> &'a [u8] {
+        self.place += 1;
+        self.args.at(self.place - 1)
+    }
+
+    /// Takes words as long as they are among `names`, and tells which of those were there.
+    pub(super) fn flags<const N: usize>(&mut self, names: [&str; N]) -> [bool; N] {
+        let mut flags = [false; N];
+        while let Some((_, flag)) = names.iter().zip(&mut flags).find(|(name, _)| self.takes(name, 0)) {
+            *flag = true;
+        }
+        flags
+    }
+}
+
 /// The bounds of what is parsed.
 #[derive(Clone, Copy)]
 pub(super) struct Limits<'a> {
@@ -69,6 +106,10 @@ impl Limits<'_> {
 
     pub(super) fn key(&self, bytes: &[u8]) -> Result<Key, Refusal> {
         Ok(key_of(bytes, self.key_bytes_max).map_err(ApiError::from)?)
+    }
+
+    pub(super) fn keys<'a>(&self, words: impl Iterator<Item = &'a [u8]>) -> Result<Vec<Key>, Refusal> {
+        words.map(|key| self.key(key)).collect()
     }
 
     /// A pattern or a channel. There is room for a class of two for each byte of the longest key, and for a channel's beginning.
@@ -139,15 +180,10 @@ pub(super) fn integer(bytes: &[u8]) -> Result<i64, Refusal> {
 pub(super) const DATABASES: u8 = 16;
 
 pub(super) fn database(number: &[u8]) -> Result<u8, Refusal> {
-    match i32::try_from(integer(number)?) {
-        Ok(number) => u8::try_from(number)
-            .ok()
-            .filter(|number| *number < DATABASES)
-            .ok_or_else(|| Refusal::new("ERR DB index is out of range")),
-        Err(_) => {
-            Err(Refusal::new(format!("ERR value is out of range, value must between {} and {}", i32::MIN, i32::MAX)))
-        }
-    }
+    let no_i32 =
+        |_| Refusal::new(format!("ERR value is out of range, value must between {} and {}", i32::MIN, i32::MAX));
+    let number = u8::try_from(i32::try_from(integer(number)?).map_err(no_i32)?).ok();
+    number.filter(|number| *number < DATABASES).ok_or_else(|| Refusal::new("ERR DB index is out of range"))
 }
 
 /// What Redis sees of a text where it takes it for a string of C.
@@ -157,10 +193,6 @@ pub(super) fn until_nul(text: &[u8]) -> &[u8] {
 
 pub(super) fn copy(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes)
-}
-
-pub(super) fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Vec<Key>, Refusal> {
-    args.from(1).map(|key| limits.key(key)).collect()
 }
 
 pub(super) fn lowered(args: Args<'_>, from: usize) -> Vec<Bytes> {

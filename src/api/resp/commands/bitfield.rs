@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use super::bits::{bit, place, put_bit};
 use super::spec::{O_1, ONE_KEY, Spec};
 use crate::api::budget::ITEM_STEPS;
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::request::Request;
 
 #[rustfmt::skip]
@@ -86,7 +86,8 @@ struct FieldStep {
 }
 
 impl Field {
-    fn parse(kind: &[u8], offset: &[u8]) -> Result<Self, Refusal> {
+    fn parse(options: &mut OptionReader<'_>) -> Result<Self, Refusal> {
+        let (kind, offset) = (options.word(), options.word());
         let is_signed = kind.first() == Some(&b'i');
         let width = kind.strip_prefix(if is_signed { b"i" } else { b"u" }).and_then(|width| integer(width).ok());
         let width = width.and_then(|width| usize::try_from(width).ok());
@@ -168,32 +169,25 @@ fn length(steps: &[FieldStep]) -> usize {
 
 /// What the arguments of `BITFIELD` behind the key ask for.
 fn parse(args: Args<'_>) -> Result<Vec<FieldStep>, Refusal> {
-    let (mut steps, mut overflow, mut place) = (Vec::new(), Overflow::Wrap, 2);
-    while place < args.len() {
-        let behind = args.len() - place - 1;
-        if args.is(place, "OVERFLOW") && behind >= 1 {
-            overflow = match &*args.at(place + 1).to_ascii_lowercase() {
+    let (mut options, mut steps, mut overflow) = (OptionReader::new(args, 2), Vec::new(), Overflow::Wrap);
+    while options.left() > 0 {
+        let (field, does) = if options.takes("GET", 2) {
+            (Field::parse(&mut options)?, Does::Get)
+        } else if options.takes("SET", 3) {
+            (Field::parse(&mut options)?, Does::Set(integer(options.word())?))
+        } else if options.takes("INCRBY", 3) {
+            (Field::parse(&mut options)?, Does::Add(integer(options.word())?))
+        } else if options.takes("OVERFLOW", 1) {
+            overflow = match &*options.word().to_ascii_lowercase() {
                 b"wrap" => Overflow::Wrap,
                 b"sat" => Overflow::Saturate,
                 b"fail" => Overflow::Fail,
                 _ => return Err(Refusal::new("ERR Invalid OVERFLOW type specified")),
             };
-            place += 2;
             continue;
-        }
-        let does: fn(i64) -> Does = match behind {
-            2.. if args.is(place, "GET") => |_| Does::Get,
-            3.. if args.is(place, "SET") => Does::Set,
-            3.. if args.is(place, "INCRBY") => Does::Add,
-            _ => return Err(syntax()),
+        } else {
+            return Err(syntax());
         };
-        let field = Field::parse(args.at(place + 1), args.at(place + 2))?;
-        place += 3;
-        let mut does = does(0);
-        if let Does::Set(number) | Does::Add(number) = &mut does {
-            *number = integer(args.at(place))?;
-            place += 1;
-        }
         steps.push(FieldStep { field, does, overflow });
     }
     Ok(steps)

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use bytes::BytesMut;
-
 use super::span::Span;
 use super::spec::{O_1, O_LENGTH, ONE_KEY, Spec};
 use super::strings::STRING_BYTES_MAX;
@@ -99,7 +97,7 @@ fn combine(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         b"not" => Operator::Not,
         _ => return Err(syntax()),
     };
-    let from: Vec<_> = args.from(3).map(|key| limits.key(key)).collect::<Result<_, _>>()?;
+    let from = limits.keys(args.from(3))?;
     let to = limits.key(args.at(2))?;
     Ok(Request::atomic(from.iter().chain([&to]).cloned().collect(), move |work, reply| {
         if from.iter().any(|key| reply.refuses_collection(work.scratch.get(key).as_ref())) {
@@ -183,7 +181,7 @@ pub(super) fn bit(bytes: &[u8], place: usize) -> bool {
 }
 
 /// Sets or clears a bit that is there.
-pub(super) fn put_bit(bytes: &mut BytesMut, place: usize, is_set: bool) {
+pub(super) fn put_bit(bytes: &mut [u8], place: usize, is_set: bool) {
     if let Some(byte) = bytes.get_mut(place / 8) {
         *byte = if is_set { *byte | mask(place) } else { *byte & !mask(place) };
     }

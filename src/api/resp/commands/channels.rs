@@ -6,11 +6,10 @@ use super::introspection::help;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::access::Want;
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Stop};
-use crate::api::error::ApiError;
 use crate::api::glob::Glob;
 use crate::api::messages::{By, Hub, Topic};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, syntax};
-use crate::api::resp::context::{Answered, Context};
+use crate::api::resp::context::Answered;
 use crate::api::resp::pubsub::{Publish, Pubsub};
 use crate::api::resp::reply::{Reply, Version, check_reply_bytes};
 use crate::api::resp::request::{Job, Request};
@@ -52,7 +51,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("pubsub", "7.0.0", O_NAMES, "The shard channels that have subscribers"),
     Spec::new("pubsub|shardnumsub", -2, "pubsub", NO_KEY, |a, _| Ok(subscribers(a, By::ShardChannel)))
         .about("pubsub", "7.0.0", O_NAMES, "How many subscribers these shard channels have"),
-    Spec::new("pubsub|numpat", 2, "pubsub", NO_KEY, |_, _| Ok(Job::reading(patterns).into()))
+    Spec::new("pubsub|numpat", 2, "pubsub", NO_KEY, |_, _| Ok(survey(patterns)))
         .about("pubsub", "2.8.0", O_NAMES, "How many patterns have subscribers"),
     Spec::new("pubsub|help", 2, "pubsub", NO_KEY, |_, _| Ok(help("pubsub")))
         .about("pubsub", "6.2.0", O_1, "The subcommands of PUBSUB"),
@@ -79,60 +78,51 @@ fn channels(args: Args<'_>, limits: Limits<'_>, by: By) -> Result<Request, Refus
         3 => Glob::new(&limits.pattern(args.at(2))?),
         _ => return Err(syntax()),
     };
-    let job = Job::reading(move |context| {
-        survey(context, move |hub, scope, budget, reply| {
-            let (mut names, mut count) = (BytesMut::new(), 0);
-            for topic in hub.topics(scope, by) {
-                if glob.matches(&topic.name, budget)? {
-                    Reply::new(&mut names, Version::Resp2).bulk(&topic.name);
-                    check_reply_bytes(names.len())?;
-                    count += 1;
-                }
+    Ok(survey(move |hub, scope, budget, reply| {
+        let (mut names, mut count) = (BytesMut::new(), 0);
+        for topic in hub.topics(scope, by) {
+            if glob.matches(&topic.name, budget)? {
+                Reply::new(&mut names, Version::Resp2).bulk(&topic.name);
+                check_reply_bytes(names.len())?;
+                count += 1;
             }
-            reply.array(count);
-            reply.encoded(&names);
-            Ok(())
-        })
-    });
-    Ok(job.into())
+        }
+        reply.array(count);
+        reply.encoded(&names);
+        Ok(())
+    }))
 }
 
 fn subscribers(args: Args<'_>, by: By) -> Request {
     let names: Vec<Bytes> = args.from(2).map(copy).collect();
-    Request::from(Job::reading(move |context| {
-        survey(context, move |hub, scope, budget, reply| {
-            reply.array(2 * names.len());
-            for name in &names {
-                budget.pay(ITEM_STEPS + name.len())?;
-                reply.bulk(name);
-                reply.count(hub.subscribers(&Topic::new(scope.clone(), by, name.clone())));
-            }
-            Ok(())
-        })
-    }))
+    survey(move |hub, scope, budget, reply| {
+        reply.array(2 * names.len());
+        for name in &names {
+            budget.pay(ITEM_STEPS + name.len())?;
+            reply.bulk(name);
+            reply.count(hub.subscribers(&Topic::new(scope.clone(), by, name.clone())));
+        }
+        Ok(())
+    })
 }
 
-async fn patterns(context: Context) -> Result<Answered, ApiError> {
-    let count = survey(context, |hub, scope, budget, reply| {
-        reply.count(hub.topics(scope, By::Pattern).try_fold(0, |count, _| budget.pay(ITEM_STEPS).map(|()| count + 1))?);
-        Ok(())
-    });
-    count.await
+fn patterns(hub: &Hub, scope: &ShardId, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
+    reply.count(hub.topics(scope, By::Pattern).try_fold(0, |count, _| budget.pay(ITEM_STEPS).map(|()| count + 1))?);
+    Ok(())
 }
 
 /// Answers from the subscriptions of the caller's namespace.
-async fn survey(
-    context: Context,
-    answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static,
-) -> Result<Answered, ApiError> {
-    let (guest, scope, version) = (context.guest.clone(), context.keyspace.home(), context.version);
-    guest.check(Want::Read(&scope))?;
-    guest.charge_request(&scope.org)?;
-    let mut share = guest.answer_share(&scope.org);
-    let work = move |budget: &Budget| {
-        Answered::unless_stopped(version, |reply| answer(guest.messages(), &scope, budget, reply))
-    };
-    let answered = context.compute_read(SLICE_STEPS, work).await?;
-    share.resize(answered.out.len())?;
-    Ok(Answered { share: Some(share), ..answered })
+fn survey(answer: impl Fn(&Hub, &ShardId, &Budget, &mut Reply<'_>) -> Result<(), Stop> + Send + 'static) -> Request {
+    Request::from(Job::reading(|context| async move {
+        let (guest, scope, version) = (context.guest.clone(), context.keyspace.home(), context.version);
+        guest.check(Want::Read(&scope))?;
+        guest.charge_request(&scope.org)?;
+        let mut share = guest.answer_share(&scope.org);
+        let work = move |budget: &Budget| {
+            Answered::unless_stopped(version, |reply| answer(guest.messages(), &scope, budget, reply))
+        };
+        let answered = context.compute_read(SLICE_STEPS, work).await?;
+        share.resize(answered.out.len())?;
+        Ok(Answered { share: Some(share), ..answered })
+    }))
 }

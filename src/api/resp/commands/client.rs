@@ -138,25 +138,21 @@ fn kill(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         }));
     }
     let mut which = ClientFilter { but_me: true, ..ClientFilter::default() };
-    for place in (2..args.len()).step_by(2) {
-        let value = args.at(place + 1);
-        if place + 1 == args.len() {
-            return Err(syntax());
-        } else if args.is(place, "ID") {
-            let id = integer(value).ok().filter(|id| *id > 0);
-            which.ids = Some([id.ok_or_else(|| Refusal::new("ERR client-id should be greater than 0"))?].into());
-        } else if args.is(place, "TYPE") {
-            which.kind = Some(kind(value)?);
-        } else if args.is(place, "ADDR") {
-            which.address = Some(copy(value));
-        } else if args.is(place, "LADDR") {
-            which.local_address = Some(copy(value));
-        } else if args.is(place, "USER") {
-            which.user = Some(copy(value));
-        } else if args.is(place, "SKIPME") && (args.is(place + 1, "yes") || args.is(place + 1, "no")) {
-            which.but_me = args.is(place + 1, "yes");
-        } else {
-            return Err(syntax());
+    let mut rest = args.from(2);
+    while let Some(name) = rest.next() {
+        let value = rest.next().ok_or_else(syntax)?;
+        match &*name.to_ascii_lowercase() {
+            b"id" => {
+                let id = integer(value).ok().filter(|id| *id > 0);
+                which.ids = Some([id.ok_or_else(|| Refusal::new("ERR client-id should be greater than 0"))?].into());
+            }
+            b"type" => which.kind = Some(kind(value)?),
+            b"addr" => which.address = Some(copy(value)),
+            b"laddr" => which.local_address = Some(copy(value)),
+            b"user" => which.user = Some(copy(value)),
+            b"skipme" if value.eq_ignore_ascii_case(b"yes") => which.but_me = true,
+            b"skipme" if value.eq_ignore_ascii_case(b"no") => which.but_me = false,
+            _ => return Err(syntax()),
         }
     }
     Ok(Request::action(move |caller, reply| reply.count(end(&which, caller))))

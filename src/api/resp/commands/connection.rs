@@ -4,7 +4,9 @@ use super::client::client_name;
 use super::spec::{NO_KEY, O_1, Spec};
 use crate::api::command::Consistency;
 use crate::api::resp::REDIS_VERSION;
-use crate::api::resp::args::{Args, Limits, Refusal, copy, database, integer, shown, syntax, wrong_arity};
+use crate::api::resp::args::{
+    Args, Limits, OptionReader, Refusal, copy, database, integer, shown, syntax, wrong_arity,
+};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::{Reply, Version};
 use crate::api::resp::request::{AtOnce, Login, Request};
@@ -80,16 +82,14 @@ fn hello(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
             _ => return Err(Refusal::new("NOPROTO unsupported protocol version")),
         },
     };
-    let (mut login, mut name, mut place) = (None, None, 2);
-    while place < args.len() {
-        if args.is(place, "AUTH") && place + 2 < args.len() {
-            login = Some(self::login(args.at(place + 1), args.at(place + 2))?);
-            place += 3;
-        } else if args.is(place, "SETNAME") && place + 1 < args.len() {
-            name = Some(client_name(args.at(place + 1))?);
-            place += 2;
+    let (mut options, mut login, mut name) = (OptionReader::new(args, 2), None, None);
+    while options.left() > 0 {
+        if options.takes("AUTH", 2) {
+            login = Some(self::login(options.word(), options.word())?);
+        } else if options.takes("SETNAME", 1) {
+            name = Some(client_name(options.word())?);
         } else {
-            return Err(Refusal::new(format!("ERR Syntax error in HELLO option '{}'", shown(args.at(place)))));
+            return Err(Refusal::new(format!("ERR Syntax error in HELLO option '{}'", shown(options.word()))));
         }
     }
     Ok(Request::after_login(login, move |caller, reply| {

@@ -9,7 +9,7 @@ use crate::api::error::ApiError;
 use crate::api::glob::{Glob, literal_prefix};
 use crate::api::list::PAGE_KEYS_MAX;
 use crate::api::local_copy::LocalCopy;
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax, until_nul};
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::keyspace::{Keyspace, several_shards};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
@@ -99,59 +99,57 @@ fn prefix_in(copy: &LocalCopy, keyspace: &Keyspace, pattern: &[u8]) -> Result<St
     if shard == copy.shard { Ok(prefix) } else { Err(several_shards()) }
 }
 
-/// `SCAN`'s arguments.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Scan {
-    cursor: u64,
-    pattern: Option<Bytes>,
-    count: usize,
+/// What follows the cursor of `SCAN` and its kin.
+#[derive(Clone)]
+pub(super) struct Scan {
+    pub(super) pattern: Option<Bytes>,
+    pub(super) count: usize,
     /// False where `TYPE` asks for something that no key here is.
     is_type_known: bool,
     only: Option<Kind>,
 }
 
-fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let cursor = cursor(until_nul(args.at(1))).ok_or_else(|| Refusal::new("ERR invalid cursor"))?;
-    let mut scan = Scan { cursor, pattern: None, count: 10, is_type_known: true, only: None };
-    let mut place = 2;
-    while place < args.len() {
-        if place + 1 >= args.len() {
-            return Err(syntax());
+impl Scan {
+    pub(super) fn parse(mut options: OptionReader<'_>, limits: Limits<'_>, takes_type: bool) -> Result<Self, Refusal> {
+        let mut scan = Self { pattern: None, count: 10, is_type_known: true, only: None };
+        while options.left() > 0 {
+            if options.takes("MATCH", 1) {
+                scan.pattern = Some(limits.pattern(options.word())?);
+            } else if options.takes("COUNT", 1) {
+                let count = usize::try_from(integer(options.word())?).ok();
+                scan.count = count.filter(|count| *count > 0).ok_or_else(syntax)?;
+            } else if takes_type && options.takes("TYPE", 1) {
+                scan.only = Kind::named(options.word());
+                scan.is_type_known = scan.only.is_some();
+            } else {
+                return Err(syntax());
+            }
         }
-        let argument = args.at(place + 1);
-        if args.is(place, "MATCH") {
-            scan.pattern = Some(limits.pattern(argument)?);
-        } else if args.is(place, "COUNT") {
-            scan.count = usize::try_from(integer(argument)?).ok().filter(|count| *count > 0).ok_or_else(syntax)?;
-        } else if args.is(place, "TYPE") {
-            scan.only = Kind::named(argument);
-            scan.is_type_known = scan.only.is_some();
-        } else {
-            return Err(syntax());
-        }
-        place += 2;
+        Ok(scan)
     }
-    let in_script = Some(scan_in_script(scan.clone()));
-    Ok(Job { in_script, ..Job::reading(|context| scan_page(context, scan)) }.into())
+}
+
+fn scan(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let (cursor, scan) = (cursor(args.at(1))?, Scan::parse(OptionReader::new(args, 2), limits, true)?);
+    let in_script = Some(scan_in_script(cursor, scan.clone()));
+    Ok(Job { in_script, ..Job::reading(move |context| scan_page(context, cursor, scan)) }.into())
 }
 
 /// A cursor as Redis reads one: nothing is 0, and there may be a sign.
-pub(super) fn cursor(text: &[u8]) -> Option<u64> {
-    let (is_negative, digits) = match text {
-        [b'-', digits @ ..] => (true, digits),
-        [b'+', digits @ ..] => (false, digits),
-        [] => return Some(0),
-        digits => (false, digits),
+pub(super) fn cursor(word: &[u8]) -> Result<u64, Refusal> {
+    let number = |text| std::str::from_utf8(text).ok()?.parse().ok();
+    let cursor = match until_nul(word) {
+        [] => Some(0),
+        [b'-', digits @ ..] if !digits.starts_with(b"+") => number(digits).map(u64::wrapping_neg),
+        text => number(text),
     };
-    let digits = std::str::from_utf8(digits).ok().filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
-    let cursor: u64 = digits?.parse().ok()?;
-    Some(if is_negative { cursor.wrapping_neg() } else { cursor })
+    cursor.ok_or_else(|| Refusal::new("ERR invalid cursor"))
 }
 
-async fn scan_page(context: Context, scan: Scan) -> Result<Answered, ApiError> {
+async fn scan_page(context: Context, cursor: u64, scan: Scan) -> Result<Answered, ApiError> {
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
     let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
-    let walked = context.guest.walk_keys(&shard, scan.only, scan.cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
+    let walked = context.guest.walk_keys(&shard, scan.only, cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
     let keys = if scan.is_type_known { walked.keys } else { Vec::new() };
     let keys = context.compute_read(SLICE_STEPS, move |budget| matching(&keys, &glob, budget)).await?;
     let head = context.answer(|reply| {
@@ -161,12 +159,12 @@ async fn scan_page(context: Context, scan: Scan) -> Result<Answered, ApiError> {
     answer_keys(&context, head.out, keys).await
 }
 
-fn scan_in_script(scan: Scan) -> KeySearch {
+fn scan_in_script(cursor: u64, scan: Scan) -> KeySearch {
     Box::new(move |copy, work, reply| {
         let (pattern, limit) = (scan.pattern.as_deref().unwrap_or(b"*"), scan.count.min(PAGE_KEYS_MAX));
         prefix_in(copy, work.keyspace, pattern)?;
         work.budget.pay(LARGE_ITEM_STEPS + limit * ITEM_STEPS)?;
-        let walked = copy.page(scan.only, scan.cursor, limit, work.scratch)?;
+        let walked = copy.page(scan.only, cursor, limit, work.scratch)?;
         let keys =
             if scan.is_type_known { matching(&walked.keys, &Glob::new(pattern), work.budget)? } else { Vec::new() };
         reply.array(2);

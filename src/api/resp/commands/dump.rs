@@ -10,7 +10,7 @@ use super::expiry::{Since, Unit, expiry};
 use super::spec::{O_LENGTH, ONE_KEY, Spec};
 use crate::api::budget::{ITEM_STEPS, Stop};
 use crate::api::error::ApiError;
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::faulty::{BUSY_KEY, Unless};
 use crate::api::resp::operation::{Answer, PagedView, View, Workspace};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
@@ -88,25 +88,27 @@ fn dump(value: &Value) -> Vec<u8> {
 fn restore(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
     let (mut condition, mut answer, mut since) = (Condition::Absent, OK_OR_BUSY_KEY, Since::Now);
-    let mut place = 4;
+    let mut options = OptionReader::new(args, 4);
     // How often a value is used is told of those from Redis, and of no use here.
-    let mut is_frequency = None;
-    while place < args.len() {
-        if args.is(place, "REPLACE") {
+    let (mut has_idle_time, mut has_frequency) = (false, false);
+    while options.left() > 0 {
+        if options.takes("REPLACE", 0) {
             (condition, answer) = (Condition::Always, Answer::OK_OR_NIL);
-        } else if args.is(place, "ABSTTL") {
+        } else if options.takes("ABSTTL", 0) {
             since = Since::Epoch;
-        } else if (args.is(place, "IDLETIME") || args.is(place, "FREQ")) && place + 1 < args.len() {
-            let is = args.is(place, "FREQ");
-            if is_frequency.replace(is) == Some(!is) {
-                return Err(syntax());
+        } else if !has_frequency && options.takes("IDLETIME", 1) {
+            has_idle_time = true;
+            if integer(options.word())? < 0 {
+                return Err(Refusal::new("ERR Invalid IDLETIME value, must be >= 0"));
             }
-            place += 1;
-            check_use(is, integer(args.at(place))?)?;
+        } else if !has_idle_time && options.takes("FREQ", 1) {
+            has_frequency = true;
+            if !(0..=255).contains(&integer(options.word())?) {
+                return Err(Refusal::new("ERR Invalid FREQ value, must be >= 0 and <= 255"));
+            }
         } else {
             return Err(syntax());
         }
-        place += 1;
     }
     let value = |expires| Ok((undump(args.at(3), limits.value_bytes_max), expires));
     let refusal = match expiry_of(args, since, limits).and_then(value) {
@@ -159,16 +161,6 @@ fn expiry_of(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Option<
         ..0 => Err(Refusal::new("ERR Invalid TTL value, must be >= 0")),
         millis => expiry("restore", millis, Unit::Millis, since, limits).map(Some),
     }
-}
-
-fn check_use(is_frequency: bool, count: i64) -> Result<(), Refusal> {
-    if is_frequency && !(0..=255).contains(&count) {
-        return Err(Refusal::new("ERR Invalid FREQ value, must be >= 0 and <= 255"));
-    }
-    if count < 0 {
-        return Err(Refusal::new("ERR Invalid IDLETIME value, must be >= 0"));
-    }
-    Ok(())
 }
 
 /// The value in what `DUMP` answered, here or in Redis. The time that it takes goes by `bytes_max`.

@@ -1,7 +1,7 @@
 //! Commands about when values expire, with Redis' own bounds and words. Pure.
 
 use super::spec::{O_1, ONE_KEY, Spec};
-use crate::api::resp::args::{Args, Limits, Refusal, integer, shown, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, shown, syntax};
 use crate::api::resp::operation::Answer;
 use crate::api::resp::request::Request;
 use crate::store::update::{Change, Condition, ExpiryIs, Update, Verdict};
@@ -108,13 +108,10 @@ fn persist(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn expire(command: &str, args: Args<'_>, limits: Limits<'_>, unit: Unit, since: Since) -> Result<Request, Refusal> {
     let key = limits.key(args.at(1))?;
-    let (mut nx, mut xx, mut gt, mut lt) = (false, false, false, false);
-    for place in 3..args.len() {
-        let options = [("NX", &mut nx), ("XX", &mut xx), ("GT", &mut gt), ("LT", &mut lt)];
-        let Some((_, given)) = options.into_iter().find(|(name, _)| args.is(place, name)) else {
-            return Err(Refusal::new(format!("ERR Unsupported option {}", shown(args.at(place)))));
-        };
-        *given = true;
+    let mut options = OptionReader::new(args, 3);
+    let [nx, xx, gt, lt] = options.flags(["NX", "XX", "GT", "LT"]);
+    if options.left() > 0 {
+        return Err(Refusal::new(format!("ERR Unsupported option {}", shown(options.word()))));
     }
     if nx && (xx || gt || lt) {
         return Err(Refusal::new("ERR NX and XX, GT or LT options at the same time are not compatible"));

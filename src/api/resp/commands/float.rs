@@ -18,8 +18,6 @@ const UNIT: u128 = 100_000_000_000_000_000;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Float(X87DoubleExtended);
 
-impl Eq for Float {}
-
 impl Float {
     pub(super) const ZERO: Self = Self(X87DoubleExtended::ZERO);
 

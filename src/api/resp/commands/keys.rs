@@ -2,7 +2,7 @@
 
 use super::introspection::help;
 use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, Spec, TWO_KEYS};
-use crate::api::resp::args::{Args, Limits, Refusal, database, integer, keys, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, database, integer, syntax};
 use crate::api::resp::keyspace::one_database;
 use crate::api::resp::operation::{Answer, Several, Tally};
 use crate::api::resp::parse::parse_i64;
@@ -64,14 +64,14 @@ fn del(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {
         return Ok(Request::write(limits.key(args.at(1))?, Update::del(), Answer::ONE_IF_WRITTEN));
     }
-    Ok(Several::DeleteEach(keys(args, limits)?).into())
+    Ok(Several::DeleteEach(limits.keys(args.from(1))?).into())
 }
 
 fn exists(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     if args.len() == 2 {
         return Ok(Request::read(limits.key(args.at(1))?, |value, reply| reply.count(usize::from(value.is_some()))));
     }
-    Ok(Several::ReadEach(keys(args, limits)?, Tally::Count).into())
+    Ok(Several::ReadEach(limits.keys(args.from(1))?, Tally::Count).into())
 }
 
 fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
@@ -102,17 +102,15 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
 }
 
 fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let (mut replaces, mut target, mut place) = (false, None, 3);
-    while place < args.len() {
-        if args.is(place, "REPLACE") {
+    let (mut options, mut replaces, mut target) = (OptionReader::new(args, 3), false, None);
+    while options.left() > 0 {
+        if options.takes("REPLACE", 0) {
             replaces = true;
-        } else if args.is(place, "DB") && place + 1 < args.len() {
-            place += 1;
-            target = Some(database(args.at(place))?);
+        } else if options.takes("DB", 1) {
+            target = Some(database(options.word())?);
         } else {
             return Err(syntax());
         }
-        place += 1;
     }
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
     Ok(Request::atomic(vec![from.clone(), to.clone()], move |work, reply| {

@@ -4,10 +4,11 @@
 
 use std::ops::RangeInclusive;
 
+use super::bits::{bit, put_bit};
 use super::spec::{Spec, TWO_KEYS};
 use crate::api::budget::{Budget, Stop};
 use crate::api::error::ApiError;
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 
@@ -46,21 +47,19 @@ struct Common {
 fn parse(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let keys = [limits.key(args.at(1))?, limits.key(args.at(2))?];
     let (mut is_length, mut are_places, mut run_min, mut with_lengths) = (false, false, 0, false);
-    let mut place = 3;
-    while place < args.len() {
-        if args.is(place, "IDX") {
+    let mut options = OptionReader::new(args, 3);
+    while options.left() > 0 {
+        if options.takes("IDX", 0) {
             are_places = true;
-        } else if args.is(place, "LEN") {
+        } else if options.takes("LEN", 0) {
             is_length = true;
-        } else if args.is(place, "WITHMATCHLEN") {
+        } else if options.takes("WITHMATCHLEN", 0) {
             with_lengths = true;
-        } else if args.is(place, "MINMATCHLEN") && place + 1 < args.len() {
-            place += 1;
-            run_min = usize::try_from(integer(args.at(place))?).unwrap_or(0);
+        } else if options.takes("MINMATCHLEN", 1) {
+            run_min = usize::try_from(integer(options.word())?).unwrap_or(0);
         } else {
             return Err(syntax());
         }
-        place += 1;
     }
     let form = match (is_length, are_places) {
         (true, true) => {
@@ -104,7 +103,7 @@ impl Common {
         budget.pay(steps(one, other))?;
         // Of each pair of beginnings: whether dropping the last byte of the first leaves more in common than dropping that of
         // the second.
-        let mut drops_first = Bits::new(if form == LcsForm::Length { 0 } else { one.len() * other.len() });
+        let mut drops_first = vec![0; if form == LcsForm::Length { 0 } else { (one.len() * other.len()).div_ceil(8) }];
         // How much the beginnings of `other` have in common with that of `one`.
         let mut lengths = vec![0_u32; other.len() + 1];
         for (row, byte) in one.iter().enumerate() {
@@ -116,7 +115,7 @@ impl Common {
                     left = diagonal + 1;
                 } else if above > left {
                     left = above;
-                    drops_first.set(row * other.len() + column);
+                    put_bit(&mut drops_first, row * other.len() + column, true);
                 }
                 (diagonal, *length) = (above, left);
             }
@@ -129,7 +128,7 @@ impl Common {
     }
 
     /// Goes back from both ends.
-    fn trace(&mut self, one: &[u8], other: &[u8], drops_first: &Bits) {
+    fn trace(&mut self, one: &[u8], other: &[u8], drops_first: &[u8]) {
         let (mut in_one, mut in_other) = (one.len(), other.len());
         let mut run = 0;
         while let (Some(row), Some(column)) = (in_one.checked_sub(1), in_other.checked_sub(1)) {
@@ -140,7 +139,7 @@ impl Common {
                 continue;
             }
             self.end_run(in_one, in_other, std::mem::take(&mut run));
-            if drops_first.get(row * other.len() + column) { in_one = row } else { in_other = column }
+            if bit(drops_first, row * other.len() + column) { in_one = row } else { in_other = column }
         }
         self.end_run(in_one, in_other, run);
         self.text.reverse();
@@ -176,25 +175,6 @@ impl Common {
         }
         reply.bulk(b"len");
         reply.count(self.length);
-    }
-}
-
-/// A row of bits.
-struct Bits(Vec<u64>);
-
-impl Bits {
-    fn new(count: usize) -> Self {
-        Self(vec![0; count.div_ceil(64)])
-    }
-
-    fn set(&mut self, place: usize) {
-        if let Some(bits) = self.0.get_mut(place / 64) {
-            *bits |= 1 << (place % 64);
-        }
-    }
-
-    fn get(&self, place: usize) -> bool {
-        self.0.get(place / 64).is_some_and(|bits| bits >> (place % 64) & 1 == 1)
     }
 }
 

@@ -10,20 +10,20 @@ use crate::api::access::Want;
 use crate::api::budget::Budget;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowered, syntax};
 use crate::api::resp::request::{Alone, Job, Request};
-use crate::api::resp::script::{self, ScriptCall, ScriptSource, no_script};
+use crate::api::resp::script::{self, ScriptCall, no_script};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    Spec::new("eval", -3, "", NO_KEY, |a, l| eval(a, l, ScriptSource::Text))
+    Spec::new("eval", -3, "", NO_KEY, |a, l| eval(a, l, false))
         .about("scripting", "2.6.0", O_SCRIPT, "Runs a script in Lua")
         .counts_keys(2).in_scripts(false),
-    Spec::new("eval_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, ScriptSource::Text))
+    Spec::new("eval_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, false))
         .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that writes nothing")
         .counts_keys(2).in_scripts(false),
-    Spec::new("evalsha", -3, "", NO_KEY, |a, l| eval(a, l, ScriptSource::Digest))
+    Spec::new("evalsha", -3, "", NO_KEY, |a, l| eval(a, l, true))
         .about("scripting", "2.6.0", O_SCRIPT, "Runs a script that the node knows, by its SHA-1")
         .counts_keys(2).in_scripts(false),
-    Spec::new("evalsha_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, ScriptSource::Digest))
+    Spec::new("evalsha_ro", -3, "readonly", NO_KEY, |a, l| eval(a, l, true))
         .about("scripting", "7.0.0", O_SCRIPT, "Runs a script that the node knows and that writes nothing")
         .counts_keys(2).in_scripts(false),
     Spec::new("script", -2, "", NO_KEY, |_, _| Err(syntax()))
@@ -42,9 +42,9 @@ pub(super) static COMMANDS: &[Spec] = &[
 const O_SCRIPT: &str = "Depends on the script";
 const DIGEST_BYTES: usize = 40;
 
-fn eval(args: Args<'_>, limits: Limits<'_>, source: fn(Bytes) -> ScriptSource) -> Result<Request, Refusal> {
-    let source = source(copy(args.at(1)));
-    if matches!(&source, ScriptSource::Digest(digest) if digest.len() != DIGEST_BYTES) {
+fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, Refusal> {
+    let script = copy(args.at(1));
+    if is_digest && script.len() != DIGEST_BYTES {
         return Err(no_script());
     }
     let count = integer(args.at(2))?;
@@ -54,10 +54,10 @@ fn eval(args: Args<'_>, limits: Limits<'_>, source: fn(Bytes) -> ScriptSource) -
     if count > args.len() - 3 {
         return Err(Refusal::new("ERR Number of keys can't be greater than number of args"));
     }
-    let keys = args.from(3).take(count).map(|key| limits.key(key)).collect::<Result<_, _>>()?;
+    let keys = limits.keys(args.from(3).take(count))?;
     let arguments = args.from(3 + count).map(copy).collect();
     let is_read_only = args.at(0).to_ascii_lowercase().ends_with(b"_ro");
-    Ok(Request::Alone(Alone::Script(ScriptCall { source, keys, arguments, is_read_only })))
+    Ok(Request::Alone(Alone::Script(ScriptCall { script, is_digest, keys, arguments, is_read_only })))
 }
 
 fn exist(digests: Vec<Bytes>) -> Request {

@@ -5,8 +5,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::introspection::help;
-use super::spec::look_up_steps;
-use super::spec::{NO_KEY, O_1, O_NAMES, Spec};
+use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::access::Want;
 use crate::api::budget::Budget;
 use crate::api::error::ApiError;
@@ -66,9 +65,17 @@ fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
     };
     let ClusterReport { status, vitals, .. } = guest.cluster_report();
     let used = vitals.get(&status.node).and_then(|own| own.memory_bytes);
-    let sections = [server(&status, guest, shared), clients(shared), memory(used), persistence(), stats(shared)];
-    let sections = sections.into_iter().chain([replication(), cluster(&status)]).filter(|(name, _)| is_asked(name));
-    let texts: Vec<String> = sections.map(|(name, lines)| section(name, &lines)).collect();
+    let sections = [
+        ("Server", server(&status, guest, shared)),
+        ("Clients", clients(shared)),
+        ("Memory", memory(used)),
+        ("Persistence", PERSISTENCE.map(str::to_owned).to_vec()),
+        ("Stats", stats(shared)),
+        ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
+        ("Cluster", cluster(&status)),
+    ];
+    let asked = sections.iter().filter(|(name, _)| is_asked(name));
+    let texts: Vec<String> = asked.map(|(name, lines)| section(name, lines)).collect();
     texts.join("\r\n")
 }
 
@@ -90,11 +97,9 @@ fn section(name: &str, lines: &[String]) -> String {
     format!("# {name}\r\n{lines}")
 }
 
-type Section = (&'static str, Vec<String>);
-
-fn server(cluster: &ClusterStatus, guest: &Guest, shared: &Shared) -> Section {
+fn server(cluster: &ClusterStatus, guest: &Guest, shared: &Shared) -> Vec<String> {
     let uptime_seconds = guest.monotonic().saturating_sub(shared.started).as_secs();
-    let lines = vec![
+    vec![
         format!("redis_version:{REDIS_VERSION}"),
         "redis_mode:standalone".to_owned(),
         format!("outrigger_version:{}", cluster.version),
@@ -104,23 +109,21 @@ fn server(cluster: &ClusterStatus, guest: &Guest, shared: &Shared) -> Section {
         format!("tcp_port:{}", shared.port.load(Ordering::Relaxed)),
         format!("uptime_in_seconds:{uptime_seconds}"),
         format!("uptime_in_days:{}", uptime_seconds / (24 * 60 * 60)),
-    ];
-    ("Server", lines)
+    ]
 }
 
-fn clients(shared: &Shared) -> Section {
+fn clients(shared: &Shared) -> Vec<String> {
     let connected = shared.connections.load(Ordering::Relaxed);
     let max = shared.connections_max;
-    let lines = vec![
+    vec![
         format!("connected_clients:{connected}"),
         format!("maxclients:{max}"),
         format!("blocked_clients:{}", shared.queues.blocked_clients()),
         format!("tracking_clients:{}", shared.clients.tracking()),
-    ];
-    ("Clients", lines)
+    ]
 }
 
-fn memory(used_bytes: Option<u64>) -> Section {
+fn memory(used_bytes: Option<u64>) -> Vec<String> {
     let used = used_bytes.into_iter().flat_map(|bytes| {
         let mebibytes = bytes as f64 / f64::from(1 << 20);
         [
@@ -129,30 +132,22 @@ fn memory(used_bytes: Option<u64>) -> Section {
             format!("used_memory_rss:{bytes}"),
         ]
     });
-    ("Memory", used.chain(["maxmemory:0", "maxmemory_policy:noeviction"].map(str::to_owned)).collect())
+    used.chain(["maxmemory:0", "maxmemory_policy:noeviction"].map(str::to_owned)).collect()
 }
 
-fn persistence() -> Section {
-    // Clients that see it loading wait: by the time it answers at all, it is not.
-    let lines = ["loading:0", "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"];
-    ("Persistence", lines.map(str::to_owned).to_vec())
-}
+/// Clients that see it loading wait: by the time it answers at all, it is not.
+const PERSISTENCE: [&str; 4] = ["loading:0", "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"];
 
-fn stats(shared: &Shared) -> Section {
-    let lines = vec![
+fn stats(shared: &Shared) -> Vec<String> {
+    vec![
         format!("total_connections_received:{}", shared.clients.entered()),
         format!("total_commands_processed:{}", shared.commands.load(Ordering::Relaxed)),
-    ];
-    ("Stats", lines)
+    ]
 }
 
-fn replication() -> Section {
-    ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()])
-}
-
-fn cluster(cluster: &ClusterStatus) -> Section {
+fn cluster(cluster: &ClusterStatus) -> Vec<String> {
     let live = cluster.nodes.iter().filter(|node| node.live).count();
-    let lines = vec![
+    vec![
         "cluster_enabled:0".to_owned(),
         format!("outrigger_cluster:{}", cluster.cluster),
         format!("outrigger_node:{}", cluster.node),
@@ -161,8 +156,7 @@ fn cluster(cluster: &ClusterStatus) -> Section {
         format!("outrigger_nodes_live:{live}"),
         format!("outrigger_open_shards:{}", cluster.open_shards),
         format!("outrigger_pending_frames:{}", cluster.pending_frames),
-    ];
-    ("Cluster", lines)
+    ]
 }
 
 fn config_get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {

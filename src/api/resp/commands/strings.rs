@@ -4,7 +4,7 @@ use super::expiry::{self, Since, Unit};
 use super::span::Span;
 use super::spec::{ALL_KEYS, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
 use crate::api::budget::{ITEM_STEPS, copy_steps};
-use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, keys, syntax, wrong_arity};
+use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, syntax, wrong_arity};
 use crate::api::resp::faulty::Unless;
 use crate::api::resp::operation::{Answer, Needs, Several, Tally, WholeValue};
 use crate::api::resp::reply::Reply;
@@ -42,7 +42,7 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("string", "1.0.0", O_LENGTH, "Part of the value of a key, as GETRANGE tells it"),
     Spec::new("setrange", 4, "write", ONE_KEY, set_range)
         .about("string", "2.2.0", O_LENGTH, "Replaces part of the value of a key"),
-    Spec::new("mget", -2, "readonly", ALL_KEYS, |a, l| Ok(Several::ReadEach(keys(a, l)?, Tally::Values).into()))
+    Spec::new("mget", -2, "readonly", ALL_KEYS, |a, l| Ok(Several::ReadEach(l.keys(a.from(1))?, Tally::Values).into()))
         .about("string", "1.0.0", O_KEYS, "The values of keys"),
     Spec::new("mset", -3, "write", (1, -1, 2), |a, l| Ok(Several::PutEach(pairs("mset", a, l)?).into()))
         .about("string", "1.0.1", O_KEYS, "Sets the values of keys: at once, if they are no more than a transaction has"),

@@ -1,7 +1,7 @@
 //! `MULTI` and its kin. They change what the commands behind them mean, so `admission.rs` sees them first and keeps the queue.
 
 use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, Spec};
-use crate::api::resp::args::{Refusal, keys};
+use crate::api::resp::args::Refusal;
 use crate::api::resp::request::{Alone, AtOnce, Request};
 
 #[rustfmt::skip]
@@ -11,7 +11,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     EXEC,
     Spec::new("discard", 1, "fast", NO_KEY, |_, _| Ok(Request::AtOnce(AtOnce::Unwatch)))
         .about("transactions", "2.0.0", O_1, "Forgets a transaction, and about keys that are watched"),
-    Spec::new("watch", -2, "fast", ALL_KEYS, |a, l| Ok(Request::Alone(Alone::Watch(keys(a, l)?))))
+    Spec::new("watch", -2, "fast", ALL_KEYS, |a, l| Ok(Request::Alone(Alone::Watch(l.keys(a.from(1))?))))
         .about("transactions", "2.2.0", O_KEYS, "Has the next transaction carried out only if these keys do not change")
         .in_scripts(false),
     Spec::new("unwatch", 1, "fast", NO_KEY, |_, _| Ok(Request::AtOnce(AtOnce::Unwatch)))

@@ -1,10 +1,5 @@
 //! `bit`: operations on the lowest 32 bits of numbers. Results are signed.
 
-use std::rc::Rc;
-
-use mlua::{Lua, Table};
-
-use super::meter::Meter;
 use super::native::{Given, Library};
 
 type Binary = fn(i32, i32) -> i32;
@@ -20,8 +15,7 @@ const SHIFTS: [(&str, Binary); 5] = [
     ("ror", |bits, by| bits.rotate_right(by.cast_unsigned())),
 ];
 
-pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
-    let library = Library::new(lua, meter)?;
+pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.add("tobit", |given| bits(given, 1))?;
     library.add("bnot", |given| Ok(!bits(given, 1)?))?;
     library.add("bswap", |given| Ok(bits(given, 1)?.swap_bytes()))?;
@@ -34,7 +28,7 @@ pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
     for (name, shift) in SHIFTS {
         library.add(name, move |given| Ok(shift(bits(given, 1)?, bits(given, 2)? & 31)))?;
     }
-    Ok(library.table)
+    Ok(())
 }
 
 /// Adding 1.5 × 2^52 rounds a number and leaves it in the lowest bits. Hashes in scripts rely on what that does to larger numbers, too.

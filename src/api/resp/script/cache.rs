@@ -1,13 +1,11 @@
 //! Scripts that were sent before, for `EVALSHA`.
 
-use std::fmt;
-
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
-use super::call::{ScriptCall, ScriptSource, no_script};
+use super::call::{ScriptCall, no_script};
 use crate::api::error::ApiError;
 use crate::api::resp::args::Refusal;
 use crate::types::Org;
@@ -38,15 +36,10 @@ impl Weighter<Name, Bytes> for Weigh {
 }
 
 /// The scripts of a node.
+#[derive(Debug)]
 pub(in super::super) struct Scripts {
     /// In one part. The cache for many threads has four for each core, and takes no script that is larger than one of them.
     known: Mutex<Cache<Name, Bytes, Weigh>>,
-}
-
-impl fmt::Debug for Scripts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Scripts").field("known", &self.known.lock().len()).finish_non_exhaustive()
-    }
 }
 
 impl Default for Scripts {
@@ -79,15 +72,13 @@ impl Scripts {
 
     /// Finds the script of a call, and keeps one that is sent along.
     pub(in super::super) fn resolve(&self, org: &Org, call: ScriptCall) -> Result<ScriptCall, Refusal> {
-        let text = match &call.source {
-            ScriptSource::Text(text) => {
-                // One that is too long for that runs all the same.
-                let _ = self.keep(org, text.clone());
-                text.clone()
-            }
-            ScriptSource::Digest(digest) => self.find(org, digest).ok_or_else(no_script)?,
-        };
-        Ok(ScriptCall { source: ScriptSource::Text(text), ..call })
+        if call.is_digest {
+            let script = self.find(org, &call.script).ok_or_else(no_script)?;
+            return Ok(ScriptCall { script, is_digest: false, ..call });
+        }
+        // One that is too long for that runs all the same.
+        let _ = self.keep(org, call.script.clone());
+        Ok(call)
     }
 }
 

@@ -1,10 +1,7 @@
 //! `cmsgpack`: MessagePack as Redis' scripts have it, without the types `bin` and `ext`. Each byte counts as an instruction.
 
-use std::rc::Rc;
+use mlua::{LuaString, MultiValue, Table, Value};
 
-use mlua::{Lua, LuaString, MultiValue, Table, Value};
-
-use super::meter::Meter;
 use super::native::{DEPTH_MAX, Given, Library, RESULTS_MAX};
 use crate::api::resp::numbers::{signed, unsigned};
 
@@ -12,15 +9,13 @@ use crate::api::resp::numbers::{signed, unsigned};
 const PACKED_DEPTH_MAX: usize = 16;
 const NIL: u8 = 0xc0;
 
-pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
-    let library = Library::new(lua, meter)?;
+pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.add("pack", pack)?;
     library.add("unpack", |given| unpack(given, 0, 0))?;
     library.add("unpack_one", |given| unpack(given, 1, given.integer_or(2, 0)?))?;
     library.add("unpack_limit", |given| unpack(given, given.integer(2)?, given.integer_or(3, 0)?))?;
     library.table.raw_set("_NAME", "cmsgpack")?;
-    library.table.raw_set("_VERSION", "lua-cmsgpack 0.4.0")?;
-    Ok(library.table)
+    library.table.raw_set("_VERSION", "lua-cmsgpack 0.4.0")
 }
 
 fn pack(given: Given<'_>) -> mlua::Result<LuaString> {

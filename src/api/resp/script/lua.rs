@@ -12,7 +12,7 @@ use super::super::operation::{Fetch, Operation, Workspace};
 use super::super::reply::{Reply, Version};
 use super::super::request::{Alone, AtOnce, Job, Request};
 use super::cache::sha1hex;
-use super::call::{ScriptCall, ScriptSource};
+use super::call::ScriptCall;
 use super::meter::{INSTRUCTIONS_CHECKED_MIN, Meter, NAME};
 use super::source::{MEMORY_BYTES_MAX, failed, not_compiled, out_of_memory, without_shebang};
 use super::{compile, tools, values};
@@ -133,9 +133,7 @@ pub(in super::super) fn run(
     if !budget.has_time() {
         return Err(Stop::Spent);
     }
-    // `EVALSHA` has found its script before it comes here.
-    let (ScriptSource::Text(text) | ScriptSource::Digest(text)) = &call.source;
-    let (text, is_read_only) = match without_shebang(text) {
+    let (text, is_read_only) = match without_shebang(&call.script) {
         Ok((text, flagged)) => (text, call.is_read_only || flagged),
         Err(refusal) => {
             reply.error(&refusal.line);
@@ -162,7 +160,6 @@ fn perform(
     meter: &Rc<Meter>,
     reply: &mut Reply<'_>,
 ) -> mlua::Result<()> {
-    let (ScriptSource::Text(whole) | ScriptSource::Digest(whole)) = &call.source;
     let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
     lua.set_memory_limit(MEMORY_BYTES_MAX)?;
     let desk = RefCell::new(desk);
@@ -171,14 +168,14 @@ fn perform(
         let serve = |arguments: Variadic<Value>| {
             desk.borrow_mut().serve(&arguments, &meter.budget).map_err(|why| meter.stop(why))
         };
-        let call = scope.create_function(move |lua, arguments| match values::of_reply(lua, &serve(arguments)?)? {
+        let raising = scope.create_function(move |lua, arguments| match values::of_reply(lua, &serve(arguments)?)? {
             Value::Table(reply) => match values::line(&reply, "err")? {
                 Some(line) => Err(tools::refused(line)),
                 None => Ok(Value::Table(reply)),
             },
             reply => Ok(reply),
         });
-        node.raw_set("call", call?)?;
+        node.raw_set("call", raising?)?;
         node.raw_set("pcall", scope.create_function(move |lua, arguments| values::of_reply(lua, &serve(arguments)?))?)?;
         let choose = |lua: &Lua, arguments: Variadic<Value>| {
             tools::version(lua, &arguments).map(|version| desk.borrow_mut().version = version)
@@ -198,7 +195,7 @@ fn perform(
         match (is_done, &value) {
             (true, value) => values::write(value, desk.borrow().version, meter, reply),
             (false, Value::Table(why)) => {
-                reply.error(&told(why, &sha1hex(whole))?);
+                reply.error(&told(why, &sha1hex(&call.script))?);
                 Ok(())
             }
             // What has no room even to be told.

@@ -35,6 +35,6 @@ mod tools;
 mod values;
 
 pub(super) use cache::Scripts;
-pub(super) use call::{ScriptCall, ScriptSource, no_script};
+pub(super) use call::{ScriptCall, no_script};
 pub(super) use lua::run;
 pub(super) use source::check;

@@ -51,6 +51,12 @@ pub(super) struct Given<'a> {
 }
 
 impl<'a> Given<'a> {
+    /// A new table of the functions that `fill` adds.
+    pub(super) fn library(self, fill: fn(&Library<'_>) -> mlua::Result<()>) -> mlua::Result<Table> {
+        let library = Library::new(self.lua, self.meter)?;
+        fill(&library).map(|()| library.table)
+    }
+
     /// None where it is missing or nil.
     pub(super) fn at(self, place: usize) -> Option<&'a Value> {
         self.values.get(place - 1).filter(|value| !value.is_nil())

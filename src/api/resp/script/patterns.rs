@@ -116,11 +116,10 @@ impl Matcher<'_, '_> {
                     Some(end) => (s, p) = (end, p + 4),
                     None => return Ok(None),
                 },
-                (Some(b'%'), Some(b'f')) => {
-                    let end = self.frontier(s, p + 2)?;
-                    let Some(end) = end else { return Ok(None) };
-                    p = end;
-                }
+                (Some(b'%'), Some(b'f')) => match self.frontier(s, p + 2)? {
+                    Some(end) => p = end,
+                    None => return Ok(None),
+                },
                 (Some(b'%'), Some(digit @ b'0'..=b'9')) => match self.again(s, digit)? {
                     Some(end) => (s, p) = (end, p + 2),
                     None => return Ok(None),
@@ -291,30 +290,18 @@ impl Matcher<'_, '_> {
     fn is_in_set(&self, byte: u8, p: usize, end: usize) -> bool {
         let is_inverted = self.byte(p + 1) == Some(b'^');
         let mut rest = self.pattern.get(p + 1 + usize::from(is_inverted)..end - 1).unwrap_or_default();
-        let has = loop {
-            rest = match rest {
-                [] => break false,
-                [b'%', class, rest @ ..] => {
-                    if is_of_class(byte, *class) {
-                        break true;
-                    }
-                    rest
-                }
-                [first, b'-', last, rest @ ..] => {
-                    if (*first..=*last).contains(&byte) {
-                        break true;
-                    }
-                    rest
-                }
-                [one, rest @ ..] => {
-                    if *one == byte {
-                        break true;
-                    }
-                    rest
-                }
+        loop {
+            let (has, behind) = match rest {
+                [] => return is_inverted,
+                [b'%', class, behind @ ..] => (is_of_class(byte, *class), behind),
+                [first, b'-', last, behind @ ..] => ((*first..=*last).contains(&byte), behind),
+                [one, behind @ ..] => (*one == byte, behind),
             };
-        };
-        has != is_inverted
+            if has {
+                return !is_inverted;
+            }
+            rest = behind;
+        }
     }
 }
 

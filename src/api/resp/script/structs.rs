@@ -2,23 +2,18 @@
 //!
 //! Each byte of a format and of the data counts as an instruction.
 
-use std::rc::Rc;
-
-use mlua::{Lua, LuaString, MultiValue, Table, Value};
+use mlua::{LuaString, MultiValue, Value};
 
 use super::super::args::until_nul;
-use super::meter::Meter;
 use super::native::{Given, Library, RESULTS_MAX};
 use crate::api::resp::numbers::{signed, unsigned};
 
 const INTEGER_BYTES_MAX: usize = 32;
 
-pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
-    let library = Library::new(lua, meter)?;
+pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     library.add("pack", pack)?;
     library.add("unpack", unpack)?;
-    library.add("size", size)?;
-    Ok(library.table)
+    library.add("size", size)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

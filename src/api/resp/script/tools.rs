@@ -64,14 +64,14 @@ pub(super) fn all(lua: &Lua, call: &ScriptCall, meter: &Rc<Meter>) -> mlua::Resu
 
 /// A library is made when a script first names it: most scripts need none.
 fn library_named(given: Given<'_>) -> mlua::Result<Option<Table>> {
-    let make = match &*given.text(1)?.as_bytes() {
-        b"cjson" => cjson::library,
-        b"cmsgpack" => cmsgpack::library,
-        b"struct" => structs::library,
-        b"bit" => bit::library,
+    let fill = match &*given.text(1)?.as_bytes() {
+        b"cjson" => cjson::fill,
+        b"cmsgpack" => cmsgpack::fill,
+        b"struct" => structs::fill,
+        b"bit" => bit::fill,
         _ => return Ok(None),
     };
-    make(given.lua, given.meter).map(Some)
+    given.library(fill).map(Some)
 }
 
 /// `redis.sha1hex`
@@ -96,17 +96,14 @@ fn reason(why: &Value) -> (String, bool) {
     }
 }
 
-/// `loadstring`
+/// `loadstring`. Lua gets the inner error as nil and its text.
 fn load(
     lua: &Lua,
     meter: &Meter,
     (text, name, globals): (LuaString, Option<String>, Table),
-) -> mlua::Result<MultiValue> {
+) -> mlua::Result<Result<Function, String>> {
     let name = name.map_or_else(|| NAME.to_owned(), |name| format!("={name}"));
-    Ok(MultiValue::from_vec(match compile::text(lua, &text.as_bytes(), &name, globals, &meter.budget)? {
-        Ok(function) => vec![Value::Function(function)],
-        Err(why) => vec![Value::Nil, Value::String(lua.create_string(why)?)],
-    }))
+    compile::text(lua, &text.as_bytes(), &name, globals, &meter.budget)
 }
 
 /// `redis.log`: writes to the node's own log.

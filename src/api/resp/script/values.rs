@@ -23,11 +23,7 @@ fn read(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
     *rest = behind;
     let (kind, line) = line.split_first().ok_or_else(cut)?;
     let number = super::super::parse::parse_i64(line);
-    let single = |name: &str| {
-        let table = lua.create_table()?;
-        table.raw_set(name, lua.create_string(line)?)?;
-        Ok(Value::Table(table))
-    };
+    let single = |name: &str| lua.create_table_from([(name, lua.create_string(line)?)]).map(Value::Table);
     match (kind, number) {
         (b'+', _) => single("ok"),
         (b'_', _) => Ok(Value::Nil),

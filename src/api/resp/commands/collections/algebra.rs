@@ -5,10 +5,10 @@ use std::collections::HashMap;
 
 use self::SetOperator::{Difference, Intersection, Union};
 use self::Yields::{Count, Members, Stored};
-use super::arguments::{OptionReader, at_least, double_or, keys_at, magnitude, or_unlimited, refuse};
+use super::arguments::{at_least, double_or, magnitude, or_unlimited, refuse};
 use super::listing::{begin_scored, members};
 use super::typed::{ELEMENT_STEPS, Ran, program};
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{ALL_KEYS, NO_KEY, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::check_reply_bytes;
@@ -221,7 +221,7 @@ fn of_sets(
     event: Option<&'static str>,
 ) -> Result<Request, Refusal> {
     let target = event.map(|_| limits.key(args.at(1))).transpose()?;
-    let sources = keys_at(args, 1 + usize::from(event.is_some())..args.len(), limits)?;
+    let sources = limits.keys(args.from(1 + usize::from(event.is_some())))?;
     let keys = target.iter().chain(&sources).cloned().collect();
     let run = program(args, move |_, work, reply| {
         let combination = Combination::open(operator, &sources, false, work)?;
@@ -244,7 +244,7 @@ fn count_common(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
     while options.left() > 0 {
         count_max = limit(&mut options)?;
     }
-    let sources = keys_at(args, 2..2 + count, limits)?;
+    let sources = limits.keys(args.from(2).take(count))?;
     let keys = sources.clone();
     let run = program(args, move |_, work, reply| {
         reply.count(Combination::open(Intersection, &sources, false, work)?.result(work)?.len().min(count_max));
@@ -267,7 +267,7 @@ fn of_sorted(
         count => first + magnitude(count),
     };
     let target = (yields == Stored).then(|| limits.key(args.at(1))).transpose()?;
-    let sources = keys_at(args, first..past, limits)?;
+    let sources = limits.keys(args.from(first).take(past - first))?;
     let keys = target.iter().chain(&sources).cloned().collect();
     let run = program(args, move |args, work, reply| {
         let mut combination = Combination::open(operator, &sources, true, work)?;

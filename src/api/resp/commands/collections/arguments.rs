@@ -1,11 +1,10 @@
-//! Counts, scores, ranges and lists of keys, as Redis reads and refuses them.
+//! Counts, scores and ranges, as Redis reads and refuses them.
 
 use std::ops::Range;
 
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
+use crate::api::resp::args::{Args, Refusal, integer, syntax, until_nul};
 use crate::api::resp::numbers::leading;
 use crate::api::resp::parse::parse_i64;
-use crate::types::Key;
 
 pub(super) fn refuse<T, E: From<Refusal>>(why: &str) -> Result<T, E> {
     Err(Refusal::new(format!("ERR {why}")).into())
@@ -71,10 +70,6 @@ pub(super) fn is_out_of_range(word: &[u8], number: f64) -> bool {
     letters.take_while(|letter| ![exponent, 0].contains(letter)).any(|digit| digit.is_ascii_hexdigit() && digit != b'0')
 }
 
-pub(super) fn keys_at(args: Args<'_>, places: Range<usize>, limits: Limits<'_>) -> Result<Vec<Key>, Refusal> {
-    args.from(places.start).take(places.len()).map(|key| limits.key(key)).collect()
-}
-
 /// From one index to another, both included. Negative ones count from the end, which is -1.
 #[derive(Clone, Copy)]
 pub(super) struct Indexes(i64, i64);
@@ -96,42 +91,5 @@ impl Indexes {
     /// How many they are at most, of any collection.
     pub(super) fn count_max(self) -> usize {
         self.of(u32::MAX as usize).len().max(if self.0 < 0 && self.1 >= 0 { magnitude(self.0) } else { 0 })
-    }
-}
-
-/// The options at the end of a command, read from left to right.
-pub(super) struct OptionReader<'a> {
-    args: Args<'a>,
-    place: usize,
-}
-
-impl<'a> OptionReader<'a> {
-    pub(super) fn new(args: Args<'a>, place: usize) -> Self {
-        Self { args, place }
-    }
-
-    pub(super) fn left(&self) -> usize {
-        self.args.len().saturating_sub(self.place)
-    }
-
-    /// Takes the next word if it is `name`, and at least `operands` words follow it.
-    pub(super) fn takes(&mut self, name: &str, operands: usize) -> bool {
-        let is = self.left() > operands && self.args.is(self.place, name);
-        self.place += usize::from(is);
-        is
-    }
-
-    pub(super) fn word(&mut self) -> &'a [u8] {
-        self.place += 1;
-        self.args.at(self.place - 1)
-    }
-
-    /// Takes words as long as they are among `names`, and tells which of those were there.
-    pub(super) fn flags<const N: usize>(&mut self, names: [&str; N]) -> [bool; N] {
-        let mut flags = [false; N];
-        while let Some((_, flag)) = names.iter().zip(&mut flags).find(|(name, _)| self.takes(name, 0)) {
-            *flag = true;
-        }
-        flags
     }
 }

@@ -2,11 +2,11 @@
 
 use std::ops::{ControlFlow, Range};
 
-use super::arguments::{Indexes, OptionReader, at_least, magnitude, or_unlimited, refuse, signed_count};
+use super::arguments::{Indexes, at_least, magnitude, or_unlimited, refuse, signed_count};
 use super::listing::{Listed, all_of, directed, names};
 use super::typed::{Adds, Effort, edit, length, read};
 use crate::api::error::ApiError;
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_1, O_ANSWERED, O_LENGTH, O_LOG, ONE_KEY, Spec};
 use crate::api::resp::reply::REPLY_BYTES_MAX;
 use crate::api::resp::request::Request;

@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::arguments::{OptionReader, at_least, double_or, keys_at, pop_count, refuse};
+use super::arguments::{at_least, double_or, pop_count, refuse};
 use super::listing::{Listed, list_each, names, scored};
 use super::lists::Extremity::{First, Last};
 use super::lists::{Extremity, outermost, pushed};
 use super::typed::{Adds, Ran, check_listed, edit};
-use crate::api::resp::args::{Args, Limits, Refusal, syntax, wrong_arity};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{KeyPlaces, NO_KEY, O_LOG, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::operation::{Wait, Workspace};
 use crate::api::resp::reply::Reply;
@@ -220,7 +220,7 @@ fn take_first<C: Poppable>(
 }
 
 fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
-    let (keys, seconds) = (keys_at(args, 1..args.len() - 1, limits)?, args.from(1).next_back());
+    let (keys, seconds) = (limits.keys(args.from(1).take(args.len() - 2))?, args.from(1).next_back());
     taking::<C>(keys.clone(), None, seconds, limits, move |work, reply| take_first::<C>(&keys, end, None, work, reply))
 }
 
@@ -233,7 +233,7 @@ fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[
     if options.left() > 0 {
         return Err(syntax());
     }
-    let keys = keys_at(args, first..past, limits)?;
+    let keys = limits.keys(args.from(first).take(past - first))?;
     taking::<C>(keys.clone(), None, seconds, limits, move |work, reply| {
         take_first::<C>(&keys, end, Some(count), work, reply)
     })

@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use self::RangeBy::{Name, Rank, Score};
-use super::arguments::{Indexes, OptionReader, lenient_double, refuse};
+use super::arguments::{Indexes, lenient_double, refuse};
 use super::listing::{Listed, scored};
 use super::typed::{Adds, Effort, HELD_ELEMENT_BYTES, edit, program, read};
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{O_ANSWERED, O_LENGTH, O_LOG, ONE_KEY, Spec, TWO_KEYS};
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, SortedSet};

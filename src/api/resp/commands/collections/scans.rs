@@ -5,16 +5,14 @@
 
 use std::ops::{ControlFlow, Range};
 
-use super::arguments::{OptionReader, refuse};
 use super::typed::{ELEMENT_STEPS, Ran, check_listed, query};
 use crate::api::budget::copy_steps;
 use crate::api::glob::Glob;
-use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
-use crate::api::resp::commands::database::cursor;
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal};
+use crate::api::resp::commands::database::{Scan, cursor};
 use crate::api::resp::commands::spec::{O_ANSWERED, ONE_KEY, Spec};
 use crate::api::resp::numbers::shortest;
 use crate::api::resp::operation::Workspace;
-
 use crate::api::resp::request::Request;
 use crate::collections::{Collection, Element, Form, Hash, Set, SortedSet};
 
@@ -41,20 +39,6 @@ const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// What is answered behind a name.
 type ScanCompanion = fn(Element<'_>) -> Vec<u8>;
 
-fn pattern_and_count(args: Args<'_>, limits: Limits<'_>) -> Result<(Option<Glob>, usize), Refusal> {
-    let (mut options, mut pattern, mut count) = (OptionReader::new(args, 3), None, 10);
-    while options.left() > 0 {
-        if options.takes("MATCH", 1) {
-            pattern = Some(limits.pattern(options.word())?);
-        } else if options.takes("COUNT", 1) {
-            count = usize::try_from(integer(options.word())?).ok().filter(|count| *count > 0).ok_or_else(syntax)?;
-        } else {
-            return Err(syntax());
-        }
-    }
-    Ok((pattern.as_deref().map(Glob::new), count))
-}
-
 /// The checksums of about `count` of `length` names.
 fn page(start: u64, count: usize, length: usize) -> Range<u64> {
     let pages = if length <= ONE_PAGE_MAX { 1 } else { length.div_ceil(count).min(PAGES_MAX) };
@@ -66,8 +50,8 @@ fn scan<C: Collection>(
     limits: Limits<'_>,
     companion: Option<ScanCompanion>,
 ) -> Result<Request, Refusal> {
-    let Some(start) = cursor(until_nul(args.at(2))) else { return refuse("invalid cursor") };
-    let options = pattern_and_count(args, limits);
+    let (start, options) = (cursor(args.at(2))?, Scan::parse(OptionReader::new(args, 3), limits, false));
+    let options = options.map(|scan| (scan.pattern.as_deref().map(Glob::new), scan.count));
     query(args, limits, move |from: &C, _, work, reply| {
         let (glob, count) = if from.is_empty() { &(None, 1) } else { options.as_ref().map_err(Refusal::clone)? };
         let (mut found, mut bytes) = (Vec::new(), 0);

@@ -9,15 +9,13 @@ mod settings;
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mlua::{Lua, Table, Value};
+use mlua::Value;
 
 use self::settings::{SETTERS, Settings};
-use super::meter::Meter;
 use super::native::{Given, Library};
 
-/// The library, with settings of its own.
-pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
-    let library = Library::new(lua, meter)?;
+/// Each library has settings of its own.
+pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
     let settings = Rc::new(Cell::new(Settings::DEFAULT));
     let (writing, reading) = (Rc::clone(&settings), Rc::clone(&settings));
     library.add("encode", move |given| encode::text(given, writing.get(), only(given)?))?;
@@ -37,11 +35,10 @@ pub(super) fn library(lua: &Lua, meter: &Rc<Meter>) -> mlua::Result<Table> {
             answer
         })?;
     }
-    library.add("new", |given| self::library(given.lua, given.meter))?;
+    library.add("new", |given| given.library(fill))?;
     library.table.raw_set("null", Value::NULL)?;
     library.table.raw_set("_NAME", "cjson")?;
-    library.table.raw_set("_VERSION", "2.1.0")?;
-    Ok(library.table)
+    library.table.raw_set("_VERSION", "2.1.0")
 }
 
 fn only(given: Given<'_>) -> mlua::Result<&Value> {
