@@ -32,7 +32,6 @@ pub use self::form::Form;
 pub use self::hash::Hash;
 pub use self::json::{from_json, to_json};
 pub use self::list::List;
-
 pub use self::set::Set;
 pub use self::sorted_set::SortedSet;
 use crate::types::{Kind, Value};
@@ -44,11 +43,6 @@ pub trait Collection: Default + Clone + 'static {
     fn of(form: Form) -> Self;
 
     fn form(&self) -> &Form;
-
-    /// Opens a flat one.
-    fn open(bytes: Bytes) -> Result<Self, Malformed> {
-        Cells::open(bytes).map(Form::Flat).map(Self::of)
-    }
 
     /// The stored form of a flat one. Of a paged one, the head that it was opened from.
     fn bytes(&self) -> &Bytes {

@@ -22,7 +22,7 @@ fn walk<C: Collection, M: Default>(step: impl Fn(&C, &mut M, bool, &[&[u8]], &mu
             let names: Vec<_> = names.iter().map(Vec::as_slice).collect();
             let adds = random.random_bool(if round < 125 { 0.85 } else { 0.2 });
             let bytes = step(&collection, &mut model, adds, &names, &mut random).bytes().clone();
-            collection = C::open(bytes.clone()).unwrap();
+            collection = C::of(Form::Flat(Cells::open(bytes.clone()).unwrap()));
             assert_eq!(check(C::KIND, &bytes).is_ok(), !collection.is_empty(), "seed {seed}, round {round}");
             if !collection.is_empty() {
                 assert_eq!(from_json(C::KIND, &to_json(C::KIND, &bytes)).unwrap(), bytes);

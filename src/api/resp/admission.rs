@@ -141,19 +141,8 @@ impl Admission {
 
 /// Refuses what RESP2 has no words for between messages of subscriptions.
 fn check_while_subscribed(args: Args<'_>) -> Result<(), Refusal> {
-    const ALLOWED: [&str; 9] = [
-        "subscribe",
-        "psubscribe",
-        "ssubscribe",
-        "unsubscribe",
-        "punsubscribe",
-        "sunsubscribe",
-        "ping",
-        "quit",
-        "reset",
-    ];
     let name = spec_of(args)?.name;
-    if ALLOWED.contains(&name) {
+    if name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset") {
         return Ok(());
     }
     Err(Refusal::new(format!(

@@ -68,7 +68,7 @@ fn word<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
     while let Some((&byte, behind)) = rest.split_first() {
         match byte {
             b'"' | b'\'' => {
-                let behind = if byte == b'"' { double_quoted(behind, text) } else { single_quoted(behind, text) }?;
+                let behind = quoted(byte, behind, text)?;
                 let is_end = behind.first().is_none_or(|byte| is_blank(*byte));
                 return is_end.then_some(behind);
             }
@@ -80,41 +80,22 @@ fn word<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
     Some(rest)
 }
 
-fn double_quoted<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
+/// Reads up to the closing `quote`, and returns what follows that.
+fn quoted<'a>(quote: u8, mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
-        rest = match rest {
-            [b'"', behind @ ..] => return Some(behind),
-            [b'\\', b'x', high, low, behind @ ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
-                text.push(hex(*high) << 4 | hex(*low));
-                behind
+        let (byte, behind) = match (quote, rest) {
+            (_, []) => return None,
+            (_, [byte, behind @ ..]) if *byte == quote => return Some(behind),
+            (b'"', [b'\\', b'x', high, low, behind @ ..]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+                (hex(*high) << 4 | hex(*low), behind)
             }
-            [b'\\', escaped, behind @ ..] => {
-                text.push(match escaped {
-                    b'n' => b'\n',
-                    b'r' => b'\r',
-                    b't' => b'\t',
-                    b'b' => 8,
-                    b'a' => 7,
-                    other => *other,
-                });
-                behind
-            }
-            [byte, behind @ ..] => {
-                text.push(*byte);
-                behind
-            }
-            [] => return None,
-        }
-    }
-}
-
-fn single_quoted<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]> {
-    loop {
-        let (byte, behind) = match rest {
-            [b'\'', behind @ ..] => return Some(behind),
-            [b'\\', b'\'', behind @ ..] => (b'\'', behind),
-            [byte, behind @ ..] => (*byte, behind),
-            [] => return None,
+            (b'"', [b'\\', b'n', behind @ ..]) => (b'\n', behind),
+            (b'"', [b'\\', b'r', behind @ ..]) => (b'\r', behind),
+            (b'"', [b'\\', b't', behind @ ..]) => (b'\t', behind),
+            (b'"', [b'\\', b'b', behind @ ..]) => (8, behind),
+            (b'"', [b'\\', b'a', behind @ ..]) => (7, behind),
+            (_, [b'\\', escaped, behind @ ..]) if quote == b'"' || *escaped == quote => (*escaped, behind),
+            (_, [byte, behind @ ..]) => (*byte, behind),
         };
         text.push(byte);
         rest = behind;
@@ -123,10 +104,7 @@ fn single_quoted<'a>(mut rest: &'a [u8], text: &mut Vec<u8>) -> Option<&'a [u8]>
 
 /// The value of a hexadecimal digit.
 fn hex(digit: u8) -> u8 {
-    match digit {
-        b'0'..=b'9' => digit - b'0',
-        _ => (digit | 0x20).wrapping_sub(b'a' - 10),
-    }
+    char::from(digit).to_digit(16).unwrap_or_default() as u8
 }
 
 #[cfg(test)]

@@ -93,22 +93,18 @@ impl Shared {
     /// For the socket at `path`, which has been there since `started`, by the monotonic clock.
     pub(super) fn new(path: &Path, connections_max: usize, started: Duration) -> Self {
         let path = path.display().to_string();
-        let clients = Clients::at(&path);
-        let (connections, commands) = (AtomicUsize::new(0), AtomicU64::new(0));
-        let scripts = Scripts::default();
-        let subscriptions = BufferRoom::new(pubsub::ROOM_BYTES_MAX);
         Self {
-            connections,
+            connections: AtomicUsize::new(0),
             connections_max,
+            clients: Clients::at(&path),
             path,
             port: AtomicU16::new(0),
             started,
-            commands,
-            clients,
-            scripts,
+            commands: AtomicU64::new(0),
+            scripts: Scripts::default(),
             trackers: Trackers::new(),
             queues: KeyQueues::default(),
-            subscriptions,
+            subscriptions: BufferRoom::new(pubsub::ROOM_BYTES_MAX),
         }
     }
 }

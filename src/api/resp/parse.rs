@@ -44,7 +44,7 @@ pub(super) enum Step {
 }
 
 /// Where the reading of one command stands.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Parser {
     bulk_bytes_max: usize,
     command_bytes_max: usize,
@@ -63,17 +63,7 @@ pub(super) struct Parser {
 impl Parser {
     /// Reads commands whose arguments have up to `bulk_bytes_max` bytes each and `command_bytes_max` together.
     pub(super) fn new(bulk_bytes_max: usize, command_bytes_max: usize) -> Self {
-        Self {
-            bulk_bytes_max,
-            command_bytes_max,
-            at: 0,
-            missing: None,
-            bulk: None,
-            args: Vec::new(),
-            args_bytes: 0,
-            longest: 0,
-            skipping: false,
-        }
+        Self { bulk_bytes_max, command_bytes_max, ..Self::default() }
     }
 
     /// Where in the buffer the arguments of the command just read are.

@@ -6,19 +6,12 @@ use bytes::BytesMut;
 
 use super::reply::{Reply, Version};
 
-/// A reply in its place.
-enum Slot {
-    Waiting,
-    /// One reply, or several in a row.
-    Ready(BytesMut),
-}
-
 #[derive(Default)]
 pub(super) struct Replies {
     /// Those whose turn it is, on their way to the client.
     pub(super) output: BytesMut,
-    /// Replies behind the first one that is not there yet.
-    slots: VecDeque<Slot>,
+    /// Replies behind the first one that is not there yet. A slot that is ready has one reply, or several in a row.
+    slots: VecDeque<Option<BytesMut>>,
     /// The number of the first of `slots`, counted from the connection's beginning.
     first_slot: u64,
     /// Bytes in ready slots.
@@ -38,7 +31,7 @@ impl Replies {
 
     /// Keeps a place for a reply that is not there yet.
     pub(super) fn reserve(&mut self) -> u64 {
-        self.slots.push_back(Slot::Waiting);
+        self.slots.push_back(None);
         self.first_slot + self.slots.len() as u64 - 1
     }
 
@@ -47,10 +40,9 @@ impl Replies {
         self.held_bytes += reply.len();
         let place = usize::try_from(slot - self.first_slot).unwrap_or(usize::MAX);
         if let Some(slot) = self.slots.get_mut(place) {
-            *slot = Slot::Ready(reply);
+            *slot = Some(reply);
         }
-        while let Some(Slot::Ready(_)) = self.slots.front() {
-            let Some(Slot::Ready(reply)) = self.slots.pop_front() else { break };
+        while let Some(Some(reply)) = self.slots.pop_front_if(|slot| slot.is_some()) {
             self.first_slot += 1;
             self.held_bytes = self.held_bytes.saturating_sub(reply.len());
             // Takes the buffer over where the output is empty, and copies otherwise.
@@ -63,10 +55,10 @@ impl Replies {
         if self.slots.is_empty() {
             return write(&mut Reply::new(&mut self.output, version));
         }
-        if !matches!(self.slots.back(), Some(Slot::Ready(_))) {
-            self.slots.push_back(Slot::Ready(BytesMut::new()));
+        if !matches!(self.slots.back(), Some(Some(_))) {
+            self.slots.push_back(Some(BytesMut::new()));
         }
-        if let Some(Slot::Ready(last)) = self.slots.back_mut() {
+        if let Some(Some(last)) = self.slots.back_mut() {
             let before = last.len();
             write(&mut Reply::new(last, version));
             self.held_bytes += last.len() - before;

@@ -106,20 +106,20 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 Ok(_) => connection.starved = false,
                 Err(_) => return connection.finish_writes().await,
             },
-            found = found_room(&mut room) => {
+            found = or_never(room.as_mut()) => {
                 room = None;
                 if let Err(why) = found {
                     connection.give_up(&why);
                 }
             }
             () = connection.client.invalidations.arrival(), if takes_invalidations => {}
-            () = rung(&mut connection.subscriptions) => {}
-            () = elapsed(stranger.as_mut()) => {
+            () = or_never(connection.subscriptions.as_deref_mut().map(Subscriptions::rung)) => {}
+            () = or_never(stranger.as_mut().as_pin_mut()) => {
                 connection.refuse(&Refusal::new("NOAUTH no token was shown in time"));
                 connection.session.ended = true;
                 stranger.set(None);
             }
-            () = elapsed(half_sent.as_mut()) => {
+            () = or_never(half_sent.as_mut().as_pin_mut()) => {
                 // In case the client still listens; what is left of the command is not waited for.
                 connection.refuse(&Refusal::new("ERR the rest of the command did not arrive in time"));
                 connection.input_ended = true;
@@ -153,26 +153,10 @@ async fn push(
     .await
 }
 
-/// Waits for room for further replies, for ever where that is not asked for.
-async fn found_room(room: &mut Option<BoxFuture<'static, Result<(), ApiError>>>) -> Result<(), ApiError> {
-    match room {
-        Some(room) => room.await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Waits until there is something to deliver that was not known of; for ever where there is no subscription.
-async fn rung(subscriptions: &mut Option<Box<Subscriptions>>) {
-    match subscriptions {
-        Some(subscriptions) => subscriptions.rung().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Waits for the timer, for ever where there is none.
-async fn elapsed(timer: Pin<&mut Option<Sleep>>) {
-    match timer.as_pin_mut() {
-        Some(sleep) => sleep.await,
+/// Waits for the event, and for ever where there is none.
+async fn or_never<F: Future>(event: Option<F>) -> F::Output {
+    match event {
+        Some(event) => event.await,
         None => std::future::pending().await,
     }
 }

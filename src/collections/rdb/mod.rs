@@ -10,7 +10,7 @@ use bytes::Bytes;
 use self::input::RdbInput;
 pub use self::input::Unreadable;
 use self::packed::Unpacked;
-use super::cells::Cells;
+use super::cells::{Cells, narrow};
 use super::{Collection, Form, Hash, List, Set, SortedSet};
 use crate::types::Kind;
 
@@ -66,8 +66,7 @@ fn write_string(bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 fn write_length(length: usize, out: &mut Vec<u8>) {
-    // The limit of a value is far below what four bytes hold.
-    match u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes() {
+    match narrow(length).to_be_bytes() {
         [0, 0, 0, low @ ..0x40] => out.push(low),
         [0, 0, high @ ..0x40, low] => out.extend([0x40 | high, low]),
         [a, b, c, d] => out.extend([0x80, a, b, c, d]),
