@@ -60,28 +60,16 @@ pub struct Copy {
 
 /// Asks for a copy; none where there is no such shard.
 pub(super) async fn start(socket: &Path, request: Request<Body>) -> Result<Option<Copy>, Error> {
-    let begin = async {
-        let mut sender = wire::connect(socket).await?;
-        let sent = wire::send(&mut sender, request).await;
-        let response = sent.map_err(|(error, _)| broken(socket, &error))?;
-        if !response.status().is_success() {
-            let problem = wire::whole(socket, "backup", response).await?.problem();
-            return if is_no_shard(&problem) { Ok(None) } else { Err(Error::Problem(problem)) };
-        }
-        let length = response.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        let bytes = length.ok_or_else(|| Error::Unreadable("a copy that does not say how long it is".to_owned()))?;
-        let flaw = response.headers().get(Flaw::HEADER).map(|name| Flaw::named(name.as_bytes()));
-        Ok(Some(Copy {
-            socket: socket.to_owned(),
-            body: response.into_body(),
-            bytes,
-            received: 0,
-            flaw,
-            _sender: sender,
-        }))
+    let begun = wire::open(socket, "backup", request, |error| broken(socket, &error));
+    let begun = tokio::time::timeout(COPY_BEGINS_WITHIN, begun).await;
+    let (response, sender) = match begun.map_err(|_| wire::silent(socket, "backup", COPY_BEGINS_WITHIN))? {
+        Err(Error::Problem(problem)) if is_no_shard(&problem) => return Ok(None),
+        begun => begun?,
     };
-    let late = |_| Err(broken(socket, &format!("nothing came for {}", humantime::format_duration(COPY_BEGINS_WITHIN))));
-    tokio::time::timeout(COPY_BEGINS_WITHIN, begin).await.unwrap_or_else(late)
+    let length = response.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    let bytes = length.ok_or_else(|| Error::Unreadable("a copy that does not say how long it is".to_owned()))?;
+    let flaw = response.headers().get(Flaw::HEADER).map(|name| Flaw::named(name.as_bytes()));
+    Ok(Some(Copy { socket: socket.to_owned(), body: response.into_body(), bytes, received: 0, flaw, _sender: sender }))
 }
 
 /// An older node knows no copies at all, which is another matter.
@@ -110,9 +98,7 @@ impl Copy {
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         loop {
             let frame = tokio::time::timeout(PIECE_WITHIN, self.body.frame()).await;
-            let late =
-                |_| broken(&self.socket, &format!("nothing came for {}", humantime::format_duration(PIECE_WITHIN)));
-            match frame.map_err(late)? {
+            match frame.map_err(|_| wire::silent(&self.socket, "backup", PIECE_WITHIN))? {
                 Some(Ok(frame)) => {
                     let Ok(data) = frame.into_data() else { continue };
                     self.received += data.len() as u64;

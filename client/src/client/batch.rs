@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, Expect, Problem, Written};
@@ -127,24 +127,16 @@ impl Single {
 pub(super) fn body(ops: &[BatchOp], kinds: &[Kind]) -> Result<Bytes, Error> {
     let kinds = kinds.iter().copied().chain(std::iter::repeat(Kind::String));
     let body = BatchRequest { ops: ops.iter().zip(kinds).map(|(op, kind)| Op::new(op, kind)).collect() };
-    let bytes = rmp_serde::to_vec_named(&body);
-    bytes
-        .map(Bytes::from)
-        .map_err(|why| Error::MalformedRequest { path: "/v1/batch".to_owned(), reason: why.to_string() })
-}
-
-pub(super) fn set_format(headers: &mut hyper::HeaderMap) {
-    headers.insert(CONTENT_TYPE, MSGPACK);
+    rmp_serde::to_vec_named(&body).map(Bytes::from).map_err(|why| Error::malformed_request("/v1/batch", &why))
 }
 
 type TypedResult = Result<(Kind, BatchDone), Problem>;
 
 /// One result for each of `ops`, in their order.
 pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<TypedResult>, Error> {
-    let unreadable = |why: String| Error::Unreadable(why);
-    let Results { results } = messagepack::decode(body).map_err(|why| unreadable(why.to_string()))?;
+    let Results { results } = messagepack::decode(body).map_err(|why| Error::Unreadable(why.to_string()))?;
     if results.len() != ops.len() {
-        return Err(unreadable(format!("{} results of {} operations", results.len(), ops.len())));
+        return Err(Error::Unreadable(format!("{} results of {} operations", results.len(), ops.len())));
     }
     let result = |(single, op): (Single, &BatchOp)| {
         let kind = Kind::named(single.kind.as_bytes()).unwrap_or_default();

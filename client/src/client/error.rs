@@ -58,7 +58,7 @@ pub enum Error {
 }
 
 impl Error {
-    pub(super) fn malformed_request(path: &str, why: &hyper::http::Error) -> Self {
+    pub(super) fn malformed_request(path: &str, why: &dyn fmt::Display) -> Self {
         Self::MalformedRequest { path: path.to_owned(), reason: why.to_string() }
     }
 

@@ -64,35 +64,17 @@ pub struct Listing {
     socket: PathBuf,
     within: Duration,
     body: Incoming,
-    unread: BytesMut,
-    /// How much of `unread` is known to hold no line's end.
-    searched: usize,
+    lines: Lines,
     _sender: Sender,
 }
 
 pub(super) async fn start(socket: &Path, mut request: Request<Body>, within: Duration) -> Result<Listing, Error> {
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/x-ndjson"));
-    let begin = async {
-        let mut sender = wire::connect(socket).await?;
-        let sent = wire::send(&mut sender, request).await;
-        let response = sent.map_err(|(error, _)| wire::broken(socket, "list", &error))?;
-        if !response.status().is_success() {
-            return Err(Error::Problem(wire::whole(socket, "list", response).await?.problem()));
-        }
-        Ok(Listing {
-            socket: socket.to_owned(),
-            within,
-            body: response.into_body(),
-            unread: BytesMut::new(),
-            searched: 0,
-            _sender: sender,
-        })
-    };
-    tokio::time::timeout(within, begin).await.unwrap_or_else(|_| Err(late(socket, within)))
-}
-
-fn late(socket: &Path, within: Duration) -> Error {
-    wire::broken(socket, "list", &format!("nothing came for {}", humantime::format_duration(within)))
+    let begun = wire::open(socket, "list", request, |error| wire::broken(socket, "list", &error));
+    let begun = tokio::time::timeout(within, begun).await;
+    let (response, sender) = begun.map_err(|_| wire::silent(socket, "list", within))??;
+    let (socket, body) = (socket.to_owned(), response.into_body());
+    Ok(Listing { socket, within, body, lines: Lines::default(), _sender: sender })
 }
 
 impl Listing {
@@ -109,34 +91,41 @@ impl Listing {
     /// [`Listing::next_typed`] with the length of a large collection, which comes without its value.
     pub async fn next_shaped(&mut self) -> Result<Option<(Shape, Item)>, Error> {
         loop {
-            if let Some(line) = self.take_line() {
+            if let Some(line) = self.lines.take() {
                 if line.iter().all(u8::is_ascii_whitespace) {
                     continue;
                 }
                 return parse_line(&line).map(Some);
             }
-            if self.unread.len() > LINE_BYTES_MAX {
+            if self.lines.unread.len() > LINE_BYTES_MAX {
                 return Err(Error::Unreadable(format!("a line has more than {LINE_BYTES_MAX} bytes")));
             }
             let frame = tokio::time::timeout(self.within, self.body.frame()).await;
-            match frame.map_err(|_| late(&self.socket, self.within))? {
+            match frame.map_err(|_| wire::silent(&self.socket, "list", self.within))? {
                 Some(Ok(frame)) => {
                     if let Some(data) = frame.data_ref() {
-                        self.unread.extend_from_slice(data);
+                        self.lines.unread.extend_from_slice(data);
                     }
                 }
                 Some(Err(error)) => return Err(wire::broken(&self.socket, "list", &error)),
-                None if self.unread.is_empty() => return Ok(None),
-                None => {
-                    let rest = std::mem::take(&mut self.unread);
-                    self.searched = 0;
-                    return parse_line(&rest).map(Some);
-                }
+                None if self.lines.unread.is_empty() => return Ok(None),
+                None => return parse_line(&std::mem::take(&mut self.lines).unread).map(Some),
             }
         }
     }
+}
 
-    fn take_line(&mut self) -> Option<BytesMut> {
+/// Cuts what was read into lines.
+#[derive(Debug, Default)]
+pub(super) struct Lines {
+    pub(super) unread: BytesMut,
+    /// How much of `unread` is known to hold no line's end.
+    searched: usize,
+}
+
+impl Lines {
+    /// The next whole line, with its end.
+    pub(super) fn take(&mut self) -> Option<BytesMut> {
         let end = self.unread.iter().skip(self.searched).position(|byte| *byte == b'\n');
         let Some(end) = end else {
             self.searched = self.unread.len();

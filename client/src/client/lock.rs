@@ -9,8 +9,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::watch::{Change, Mirror, Watch};
-use super::{ANSWER_SLACK, ANSWER_WITHIN, Answer, Body, Client, Error, Problem, Written, escape};
-use crate::types::{Ballot, ShardId};
+use super::{ANSWER_SLACK, ANSWER_WITHIN, Answer, Body, Client, Error, Problem, Written, escape, in_path};
+use crate::types::Ballot;
 
 /// What the keys of locks begin with.
 const PREFIX: &str = "lock/";
@@ -188,7 +188,7 @@ impl Client {
     /// ```
     pub async fn lock(&self, name: &str, holder: &str, ttl: Duration, wait: Duration) -> Result<Option<Lock>, Error> {
         let began = now();
-        let path = self.lock_path(name);
+        let path = format!("/v1/locks/{}/{}", in_path(&self.options.shard), escape(name));
         loop {
             let left = wait.saturating_sub(began.elapsed());
             match self.take_apart(&path, holder, ttl, left.min(WAIT_AT_ONCE)).await {
@@ -241,11 +241,6 @@ impl Client {
     async fn ask(&self, method: Method, path: &str, within: Duration, body: Bytes) -> Result<Answer, Error> {
         let request = self.options.begin(method, path).body(Body::new(body));
         self.send_within(within, "lock", request.map_err(|why| Error::malformed_request(path, &why))?).await
-    }
-
-    fn lock_path(&self, name: &str) -> String {
-        let ShardId { org, namespace } = &self.options.shard;
-        format!("/v1/locks/{}/{}/{}", escape(org.as_str()), escape(namespace.as_str()), escape(name))
     }
 
     /// Renews the lock until it is released or lost.

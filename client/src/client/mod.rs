@@ -12,11 +12,12 @@ mod upload;
 mod watch;
 mod wire;
 
+use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::header::{AUTHORIZATION, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::http::request;
 use hyper::{Method, Request, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -175,6 +176,11 @@ impl Builder {
         request
     }
 
+    /// A request without a body, and without the client's consistency and timeout.
+    fn bare(&self, method: Method, path: &str) -> Result<Request<Body>, Error> {
+        self.begin(method, path).body(Body::default()).map_err(|why| Error::malformed_request(path, &why))
+    }
+
     /// The client. Connects with the first request.
     #[must_use]
     pub fn build(self) -> Client {
@@ -316,10 +322,9 @@ impl Client {
         ops: &[BatchOp],
         kinds: &[Kind],
     ) -> Result<Vec<Result<(Kind, BatchDone), Problem>>, Error> {
-        let ShardId { org, namespace } = &self.options.shard;
-        let path = format!("/v1/batch/{}/{}?", escape(org.as_str()), escape(namespace.as_str()));
+        let path = format!("/v1/batch/{}?", in_path(&self.options.shard));
         let mut request = self.request(Method::POST, &path, batch::body(ops, kinds)?, None)?;
-        batch::set_format(request.headers_mut());
+        request.headers_mut().insert(CONTENT_TYPE, batch::MSGPACK);
         let answer = self.send("batch", request).await?.success()?;
         batch::results(&answer.body, ops)
     }
@@ -328,13 +333,13 @@ impl Client {
     /// acknowledged a write before the call.
     pub async fn copyable(&self, org: Option<&Org>) -> Result<Copyable, Error> {
         let org = org.map_or_else(String::new, |org| format!("&org={}", escape(org.as_str())));
-        self.show("backup", &format!("/v1/backup?consistency={}{org}", self.copy_consistency())).await
+        self.call("backup", Method::GET, &format!("/v1/backup?consistency={}{org}", self.consistency_or_quorum())).await
     }
 
     /// A copy of a shard as an SQLite database, over a connection of its own; none where there is no such shard. Unless
     /// the client's consistency is local it has every write that any node acknowledged before the call.
     pub async fn copy(&self, shard: &ShardId) -> Result<Option<Copy>, Error> {
-        self.copy_with(shard, &format!("consistency={}", self.copy_consistency())).await
+        self.copy_with(shard, &format!("consistency={}", self.consistency_or_quorum())).await
     }
 
     /// A copy of whatever this node has of a shard, also where its file is damaged or it cannot catch up: see [`Copy::flaw`].
@@ -355,13 +360,11 @@ impl Client {
     }
 
     async fn ask_for_copy(&self, shard: &ShardId, query: &str) -> Result<Option<Copy>, Error> {
-        let (org, namespace) = (escape(shard.org.as_str()), escape(shard.namespace.as_str()));
-        let path = format!("/v1/backup/{org}/{namespace}?{query}");
-        let request = self.options.begin(Method::GET, &path).body(Body::default());
-        backup::start(&self.options.socket, request.map_err(|why| Error::malformed_request(&path, &why))?).await
+        let request = self.options.bare(Method::GET, &format!("/v1/backup/{}?{query}", in_path(shard)))?;
+        backup::start(&self.options.socket, request).await
     }
 
-    fn copy_consistency(&self) -> &'static str {
+    fn consistency_or_quorum(&self) -> &'static str {
         self.options.consistency.unwrap_or(Consistency::Quorum).as_str()
     }
 
@@ -383,63 +386,58 @@ impl Client {
     /// # }
     /// ```
     pub async fn watch(&self, prefix: &str, since: Option<&str>) -> Result<Watch, Error> {
-        let ShardId { org, namespace } = &self.options.shard;
-        let (org, namespace) = (escape(org.as_str()), escape(namespace.as_str()));
-        let path = format!("/v1/watch/{org}/{namespace}?prefix={}", escape(prefix));
+        let path = format!("/v1/watch/{}?prefix={}", in_path(&self.options.shard), escape(prefix));
         Watch::start(self.options.clone(), path, self.answer_within(), since).await
     }
 
     /// The cluster as this node sees it.
     pub async fn cluster(&self) -> Result<ClusterStatus, Error> {
-        self.show("cluster", "/v1/cluster").await
+        self.call("cluster", Method::GET, "/v1/cluster").await
     }
 
     /// The same, with the version of the program on each node.
     pub async fn cluster_report(&self) -> Result<ClusterReport, Error> {
-        self.show("cluster", "/v1/cluster").await
+        self.call("cluster", Method::GET, "/v1/cluster").await
     }
 
     /// Has this node vote from now on; returns once that is begun. How it goes on is told by [`Client::cluster`].
     pub async fn add_voter(&self, node: &NodeId) -> Result<ClusterStatus, Error> {
-        self.order("cluster add", Method::PUT, &format!("/v1/cluster/voters/{node}")).await
+        self.call("cluster add", Method::PUT, &format!("/v1/cluster/voters/{node}")).await
     }
 
     /// Takes a voter's vote away, or an observer off the list; returns once that is begun.
     pub async fn remove_voter(&self, node: &NodeId) -> Result<ClusterStatus, Error> {
-        self.order("cluster remove", Method::DELETE, &format!("/v1/cluster/voters/{node}")).await
+        self.call("cluster remove", Method::DELETE, &format!("/v1/cluster/voters/{node}")).await
     }
 
     /// Has the disk that this voter came back with vote in its place, or another node; returns once that is begun.
     pub async fn replace_voter(&self, node: &NodeId, with: Option<&NodeId>) -> Result<ClusterStatus, Error> {
         let with = with.map_or_else(String::new, |with| format!("?with={with}"));
-        self.order("cluster replace", Method::POST, &format!("/v1/cluster/voters/{node}/replace{with}")).await
+        self.call("cluster replace", Method::POST, &format!("/v1/cluster/voters/{node}/replace{with}")).await
     }
 
     /// Has so many voters replicate each shard, or all of them where there is no number; returns once that is begun.
     pub async fn set_replication_factor(&self, factor: Option<usize>) -> Result<ClusterStatus, Error> {
         let value = factor.map_or_else(|| "all".to_owned(), |factor| factor.to_string());
         let path = format!("/v1/cluster/replication-factor?value={value}");
-        self.order("cluster replication-factor", Method::PUT, &path).await
+        self.call("cluster replication-factor", Method::PUT, &path).await
     }
 
     /// Has these voters replicate `shard` before all others, or those that follow from its name where none is given; returns
     /// once that is begun.
     pub async fn move_shard(&self, shard: &ShardId, to: &[NodeId]) -> Result<ClusterStatus, Error> {
-        let (org, namespace) = (escape(shard.org.as_str()), escape(shard.namespace.as_str()));
-        let path = format!("/v1/cluster/pins/{org}/{namespace}");
+        let path = format!("/v1/cluster/pins/{}", in_path(shard));
         if to.is_empty() {
-            return self.order("migrate", Method::DELETE, &path).await;
+            return self.call("migrate", Method::DELETE, &path).await;
         }
         let names = to.iter().map(NodeId::as_str).collect::<Vec<_>>().join(",");
-        self.order("migrate", Method::PUT, &format!("{path}?to={names}")).await
+        self.call("migrate", Method::PUT, &format!("{path}?to={names}")).await
     }
 
     /// Gives up disks and files that are lost for good; where they are a majority of the voters, this node decides alone. Acknowledged
     /// writes that only they had are lost with them. [`ClusterStatus::change`] says what was given up.
     pub async fn recover(&self) -> Result<ClusterStatus, Error> {
-        let path = "/v1/cluster/recover?force=true";
-        let request = self.options.begin(Method::POST, path).body(Body::default());
-        let request = request.map_err(|why| Error::malformed_request(path, &why))?;
+        let request = self.options.bare(Method::POST, "/v1/cluster/recover?force=true")?;
         let within = self.options.answer_within.unwrap_or(RECOVERED_WITHIN);
         self.send_within(within, "cluster recover", request).await?.success()?.json()
     }
@@ -451,12 +449,8 @@ impl Client {
         struct Cleared {
             deleted: u64,
         }
-        let ShardId { org, namespace } = &self.options.shard;
-        let consistency = self.options.consistency.unwrap_or(Consistency::Quorum).as_str();
-        let path =
-            format!("/v1/shards/{}/{}?consistency={consistency}", escape(org.as_str()), escape(namespace.as_str()));
-        let request = self.options.begin(Method::DELETE, &path).body(Body::default());
-        let request = request.map_err(|why| Error::malformed_request(&path, &why))?;
+        let path = format!("/v1/shards/{}?consistency={}", in_path(&self.options.shard), self.consistency_or_quorum());
+        let request = self.options.bare(Method::DELETE, &path)?;
         let within = self.options.answer_within.unwrap_or(CLEARED_WITHIN);
         let Cleared { deleted } = self.send_within(within, "drop", request).await?.success()?.json()?;
         Ok(deleted)
@@ -465,23 +459,14 @@ impl Client {
     /// Has all shards of this node read through and compared with the other replicas', or the client's own; returns once that
     /// is noted. How it goes on is told by [`Client::scrubbing`].
     pub async fn scrub(&self, everything: bool) -> Result<ScrubStatus, Error> {
-        let ShardId { org, namespace } = &self.options.shard;
-        let one = || format!("/v1/shards/{}/{}/scrub", escape(org.as_str()), escape(namespace.as_str()));
+        let one = || format!("/v1/shards/{}/scrub", in_path(&self.options.shard));
         let path = if everything { "/v1/scrub".to_owned() } else { one() };
-        let request = self.options.begin(Method::POST, &path).body(Body::default());
-        let request = request.map_err(|why| Error::malformed_request(&path, &why))?;
-        self.send("scrub", request).await?.success()?.json()
+        self.call("scrub", Method::POST, &path).await
     }
 
     /// How scrubbing stands on this node.
     pub async fn scrubbing(&self) -> Result<ScrubStatus, Error> {
-        self.show("scrub", "/v1/scrub").await
-    }
-
-    async fn order(&self, tried: &'static str, method: Method, path: &str) -> Result<ClusterStatus, Error> {
-        let request = self.options.begin(method, path).body(Body::default());
-        let request = request.map_err(|why| Error::malformed_request(path, &why))?;
-        self.send(tried, request).await?.success()?.json()
+        self.call("scrub", Method::GET, "/v1/scrub").await
     }
 
     /// What this node stores, of one org or of all.
@@ -492,7 +477,7 @@ impl Client {
         }
         let path =
             org.map_or_else(|| "/v1/shards".to_owned(), |org| format!("/v1/shards?org={}", escape(org.as_str())));
-        let Shards { shards } = self.show("shards", &path).await?;
+        let Shards { shards } = self.call("shards", Method::GET, &path).await?;
         Ok(shards)
     }
 
@@ -502,9 +487,7 @@ impl Client {
         struct Answered {
             detail: Option<String>,
         }
-        let request = self.options.begin(Method::GET, "/v1/cluster/health").body(Body::default());
-        let request = request.map_err(|why| Error::malformed_request("/v1/cluster/health", &why))?;
-        let answer = self.send("health", request).await?;
+        let answer = self.send("health", self.options.bare(Method::GET, "/v1/cluster/health")?).await?;
         if answer.status == StatusCode::SERVICE_UNAVAILABLE {
             let problem = answer.problem();
             return Ok(Health::Unready(if problem.detail.is_empty() { problem.title } else { problem.detail }));
@@ -514,26 +497,19 @@ impl Client {
         Ok(detail.map_or(Health::Ready, Health::Degraded))
     }
 
-    async fn show<T: DeserializeOwned>(&self, tried: &'static str, path: &str) -> Result<T, Error> {
-        let request = self.options.begin(Method::GET, path).body(Body::default());
-        let request = request.map_err(|why| Error::malformed_request(path, &why))?;
-        self.send(tried, request).await?.success()?.json()
+    async fn call<T: DeserializeOwned>(&self, tried: &'static str, method: Method, path: &str) -> Result<T, Error> {
+        self.send(tried, self.options.bare(method, path)?).await?.success()?.json()
     }
 
     fn key_path(&self, key: &str) -> Result<String, Error> {
         if key.is_empty() {
             return Err(InvalidInput::EmptyKey.into());
         }
-        Ok(format!("{}/{}?", self.shard_path(), escape(key)))
+        Ok(format!("/v1/kv/{}/{}?", in_path(&self.options.shard), escape(key)))
     }
 
     fn list_path(&self, prefix: &str, keys_only: bool) -> String {
-        format!("{}?prefix={}&keys_only={keys_only}", self.shard_path(), escape(prefix))
-    }
-
-    fn shard_path(&self) -> String {
-        let ShardId { org, namespace } = &self.options.shard;
-        format!("/v1/kv/{}/{}", escape(org.as_str()), escape(namespace.as_str()))
+        format!("/v1/kv/{}?prefix={}&keys_only={keys_only}", in_path(&self.options.shard), escape(prefix))
     }
 
     /// `path` ends in its query, which the client's own options are added to.
@@ -576,11 +552,10 @@ impl Client {
         let mut slot = self.connection.lock().await;
         let idle = slot.take();
         let exchange = wire::exchange(&self.options.socket, idle, tried, request);
-        let (answer, sender) = tokio::time::timeout(within, exchange).await.map_err(|_| Error::Broken {
-            socket: self.options.socket.clone(),
-            tried,
-            reason: format!("no answer in {}", humantime::format_duration(within)),
-        })??;
+        let late = |_| {
+            wire::broken(&self.options.socket, tried, &format!("no answer in {}", humantime::format_duration(within)))
+        };
+        let (answer, sender) = tokio::time::timeout(within, exchange).await.map_err(late)??;
         *slot = Some(sender);
         Ok(answer)
     }
@@ -592,6 +567,11 @@ fn cas_of(answer: &Answer) -> Result<Cas, Error> {
     }
     answer.check()?;
     answer.required_etag().map(Cas::Written)
+}
+
+/// A shard as two segments of a path.
+fn in_path(shard: &ShardId) -> impl fmt::Display {
+    fmt::from_fn(|f| write!(f, "{}/{}", escape(shard.org.as_str()), escape(shard.namespace.as_str())))
 }
 
 fn escape(text: &str) -> percent_encoding::PercentEncode<'_> {

@@ -8,9 +8,9 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::batch::{MSGPACK, Single};
-use super::{Answer, BatchDone, Client, Error, Problem, Versioned, escape};
+use super::{Answer, BatchDone, Client, Error, Problem, Versioned, in_path};
 use crate::messagepack;
-use crate::types::{Ballot, ShardId};
+use crate::types::Ballot;
 
 /// What has to be so of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,9 +160,7 @@ impl Transaction<'_> {
     /// Has it carried out. After an error that [leaves it open](Error::is_unavailable) it may have been: sent again, it finds the versions
     /// that it wrote itself.
     pub async fn send(&self) -> Result<Transacted, Error> {
-        let body = rmp_serde::to_vec_named(self);
-        let body =
-            body.map_err(|why| Error::MalformedRequest { path: "/v1/txn".to_owned(), reason: why.to_string() })?;
+        let body = rmp_serde::to_vec_named(self).map_err(|why| Error::malformed_request("/v1/txn", &why))?;
         let answer = self.client.transact(MSGPACK, body.into()).await?;
         let told = messagepack::decode(&answer.body).map_err(|why| Error::Unreadable(why.to_string()))?;
         let Told { succeeded, upd, results } = told;
@@ -221,8 +219,7 @@ impl Client {
     }
 
     async fn transact(&self, format: HeaderValue, body: Bytes) -> Result<Answer, Error> {
-        let ShardId { org, namespace } = &self.options.shard;
-        let path = format!("/v1/txn/{}/{}?", escape(org.as_str()), escape(namespace.as_str()));
+        let path = format!("/v1/txn/{}?", in_path(&self.options.shard));
         let mut request = self.request(Method::POST, &path, body, None)?;
         request.headers_mut().insert(CONTENT_TYPE, format);
         self.send("txn", request).await?.success()

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use hyper::Method;
 use serde::Deserialize;
 
-use super::{Answer, Builder, Cas, Client, Error, Expect, cas_of, escape};
-use crate::types::{Kind, ShardId};
+use super::{Answer, Builder, Cas, Client, Error, Expect, cas_of, escape, in_path};
+use crate::types::Kind;
 
 /// A collection on its way to a key: see [`Client::upload`]. One that is dropped expires on the nodes after ten minutes.
 #[derive(Debug)]
@@ -24,11 +24,9 @@ impl Client {
     /// [`Upload::finish`]. It always needs a quorum.
     #[must_use]
     pub fn upload(&self, kind: Kind) -> Upload<'_> {
-        let ShardId { org, namespace } = &self.options.shard;
         // The keys of these hashes come from the system's randomness, and differ each time.
         let [high, low] = [0, 1].map(|half| RandomState::new().hash_one(half));
-        let path =
-            format!("/v1/uploads/{}/{}/{high:016x}{low:016x}?", escape(org.as_str()), escape(namespace.as_str()));
+        let path = format!("/v1/uploads/{}/{high:016x}{low:016x}?", in_path(&self.options.shard));
         Upload { client: self, kind, path, length: 0 }
     }
 }

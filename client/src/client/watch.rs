@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use hyper::header::{ACCEPT, HeaderName, HeaderValue};
 use serde::Deserialize;
 
-use super::listing::{Item, LINE_BYTES_MAX, TypedItem};
+use super::listing::{Item, LINE_BYTES_MAX, Lines, TypedItem};
 use super::wire::{self, Body, Sender};
 use super::{Builder, Error, Problem, Shape, Versioned};
 use crate::types::{Ballot, Expiry, Kind};
@@ -96,17 +96,10 @@ impl Watch {
             request = request.header(HeaderName::from_static("last-event-id"), id);
         }
         let request = request.body(Body::default()).map_err(|why| Error::malformed_request(&self.path, &why))?;
-        let begin = async {
-            let mut sender = wire::connect(&self.options.socket).await?;
-            let sent = wire::send(&mut sender, request).await;
-            let response = sent.map_err(|(error, _)| self.ended(&error))?;
-            if !response.status().is_success() {
-                return Err(Error::Problem(wire::whole(&self.options.socket, "watch", response).await?.problem()));
-            }
-            Ok(Connection { body: response.into_body(), events: Events::default(), _sender: sender })
-        };
-        let begun = tokio::time::timeout(self.within, begin).await;
-        self.connection = Some(begun.unwrap_or_else(|_| Err(self.ended(&"no answer in time")))?);
+        let begun = wire::open(&self.options.socket, "watch", request, |error| self.ended(&error));
+        let begun = tokio::time::timeout(self.within, begun).await;
+        let (response, sender) = begun.map_err(|_| self.ended(&"no answer in time"))??;
+        self.connection = Some(Connection { body: response.into_body(), events: Events::default(), _sender: sender });
         Ok(())
     }
 
@@ -123,13 +116,7 @@ impl Watch {
 
     /// [`Watch::next_typed`] with the length of a large collection, which comes without its value.
     pub async fn next_shaped(&mut self) -> Result<(Shape, Change), Error> {
-        match self.told().await {
-            Ok(change) => Ok(change),
-            Err(error) => {
-                self.connection = None;
-                Err(error)
-            }
-        }
+        self.told().await.inspect_err(|_| self.connection = None)
     }
 
     async fn told(&mut self) -> Result<(Shape, Change), Error> {
@@ -155,7 +142,7 @@ impl Watch {
                 Ok(Some(Err(error))) => return Err(self.ended(&error)),
                 Ok(Some(Ok(frame))) => {
                     if let Some(data) = frame.data_ref() {
-                        connection.events.unread.extend_from_slice(data);
+                        connection.events.lines.unread.extend_from_slice(data);
                     }
                 }
             }
@@ -207,9 +194,7 @@ struct SentEvent {
 /// Cuts what was read into events.
 #[derive(Debug, Default)]
 struct Events {
-    unread: BytesMut,
-    /// How much of `unread` is known to hold no line's end.
-    searched: usize,
+    lines: Lines,
     half: SentEvent,
 }
 
@@ -241,14 +226,10 @@ impl Events {
     }
 
     fn take_line(&mut self) -> Result<Option<BytesMut>, Error> {
-        let end = self.unread.iter().skip(self.searched).position(|byte| *byte == b'\n');
-        let Some(end) = end else {
-            self.searched = self.unread.len();
-            check_bytes(self.unread.len())?;
+        let Some(mut line) = self.lines.take() else {
+            check_bytes(self.lines.unread.len())?;
             return Ok(None);
         };
-        let mut line = self.unread.split_to(self.searched + end + 1);
-        self.searched = 0;
         line.truncate(line.len() - 1);
         if line.last() == Some(&b'\r') {
             line.truncate(line.len() - 1);
@@ -339,7 +320,7 @@ mod tests {
     fn events(pieces: &[&str]) -> Vec<SentEvent> {
         let (mut events, mut found) = (Events::default(), Vec::new());
         for piece in pieces {
-            events.unread.extend_from_slice(piece.as_bytes());
+            events.lines.unread.extend_from_slice(piece.as_bytes());
             while let Some(event) = events.next().unwrap() {
                 found.push(event);
             }
@@ -365,7 +346,7 @@ mod tests {
     #[test]
     fn an_event_without_end_is_not_waited_for() {
         let mut events = Events::default();
-        events.unread.resize(LINE_BYTES_MAX + 1, b'x');
+        events.lines.unread.resize(LINE_BYTES_MAX + 1, b'x');
         assert!(matches!(events.next(), Err(Error::Unreadable(_))));
     }
 

@@ -1,7 +1,7 @@
 //! One request and its answer.
 
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -80,7 +80,7 @@ impl Answer {
     }
 }
 
-pub(super) async fn connect(socket: &Path) -> Result<Sender, Error> {
+async fn connect(socket: &Path) -> Result<Sender, Error> {
     let unreachable = |reason| Error::NotReachable { socket: socket.to_owned(), reason };
     let stream = super::stream::connect(socket).await.map_err(unreachable)?;
     let (sender, connection) =
@@ -122,6 +122,21 @@ async fn fresh_exchange(socket: &Path, tried: &'static str, request: Request<Bod
     Ok((whole(socket, tried, response).await?, sender))
 }
 
+/// Sends `request` over a connection of its own, and leaves the body of a success to be read as it comes.
+pub(super) async fn open(
+    socket: &Path,
+    tried: &'static str,
+    request: Request<Body>,
+    unanswered: impl FnOnce(hyper::Error) -> Error,
+) -> Result<(Response<Incoming>, Sender), Error> {
+    let mut sender = connect(socket).await?;
+    let response = send(&mut sender, request).await.map_err(|(error, _)| unanswered(error))?;
+    if !response.status().is_success() {
+        return Err(Error::Problem(whole(socket, tried, response).await?.problem()));
+    }
+    Ok((response, sender))
+}
+
 /// True where the node took no more of the request while it was being written: it has no whole request, so it does
 /// nothing. A node that ends stops listening before it closes its connections.
 fn is_broken_pipe(error: &hyper::Error) -> bool {
@@ -136,10 +151,7 @@ fn is_broken_pipe(error: &hyper::Error) -> bool {
 }
 
 /// The head of the answer; an error says whether the node cannot have got the whole request.
-pub(super) async fn send(
-    sender: &mut Sender,
-    mut request: Request<Body>,
-) -> Result<Response<Incoming>, (hyper::Error, bool)> {
+async fn send(sender: &mut Sender, mut request: Request<Body>) -> Result<Response<Incoming>, (hyper::Error, bool)> {
     request.headers_mut().insert(HOST, HeaderValue::from_static("localhost"));
     sender.try_send_request(request).await.map_err(|mut error| {
         let unsent = error.take_message().is_some();
@@ -149,7 +161,7 @@ pub(super) async fn send(
     })
 }
 
-pub(super) async fn whole(socket: &Path, tried: &'static str, response: Response<Incoming>) -> Result<Answer, Error> {
+async fn whole(socket: &Path, tried: &'static str, response: Response<Incoming>) -> Result<Answer, Error> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
     let body = body.map_err(|error| broken(socket, tried, &error))?.to_bytes();
@@ -160,4 +172,8 @@ pub(super) async fn whole(socket: &Path, tried: &'static str, response: Response
 
 pub(super) fn broken(socket: &Path, tried: &'static str, why: &(impl std::fmt::Display + ?Sized)) -> Error {
     Error::Broken { socket: socket.to_owned(), tried, reason: why.to_string() }
+}
+
+pub(super) fn silent(socket: &Path, tried: &'static str, time: Duration) -> Error {
+    broken(socket, tried, &format!("nothing came for {}", humantime::format_duration(time)))
 }
