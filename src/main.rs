@@ -9,13 +9,12 @@ use std::time::Duration;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use outrigger::config::Setup;
 use outrigger::node::{Node, Reader};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::signal::unix::{SignalKind, signal};
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tracing::{error, info, warn};
 
-use cli::Failure;
 use cli::lock::watchdog;
 use cli::workers::workers;
+use cli::{Failure, Signals};
 
 /// Before a node starts over: a disk that fails again and again must not keep the others busy.
 const START_OVER_PAUSE: Duration = Duration::from_secs(2);
@@ -84,15 +83,13 @@ async fn serve(
     reader: Reader,
     exit_with_parent: bool,
 ) -> Result<StopCause, Failure> {
-    let mut terminate = signal(SignalKind::terminate()).map_err(Failure::other)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::other)?;
+    let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
     let parent = cli::parent_gone(exit_with_parent);
 
     let (name, socket) = (config.node.name.clone(), config.socket.path.clone());
     let mut node = tokio::select! {
         node = start => node.map_err(|why| Failure::start(&why))?,
-        _ = terminate.recv() => return Ok(StopCause::Told),
-        _ = interrupt.recv() => return Ok(StopCause::Told),
+        _ = stop.next() => return Ok(StopCause::Told),
     };
     let tcp = match listen.map(|address| node.listen(address)).transpose() {
         Ok(bound) => bound.map(tracing::field::display),
@@ -119,8 +116,7 @@ async fn serve(
                 ended = StopCause::StartsOver;
                 break None;
             }
-            _ = terminate.recv() => break None,
-            _ = interrupt.recv() => break None,
+            _ = stop.next() => break None,
             () = &mut parent => break None,
             reason = node.member().failed() => break Some(reason),
         }
@@ -134,11 +130,7 @@ async fn serve(
             Ok(()) => info!(node = %name, "stopped"),
             Err(_) => warn!(node = %name, "not drained within {DRAIN_WITHIN:?}; nothing acknowledged is lost"),
         },
-        _ = terminate.recv() => {
-            warn!(node = %name, "signal while draining, ending now");
-            ended = StopCause::Told;
-        }
-        _ = interrupt.recv() => {
+        _ = stop.next() => {
             warn!(node = %name, "signal while draining, ending now");
             ended = StopCause::Told;
         }

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
@@ -17,9 +16,9 @@ use outrigger::types::ShardId;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-use super::failure::{Failure, complain};
+use super::failure::{Failure, cannot, complain};
 use super::global::Global;
-use super::manifest::{self, Entry, Hash, LeftOut, MANIFEST, Manifest, cannot};
+use super::manifest::{self, Entry, Hash, LeftOut, MANIFEST, Manifest};
 use super::repository::{self, RepositoryOptions};
 use super::selection::Selection;
 use super::{output, progress};
@@ -107,20 +106,15 @@ impl Backup {
         let client = global.client()?.build();
         let is_local = global.is_local();
         let listed = client.copyable(selection.org()).await;
-        let Copyable { cluster, node, version, mut shards } = listed.map_err(|error| advise(error.into(), is_local))?;
-        shards.retain(|shard| selection.has(shard));
-        if shards.is_empty()
-            && let Some(failure) = selection.not_found("to back up")
-        {
-            return Err(failure);
-        }
+        let Copyable { cluster, node, version, shards } = listed.map_err(|error| advise(error.into(), is_local))?;
+        let shards = selection.to_back_up(shards)?;
         let directory = &self.dir;
         make_empty(directory)?;
         let consistency = if is_local { "local" } else { "quorum" };
         let mut manifest = Manifest::new(version, cluster, node, consistency);
         manifest.began = rfc3339(began.wall);
 
-        let (count, done) = (shards.len(), Arc::new(Done::default()));
+        let (count, done) = (shards.len(), Done::default());
         let turns = Semaphore::new(usize::from(self.jobs));
         let copy =
             async |shard: ShardId| (shard.clone(), fetch(&client, directory, shard, is_local, &done, &turns).await);
@@ -215,9 +209,9 @@ fn make_empty(directory: &Path) -> Result<(), Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
             let made = fs::create_dir_all(directory).and_then(|()| OsDisk.sync_directory(parent));
-            made.map_err(|error| cannot("make", directory, &error))
+            made.map_err(|error| cannot("make", directory, error))
         }
-        Err(error) => Err(cannot("use", directory, &error)),
+        Err(error) => Err(cannot("use", directory, error)),
     }
 }
 
@@ -246,9 +240,9 @@ async fn fetch(
     let file = manifest::file_of(&shard);
     let path = directory.join(&file);
     let unfinished = directory.join(format!("{file}.partial"));
-    let failed = |error| cannot("write", &unfinished, &error);
+    let failed = |error| cannot("write", &unfinished, error);
     let parent = directory.join(shard.org.as_str());
-    fs::create_dir_all(&parent).map_err(|error| cannot("make", &parent, &error))?;
+    fs::create_dir_all(&parent).map_err(|error| cannot("make", &parent, error))?;
     let mut out = File::options().write(true).create_new(true).open(&unfinished).map_err(failed)?;
     let (mut hash, mut bytes) = (Hash::new(), 0);
     while let Some(piece) = copy.next().await? {
@@ -259,9 +253,9 @@ async fn fetch(
     }
     drop((copy, turn));
     let checked = tokio::task::spawn_blocking(move || {
-        out.sync_all().map_err(|error| cannot("write", &unfinished, &error))?;
+        out.sync_all().map_err(|error| cannot("write", &unfinished, error))?;
         let figures = check(&unfinished).map_err(Unsaved::Shard)?;
-        fs::rename(&unfinished, &path).map_err(|error| cannot("write", &path, &error))?;
+        fs::rename(&unfinished, &path).map_err(|error| cannot("write", &path, error))?;
         Ok::<_, Unsaved>(figures)
     });
     let (keys, last_upd) = checked.await.map_err(Failure::other)??;

@@ -1,7 +1,6 @@
 //! Carrying a change of the cluster out: asked for, tried again as long as is wanted, waited for until it is in force.
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
 use std::time::Duration;
 
 use clap::Args;
@@ -12,6 +11,7 @@ use outrigger::cluster::status::{ClusterStatus, Role};
 use outrigger::types::NodeId;
 
 use super::failure::Failure;
+use super::output::tell;
 
 /// How often the node is asked how far it is.
 const POLL: Duration = Duration::from_millis(200);
@@ -53,7 +53,7 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
         };
         let (is_known, tried_for) = (known.is_some(), clock.monotonic().saturating_sub(began));
         if let Some(now) = known.filter(|_| tried_for >= CONFIRM_WITHIN) {
-            tell("no majority answers; as far as this node knows, it is so already");
+            tell("no majority answers; as far as this node knows, it is so already\n");
             return Ok(now);
         }
         if tried_for >= wait.within && !is_known {
@@ -61,7 +61,7 @@ pub(super) async fn carry_out(client: &Client, change: &VoterChange, wait: &Wait
         }
         let text = why.message().to_owned();
         if shown.as_ref() != Some(&text) {
-            tell(&format!("{text}; trying again"));
+            tell(&format!("{text}; trying again\n"));
             shown = Some(text);
         }
         tokio::time::sleep(RETRY).await;
@@ -115,7 +115,7 @@ pub(super) async fn recover(client: &Client, onlooker: &Client) -> Result<Cluste
     let mut shown = onlooker.cluster().await?.change;
     let mut show = |now: &ClusterStatus| {
         if let Some(change) = now.change.as_ref().filter(|change| change.change == "recover" && now.change != shown) {
-            tell(&format!("{}: {}", change.change, change.step));
+            tell(&format!("{}: {}\n", change.change, change.step));
             shown.clone_from(&now.change);
         }
     };
@@ -144,11 +144,6 @@ fn obstacles(now: &ClusterStatus) -> String {
     }
 }
 
-/// On standard error. Where nobody reads it there is nobody to tell.
-fn tell(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
-}
-
 /// Shows each step as it is taken.
 async fn wait_done(
     client: &Client,
@@ -162,7 +157,7 @@ async fn wait_done(
             if change.failed {
                 return Err(Failure::Other(format!("cannot {}: {}", change.change, change.step)));
             }
-            tell(&format!("{}: {}", change.change, change.step));
+            tell(&format!("{}: {}\n", change.change, change.step));
             shown = Some(change);
         }
         if !now.joint && is_done(&now) {
@@ -171,7 +166,7 @@ async fn wait_done(
         polls += 1;
         if polls > QUIET_POLLS && told != obstacles(&now) {
             told = obstacles(&now);
-            tell(&format!("waiting: {told}"));
+            tell(&format!("waiting: {told}\n"));
         }
         tokio::time::sleep(POLL).await;
         match client.cluster().await {

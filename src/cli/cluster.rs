@@ -118,10 +118,8 @@ impl Cluster {
         let is_factor = matches!(self.what, What::ReplicationFactor { .. });
         let done = match self.what {
             What::Add { node, wait } => carry_out(client, &VoterChange::Add(node), &wait).await?,
-            What::Remove { node, and_higher: false, wait } => {
-                carry_out(client, &VoterChange::Remove(node), &wait).await?
-            }
             What::Remove { node, and_higher: true, wait } => remove_from(client, &node, &wait).await?,
+            What::Remove { node, wait, .. } => carry_out(client, &VoterChange::Remove(node), &wait).await?,
             What::Replace { node, with, wait } => {
                 carry_out(client, &VoterChange::Replace { node, with }, &wait).await?
             }
@@ -129,8 +127,7 @@ impl Cluster {
             What::Recover { .. } => recover(client, &global.client()?.build()).await?,
         };
         if json {
-            let line = serde_json::to_string(&done).map_err(Failure::other)?;
-            return Ok(output::print(&format!("{line}\n"))?);
+            return output::print_json(&done);
         }
         let voters = done.voters.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ");
         let is_told = is_factor || done.replication_factor.is_some();

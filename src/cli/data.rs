@@ -136,7 +136,7 @@ impl Put {
             return Err(Failure::other("the node says that a condition does not hold, and there was none"));
         };
         let line = if json { json_line(&json!({ "key": self.key, "upd": upd })) } else { upd.to_string() };
-        Ok(output::print(&format!("{line}\n"))?)
+        output::print_line(&line)
     }
 }
 
@@ -148,7 +148,7 @@ impl Ttl {
         let left = left.map(|left| if left.as_secs() > 0 { Duration::from_secs(left.as_secs()) } else { left });
         let shown = left.map_or_else(|| "never".to_owned(), |left| humantime::format_duration(left).to_string());
         let line = if json { json_line(&json!({ "key": self.key, "expires": found.expires })) } else { shown };
-        Ok(output::print(&format!("{line}\n"))?)
+        output::print_line(&line)
     }
 }
 
@@ -173,10 +173,7 @@ impl Get {
 impl Del {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
         client.del(&self.key).await?;
-        if json {
-            output::print(&format!("{}\n", json_line(&json!({ "key": self.key }))))?;
-        }
-        Ok(())
+        if json { output::print_line(&json_line(&json!({ "key": self.key }))) } else { Ok(()) }
     }
 }
 
@@ -192,11 +189,11 @@ impl Cas {
                 client::Cas::Written(upd) => (true, Some(upd)),
                 client::Cas::Mismatch(current) => (false, current),
             };
-            output::print(&format!("{}\n", json_line(&json!({ "key": self.key, "written": written, "upd": upd }))))?;
+            output::print_line(&json_line(&json!({ "key": self.key, "written": written, "upd": upd })))?;
         }
         match outcome {
             client::Cas::Written(_) if json => Ok(()),
-            client::Cas::Written(upd) => Ok(output::print(&format!("{upd}\n"))?),
+            client::Cas::Written(upd) => output::print_line(&upd.to_string()),
             client::Cas::Mismatch(current) => {
                 let wanted = match self.expect {
                     Expect::Absent => "absent".to_owned(),
@@ -236,13 +233,8 @@ impl List {
                 }
                 let value = item.value.unwrap_or_default();
                 let size = if shape.length.is_some() { "-".to_owned() } else { output::bytes(value.len() as u64) };
-                writeln!(
-                    out,
-                    "{:<19}  {size:>10}  {}  {}",
-                    item.upd.0,
-                    one_line(&item.key),
-                    typed_preview(shape, &value)
-                )?;
+                let (key, preview) = (one_line(&item.key), typed_preview(shape, &value));
+                writeln!(out, "{:<19}  {size:>10}  {key}  {preview}", item.upd.0)?;
             }
         }
         out.flush()?;
@@ -309,9 +301,8 @@ pub(super) fn typed_preview(Shape { kind, length, .. }: Shape, value: &[u8]) -> 
 /// The value as given, or what standard input holds, up to the largest that any node takes.
 fn value(given: Option<String>) -> Result<Vec<u8>, Failure> {
     let is_asked_for = given.is_some();
-    match given {
-        Some(text) if text != "-" => return Ok(text.into_bytes()),
-        _ => {}
+    if let Some(text) = given.filter(|text| text != "-") {
+        return Ok(text.into_bytes());
     }
     let mut bytes = Vec::new();
     let stdin = io::stdin().lock().take(VALUE_BYTES_LIMIT as u64 + 1).read_to_end(&mut bytes);

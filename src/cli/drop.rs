@@ -37,6 +37,6 @@ impl Drop {
         let deleted = client.clear().await?;
         let shown = || output::count(deleted, "key") + " deleted";
         let line = if json { json!({ "deleted": deleted }).to_string() } else { shown() };
-        Ok(output::print(&format!("{line}\n"))?)
+        output::print_line(&line)
     }
 }

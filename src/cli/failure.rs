@@ -1,10 +1,12 @@
 //! How a command fails: what is said, and the exit status.
 
 use std::io::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 
 use outrigger::client;
 use outrigger::config::ConfigError;
+use outrigger::types::InvalidInput;
 
 /// Why a command did not succeed: what to say, and which exit status to say it with.
 #[derive(Debug)]
@@ -110,6 +112,12 @@ impl From<ConfigError> for Failure {
     }
 }
 
+impl From<InvalidInput> for Failure {
+    fn from(error: InvalidInput) -> Self {
+        Self::Usage(error.to_string())
+    }
+}
+
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Self {
         match &error {
@@ -144,6 +152,11 @@ impl From<std::io::Error> for Failure {
         }
         Self::Other(format!("cannot write to standard output: {error}"))
     }
+}
+
+/// What could not be done to a file.
+pub(super) fn cannot(doing: &str, path: &Path, why: impl std::fmt::Display) -> Failure {
+    Failure::Other(format!("cannot {doing} {}: {why}", path.display()))
 }
 
 /// A line on standard error; where even that is closed there is nobody to tell.

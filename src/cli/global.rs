@@ -13,7 +13,7 @@ use outrigger::types::ShardId;
 use outrigger::{client, token};
 
 const DEFAULT_SOCKET: &str = "./outrigger.sock";
-pub(super) const DEFAULT_NAMESPACE: &str = "default";
+const DEFAULT_NAMESPACE: &str = "default";
 
 #[derive(Debug, Args)]
 pub(super) struct Global {
@@ -41,7 +41,7 @@ pub(super) struct ClientOptions {
     pub(super) token_file: Option<PathBuf>,
     /// Who has to agree [default: local for reads, quorum for writes]
     #[arg(long, global = true, value_enum)]
-    pub(super) consistency: Option<Consistency>,
+    consistency: Option<Consistency>,
     /// How long the node may look for a quorum, as in 500ms or 2s [default: the node's timeouts.propose]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) timeout: Option<Duration>,
@@ -51,7 +51,7 @@ pub(super) struct ClientOptions {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(super) enum Consistency {
+enum Consistency {
     Local,
     Quorum,
 }
@@ -75,6 +75,13 @@ impl Global {
         self.socket.clone().or_else(environment).unwrap_or_else(|| DEFAULT_SOCKET.to_owned())
     }
 
+    pub(super) fn consistency(&self) -> Option<client::Consistency> {
+        self.client.consistency.map(|consistency| match consistency {
+            Consistency::Local => client::Consistency::Local,
+            Consistency::Quorum => client::Consistency::Quorum,
+        })
+    }
+
     pub(super) fn is_local(&self) -> bool {
         matches!(self.client.consistency, Some(Consistency::Local))
     }
@@ -93,11 +100,8 @@ impl Global {
         if let Some(token) = self.token()? {
             builder = builder.token(token);
         }
-        if let Some(consistency) = self.client.consistency {
-            builder = builder.consistency(match consistency {
-                Consistency::Local => client::Consistency::Local,
-                Consistency::Quorum => client::Consistency::Quorum,
-            });
+        if let Some(consistency) = self.consistency() {
+            builder = builder.consistency(consistency);
         }
         if let Some(timeout) = self.client.timeout {
             builder = builder.timeout(timeout);
@@ -108,8 +112,7 @@ impl Global {
     /// The shard that the options name.
     pub(super) fn shard(&self) -> Result<ShardId, Failure> {
         let namespace = self.client.ns.as_deref().unwrap_or(DEFAULT_NAMESPACE);
-        let shard = ShardId::parse(self.client.org.as_deref().unwrap_or_default(), namespace);
-        shard.map_err(|error| Failure::Usage(error.to_string()))
+        Ok(ShardId::parse(self.client.org.as_deref().unwrap_or_default(), namespace)?)
     }
 
     pub(super) fn shard_client(&self) -> Result<Client, Failure> {

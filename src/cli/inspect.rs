@@ -69,8 +69,7 @@ impl Status {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
         let status = client.cluster_report().await?;
         if json {
-            let line = serde_json::to_string(&status).map_err(Failure::other)?;
-            return Ok(output::print(&format!("{line}\n"))?);
+            return output::print_json(&status);
         }
         Ok(output::print(&render_status(&status, colours()))?)
     }
@@ -228,7 +227,7 @@ fn shown(value: Option<impl ToString>) -> String {
 
 impl Shards {
     pub(super) async fn run(self, client: &Client, org: Option<&str>, json: bool) -> Result<(), Failure> {
-        let org = org.map(Org::parse).transpose().map_err(|error| Failure::Usage(error.to_string()))?;
+        let org = org.map(Org::parse).transpose()?;
         let shards = client.shards(org.as_ref()).await?;
         if !json {
             return Ok(output::print(&render_shards(&shards))?);

@@ -21,7 +21,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 use serde::{Deserialize, Serialize};
 
-use super::failure::Failure;
+use super::failure::{Failure, cannot};
 
 /// The file's name.
 pub(super) const MANIFEST: &str = "_manifest.json";
@@ -46,7 +46,7 @@ const PIECE_BYTES: usize = 256 * 1024;
 const IN_URI: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A whole backup.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
     pub(super) format: u32,
     /// The version of the node that was asked.
@@ -104,18 +104,7 @@ pub(super) fn file_of(shard: &ShardId) -> String {
 
 impl Manifest {
     pub(super) fn new(version: String, cluster: String, node: String, consistency: &str) -> Self {
-        let (began, ended) = (String::new(), String::new());
-        Self {
-            format: FORMAT,
-            version,
-            cluster,
-            node,
-            began,
-            ended,
-            consistency: consistency.to_owned(),
-            shards: Vec::new(),
-            left_out: Vec::new(),
-        }
+        Self { format: FORMAT, version, cluster, node, consistency: consistency.to_owned(), ..Self::default() }
     }
 
     /// A line for each shard that is left out or flawed.
@@ -131,7 +120,7 @@ impl Manifest {
     pub(super) fn write(&self, directory: &Path) -> Result<(), Failure> {
         let orgs: BTreeSet<_> = self.shards.iter().map(|entry| directory.join(entry.org.as_str())).collect();
         for org in &orgs {
-            OsDisk.sync_directory(org).map_err(|error| cannot("write", org, &error))?;
+            OsDisk.sync_directory(org).map_err(|error| cannot("write", org, error))?;
         }
         let format =
             if self.has_any(directory, |file| file.prepare(&format!("SELECT 1 FROM {INTERNAL_ROWS}"))?.exists([]))? {
@@ -173,7 +162,7 @@ impl Manifest {
     fn has_any(&self, directory: &Path, has: impl Fn(&Connection) -> rusqlite::Result<bool>) -> Result<bool, Failure> {
         for path in self.shards.iter().map(|entry| entry.path(directory)) {
             let found = open(&path).and_then(|file| has(&file));
-            if found.map_err(|why| Failure::Other(format!("cannot read {}: {why}", path.display())))? {
+            if found.map_err(|why| cannot("read", &path, why))? {
                 return Ok(true);
             }
         }
@@ -184,7 +173,7 @@ impl Manifest {
         let (path, unfinished) = (directory.join(name), directory.join(format!("{MANIFEST}.partial")));
         let mut text = serde_json::to_vec_pretty(manifest).map_err(Failure::other)?;
         text.push(b'\n');
-        disk::replace_file(&path, &unfinished, &text).map_err(|error| cannot("write", &path, &error))
+        disk::replace_file(&path, &unfinished, &text).map_err(|error| cannot("write", &path, error))
     }
 
     /// Reads the manifest of the backup in `directory`.
@@ -195,21 +184,18 @@ impl Manifest {
             path => path,
         };
         let shown = directory.display();
-        let text = match fs::metadata(directory) {
-            Err(error) => return Err(cannot("look at", directory, &error)),
-            Ok(found) if !found.is_dir() => {
-                return Err(Failure::Other(format!("{shown} is not a directory, so no backup")));
+        if !fs::metadata(directory).map_err(|error| cannot("look at", directory, error))?.is_dir() {
+            return Err(Failure::Other(format!("{shown} is not a directory, so no backup")));
+        }
+        let text = match fs::metadata(&path) {
+            Ok(found) if found.len() > MANIFEST_BYTES_MAX => {
+                return Err(Failure::Other(format!("{} has more than {MANIFEST_BYTES_MAX} bytes", path.display())));
             }
-            Ok(_) => match fs::metadata(&path) {
-                Ok(found) if found.len() > MANIFEST_BYTES_MAX => {
-                    return Err(Failure::Other(format!("{} has more than {MANIFEST_BYTES_MAX} bytes", path.display())));
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    let why = "it is no backup, or one that was not finished";
-                    return Err(Failure::Other(format!("{shown} has no {MANIFEST}: {why}")));
-                }
-                _ => fs::read(&path).map_err(|error| cannot("read", &path, &error))?,
-            },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let why = "it is no backup, or one that was not finished";
+                return Err(Failure::Other(format!("{shown} has no {MANIFEST}: {why}")));
+            }
+            _ => fs::read(&path).map_err(|error| cannot("read", &path, error))?,
         };
         #[derive(Deserialize)]
         struct Head {
@@ -226,16 +212,14 @@ impl Manifest {
             return Err(Failure::Other(format!("{} {why}", path.display())));
         }
         let manifest: Self = serde_json::from_slice(&text).map_err(unreadable)?;
-        match manifest.shards.iter().find(|entry| entry.file != file_of(&entry.shard())) {
-            Some(odd) => Err(Failure::Other(format!(
-                "{}: the file of {} should be {}, not {:?}",
-                path.display(),
-                odd.shard(),
-                file_of(&odd.shard()),
-                odd.file
-            ))),
-            None => Ok(manifest),
+        for entry in &manifest.shards {
+            let (shard, file) = (entry.shard(), &entry.file);
+            if *file != file_of(&shard) {
+                let why = format!("the file of {shard} should be {}, not {file:?}", file_of(&shard));
+                return Err(Failure::Other(format!("{}: {why}", path.display())));
+            }
         }
+        Ok(manifest)
     }
 }
 
@@ -247,11 +231,11 @@ pub(super) fn verify(directory: &Path, entry: &Entry, read: impl Fn(u64)) -> Res
     };
     let mut file = match File::open(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(damaged("is missing".to_owned())),
-        opened => opened.map_err(|error| cannot("open", &path, &error))?,
+        opened => opened.map_err(|error| cannot("open", &path, error))?,
     };
     let (mut hash, mut piece, mut bytes) = (Hash::new(), vec![0; PIECE_BYTES], 0);
     loop {
-        let count = file.read(&mut piece).map_err(|error| cannot("read", &path, &error))?;
+        let count = file.read(&mut piece).map_err(|error| cannot("read", &path, error))?;
         let Some(some) = piece.get(..count).filter(|some| !some.is_empty()) else { break };
         hash.update(some);
         bytes += count as u64;
@@ -329,9 +313,4 @@ pub(super) fn count(file: &Connection) -> rusqlite::Result<(u64, Ballot)> {
     let last =
         one("SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))")?;
     Ok((u64::try_from(keys).unwrap_or(0), Ballot(last)))
-}
-
-/// What could not be done to a file.
-pub(super) fn cannot(doing: &str, path: &Path, error: &io::Error) -> Failure {
-    Failure::Other(format!("cannot {doing} {}: {error}", path.display()))
 }

@@ -56,8 +56,7 @@ impl Migrate {
         let change = VoterChange::Move { shard: shard.clone(), to };
         let done = carry_out(client, &change, &self.wait).await?;
         if json {
-            let line = serde_json::to_string(&done).map_err(Failure::other)?;
-            return Ok(output::print(&format!("{line}\n"))?);
+            return output::print_json(&done);
         }
         let is_now = if self.wait.no_wait { format!("to be {is_now}") } else { is_now };
         Ok(output::print(&format!("epoch {}: {shard} {is_now}{}\n", done.epoch, under_way(&done)))?)

@@ -11,7 +11,7 @@
 //!   move_keys rows that Redis clients wrote before 0.1.0, into the clients' shard
 //!   bench     load on the socket, and what came of it
 //!   completions    for a shell                   workers     on how many threads a node serves
-//!   output    tables, colours, closed pipes      progress    logging
+//!   output    tables, colours, closed pipes      progress    logging    signals
 //!   stderr    for which a node never waits       variables   of the environment that have no effect
 //!   global    the options of all commands        failure     what is said where one fails, and the exit status
 //! ```
@@ -41,6 +41,7 @@ mod restore;
 mod scrub;
 mod selection;
 mod serve;
+mod signals;
 mod stderr;
 mod top;
 mod txn;
@@ -53,6 +54,7 @@ use clap::{Arg, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Su
 pub(crate) use failure::Failure;
 use global::Global;
 pub(crate) use serve::parent_gone;
+pub(crate) use signals::Signals;
 pub(crate) use stderr::flush_log;
 
 /// Options of the client that mean nothing to the commands in [`NOT_CLIENTS`], by their ids.
@@ -214,36 +216,33 @@ pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
         _ => {}
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::other)?;
+    let json = global.client.json;
     let outcome = runtime.block_on(Box::pin(async {
         match command {
             Command::Dev(dev) => dev.run(&global.log).await,
-            Command::Put(put) => put.run(&global.shard_client()?, global.client.json).await,
-            Command::Get(get) => get.run(&global.shard_client()?, global.client.json).await,
-            Command::Ttl(ttl) => ttl.run(&global.shard_client()?, global.client.json).await,
-            Command::Del(del) => del.run(&global.shard_client()?, global.client.json).await,
-            Command::Cas(cas) => cas.run(&global.shard_client()?, global.client.json).await,
-            Command::List(list) => list.run(&global.shard_client()?, global.client.json).await,
+            Command::Put(put) => put.run(&global.shard_client()?, json).await,
+            Command::Get(get) => get.run(&global.shard_client()?, json).await,
+            Command::Ttl(ttl) => ttl.run(&global.shard_client()?, json).await,
+            Command::Del(del) => del.run(&global.shard_client()?, json).await,
+            Command::Cas(cas) => cas.run(&global.shard_client()?, json).await,
+            Command::List(list) => list.run(&global.shard_client()?, json).await,
             Command::Txn(txn) => txn.run(&global.shard_client()?).await,
-            Command::Watch(watch) => watch.run(&global.shard_client()?, global.client.json).await,
+            Command::Watch(watch) => watch.run(&global.shard_client()?, json).await,
             Command::Lock(lock) => lock.run(&global.shard_client()?).await,
             Command::Drop(drop) => {
                 let shard = global.client.ns.as_ref().map(|_| global.shard()).transpose()?;
-                drop.run(&global.shard_client()?, shard, global.client.json).await
+                drop.run(&global.shard_client()?, shard, json).await
             }
-            Command::Status(status) => status.run(&global.client()?.build(), global.client.json).await,
-            Command::Top(top) => top.run(&global.client()?.build(), global.client.json).await,
+            Command::Status(status) => status.run(&global.client()?.build(), json).await,
+            Command::Top(top) => top.run(&global.client()?.build(), json).await,
             Command::Health(health) => health.run(&global.socket(), global.client()?).await,
-            Command::Shards(shards) => {
-                shards.run(&global.client()?.build(), global.client.org.as_deref(), global.client.json).await
-            }
+            Command::Shards(shards) => shards.run(&global.client()?.build(), global.client.org.as_deref(), json).await,
             Command::Scrub(scrub) => {
                 let everything = global.client.org.is_none() && global.client.ns.is_none();
-                scrub.run(&global.shard_client()?, everything, global.client.json).await
+                scrub.run(&global.shard_client()?, everything, json).await
             }
             Command::Cluster(cluster) => cluster.run(&global).await,
-            Command::Migrate(migrate) => {
-                migrate.run(&global.client()?.build(), global.shard()?, global.client.json).await
-            }
+            Command::Migrate(migrate) => migrate.run(&global.client()?.build(), global.shard()?, json).await,
             Command::MoveKeys(keys) => keys.run(&global).await,
             Command::Backup(backup) => backup.run(&global).await,
             Command::Restore(restore) => restore.run(&global).await,

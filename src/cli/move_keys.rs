@@ -119,7 +119,7 @@ impl MoveKeys {
         ended.map_err(|failure| failure.with(&format!("; {}: run it again to go on", line())))?;
         let left = found - done.get();
         let summary = if mover.json { json!({ verb: done.get(), "left": left }).to_string() } else { line() };
-        output::print(&format!("{summary}\n"))?;
+        output::print_line(&summary)?;
         if left > 0 {
             let way_out = "compare with `outrigger get`, and delete the value that is not wanted";
             return Err(Failure::Other(format!("{} not {verb}, as listed: {way_out}", output::count(left, "row"))));

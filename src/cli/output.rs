@@ -62,6 +62,15 @@ pub(super) fn print(text: &str) -> io::Result<()> {
     out.flush()
 }
 
+pub(super) fn print_line(line: &str) -> Result<(), Failure> {
+    Ok(print(&format!("{line}\n"))?)
+}
+
+/// As one line.
+pub(super) fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
+    print_line(&serde_json::to_string(value).map_err(Failure::other)?)
+}
+
 /// 1234567 as `1.2 MiB`.
 pub(super) fn bytes(count: u64) -> String {
     bytesize::ByteSize::b(count).display().iec().to_string()

@@ -19,9 +19,9 @@ use outrigger::clock::OsClock;
 use outrigger::types::{Expiry, Key, Kind, ShardId, Value};
 use serde_json::json;
 
-use super::failure::Failure;
+use super::failure::{Failure, cannot};
 use super::global::Global;
-use super::manifest::{self, MANIFEST, cannot};
+use super::manifest::{self, MANIFEST};
 use super::output::{self, Tone};
 use super::progress;
 use super::selection::Selection;
@@ -124,11 +124,7 @@ impl RepositoryOptions {
         let (clock, selection, repository) = (OsClock::shared(), Selection::of(global)?, self.open(location)?);
         let (client, scratch, began, date_began) =
             (global.client()?.build(), self.scratch(), clock.monotonic(), date());
-        let mut shards = client.copyable(selection.org()).await?.shards;
-        shards.retain(|shard| selection.has(shard));
-        if let Some(failure) = selection.not_found("to back up").filter(|_| shards.is_empty()) {
-            return Err(failure);
-        }
+        let shards = selection.to_back_up(client.copyable(selection.org()).await?.shards)?;
         let (maker, count) = (Maker::of(client.cluster().await?, selection.name()), shards.len() as u64);
         let run = BackupRun::begin(repository, maker, scratch.clone(), date_began).await?;
         let saved = futures_util::stream::iter(shards).map(async |shard| {
@@ -153,7 +149,7 @@ impl RepositoryOptions {
             let (bytes, new) = (output::bytes(bytes), output::bytes(uploaded_bytes));
             format!("{location}: {shards}, {keys}, {bytes} in {seconds:.1} s; {new} uploaded")
         };
-        Ok(output::print(&format!("{summary}\n"))?)
+        output::print_line(&summary)
     }
 
     /// Reads and checks the selected shards of `point`.
@@ -183,7 +179,7 @@ async fn save(client: &Client, run: &BackupRun, shard: &ShardId, scratch: &Path)
     // One that was dropped meanwhile has no rows to save.
     let Some(mut copy) = client.copy(shard).await? else { return Ok(()) };
     let path = ScratchCopy(scratch.join(format!("copy-{:016x}.backup", rand::random::<u64>())));
-    let failed = |error| cannot("write", &path.0, &error);
+    let failed = |error| cannot("write", &path.0, error);
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path.0).map_err(failed)?;
     while let Some(piece) = copy.next().await? {
         file.write_all(&piece).map_err(failed)?;
@@ -236,7 +232,7 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
         if json {
             let line = json!({ "history": history, "cluster": manifest.cluster, "only": manifest.only, "ended": ended,
                 "changes_until": until, "keys": keys, "bytes": bytes });
-            output::print(&format!("{line}\n"))?;
+            output::print_json(&line)?;
         } else {
             let only = manifest.only.as_ref().map_or_else(String::new, |only| format!(", {only} alone"));
             let cluster = super::escape::one_line(&format!("{}{only}", manifest.cluster)).to_string();

@@ -1,6 +1,5 @@
 //! `outrigger scrub`: shards read through now, and how it goes on.
 
-use std::io::Write as _;
 use std::time::Duration;
 
 use clap::Args;
@@ -44,7 +43,7 @@ impl Scrub {
         let mut is_begun = now.running;
         while !self.no_wait && (now.running || !is_begun) {
             if now.running && shown != Some(now.done) {
-                let _ = writeln!(std::io::stderr(), "{} of {} shards read", now.done, now.shards);
+                output::tell(&format!("{} of {} shards read\n", now.done, now.shards));
                 shown = Some(now.done);
             }
             tokio::time::sleep(POLL).await;
@@ -58,16 +57,16 @@ impl Scrub {
         } else {
             format!(
                 "{} rows ({}) read and compared; {} set right\n",
-                now.rows - before.rows.min(now.rows),
-                output::bytes(now.bytes - before.bytes.min(now.bytes)),
-                now.mended - before.mended.min(now.mended)
+                now.rows.saturating_sub(before.rows),
+                output::bytes(now.bytes.saturating_sub(before.bytes)),
+                now.mended.saturating_sub(before.mended)
             )
         };
         output::print(&text)?;
         if !self.no_wait {
             client.cluster().await?.notes.iter().for_each(|note| output::tell(&format!("note: {note}\n")));
         }
-        let failed = now.failed - before.failed.min(now.failed);
+        let failed = now.failed.saturating_sub(before.failed);
         match wrong(&now, failed) {
             Some(why) if !self.no_wait => Err(Failure::other(why)),
             _ => Ok(()),

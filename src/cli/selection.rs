@@ -14,9 +14,8 @@ pub(super) struct Selection {
 impl Selection {
     /// All; those of an org; or one, whose org is `_` where none is named.
     pub(super) fn of(global: &Global) -> Result<Self, Failure> {
-        let usage = |error: outrigger::types::InvalidInput| Failure::Usage(error.to_string());
-        let namespace = global.client.ns.as_deref().map(Namespace::parse).transpose().map_err(usage)?;
-        let org = global.client.org.as_deref().map(Org::parse).transpose().map_err(usage)?;
+        let namespace = global.client.ns.as_deref().map(Namespace::parse).transpose()?;
+        let org = global.client.org.as_deref().map(Org::parse).transpose()?;
         let org = org.or_else(|| namespace.as_ref().map(|_| Org::sentinel()));
         Ok(Self { org, namespace })
     }
@@ -34,6 +33,12 @@ impl Selection {
     pub(super) fn has(&self, shard: &ShardId) -> bool {
         self.org.as_ref().is_none_or(|org| shard.org == *org)
             && self.namespace.as_ref().is_none_or(|namespace| shard.namespace == *namespace)
+    }
+
+    /// Those of `shards` that are meant. It is a failure where some are named and none is there.
+    pub(super) fn to_back_up(&self, mut shards: Vec<ShardId>) -> Result<Vec<ShardId>, Failure> {
+        shards.retain(|shard| self.has(shard));
+        self.not_found("to back up").filter(|_| shards.is_empty()).map_or(Ok(shards), Err)
     }
 
     /// What is wrong where nothing was found.

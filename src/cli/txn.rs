@@ -59,12 +59,8 @@ impl Txn {
         let unreadable = |why: &dyn std::fmt::Display| Failure::from(client::Error::Unreadable(why.to_string()));
         let text = std::str::from_utf8(&answer).map_err(|why| unreadable(&why))?;
         let Answer { succeeded } = serde_json::from_str(text).map_err(|why| unreadable(&why))?;
-        output::print(&format!("{text}\n"))?;
-        if succeeded {
-            Ok(())
-        } else {
-            Err(Failure::Other("the conditions do not hold: `then` was not done".to_owned()))
-        }
+        output::print_line(text)?;
+        if succeeded { Ok(()) } else { Err(Failure::other("the conditions do not hold: `then` was not done")) }
     }
 }
 

@@ -28,15 +28,10 @@ fn advice(name: &str, options: &ClientOptions) -> Option<String> {
         // A script may keep there what it passes as the flag.
         "ORG" => options.org.is_none().then(|| "use --org".to_owned()),
         "NS" | "NAMESPACE" => options.ns.is_none().then(|| "use --ns".to_owned()),
-        _ => Some(key_like(name).map_or_else(
-            || {
-                format!(
-                    "there are {}, and {PREFIX}_SECTION__KEY",
-                    READ.map(|name| format!("{PREFIX}{name}")).join(", ")
-                )
-            },
-            |key| format!("did you mean {PREFIX}_{key}?"),
-        )),
+        _ => Some(match key_like(name) {
+            Some(key) => format!("did you mean {PREFIX}_{key}?"),
+            None => format!("there are {PREFIX}{}, and {PREFIX}_SECTION__KEY", READ.join(&format!(", {PREFIX}"))),
+        }),
     }
 }
 

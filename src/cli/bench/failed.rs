@@ -74,15 +74,11 @@ pub(super) struct Failed {
 impl From<client::Error> for Failed {
     fn from(error: client::Error) -> Self {
         let kind = match &error {
-            client::Error::NotReachable { .. } | client::Error::Broken { .. } | client::Error::WatchEnded { .. } => {
-                FailureKind::Connection
-            }
             client::Error::Problem(problem) => {
                 FailureKind::of_problem(problem.kind.rsplit(':').next().unwrap_or_default())
             }
-            client::Error::Unreadable(_) | client::Error::Invalid(_) | client::Error::MalformedRequest { .. } => {
-                FailureKind::Other
-            }
+            _ if error.is_unavailable() => FailureKind::Connection,
+            _ => FailureKind::Other,
         };
         Self { kind, reason: error.to_string() }
     }

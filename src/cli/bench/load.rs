@@ -152,10 +152,7 @@ impl Load {
                 Ok(found) => tally.lock().succeeded(is_read, found, started, ended),
                 Err(failed) => {
                     tally.lock().failed(failed);
-                    tokio::select! {
-                        () = tokio::time::sleep(PAUSE_AFTER_FAILURE) => {}
-                        () = self.stop.cancelled() => {}
-                    }
+                    self.stop.run_until_cancelled(tokio::time::sleep(PAUSE_AFTER_FAILURE)).await;
                 }
             }
         }

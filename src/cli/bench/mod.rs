@@ -24,11 +24,11 @@ use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use outrigger::client::{self, BATCH_BYTES_SOFT_MAX, BatchOp, Client};
 use outrigger::clock::OsClock;
-use outrigger::types::{ShardId, VALUE_BYTES_LIMIT};
+use outrigger::types::VALUE_BYTES_LIMIT;
 use tokio_util::sync::CancellationToken;
 
 use super::failure::Failure;
-use super::global::{DEFAULT_NAMESPACE, Global};
+use super::global::Global;
 use super::{output, progress};
 use connection::Target;
 use load::{Load, Values, key};
@@ -136,16 +136,14 @@ impl Bench {
         }
         let seed = self.seed.unwrap_or_else(rand::random);
         let options = &global.client;
-        let org = options.org.as_deref().unwrap_or_default();
-        let shard = ShardId::parse(org, options.ns.as_deref().unwrap_or(DEFAULT_NAMESPACE))
-            .map_err(|why| Failure::Usage(why.to_string()))?;
+        let shard = global.shard()?;
         let target = Target {
             token: global.token()?,
             builder: global.client()?.shard(shard.org.as_str(), shard.namespace.as_str())?,
             socket: global.socket().into(),
             shard,
             protocol: self.protocol,
-            quorum_reads: matches!(options.consistency, Some(super::global::Consistency::Quorum)),
+            quorum_reads: global.consistency() == Some(client::Consistency::Quorum),
         };
         let within = options.timeout.map_or(ANSWER_WITHIN, |timeout| timeout.saturating_add(client::ANSWER_SLACK));
         let mut load = Load {
@@ -167,7 +165,7 @@ impl Bench {
         let load = Arc::new(load);
 
         let (tallies, took) = self.measure(&load).await?;
-        let report = Report { bench: &self, keys: load.keys, consistency: options.consistency, seed, took, tallies };
+        let report = Report { bench: &self, keys: load.keys, consistency: global.consistency(), seed, took, tallies };
         output::print(&report.render(options.json)?)?;
         let cleaned = if self.keep { Ok(()) } else { keys.delete().await };
         match report.failure() {

@@ -4,13 +4,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use outrigger::client::Consistency;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use super::Bench;
 use super::failed::{Failed, FailureKind};
 use crate::cli::failure::Failure;
-use crate::cli::global::Consistency;
 use crate::cli::output::{self, Tone, milliseconds};
 
 /// The longest latency that is told from a longer one: past an operation's bound, in microseconds.
@@ -126,16 +126,9 @@ impl Report<'_> {
         Ok(if json { format!("{}\n", self.json(&both)) } else { self.text(&both) })
     }
 
-    fn consistency(&self) -> Option<&'static str> {
-        self.consistency.map(|consistency| match consistency {
-            Consistency::Local => "local",
-            Consistency::Quorum => "quorum",
-        })
-    }
-
     fn text(&self, both: &Histogram<u64>) -> String {
         let Bench { clients, size, protocol, .. } = *self.bench;
-        let consistency = self.consistency().unwrap_or("local reads, quorum writes");
+        let consistency = self.consistency.map_or("local reads, quorum writes", Consistency::as_str);
         let mut out = format!(
             "{} over {}, {} values, {}, {consistency}; {:.1} s, seed {}\n\n",
             output::count(u64::from(clients), "client"),
@@ -148,10 +141,7 @@ impl Report<'_> {
         let row = |name: &str, side: &Histogram<u64>| {
             let mut cells =
                 vec![name.to_owned(), side.len().to_string(), format!("{:.0}", per_second(side.len(), self.took))];
-            let [p50, p99, p999, max] = latencies(side);
-            cells.extend(
-                [p50, p99, p999, max].map(|us| us.map_or_else(|| "-".to_owned(), |us| milliseconds(us as f64))),
-            );
+            cells.extend(latencies(side).map(|us| us.map_or_else(|| "-".to_owned(), |us| milliseconds(us as f64))));
             (cells, Tone::Plain)
         };
         let rows = [row("reads", &self.tallies.reads), row("writes", &self.tallies.writes), row("both", both)];
@@ -180,8 +170,8 @@ impl Report<'_> {
         let firsts: Map<String, Value> = firsts.collect();
         let Bench { clients, size, reads, protocol, .. } = *self.bench;
         json!({
-            "protocol": protocol.as_str(), "consistency": self.consistency(), "clients": clients, "size_bytes": size,
-            "reads_share": reads, "keys": self.keys, "seed": self.seed, "seconds": self.took.as_secs_f64(),
+            "protocol": protocol.as_str(), "consistency": self.consistency.map(Consistency::as_str), "clients": clients,
+            "size_bytes": size, "reads_share": reads, "keys": self.keys, "seed": self.seed, "seconds": self.took.as_secs_f64(),
             "reads": side(&self.tallies.reads), "writes": side(&self.tallies.writes), "both": side(both),
             "found_nothing": self.tallies.found_nothing, "failed": self.tallies.failures(), "errors": errors,
             "first_errors": firsts,

@@ -38,7 +38,7 @@ impl Resp {
     pub(super) fn new(socket: &Path, shard: &ShardId, token: Option<Token>, quorum_reads: bool) -> Self {
         Self {
             socket: socket.to_owned(),
-            shard: format!("{}/{}", shard.org, shard.namespace),
+            shard: shard.to_string(),
             token,
             reads: if quorum_reads { "READWRITE" } else { "READONLY" },
             stream: None,
@@ -94,13 +94,10 @@ impl Resp {
             let token = self.token.clone();
             let password = token.as_ref().map_or("-", Token::reveal);
             for request in [&[b"AUTH", shard.as_bytes(), password.as_bytes()] as &[&[u8]], &[reads]] {
-                match self.round_trip(request).await? {
-                    Reply::Simple => {}
-                    other => {
-                        let failed = self.unexpected(other);
-                        self.close();
-                        return Err(failed);
-                    }
+                let reply = self.round_trip(request).await?;
+                if reply != Reply::Simple {
+                    self.close();
+                    return Err(self.unexpected(reply));
                 }
             }
         }

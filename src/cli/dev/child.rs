@@ -21,8 +21,9 @@ const STOP_WITHIN: Duration = Duration::from_secs(25);
 const TAIL_BYTES_MAX: u64 = 16 * 1024;
 const TAIL_LINES_MAX: usize = 15;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Order {
+    #[default]
     Run,
     Stop,
     Kill,
@@ -40,30 +41,22 @@ pub(super) struct ChildExit {
 impl ChildExit {
     pub(super) fn how(&self) -> String {
         use std::os::unix::process::ExitStatusExt as _;
-        let pid = self.pid.map_or_else(String::new, |pid| format!(" (pid {pid})"));
-        match &self.status {
-            Err(error) => format!("{pid} is lost: {error}").trim_start().to_owned(),
-            Ok(status) => match (status.code(), status.signal()) {
-                (Some(code), _) => format!("{pid} ended with status {code}").trim_start().to_owned(),
-                (None, Some(signal)) => format!("{pid} was killed by signal {signal}").trim_start().to_owned(),
-                (None, None) => format!("{pid} ended").trim_start().to_owned(),
-            },
+        let pid = self.pid.map_or_else(String::new, |pid| format!("(pid {pid}) "));
+        match self.status.as_ref().map(|status| (status.code(), status.signal())) {
+            Err(error) => format!("{pid}is lost: {error}"),
+            Ok((Some(code), _)) => format!("{pid}ended with status {code}"),
+            Ok((None, Some(signal))) => format!("{pid}was killed by signal {signal}"),
+            Ok((None, None)) => format!("{pid}ended"),
         }
     }
 }
 
 /// The nodes that run. Dropping it kills them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Children {
     order: watch::Sender<Order>,
     tasks: JoinSet<ChildExit>,
     pids: Vec<(usize, Option<u32>)>,
-}
-
-impl Default for Children {
-    fn default() -> Self {
-        Self { order: watch::Sender::new(Order::Run), tasks: JoinSet::new(), pids: Vec::new() }
-    }
 }
 
 impl Children {

@@ -19,7 +19,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::failure::Failure;
+use crate::cli::failure::{Failure, cannot};
 
 /// The most nodes, named `a` to `p`.
 pub(super) const NODES_MAX: i64 = 16;
@@ -66,8 +66,8 @@ struct Ports {
 /// Makes or finds the cluster in `dir`; with `fresh`, an empty one.
 pub(super) fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) -> Result<Layout, Failure> {
     let made = !dir.exists();
-    fs::create_dir_all(dir).map_err(|error| failed("create", dir, &error))?;
-    let dir = fs::canonicalize(dir).map_err(|error| failed("find", dir, &error))?;
+    fs::create_dir_all(dir).map_err(|error| cannot("create", dir, error))?;
+    let dir = fs::canonicalize(dir).map_err(|error| cannot("find", dir, error))?;
     let roster_file = dir.join("dev.toml");
     if !roster_file.exists() && !made && !is_ours(&dir)? {
         return Err(Failure::Other(format!(
@@ -107,7 +107,7 @@ pub(super) fn open(dir: &Path, nodes: Option<u8>, fresh: bool, program: &str) ->
 
 /// True for an empty directory, or one that an interrupted `dev` left behind.
 fn is_ours(dir: &Path) -> Result<bool, Failure> {
-    let mut entries = fs::read_dir(dir).map_err(|error| failed("read", dir, &error))?;
+    let mut entries = fs::read_dir(dir).map_err(|error| cannot("read", dir, error))?;
     Ok(entries.all(|entry| {
         entry.is_ok_and(|entry| {
             ["dev.lock", "dev.toml.new", "cluster.key"].iter().any(|name| entry.file_name() == *name)
@@ -118,7 +118,7 @@ fn is_ours(dir: &Path) -> Result<bool, Failure> {
 fn lock(dir: &Path) -> Result<File, Failure> {
     let path = dir.join("dev.lock");
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
-    let mut file = opened.map_err(|error| failed("open", &path, &error))?;
+    let mut file = opened.map_err(|error| cannot("open", &path, error))?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         let mut holder = String::new();
         let _ = file.take(32).read_to_string(&mut holder);
@@ -129,7 +129,7 @@ fn lock(dir: &Path) -> Result<File, Failure> {
         )));
     }
     let written = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
-    written.map_err(|error| failed("write", &path, &error))?;
+    written.map_err(|error| cannot("write", &path, error))?;
     Ok(file)
 }
 
@@ -137,7 +137,7 @@ fn read_roster(path: &Path) -> Result<Option<Roster>, Failure> {
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed("read", path, &error)),
+        Err(error) => return Err(cannot("read", path, error)),
     };
     let unreadable = |why: &str| {
         Failure::Other(format!("{} is damaged ({why}); delete the directory to begin anew", path.display()))
@@ -159,14 +159,14 @@ fn found(dir: &Path, count: u8) -> Result<Roster, Failure> {
     SystemRandom::new().fill(&mut secret).map_err(|_| Failure::Other("the system gave no random bytes".to_owned()))?;
     let text: String = secret.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]).collect();
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&key);
-    file.and_then(|file| write_durably(file, &text)).map_err(|error| failed("write", &key, &error))?;
+    file.and_then(|file| write_durably(file, &text)).map_err(|error| cannot("write", &key, error))?;
 
     let roster = Roster { node: free_ports(usize::from(count)).map_err(Failure::other)? };
     let body = toml::to_string(&roster).map_err(Failure::other)?;
     let head = "# The nodes of an `outrigger dev` cluster and the ports that they keep.\n\n";
     let (new, path) = (dir.join("dev.toml.new"), dir.join("dev.toml"));
     let named = disk::replace_file(&path, &new, format!("{head}{body}").as_bytes());
-    named.map_err(|error| failed("write", &path, &error))?;
+    named.map_err(|error| cannot("write", &path, error))?;
     Ok(roster)
 }
 
@@ -211,7 +211,7 @@ fn free_ports(count: usize) -> io::Result<Vec<Ports>> {
 /// Writes a node's configuration, by the same checks that the node will make.
 fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePlace, Failure> {
     let home = dir.join(&ports.name);
-    fs::create_dir_all(&home).map_err(|error| failed("create", &home, &error))?;
+    fs::create_dir_all(&home).map_err(|error| cannot("create", &home, error))?;
     let place = NodePlace {
         name: ports.name.clone(),
         admin: ports.admin,
@@ -238,11 +238,11 @@ fn place(dir: &Path, roster: &Roster, ports: &Ports) -> Result<NodePlace, Failur
     })?;
     let head = "# Written by `outrigger dev` each time it starts; changes made here are lost.\n\n";
     fs::write(&place.config, format!("{head}{}", config.to_toml()))
-        .map_err(|error| failed("write", &place.config, &error))?;
+        .map_err(|error| cannot("write", &place.config, error))?;
     Ok(place)
 }
 
-fn utf8(path: &Path) -> Result<String, Failure> {
+pub(super) fn utf8(path: &Path) -> Result<String, Failure> {
     path.to_str().map(str::to_owned).ok_or_else(|| Failure::Other(format!("the path {path:?} is not UTF-8")))
 }
 
@@ -258,13 +258,9 @@ fn remove(path: &Path) -> Result<(), Failure> {
         Err(error) => Err(error),
     };
     match removed {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("delete", path, &error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(cannot("delete", path, error)),
         _ => Ok(()),
     }
-}
-
-fn failed(tried: &str, path: &Path, error: &io::Error) -> Failure {
-    Failure::Other(format!("cannot {tried} {}: {error}", path.display()))
 }
 
 #[cfg(test)]

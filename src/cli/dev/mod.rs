@@ -16,13 +16,14 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger::client::{Client, Health};
+use rustix::process::Signal;
 use tokio::net::UnixStream;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::failure::Failure;
 use super::logging;
 use super::output::{self, Tone, shell_word};
 use super::progress;
+use super::signals::Signals;
 use child::{ChildExit, Children};
 use layout::{Layout, NODES_MAX, NodePlace};
 
@@ -60,12 +61,12 @@ pub(super) struct Dev {
 
 impl Dev {
     pub(super) async fn run(self, log: &logging::Options) -> Result<(), Failure> {
-        let mut stop = StopSignals::new()?;
+        let mut stop = Signals::of(&[Signal::INT, Signal::TERM, Signal::HUP])?;
         let layout = layout::open(&self.dir, self.nodes, self.fresh, &program()?)?;
         let mut children = Children::default();
         let outcome = tokio::select! {
             ready = start(&layout, &mut children, log) => ready,
-            () = stop.next() => Err(Failure::Other("stopped before the nodes were ready".to_owned())),
+            _ = stop.next() => Err(Failure::Other("stopped before the nodes were ready".to_owned())),
         };
         let outcome = match outcome {
             Ok(()) => attend(&layout, &mut children, &mut stop).await,
@@ -73,11 +74,11 @@ impl Dev {
         };
         tokio::select! {
             () = children.stop() => {}
-            () = stop.next() => children.kill().await,
+            _ = stop.next() => children.kill().await,
         }
         for place in &layout.nodes {
-            if let Some(who) = who_listens(place).await {
-                output::complain(&format!("{} was started by hand and still runs{}", place.name, who.how_to_stop()));
+            if let Some(how_to_stop) = who_listens(place).await {
+                output::complain(&format!("{} was started by hand and still runs{how_to_stop}", place.name));
             }
         }
         outcome
@@ -87,11 +88,10 @@ impl Dev {
 /// Starts every node and returns once all of them serve and see each other.
 async fn start(layout: &Layout, children: &mut Children, log: &logging::Options) -> Result<(), Failure> {
     for place in &layout.nodes {
-        if let Some(who) = who_listens(place).await {
+        if let Some(how_to_stop) = who_listens(place).await {
+            let at = place.socket.display();
             return Err(Failure::Other(format!(
-                "a node already answers at {}: this cluster is running{}",
-                place.socket.display(),
-                who.how_to_stop()
+                "a node already answers at {at}: this cluster is running{how_to_stop}"
             )));
         }
     }
@@ -157,11 +157,11 @@ async fn waits_for(client: &Client) -> Option<String> {
 }
 
 /// Shows what there is, then says so whenever a node ends, until told to stop.
-async fn attend(layout: &Layout, children: &mut Children, stop: &mut StopSignals) -> Result<(), Failure> {
+async fn attend(layout: &Layout, children: &mut Children, stop: &mut Signals) -> Result<(), Failure> {
     output::print(&introduction(layout, children, output::colours()))?;
     loop {
         tokio::select! {
-            () = stop.next() => return Ok(()),
+            _ = stop.next() => return Ok(()),
             ended = children.next_ended() => {
                 if let Some(place) = layout.nodes.get(ended.index) {
                     let note = format!("{} {}; start it again: {}\n", place.name, ended.how(), layout.start_command(place));
@@ -173,22 +173,12 @@ async fn attend(layout: &Layout, children: &mut Children, stop: &mut StopSignals
 }
 
 fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
-    let rows: Vec<_> = layout
-        .nodes
-        .iter()
-        .enumerate()
-        .map(|(index, place)| {
-            let pid = children.pid(index).map_or_else(|| "-".to_owned(), |pid| pid.to_string());
-            let cells = vec![
-                place.name.clone(),
-                pid,
-                place.socket.display().to_string(),
-                format!("http://{}/", place.admin),
-                format!("redis://{}", place.tcp),
-            ];
-            (cells, Tone::Plain)
-        })
-        .collect();
+    let row = |(index, place): (usize, &NodePlace)| {
+        let pid = children.pid(index).map_or_else(|| "-".to_owned(), |pid| pid.to_string());
+        let (admin, redis) = (format!("http://{}/", place.admin), format!("redis://{}", place.tcp));
+        (vec![place.name.clone(), pid, place.socket.display().to_string(), admin, redis], Tone::Plain)
+    };
+    let rows: Vec<_> = layout.nodes.iter().enumerate().map(row).collect();
     let mut text = output::table(&["NODE", ">PID", "SOCKET", "ADMIN", "REDIS"], &rows, colours);
     let mut suggest = |comment: String, command: String| {
         text += &format!("\n{}\n{command}\n", output::paint(&format!("# {comment}"), Tone::Good, colours));
@@ -214,45 +204,17 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
     text + "\nCtrl-C stops all nodes.\n"
 }
 
-/// A process that answers at a node's socket.
-struct Listener {
-    pid: Option<i32>,
-}
-
-impl Listener {
-    fn how_to_stop(&self) -> String {
-        self.pid.map_or_else(String::new, |pid| format!("; to stop it: kill {pid}"))
-    }
-}
-
-async fn who_listens(place: &NodePlace) -> Option<Listener> {
+/// Where a process answers at a node's socket: what to add on how to stop it.
+async fn who_listens(place: &NodePlace) -> Option<String> {
     let stream = UnixStream::connect(&place.socket).await.ok()?;
-    Some(Listener { pid: stream.peer_cred().ok().and_then(|peer| peer.pid()) })
+    let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+    Some(pid.map_or_else(String::new, |pid| format!("; to stop it: kill {pid}")))
 }
 
 /// The program that runs, by a path that works from anywhere.
 fn program() -> Result<String, Failure> {
     let path = std::env::current_exe().map_err(|error| Failure::Other(format!("cannot find this program: {error}")))?;
-    path.into_os_string().into_string().map_err(|path| Failure::Other(format!("the path {path:?} is not UTF-8")))
-}
-
-/// Ctrl-C, SIGTERM, or the terminal's end.
-struct StopSignals([Signal; 3]);
-
-impl StopSignals {
-    fn new() -> Result<Self, Failure> {
-        let listen = |kind| signal(kind).map_err(Failure::other);
-        Ok(Self([listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?, listen(SignalKind::hangup())?]))
-    }
-
-    async fn next(&mut self) {
-        let [interrupt, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
-    }
+    layout::utf8(&path)
 }
 
 impl Layout {

@@ -39,11 +39,8 @@ impl LockedCommand {
             Failure::Command(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
         })?;
         let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        Ok(Self {
-            child,
-            patience: None,
-            group: group.ok_or_else(|| Failure::Other("the command has no process id".to_owned()))?,
-        })
+        let group = group.ok_or_else(|| Failure::other("the command has no process id"))?;
+        Ok(Self { child, group, patience: None })
     }
 
     pub(super) fn group(&self) -> Pid {

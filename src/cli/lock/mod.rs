@@ -1,7 +1,6 @@
 //! `lock`: a command that runs while a lock is held.
 
 mod job;
-mod signals;
 pub(crate) mod watchdog;
 
 use std::os::unix::process::ExitStatusExt as _;
@@ -13,10 +12,10 @@ use outrigger::client::{Client, Lock as Held};
 use rustix::process::{Signal, getpid, kill_process};
 
 use self::job::LockedCommand;
-use self::signals::Signals;
 use self::watchdog::Watchdog;
 use super::failure::Failure;
 use super::output;
+use super::signals::{self, Signals};
 
 /// How long before the lock could be another's a command is killed that has not ended by itself.
 const KILL_BEFORE: Duration = Duration::from_millis(50);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::cli::output;
+use crate::cli::{output, signals};
 
 /// Without the program's own, so that `pkill outrigger` spares it.
 const NAME: &str = "lock-watchdog";
@@ -66,7 +66,7 @@ pub(crate) fn is_this_process() -> bool {
 /// All that such a process does.
 pub(crate) fn run() {
     // Service managers signal all processes of a unit at once.
-    super::signals::withstand();
+    signals::withstand();
     let _ = std::fs::write("/proc/self/comm", NAME);
     let (sender, lines) = mpsc::sync_channel(1);
     std::thread::spawn(move || {

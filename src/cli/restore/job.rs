@@ -50,9 +50,6 @@ impl Patience {
     }
 }
 
-/// Why a round left rows undone.
-struct Undone(client::Error);
-
 impl RestoreJob {
     pub(super) fn client(&self, shard: &ShardId) -> Result<Client, Failure> {
         Ok(self.builder.clone().shard(shard.org.as_str(), shard.namespace.as_str())?.build())
@@ -95,7 +92,7 @@ impl RestoreJob {
         let mut patience = self.patience();
         while !rows.is_empty() {
             let before = rows.len();
-            let Err(Undone(error)) = self.round(client, rows).await else { continue };
+            let Err(error) = self.round(client, rows).await else { continue };
             if is_about_a_row(&error) {
                 return Ok(Some(error));
             }
@@ -109,9 +106,9 @@ impl RestoreJob {
 
     /// Reads what is there and writes what is to be; takes the rows that are done away. An error is the first of those
     /// that left some.
-    async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), Undone> {
+    async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), client::Error> {
         let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
-        let found = client.batch_typed(&gets, &[]).await.map_err(Undone)?;
+        let found = client.batch_typed(&gets, &[]).await?;
         let (mut left, mut writes, mut first) = (Vec::new(), Vec::new(), Ok(()));
         for (row, found) in std::mem::take(rows).into_iter().zip(found) {
             match value_of(client, &row.key, found).await {
@@ -126,7 +123,7 @@ impl RestoreJob {
                 }
                 Ok(_) => writes.push(row),
                 Err(error) => {
-                    first = first.and(Err(Undone(error)));
+                    first = first.and(Err(error));
                     left.push(row);
                 }
             }
@@ -142,7 +139,7 @@ impl RestoreJob {
                 Ok(PutResult::Mismatch) => left.push(row),
                 Err(error) => {
                     row.tried |= may_have_happened(&error);
-                    first = first.and(Err(Undone(error)));
+                    first = first.and(Err(error));
                     left.push(row);
                 }
             }

@@ -278,23 +278,14 @@ impl Restore {
         let ended = progress::show(line, self.write_all(global, read, &counts)).await;
         let took = stopwatch.now().monotonic;
         let summary = summary((shards, rows, moment), &counts, took, ended.is_ok(), global.client.json);
-        match ended {
-            Ok(()) => {
-                output::print(&summary)?;
-                counts.check_complete()
-            }
-            Err(failure) => {
-                // The figures matter most where not all is done.
-                if global.client.json {
-                    output::print(&summary)?;
-                }
-                let [written, unchanged, kept] = counts.figures();
-                let so_far = format!(
-                    "of {rows} rows {written} were written, {unchanged} were there, {kept} kept; run it again to go on"
-                );
-                Err(failure.map(|message| format!("{message}; {so_far}")))
-            }
+        // The figures matter most where not all is done.
+        if ended.is_ok() || global.client.json {
+            output::print(&summary)?;
         }
+        let [written, unchanged, kept] = counts.figures();
+        let so_far = format!("; of {rows} rows {written} were written, {unchanged} were there, {kept} kept");
+        ended.map_err(|failure| failure.with(&so_far).with("; run it again to go on"))?;
+        counts.check_complete()
     }
 
     /// Compares every file of the backup with the manifest.

@@ -16,7 +16,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 use tokio::sync::mpsc;
 
 use super::{Chunk, Counts, LargeRow, Row};
-use crate::cli::failure::Failure;
+use crate::cli::failure::{Failure, cannot};
 use crate::cli::manifest::{self, Entry};
 
 /// Rows in one chunk.
@@ -27,20 +27,20 @@ const CHUNK_BYTES_SOFT_MAX: usize = 1024 * 1024;
 /// Sends the rows of one shard's file; ends early where nobody takes them.
 pub(super) fn of_file(dir: &Path, entry: &Entry, chunks: &mpsc::Sender<Chunk>, counts: &Counts) -> Result<(), Failure> {
     let path = entry.path(dir);
-    let failed = |why: &dyn std::fmt::Display| Failure::Other(format!("cannot read {}: {why}", path.display()));
-    let file = manifest::open(&path).map_err(|error| failed(&error))?;
-    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(|error| failed(&error))?;
-    let mut stored = statement.query([]).map_err(|error| failed(&error))?;
+    let failed = |why: rusqlite::Error| cannot("read", &path, why);
+    let file = manifest::open(&path).map_err(failed)?;
+    let mut statement = manifest::rows(&file).and_then(|sql| file.prepare(&sql)).map_err(failed)?;
+    let mut stored = statement.query([]).map_err(failed)?;
     // A connection of its own, as jobs read pages while this one goes on.
-    let pages = Arc::new(Mutex::new(manifest::open(&path).map_err(|error| failed(&error))?));
+    let pages = Arc::new(Mutex::new(manifest::open(&path).map_err(failed)?));
     let tree = |head| {
         let (pages, path) = (Arc::clone(&pages), path.clone());
         let unread = move |why| BackupError::Failed(format!("cannot read {}: {why}", path.display()));
         SavedTree::new(head, move |key| page_in(&pages.lock(), key).map_err(&unread))
     };
     let mut chunker = Chunker::new(entry.shard(), &tree, chunks, counts);
-    while let Some(row) = stored.next().map_err(|error| failed(&error))? {
-        let column = |number: usize| row.get_ref(number).map_err(|error| failed(&error));
+    while let Some(row) = stored.next().map_err(failed)? {
+        let column = |number: usize| row.get_ref(number).map_err(failed);
         let key = match column(0)? {
             ValueRef::Text(bytes) => String::from_utf8(bytes.to_vec()).map_err(|why| format!("{why}")),
             other => Err(format!("it is no text but {}", other.data_type())),

@@ -1,4 +1,4 @@
-//! The signals that are meant for the command under a lock.
+//! Signals that this process catches: to stop in order, or because they are meant for the command under a lock.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -6,7 +6,7 @@ use std::task::Poll;
 use rustix::process::{Signal, getpid};
 use tokio::signal::unix::{self, SignalKind};
 
-use crate::cli::failure::Failure;
+use super::failure::Failure;
 
 /// What users, terminals and service managers send.
 const CAUGHT: [Signal; 12] = [
@@ -24,22 +24,26 @@ const CAUGHT: [Signal; 12] = [
     Signal::CONT,
 ];
 
-pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Catches them before `start` starts the command, so that none ends this process alone. Those that this process ignores, as
+    pub(crate) fn of(signals: &[Signal]) -> Result<Self, Failure> {
+        signals.iter().copied().map(catch).collect::<Result<_, _>>().map(Self).map_err(Failure::other)
+    }
+
+    /// Catches [`CAUGHT`] before `start` starts the command, so that none ends this process alone. Those that this process ignores, as
     /// under `nohup`, are caught only afterwards: the command is to inherit that.
     pub(super) fn around<T>(start: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Self), Failure> {
         let mask = ignored_mask().unwrap_or(0);
         let (ignored, fatal): (Vec<_>, _) =
             CAUGHT.into_iter().partition(|signal| mask & (1 << (signal.as_raw() - 1)) != 0);
-        let mut caught = fatal.into_iter().map(catch).collect::<Result<Vec<_>, _>>().map_err(Failure::other)?;
+        let mut caught = Self::of(&fatal)?;
         let started = start()?;
-        caught.extend(ignored.into_iter().flat_map(catch));
-        Ok((started, Self(caught)))
+        caught.0.extend(ignored.into_iter().flat_map(catch));
+        Ok((started, caught))
     }
 
-    pub(super) async fn next(&mut self) -> Signal {
+    pub(crate) async fn next(&mut self) -> Signal {
         poll_fn(|context| {
             let came =
                 self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
