@@ -25,15 +25,6 @@ enum OneOrMany<T> {
     Many(Vec<T>),
 }
 
-impl<T> OneOrMany<T> {
-    fn into_vec(self) -> Vec<T> {
-        match self {
-            Self::One(one) => vec![one],
-            Self::Many(many) => many,
-        }
-    }
-}
-
 /// A whole number. Also one that is written as `1000.0`, as Helm writes all numbers.
 #[derive(Deserialize)]
 #[serde(try_from = "toml::Value")]
@@ -97,14 +88,7 @@ fn each<R: DeserializeOwned, T>(
     let tables: &[Table] = match &placed.raw {
         Raw::Tables(tables) if tables.len() <= max => tables,
         Raw::List(texts) if texts.is_empty() => &[],
-        raw => {
-            return Err(ConfigError::Invalid {
-                key: key.to_owned(),
-                origin: placed.origin.clone(),
-                got: raw.shown(),
-                want: format!("a list of at most {max} tables, as in config/outrigger.toml"),
-            });
-        }
+        _ => return Err(layers.wrong(key, &format!("a list of at most {max} tables, as in config/outrigger.toml"))),
     };
     let read = |(place, table): (usize, &Table)| {
         let strict = table.clone().try_into().map_err(|why: toml::de::Error| why.message().to_owned());
@@ -151,13 +135,18 @@ fn rule(table: RuleTable) -> Result<Rule, String> {
     }
 }
 
-fn ids(name: &str, ids: Option<OneOrMany<WholeNumber>>) -> Result<Vec<u32>, String> {
-    let Some(ids) = ids.map(OneOrMany::into_vec) else { return Ok(Vec::new()) };
-    // An empty list would mean no condition, where its author meant nobody.
-    if ids.is_empty() || ids.len() > RULE_ITEMS_MAX {
-        return Err(format!("{name}: want 1 to {RULE_ITEMS_MAX} numbers"));
+fn items<T>(name: &str, given: Option<OneOrMany<T>>, what: &str) -> Result<Vec<T>, String> {
+    match given {
+        None => Ok(Vec::new()),
+        Some(OneOrMany::One(one)) => Ok(vec![one]),
+        // An empty list would mean no condition, where its author meant nobody.
+        Some(OneOrMany::Many(many)) if (1..=RULE_ITEMS_MAX).contains(&many.len()) => Ok(many),
+        Some(_) => Err(format!("{name}: want 1 to {RULE_ITEMS_MAX} {what}")),
     }
-    Ok(ids.into_iter().map(|WholeNumber(id)| id).collect())
+}
+
+fn ids(name: &str, ids: Option<OneOrMany<WholeNumber>>) -> Result<Vec<u32>, String> {
+    Ok(items(name, ids, "numbers")?.into_iter().map(|WholeNumber(id)| id).collect())
 }
 
 fn patterns(
@@ -165,10 +154,7 @@ fn patterns(
     texts: Option<OneOrMany<String>>,
     parse: fn(&str) -> Option<Pattern>,
 ) -> Result<Vec<Pattern>, String> {
-    let Some(texts) = texts.map(OneOrMany::into_vec) else { return Ok(Vec::new()) };
-    if texts.is_empty() || texts.len() > RULE_ITEMS_MAX {
-        return Err(format!("{name}: want 1 to {RULE_ITEMS_MAX} names"));
-    }
+    let texts = items(name, texts, "names")?;
     // As a template leaves it whose variable is not set. It would open the org that all share.
     if texts.iter().any(String::is_empty) {
         return Err(format!("{name}: a name is empty; the shared org is called _"));

@@ -1,7 +1,6 @@
 //! Raw values by key, each with where it stands, the later layer over the earlier.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::io::Read as _;
 use std::path::Path;
 
@@ -213,6 +212,55 @@ impl Layers {
         self.0.get(path)
     }
 
+    pub(super) fn wrong(&self, path: &str, want: &str) -> ConfigError {
+        let placed = self.get(path);
+        ConfigError::Invalid {
+            key: path.to_owned(),
+            origin: placed.map_or_else(|| "configuration".to_owned(), |placed| placed.origin.clone()),
+            got: placed.map_or_else(|| "nothing".to_owned(), |placed| placed.raw.shown()),
+            want: want.to_owned(),
+        }
+    }
+
+    pub(super) fn parsed<T>(
+        &self,
+        path: &str,
+        default: &str,
+        want: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<T, ConfigError> {
+        let parsed = match self.get(path) {
+            None => parse(default),
+            Some(Placed { raw: Raw::Text(text), .. }) => parse(text),
+            Some(_) => None,
+        };
+        parsed.ok_or_else(|| self.wrong(path, want))
+    }
+
+    /// None where it is empty, as it is by default.
+    pub(super) fn optional<T>(
+        &self,
+        path: &str,
+        want: &str,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, ConfigError> {
+        self.parsed(path, "", want, |text| if text.is_empty() { Some(None) } else { parse(text).map(Some) })
+    }
+
+    /// A number or a truth value, in quotes or not.
+    pub(super) fn scalar<T: std::str::FromStr>(&self, path: &str, default: T, want: &str) -> Result<T, ConfigError> {
+        let parsed = match self.get(path).map(|placed| &placed.raw) {
+            None => Some(default),
+            Some(Raw::Text(text) | Raw::Other(text)) => text.parse().ok(),
+            Some(Raw::List(_) | Raw::Tables(_)) => None,
+        };
+        parsed.ok_or_else(|| self.wrong(path, want))
+    }
+
+    pub(super) fn switch(&self, path: &str) -> Result<bool, ConfigError> {
+        self.scalar(path, false, "true or false")
+    }
+
     pub(super) fn add_file(&mut self, path: &Path) -> Result<(), ConfigError> {
         let name = path.display().to_string().escape_debug().to_string();
         let text = read_bounded(path).map_err(|reason| ConfigError::Unreadable { path: name.clone(), reason })?;
@@ -301,26 +349,17 @@ fn split_list(value: &str) -> Vec<String> {
 }
 
 fn unknown(path: &str, origin: &str) -> ConfigError {
-    let mut hint = String::new();
-    if let Some(near) = KEYS.iter().map(|key| key.path).min_by_key(|known| distance(path, known))
-        && distance(path, near) <= 3
-    {
-        let _ = write!(hint, "; did you mean {near}?");
-    } else {
-        let (section, _) = path.split_once('.').unwrap_or((path, ""));
-        let known: Vec<_> = KEYS
-            .iter()
-            .filter(|key| key.path.split_once('.').is_some_and(|(of, _)| of == section))
-            .map(|key| key.path)
-            .collect();
-        if known.is_empty() {
-            hint.push_str(
-                "; the sections are node, socket, access, limits, peer, cluster, admin, store, timeouts, traces, backup",
-            );
-        } else {
-            let _ = write!(hint, "; that section has {}", known.join(", "));
+    let paths = KEYS.iter().map(|key| key.path);
+    let (section, _) = path.split_once('.').unwrap_or((path, ""));
+    let known: Vec<_> = paths.clone().filter(|key| key.split_once('.').is_some_and(|(of, _)| of == section)).collect();
+    let hint = match paths.min_by_key(|known| distance(path, known)) {
+        Some(near) if distance(path, near) <= 3 => format!("; did you mean {near}?"),
+        _ if known.is_empty() => {
+            "; the sections are node, socket, access, limits, peer, cluster, admin, store, timeouts, traces, backup"
+                .to_owned()
         }
-    }
+        _ => format!("; that section has {}", known.join(", ")),
+    };
     let key = path.chars().take(GOT_CHARS_MAX).collect::<String>().escape_debug().to_string();
     ConfigError::UnknownKey { key, origin: origin.to_owned(), hint }
 }

@@ -4,17 +4,13 @@
 
 use super::ConfigError;
 use super::layers::{Environment, Layers};
-use super::validate::Fields;
 use crate::traces::{CollectorUrl, MILLION, TraceSettings};
 
 const SERVICE_NAME_BYTES_MAX: usize = 255;
 
 pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Option<TraceSettings>, ConfigError> {
-    let fields = Fields(layers);
     let want = "the http:// URL of an OTLP/HTTP collector, as in \"http://localhost:4318\"; https is not supported";
-    let named = fields.parsed("traces.endpoint", "", want, |text| {
-        if text.is_empty() { Some(None) } else { CollectorUrl::parse(text).map(Some) }
-    })?;
+    let named = layers.optional("traces.endpoint", want, CollectorUrl::parse)?;
     let collector = named.or_else(|| match environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
         Some(url) => CollectorUrl::parse(url),
         None => CollectorUrl::below(environment.get("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or("http://localhost:4318")),
@@ -24,15 +20,15 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
     let usual = environment.get("OTEL_SERVICE_NAME").filter(fits).unwrap_or("outrigger");
     let want = format!("1 to {SERVICE_NAME_BYTES_MAX} bytes");
     let service_name =
-        fields.parsed("traces.service_name", usual, &want, |name| fits(&name).then(|| name.to_owned()))?;
+        layers.parsed("traces.service_name", usual, &want, |name| fits(&name).then(|| name.to_owned()))?;
 
     let want = "a number from 0 to 1, as in 0.01";
-    let ratio = fields.scalar("traces.ratio", 0.01_f64, want)?;
+    let ratio = layers.scalar("traces.ratio", 0.01_f64, want)?;
     if !(0.0..=1.0).contains(&ratio) {
-        return Err(fields.wrong("traces.ratio", want.to_owned()));
+        return Err(layers.wrong("traces.ratio", want));
     }
     let per_million = (ratio * f64::from(MILLION)).round() as u32;
-    Ok(fields.switch("traces.enabled")?.then_some(TraceSettings { collector, service_name, per_million }))
+    Ok(layers.switch("traces.enabled")?.then_some(TraceSettings { collector, service_name, per_million }))
 }
 
 #[cfg(test)]

@@ -29,43 +29,38 @@ const CACHE_BYTES_LIMIT: usize = 64 << 30;
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
 pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, ConfigError> {
-    let fields = Fields(layers);
+    let want = "1 to 128 of A-Z a-z 0-9 . _ @ -, a letter or digit first";
     let node = NodeConfig {
-        name: fields.parsed(
-            "node.name",
-            "node",
-            "1 to 128 of A-Z a-z 0-9 . _ @ -, a letter or digit first",
-            |text| NodeId::parse(text).ok(),
-        )?,
-        data_dir: fields.path("node.data_dir", "./outrigger-data")?,
+        name: layers.parsed("node.name", "node", want, |text| NodeId::parse(text).ok())?,
+        data_dir: layers.path("node.data_dir", "./outrigger-data")?,
     };
-    let seeds = seeds(&fields)?;
+    let seeds = seeds(layers)?;
     let has_seeds = !seeds.is_empty();
-    let cluster = cluster(&fields, &node.name, has_seeds)?;
+    let cluster = cluster(layers, &node.name, has_seeds)?;
     Ok(Config {
-        peer: peer(&fields, pod_ip, seeds, cluster.voters.len() == 1 && !has_seeds)?,
-        socket: socket(&fields)?,
+        peer: peer(layers, pod_ip, seeds, cluster.voters.len() == 1 && !has_seeds)?,
+        socket: socket(layers)?,
         access: super::access::rules(layers)?,
         limits: super::access::limits(layers)?,
-        admin: AdminConfig { listen: fields.listen("admin.listen", "127.0.0.1:9464")? },
+        admin: AdminConfig { listen: layers.listen("admin.listen", "127.0.0.1:9464")? },
         store: StoreConfig {
-            idle_evict_after: fields.duration("store.idle_evict_after", "10m", MILLISECOND..=YEAR)?,
-            cache_size: fields.size("store.cache_size", "32MiB", CACHE_BYTES_LIMIT)?,
-            unused_drop_after: fields.duration("store.unused_drop_after", "1h", SECOND..=YEAR)?,
-            tombstone_grace: fields.duration("store.tombstone_grace", "1h", 100 * MILLISECOND..=YEAR)?,
-            scrub_every: fields.duration("store.scrub_every", "7d", Duration::ZERO..=YEAR)?,
-            scrub_rate: fields.size("store.scrub_rate", "4MiB", SCRUB_RATE_MAX)?,
-            durability: fields.parsed("store.durability", "fsync", "\"fsync\" or \"os\"", |text| match text {
+            idle_evict_after: layers.duration("store.idle_evict_after", "10m", MILLISECOND..=YEAR)?,
+            cache_size: layers.size("store.cache_size", "32MiB", CACHE_BYTES_LIMIT)?,
+            unused_drop_after: layers.duration("store.unused_drop_after", "1h", SECOND..=YEAR)?,
+            tombstone_grace: layers.duration("store.tombstone_grace", "1h", 100 * MILLISECOND..=YEAR)?,
+            scrub_every: layers.duration("store.scrub_every", "7d", Duration::ZERO..=YEAR)?,
+            scrub_rate: layers.size("store.scrub_rate", "4MiB", SCRUB_RATE_MAX)?,
+            durability: layers.parsed("store.durability", "fsync", "\"fsync\" or \"os\"", |text| match text {
                 "fsync" => Some(Durability::Fsync),
                 "os" => Some(Durability::Os),
                 _ => None,
             })?,
-            value_size_max: fields.size("store.value_size_max", "1MiB", VALUE_BYTES_LIMIT)?,
-            key_size_max: fields.size("store.key_size_max", "1KiB", KEY_BYTES_LIMIT)?,
-            outbox_entries_max: fields.count("store.outbox_entries_max", "10000", OUTBOX_ENTRIES_LIMIT)?,
-            outbox_size_max: fields.size("store.outbox_size_max", "64MiB", OUTBOX_BYTES_LIMIT)?,
+            value_size_max: layers.size("store.value_size_max", "1MiB", VALUE_BYTES_LIMIT)?,
+            key_size_max: layers.size("store.key_size_max", "1KiB", KEY_BYTES_LIMIT)?,
+            outbox_entries_max: layers.count("store.outbox_entries_max", 10_000, OUTBOX_ENTRIES_LIMIT)?,
+            outbox_size_max: layers.size("store.outbox_size_max", "64MiB", OUTBOX_BYTES_LIMIT)?,
         },
-        timeouts: TimeoutConfig { propose: fields.duration("timeouts.propose", "2s", MILLISECOND..=MINUTE)? },
+        timeouts: TimeoutConfig { propose: layers.duration("timeouts.propose", "2s", MILLISECOND..=MINUTE)? },
         node,
         cluster,
     })
@@ -73,33 +68,27 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, 
 
 pub(super) fn quorum_reads(layers: &Layers) -> Result<Vec<ShardPattern>, ConfigError> {
     const KEY: &str = "socket.quorum_reads";
-    let fields = Fields(layers);
     let patterns =
-        fields.list(KEY, RULE_ITEMS_MAX)?.iter().map(|text| ShardPattern::parse(text)).collect::<Option<_>>();
-    patterns.ok_or_else(|| {
-        fields.wrong(KEY, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\"".to_owned())
-    })
+        layers.list(KEY, RULE_ITEMS_MAX)?.iter().map(|text| ShardPattern::parse(text)).collect::<Option<_>>();
+    patterns.ok_or_else(|| layers.wrong(KEY, "org/namespace in each entry, as in \"acme/limits\" or \"*/limits*\""))
 }
 
 pub(super) fn port(layers: &Layers, rules: &[Rule]) -> Result<Option<SocketAddr>, ConfigError> {
-    let fields = Fields(layers);
-    let address =
-        fields.parsed("socket.listen", "", "IP:port, as in \"127.0.0.1:6379\", or \"\" for none", |text| {
-            if text.is_empty() { Some(None) } else { text.parse().ok().map(Some) }
-        })?;
+    let want = "IP:port, as in \"127.0.0.1:6379\", or \"\" for none";
+    let address = layers.optional("socket.listen", want, |text| text.parse().ok())?;
     if address.is_some_and(|address| !may_listen(rules, address)) {
         let want =
             "a loopback address such as 127.0.0.1; any other takes rules of [access] with tokens, and none for anyone";
-        return Err(fields.wrong("socket.listen", want.to_owned()));
+        return Err(layers.wrong("socket.listen", want));
     }
     Ok(address)
 }
 
 pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigError> {
-    let is_on = Fields(layers).switch("socket.browser")?;
+    let is_on = layers.switch("socket.browser")?;
     if is_on && port(layers, rules)?.is_none() {
         let want = "socket.listen beside it, as in \"127.0.0.1:6379\": the page is served on that port";
-        return Err(Fields(layers).wrong("socket.browser", want.to_owned()));
+        return Err(layers.wrong("socket.browser", want));
     }
     Ok(is_on)
 }
@@ -107,15 +96,11 @@ pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigErr
 pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {
     /// Each is two series in every scrape.
     const ORGS_MAX: usize = 1000;
-    Fields(layers).count("admin.org_metrics_max", "0", ORGS_MAX)
+    layers.count("admin.org_metrics_max", 0, ORGS_MAX)
 }
 
 pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigError> {
-    let fields = Fields(layers);
-    let to = fields.parsed("backup.to", "", Location::WANTED, |text| {
-        if text.is_empty() { Some(None) } else { Location::parse(text).map(Some) }
-    });
-    let to = to.map_err(|mut error| {
+    let to = layers.optional("backup.to", Location::WANTED, Location::parse).map_err(|mut error| {
         // Somebody has put credentials into the URL.
         if let ConfigError::Invalid { got, .. } = &mut error
             && got.contains('@')
@@ -124,28 +109,28 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
         }
         error
     })?;
-    let every = fields.duration("backup.every", "1h", SECOND..=YEAR)?;
-    let keep = fields.duration("backup.keep", "30d", SECOND..=100 * YEAR)?;
-    let key_file = layers.get("backup.key_file").map(|_| fields.path("backup.key_file", "")).transpose()?;
-    let restore_if_new = fields.switch("backup.restore_if_new")?;
+    let every = layers.duration("backup.every", "1h", SECOND..=YEAR)?;
+    let keep = layers.duration("backup.keep", "30d", SECOND..=100 * YEAR)?;
+    let key_file = layers.get("backup.key_file").map(|_| layers.path("backup.key_file", "")).transpose()?;
+    let restore_if_new = layers.switch("backup.restore_if_new")?;
     if restore_if_new && to.is_none() {
-        return Err(fields.wrong("backup.restore_if_new", "backup.to beside it, to restore from".to_owned()));
+        return Err(layers.wrong("backup.restore_if_new", "backup.to beside it, to restore from"));
     }
     Ok(to.map(|to| BackupConfig { to, every, keep, key_file, restore_if_new }))
 }
 
-fn socket(fields: &Fields<'_>) -> Result<SocketConfig, ConfigError> {
-    let path = fields.path("socket.path", "./outrigger.sock")?;
+fn socket(layers: &Layers) -> Result<SocketConfig, ConfigError> {
+    let path = layers.path("socket.path", "./outrigger.sock")?;
     if path.starts_with("tcp:") {
-        return Err(fields.wrong("socket.path", "a file's path; the TCP port is socket.listen".to_owned()));
+        return Err(layers.wrong("socket.path", "a file's path; the TCP port is socket.listen"));
     }
     let bytes = path.as_os_str().len();
     if bytes > SOCKET_PATH_BYTES_MAX {
         let want =
             format!("a path of at most {SOCKET_PATH_BYTES_MAX} bytes, the system's limit for sockets, not {bytes}");
-        return Err(fields.wrong("socket.path", want));
+        return Err(layers.wrong("socket.path", &want));
     }
-    let mode = fields.parsed("socket.mode", "0660", "an octal file mode in quotes, \"0000\" to \"0777\"", |text| {
+    let mode = layers.parsed("socket.mode", "0660", "an octal file mode in quotes, \"0000\" to \"0777\"", |text| {
         let digits = text.strip_prefix("0o").unwrap_or(text);
         let octal = (1..=4).contains(&digits.len()) && digits.bytes().all(|b| (b'0'..=b'7').contains(&b));
         u32::from_str_radix(digits, 8).ok().filter(|mode| octal && *mode <= 0o777)
@@ -153,44 +138,40 @@ fn socket(fields: &Fields<'_>) -> Result<SocketConfig, ConfigError> {
     Ok(SocketConfig {
         path,
         mode,
-        replies_size_max: fields.size("socket.replies_size_max", "128MiB", REPLIES_BYTES_LIMIT)?,
-        replies_total_size_max: fields.size("socket.replies_total_size_max", "256MiB", REPLIES_BYTES_LIMIT)?,
+        replies_size_max: layers.size("socket.replies_size_max", "128MiB", REPLIES_BYTES_LIMIT)?,
+        replies_total_size_max: layers.size("socket.replies_total_size_max", "256MiB", REPLIES_BYTES_LIMIT)?,
     })
 }
 
-fn peer(fields: &Fields<'_>, pod_ip: Option<&str>, seeds: Vec<String>, alone: bool) -> Result<PeerConfig, ConfigError> {
-    let listen = fields.listen("peer.listen", "0.0.0.0:7117")?;
-    let advertise = match fields.0.get("peer.advertise") {
-        Some(_) => fields.parsed("peer.advertise", "", "host:port, an address that peers can dial", |text| {
+fn peer(layers: &Layers, pod_ip: Option<&str>, seeds: Vec<String>, alone: bool) -> Result<PeerConfig, ConfigError> {
+    let listen = layers.listen("peer.listen", "0.0.0.0:7117")?;
+    let advertise = match layers.get("peer.advertise") {
+        Some(_) => layers.parsed("peer.advertise", "", "host:port, an address that peers can dial", |text| {
             let dialable = text.parse::<SocketAddr>().map_or(true, |addr| !addr.ip().is_unspecified());
             (is_host_port(text) && dialable).then(|| text.to_owned())
         })?,
         None if alone || !listen.ip().is_unspecified() => listen.to_string(),
-        None => advertise_pod(listen, pod_ip)?,
+        None => advertise_pod(layers, listen, pod_ip)?,
     };
     Ok(PeerConfig { listen, advertise, seeds })
 }
 
-fn seeds(fields: &Fields<'_>) -> Result<Vec<String>, ConfigError> {
-    let seeds = fields.list("peer.seeds", SEEDS_MAX)?;
+fn seeds(layers: &Layers) -> Result<Vec<String>, ConfigError> {
+    let seeds = layers.list("peer.seeds", SEEDS_MAX)?;
     if let Some(bad) = seeds.iter().find(|seed| !is_host_port(seed)) {
         let bad = shortened(format!("{bad:?}"));
-        return Err(fields.wrong("peer.seeds", format!("host:port in each entry, which {bad} is not")));
+        return Err(layers.wrong("peer.seeds", &format!("host:port in each entry, which {bad} is not")));
     }
     Ok(seeds)
 }
 
 /// Listening everywhere does not say where peers find this node; Kubernetes may.
-fn advertise_pod(listen: SocketAddr, pod_ip: Option<&str>) -> Result<String, ConfigError> {
+fn advertise_pod(layers: &Layers, listen: SocketAddr, pod_ip: Option<&str>) -> Result<String, ConfigError> {
     let Some(pod_ip) = pod_ip else {
-        return Err(ConfigError::Invalid {
-            key: "peer.advertise".to_owned(),
-            origin: "configuration".to_owned(),
-            got: "nothing".to_owned(),
-            want: format!(
-                "host:port that peers can dial (or POD_IP in the environment), as peer.listen = \"{listen}\" is every address"
-            ),
-        });
+        let want = format!(
+            "host:port that peers can dial (or POD_IP in the environment), as peer.listen = \"{listen}\" is every address"
+        );
+        return Err(layers.wrong("peer.advertise", &want));
     };
     let ip = pod_ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
     let ip = ip.ok_or_else(|| ConfigError::Invalid {
@@ -202,14 +183,14 @@ fn advertise_pod(listen: SocketAddr, pod_ip: Option<&str>) -> Result<String, Con
     Ok(SocketAddr::new(ip, listen.port()).to_string())
 }
 
-fn cluster(fields: &Fields<'_>, me: &NodeId, has_seeds: bool) -> Result<ClusterConfig, ConfigError> {
+fn cluster(layers: &Layers, me: &NodeId, has_seeds: bool) -> Result<ClusterConfig, ConfigError> {
     let want = format!("1 to {CLUSTER_ID_BYTES_MAX} bytes without control characters");
-    let id = fields.parsed("cluster.id", "default", &want, |text| {
+    let id = layers.parsed("cluster.id", "default", &want, |text| {
         let fits = (1..=CLUSTER_ID_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
         fits.then(|| text.to_owned())
     })?;
-    let voters = voters(fields, me, has_seeds)?;
-    let identity = identity(fields)?;
+    let voters = voters(layers, me, has_seeds)?;
+    let identity = identity(layers)?;
     if (voters.len() > 1 || has_seeds) && identity.is_none() {
         return Err(ConfigError::Invalid {
             key: "cluster.key_file".to_owned(),
@@ -221,22 +202,22 @@ fn cluster(fields: &Fields<'_>, me: &NodeId, has_seeds: bool) -> Result<ClusterC
     Ok(ClusterConfig {
         id,
         voters,
-        replication_factor: replication_factor(fields)?,
+        replication_factor: replication_factor(layers)?,
         identity,
-        max_skew: fields.duration("cluster.max_skew", "10s", MILLISECOND..=60 * MINUTE)?,
-        ceiling_lead: fields.duration("cluster.ceiling_lead", "500ms", MILLISECOND..=MINUTE)?,
+        max_skew: layers.duration("cluster.max_skew", "10s", MILLISECOND..=60 * MINUTE)?,
+        ceiling_lead: layers.duration("cluster.ceiling_lead", "500ms", MILLISECOND..=MINUTE)?,
     })
 }
 
-fn voters(fields: &Fields<'_>, me: &NodeId, has_seeds: bool) -> Result<Vec<NodeId>, ConfigError> {
+fn voters(layers: &Layers, me: &NodeId, has_seeds: bool) -> Result<Vec<NodeId>, ConfigError> {
     let mut voters: Vec<NodeId> = Vec::new();
-    for name in fields.list("cluster.voters", VOTERS_MAX)? {
+    for name in layers.list("cluster.voters", VOTERS_MAX)? {
         let voter = NodeId::parse(&name).map_err(|_| {
             let bad = shortened(format!("{name:?}"));
-            fields.wrong("cluster.voters", format!("node names (letters, digits, . _ @ -), which {bad} is not"))
+            layers.wrong("cluster.voters", &format!("node names (letters, digits, . _ @ -), which {bad} is not"))
         })?;
         if voters.contains(&voter) {
-            return Err(fields.wrong("cluster.voters", format!("each name once, and {voter} stands twice")));
+            return Err(layers.wrong("cluster.voters", &format!("each name once, and {voter} stands twice")));
         }
         voters.push(voter);
     }
@@ -244,7 +225,7 @@ fn voters(fields: &Fields<'_>, me: &NodeId, has_seeds: bool) -> Result<Vec<NodeI
         voters.push(me.clone());
     }
     if !voters.contains(me) && !has_seeds {
-        let origin = fields.0.get("node.name").map_or("default", |placed| placed.origin.as_str());
+        let origin = layers.get("node.name").map_or("default", |placed| placed.origin.as_str());
         return Err(ConfigError::Invalid {
             key: "node.name".to_owned(),
             origin: origin.to_owned(),
@@ -255,36 +236,33 @@ fn voters(fields: &Fields<'_>, me: &NodeId, has_seeds: bool) -> Result<Vec<NodeI
     Ok(voters)
 }
 
-fn replication_factor(fields: &Fields<'_>) -> Result<Option<usize>, ConfigError> {
-    let factor = fields.count("cluster.replication_factor", "0", VOTERS_MAX).map_err(|_| {
+fn replication_factor(layers: &Layers) -> Result<Option<usize>, ConfigError> {
+    let factor = layers.count("cluster.replication_factor", 0, VOTERS_MAX).map_err(|_| {
         let want = format!("a number of voters from 1 to {VOTERS_MAX}, as in 3, or 0 for all of them");
-        fields.wrong("cluster.replication_factor", want)
+        layers.wrong("cluster.replication_factor", &want)
     })?;
     Ok(Some(factor).filter(|factor| *factor > 0))
 }
 
-fn identity(fields: &Fields<'_>) -> Result<Option<Identity>, ConfigError> {
+fn identity(layers: &Layers) -> Result<Option<Identity>, ConfigError> {
     const TLS: [&str; 3] = ["cluster.tls.ca", "cluster.tls.cert", "cluster.tls.key"];
-    let given = TLS.iter().filter(|path| fields.0.get(path).is_some()).count();
-    let key_file = fields.0.get("cluster.key_file").map(|_| fields.path("cluster.key_file", "")).transpose()?;
-    match (key_file, given) {
-        (Some(_), 1..) => Err(fields.wrong("cluster.key_file", "either it or cluster.tls, not both".to_owned())),
+    let (here, missing): (Vec<&str>, Vec<&str>) = TLS.iter().partition(|path| layers.get(path).is_some());
+    let key_file = layers.get("cluster.key_file").map(|_| layers.path("cluster.key_file", "")).transpose()?;
+    match (key_file, here.len()) {
+        (Some(_), 1..) => Err(layers.wrong("cluster.key_file", "either it or cluster.tls, not both")),
         (Some(file), _) => Ok(Some(Identity::KeyFile(file))),
         (None, 0) => Ok(None),
         (None, 3) => Ok(Some(Identity::Pem {
-            ca: fields.path("cluster.tls.ca", "")?,
-            cert: fields.path("cluster.tls.cert", "")?,
-            key: fields.path("cluster.tls.key", "")?,
+            ca: layers.path("cluster.tls.ca", "")?,
+            cert: layers.path("cluster.tls.cert", "")?,
+            key: layers.path("cluster.tls.key", "")?,
         })),
-        (None, _) => {
-            let (here, missing): (Vec<&str>, Vec<&str>) = TLS.iter().partition(|path| fields.0.get(path).is_some());
-            Err(ConfigError::Invalid {
-                key: "cluster.tls".to_owned(),
-                origin: here.first().and_then(|path| fields.0.get(path)).map_or_else(String::new, |p| p.origin.clone()),
-                got: here.join(" and "),
-                want: format!("ca, cert and key, so {} too", missing.join(" and ")),
-            })
-        }
+        (None, _) => Err(ConfigError::Invalid {
+            key: "cluster.tls".to_owned(),
+            origin: here.first().and_then(|path| layers.get(path)).map_or_else(String::new, |p| p.origin.clone()),
+            got: here.join(" and "),
+            want: format!("ca, cert and key, so {} too", missing.join(" and ")),
+        }),
     }
 }
 
@@ -299,35 +277,7 @@ fn is_host_port(text: &str) -> bool {
     })
 }
 
-/// Reads one key after the other, falling back to its default.
-pub(super) struct Fields<'a>(pub(super) &'a Layers);
-
-impl Fields<'_> {
-    pub(super) fn wrong(&self, path: &str, want: String) -> ConfigError {
-        let placed = self.0.get(path);
-        ConfigError::Invalid {
-            key: path.to_owned(),
-            origin: placed.map_or_else(|| "configuration".to_owned(), |placed| placed.origin.clone()),
-            got: placed.map_or_else(|| "nothing".to_owned(), |placed| placed.raw.shown()),
-            want,
-        }
-    }
-
-    pub(super) fn parsed<T>(
-        &self,
-        path: &str,
-        default: &str,
-        want: &str,
-        parse: impl FnOnce(&str) -> Option<T>,
-    ) -> Result<T, ConfigError> {
-        let parsed = match self.0.get(path) {
-            None => parse(default),
-            Some(Placed { raw: Raw::Text(text), .. }) => parse(text),
-            Some(_) => None,
-        };
-        parsed.ok_or_else(|| self.wrong(path, want.to_owned()))
-    }
-
+impl Layers {
     fn path(&self, path: &str, default: &str) -> Result<PathBuf, ConfigError> {
         self.parsed(path, default, "a path", |text| {
             (!text.is_empty() && !text.contains('\0')).then(|| PathBuf::from(text))
@@ -348,28 +298,10 @@ impl Fields<'_> {
         })
     }
 
-    /// A number or a truth value, in quotes or not.
-    pub(super) fn scalar<T: std::str::FromStr>(&self, path: &str, default: T, want: &str) -> Result<T, ConfigError> {
-        let parsed = match self.0.get(path).map(|placed| &placed.raw) {
-            None => Some(default),
-            Some(Raw::Text(text) | Raw::Other(text)) => text.parse().ok(),
-            Some(Raw::List(_) | Raw::Tables(_)) => None,
-        };
-        parsed.ok_or_else(|| self.wrong(path, want.to_owned()))
-    }
-
-    pub(super) fn switch(&self, path: &str) -> Result<bool, ConfigError> {
-        self.scalar(path, false, "true or false")
-    }
-
-    fn count(&self, path: &str, default: &str, max: usize) -> Result<usize, ConfigError> {
+    fn count(&self, path: &str, default: usize, max: usize) -> Result<usize, ConfigError> {
         let want = format!("a number from 0 to {max}, as in {default}");
-        let parsed = match self.0.get(path).map(|placed| &placed.raw) {
-            None => default.parse(),
-            Some(Raw::Text(text) | Raw::Other(text)) => text.parse(),
-            Some(Raw::List(_) | Raw::Tables(_)) => return Err(self.wrong(path, want)),
-        };
-        parsed.ok().filter(|count: &usize| *count <= max).ok_or_else(|| self.wrong(path, want))
+        let count = self.scalar(path, default, &want)?;
+        if count <= max { Ok(count) } else { Err(self.wrong(path, &want)) }
     }
 
     fn size(&self, path: &str, default: &str, max: usize) -> Result<usize, ConfigError> {
@@ -381,10 +313,10 @@ impl Fields<'_> {
     }
 
     fn list(&self, path: &str, max: usize) -> Result<Vec<String>, ConfigError> {
-        match self.0.get(path) {
+        match self.get(path) {
             None => Ok(Vec::new()),
             Some(Placed { raw: Raw::List(items), .. }) if items.len() <= max => Ok(items.clone()),
-            Some(_) => Err(self.wrong(path, format!("a list of at most {max} texts"))),
+            Some(_) => Err(self.wrong(path, &format!("a list of at most {max} texts"))),
         }
     }
 }
