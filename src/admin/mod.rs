@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -75,17 +75,16 @@ pub enum Error {
 /// Installs the process's metrics recorder, with buckets for every histogram and a description of every metric.
 /// A second call returns the same recorder's handle.
 pub fn install_metrics() -> Result<PrometheusHandle, Error> {
-    static INSTALLED: OnceLock<PrometheusHandle> = OnceLock::new();
-    static INSTALLING: Mutex<()> = Mutex::new(());
-    let _one_at_a_time = INSTALLING.lock();
-    if let Some(handle) = INSTALLED.get() {
+    static INSTALLED: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
+    let mut installed = INSTALLED.lock();
+    if let Some(handle) = &*installed {
         return Ok(handle.clone());
     }
     let handle = recorder()?.install_recorder()?;
     telemetry::describe();
     metrics::gauge!(telemetry::BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     metrics::counter!(telemetry::LOG_DROPPED).increment(0);
-    Ok(INSTALLED.get_or_init(|| handle).clone())
+    Ok(installed.insert(handle).clone())
 }
 
 fn recorder() -> Result<PrometheusBuilder, BuildError> {
@@ -320,8 +319,8 @@ mod tests {
     use super::*;
     use crate::cluster::change::VoterChange;
     use crate::cluster::membership::Membership;
-    use crate::cluster::status::{ChangeStatus, ClusterStatus, DecisionCounts, NodeStatus, Pin, Role, ScrubStatus};
-    use crate::types::{Namespace, NodeId, Org, ShardId, StorageId};
+    use crate::cluster::status::ClusterStatus;
+    use crate::types::{NodeId, ShardId, StorageId};
 
     const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -329,55 +328,20 @@ mod tests {
 
     impl Observe for Observed {
         fn cluster(&self) -> ClusterStatus {
-            let me = NodeId::parse("a").unwrap();
-            ClusterStatus {
-                cluster: "<script>alert(1)</script>".into(),
-                node: me.clone(),
-                version: "0.1.0".into(),
-                epoch: 1,
-                voters: vec![me.clone()],
-                replication_factor: None,
-                pins: vec![Pin {
-                    org: Org::parse("a-secret-org").unwrap(),
-                    namespace: Namespace::default_name(),
-                    nodes: vec![me.clone()],
+            let shard = ShardId::parse("a-secret-org", "pay").unwrap();
+            let change = VoterChange::Move { shard, to: vec![NodeId::parse("a").unwrap()] }.to_string();
+            serde_json::from_value(serde_json::json!({
+                "cluster": "<script>alert(1)</script>", "node": "a", "version": "0.1.0", "epoch": 1, "voters": ["a"],
+                "pins": [{ "org": "a-secret-org", "namespace": "default", "nodes": ["a"] }],
+                "joint": true, "change": { "change": change, "step": "begun", "failed": false },
+                "nodes": [{
+                    "node": "a", "me": true, "live": true, "role": "voter", "storage_id": StorageId(255),
+                    "address": "127.0.0.1:7117", "epoch": 1, "open_shards": 2, "pending_frames": 0, "in_step": true,
+                    "lag_frames": 0,
                 }],
-                joint: true,
-                change: Some(ChangeStatus {
-                    change: VoterChange::Move {
-                        shard: ShardId::parse("a-secret-org", "pay").unwrap(),
-                        to: vec![me.clone()],
-                    }
-                    .to_string(),
-                    step: "begun".into(),
-                    failed: false,
-                }),
-                nodes: vec![NodeStatus {
-                    node: me,
-                    me: true,
-                    live: true,
-                    role: Role::Voter,
-                    storage_id: Some(StorageId(255)),
-                    address: Some("127.0.0.1:7117".into()),
-                    round_trip_us: None,
-                    epoch: Some(1),
-                    open_shards: Some(2),
-                    pending_frames: Some(0),
-                    clock_skew_us: None,
-                    in_step: true,
-                    lag_frames: Some(0),
-                }],
-                open_shards: 2,
-                decisions: DecisionCounts { accept: 5, reject: 1, timeout: 0 },
-                pending_frames: 0,
-                scrub: ScrubStatus::default(),
-                outbox: Default::default(),
-                unready: None,
-                notes: Vec::new(),
-                degraded: None,
-                ahead_of_time_ms: None,
-                refusals: Vec::new(),
-            }
+                "open_shards": 2, "decisions": { "accept": 5, "reject": 1, "timeout": 0 }, "pending_frames": 0,
+            }))
+            .unwrap()
         }
 
         fn membership(&self) -> Membership {
