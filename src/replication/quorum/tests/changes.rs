@@ -23,12 +23,8 @@ impl Load {
                     break;
                 }
                 let name = format!("load{n}");
-                let proposal = Proposal {
-                    shard: shard(),
-                    key: key(&name),
-                    update: put(&name),
-                    timeout: Some(Duration::from_secs(5)),
-                };
+                let timeout = Some(Duration::from_secs(5));
+                let proposal = Proposal { shard: shard(), key: key(&name), update: put(&name), timeout };
                 if matches!(replicator.propose(proposal).await, Decision::Accept(_)) {
                     written.push(name);
                     count.fetch_add(1, Ordering::Relaxed);
@@ -56,18 +52,12 @@ impl Load {
 
 impl Node {
     pub(super) async fn voters_are(&self, names: &[&str]) {
-        let mut membership = self.replicator.membership();
-        let is = |membership: &Membership| {
-            let voters: Vec<_> = membership.voter_names().iter().map(ToString::to_string).collect();
-            !membership.is_joint() && voters == names
-        };
-        let seen = tokio::time::timeout(PATIENCE, membership.wait_for(is)).await.map(drop);
-        assert!(
-            seen.is_ok(),
-            "{names:?} never: {:?} {:?}",
-            self.replicator.membership().borrow().clone(),
-            self.replicator.change_status()
-        );
+        let voters: Vec<_> = names.iter().map(|name| node(name)).collect();
+        self.goes_by(|membership| !membership.is_joint() && membership.voter_names().iter().eq(&voters)).await;
+    }
+
+    async fn is_no_member_as(&self, why: &str) {
+        self.status_is(why, |status| status.not_joined.as_ref().is_some_and(|told| told.contains(why))).await;
     }
 
     pub(super) async fn is_member(&self) {
@@ -79,7 +69,7 @@ impl Cluster {
     /// Two observers that use the shard, and are not connected with each other.
     pub(super) async fn join_apart(&mut self) -> (usize, usize) {
         let (d, e) = (self.join("d", &NAMES).await, self.join("e", &NAMES).await);
-        self.network.cut(&node("d"), &node("e"));
+        self.cut("d", "e");
         for n in [d, e] {
             self.nodes[n].ready().await;
             self.nodes[n].accepted("k", put("v")).await;
@@ -92,9 +82,7 @@ impl Cluster {
     pub(super) async fn join(&mut self, name: &str, voters: &[&str]) -> usize {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::start(&self.network, dir.path(), name, voters).await;
-        for known in &self.nodes {
-            node.transport.dial(known.transport.local_addr());
-        }
+        node.dial(&self.nodes);
         self.dirs.push(dir);
         self.nodes.push(node);
         self.nodes.len() - 1
@@ -133,12 +121,12 @@ async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
     cluster.nodes[2].is_member().await;
     load.goes_on().await;
     // d's vote counts: a and d decide.
-    cluster.network.cut(&node("a"), &node("b"));
-    cluster.network.cut(&node("a"), &node("c"));
+    cluster.cut("a", "b");
+    cluster.cut("a", "c");
     cluster.nodes[0].accepted("late", put("v")).await;
     load.goes_on().await;
-    cluster.network.heal(&node("a"), &node("b"));
-    cluster.network.heal(&node("a"), &node("c"));
+    cluster.heal("a", "b");
+    cluster.heal("a", "c");
     load.ends_on(&cluster.nodes[d]).await;
 }
 
@@ -178,22 +166,19 @@ async fn observers_that_do_not_meet_are_told_of_each_other_s_writes() {
 async fn a_lost_disk_is_replaced_without_anybody_asking_again_and_again() {
     let mut cluster = Cluster::start().await;
     let load = Load::on(&cluster.nodes[0]);
-    for round in 0..3 {
+    for _ in 0..3 {
         let before = cluster.nodes[0].replicator.membership().borrow().epoch();
         cluster.wipe(2).await;
         for node in &cluster.nodes {
-            let mut membership = node.replicator.membership();
-            let seen = membership.wait_for(|membership| membership.epoch() >= before + 2 && !membership.is_joint());
-            let seen = tokio::time::timeout(PATIENCE, seen).await.map(drop);
-            assert!(seen.is_ok(), "round {round}: {:?}", node.replicator.status());
+            node.has_changed_to(before + 2).await;
         }
         cluster.nodes[2].ready().await;
         load.goes_on().await;
     }
     // Its vote counts again.
-    cluster.network.cut(&node("a"), &node("b"));
+    cluster.cut("a", "b");
     load.goes_on().await;
-    cluster.network.heal(&node("a"), &node("b"));
+    cluster.heal("a", "b");
     load.ends_on(&cluster.nodes[2]).await;
 }
 
@@ -212,7 +197,7 @@ async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     while node.replicator.status().ready().is_err() {
         if node.replicator.has_copy(&shard()) {
             looks += 1;
-            let shard = node.manager.get(&shard()).await.unwrap();
+            let shard = node.open().await;
             let there = (0..KEYS).filter(|n| shard.read(&key(&format!("k{n}"))).unwrap().is_some()).count();
             assert_eq!(there, KEYS, "look {looks}");
         }
@@ -229,8 +214,8 @@ async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
     let dir = tempfile::tempdir().unwrap();
     let twin = Node::start(&cluster.network, dir.path(), "c", &NAMES).await;
     for other in &cluster.nodes[..2] {
-        twin.transport.dial(other.transport.local_addr());
-        other.transport.dial(twin.transport.local_addr());
+        twin.dial([other]);
+        other.dial([&twin]);
     }
     let refused_by = |other: &str| {
         let known = twin.transport.refusals();
@@ -244,9 +229,7 @@ async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
     assert_eq!(cluster.nodes[0].replicator.membership().borrow().epoch(), 1);
 
     cluster.nodes.remove(2).stop().await;
-    let mut membership = twin.replicator.membership();
-    let replaced = membership.wait_for(|membership| membership.epoch() >= 3 && !membership.is_joint());
-    tokio::time::timeout(PATIENCE, replaced).await.unwrap().unwrap();
+    twin.has_changed_to(3).await;
     twin.has("k", "w").await;
 }
 
@@ -256,22 +239,14 @@ async fn a_second_process_of_a_name_gets_no_place_from_who_has_not_met_the_first
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
     let (a, b, c) = (start(0, "a").await, start(1, "b").await, start(2, "c").await);
-    for other in [&b, &c] {
-        a.transport.dial(other.transport.local_addr());
-    }
+    a.dial([&b, &c]);
     // Which disk is c's is written down once one node has seen all.
-    let disk = async |node: &Node| {
-        let mut membership = node.replicator.membership();
-        let known = membership.wait_for(|membership| membership.newest_disk(&self::node("c")).is_some());
-        tokio::time::timeout(PATIENCE, known).await.unwrap().unwrap().newest_disk(&self::node("c"))
-    };
+    let disk_of_c = |membership: &Membership| membership.newest_disk(&node("c"));
+    let disk = async |node: &Node| disk_of_c(&node.goes_by(|membership| disk_of_c(membership).is_some()).await);
     let first = disk(&b).await;
     let twin = start(3, "c").await;
-    twin.transport.dial(b.transport.local_addr());
-    let is_told = |status: &QuorumStatus| {
-        status.not_joined.as_ref().is_some_and(|why| why.contains("a node called c is connected to a already"))
-    };
-    twin.status_is("told why", is_told).await;
+    twin.dial([&b]);
+    twin.is_no_member_as("a node called c is connected to a already").await;
     assert_eq!(disk(&a).await, first);
 
     c.stop().await;
@@ -305,7 +280,7 @@ async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
 async fn nobody_is_removed_whose_place_nobody_in_reach_could_take() {
     let cluster = Cluster::start().await;
     cluster.isolate(1);
-    cluster.nodes[0].status_is("one away", |status| status.reachable == 2).await;
+    cluster.nodes[0].reaches(2).await;
     let refused = cluster.nodes[0].replicator.change(VoterChange::Remove(node("c"))).await.unwrap_err().to_string();
     assert!(refused.contains("1 of 2 voters, 2 needed"), "{refused}");
     cluster.nodes[0].accepted("k", put("v")).await;
@@ -334,7 +309,7 @@ async fn went_back(since: &str) -> Cluster {
     cluster.nodes[0].accepted("k", put("old")).await;
     cluster.nodes[2].has("k", "old").await;
     // A copy made within a moment of the write has no more than a vote for it.
-    cluster.nodes[2].manager.get(&shard()).await.unwrap().checkpoint().await.unwrap();
+    cluster.nodes[2].open().await.checkpoint().await.unwrap();
     let yesterday = tempfile::tempdir().unwrap();
     copy(cluster.dirs[2].path(), yesterday.path());
     for n in 0..20 {
@@ -342,9 +317,9 @@ async fn went_back(since: &str) -> Cluster {
     }
     // The others hear how far it is when it connects, as there is no gossip here.
     cluster.isolate(2);
-    cluster.nodes[2].status_is("cut off", |status| status.reachable == 1).await;
+    cluster.nodes[2].reaches(1).await;
     cluster.rejoin(2);
-    cluster.nodes[2].status_is("back", |status| status.reachable == 3).await;
+    cluster.nodes[2].reaches(3).await;
     let lost = std::mem::replace(&mut cluster.dirs[2], yesterday);
     cluster.restart(2).await;
     drop(lost);
@@ -361,29 +336,24 @@ async fn a_disk_that_went_back_does_not_vote_and_starts_over_as_another() {
     // What it had begun before it was barred may leave one of unknown fate.
     until("written", async || matches!(cluster.nodes[0].update("k", put("new")).await, Decision::Accept(_))).await;
     // Its vote counts for nobody: with b gone as well, a is alone.
-    cluster.network.cut(&node("a"), &node("b"));
-    cluster.nodes[0].status_is("alone", |status| status.reachable == 1).await;
-    cluster.network.heal(&node("a"), &node("b"));
-    cluster.nodes[0].status_is("not alone", |status| status.reachable == 2).await;
+    cluster.cut("a", "b");
+    cluster.nodes[0].reaches(1).await;
+    cluster.heal("a", "b");
+    cluster.nodes[0].reaches(2).await;
     cluster.restart(2).await;
-    let mut membership = cluster.nodes[2].replicator.membership();
-    let replaced = membership.wait_for(|membership| membership.epoch() >= 3 && !membership.is_joint());
-    tokio::time::timeout(PATIENCE, replaced).await.unwrap().unwrap();
+    cluster.nodes[2].has_changed_to(3).await;
     cluster.nodes[2].has("k", "new").await;
-    cluster.network.cut(&node("a"), &node("b"));
+    cluster.cut("a", "b");
     cluster.nodes[2].accepted("k", put("newest")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told_to() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("k", put("v")).await;
-    for node in &cluster.nodes {
-        node.has("k", "v").await;
-    }
+    cluster.written("k", "v").await;
     cluster.isolate(0);
     // Met by the one that remembers them, and only by that one, before they meet each other.
-    cluster.network.cut(&node("b"), &node("c"));
+    cluster.cut("b", "c");
     cluster.wipe(1).await;
     cluster.wipe(2).await;
     cluster.rejoin(0);
@@ -392,7 +362,7 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
         .await;
     cluster.nodes[1].status_is("no member", |status| status.not_joined.is_some()).await;
     cluster.nodes[2].status_is("no member", |status| status.not_joined.is_some()).await;
-    cluster.network.heal(&node("b"), &node("c"));
+    cluster.heal("b", "c");
     assert!(matches!(cluster.nodes[0].update("k", put("w")).await, Decision::Reject(_)));
     cluster.nodes[0].replicator.recover().await.unwrap();
     cluster.nodes[0].accepted("k", put("w")).await;
@@ -433,14 +403,13 @@ async fn a_change_whose_driver_is_gone_is_ended_by_another() {
     let d = cluster.join("d", &NAMES).await;
     cluster.nodes[d].is_member().await;
     cluster.nodes[0].replicator.change(add("d")).await.unwrap();
-    let mut membership = cluster.nodes[1].replicator.membership();
-    tokio::time::timeout(PATIENCE, membership.wait_for(|membership| membership.epoch() > 1)).await.unwrap().unwrap();
+    cluster.nodes[1].goes_by(|membership| membership.epoch() > 1).await;
     cluster.isolate(0);
-    cluster.network.cut(&node("a"), &node("d"));
+    cluster.cut("a", "d");
     for n in [1, 2, d] {
         cluster.nodes[n].voters_are(&["a", "b", "c", "d"]).await;
     }
-    cluster.network.heal(&node("a"), &node("d"));
+    cluster.heal("a", "d");
     cluster.rejoin(0);
     cluster.nodes[0].voters_are(&["a", "b", "c", "d"]).await;
 }
@@ -460,17 +429,15 @@ async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_bet
         cluster.start_off(n, 0).await;
     }
     for n in [0, 1] {
-        let is_told =
-            |status: &QuorumStatus| status.not_joined.as_ref().is_some_and(|why| why.contains(": waiting for c, or"));
-        cluster.nodes[n].status_is("waiting for c", is_told).await;
+        cluster.nodes[n].is_no_member_as(": waiting for c, or").await;
         assert!(matches!(cluster.nodes[n].update("k", put("w")).await, Decision::Reject(Rejection::NoQuorum(_))));
         assert!(!cluster.nodes[n].replicator.has_copy(&shard()), "it would answer that there is no such key");
     }
 
     cluster.rejoin(2);
     for n in [0, 1] {
-        let is_told = |status: &QuorumStatus| status.not_joined.as_ref().is_some_and(|why| why.contains("registers"));
-        cluster.nodes[n].status_is("no member of the cluster that there is", is_told).await;
+        // No member of the cluster that there is.
+        cluster.nodes[n].is_no_member_as("registers").await;
     }
     cluster.nodes[2].replicator.recover().await.unwrap();
     for node in &cluster.nodes {
@@ -484,25 +451,19 @@ async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_bet
 async fn a_new_cluster_is_founded_once_all_first_voters_are_there_whatever_became_of_them_before() {
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
-    let waits_for = async |node: &Node, missing: &str| {
-        let is_told = |status: &QuorumStatus| status.not_joined.as_ref().is_some_and(|why| why.contains(missing));
-        node.status_is(missing, is_told).await;
-    };
     let (a, b) = (start(0, "a").await, start(1, "b").await);
-    waits_for(&a, ": waiting for b, c, or").await;
-    a.transport.dial(b.transport.local_addr());
-    waits_for(&a, ": waiting for c, or").await;
+    a.is_no_member_as(": waiting for b, c, or").await;
+    a.dial([&b]);
+    a.is_no_member_as(": waiting for c, or").await;
     b.stop().await;
-    waits_for(&a, ": waiting for b, c, or").await;
+    a.is_no_member_as(": waiting for b, c, or").await;
     let (b, c) = (start(3, "b").await, start(2, "c").await);
-    for other in [&b, &c] {
-        a.transport.dial(other.transport.local_addr());
-    }
+    a.dial([&b, &c]);
     // The last two have not met, and hear of it from the first.
     for node in [&a, &b, &c] {
         node.ready().await;
     }
-    b.transport.dial(c.transport.local_addr());
+    b.dial([&c]);
     b.accepted("k", put("v")).await;
     c.has("k", "v").await;
 
@@ -511,8 +472,8 @@ async fn a_new_cluster_is_founded_once_all_first_voters_are_there_whatever_becam
     b.stop().await;
     c.stop().await;
     let (b, c) = (start(3, "b").await, start(2, "c").await);
-    b.transport.dial(c.transport.local_addr());
-    b.status_is("two of three", |status| status.reachable == 2).await;
+    b.dial([&c]);
+    b.reaches(2).await;
     b.accepted("k", put("w")).await;
     c.has("k", "w").await;
 }
@@ -522,11 +483,8 @@ async fn a_new_cluster_begins_without_a_first_voter_when_it_is_told_to() {
     let (network, dirs) = (Network::new(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
     let (a, b) = (start(0, "a").await, start(1, "b").await);
-    a.transport.dial(b.transport.local_addr());
-    b.status_is("the third is missing", |status| {
-        status.not_joined.as_ref().is_some_and(|why| why.contains(": waiting for c, or"))
-    })
-    .await;
+    a.dial([&b]);
+    b.is_no_member_as(": waiting for c, or").await;
     b.replicator.recover().await.unwrap();
     b.ready().await;
     a.is_member().await;

@@ -1,7 +1,6 @@
 //! A home that leaves: peers that had handed it their updates propose them themselves.
 
 use super::*;
-use crate::store::update::Change;
 
 /// What a leaving home refused was told to the other node's client as that node's own refusal; what reached it once its
 /// driver had ended was unknown after two seconds, though nobody had done anything with it.
@@ -40,12 +39,5 @@ async fn what_a_retired_home_refuses_is_proposed_where_its_client_is() {
         cluster.nodes[*n].replicator.avoid(vec![node(NAMES[home])]).await;
     }
     stop.cancel();
-    let (mut accepted, mut unknown) = (0, 0);
-    while let Some(done) = clients.join_next().await {
-        let (yes, perhaps) = done.unwrap();
-        (accepted, unknown) = (accepted + yes, unknown + perhaps);
-    }
-    let read = cluster.nodes[others[0]].accepted("n", Update::read()).await.before.unwrap();
-    let sum: usize = std::str::from_utf8(read.value.as_bytes()).unwrap().parse().unwrap();
-    assert!((accepted..=accepted + unknown).contains(&sum), "{sum}, {accepted} accepted, {unknown} unknown");
+    count_once(clients, &cluster.nodes[others[0]]).await;
 }

@@ -3,7 +3,6 @@
 use super::*;
 use crate::store::feed::Taken;
 use crate::types::Expiry;
-use tokio::sync::Notify;
 
 /// A value that lives for so long by the time of `node`.
 fn put_for(node: &Node, value: &'static str, life: Duration) -> Update {
@@ -14,8 +13,7 @@ fn put_for(node: &Node, value: &'static str, life: Duration) -> Update {
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
     let cluster = Cluster::start().await;
-    let bell = Arc::new(Notify::new());
-    let watch = cluster.nodes[1].manager.feed().watch(&shard(), vec![String::new()], None, bell).unwrap();
+    let watch = cluster.nodes[1].watch("");
     watch.begin_now();
     for n in 0..30 {
         let node = &cluster.nodes[n % 3];

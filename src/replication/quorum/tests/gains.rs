@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 
 use super::changes::add;
-use super::placement::{FIVE, Placed, how};
+use super::placement::{FIVE, how};
 use super::*;
-use crate::replication::wire::{self, Request};
+use crate::replication::wire::Request;
 use crate::transport::memory::{Weather, Words};
 
 /// For how long something must go on being as it is.
@@ -37,10 +37,7 @@ impl Weather for Deaf {
 async fn three() -> (Cluster, Arc<Deaf>) {
     let deaf = Arc::<Deaf>::default();
     let cluster = Cluster::start_on(Network::under(deaf.clone())).await;
-    cluster.nodes[0].accepted("k", put("v")).await;
-    for node in &cluster.nodes {
-        node.has("k", "v").await;
-    }
+    cluster.written("k", "v").await;
     (cluster, deaf)
 }
 
@@ -52,10 +49,8 @@ async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
     cluster.wipe(2).await;
     for restarts in 0..3 {
         let waiting = &cluster.nodes[2];
-        let mut membership = waiting.replicator.membership();
-        let voted = membership.wait_for(|membership| membership.epoch() == 3 && !membership.is_joint());
-        tokio::time::timeout(PATIENCE, voted).await.unwrap().unwrap();
-        waiting.status_is("connected", |status| status.reachable == 3).await;
+        waiting.goes_by(|membership| membership.epoch() == 3 && !membership.is_joint()).await;
+        waiting.reaches(3).await;
         assert!(!waiting.replicator.has_copy(&shard()) && !waiting.replicator.holds_every_shard(), "{restarts}");
         assert!(waiting.replicator.status().ready().is_err(), "{restarts}");
         cluster.restart(2).await;
@@ -101,7 +96,7 @@ async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
     until("level", async || gained.replicator.holds_every_shard()).await;
     for (n, name) in [(2, "c"), (d, "d")] {
         for other in NAMES.into_iter().chain(["d"]).filter(|other| *other != name) {
-            cluster.network.cut(&node(name), &node(other));
+            cluster.cut(name, other);
         }
         if n == 2 {
             cluster.restart(2).await;
@@ -115,11 +110,9 @@ async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
     let deaf = Arc::<Deaf>::default();
-    let everywhere = How { factor: None, ..how() };
-    let mut cluster = Placed::start_on(Network::under(deaf.clone()), everywhere).await;
-    let others = |of: &'static str| FIVE.into_iter().filter(move |other| *other != of);
-    others("a").for_each(|other| cluster.network.cut(&node("a"), &node(other)));
-    cluster.nodes[4].status_is("without a", |status| status.reachable == 4).await;
+    let mut cluster = Cluster::placed(Network::under(deaf.clone()), How { factor: None, ..how() }).await;
+    cluster.isolate(0);
+    cluster.nodes[4].reaches(4).await;
     cluster.nodes[4].accepted("k", put("v")).await;
     for n in 1..5 {
         // What is open anywhere would be asked about, and come to a by that.
@@ -128,13 +121,11 @@ async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
 
     // From here on a is in reach, and does not learn what it missed; e comes back on an empty disk, and meets a alone.
     deaf.are(&["a"]);
-    others("a").for_each(|other| cluster.network.heal(&node("a"), &node(other)));
-    others("e").filter(|other| *other != "a").for_each(|other| cluster.network.cut(&node("e"), &node(other)));
-    cluster.restart(4, everywhere, Some(tempfile::tempdir().unwrap())).await;
+    cluster.rejoin(0);
+    FIVE[1..4].iter().for_each(|other| cluster.cut("e", other));
+    cluster.restart_on(4, Some(tempfile::tempdir().unwrap())).await;
     let new = &cluster.nodes[4];
-    let mut membership = new.replicator.membership();
-    let voted = membership.wait_for(|membership| membership.epoch() >= 3 && !membership.is_joint());
-    tokio::time::timeout(PATIENCE, voted).await.unwrap().unwrap();
+    new.has_changed_to(3).await;
     let compared = |status: &QuorumStatus| status.peers.iter().filter(|peer| peer.caught_up).count() == 1;
     new.status_is("compared with a", compared).await;
     for _ in 0..LOOKS {
@@ -144,7 +135,7 @@ async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
     }
     assert_eq!(cluster.nodes[0].stored("k").await, None);
 
-    others("e").for_each(|other| cluster.network.heal(&node("e"), &node(other)));
+    cluster.rejoin(4);
     new.ready().await;
     until("level", async || new.replicator.holds_every_shard()).await;
     assert_eq!(new.local("k").await.unwrap().value, Value::from("v"));
@@ -159,13 +150,10 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     deaf.are(&["a", "b"]);
     cluster.wipe(2).await;
     let waiting = &cluster.nodes[2];
-    let mut membership = waiting.replicator.membership();
-    let joint = membership.wait_for(|membership| membership.epoch() == 2);
-    tokio::time::timeout(PATIENCE, joint).await.unwrap().unwrap();
+    waiting.goes_by(|membership| membership.epoch() == 2).await;
     until("level", async || !waiting.replicator.copies.awaits_level()).await;
     deaf.are(&["c"]);
-    let voted = membership.wait_for(|membership| membership.epoch() == 3);
-    tokio::time::timeout(PATIENCE, voted).await.unwrap().unwrap();
+    waiting.goes_by(|membership| membership.epoch() == 3).await;
     for _ in 0..LOOKS {
         assert!(waiting.replicator.status().ready().is_err() && !waiting.replicator.holds_every_shard());
         tokio::time::sleep(LOOK_EVERY).await;
@@ -180,7 +168,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
 /// had lost what its own application was told.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_is_fetched_anew_on_another_disk() {
-    let mut cluster = Placed::start_on(Network::new(), how()).await;
+    let mut cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     let n = others[0];
     cluster.nodes[replicas[0]].accepted("k", put("old")).await;
@@ -189,19 +177,18 @@ async fn a_copy_is_fetched_anew_on_another_disk() {
     let yesterday = tempfile::tempdir().unwrap();
     super::changes::copy(cluster.dirs[n].path(), yesterday.path());
     cluster.nodes[n].accepted("k", put("new")).await;
-    let others = || (0..FIVE.len()).filter(move |other| *other != n);
     // The others hear how far it is when it connects, as there is no gossip here.
-    others().for_each(|other| cluster.network.cut(&node(FIVE[n]), &node(FIVE[other])));
-    cluster.nodes[n].status_is("cut off", |status| status.reachable == 1).await;
-    others().for_each(|other| cluster.network.heal(&node(FIVE[n]), &node(FIVE[other])));
-    cluster.nodes[n].status_is("back", |status| status.reachable == 5).await;
-    cluster.restart(n, how(), Some(yesterday)).await;
+    cluster.isolate(n);
+    cluster.nodes[n].reaches(1).await;
+    cluster.rejoin(n);
+    cluster.nodes[n].reaches(5).await;
+    cluster.restart_on(n, Some(yesterday)).await;
     cluster.nodes[n].status_is("barred", |status| status.barred.is_some()).await;
 
-    others().for_each(|other| cluster.network.cut(&node(FIVE[n]), &node(FIVE[other])));
-    cluster.restart(n, how(), None).await;
+    cluster.isolate(n);
+    cluster.restart_on(n, None).await;
     assert!(!cluster.nodes[n].replicator.has_copy(&shard()));
-    others().for_each(|other| cluster.network.heal(&node(FIVE[n]), &node(FIVE[other])));
+    cluster.rejoin(n);
     until("a copy can be had", async || cluster.nodes[n].replicator.fetch_copy(&shard()).await.is_ok()).await;
     assert_eq!(cluster.nodes[n].local("k").await.unwrap().value, Value::from("new"));
 }

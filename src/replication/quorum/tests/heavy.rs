@@ -20,14 +20,12 @@ impl Cluster {
     /// `a` is gone. It had these nodes accept a transaction that read so many megabytes, and set `written` to 1.
     async fn left_with_a_bundle(network: Arc<Network>, megabytes: usize, accepted_by: &[usize]) -> Self {
         let mut cluster = Self::start_on(network).await;
-        for n in 0..NAMES.len() {
-            cluster.stop(n).await;
-        }
-        let ballot = Ballot::at(OsClock::shared().now().wall, Slot::default());
+        cluster.stop_all().await;
+        let ballot = Ballot::at(now(), Slot::default());
         let before = Ballot(ballot.0 - Ballot::TICK);
-        let row = Record { ballot: before, upd: before, op: Op::Put(megabyte()), lineage: Lineage::default() };
+        let row = record(before, megabyte());
         let read = large_keys(megabytes).map(|key| (key, Record { ballot, ..row.clone() }));
-        let written = (key("written"), Record { ballot, upd: ballot, op: Op::Put("1".into()), ..row.clone() });
+        let written = (key("written"), record(ballot, "1"));
         let bundle = Bundle { shard: shard(), id: ballot, ballot, records: read.chain([written]).collect() };
         for n in 1..NAMES.len() {
             let rows = large_keys(megabytes).map(|key| Entry::Chosen(Address { shard: shard(), key }, row.clone()));
@@ -87,8 +85,7 @@ async fn a_node_that_knows_no_pieces_gets_large_messages_in_its_lane() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_transaction_reads_counts_for_its_bound() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    node.ready().await;
+    let node = Node::ready_alone(dir.path()).await;
     for key in large_keys(73) {
         node.accepted(key.as_str(), Update::put(megabyte())).await;
     }

@@ -27,10 +27,7 @@ impl Weather for Hoarse {
 async fn hoarse() -> (Cluster, Arc<Hoarse>) {
     let weather = Arc::new(Hoarse { to_b: AtomicI32::new(-1), to_c: AtomicI32::new(-1) });
     let cluster = Cluster::start_on(Network::under(weather.clone())).await;
-    cluster.nodes[0].accepted("before", put("v")).await;
-    for node in &cluster.nodes {
-        node.has("before", "v").await;
-    }
+    cluster.written("before", "v").await;
     (cluster, weather)
 }
 
@@ -63,10 +60,10 @@ async fn what_another_had_only_accepted_is_settled_and_fetched() {
     cluster.isolate(0);
     let (holder, unaware) = (&cluster.nodes[1], &cluster.nodes[2]);
     assert!(holder.local("k").await.is_none() && unaware.local("k").await.is_none());
-    unaware.status_is("without a", |status| status.reachable == 2).await;
+    unaware.reaches(2).await;
     unaware.replicator.catch_up(&shard()).await.unwrap();
     assert!(unaware.local("k").await.is_some());
     cluster.isolate(1);
-    unaware.status_is("alone", |status| status.reachable == 1).await;
+    unaware.reaches(1).await;
     assert!(matches!(unaware.replicator.catch_up(&shard()).await, Err(Rejection::NoQuorum(_))));
 }

@@ -2,15 +2,6 @@
 
 use super::*;
 
-fn other() -> ShardId {
-    ShardId::parse("acme", "other").unwrap()
-}
-
-async fn update_of(node: &Node, shard: ShardId, update: Update) -> Decision {
-    let timeout = Some(PATIENCE);
-    node.replicator.propose(Proposal { shard, key: key("k"), update, timeout }).await
-}
-
 /// Writes to another shard until these journals have given up all segments that they have now.
 async fn outlive_segments(node: &Node, dirs: &[&Path]) {
     let files =
@@ -18,7 +9,7 @@ async fn outlive_segments(node: &Node, dirs: &[&Path]) {
     let old: Vec<_> =
         files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|it| it == "log")).collect();
     until("old segments are given up", async || {
-        update_of(node, other(), Update::put(Value::from(vec![b'x'; 32 * 1024]))).await;
+        node.update_in(other_shard(), "k", Update::put(Value::from(vec![b'x'; 32 * 1024]))).await;
         old.iter().all(|path| !path.exists())
     })
     .await;
@@ -41,18 +32,13 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
         node.manager.sync_all().unwrap();
     }
     for n in [1, 2] {
-        cluster
-            .restart_after(n, |dir| {
-                let file = dir.join("acme/orders.db");
-                std::fs::write(&file, vec![0x5a; 40_000]).unwrap();
-            })
-            .await;
+        cluster.restart_after(n, |dir| std::fs::write(dir.join("acme/orders.db"), vec![0x5a; 40_000]).unwrap()).await;
         let node = &cluster.nodes[n];
-        node.status_is("whole", |status| status.reachable == NAMES.len()).await;
+        node.reaches(NAMES.len()).await;
         // A client that asks for a key of it finds out.
         let read = node.accepted("k7", Update::read()).await.after.unwrap();
         assert_eq!(read.value, Value::from("v"));
-        assert!(matches!(update_of(node, other(), put("w")).await, Decision::Accept(_)));
+        assert!(matches!(node.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
         assert_eq!(node.replicator.status().barred, None);
         let is_set_aside = || node.manager.shard_path(&shard()).with_file_name("orders.db.lost").exists();
         until("a new file", async || is_set_aside()).await;
@@ -67,7 +53,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
     }
     // They vote again: without the one that always had it.
     cluster.isolate(0);
-    cluster.nodes[1].status_is("two", |status| status.reachable == 2).await;
+    cluster.nodes[1].reaches(2).await;
     assert_eq!(cluster.nodes[1].accepted("k7", Update::read()).await.after.unwrap().value, Value::from("v"));
     cluster.nodes[2].accepted("k7", put("w")).await;
 }
@@ -77,11 +63,11 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
 async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
-    cluster.nodes[0].status_is("two", |status| status.reachable == 2).await;
+    cluster.nodes[0].reaches(2).await;
     cluster.nodes[0].accepted("k", put("only here and on the next")).await;
     cluster.nodes[1].has("k", "only here and on the next").await;
     cluster.nodes[1].manager.sync_all().unwrap();
-    cluster.nodes[1].manager.get(&shard()).await.unwrap().checkpoint().await.unwrap();
+    cluster.nodes[1].open().await.checkpoint().await.unwrap();
     cluster.stop(0).await;
     cluster.rejoin(2);
     break_file(&cluster.nodes[1]);
@@ -103,23 +89,21 @@ async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_alone_goes_on_with_its_other_shards() {
     let dir = tempfile::tempdir().unwrap();
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
+    let only = Node::ready_alone(dir.path()).await;
     only.accepted("k", put("v")).await;
     only.manager.sync_all().unwrap();
     let secret = only.manager.shard_path(&shard());
     only.stop().await;
     std::fs::write(&secret, [0x5a; 9_000]).unwrap();
     for _ in 0..2 {
-        let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-        only.ready().await;
+        let only = Node::ready_alone(dir.path()).await;
         until("refused for want of others", async || {
             let refused = only.update("k", put("w")).await;
             assert!(!matches!(refused, Decision::Accept(_)));
             matches!(refused, Decision::Reject(Rejection::NoQuorum(why)) if why.contains("file") && !why.contains("orders"))
         })
         .await;
-        assert!(matches!(update_of(&only, other(), put("w")).await, Decision::Accept(_)));
+        assert!(matches!(only.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
         // The journal kept all its segments for as long as the shard was lost.
         outlive_segments(&only, &[dir.path()]).await;
         only.replicator.close().await;
@@ -127,8 +111,7 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
         let _ = only.manager.close().await;
     }
     assert_eq!(std::fs::read(&secret).unwrap(), [0x5a; 9_000], "nobody else has it");
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
+    let only = Node::ready_alone(dir.path()).await;
     only.replicator.recover().await.unwrap();
     only.accepted("k", put("w")).await;
     assert!(secret.with_file_name("orders.db.lost").exists());
@@ -140,14 +123,9 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
 #[tokio::test(flavor = "multi_thread")]
 async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
     let mut cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("k", put("v")).await;
-    for node in &cluster.nodes {
-        node.has("k", "v").await;
-    }
+    cluster.written("k", "v").await;
     outlive_segments(&cluster.nodes[0], &[cluster.dirs[1].path(), cluster.dirs[2].path()]).await;
-    for n in 0..NAMES.len() {
-        cluster.stop(n).await;
-    }
+    cluster.stop_all().await;
     std::fs::remove_file(cluster.dirs[1].path().join("acme/orders.db")).unwrap();
     std::fs::write(cluster.dirs[2].path().join("acme/orders.db"), "").unwrap();
     for n in [1, 2] {
@@ -155,15 +133,15 @@ async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
         until("it is missed", async || cluster.nodes[n].replicator.lost.borrow().len() == 1).await;
     }
     let node = &cluster.nodes[1];
-    node.status_is("two", |status| status.reachable == 2).await;
+    node.reaches(2).await;
     assert!(matches!(node.update("k", Update::read()).await, Decision::Reject(_)));
-    assert!(matches!(update_of(node, other(), put("w")).await, Decision::Accept(_)));
+    assert!(matches!(node.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
     assert!(node.replicator.recover().await.is_err(), "the third may have it");
     cluster.start_off(0, 0).await;
     until("recovered", async || cluster.nodes[1].replicator.recover().await.is_ok()).await;
     for node in &cluster.nodes {
         until("none is lost", async || node.replicator.lost_note().is_none()).await;
-        node.status_is("all vote", |status| status.reachable == 3).await;
+        node.reaches(3).await;
         assert_eq!(node.accepted("k", Update::read()).await.after.unwrap().value, Value::from("v"));
     }
 }
@@ -172,8 +150,7 @@ async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_waits_for_a_locked_file_outlives_its_segment() {
     let dir = tempfile::tempdir().unwrap();
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
+    let only = Node::ready_alone(dir.path()).await;
     only.accepted("k", put("v")).await;
     only.manager.sync_all().unwrap();
     let theirs = rusqlite::Connection::open(only.manager.shard_path(&shard())).unwrap();
@@ -184,8 +161,7 @@ async fn what_waits_for_a_locked_file_outlives_its_segment() {
     only.transport.close().await;
     only.manager.close().await.unwrap_err();
     drop(theirs);
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
+    let only = Node::ready_alone(dir.path()).await;
     only.has("k", "w").await;
     only.stop().await;
 }

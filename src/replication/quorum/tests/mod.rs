@@ -34,8 +34,9 @@ use crate::disk::{Disk, OsDisk};
 use crate::replication::journal::{Durability, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
 use crate::replication::register::{Entry, Lineage, Lsn, Record};
+use crate::replication::wire::{self, Batch};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
-use crate::store::{Frame, StoreConfig, StoredRow};
+use crate::store::{Frame, Shard, StoreConfig, StoredRow, feed};
 use crate::transport::memory::{MemoryTransport, Network};
 use crate::types::{Ballot, Key, Value};
 
@@ -63,6 +64,31 @@ fn shard() -> ShardId {
 
 fn key(name: &str) -> Key {
     Key::parse(name).unwrap()
+}
+
+fn other_shard() -> ShardId {
+    ShardId::parse("acme", "other").unwrap()
+}
+
+fn at(name: &str) -> Address {
+    Address { shard: shard(), key: key(name) }
+}
+
+fn now() -> i64 {
+    OsClock::shared().now().wall
+}
+
+fn record(ballot: Ballot, value: impl Into<Value>) -> Record {
+    Record { ballot, upd: ballot, op: Op::Put(value.into()), lineage: Lineage::default() }
+}
+
+/// A row for a store, past its driver.
+fn frame(name: &str, op: Op, upd: Ballot) -> Frame {
+    Frame { shard: shard(), seq: 1, key: key(name), op, upd, ballot: upd }
+}
+
+fn empty_batch(epoch: u64, wall: i64) -> Batch {
+    Batch { epoch, wall, correction: 0, messages: Vec::new(), bundles: Vec::new() }
 }
 
 /// The system's clock, with a wall clock that can be set by hand.
@@ -126,22 +152,26 @@ struct Node {
 
 impl Node {
     async fn start(network: &Arc<Network>, dir: &Path, name: &str, voters: &[&str]) -> Self {
-        Self::start_behind(network, dir, name, voters, 0, |events| events).await
+        Self::start_as(network, dir, name, How { voters, ..How::default() }).await
     }
 
-    async fn start_behind(
-        network: &Arc<Network>,
-        dir: &Path,
-        name: &str,
-        voters: &[&str],
-        seconds: i64,
-        events: impl FnOnce(mpsc::Receiver<Event>) -> mpsc::Receiver<Event>,
-    ) -> Self {
-        Self::start_as(network, dir, name, How { voters, seconds, ..How::default() }, events).await
+    /// The only voter, which need not be ready yet.
+    async fn start_alone(dir: &Path) -> Self {
+        Self::start(&Network::new(), dir, "a", &["a"]).await
+    }
+
+    async fn ready_alone(dir: &Path) -> Self {
+        let only = Self::start_alone(dir).await;
+        only.ready().await;
+        only
+    }
+
+    async fn start_as(network: &Arc<Network>, dir: &Path, name: &str, how: How<'_>) -> Self {
+        Self::start_behind(network, dir, name, how, |events| events).await
     }
 
     /// One that hears of events through `events`.
-    async fn start_as(
+    async fn start_behind(
         network: &Arc<Network>,
         dir: &Path,
         name: &str,
@@ -202,10 +232,18 @@ impl Node {
         self.manager.close().await.unwrap();
     }
 
+    fn dial<'a>(&self, others: impl IntoIterator<Item = &'a Self>) {
+        others.into_iter().for_each(|other| self.transport.dial(other.transport.local_addr()));
+    }
+
     async fn update(&self, name: &str, update: Update) -> Decision {
+        self.update_in(shard(), name, update).await
+    }
+
+    async fn update_in(&self, shard: ShardId, name: &str, update: Update) -> Decision {
         // A disk may stand still for seconds where many tests share it.
         let timeout = Some(PATIENCE);
-        self.replicator.propose(Proposal { shard: shard(), key: key(name), update, timeout }).await
+        self.replicator.propose(Proposal { shard, key: key(name), update, timeout }).await
     }
 
     async fn accepted(&self, name: &str, update: Update) -> Outcome {
@@ -219,12 +257,12 @@ impl Node {
         if !self.replicator.has_copy(&shard()) {
             self.replicator.fetch_copy(&shard()).await.unwrap();
         }
-        self.manager.get(&shard()).await.unwrap().read(&key(name)).unwrap()
+        self.open().await.read(&key(name)).unwrap()
     }
 
     /// What was agreed on, as far as this node knows.
     async fn stored(&self, name: &str) -> Option<StoredRow> {
-        self.manager.get(&shard()).await.unwrap().stored(&key(name)).unwrap()
+        self.open().await.stored(&key(name)).unwrap()
     }
 
     async fn has(&self, name: &str, value: &str) {
@@ -242,6 +280,42 @@ impl Node {
     async fn ready(&self) {
         self.status_is("ready", |status| status.ready().is_ok()).await;
     }
+
+    /// Waits until so many voters are in reach.
+    async fn reaches(&self, voters: usize) {
+        self.status_is(&format!("{voters} in reach"), |status| status.reachable == voters).await;
+    }
+
+    async fn in_step(&self) {
+        self.status_is("in step", is_in_step).await;
+    }
+
+    /// Waits until it goes by such a configuration.
+    async fn goes_by(&self, is: impl Fn(&Membership) -> bool) -> Membership {
+        let mut membership = self.replicator.membership();
+        if let Ok(Ok(seen)) = tokio::time::timeout(PATIENCE, membership.wait_for(is)).await {
+            return seen.clone();
+        }
+        let (status, change) = (self.replicator.status(), self.replicator.change_status());
+        panic!("never such a configuration: {:?} {status:?} {change:?}", *membership.borrow());
+    }
+
+    /// Waits for a configuration of this epoch or a later one in which no change is under way.
+    async fn has_changed_to(&self, epoch: u64) {
+        self.goes_by(|membership| membership.epoch() >= epoch && !membership.is_joint()).await;
+    }
+
+    async fn open(&self) -> Arc<Shard> {
+        self.manager.get(&shard()).await.unwrap()
+    }
+
+    fn watch(&self, prefix: &str) -> feed::Watch {
+        self.manager.feed().watch(&shard(), vec![prefix.to_owned()], None, Arc::default()).unwrap()
+    }
+}
+
+fn is_in_step(status: &QuorumStatus) -> bool {
+    status.peers.iter().all(|peer| peer.in_step)
 }
 
 /// Looks again and again until it is so.
@@ -256,7 +330,7 @@ async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
 
 struct Cluster {
     network: Arc<Network>,
-    grace: Duration,
+    how: How<'static>,
     dirs: Vec<TempDir>,
     nodes: Vec<Node>,
 }
@@ -267,46 +341,71 @@ impl Cluster {
     }
 
     async fn start_on(network: Arc<Network>) -> Self {
-        Self::start_forgetting(network, GRACE).await
+        Self::start_apart(network, How::default()).await.connected().await
     }
 
-    async fn start_forgetting(network: Arc<Network>, grace: Duration) -> Self {
-        let dirs: Vec<_> = NAMES.iter().map(|_| tempfile::tempdir().unwrap()).collect();
+    async fn start_forgetting(grace: Duration) -> Self {
+        Self::start_apart(Network::new(), How { grace, ..How::default() }).await.connected().await
+    }
+
+    /// The first voters, which have not met.
+    async fn start_apart(network: Arc<Network>, how: How<'static>) -> Self {
+        let dirs: Vec<_> = how.voters.iter().map(|_| tempfile::tempdir().unwrap()).collect();
         let mut nodes = Vec::new();
-        for (name, dir) in NAMES.iter().zip(&dirs) {
-            let events = |events| events;
-            nodes.push(Node::start_as(&network, dir.path(), name, How { grace, ..How::default() }, events).await);
+        for (name, dir) in how.voters.iter().zip(&dirs) {
+            nodes.push(Node::start_as(&network, dir.path(), name, how).await);
         }
-        let cluster = Self { network, grace, dirs, nodes };
-        for n in 0..NAMES.len() {
-            cluster.dial(n);
-        }
-        for node in &cluster.nodes {
+        Self { network, how, dirs, nodes }
+    }
+
+    async fn connected(self) -> Self {
+        self.dial();
+        for node in &self.nodes {
             node.ready().await;
             // Two are enough to be ready; what a test cuts must have been there.
-            node.status_is("whole", |status| status.reachable == NAMES.len()).await;
+            node.reaches(self.nodes.len()).await;
         }
-        cluster
+        self
     }
 
-    fn dial(&self, from: usize) {
-        for (to, node) in self.nodes.iter().enumerate() {
-            if to != from {
-                self.nodes[from].transport.dial(node.transport.local_addr());
-            }
-        }
+    /// Each of the first voters dials every other node.
+    fn dial(&self) {
+        (0..self.how.voters.len()).for_each(|n| self.nodes[n].dial(self.all_but(n)));
+    }
+
+    fn all_but(&self, n: usize) -> impl Iterator<Item = &Node> {
+        self.nodes[..n].iter().chain(&self.nodes[n + 1..])
+    }
+
+    fn cut(&self, one: &str, other: &str) {
+        self.network.cut(&node(one), &node(other));
+    }
+
+    fn heal(&self, one: &str, other: &str) {
+        self.network.heal(&node(one), &node(other));
     }
 
     fn isolate(&self, n: usize) {
-        for other in (0..NAMES.len()).filter(|other| *other != n) {
-            self.network.cut(&node(NAMES[n]), &node(NAMES[other]));
-        }
+        let name = self.how.voters[n];
+        self.how.voters.iter().filter(|other| **other != name).for_each(|other| self.cut(name, other));
     }
 
     fn rejoin(&self, n: usize) {
-        for other in (0..NAMES.len()).filter(|other| *other != n) {
-            self.network.heal(&node(NAMES[n]), &node(NAMES[other]));
+        let name = self.how.voters[n];
+        self.how.voters.iter().filter(|other| **other != name).for_each(|other| self.heal(name, other));
+    }
+
+    async fn has_everywhere(&self, name: &str, value: &str) {
+        for node in &self.nodes {
+            node.has(name, value).await;
         }
+    }
+
+    /// The first node writes it, and all come to have it.
+    async fn written(&self, name: &str, value: &str) -> Row {
+        let row = self.nodes[0].accepted(name, put(value)).await.after.unwrap();
+        self.has_everywhere(name, value).await;
+        row
     }
 
     async fn restart(&mut self, n: usize) {
@@ -328,31 +427,31 @@ impl Cluster {
 
     /// Stops all nodes, and starts them with clocks that were set meanwhile.
     async fn restart_all(&mut self, seconds: i64) {
-        for n in 0..NAMES.len() {
-            self.stop(n).await;
-        }
+        self.stop_all().await;
         for n in 0..NAMES.len() {
             self.start_off(n, seconds).await;
         }
         for node in &self.nodes {
-            node.status_is("whole", |status| status.reachable == NAMES.len()).await;
+            node.reaches(NAMES.len()).await;
+        }
+    }
+
+    async fn stop_all(&mut self) {
+        for n in 0..self.how.voters.len() {
+            self.stop(n).await;
         }
     }
 
     async fn stop(&mut self, n: usize) {
-        let placeholder = tempfile::tempdir().unwrap();
-        let spare = Node::start(&Network::new(), placeholder.path(), NAMES[n], &[NAMES[n]]).await;
+        let (placeholder, name) = (tempfile::tempdir().unwrap(), self.how.voters[n]);
+        let spare = Node::start(&Network::new(), placeholder.path(), name, &[name]).await;
         std::mem::replace(&mut self.nodes[n], spare).stop().await;
     }
 
     async fn start_off(&mut self, n: usize, seconds: i64) {
-        let dir = self.dirs[n].path().to_owned();
-        let (network, grace, events) = (&self.network, self.grace, |events| events);
-        let how = How { grace, seconds, ..How::default() };
-        self.nodes[n] = Node::start_as(network, &dir, NAMES[n], how, events).await;
-        for from in 0..NAMES.len() {
-            self.dial(from);
-        }
+        let how = How { seconds, ..self.how };
+        self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), how.voters[n], how).await;
+        self.dial();
     }
 }
 
@@ -395,6 +494,17 @@ async fn increments_from_everywhere_count_once() {
     assert!((all - (a + b + c)..=all).contains(&sum), "{sum} of {all}, {a}+{b}+{c} unknown");
 }
 
+/// Waits for clients that add ones to `n`: it holds all that were accepted, and of the others only those of unknown fate.
+/// Returns how many there were of these two.
+async fn count_once(clients: tokio::task::JoinSet<(usize, usize)>, reader: &Node) -> (usize, usize) {
+    let (accepted, unknown) =
+        clients.join_all().await.into_iter().fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    let read = reader.accepted("n", Update::read()).await.before.unwrap();
+    let sum: usize = std::str::from_utf8(read.value.as_bytes()).unwrap().parse().unwrap();
+    assert!((accepted..=accepted + unknown).contains(&sum), "{sum}, {accepted} accepted, {unknown} unknown");
+    (accepted, unknown)
+}
+
 /// Many clients of every node on one key: sent to the key's home they queue and fold, where back-off alone had some of
 /// them lose so often that the lineage was too short to tell what became of their write.
 #[tokio::test(flavor = "multi_thread")]
@@ -422,14 +532,7 @@ async fn a_contended_key_is_written_at_its_home() {
             (accepted, unknown)
         });
     }
-    let (mut accepted, mut unknown) = (0, 0);
-    while let Some(done) = clients.join_next().await {
-        let (yes, perhaps) = done.unwrap();
-        (accepted, unknown) = (accepted + yes, unknown + perhaps);
-    }
-    let read = cluster.nodes[0].accepted("n", Update::read()).await.before.unwrap();
-    let sum: usize = std::str::from_utf8(read.value.as_bytes()).unwrap().parse().unwrap();
-    assert!((accepted..=accepted + unknown).contains(&sum), "{sum}, {accepted} accepted, {unknown} unknown");
+    let (accepted, unknown) = count_once(clients, &cluster.nodes[0]).await;
     let forwarded = || cluster.nodes.iter().map(|node| node.replicator.status().forwarded).sum::<u64>();
     until(&format!("a write goes home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
 }
@@ -450,7 +553,7 @@ async fn without_a_majority_nothing_is_written_and_it_is_said_at_once() {
     let cluster = Cluster::start().await;
     cluster.isolate(0);
     let alone = &cluster.nodes[0];
-    alone.status_is("alone", |status| status.reachable == 1).await;
+    alone.reaches(1).await;
     let decision = alone.update("k", put("lost")).await;
     assert!(matches!(decision, Decision::Reject(Rejection::NoQuorum(_))), "{decision:?}");
     assert!(alone.replicator.status().health().unwrap_err().contains("1 of 3"));
@@ -466,14 +569,14 @@ async fn who_was_away_fetches_what_was_missed() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].accepted("deleted", put("v")).await;
     cluster.isolate(2);
-    cluster.nodes[0].status_is("two", |status| status.reachable == 2).await;
+    cluster.nodes[0].reaches(2).await;
     for n in 0..50 {
         cluster.nodes[n % 2].accepted(&format!("k{n:02}"), put("v")).await;
     }
     cluster.nodes[0].accepted("deleted", Update::del()).await;
     cluster.rejoin(2);
     let late = &cluster.nodes[2];
-    late.status_is("in step with both", |status| status.peers.iter().all(|peer| peer.in_step)).await;
+    late.in_step().await;
     for n in 0..50 {
         assert!(late.local(&format!("k{n:02}")).await.is_some(), "k{n:02} was missed");
     }
@@ -523,22 +626,10 @@ async fn nonsense_from_a_peer_does_no_harm() {
     let cluster = Cluster::start().await;
     let garbage = Bytes::from_static(b"\xc1 this is no batch");
     cluster.nodes[1].transport.send(&node("a"), garbage).unwrap();
-    let batch = wire_batch(7);
+    let batch = wire::encode(&empty_batch(7, 0)).unwrap();
     cluster.nodes[1].transport.send(&node("a"), batch).unwrap();
     cluster.nodes[1].accepted("k", put("v")).await;
     cluster.nodes[0].has("k", "v").await;
-}
-
-fn wire_batch(epoch: u64) -> Bytes {
-    let messages = Vec::new();
-    crate::replication::wire::encode(&crate::replication::wire::Batch {
-        epoch,
-        wall: 0,
-        correction: 0,
-        messages,
-        bundles: Vec::new(),
-    })
-    .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -565,12 +656,10 @@ async fn sequence_numbers_rise_across_restarts() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_alone_agrees_with_itself() {
     let dir = tempfile::tempdir().unwrap();
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
+    let only = Node::ready_alone(dir.path()).await;
     only.accepted("k", put("v")).await;
     only.stop().await;
-    let again = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    again.ready().await;
+    let again = Node::ready_alone(dir.path()).await;
     again.has("k", "v").await;
     again.replicator.close().await;
     let late = again.update("k", put("late")).await;

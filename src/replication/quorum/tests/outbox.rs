@@ -3,7 +3,6 @@
 use std::ops::ControlFlow;
 
 use super::*;
-use crate::store::feed;
 use crate::store::{Error, ListQuery};
 
 impl Node {
@@ -24,7 +23,7 @@ impl Node {
     }
 
     async fn listed(&self) -> Vec<(String, Value)> {
-        let (open, mut rows) = (self.manager.get(&shard()).await.unwrap(), Vec::new());
+        let (open, mut rows) = (self.open().await, Vec::new());
         let walked = open.walk(&ListQuery::prefix(""), |item| {
             rows.push((item.key.to_string(), item.value.unwrap()));
             ControlFlow::Continue(())
@@ -42,7 +41,7 @@ impl Cluster {
     /// Cuts the first node off, and waits until it knows.
     async fn leave_alone(&self) {
         self.isolate(0);
-        self.nodes[0].status_is("alone", |status| status.reachable == 1).await;
+        self.nodes[0].reaches(1).await;
     }
 
     /// Waits until every node shows this.
@@ -184,11 +183,7 @@ async fn a_watcher_is_told_of_a_local_write_once() {
     cluster.nodes[0].written("k", "before").await;
     cluster.all_show("k", Some("before")).await;
     cluster.leave_alone().await;
-    let watch = |n: usize| {
-        let bell = Arc::new(tokio::sync::Notify::new());
-        cluster.nodes[n].manager.feed().watch(&shard(), vec![String::new()], None, bell).unwrap()
-    };
-    let (here, there) = (watch(0), watch(2));
+    let (here, there) = (cluster.nodes[0].watch(""), cluster.nodes[2].watch(""));
     let told = async |watch: &feed::Watch| {
         tokio::time::timeout(PATIENCE, watch.changed()).await.unwrap();
         let events = watch.take(10, 1 << 20).unwrap().events;
@@ -228,12 +223,12 @@ async fn a_node_that_leaves_hands_its_outbox_on() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_it() {
     let mut cluster = Cluster::start().await;
-    let upd = Ballot(OsClock::shared().now().wall + 3_600_000_000_000);
+    let upd = Ballot(now() + 3_600_000_000_000);
     let own = LocalWrite { upd, op: Op::Put(Value::from("own")) };
     cluster
         .restart_after(0, |dir| {
             let mut journal = journal_at(dir);
-            journal.append(&[Entry::Local(Address { shard: shard(), key: key("k") }, own)], Lsn(1)).unwrap();
+            journal.append(&[Entry::Local(at("k"), own)], Lsn(1)).unwrap();
             journal.header_mut().bar("it starts over as another disk").unwrap();
         })
         .await;

@@ -26,7 +26,7 @@ fn puts(rows: &[(Key, Value)]) -> impl Iterator<Item = (Key, Op)> {
 }
 
 async fn count_left(node: &Node, rows: &[(Key, Value)]) -> usize {
-    let open = node.manager.get(&shard()).await.unwrap();
+    let open = node.open().await;
     rows.iter().filter(|(key, _)| open.stored(key).unwrap().is_some_and(|row| row.op != Op::Del)).count()
 }
 
@@ -48,7 +48,7 @@ async fn one_reader_has_the_pages_of_many_collections_kept() {
     let (cluster, lives) = (Cluster::start().await, (0..100).map(Life));
     let rows: Vec<_> = lives.clone().flat_map(|life| rows_of(life, &key(&format!("k{}", life.0)), None)).collect();
     commit(&cluster, Ballot(1), puts(&rows));
-    let kept = cluster.nodes[0].manager.get(&shard()).await.unwrap().keep_replaced().unwrap();
+    let kept = cluster.nodes[0].open().await.keep_replaced().unwrap();
     lives.skip(1).for_each(|life| kept.cover(life));
     commit(&cluster, Ballot(2), rows.iter().map(|(key, _)| (key.clone(), Op::Del)));
     for (key, value) in &rows {

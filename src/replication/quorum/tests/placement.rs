@@ -1,39 +1,20 @@
 //! Nodes that hold only some shards: those they replicate, and those their application uses.
 
 use super::*;
-use crate::cluster::change::VoterChange;
-use crate::cluster::membership::Membership;
 
 pub(super) const FIVE: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 /// Five voters, each shard on three of them.
-pub(super) struct Placed {
-    pub(super) network: Arc<Network>,
-    pub(super) dirs: Vec<TempDir>,
-    pub(super) nodes: Vec<Node>,
-}
-
 pub(super) fn how() -> How<'static> {
     How { voters: &FIVE, factor: Some(3), ..How::default() }
 }
 
-impl Placed {
-    async fn start(how: How<'static>) -> Self {
-        Self::start_on(Network::new(), how).await
-    }
-
-    pub(super) async fn start_on(network: Arc<Network>, how: How<'static>) -> Self {
-        let mut placed = Vec::new();
-        for name in FIVE {
-            let dir = tempfile::tempdir().unwrap();
-            placed.push((Node::start_as(&network, dir.path(), name, how, |events| events).await, dir));
-        }
-        let (nodes, dirs): (Vec<_>, _) = placed.into_iter().unzip();
-        let cluster = Self { network, dirs, nodes };
+impl Cluster {
+    /// Of two nodes only one dials the other.
+    pub(super) async fn placed(network: Arc<Network>, how: How<'static>) -> Self {
+        let cluster = Self::start_apart(network, how).await;
         for (from, node) in cluster.nodes.iter().enumerate() {
-            for other in cluster.nodes.iter().skip(from + 1) {
-                node.transport.dial(other.transport.local_addr());
-            }
+            node.dial(&cluster.nodes[from + 1..]);
         }
         for node in &cluster.nodes {
             node.status_is("whole", |status| status.ready().is_ok() && status.reachable == FIVE.len()).await;
@@ -45,18 +26,16 @@ impl Placed {
         self.nodes[0].replicator.membership().borrow().clone()
     }
 
-    /// Stops a node and starts it on what this directory holds, or its own.
-    pub(super) async fn restart(&mut self, n: usize, how: How<'static>, dir: Option<TempDir>) {
-        let placeholder = tempfile::tempdir().unwrap();
-        let spare = Node::start(&Network::new(), placeholder.path(), FIVE[n], &[FIVE[n]]).await;
-        std::mem::replace(&mut self.nodes[n], spare).stop().await;
+    /// Stops a node and starts it on what this directory holds, or its own. Only it dials and is dialled.
+    pub(super) async fn restart_on(&mut self, n: usize, dir: Option<TempDir>) {
+        self.stop(n).await;
         if let Some(dir) = dir {
             self.dirs[n] = dir;
         }
-        self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), FIVE[n], how, |events| events).await;
-        for other in (0..FIVE.len()).filter(|other| *other != n) {
-            self.nodes[n].transport.dial(self.nodes[other].transport.local_addr());
-            self.nodes[other].transport.dial(self.nodes[n].transport.local_addr());
+        self.nodes[n] = Node::start_as(&self.network, self.dirs[n].path(), FIVE[n], self.how).await;
+        for other in self.all_but(n) {
+            self.nodes[n].dial([other]);
+            other.dial([&self.nodes[n]]);
         }
     }
 
@@ -66,11 +45,10 @@ impl Placed {
         (0..FIVE.len()).partition(|n| replicas.contains(n))
     }
 
-    async fn placed_on(&self, n: usize, is: impl Fn(&Membership) -> bool) {
-        let mut membership = self.nodes[n].replicator.membership();
-        let seen =
-            tokio::time::timeout(PATIENCE, membership.wait_for(|now| !now.is_joint() && is(now))).await.map(drop);
-        assert!(seen.is_ok(), "{:?}: {:?}", self.membership(), self.nodes[0].replicator.change_status());
+    async fn all_go_by(&self, is: impl Fn(&Membership) -> bool) {
+        for node in &self.nodes {
+            node.goes_by(|now| !now.is_joint() && is(now)).await;
+        }
     }
 }
 
@@ -82,7 +60,7 @@ impl Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
-    let cluster = Placed::start(how()).await;
+    let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     assert_eq!((replicas.len(), others.len()), (3, 2));
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
@@ -108,43 +86,39 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
 /// One replica was enough for a copy: what the two others had agreed on was read as absent.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_is_of_a_majority_of_the_replicas() {
-    let cluster = Placed::start(how()).await;
+    let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     let reader = &cluster.nodes[others[0]];
     for away in &replicas[1..] {
-        cluster.network.cut(&node(FIVE[others[0]]), &node(FIVE[*away]));
+        cluster.cut(FIVE[others[0]], FIVE[*away]);
     }
-    reader.status_is("three of five", |status| status.reachable == 3).await;
+    reader.reaches(3).await;
     let refused = reader.replicator.fetch_copy(&shard()).await;
     assert!(matches!(refused, Err(Rejection::NoQuorum(_))), "{refused:?}");
     assert!(!reader.replicator.has_copy(&shard()));
-    cluster.network.heal(&node(FIVE[others[0]]), &node(FIVE[replicas[1]]));
-    reader.status_is("four of five", |status| status.reachable == 4).await;
+    cluster.heal(FIVE[others[0]], FIVE[replicas[1]]);
+    reader.reaches(4).await;
     reader.replicator.fetch_copy(&shard()).await.unwrap();
     assert!(reader.replicator.has_copy(&shard()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_majority_of_the_replicas_decides_and_nobody_else() {
-    let cluster = Placed::start(how()).await;
+    let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     let writer = &cluster.nodes[others[0]];
     writer.accepted("k", put("v")).await;
     // One replica and the other voter are away: two of three are left.
     for away in [replicas[0], others[1]] {
-        for n in (0..FIVE.len()).filter(|n| *n != away) {
-            cluster.network.cut(&node(FIVE[away]), &node(FIVE[n]));
-        }
+        cluster.isolate(away);
     }
     writer.accepted("k", put("w")).await;
     // With the second replica gone a majority of the voters is there, and not of the shard's replicas.
-    for n in (0..FIVE.len()).filter(|n| *n != replicas[1]) {
-        cluster.network.cut(&node(FIVE[replicas[1]]), &node(FIVE[n]));
-    }
-    writer.status_is("two of five", |status| status.reachable == 2).await;
-    cluster.network.heal(&node(FIVE[others[0]]), &node(FIVE[others[1]]));
-    cluster.network.heal(&node(FIVE[others[1]]), &node(FIVE[replicas[2]]));
-    writer.status_is("three of five", |status| status.reachable == 3).await;
+    cluster.isolate(replicas[1]);
+    writer.reaches(2).await;
+    cluster.heal(FIVE[others[0]], FIVE[others[1]]);
+    cluster.heal(FIVE[others[1]], FIVE[replicas[2]]);
+    writer.reaches(3).await;
     match writer.update("k", put("x")).await {
         Decision::Reject(Rejection::NoQuorum(why)) => {
             assert!(why.contains("1 of 3 replicas of acme/orders, 2 needed; away: "), "{why}");
@@ -152,9 +126,7 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
         other => panic!("{other:?}"),
     }
     for away in &replicas[..2] {
-        for n in (0..FIVE.len()).filter(|n| n != away) {
-            cluster.network.heal(&node(FIVE[*away]), &node(FIVE[n]));
-        }
+        cluster.rejoin(*away);
     }
     for n in replicas {
         cluster.nodes[n].has("k", "w").await;
@@ -163,16 +135,14 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_moves_to_where_it_is_wanted_and_is_given_up_where_it_was() {
-    let cluster = Placed::start(how()).await;
+    let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     for n in 0..200 {
         cluster.nodes[replicas[0]].accepted(&format!("k{n}"), put("v")).await;
     }
     let to = others.iter().map(|n| node(FIVE[*n])).collect();
     cluster.nodes[replicas[0]].replicator.change(VoterChange::Move { shard: shard(), to }).await.unwrap();
-    for n in 0..FIVE.len() {
-        cluster.placed_on(n, |now| others.iter().all(|other| now.old_replicas(&shard()).contains(other))).await;
-    }
+    cluster.all_go_by(|now| others.iter().all(|other| now.old_replicas(&shard()).contains(other))).await;
     let after = cluster.membership().old_replicas(&shard());
     assert_eq!(after.len(), 3);
     let left: Vec<usize> = replicas.iter().copied().filter(|n| !after.contains(n)).collect();
@@ -198,15 +168,13 @@ async fn a_shard_moves_to_where_it_is_wanted_and_is_given_up_where_it_was() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_factor_changes_and_nothing_is_lost() {
-    let cluster = Placed::start(How { factor: None, ..how() }).await;
+    let cluster = Cluster::placed(Network::new(), How { factor: None, ..how() }).await;
     for n in 0..100 {
         cluster.nodes[n % 5].accepted(&format!("k{n}"), put("v")).await;
     }
     for factor in [Some(3), Some(1), None] {
         cluster.nodes[2].replicator.change(VoterChange::Factor(factor)).await.unwrap();
-        for n in 0..FIVE.len() {
-            cluster.placed_on(n, |now| now.placement().replication_factor == factor).await;
-        }
+        cluster.all_go_by(|now| now.placement().replication_factor == factor).await;
         let name = format!("with {factor:?}");
         cluster.nodes[1].accepted(&name, put("w")).await;
         for node in &cluster.nodes {
@@ -222,30 +190,23 @@ async fn the_factor_changes_and_nothing_is_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_missed_on_the_way_to_a_follower_is_repaired() {
-    let cluster = Placed::start(how()).await;
+    let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     let follower = &cluster.nodes[others[0]];
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
     follower.has("k", "v").await;
-    for n in (0..FIVE.len()).filter(|n| *n != others[0]) {
-        cluster.network.cut(&node(FIVE[others[0]]), &node(FIVE[n]));
-    }
-    follower.status_is("alone", |status| status.reachable == 1).await;
+    cluster.isolate(others[0]);
+    follower.reaches(1).await;
     cluster.nodes[replicas[0]].accepted("k", put("w")).await;
     assert_eq!(follower.local("k").await.unwrap().value, Value::from("v"), "its copy is read all the same");
-    for n in (0..FIVE.len()).filter(|n| *n != others[0]) {
-        cluster.network.heal(&node(FIVE[others[0]]), &node(FIVE[n]));
-    }
+    cluster.rejoin(others[0]);
     follower.has("k", "w").await;
-    let in_step = |status: &QuorumStatus| status.peers.iter().all(|peer| peer.in_step);
-    for node in &cluster.nodes {
-        node.status_is("in step with all", in_step).await;
-    }
+    cluster.all_in_step().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_nobody_uses_is_given_up() {
-    let cluster = Placed::start(How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
+    let cluster = Cluster::placed(Network::new(), How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
     let (replicas, others) = cluster.split();
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
@@ -259,7 +220,7 @@ async fn a_copy_that_nobody_uses_is_given_up() {
 /// What was written between the last use and the moment that the copy would have been given up was missing once it was used again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
-    let cluster = Placed::start(how()).await;
+    let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
@@ -277,11 +238,11 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
 /// A watch that went on for longer than a copy is kept unused was told of nothing any more once peers had restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn to_watch_a_shard_is_to_use_it() {
-    let cluster = Placed::start(How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
+    let cluster = Cluster::placed(Network::new(), How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
     let (replicas, others) = cluster.split();
     cluster.nodes[replicas[0]].accepted("k", put("v")).await;
     let follower = &cluster.nodes[others[0]];
-    let watch = follower.manager.feed().watch(&shard(), vec![String::new()], None, Arc::default()).unwrap();
+    let watch = follower.watch("");
     until("fetched", async || follower.stored("k").await.is_some()).await;
     // Much longer than it is kept unused.
     tokio::time::sleep(Duration::from_secs(3)).await;

@@ -8,10 +8,8 @@ impl Cluster {
     /// Starts a node whose hello claims version 3.
     async fn start_older(&self, dir: &Path, name: &str) -> Node {
         let how = How { versions: Versions { min: 1, max: 3 }, ..How::default() };
-        let older = Node::start_as(&self.network, dir, name, how, |events| events).await;
-        for known in &self.nodes {
-            older.transport.dial(known.transport.local_addr());
-        }
+        let older = Node::start_as(&self.network, dir, name, how).await;
+        older.dial(&self.nodes);
         older
     }
 }
@@ -80,7 +78,7 @@ async fn an_older_observer_holds_the_level_back_until_it_is_removed_and_is_refus
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rollback_that_only_another_voter_saw_holds_the_level_back() {
     let mut cluster = Cluster::start().await;
-    cluster.network.cut(&node("a"), &node("c"));
+    cluster.cut("a", "c");
     cluster.stop(2).await;
     cluster.nodes[0].sees("c", false).await;
     cluster.nodes[1].sees("c", false).await;
@@ -112,6 +110,6 @@ async fn a_lone_node_keeps_its_level_without_a_configuration_and_hands_it_to_its
     assert_eq!(lone.replicator.protocol_level(), LEVEL);
     assert!(!lone.replicator.membership().borrow().is_written());
     let peer = Node::start(&network, dirs[1].path(), "b", &["a"]).await;
-    peer.transport.dial(lone.transport.local_addr());
+    peer.dial([&lone]);
     peer.is_raised().await;
 }

@@ -20,9 +20,13 @@ impl Cluster {
         }
     }
 
+    pub(super) async fn roots_agree(&self) {
+        until("all agree", async || self.nodes.iter().all(|node| node.root() == self.nodes[0].root())).await;
+    }
+
     pub(super) async fn all_in_step(&self) {
         for node in &self.nodes {
-            node.status_is("in step", |status| status.peers.iter().all(|peer| peer.in_step)).await;
+            node.in_step().await;
         }
     }
 }
@@ -31,28 +35,23 @@ impl Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_nobody_told_is_found_by_the_roots() {
     let cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("k", put("old")).await;
-    for node in &cluster.nodes {
-        node.has("k", "old").await;
-    }
+    cluster.written("k", "old").await;
     cluster.all_in_step().await;
     // Chosen, and known to two of three.
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
     for node in &cluster.nodes[..2] {
-        let op = Op::Put(Value::from("new"));
-        node.manager.on_commit(&Frame { shard: shard(), seq: 1, key: key("k"), op, upd, ballot: upd });
-        node.manager.on_commit(&Frame { shard: shard(), seq: 1, key: key("gone"), op: Op::Del, upd, ballot: upd });
+        node.manager.on_commit(&frame("k", Op::Put("new".into()), upd));
+        node.manager.on_commit(&frame("gone", Op::Del, upd));
     }
     until("its copy is brought up to date", async || {
         cluster.look();
         cluster.nodes[2].local("k").await.is_some_and(|row| row.value == Value::from("new"))
     })
     .await;
-    until("all agree", async || cluster.nodes.iter().all(|node| node.root() == cluster.nodes[0].root())).await;
+    cluster.roots_agree().await;
     until("and know it", async || {
         cluster.look();
-        let is_in_step = |node: &Node| node.replicator.status().peers.iter().all(|peer| peer.in_step);
-        cluster.nodes.iter().all(is_in_step)
+        cluster.nodes.iter().all(|node| is_in_step(&node.replicator.status()))
     })
     .await;
 }
@@ -63,8 +62,7 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     let cluster = Cluster::start().await;
     cluster.all_in_step().await;
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
-    let op = Op::Put(Value::from("here alone"));
-    cluster.nodes[0].manager.on_commit(&Frame { shard: shard(), seq: 1, key: key("k"), op, upd, ballot: upd });
+    cluster.nodes[0].manager.on_commit(&frame("k", Op::Put(Value::from("here alone")), upd));
     // Only this node looks, and so only it compares.
     let first = &cluster.nodes[0];
     let root = cluster.nodes[1].root();
@@ -77,10 +75,8 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     assert!(first.replicator.status().ready().is_ok(), "it has what they have");
     until("they have it, and are in step", async || {
         cluster.look();
-        first.replicator.status().peers.iter().all(|peer| peer.in_step)
+        is_in_step(&first.replicator.status())
     })
     .await;
-    for node in &cluster.nodes {
-        node.has("k", "here alone").await;
-    }
+    cluster.has_everywhere("k", "here alone").await;
 }

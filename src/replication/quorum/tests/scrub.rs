@@ -1,7 +1,5 @@
 //! Rows that another program, or the disk, has changed in a node's shard file behind its back: they are found and set right.
 
-use tokio::sync::Notify;
-
 use super::*;
 use crate::store::feed::Cut;
 
@@ -39,20 +37,10 @@ impl Cluster {
     async fn agree(&self) {
         until("all agree, and know it", async || {
             self.look();
-            let is_in_step = |node: &Node| node.replicator.status().peers.iter().all(|peer| peer.in_step);
-            self.nodes
-                .iter()
-                .all(|node| node.root().is_some() && node.root() == self.nodes[0].root() && is_in_step(node))
+            let agrees = |node: &Node| node.root().is_some() && node.root() == self.nodes[0].root();
+            self.nodes.iter().all(|node| agrees(node) && is_in_step(&node.replicator.status()))
         })
         .await;
-    }
-
-    async fn written(&self, name: &str, value: &str) -> Row {
-        let row = self.nodes[0].accepted(name, put(value)).await.after.unwrap();
-        for node in &self.nodes {
-            node.has(name, value).await;
-        }
-        row
     }
 }
 
@@ -65,7 +53,7 @@ async fn a_value_that_was_changed_is_set_right_by_the_others() {
     cluster.written("other", "v").await;
     cluster.agree().await;
     let victim = &cluster.nodes[0];
-    let watch = victim.manager.feed().watch(&shard(), vec![String::new()], None, Arc::new(Notify::new())).unwrap();
+    let watch = victim.watch("");
     victim.tamper(&shard(), "UPDATE kv SET value = x'626164' WHERE key = 'k'");
     let read = victim.accepted("k", Update::read()).await.before.unwrap();
     assert_eq!(read.value, Value::from("bad"), "what is not promised: docs/reliability.md says so");
@@ -115,14 +103,14 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
 /// differed for good, and tombstones were never forgotten again.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_differs_below_the_floor_is_set_right_and_tombstones_go_again() {
-    let cluster = Cluster::start_forgetting(Network::new(), Duration::from_millis(200)).await;
+    let cluster = Cluster::start_forgetting(Duration::from_millis(200)).await;
     let kept = cluster.written("kept", "v").await;
     cluster.nodes[0].accepted("k", put("v")).await;
     cluster.nodes[0].accepted("k", Update::del()).await;
     let forgotten = async || {
         let mut all = true;
         for node in &cluster.nodes {
-            let open = node.manager.get(&shard()).await.unwrap();
+            let open = node.open().await;
             all &= open.gc_floor() > kept.upd && open.tombstones().unwrap().count == 0;
         }
         all
@@ -133,7 +121,7 @@ async fn what_differs_below_the_floor_is_set_right_and_tombstones_go_again() {
     for node in &cluster.nodes {
         node.scrub(&shard()).await;
     }
-    assert_eq!(cluster.nodes.each_mended(), [1, 1, 0]);
+    assert_eq!(Vec::from_iter(cluster.nodes.iter().map(|node| node.scrubbed().mended)), [1, 1, 0]);
     for node in &cluster.nodes {
         assert_eq!(node.local("kept").await, Some(kept.clone()));
         assert_eq!(node.local("added").await, None);
@@ -144,22 +132,12 @@ async fn what_differs_below_the_floor_is_set_right_and_tombstones_go_again() {
     until("the next deletion is forgotten", async || {
         let mut all = true;
         for node in &cluster.nodes {
-            let open = node.manager.get(&shard()).await.unwrap();
+            let open = node.open().await;
             all &= node.stored("l").await.is_none() && open.tombstones().unwrap().count == 0;
         }
         all
     })
     .await;
-}
-
-trait EachMended {
-    fn each_mended(&self) -> Vec<u64>;
-}
-
-impl EachMended for Vec<Node> {
-    fn each_mended(&self) -> Vec<u64> {
-        self.iter().map(|node| node.scrubbed().mended).collect()
-    }
 }
 
 /// All rows were the same, and their digests were not: `IN STEP` said no for ever.
@@ -204,8 +182,7 @@ async fn the_system_shard_is_scrubbed_too() {
     cluster.written("k", "v").await;
     let upd = Ballot(cluster.nodes[0].clock.now().wall);
     for node in &cluster.nodes {
-        let (shard, op) = (ShardId::system(), Op::Put(Value::from("v")));
-        node.manager.on_commit(&Frame { shard, seq: 1, key: key("x"), op, upd, ballot: upd });
+        node.manager.on_commit(&Frame { shard: ShardId::system(), ..frame("x", Op::Put("v".into()), upd) });
     }
     let victim = &cluster.nodes[1];
     victim.tamper(&ShardId::system(), "UPDATE kv SET value = x'626164' WHERE key = 'x'");

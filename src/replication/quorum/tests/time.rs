@@ -1,14 +1,13 @@
 //! Clocks that are wrong, of one node and of many (rule 11).
 
 use super::*;
-use crate::replication::wire::{self, Batch};
 use crate::types::Slot;
 
 const HOUR: i64 = 3_600;
 
 /// How far a version is from the machine's time, in seconds.
 fn seconds_ahead(upd: Ballot) -> i64 {
-    (upd.nanos() - OsClock::shared().now().wall) / 1_000_000_000
+    (upd.nanos() - now()) / 1_000_000_000
 }
 
 /// A clock set by minutes, forward and back: the node goes on by the others' time, and its ceiling stays near theirs,
@@ -38,12 +37,12 @@ async fn one_clock_against_one_is_refused() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
     restart_two(&mut cluster, 600).await;
-    cluster.nodes[0].status_is("two", |status| status.reachable == 2).await;
+    cluster.nodes[0].reaches(2).await;
     let decision = cluster.nodes[0].update("k", put("v")).await;
     assert!(matches!(&decision, Decision::Reject(Rejection::Refused(why)) if why.contains("max_skew")), "{decision:?}");
     cluster.nodes[0].clock.set_off(0);
     cluster.rejoin(2);
-    cluster.nodes[1].status_is("whole", |status| status.reachable == 3).await;
+    cluster.nodes[1].reaches(3).await;
     cluster.nodes[1].accepted("k", put("w")).await;
 }
 
@@ -71,7 +70,7 @@ async fn a_node_that_starts_with_a_wrong_clock_takes_the_time_of_one_that_runs()
 async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
     let cluster = Cluster::start().await;
     cluster.isolate(2);
-    cluster.nodes[0].status_is("two", |status| status.reachable == 2).await;
+    cluster.nodes[0].reaches(2).await;
     for seconds in [600, -3600, 0] {
         cluster.nodes[0].clock.set_off(seconds);
         cluster.nodes[0].accepted("k", put("v")).await;
@@ -85,7 +84,7 @@ async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
     restart_two(&mut cluster, -600).await;
-    cluster.nodes[1].status_is("two", |status| status.reachable == 2).await;
+    cluster.nodes[1].reaches(2).await;
     let refused = cluster.nodes[1].update("k", put("v")).await;
     assert!(matches!(&refused, Decision::Reject(Rejection::Refused(why)) if why.contains("max_skew")), "{refused:?}");
     cluster.nodes[0].clock.set_off(0);
@@ -173,9 +172,8 @@ async fn a_vote_on_a_disk_that_is_ahead_is_settled_by_the_others() {
     let mut cluster = Cluster::start().await;
     let upd = cluster.nodes[1].accepted("written", put("0")).await.after.unwrap().upd;
     let vote = |name: &str| {
-        let ballot = Ballot(OsClock::shared().now().wall).next_of(Slot::new(2).unwrap());
-        let record = Record { ballot, upd: ballot, op: Op::Put(Value::from("lost")), lineage: Lineage::default() };
-        Entry::Accepted(Address { shard: shard(), key: key(name) }, record)
+        let ballot = Ballot(now()).next_of(Slot::new(2).unwrap());
+        Entry::Accepted(at(name), record(ballot, "lost"))
     };
     let votes = vec![vote("written"), vote("absent")];
     restart_ahead(&mut cluster, votes).await;
@@ -187,13 +185,13 @@ async fn a_vote_on_a_disk_that_is_ahead_is_settled_by_the_others() {
 /// Restarts the first node with this in its journal, and a ceiling an hour ahead.
 async fn restart_ahead(cluster: &mut Cluster, mut entries: Vec<Entry>) {
     let ahead = i64::try_from(Duration::from_secs(3_600).as_nanos()).unwrap();
-    entries.push(Entry::Ceiling(Ballot(OsClock::shared().now().wall + ahead)));
+    entries.push(Entry::Ceiling(Ballot(now() + ahead)));
     cluster
         .restart_after(0, |dir| {
             journal_at(dir).append(&entries, Lsn(entries.len() as u64)).unwrap();
         })
         .await;
-    cluster.nodes[0].status_is("whole", |status| status.reachable == 3).await;
+    cluster.nodes[0].reaches(3).await;
     cluster.nodes[0].status_is("ahead", |status| status.overshoot.is_some()).await;
 }
 
@@ -230,19 +228,18 @@ async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {
         }));
         heard
     };
-    let one = Node::start_behind(&network, dirs[0].path(), "a", &NAMES, 0, through).await;
+    let one = Node::start_behind(&network, dirs[0].path(), "a", How::default(), through).await;
     let mut others = Vec::new();
     for (dir, name) in dirs[1..].iter().zip(&NAMES[1..]) {
         let other = Node::start(&network, dir.path(), name, &NAMES).await;
-        other.transport.dial(one.transport.local_addr());
+        other.dial([&one]);
         others.push(other);
     }
-    one.status_is("whole", |status| status.reachable == 3).await;
+    one.reaches(3).await;
     // From here on it hears only this.
     hears_others.unwrap().abort();
-    let wall = OsClock::shared().now().wall + 70_000_000_000;
-    let message =
-        wire::encode(&Batch { epoch: 1, wall, correction: 0, messages: Vec::new(), bundles: Vec::new() }).unwrap();
+    let wall = now() + 70_000_000_000;
+    let message = wire::encode(&empty_batch(1, wall)).unwrap();
     for name in NAMES[1..].iter().cycle().take(20) {
         say.try_send(Event::Message { node: node(name), message: message.clone() }).unwrap();
     }

@@ -1,17 +1,11 @@
 //! Deletions are forgotten by all replicas or by none, and what was deleted stays so.
 
-use tokio::sync::Notify;
-
 use super::*;
 use crate::store::feed::Cut;
 
 const SHORT: Duration = Duration::from_millis(200);
 
 impl Node {
-    async fn open(&self) -> Arc<crate::store::Shard> {
-        self.manager.get(&shard()).await.unwrap()
-    }
-
     async fn floor(&self) -> Ballot {
         self.open().await.gc_floor()
     }
@@ -25,12 +19,6 @@ impl Node {
 }
 
 impl Cluster {
-    async fn has_everywhere(&self, name: &str, value: &str) {
-        for node in &self.nodes {
-            node.has(name, value).await;
-        }
-    }
-
     async fn deleted_everywhere(&self, name: &str) {
         for node in &self.nodes {
             until("it is deleted", async || node.stored(name).await.is_some_and(|row| row.op == Op::Del)).await;
@@ -50,9 +38,8 @@ fn put_if_absent(value: &str) -> Update {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
-    let mut cluster = Cluster::start_forgetting(Network::new(), SHORT).await;
-    let bell = Arc::new(Notify::new());
-    let watch = cluster.nodes[1].manager.feed().watch(&shard(), vec![String::new()], None, bell).unwrap();
+    let mut cluster = Cluster::start_forgetting(SHORT).await;
+    let watch = cluster.nodes[1].watch("");
     for n in 0..20 {
         cluster.nodes[n % 3].accepted(&format!("k{n}"), put("v")).await;
         cluster.nodes[n % 2].accepted(&format!("k{n}"), Update::del()).await;
@@ -88,12 +75,11 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
 /// One node holds the row and hears nothing of the deletion: it must find it when it comes back, however late.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
-    let mut cluster = Cluster::start_forgetting(Network::new(), SHORT).await;
-    cluster.nodes[0].accepted("k", put("old")).await;
-    cluster.has_everywhere("k", "old").await;
+    let mut cluster = Cluster::start_forgetting(SHORT).await;
+    cluster.written("k", "old").await;
     cluster.isolate(2);
     for node in &cluster.nodes[..2] {
-        node.status_is("two of three", |status| status.reachable == 2).await;
+        node.reaches(2).await;
     }
     cluster.nodes[0].accepted("k", Update::del()).await;
     let deleted = cluster.nodes[0].clock.now().wall;
@@ -134,7 +120,7 @@ async fn a_replica_that_was_not_come_to_adopts_the_floor() {
     .await;
     cluster.nodes[2].has_forgotten("k").await;
     cluster.has_everywhere("kept", "v").await;
-    until("all agree", async || cluster.nodes.iter().all(|node| node.root() == cluster.nodes[0].root())).await;
+    cluster.roots_agree().await;
 }
 
 /// A copy that was away for longer than any deletion is remembered, as a replica that is new again may hold it: its rows
@@ -142,15 +128,13 @@ async fn a_replica_that_was_not_come_to_adopts_the_floor() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_from_before_a_floor_that_others_have_deleted_go() {
     let cluster = Cluster::start().await;
-    cluster.nodes[0].accepted("kept", put("v")).await;
-    cluster.has_everywhere("kept", "v").await;
+    cluster.written("kept", "v").await;
     cluster.all_in_step().await;
     let upd = Ballot(cluster.nodes[0].stored("kept").await.unwrap().upd.0 - 4096);
     let stale = &cluster.nodes[2];
-    let op = Op::Put(Value::from("stale"));
-    stale.manager.on_commit(&Frame { shard: shard(), seq: 1, key: key("k"), op, upd, ballot: upd });
+    stale.manager.on_commit(&frame("k", Op::Put(Value::from("stale")), upd));
     stale.has("k", "stale").await;
-    let watch = stale.manager.feed().watch(&shard(), vec!["k".to_owned()], None, Arc::new(Notify::new())).unwrap();
+    let watch = stale.watch("k");
     let floor = Ballot(cluster.nodes[0].stored("kept").await.unwrap().upd.0 + 4096).overwritten();
     for node in &cluster.nodes[..2] {
         node.open().await.raise_floor(floor, &[]).unwrap();
@@ -166,7 +150,7 @@ async fn rows_from_before_a_floor_that_others_have_deleted_go() {
         assert_eq!(node.local("k").await, None);
     }
     cluster.has_everywhere("kept", "v").await;
-    until("all agree", async || cluster.nodes.iter().all(|node| node.root() == cluster.nodes[0].root())).await;
+    cluster.roots_agree().await;
 }
 
 /// A late message of an old round finds nothing, and must not make something of it; nor is anybody asked for it for ever.
@@ -174,7 +158,7 @@ async fn rows_from_before_a_floor_that_others_have_deleted_go() {
 async fn a_node_alone_forgets_too() {
     let dir = tempfile::tempdir().unwrap();
     let how = How { voters: &["a"], grace: SHORT, ..How::default() };
-    let only = Node::start_as(&Network::new(), dir.path(), "a", how, |events| events).await;
+    let only = Node::start_as(&Network::new(), dir.path(), "a", how).await;
     only.accepted("k", put("v")).await;
     only.accepted("k", Update::del()).await;
     only.has_forgotten("k").await;

@@ -76,7 +76,7 @@ async fn what_a_proposer_leaves_behind_is_whole_or_nothing() {
         assert_eq!(found[0], found[1], "round {round}: a half of it");
         assert!(is_made.is_none_or(|made| made == found[0].is_some()), "round {round}: {is_made:?}, and {found:?}");
         cluster.rejoin(0);
-        cluster.nodes[0].status_is("whole", |status| status.reachable == NAMES.len()).await;
+        cluster.nodes[0].reaches(NAMES.len()).await;
         assert_eq!(cluster.nodes[0].reads_both(names).await, found, "round {round}: it came or went afterwards");
     }
     println!("{half_way} of them were cut half way");
@@ -108,7 +108,7 @@ async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
     cluster.nodes[0].accepted("known", Update::put("v".into())).await;
     for node in &cluster.nodes[1..] {
         node.has("known", "v").await;
-        node.manager.close_shard(&node.manager.get(&shard()).await.unwrap()).await.unwrap();
+        node.manager.close_shard(&node.open().await).await.unwrap();
     }
     let put = cluster.nodes[0].puts_both(["known", "new"], "w", PATIENCE).await;
     assert!(matches!(put, Decision::Accept(_)), "{put:?}");

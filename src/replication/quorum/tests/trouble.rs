@@ -7,25 +7,17 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let record = |n: i64| Record {
-        ballot: Ballot(n << 12),
-        upd: Ballot(n << 12),
-        op: Op::Put(Value::from("v")),
-        lineage: Lineage::default(),
-    };
-    let address = |n: i64| Address { shard: shard(), key: key(&format!("k{n}")) };
+    let name = |n: i64| format!("k{n}");
     let mut journal = journal_at(dir.path());
-    let entries: Vec<_> = (1..600).map(|n| Entry::Accepted(address(n), record(n))).collect();
+    let entries: Vec<_> = (1..600).map(|n| Entry::Accepted(at(&name(n)), record(Ballot(n << 12), "v"))).collect();
     journal.append(&entries, Lsn(600)).unwrap();
     drop(journal);
     let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
     for n in 1..590 {
-        let (key, Record { ballot, upd, op, .. }) = (address(n).key, record(n));
-        manager.on_commit(&Frame { shard: shard(), seq: 1, key, op, upd, ballot });
+        manager.on_commit(&frame(&name(n), Op::Put("v".into()), Ballot(n << 12)));
     }
     manager.close().await.unwrap();
-    let node = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    node.ready().await;
+    let node = Node::ready_alone(dir.path()).await;
     node.status_is("nothing pending", |status| status.pending == 0).await;
     node.has("k599", "v").await;
     node.stop().await;
@@ -40,7 +32,7 @@ async fn slow_files_are_read_ahead() {
         first.accepted(&format!("k{n}"), put("v")).await;
     }
     for node in &cluster.nodes {
-        node.manager.get(&shard()).await.unwrap().checkpoint().await.unwrap();
+        node.open().await.checkpoint().await.unwrap();
         node.manager.forget_cached(&shard());
         node.manager.slow_down();
     }
@@ -48,7 +40,7 @@ async fn slow_files_are_read_ahead() {
     assert!(first.manager.has_to_wait(&shard(), keys));
     first.manager.read_ahead(&shard(), keys()).await.unwrap();
     assert!(!first.manager.has_to_wait(&shard(), keys));
-    let row = second.manager.get(&shard()).await.unwrap().read_elsewhere(&key("k2")).await.unwrap();
+    let row = second.open().await.read_elsewhere(&key("k2")).await.unwrap();
     assert_eq!(row.unwrap().value, Value::from("v"));
     let writes = (0..20).map(|n| async move {
         let name = format!("k{n}");
@@ -62,12 +54,11 @@ async fn slow_files_are_read_ahead() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_file_locked_by_another_program_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
+    let only = Node::start_alone(dir.path()).await;
     only.accepted("k", put("v")).await;
     only.stop().await;
-    let again = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    again.ready().await;
-    let other = ShardId::parse("acme", "other").unwrap();
+    let again = Node::ready_alone(dir.path()).await;
+    let other = other_shard();
     let path = again.manager.shard_path(&other);
     let locker = rusqlite::Connection::open(path).unwrap();
     locker.execute_batch("CREATE TABLE t(x); BEGIN EXCLUSIVE").unwrap();
@@ -97,8 +88,7 @@ async fn gives_up(node: &Node, why: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     let dir = tempfile::tempdir().unwrap();
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
+    let only = Node::ready_alone(dir.path()).await;
     // Here its next segment would be.
     std::fs::rename(dir.path().join(crate::replication::journal::DIRECTORY), dir.path().join("gone")).unwrap();
     let writes = async {
@@ -155,8 +145,8 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     for (name, path) in NAMES.iter().zip(paths) {
         nodes.push(Node::start(&network, path, name, &NAMES).await);
     }
-    let cluster = Cluster { network, grace: GRACE, dirs, nodes };
-    (0..NAMES.len()).for_each(|n| cluster.dial(n));
+    let cluster = Cluster { network, how: How::default(), dirs, nodes };
+    cluster.dial();
     let [first, _, small] = &cluster.nodes[..] else { panic!("three nodes") };
     first.ready().await;
     small.ready().await;
@@ -196,14 +186,14 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
 async fn long_keys_are_fetched_in_parts() {
     let cluster = Cluster::start().await;
     cluster.isolate(2);
-    cluster.nodes[0].status_is("two", |status| status.reachable == 2).await;
+    cluster.nodes[0].reaches(2).await;
     let long = |n: usize| format!("{n:02}{}", "k".repeat(crate::types::KEY_BYTES_LIMIT - 2));
     for n in 0..20 {
         cluster.nodes[0].accepted(&long(n), put("v")).await;
     }
     cluster.rejoin(2);
     let late = &cluster.nodes[2];
-    late.status_is("in step with both", |status| status.peers.iter().all(|peer| peer.in_step)).await;
+    late.in_step().await;
     for n in 0..20 {
         assert!(late.local(&long(n)).await.is_some(), "{n} was missed");
     }
@@ -228,12 +218,12 @@ async fn rows_are_not_compared_with_who_has_not_noticed_us() {
         });
         forwarded
     };
-    let slow = Node::start_behind(&network, dirs[0].path(), "a", &NAMES, 0, late).await;
+    let slow = Node::start_behind(&network, dirs[0].path(), "a", How::default(), late).await;
     let quick = Node::start(&network, dirs[1].path(), "b", &NAMES).await;
-    quick.transport.dial(slow.transport.local_addr());
+    quick.dial([&slow]);
     quick.status_is("connected", |status| status.peers[0].live).await;
     let third = Node::start(&network, dirs[2].path(), "c", &NAMES).await;
-    third.transport.dial(quick.transport.local_addr());
+    third.dial([&quick]);
     quick.status_is("in step with c", |status| status.peers[1].in_step).await;
     assert!(!quick.replicator.status().peers[0].in_step, "a does not know b");
     notice.send(()).unwrap();
@@ -246,10 +236,9 @@ async fn one_node_alone_follows_its_own_clock() {
     let dir = tempfile::tempdir().unwrap();
     let mut journal = journal_at(dir.path());
     let hour = i64::try_from(Duration::from_secs(3600).as_nanos()).unwrap();
-    journal.append(&[Entry::Ceiling(Ballot(OsClock::shared().now().wall + hour))], Lsn(1)).unwrap();
+    journal.append(&[Entry::Ceiling(Ballot(now() + hour))], Lsn(1)).unwrap();
     drop(journal);
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
-    only.ready().await;
+    let only = Node::ready_alone(dir.path()).await;
     only.accepted("k", put("v")).await;
     only.accepted("k", Update::read()).await;
     only.stop().await;

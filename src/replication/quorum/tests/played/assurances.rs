@@ -122,7 +122,7 @@ async fn a_floor_is_refused_up_to_vouched_for_and_raised_in_this_order() {
     tokio::join!(refuses, settles);
     assert!(forget(8).await.is_err(), "that was another disk");
     assert!(old(2).await.is_err(), "that was another epoch");
-    let own = real.node.manager.get(&shard()).await.unwrap();
+    let own = real.node.open().await;
     assert_eq!(own.gc_floor(), Ballot::ZERO);
     old(1).await.unwrap();
     forget(1).await.unwrap();
@@ -147,7 +147,7 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
     for _ in 0..20 {
         b.sees_time_pass().await;
     }
-    let own = real.node.manager.get(&shard()).await.unwrap();
+    let own = real.node.open().await;
     assert_eq!(own.gc_floor(), Ballot::ZERO);
     b.says(at("k"), Body::Commit { ballot: open.ballot });
     until("it is adopted", async || own.gc_floor() == floor).await;
@@ -177,7 +177,7 @@ async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewh
 async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;
-    real.node.status_is("two", |status| status.reachable == 2).await;
+    real.node.reaches(2).await;
     let open = b.has_accepted("k", "v").await;
     let levels = async {
         real.node.replicator.catch_up(&shard()).await.unwrap();
@@ -196,11 +196,11 @@ async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
 async fn all_shards_are_listed_where_a_majority_of_each_is_asked_and_not_where_one_of_the_voters_is() {
     let real = Real::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
     let _b = Played::join(&real, 1).await;
-    real.node.status_is("two", |status| status.reachable == 2).await;
+    real.node.reaches(2).await;
     let listed = real.node.replicator.shards().await;
     assert!(matches!(listed, Err(Rejection::NoQuorum(_))), "{listed:?}");
     let _c = Played::join(&real, 2).await;
-    real.node.status_is("three", |status| status.reachable == 3).await;
+    real.node.reaches(3).await;
     real.node.replicator.shards().await.unwrap();
 }
 
@@ -218,10 +218,10 @@ async fn a_scrub_without_a_majority_is_not_done() {
     };
     assert!(!is_done().await, "nobody is there");
     let mut b = Played::join(&real, 1).await;
-    real.node.status_is("two", |status| status.reachable == 2).await;
+    real.node.reaches(2).await;
     assert!(is_done().await);
     let _c = Played::join(&real, 2).await;
-    real.node.status_is("three", |status| status.reachable == 3).await;
+    real.node.reaches(3).await;
     b.tells(&real, &second()).await;
     assert!(!is_done().await, "a change is under way");
 }

@@ -19,7 +19,7 @@ use crate::cluster::hello::{Hello, Versions};
 use crate::cluster::memory::{PeerMemory, Remembered};
 use crate::replication::quorum::voters::installed::configuration_address;
 use crate::replication::register::{Body, Message};
-use crate::replication::wire::{self, Answer, Batch, Refused, Request};
+use crate::replication::wire::{Answer, Refused, Request};
 use crate::store::digest::{Digest, Sum, bucket_of};
 use crate::types::{Slot, StorageId};
 
@@ -35,18 +35,6 @@ fn second() -> Membership {
     four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap()
 }
 
-fn record(ballot: Ballot, value: impl Into<Value>) -> Record {
-    Record { ballot, upd: ballot, op: Op::Put(value.into()), lineage: Lineage::default() }
-}
-
-fn at(name: &str) -> Address {
-    Address { shard: shard(), key: key(name) }
-}
-
-fn now() -> i64 {
-    OsClock::shared().now().wall
-}
-
 /// The real one, `a`.
 struct Real {
     dir: TempDir,
@@ -56,10 +44,6 @@ struct Real {
 }
 
 impl Real {
-    async fn start_with(membership: Membership, entries: Vec<Entry>, peers: PeerMemory) -> Self {
-        Self::start_as(membership, entries, peers, How::default()).await
-    }
-
     /// Starts on a disk that holds this configuration and these entries, and remembers this of its peers.
     async fn start_as(membership: Membership, entries: Vec<Entry>, peers: PeerMemory, how: How<'_>) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -75,12 +59,12 @@ impl Real {
 
     async fn start_on(dir: TempDir, membership: Membership, how: How<'_>) -> Self {
         let network = Network::new();
-        let node = Node::start_as(&network, dir.path(), "a", how, |events| events).await;
+        let node = Node::start_as(&network, dir.path(), "a", how).await;
         Self { dir, network, node, membership }
     }
 
     async fn start(membership: Membership, entries: Vec<Entry>) -> Self {
-        Self::start_with(membership, entries, PeerMemory::default()).await
+        Self::start_as(membership, entries, PeerMemory::default(), How::default()).await
     }
 }
 
@@ -245,16 +229,13 @@ impl Played {
     }
 
     fn says_as_of(&self, epoch: u64, address: Address, body: Body) {
-        let messages = vec![Message { address, body }];
-        let batch = Batch { epoch, wall: now(), correction: 0, messages, bundles: Vec::new() };
+        let batch = Batch { messages: vec![Message { address, body }], ..empty_batch(epoch, now()) };
         self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
     }
 
     /// Asks for a promise.
-    fn prepares(&self, name: &str) -> Ballot {
-        let ballot = self.ballot();
-        self.says(at(name), Body::Prepare { ballot, holds: None });
-        ballot
+    fn prepares(&self, name: &str) {
+        self.says(at(name), Body::Prepare { ballot: self.ballot(), holds: None });
     }
 
     /// The next that it is told of this kind.
@@ -300,15 +281,13 @@ impl Played {
         self.epoch = membership.epoch();
         let record = record(self.ballot(), membership.encode());
         self.says(configuration_address(), Body::Chosen { record });
-        let mut installed = real.node.replicator.membership();
-        let is_there = installed.wait_for(|installed| installed == membership);
-        tokio::time::timeout(PATIENCE, is_there).await.unwrap().unwrap();
+        real.node.goes_by(|installed| installed == membership).await;
     }
 
     /// Is answered, to a question that concerns nothing: whatever was asked before it had its time.
     async fn sees_time_pass(&self) {
         for _ in 0..3 {
-            self.asks(Request::Settle(ShardId::parse("acme", "other").unwrap())).await.unwrap();
+            self.asks(Request::Settle(other_shard())).await.unwrap();
         }
     }
 

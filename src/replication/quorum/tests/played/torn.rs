@@ -27,7 +27,7 @@ impl Played {
 
     fn tells_of(&self, bundle: &Bundle) {
         let bundles = vec![BundleMessage { shard: shard(), body: BundleBody::Chosen(bundle.clone()) }];
-        let batch = Batch { epoch: self.epoch, wall: now(), correction: 0, messages: Vec::new(), bundles };
+        let batch = Batch { bundles, ..empty_batch(self.epoch, now()) };
         self.transport.send(&node("a"), wire::encode(&batch).unwrap()).unwrap();
     }
 }
@@ -35,7 +35,7 @@ impl Played {
 impl Real {
     /// Its keys; none where it is torn.
     async fn listed(&self) -> Option<String> {
-        match self.node.manager.get(&shard()).await.unwrap().page(&PageQuery::prefix("")) {
+        match self.node.open().await.page(&PageQuery::prefix("")) {
             Ok(page) => Some(page.items.iter().map(|item| item.key.as_str()).collect()),
             Err(store::Error::Rejected(why)) if why == Rejection::torn(&shard()) => None,
             Err(other) => panic!("{other}"),
@@ -52,12 +52,12 @@ impl Real {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on() {
     let (real, [one, two]) = (Real::start(first(), Vec::new()).await, two_transactions());
-    let watch = real.node.manager.feed().watch(&shard(), vec![String::new()], None, Arc::default()).unwrap();
+    let watch = real.node.watch("");
     let b = Played::join_mute(&real).await;
     b.tells_of(&two);
     real.node.has("m", "v").await;
     assert_eq!(real.listed().await, None);
-    assert!(real.node.manager.get(&shard()).await.unwrap().copy(&|| true).is_err());
+    assert!(real.node.open().await.copy(&|| true).is_err());
     assert_eq!(real.node.manager.shard(&shard()).salvage(false, &|| true).unwrap().1, Some(Flaw::Torn));
     assert_eq!(watch.take(9, 999).unwrap().events, []);
     b.tells_of(&one);
@@ -96,7 +96,7 @@ async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
     let [one, _] = two_transactions();
     let part = Entry::Chosen(at("k"), one.records[0].1.clone());
     let real = Real::start(first(), vec![Entry::Bundled(one), part]).await;
-    assert!(real.node.manager.get(&shard()).await.unwrap().copy(&|| true).is_err());
+    assert!(real.node.open().await.copy(&|| true).is_err());
 }
 
 /// Its single writes have ballots of every kind, and its rows no lineages.

@@ -21,7 +21,7 @@ async fn who_is_told_that_it_forgot_is_of_no_use_to_anybody_from_then_on() {
     b.says(at("k"), Body::Accept { record: record(b.ballot(), "v"), next: None });
     assert!(matches!(b.is_answered().await.1, Body::Refused { why: Refusal::Barred, .. }));
     assert!(b.asks(Request::Inherited { epoch: 2, slot: 0 }).await.is_err());
-    let own = real.node.manager.get(&shard()).await.unwrap();
+    let own = real.node.open().await;
     assert!(own.write_local(&key("own"), put("v"), None).await.is_err());
     drop(own);
     real.node.stop().await;
@@ -35,7 +35,7 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
     let mut peers = PeerMemory::default();
     let seen = Figures { storage_id: StorageId(3), run: 1, ceiling: Ballot(9), position: 9 };
     let _ = peers.observe(&node("c"), &seen);
-    let real = Real::start_with(first(), Vec::new(), peers).await;
+    let real = Real::start_as(first(), Vec::new(), peers, How::default()).await;
     let _silent = Played::join(&real, 1).await;
     let mut c = Played::join(&real, 2).await;
     let is_as_meant = |status: &QuorumStatus| status.reachable == 2 && status.peers.iter().any(|peer| peer.forgot);
@@ -68,7 +68,7 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
 async fn what_was_seen_of_a_disk_is_remembered_and_told() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;
-    real.node.status_is("two", |status| status.reachable == 2).await;
+    real.node.reaches(2).await;
     // The node's end waits for it.
     let timeout = Some(Duration::from_secs(10));
     let proposal = Proposal { shard: shard(), key: key("k"), update: put("v"), timeout };
@@ -87,7 +87,7 @@ async fn what_was_seen_of_a_disk_is_remembered_and_told() {
         decision = asks => panic!("{decision:?}"),
     };
     b.transport.close().await;
-    real.node.status_is("without b", |status| status.reachable == 1).await;
+    real.node.reaches(1).await;
     let again = Played::join(&real, 1).await;
     let told = again.greeted.lock().clone().unwrap().remembered.unwrap();
     assert!(told.storage_id == StorageId(2) && told.ceiling >= voted, "{told:?}, {voted}");
@@ -123,7 +123,7 @@ async fn a_question_that_waited_for_a_file_is_of_the_epoch_in_which_it_was_asked
     let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = Played::join(&real, 1).await;
     assert!(real.node.stored("k").await.is_some(), "its directory is there");
-    let other = ShardId::parse("acme", "other").unwrap();
+    let other = other_shard();
     let file = rusqlite::Connection::open(real.node.manager.shard_path(&other)).unwrap();
     file.execute_batch("CREATE TABLE t(x); BEGIN EXCLUSIVE").unwrap();
     let asks = |b: &Played, name| {
@@ -193,7 +193,7 @@ async fn what_the_journal_alone_knows_is_shown_or_waited_for_after_a_start() {
     until("it is here", async || real.node.stored("open").await.is_some()).await;
     b.prepares("later");
     assert_eq!(b.is_answered().await.0, key("later"));
-    let shard = real.node.manager.get(&shard()).await.unwrap();
+    let shard = real.node.open().await;
     for name in ["open", "own"] {
         assert!(matches!(shard.read(&key(name)), Err(store::Error::Unsettled)), "{name}");
         b.says(at(name), Body::Commit { ballot: open });
@@ -211,10 +211,9 @@ async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
     journal.append(&[Entry::Local(at("k"), own)], Lsn(1)).unwrap();
     drop(journal);
     let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
-    let op = Op::Put(Value::from("chosen"));
-    manager.on_commit(&Frame { shard: shard(), seq: 1, key: key("k"), op, upd: new, ballot: new });
+    manager.on_commit(&frame("k", Op::Put("chosen".into()), new));
     manager.close().await.unwrap();
-    let only = Node::start(&Network::new(), dir.path(), "a", &["a"]).await;
+    let only = Node::start_alone(dir.path()).await;
     assert_eq!(only.local("k").await.unwrap().value, Value::from("chosen"));
     assert_eq!(only.replicator.status().outbox.entries, 0);
 }
@@ -224,7 +223,7 @@ async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
 async fn a_local_write_is_newer_than_what_its_key_shows() {
     let ahead = Ballot(now() + 5_000_000_000);
     let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(ahead, "chosen"))]).await;
-    let own = real.node.manager.get(&shard()).await.unwrap();
+    let own = real.node.open().await;
     let written = own.write_local(&key("k"), put("own"), None).await.unwrap().after.unwrap();
     assert!(written.upd > ahead, "{written:?}");
     assert_eq!(own.read(&key("k")).unwrap(), Some(written));
@@ -235,7 +234,7 @@ async fn a_local_write_is_newer_than_what_its_key_shows() {
 async fn a_node_leaves_once_its_clients_are_answered() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;
-    real.node.status_is("two", |status| status.reachable == 2).await;
+    real.node.reaches(2).await;
     let timeout = Some(Duration::from_millis(500));
     let mut write = real.node.replicator.propose(Proposal { shard: shard(), key: key("k"), update: put("v"), timeout });
     let mut ended = write.as_mut().now_or_never();

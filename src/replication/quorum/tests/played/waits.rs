@@ -127,7 +127,7 @@ async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
     real.node.status_is("b is there", is_live).await;
     assert_eq!(real.node.replicator.status().reachable, 1);
     drop(held);
-    real.node.status_is("two", |status| status.reachable == 2).await;
+    real.node.reaches(2).await;
 }
 
 /// A vote that had waited for the disk while the configuration changed left in the new epoch, whose voters had not asked for it.
@@ -135,7 +135,7 @@ async fn a_peer_s_votes_count_once_its_disk_is_remembered() {
 async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     let (real, disk) = start().await;
     let mut b = Played::join(&real, 1).await;
-    real.node.status_is("two", |status| status.reachable == 2).await;
+    real.node.reaches(2).await;
     let held = disk.hold();
     b.says(configuration_address(), Body::Chosen { record: record(b.ballot(), second().encode()) });
     real.node.status_is("the configuration waits for the disk", |status| status.pending == 1).await;
