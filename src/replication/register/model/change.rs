@@ -93,11 +93,6 @@ pub(super) fn quorums(scenario: &Scenario, epoch: u8) -> Quorums {
     voters(scenario, epoch).quorums()
 }
 
-/// The old voters' majority, which a fault lets decide alone.
-pub(super) fn old_majority(scenario: &Scenario) -> Quorums {
-    quorums(scenario, OLD)
-}
-
 /// The epoch that may be published after `published`.
 pub(super) fn next_epoch(world: &World) -> Option<u8> {
     let fault = world.scenario.fault;

@@ -102,7 +102,7 @@ fn repairs(world: &World) -> impl Iterator<Item = (usize, usize)> {
     })
 }
 
-fn pairs(world: &World) -> impl Iterator<Item = (usize, usize)> {
+pub(super) fn pairs(world: &World) -> impl Iterator<Item = (usize, usize)> {
     let nodes = world.nodes.len();
     (0..nodes).flat_map(move |from| (0..nodes).map(move |to| (from, to))).filter(|(from, to)| from != to)
 }
@@ -188,11 +188,6 @@ impl World {
         if let Some(row) = self.nodes[from].row() {
             self.send(from, to, chosen(&row));
         }
-    }
-
-    /// A fault: a deletion is forgotten as soon as it is chosen.
-    pub(super) fn drop_once_chosen(&mut self, n: usize) {
-        self.node(n).stored.clear();
     }
 }
 

@@ -95,43 +95,44 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(super) const ALL: [Self; 36] = [
-        Self::OldValueWhileUnflushed,
-        Self::CeilingAfterTheReply,
-        Self::NoFloorAfterRestart,
-        Self::ForgettingSilently,
-        Self::AlwaysApplyingAgain,
-        Self::BaseAlone,
-        Self::LatestAttemptAlone,
-        Self::BypassedTryForgotten,
-        Self::UnprovenBase,
-        Self::DirectTwice,
-        Self::DirectOfAnother,
-        Self::DirectRenumbered,
-        Self::UnflushedRead,
-        Self::HighestWithoutCompleting,
-        Self::CopiedAsAVote,
-        Self::MergedPastPromises,
-        Self::DrainedWithoutCondition,
-        Self::DirectBelowLocalWrite,
-        Self::DirectSwap,
-        Self::NoScan,
-        Self::ScanBeforeInstalling,
-        Self::ScanBeforeSettling,
-        Self::ReadsOnTheOldMajority,
-        Self::DropOnceChosen,
-        Self::DropWithoutFloor,
-        Self::AbsentLowest,
-        Self::FloorWhileIncomplete,
-        Self::NothingRefused,
-        Self::LookBeforeSettling,
-        Self::DropByVersion,
-        Self::VotesWithoutFile,
-        Self::RegainedFromOne,
-        Self::RegainedUnsettled,
-        Self::RegainedUnsynced,
-        Self::ExpiredUnsettled,
-        Self::CollectedUnseen,
+    /// Each with the rule that it breaks, and its name.
+    pub(super) const ALL: [(Self, &str, &str); 36] = [
+        (Self::OldValueWhileUnflushed, "1", "answering the old value while an accept is unflushed"),
+        (Self::CeilingAfterTheReply, "2", "the ceiling made durable after the reply"),
+        (Self::NoFloorAfterRestart, "2", "no floor after a restart"),
+        (Self::ForgettingSilently, "2", "forgetting old promises silently"),
+        (Self::AlwaysApplyingAgain, "4", "always applying again"),
+        (Self::BaseAlone, "4", "looking at the base alone"),
+        (Self::LatestAttemptAlone, "4", "looking for the latest attempt alone"),
+        (Self::BypassedTryForgotten, "4", "a bypassed try forgotten"),
+        (Self::UnprovenBase, "4", "answering on an unproven base"),
+        (Self::DirectTwice, "5", "a direct round's ballot used twice"),
+        (Self::DirectOfAnother, "5", "a direct round after another node's record"),
+        (Self::DirectRenumbered, "5", "a direct round at a later ballot"),
+        (Self::UnflushedRead, "6", "exposing an unflushed accept in a read"),
+        (Self::HighestWithoutCompleting, "6", "answering the highest vote without completing it"),
+        (Self::CopiedAsAVote, "8", "copying an unchosen record as a vote"),
+        (Self::MergedPastPromises, "9", "merging local writes past promises"),
+        (Self::DrainedWithoutCondition, "9", "draining local writes without their condition"),
+        (Self::DirectBelowLocalWrite, "9", "a direct round numbered below a local write"),
+        (Self::DirectSwap, "epochs", "voters swapped without a joint epoch"),
+        (Self::NoScan, "epochs", "a joint epoch without a scan"),
+        (Self::ScanBeforeInstalling, "epochs", "a scan answered before the joint epoch is installed"),
+        (Self::ScanBeforeSettling, "epochs", "a scan answered while old votes are open"),
+        (Self::ReadsOnTheOldMajority, "epochs", "reads on the old majority alone"),
+        (Self::DropOnceChosen, "10", "dropping a tombstone once chosen"),
+        (Self::DropWithoutFloor, "10", "dropping tombstones without a floor"),
+        (Self::AbsentLowest, "10", "absent ranking lowest"),
+        (Self::FloorWhileIncomplete, "10", "raising a floor on a replica that is not complete"),
+        (Self::NothingRefused, "10", "collecting without refusals"),
+        (Self::LookBeforeSettling, "10", "comparing while old votes are open"),
+        (Self::DropByVersion, "10", "dropping a tombstone that was chosen again above the floor"),
+        (Self::VotesWithoutFile, "13", "voting without the shard's file"),
+        (Self::RegainedFromOne, "13", "getting back what one other replica has"),
+        (Self::RegainedUnsettled, "13", "getting back rows while old votes are open"),
+        (Self::RegainedUnsynced, "13", "voting again before what was got back is on the disk"),
+        (Self::ExpiredUnsettled, "15", "answering that a value has expired without writing its deletion"),
+        (Self::CollectedUnseen, "15", "deleting an expired value whatever is there by now"),
     ];
 
     /// True where an acceptor may accept what it would have refused before.
@@ -152,48 +153,6 @@ impl Fault {
     /// True where clients are answered on what may not be chosen.
     pub(super) fn answers_early(self) -> bool {
         matches!(self, Self::UnprovenBase | Self::HighestWithoutCompleting)
-    }
-
-    /// The rule that it breaks, and its name.
-    pub(super) fn title(self) -> (&'static str, &'static str) {
-        match self {
-            Self::OldValueWhileUnflushed => ("1", "answering the old value while an accept is unflushed"),
-            Self::CeilingAfterTheReply => ("2", "the ceiling made durable after the reply"),
-            Self::NoFloorAfterRestart => ("2", "no floor after a restart"),
-            Self::ForgettingSilently => ("2", "forgetting old promises silently"),
-            Self::AlwaysApplyingAgain => ("4", "always applying again"),
-            Self::BaseAlone => ("4", "looking at the base alone"),
-            Self::LatestAttemptAlone => ("4", "looking for the latest attempt alone"),
-            Self::BypassedTryForgotten => ("4", "a bypassed try forgotten"),
-            Self::UnprovenBase => ("4", "answering on an unproven base"),
-            Self::DirectTwice => ("5", "a direct round's ballot used twice"),
-            Self::DirectOfAnother => ("5", "a direct round after another node's record"),
-            Self::DirectRenumbered => ("5", "a direct round at a later ballot"),
-            Self::UnflushedRead => ("6", "exposing an unflushed accept in a read"),
-            Self::HighestWithoutCompleting => ("6", "answering the highest vote without completing it"),
-            Self::CopiedAsAVote => ("8", "copying an unchosen record as a vote"),
-            Self::MergedPastPromises => ("9", "merging local writes past promises"),
-            Self::DrainedWithoutCondition => ("9", "draining local writes without their condition"),
-            Self::DirectBelowLocalWrite => ("9", "a direct round numbered below a local write"),
-            Self::DirectSwap => ("epochs", "voters swapped without a joint epoch"),
-            Self::NoScan => ("epochs", "a joint epoch without a scan"),
-            Self::ScanBeforeInstalling => ("epochs", "a scan answered before the joint epoch is installed"),
-            Self::ScanBeforeSettling => ("epochs", "a scan answered while old votes are open"),
-            Self::ReadsOnTheOldMajority => ("epochs", "reads on the old majority alone"),
-            Self::DropOnceChosen => ("10", "dropping a tombstone once chosen"),
-            Self::DropWithoutFloor => ("10", "dropping tombstones without a floor"),
-            Self::AbsentLowest => ("10", "absent ranking lowest"),
-            Self::FloorWhileIncomplete => ("10", "raising a floor on a replica that is not complete"),
-            Self::NothingRefused => ("10", "collecting without refusals"),
-            Self::LookBeforeSettling => ("10", "comparing while old votes are open"),
-            Self::DropByVersion => ("10", "dropping a tombstone that was chosen again above the floor"),
-            Self::VotesWithoutFile => ("13", "voting without the shard's file"),
-            Self::RegainedFromOne => ("13", "getting back what one other replica has"),
-            Self::RegainedUnsettled => ("13", "getting back rows while old votes are open"),
-            Self::RegainedUnsynced => ("13", "voting again before what was got back is on the disk"),
-            Self::ExpiredUnsettled => ("15", "answering that a value has expired without writing its deletion"),
-            Self::CollectedUnseen => ("15", "deleting an expired value whatever is there by now"),
-        }
     }
 }
 
@@ -345,15 +304,15 @@ pub(super) fn can_copy(from: &Node, to: &Node) -> bool {
 /// What a repair does that takes a local write for a vote.
 pub(super) fn merge(node: &mut Node, write: &LocalWrite) {
     let LocalWrite { upd, op } = write.clone();
-    let record = Record { ballot: upd, upd, op, lineage: Lineage::default() };
-    let lsn = node.acceptor.append(Entry::Accepted(address(), record.clone()));
-    let pending = PendingVote { record, lsn, chosen: false, since: Duration::ZERO };
-    node.acceptor.set_pending(&address(), pending);
+    plant_vote(node, &address(), Record { ballot: upd, upd, op, lineage: Lineage::default() });
 }
 
 pub(super) fn copy_vote(from: &Node, to: &mut Node) {
     let Some((address, record)) = copied(from) else { return };
-    let lsn = to.acceptor.append(Entry::Accepted(address.clone(), record.clone()));
-    let pending = PendingVote { record: record.clone(), lsn, chosen: false, since: Duration::ZERO };
-    to.acceptor.set_pending(address, pending);
+    plant_vote(to, address, record.clone());
+}
+
+fn plant_vote(node: &mut Node, address: &Address, record: Record) {
+    let lsn = node.acceptor.append(Entry::Accepted(address.clone(), record.clone()));
+    node.acceptor.set_pending(address, PendingVote { record, lsn, chosen: false, since: Duration::ZERO });
 }

@@ -42,8 +42,10 @@ const SMALL_STATES_MAX: usize = 400_000;
 /// What a search for a fault may cost.
 const FAULT_STATES_MAX: usize = 100_000;
 
-fn setting(name: &str, default: usize) -> usize {
-    std::env::var(name).map_or(default, |text| text.parse().expect(name))
+/// The faults that `MODEL_FAULT` picks.
+fn picked_faults() -> impl Iterator<Item = (Fault, &'static str, &'static str)> {
+    let name = std::env::var("MODEL_FAULT").unwrap_or_default();
+    Fault::ALL.into_iter().filter(move |(_, _, title)| title.contains(&name))
 }
 
 fn show(report: &Report) {
@@ -104,10 +106,8 @@ fn disks_that_are_ahead_of_time_stop_nobody() {
 fn every_fault_is_caught() {
     println!("| rule | fault | states | steps | seconds | what is wrong |\n|---|---|---|---|---|---|");
     let mut missed = Vec::new();
-    let name = std::env::var("MODEL_FAULT").unwrap_or_default();
-    for fault in Fault::ALL.into_iter().filter(|fault| fault.title().1.contains(&name)) {
-        let (rule, title) = fault.title();
-        let report = explore(worlds::of(fault), Order::BreadthFirst, FAULT_STATES_MAX);
+    for (fault, rule, title) in picked_faults() {
+        let report = explore(worlds::of(fault, title), Order::BreadthFirst, FAULT_STATES_MAX);
         let Some(found) = &report.found else {
             missed.push(title);
             continue;
@@ -124,16 +124,16 @@ fn every_fault_is_caught() {
 /// The worlds in which faults are caught are searched with the rules in place too: it is the fault that is caught.
 #[test]
 fn the_same_worlds_hold_with_every_rule_in_place() {
-    let name = std::env::var("MODEL_FAULT").unwrap_or_default();
-    for fault in Fault::ALL.into_iter().filter(|fault| fault.title().1.contains(&name)) {
-        must_hold(&explore(worlds::of(fault).fault(None), Order::BreadthFirst, FAULT_STATES_MAX / 4));
+    for (fault, _, title) in picked_faults() {
+        must_hold(&explore(worlds::of(fault, title).fault(None), Order::BreadthFirst, FAULT_STATES_MAX / 4));
     }
 }
 
 #[test]
 #[ignore = "minutes to hours and gigabytes; MODEL_STATES_MAX states per world, MODEL_WORLD in its name; use --release"]
 fn large_worlds_hold() {
-    let states_max = setting("MODEL_STATES_MAX", 20_000_000);
+    let states_max =
+        std::env::var("MODEL_STATES_MAX").map_or(20_000_000, |text| text.parse().expect("MODEL_STATES_MAX"));
     let name = std::env::var("MODEL_WORLD").unwrap_or_default();
     println!("| world | states | deepest | seconds | looked at |\n|---|---|---|---|---|");
     for scenario in worlds::large().into_iter().chain(worlds::small()).filter(|world| world.name.contains(&name)) {

@@ -12,6 +12,7 @@ use crate::cluster::membership::Quorums;
 use crate::replication::Decision;
 use crate::replication::journal::Replay;
 use crate::replication::outbox::Outbox;
+use crate::replication::register::tests::row_of;
 use crate::replication::register::{
     Acceptor, AcceptorConfig, Address, Body, Commit, Entry, Lineage, Lsn, Message, OpId, Proposer, ProposerConfig,
     Record, Restored, SealedQueue,
@@ -90,7 +91,13 @@ impl Node {
             monotonic: Duration::ZERO,
             print: 0,
         };
-        node.seed(scenario, scenario.seeded & 1 << slot != 0);
+        if scenario.seeded & 1 << slot != 0 {
+            // All clocks are past what was chosen before.
+            let record = seed(scenario);
+            node.proposer.observe(node.now(), record.ballot);
+            node.stored.insert(address(), row_of(record.clone()));
+            node.disk.chosen.insert(address(), record);
+        }
         node.print = fingerprint::of_node(&node);
         node
     }
@@ -101,17 +108,6 @@ impl Node {
 
     pub(super) fn row(&self) -> Option<StoredRow> {
         self.stored.values().next().cloned()
-    }
-
-    /// Begins with what was chosen before, if it has heard of it. All clocks are past that.
-    fn seed(&mut self, scenario: &Scenario, has_it: bool) {
-        if has_it {
-            let record = seed(scenario);
-            self.proposer.observe(self.now(), record.ballot);
-            let row = StoredRow { op: record.op.clone(), upd: record.upd, ballot: record.ballot };
-            self.stored.insert(address(), row);
-            self.disk.chosen.insert(address(), record);
-        }
     }
 
     pub(super) fn known(&self) -> Stored {
@@ -159,8 +155,6 @@ pub(super) fn seed(scenario: &Scenario) -> Record {
 /// What the driver answers to a pull.
 pub(super) fn chosen(row: &StoredRow) -> Message {
     let StoredRow { op, upd, ballot } = row.clone();
-    Message {
-        address: address(),
-        body: Body::Chosen { record: Record { ballot, upd, op, lineage: Lineage::default() } },
-    }
+    let record = Record { ballot, upd, op, lineage: Lineage::default() };
+    Message { address: address(), body: Body::Chosen { record } }
 }

@@ -62,7 +62,7 @@ struct Asked {
     disks: u8,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Oracle {
     /// False where a fault is to be caught by what clients are told, or would read of what was chosen just then.
     watches_inside: bool,
@@ -80,15 +80,7 @@ pub(super) struct Oracle {
 
 impl Oracle {
     pub(super) fn new(watches_inside: bool) -> Self {
-        Self {
-            watches_inside,
-            calls: Vec::new(),
-            own: Vec::new(),
-            asked: Vec::new(),
-            successors: None,
-            first: None,
-            violation: None,
-        }
+        Self { watches_inside, ..Self::default() }
     }
 
     /// This was chosen before, and is on these disks.

@@ -1,12 +1,12 @@
 //! What a crash leaves of a node in these worlds, and what a restart makes of it.
 
-use super::change::{self, Installed};
+use super::change;
 use super::faults;
 use super::node::cores;
 use super::world::World;
 use crate::replication::outbox::Outbox;
-use crate::replication::register::{Address, LocalWrite, Lsn, Record, SealedQueue};
-use crate::store::StoredRow;
+use crate::replication::register::tests::row_of;
+use crate::replication::register::{Address, LocalWrite, Lsn, SealedQueue};
 use crate::store::update::Op;
 use crate::types::Ballot;
 
@@ -19,12 +19,9 @@ impl World {
         let recovered = node.disk.clone().finish(Ballot::ZERO);
         let restored = faults::restored(scenario.fault, recovered.restored);
         (node.acceptor, node.proposer) = cores(&scenario, n, restored, ceiling);
-        let row = |record: Record| StoredRow { op: record.op, upd: record.upd, ballot: record.ballot };
-        let open = node.disk.pending.values().map(|record| record.ballot).max();
-        let installed = Installed { inherited: open, ..node.installed };
-        node.installed = installed;
-        node.proposer.set_electorate(node.now(), change::quorums(&scenario, installed.epoch));
-        node.stored = recovered.chosen.into_iter().map(|(address, record)| (address, row(record))).collect();
+        node.installed.inherited = node.disk.pending.values().map(|record| record.ballot).max();
+        node.proposer.set_electorate(node.now(), change::quorums(&scenario, node.installed.epoch));
+        node.stored = recovered.chosen.into_iter().map(|(address, record)| (address, row_of(record))).collect();
         let floor = node.gc_floor;
         node.stored.retain(|_, row| row.op != Op::Del || row.ballot > floor);
         (node.sealed, node.lsn) = (SealedQueue::default(), Lsn(0));

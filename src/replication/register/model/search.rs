@@ -35,7 +35,7 @@ pub(super) struct Found {
 }
 
 /// What a search came to.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) name: &'static str,
     /// Distinct states.
@@ -72,16 +72,7 @@ pub(super) fn explore(scenario: Scenario, order: Order, states_max: usize) -> Re
     // Where each state came from, so that a violation can be told as a story.
     let mut origins: Vec<(u32, u16, Step)> = Vec::new();
     let mut frontier = std::collections::VecDeque::from([(first, u32::MAX)]);
-    let mut report = Report {
-        name: scenario.name,
-        states: 1,
-        took: Duration::ZERO,
-        found: None,
-        exhausted: true,
-        depth: 0,
-        is_served: false,
-        epoch: 0,
-    };
+    let mut report = Report { name: scenario.name, exhausted: true, ..Report::default() };
     'search: loop {
         let next = if order == Order::BreadthFirst { frontier.pop_front() } else { frontier.pop_back() };
         let Some((world, at)) = next else { break };

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::change::{self, JOINT, NEW, OLD};
-use super::collection::Driver;
+use super::collection::{Driver, pairs};
 use super::faults::{self, Fault};
 use super::fingerprint::{self, Fingerprint};
 use super::lost::Lost;
@@ -16,8 +16,8 @@ use super::oracle::Oracle;
 use super::scenario::{Budget, Scenario};
 use crate::replication::Decision;
 use crate::replication::register::acceptor::KeyState;
+use crate::replication::register::tests::row_of;
 use crate::replication::register::{Action, Body, Commit, Durable, Entry, Learned, Message, OpId, Record, Sealed};
-use crate::store::StoredRow;
 use crate::store::update::Update;
 use crate::types::Ballot;
 
@@ -161,8 +161,7 @@ impl World {
             steps.extend(nodes().filter(is_stale).filter(|n| !is_busy(n)).map(Step::Settle));
         }
         if self.scenario.fault == Some(Fault::CopiedAsAVote) {
-            let pairs = nodes().flat_map(|from| nodes().map(move |to| (from, to))).filter(|(from, to)| from != to);
-            let copies = pairs.filter(|(from, to)| faults::can_copy(&self.nodes[*from], &self.nodes[*to]));
+            let copies = pairs(self).filter(|(from, to)| faults::can_copy(&self.nodes[*from], &self.nodes[*to]));
             steps.extend(copies.map(|(from, to)| Step::CopyVote(from, to)));
         }
         self.collecting_steps(&mut steps);
@@ -287,7 +286,7 @@ impl World {
                 self.adopt(from, to);
                 return to;
             }
-            Step::Drop(n) => self.drop_once_chosen(n),
+            Step::Drop(n) => self.node(n).stored.clear(),
             Step::Lose(n) => self.lose_file(n),
             Step::Resume(n) => self.vote_again(n),
             Step::Regain(from, to) => {
@@ -312,11 +311,8 @@ impl World {
 
     /// Whether every client has asked for everything.
     pub(super) fn has_called_all(&self) -> bool {
-        self.scenario
-            .clients
-            .iter()
-            .zip(&self.clients)
-            .all(|(client, (next, _))| usize::from(*next) == client.script.len())
+        let mut clients = self.scenario.clients.iter().zip(&self.clients);
+        clients.all(|(client, (next, _))| usize::from(*next) == client.script.len())
     }
 
     fn call(&mut self, client: usize) -> usize {
@@ -471,11 +467,11 @@ impl World {
     }
 
     fn commit(&mut self, n: usize, commit: &Commit) {
-        let Record { ballot, upd, op, .. } = commit.record.clone();
+        let Record { ballot, upd, .. } = commit.record;
         let before = self.nodes[n].row();
         self.oracle().on_commit(n, &commit.record, before.as_ref());
         let node = self.node(n);
-        let row = StoredRow { op, upd, ballot };
+        let row = row_of(commit.record.clone());
         if before.is_none_or(|before| before.ballot < ballot) {
             node.stored.insert(commit.address.clone(), row.clone());
         }
@@ -587,7 +583,7 @@ impl World {
                 let is_joint = node.installed.epoch == JOINT && matches!(message.body, Body::Held { .. });
                 let proposer = &mut node.proposer;
                 if is_joint && fault == Some(Fault::ReadsOnTheOldMajority) {
-                    return change::as_if_decided(proposer, change::old_majority(&scenario), |proposer| {
+                    return change::as_if_decided(proposer, change::quorums(&scenario, OLD), |proposer| {
                         proposer.on_message(now, from, message);
                     });
                 }

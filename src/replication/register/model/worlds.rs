@@ -89,18 +89,9 @@ pub(super) fn small() -> Vec<Scenario> {
             .without_commits(),
         collected_beside_a_put("an expired value deleted beside a put"),
         replaced("a voter replaced, an increment, a read").scan(0b1010, 0b110).lost(new_hears_one),
-        collected("a deletion forgotten, rows that come late", 0b011)
-            .client(0, [del(), read()])
-            .without_commits()
-            .lost(two_hears_rows)
-            .budget(|left| left.repairs = 3),
+        rows_that_come_late("a deletion forgotten, rows that come late"),
         collected("a put forgotten by nobody", 0).client(0, [take("a")]).client(2, [read()]).lost(in_a_row),
-        collected("a deletion forgotten, its floor adopted", 0b011)
-            .client(0, [del(), read()])
-            .adopting()
-            .without_commits()
-            .lost(two_hears_rows)
-            .budget(|left| left.repairs = 3),
+        rows_that_come_late("a deletion forgotten, its floor adopted").adopting(),
         collected("a deletion forgotten, slow disks, a crash", 0b111)
             .client(0, [del()])
             .slow_disks(0b010)
@@ -234,8 +225,7 @@ fn local_write(name: &'static str) -> Scenario {
 }
 
 /// The world in which `fault` is to be caught.
-pub(super) fn of(fault: Fault) -> Scenario {
-    let (_, name) = fault.title();
+pub(super) fn of(fault: Fault, name: &'static str) -> Scenario {
     let nobody = || Scenario::new(name).without_commits();
     let two = || two_increments(name).without_commits();
     let world = match fault {
@@ -287,11 +277,7 @@ pub(super) fn of(fault: Fault) -> Scenario {
             nobody().client(3, [increment()]).client(2, [read()]).next(0b1011).scan(0b1001, 0b011).lost(new_beside_old)
         }
         Fault::DropOnceChosen => collected(name, 0b111).client(0, [del()]).client(2, [read()]).without_commits(),
-        Fault::DropWithoutFloor => collected(name, 0b011)
-            .client(0, [del(), read()])
-            .without_commits()
-            .lost(two_hears_rows)
-            .budget(|left| left.repairs = 3),
+        Fault::DropWithoutFloor => rows_that_come_late(name),
         Fault::AbsentLowest => increment_that_comes_late(name),
         Fault::FloorWhileIncomplete => collected(name, 0b011).client(2, [read()]),
         Fault::NothingRefused => collected(name, 0).client(0, [take("a")]).client(2, [read()]).lost(in_a_row),
@@ -351,6 +337,12 @@ fn read_with_two(from: usize, to: usize, body: &Body) -> bool {
 /// A value that these hold, and deletions that are forgotten.
 fn collected(name: &'static str, seeded: u8) -> Scenario {
     Scenario::new(name).seeded(seeded).budget(|left| left.collections = 1)
+}
+
+/// Node 2 never had the value that is deleted and forgotten, and is sent rows at any time.
+fn rows_that_come_late(name: &'static str) -> Scenario {
+    let asked = collected(name, 0b011).client(0, [del(), read()]);
+    asked.without_commits().lost(two_hears_rows).budget(|left| left.repairs = 3)
 }
 
 /// The increment was asked for before the deletion, and its vote comes when that is forgotten.

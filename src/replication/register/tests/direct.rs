@@ -39,20 +39,18 @@ impl Writer {
     }
 
     /// Has a majority agree to what it asks for, and its shard hold the record.
-    fn finish(&mut self, ms: u64) -> Record {
+    fn finish(&mut self, ms: u64) {
         let ballot = self.proposer.clock.latest();
         self.answer(ms, &Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) });
         let Body::Accept { record, .. } = self.asked() else { panic!("a vote is asked for") };
-        self.accept(ms, record)
+        self.accept(ms, record);
     }
 
-    fn accept(&mut self, ms: u64, record: Record) -> Record {
+    fn accept(&mut self, ms: u64, record: Record) {
         self.answer(ms, &Body::Accepted { ballot: record.ballot, granted: false });
         assert!(matches!(&self.proposer.take_actions()[..], [Action::Chosen { .. }]));
-        let Record { ballot, upd, op, .. } = record.clone();
-        self.stored.row = Some(StoredRow { op, upd, ballot });
-        self.acceptor.on_stored(&address(), ballot);
-        record
+        self.acceptor.on_stored(&address(), record.ballot);
+        self.stored.row = Some(row_of(record));
     }
 
     fn answer(&mut self, ms: u64, body: &Body) {

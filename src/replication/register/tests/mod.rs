@@ -20,11 +20,26 @@ use crate::cluster::membership::Quorums;
 use crate::replication::Decision;
 use crate::replication::journal::Recovered;
 use crate::store::transaction::Transaction;
-use crate::store::update::{Change, Condition, Op, Update, Verdict};
+use crate::store::update::{Change, Condition, Op, Row, Update, Verdict};
 use crate::store::{Rejection, Stored, StoredRow};
 use crate::types::{Ballot, Key, ShardId, Slot, Value};
 
 const STEP: Duration = Duration::from_millis(1);
+const NOW: Now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
+
+/// So many milliseconds later, by a wall clock that stands still.
+fn at(ms: u64) -> Now {
+    Now { monotonic: Duration::from_millis(ms), ..NOW }
+}
+
+pub(super) fn row_of(Record { ballot, upd, op, .. }: Record) -> StoredRow {
+    StoredRow { op, upd, ballot }
+}
+
+/// What a counter holds.
+pub(super) fn number(row: Option<&Row>) -> i64 {
+    row.map_or(0, |row| std::str::from_utf8(row.value.as_bytes()).unwrap().parse().unwrap())
+}
 
 fn address() -> Address {
     Address { shard: ShardId::parse("", "default").unwrap(), key: Key::parse("k").unwrap() }
@@ -169,10 +184,10 @@ impl World {
             Effect::Send(to, message) => self.network.push((n, to, message)),
             Effect::Commit(commit) => {
                 let node = &mut self.nodes[n];
-                let Record { ballot, upd, op, .. } = commit.record.clone();
+                let Record { ballot, upd, .. } = commit.record;
                 if node.stored.row.as_ref().is_none_or(|row| row.ballot < ballot) {
                     assert!(node.stored.row.as_ref().is_none_or(|row| row.upd <= upd), "a row's version only rises");
-                    node.stored.row = Some(StoredRow { op, upd, ballot });
+                    node.stored.row = Some(row_of(commit.record.clone()));
                 }
                 node.acceptor.on_applied(&commit);
                 node.proposer.on_chosen(&commit.address, &commit.record);
@@ -183,9 +198,7 @@ impl World {
 
     fn answer(&mut self, n: usize) {
         let stored = self.nodes[n].stored.ballot();
-        let (ready, waiting): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.nodes[n].waiting).into_iter().partition(|(ballot, _)| *ballot <= stored);
-        self.nodes[n].waiting = waiting;
+        let ready: Vec<_> = self.nodes[n].waiting.extract_if(.., |(ballot, _)| *ballot <= stored).collect();
         for (id, decision) in ready.into_iter().flat_map(|(_, decisions)| decisions) {
             self.decide(id, decision);
         }
@@ -193,14 +206,14 @@ impl World {
 
     fn decide(&mut self, id: OpId, decision: Decision) {
         if let Decision::Accept(outcome) = &decision {
-            let number = |row: &Option<crate::store::update::Row>| {
-                row.as_ref().map_or(0, |row| std::str::from_utf8(row.value.as_bytes()).unwrap().parse::<i64>().unwrap())
-            };
-            assert!(number(&outcome.before) >= self.asked[&id], "{id:?} saw less than was acknowledged before it");
+            assert!(
+                number(outcome.before.as_ref()) >= self.asked[&id],
+                "{id:?} saw less than was acknowledged before it"
+            );
             if outcome.verdict == Verdict::Written {
                 self.acknowledged += 1;
             }
-            assert!(number(&outcome.after) >= self.acknowledged.min(number(&outcome.after)));
+            assert!(number(outcome.after.as_ref()) >= self.acknowledged.min(number(outcome.after.as_ref())));
         }
         assert!(self.decided.insert(id, decision).is_none(), "{id:?} decided twice");
     }
@@ -219,23 +232,24 @@ impl World {
         }
         let at = at % self.network.len();
         let (from, to, message) = if keep { self.network[at].clone() } else { self.network.swap_remove(at) };
+        self.receive(from, to, message);
+        self.pump(to);
+    }
+
+    fn receive(&mut self, from: usize, to: usize, Message { address, body }: Message) {
         let now = self.now;
         let node = &mut self.nodes[to];
         let stored = node.stored.clone();
-        let Message { address, body } = message;
         let reply = match body {
-            Body::Prepare { ballot, holds } => {
-                Some(node.acceptor.on_prepare(now, &address, ballot, holds, &stored).unwrap())
-            }
-            Body::Accept { record, .. } => Some(node.acceptor.on_accept(now, &address, record, &stored).unwrap()),
-            Body::Read { round, holds } => Some(node.acceptor.on_read(&address, round, holds, &stored)),
+            Body::Prepare { ballot, holds } => node.acceptor.on_prepare(now, &address, ballot, holds, &stored).unwrap(),
+            Body::Accept { record, .. } => node.acceptor.on_accept(now, &address, record, &stored).unwrap(),
+            Body::Read { round, holds } => node.acceptor.on_read(&address, round, holds, &stored),
             Body::Commit { ballot } => {
-                match node.acceptor.on_commit(&address, ballot, &stored) {
+                return match node.acceptor.on_commit(&address, ballot, &stored) {
                     Learned::Commit(commit) => self.take(to, commit.map(Effect::Commit)),
                     Learned::Missing => self.network.push((to, from, Message { address, body: Body::Pull { ballot } })),
                     Learned::Known => {}
-                }
-                return self.pump(to);
+                };
             }
             Body::Pull { ballot } => {
                 if let (Some(row), Some(record)) = (&stored.row, node.acceptor.peek(&address, &stored))
@@ -244,29 +258,19 @@ impl World {
                 {
                     self.network.push((to, from, Message { address, body: Body::Chosen { record } }));
                 }
-                None
+                return;
             }
-            Body::Chosen { record } => {
-                self.learn(to, record);
-                return self.pump(to);
-            }
-            body => {
-                node.proposer.on_message(now, from, Message { address, body });
-                return self.pump(to);
-            }
+            Body::Chosen { record } => return self.learn(to, record),
+            body => return node.proposer.on_message(now, from, Message { address, body }),
         };
-        if let Some(reply) = reply {
-            let reply = reply.map(|body| Effect::Send(from, Message { address: super::tests::address(), body }));
-            self.take(to, reply);
-        }
-        self.pump(to);
+        self.take(to, reply.map(|body| Effect::Send(from, Message { address, body })));
     }
 
     /// SIGKILL: memory and what was not synced are gone; the clients of the node never hear.
     fn crash(&mut self, n: usize) {
         let voters = self.nodes.len();
         let Recovered { restored, chosen, .. } = self.nodes[n].disk.crash();
-        let row = chosen.into_iter().map(|(_, Record { ballot, upd, op, .. })| StoredRow { op, upd, ballot }).next();
+        let row = chosen.into_iter().map(|(_, record)| row_of(record)).next();
         let stored = Stored { row, ..Stored::default() };
         let floor = restored.ceiling;
         let (acceptor, proposer) = node(n, restored, voters);
@@ -308,8 +312,7 @@ impl World {
         let id = self.propose(n, Update::read());
         self.settle();
         let Some(Decision::Accept(outcome)) = self.decided.get(&id) else { panic!("{:?}", self.decided.get(&id)) };
-        let value = outcome.after.as_ref().map(|row| row.value.clone()).unwrap_or(Value::from("0"));
-        std::str::from_utf8(value.as_bytes()).unwrap().parse().unwrap()
+        number(outcome.after.as_ref())
     }
 }
 
@@ -392,6 +395,20 @@ fn a_key_rewritten_by_one_node_costs_one_round_trip() {
     assert!(world.nodes[0].proposer.counts().direct >= 1, "{:?}", world.nodes[0].proposer.counts());
 }
 
+/// Syncs all that the acceptor wants written down.
+fn sync(acceptor: &mut Acceptor) -> Durable {
+    let durable = Durable::synced(acceptor.take_entries().1);
+    acceptor.on_durable(durable);
+    durable
+}
+
+/// Begins a round for an increment whose client waits so long.
+fn begin_increment(proposer: &mut Proposer, ms: u64) {
+    proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), at(ms).monotonic);
+    proposer.take_actions();
+    proposer.begin_round(at(0), &address(), None, None);
+}
+
 fn record(ballot: i64) -> Record {
     let (op, lineage) = (Op::Put(Value::from("v")), Lineage::on(Ballot(5), &Lineage::default()));
     Record { ballot: Ballot(ballot), upd: Ballot(ballot), op, lineage }
@@ -401,17 +418,16 @@ fn record(ballot: i64) -> Record {
 /// record under one ballot, and the node stopped voting for good.
 #[test]
 fn an_accept_that_arrives_after_its_row_is_no_conflict() {
-    let now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
     let (mut acceptor, _) = node(0, Restored::default(), 3);
     let row = Record { lineage: Lineage::default(), ..record(4096) };
-    let installed = acceptor.install(now, &address(), row.clone(), &Stored::default()).expect("it is new");
-    let late = acceptor.on_accept(now, &address(), record(4096), &Stored::default()).expect("no conflict");
+    let installed = acceptor.install(NOW, &address(), row.clone(), &Stored::default()).expect("it is new");
+    let late = acceptor.on_accept(NOW, &address(), record(4096), &Stored::default()).expect("no conflict");
     let durable = Durable::synced(acceptor.take_entries().1);
     assert_eq!(late.open(durable), Ok(Body::Accepted { ballot: Ballot(4096), granted: false }));
     // And the other way round.
-    assert!(acceptor.install(now, &address(), row, &Stored::default()).is_none());
+    assert!(acceptor.install(NOW, &address(), row, &Stored::default()).is_none());
     let other = Record { op: Op::Del, ..record(4096) };
-    assert!(acceptor.on_accept(now, &address(), other, &Stored::default()).is_err(), "what differs is still noticed");
+    assert!(acceptor.on_accept(NOW, &address(), other, &Stored::default()).is_err(), "what differs is still noticed");
     assert!(installed.open(durable).is_ok());
 }
 
@@ -419,27 +435,24 @@ fn an_accept_that_arrives_after_its_row_is_no_conflict() {
 /// not on the disk, whichever caller forgot to wait.
 #[test]
 fn nothing_leaves_that_a_crash_would_take_back() {
-    let now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
     let (mut acceptor, _) = node(0, Restored::default(), 3);
     let ballot = Ballot(4096);
     let message = |body| Message { address: address(), body };
     let accepted = message(Body::Accepted { ballot, granted: false });
-    let promised = acceptor.on_prepare(now, &address(), ballot, None, &Stored::default()).unwrap();
+    let promised = acceptor.on_prepare(NOW, &address(), ballot, None, &Stored::default()).unwrap();
     let leaving =
         [message(Body::Prepare { ballot, holds: None }), message(Body::Accept { record: record(4096), next: None })];
     for message in leaving.iter().chain([&accepted]) {
         let broken = acceptor.check_leaving(message).unwrap_err();
         assert_eq!(broken, BrokenRule::AboveCeiling { ballot, ceiling: Ballot::ZERO });
     }
-    let durable = Durable::synced(acceptor.take_entries().1);
-    acceptor.on_durable(durable);
+    let durable = sync(&mut acceptor);
     assert_eq!(acceptor.check_leaving(&message(promised.open(durable).unwrap())), Ok(()));
     assert!(leaving.iter().all(|message| acceptor.check_leaving(message).is_ok()));
 
-    let sealed = acceptor.on_accept(now, &address(), record(4096), &Stored::default()).unwrap();
+    let sealed = acceptor.on_accept(NOW, &address(), record(4096), &Stored::default()).unwrap();
     assert_eq!(acceptor.check_leaving(&accepted), Err(BrokenRule::NotDurable { address: address(), ballot }));
-    let durable = Durable::synced(acceptor.take_entries().1);
-    acceptor.on_durable(durable);
+    let durable = sync(&mut acceptor);
     assert_eq!(acceptor.check_leaving(&message(sealed.open(durable).unwrap())), Ok(()));
 }
 
@@ -447,12 +460,11 @@ fn nothing_leaves_that_a_crash_would_take_back() {
 /// durable: a node that checked itself by it took its own promises for broken ones.
 #[test]
 fn a_ceiling_counts_once_it_is_durable_though_a_higher_one_is_on_its_way() {
-    let now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
     let (mut acceptor, _) = node(0, Restored::default(), 3);
-    let far = now.wall + Duration::from_secs(2).as_nanos() as i64;
-    let promised = acceptor.on_prepare(now, &address(), Ballot(4096), None, &Stored::default()).unwrap();
+    let far = NOW.wall + Duration::from_secs(2).as_nanos() as i64;
+    let promised = acceptor.on_prepare(NOW, &address(), Ballot(4096), None, &Stored::default()).unwrap();
     let first = Durable::synced(acceptor.take_entries().1);
-    let higher = acceptor.on_prepare(now, &address(), Ballot(far), None, &Stored::default()).unwrap();
+    let higher = acceptor.on_prepare(NOW, &address(), Ballot(far), None, &Stored::default()).unwrap();
     acceptor.on_durable(first);
     assert!(acceptor.ceiling() >= Ballot(4096) && acceptor.ceiling() < Ballot(far));
     assert_eq!(acceptor.check_leaving(&Message { address: address(), body: promised.open(first).unwrap() }), Ok(()));
@@ -464,7 +476,6 @@ fn a_ceiling_counts_once_it_is_durable_though_a_higher_one_is_on_its_way() {
 #[test]
 fn a_round_that_could_not_begin_is_begun_again() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
-    let at = |ms| Now { wall: 1_000_000, monotonic: Duration::from_millis(ms) };
     proposer.settle(address(), OpId(1), at(10).monotonic);
     assert_eq!(proposer.take_actions(), [Action::Start(address())]);
     proposer.on_tick(at(20));
@@ -510,10 +521,7 @@ fn a_write_that_another_overwrote_in_the_same_round_has_a_version_of_its_own() {
 #[test]
 fn nothing_that_was_to_be_asked_before_a_change_of_voters_is_asked_after_it() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
-    let at = |ms| Now { wall: 1_000_000, monotonic: Duration::from_millis(ms) };
-    proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), at(1000).monotonic);
-    proposer.take_actions();
-    proposer.begin_round(at(0), &address(), None, None);
+    begin_increment(&mut proposer, 1000);
     proposer.set_electorate(at(1), Quorums::majority_of(0..3));
     assert_eq!(proposer.take_actions(), []);
     proposer.on_tick(at(2));
@@ -539,10 +547,7 @@ fn nothing_that_was_to_be_asked_before_a_change_of_voters_is_asked_after_it() {
 #[test]
 fn an_answer_that_comes_late_counts() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
-    let at = |ms| Now { wall: 1_000_000, monotonic: Duration::from_millis(ms) };
-    proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), at(60_000).monotonic);
-    proposer.take_actions();
-    proposer.begin_round(at(0), &address(), None, None);
+    begin_increment(&mut proposer, 60_000);
     let [Action::Ask { ballot, .. }] = proposer.take_actions()[..] else { panic!("one question") };
     let promise = || Message { address: address(), body: Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) } };
     proposer.on_message(at(100), 0, promise());
@@ -559,7 +564,6 @@ fn an_answer_that_comes_late_counts() {
 #[test]
 fn a_transaction_without_a_quorum_is_told_what_was_missing_when_it_was() {
     let (_, mut proposer) = node(0, Restored::default(), 3);
-    let at = |ms| Now { wall: 1_000_000, monotonic: Duration::from_millis(ms) };
     let keys = ["k", "l"].map(|name| Key::parse(name).unwrap());
     proposer.transact(at(0), address().shard, OpId(1), Transaction::read(keys), at(60_000).monotonic);
     proposer.set_reachable([0].into());
@@ -577,18 +581,16 @@ fn a_transaction_without_a_quorum_is_told_what_was_missing_when_it_was() {
 /// and not after a restart either.
 #[test]
 fn a_raised_floor_is_a_promise_for_every_key() {
-    let now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
     let (mut acceptor, _) = node(0, Restored::default(), 3);
-    let sealed = acceptor.raise_floor(Ballot(8192), now, ());
-    let durable = Durable::synced(acceptor.take_entries().1);
-    acceptor.on_durable(durable);
+    let sealed = acceptor.raise_floor(Ballot(8192), NOW, ());
+    let durable = sync(&mut acceptor);
     assert!(sealed.open(durable).is_ok() && acceptor.ceiling() >= Ballot(8192));
     let restarted =
         Acceptor::new(AcceptorConfig::default(), Restored { ceiling: acceptor.ceiling(), ..Restored::default() });
     for mut acceptor in [acceptor, restarted] {
         let refused = |sealed: Sealed<Body>| matches!(sealed.open(durable), Ok(Body::Refused { above, .. }) if above >= Ballot(8192));
-        assert!(refused(acceptor.on_prepare(now, &address(), Ballot(8192), None, &Stored::default()).unwrap()));
-        assert!(refused(acceptor.on_accept(now, &address(), record(4096), &Stored::default()).unwrap()));
+        assert!(refused(acceptor.on_prepare(NOW, &address(), Ballot(8192), None, &Stored::default()).unwrap()));
+        assert!(refused(acceptor.on_accept(NOW, &address(), record(4096), &Stored::default()).unwrap()));
     }
 }
 
@@ -596,9 +598,8 @@ fn a_raised_floor_is_a_promise_for_every_key() {
 /// chose meanwhile.
 #[test]
 fn votes_that_count_no_more_are_gone_for_good_and_what_is_chosen_stays() {
-    let now = Now { wall: 1_000_000, monotonic: Duration::ZERO };
     let (mut acceptor, _) = node(0, Restored::default(), 3);
-    let _ = acceptor.on_accept(now, &address(), record(4096), &Stored::default()).unwrap();
+    let _ = acceptor.on_accept(NOW, &address(), record(4096), &Stored::default()).unwrap();
     let _ = acceptor.take_entries();
     assert!(acceptor.let_go(|_| true).is_empty());
     assert_eq!(acceptor.let_go(|_| false), [(address(), Ballot(4096))]);
@@ -607,10 +608,10 @@ fn votes_that_count_no_more_are_gone_for_good_and_what_is_chosen_stays() {
     assert_eq!(entries, [Entry::Dropped(address(), Ballot(4096))]);
     let durable = Durable::synced(lsn);
     acceptor.on_durable(durable);
-    let promised = acceptor.on_prepare(now, &address(), Ballot(8192), None, &Stored::default()).unwrap();
+    let promised = acceptor.on_prepare(NOW, &address(), Ballot(8192), None, &Stored::default()).unwrap();
     assert!(matches!(promised.open(durable), Ok(Body::Promised { vote: Vote::Absent(_), .. })));
 
-    let _ = acceptor.on_accept(now, &address(), record(12288), &Stored::default()).unwrap();
+    let _ = acceptor.on_accept(NOW, &address(), record(12288), &Stored::default()).unwrap();
     let _ = acceptor.on_commit(&address(), Ballot(12288), &Stored::default());
     assert!(acceptor.let_go(|_| false).is_empty());
     assert_eq!(acceptor.pending(), 1);
@@ -622,12 +623,9 @@ fn votes_that_count_no_more_are_gone_for_good_and_what_is_chosen_stays() {
 fn a_round_does_not_wait_for_a_replica_that_was_not_asked() {
     for again in [false, true] {
         let (_, mut proposer) = node(0, Restored::default(), 3);
-        let at = |ms| Now { wall: 1_000_000, monotonic: Duration::from_millis(ms) };
         let reachable = if again { vec![0, 1, 2] } else { vec![0, 1] };
         proposer.set_reachable(reachable.into_iter().collect());
-        proposer.propose(address(), OpId(1), Update::always(Change::Add(1)), at(5_000).monotonic);
-        proposer.take_actions();
-        proposer.begin_round(at(0), &address(), None, None);
+        begin_increment(&mut proposer, 5_000);
         let [Action::Ask { ballot, .. }] = proposer.take_actions()[..] else { panic!("one question") };
         // Replica 2 comes, or goes and comes back.
         proposer.set_reachable([0, 1].into());

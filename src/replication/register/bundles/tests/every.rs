@@ -9,8 +9,9 @@ use std::time::Duration;
 use super::world::{Answer, Fault, Packet, Said, VOTERS, World, key};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
 use crate::replication::register::{BundleBody, OpId};
+use crate::store::StoredRow;
 use crate::store::transaction::{Before, Transaction};
-use crate::store::update::{Change, Condition, Op, Outcome, Row, Update};
+use crate::store::update::{Change, Op, Outcome, Row, Update};
 use crate::types::{Ballot, Key};
 
 /// Longer than every back-off and every step's patience, shorter than a client's.
@@ -193,10 +194,8 @@ impl State {
                     (Wish::Several(transaction), told) => {
                         let transacted = transaction.evaluate(rows, ballot, VALUE_BYTES_MAX);
                         for (key, op) in transaction.writes(&transacted) {
-                            after.insert(
-                                key.clone(),
-                                (crate::store::StoredRow { op, upd: ballot, ballot }.into_row(), ballot),
-                            );
+                            let row = StoredRow { op, upd: ballot, ballot }.into_row();
+                            after.insert(key.clone(), (row, ballot));
                         }
                         let is_same = |(told, outcome): (&Outcome, &Outcome)| is_same(told, outcome);
                         told.as_ref().is_none_or(|told| {
@@ -262,16 +261,12 @@ fn explore(scenario: &Scenario, states_max: usize) -> Result<(usize, bool), Stri
     Ok((visited.len(), true))
 }
 
-/// Adds one to each of these keys.
 fn adds(keys: &[&str]) -> Wish {
-    let then = keys.iter().map(|name| (key(name), Change::Add(1))).collect();
-    Wish::Several(Transaction { then, ..Transaction::default() })
+    Wish::Several(super::adds_to(keys))
 }
 
-/// Writes one key where the other is absent.
 fn takes(name: &str, other: &str) -> Wish {
-    let (when, then) = (vec![(key(other), Condition::Absent)], vec![(key(name), Change::Add(1))]);
-    Wish::Several(Transaction { when, then, ..Transaction::default() })
+    Wish::Several(super::takes(name, other))
 }
 
 fn reads(keys: &[&str]) -> Wish {
@@ -287,27 +282,20 @@ fn worlds() -> Vec<Scenario> {
         may_widen: true,
     };
     let (both, quiet) = (["x", "y"], Budget::default());
+    let overtaking = Budget { overtaking: 1, ..quiet };
     let add = Wish::One("x", Update::always(Change::Add(1)));
     vec![
-        world("a snapshot meanwhile", &[(0, adds(&both)), (1, reads(&both))], Budget { overtaking: 1, ..quiet }),
+        world("a snapshot meanwhile", &[(0, adds(&both)), (1, reads(&both))], overtaking),
         world("a snapshot, and no patience", &[(0, adds(&both)), (1, reads(&both))], Budget { ticks: 1, ..quiet }),
         world("a snapshot, and a crash", &[(0, adds(&both)), (1, reads(&both))], Budget { crashes: 1, ..quiet }),
         world("each where the other is absent", &[(0, takes("x", "y")), (1, takes("y", "x"))], quiet),
         world("two on the same keys", &[(0, adds(&both)), (1, adds(&both))], quiet),
         world("two with one key in common", &[(0, adds(&["x", "y"])), (1, adds(&["y", "z"]))], quiet),
-        world("beside a single write", &[(0, adds(&both)), (1, add)], Budget { overtaking: 1, ..quiet }),
-        world(
-            "beside a local write",
-            &[(0, adds(&both)), (1, Wish::Local("x", "7"))],
-            Budget { overtaking: 1, ..quiet },
-        ),
+        world("beside a single write", &[(0, adds(&both)), (1, add)], overtaking),
+        world("beside a local write", &[(0, adds(&both)), (1, Wish::Local("x", "7"))], overtaking),
         Scenario {
             may_widen: false,
-            ..world(
-                "one that steps aside",
-                &[(0, adds(&both)), (1, adds(&["y", "z"]))],
-                Budget { overtaking: 1, ..quiet },
-            )
+            ..world("one that steps aside", &[(0, adds(&both)), (1, adds(&["y", "z"]))], overtaking)
         },
     ]
 }

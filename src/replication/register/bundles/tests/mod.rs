@@ -26,10 +26,10 @@ use self::world::{Answer, Fault, VOTERS, World, key};
 use super::resolve::{Promise, Resolved, resolve, snapshot};
 use super::{Bundle, BundleBody, BundleMessage};
 use crate::cluster::membership::Quorums;
-use crate::replication::register::tests::nodes;
+use crate::replication::register::tests::{nodes, number};
 use crate::replication::register::{Lineage, OpId, Record, Vote};
 use crate::store::transaction::{Transacted, Transaction};
-use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
+use crate::store::update::{Change, Condition, Op, Outcome, Update, Verdict};
 use crate::types::{Ballot, Value};
 
 const ACCOUNTS: [&str; 3] = ["a", "b", "c"];
@@ -78,10 +78,6 @@ struct Bank {
     note: Ballot,
 }
 
-fn number(row: Option<&Row>) -> i64 {
-    row.map_or(0, |row| std::str::from_utf8(row.value.as_bytes()).unwrap().parse().unwrap())
-}
-
 /// What a note says that a node wrote alone: its version, which it keeps.
 fn local_note(upd: Ballot) -> Value {
     Value::from(format!("local {}", upd.0).into_bytes())
@@ -121,8 +117,7 @@ impl Bank {
 
     /// Writes one side where the other is absent.
     fn take(&mut self, n: usize, side: usize) {
-        let (when, then) = (vec![(key(SIDES[1 - side]), Condition::Absent)], vec![(key(SIDES[side]), Change::Add(1))]);
-        self.transact(n, Asked::Other, Transaction { when, then, ..Transaction::default() });
+        self.transact(n, Asked::Other, takes(SIDES[side], SIDES[1 - side]));
     }
 
     /// Deletes both sides, or one with a round of its own.
@@ -144,7 +139,7 @@ impl Bank {
     }
 
     fn count_up(&mut self, n: usize, step: usize) {
-        self.transact(n, if step == 0 { Asked::Step } else { Asked::Other }, adds_to(STEPS[step]));
+        self.transact(n, if step == 0 { Asked::Step } else { Asked::Other }, adds_to(&[STEPS[step]]));
     }
 
     /// Reads everything; `as_writer` in a transaction that would write if something held that never does.
@@ -416,11 +411,11 @@ fn what_was_promised_at_different_moments_is_no_snapshot() {
     ask(&mut bank, 0, 20, |bank, n| bank.snapshot(n, true));
     bank.world.deliver_among(&[0]);
     bank.world.network.retain(|packet| packet.to != 2);
-    ask(&mut bank, 2, 40, |bank, n| bank.transact(n, Asked::Other, adds_to(STEPS[0])));
+    ask(&mut bank, 2, 40, |bank, n| bank.transact(n, Asked::Other, adds_to(&[STEPS[0]])));
     bank.world.deliver_among(&[0, 2]);
     assert_eq!(bank.world.answers.len(), 1, "the first step is done");
     bank.world.network.retain(|packet| packet.from != 2);
-    ask(&mut bank, 1, 0, |bank, n| bank.transact(n, Asked::Other, adds_to(STEPS[1])));
+    ask(&mut bank, 1, 0, |bank, n| bank.transact(n, Asked::Other, adds_to(&[STEPS[1]])));
     bank.world.deliver_among(&[1, 2]);
     assert_eq!(bank.world.answers.len(), 2, "the second is");
     bank.world.deliver_among(&[0, 1]);
@@ -492,16 +487,7 @@ fn who_still_has_what_was_written_over_is_told() {
     let mut bank = Bank::new(VOTERS, None);
     let side = key(SIDES[0]);
     bank.take(2, 0);
-    let is_vote = |packet: &world::Packet| {
-        matches!(&packet.said, world::Said::Several(BundleMessage { body: BundleBody::Accept(_), .. }))
-    };
-    while !bank.world.network.is_empty() || (0..VOTERS).any(|n| !bank.world.nodes[n].disk.is_idle()) {
-        bank.world.network.retain(|packet| packet.to == 2 || !is_vote(packet));
-        bank.world.deliver(0, false);
-        (0..VOTERS).for_each(|n| bank.world.sync(n));
-    }
-    // No proposer is left that asks for more votes.
-    bank.world.crash(2);
+    bank.world.accept_alone_and_crash(2);
     let add = |bank: &mut Bank, n| bank.world.propose(n, &side, Update::always(Change::Add(1)), PATIENCE);
     add(&mut bank, 0);
     bank.world.deliver_among(&[0, 1]);
@@ -516,8 +502,13 @@ fn who_still_has_what_was_written_over_is_told() {
     assert_eq!(bank.world.answers.len(), 2, "the next write needs nobody who tidies up");
 }
 
-fn adds_to(name: &str) -> Transaction {
-    Transaction { then: vec![(key(name), Change::Add(1))], ..Transaction::default() }
+fn adds_to(names: &[&str]) -> Transaction {
+    Transaction { then: names.iter().map(|name| (key(name), Change::Add(1))).collect(), ..Transaction::default() }
+}
+
+/// Writes one key where the other is absent.
+fn takes(name: &str, other: &str) -> Transaction {
+    Transaction { when: vec![(key(other), Condition::Absent)], ..adds_to(&[name]) }
 }
 
 fn cases(cases: u32) -> ProptestConfig {

@@ -19,8 +19,7 @@ fn made_with(delay_millis: u64) -> [u64; VOTERS] {
             let is_answered = asked.is_some_and(|(id, _)| world.answers.iter().any(|(answered, _)| *answered == id));
             made[n] += u64::from(is_answered);
             if is_answered || asked.is_none_or(|(_, since)| world.now.monotonic > since + TIMEOUT) {
-                let then = ["a", "b"].map(|name| (key(name), Change::Add(1))).to_vec();
-                let id = world.transact(n, Transaction { then, ..Transaction::default() }, TIMEOUT);
+                let id = world.transact(n, adds_to(&["a", "b"]), TIMEOUT);
                 *asked = Some((id, world.now.monotonic));
             }
         }

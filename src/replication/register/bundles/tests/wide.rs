@@ -11,9 +11,14 @@ impl World {
         }
     }
 
-    /// Has node `n` accept a transaction of its own that no other hears of, and restart.
     fn leave_bundle(&mut self, n: usize, names: &[&str]) {
-        self.transact(n, adds_to_all(names), PATIENCE);
+        self.transact(n, adds_to(names), PATIENCE);
+        self.accept_alone_and_crash(n);
+    }
+
+    /// Has node `n` accept the transaction that it has begun, which no other hears of, and restart: no proposer is left that asks for
+    /// more votes.
+    pub(super) fn accept_alone_and_crash(&mut self, n: usize) {
         let is_vote =
             |packet: &Packet| matches!(&packet.said, Said::Several(BundleMessage { body: BundleBody::Accept(_), .. }));
         while !self.network.is_empty() || self.nodes.iter().any(|node| !node.disk.is_idle()) {
@@ -25,10 +30,6 @@ impl World {
     }
 }
 
-fn adds_to_all(names: &[&str]) -> Transaction {
-    Transaction { then: names.iter().map(|name| (key(name), Change::Add(1))).collect(), ..Transaction::default() }
-}
-
 /// Such a round backed off until its time was over, and kept its node from settling what was in its way.
 #[test]
 fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
@@ -36,7 +37,7 @@ fn a_round_that_cannot_widen_has_the_bundle_settled_first() {
     world.leave_bundle(2, &["a", "b"]);
     world.forbid_widening();
     world.nodes[1].proposer.set_reachable([1, 2].into());
-    world.transact(1, adds_to_all(&["b", "c"]), PATIENCE);
+    world.transact(1, adds_to(&["b", "c"]), PATIENCE);
     for _ in 0..100 {
         world.deliver_among(&[1, 2]);
         world.tick(Duration::from_millis(10));
@@ -67,7 +68,7 @@ fn rounds_do_not_step_aside_for_each_other_without_end() {
     let mut world = World::new(VOTERS, None);
     world.leave_bundle(0, &["b", "c"]);
     world.tick(Duration::from_secs(1));
-    world.transact(2, adds_to_all(&["a", "b"]), PATIENCE);
+    world.transact(2, adds_to(&["a", "b"]), PATIENCE);
     let hears = |packet: &Packet, names: &[(usize, &str)]| match &packet.said {
         Said::Several(BundleMessage { body: BundleBody::Prepare { keys, .. }, .. }) => {
             !names.iter().any(|(to, name)| packet.to == *to && keys.contains(&key(name)))
@@ -87,7 +88,7 @@ fn rounds_do_not_step_aside_for_each_other_without_end() {
     world.crash(2);
     world.tick(Duration::from_secs(1));
     world.forbid_widening();
-    world.transact(1, adds_to_all(&["b", "d"]), PATIENCE);
+    world.transact(1, adds_to(&["b", "d"]), PATIENCE);
     for _ in 0..20 {
         assert!(run_dry(&mut world, &[(0, "d"), (2, "a"), (0, "c")]), "no round backs off");
         assert!(world.nodes[1].proposer.transactions.waiting.len() <= 1);
@@ -102,7 +103,7 @@ fn a_bundle_that_was_passed_is_settled_without_most_of_the_keys_written_since() 
     let mut world = World::new(VOTERS, None);
     world.leave_bundle(2, &["a", "b", "c", "d"]);
     world.tick(Duration::from_secs(1));
-    world.transact(0, adds_to_all(&["a", "b", "c"]), PATIENCE);
+    world.transact(0, adds_to(&["a", "b", "c"]), PATIENCE);
     world.deliver_among(&[0, 1]);
     world.deliver_among(&[0, 1, 2]);
     let stale = world.nodes[2].acceptor.stale_bundles(Duration::MAX, 9);
