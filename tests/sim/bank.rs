@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use crate::bugs::Bug;
-use crate::clients::Log;
+use crate::clients::{Log, TIMEOUT_MS};
 use crate::program::Handle;
 use crate::serializable::{self, Access, Answered};
 use crate::sometimes::sometimes;
@@ -25,7 +25,6 @@ use crate::story::{self, tell};
 /// In so many worlds there is one.
 pub(crate) const ONE_IN: u32 = 3;
 const THINK_MS_MAX: u64 = 250;
-const TIMEOUT_MS: std::ops::Range<u64> = 300..2_000;
 const LIST_EVERY: Duration = Duration::from_millis(40);
 const MOVED_MAX: i64 = 1_000;
 /// The last one counts the transfers.

@@ -77,12 +77,13 @@ pub(crate) fn first_to_tell(bugs: &[&str], seeds: u64) -> Vec<Option<Report>> {
 
 /// Does `work` on each, as many at a time as there are processors. They are begun, and what came of them is, in their order.
 fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    let next = AtomicUsize::new(0);
+    let left = Mutex::new(items.iter().enumerate());
+    let take = || left.lock().next();
     let results = Mutex::new(BTreeMap::new());
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(2, NonZeroUsize::get) {
             scope.spawn(|| {
-                while let Some((place, item)) = take(items, &next) {
+                while let Some((place, item)) = take() {
                     let result = work(item);
                     results.lock().insert(place, result);
                 }
@@ -90,11 +91,6 @@ fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> 
         }
     });
     results.into_inner().into_values().collect()
-}
-
-fn take<'a, T>(items: &'a [T], next: &AtomicUsize) -> Option<(usize, &'a T)> {
-    let place = next.fetch_add(1, Ordering::Relaxed);
-    items.get(place).map(|item| (place, item))
 }
 
 fn one(seed: u64, bug: Option<&str>) -> Report {

@@ -43,7 +43,7 @@ const PORTIONS_MAX: u64 = 60;
 const AWAY_MS_MAX: u64 = 800;
 /// A watcher that is a bug misses one change in so many.
 const DEAF_ONE_IN: u32 = 20;
-const TIMEOUT_MS: std::ops::Range<u64> = 300..2_000;
+pub(crate) const TIMEOUT_MS: std::ops::Range<u64> = 300..2_000;
 /// How long after the last request nobody waits for an answer any more.
 pub(crate) const ANSWERED_WITHIN: Duration = Duration::from_secs(4);
 /// Shards, and keys of each: few, so that clients meet.
@@ -148,6 +148,7 @@ pub(crate) fn start(
     mut random: StdRng,
 ) -> Vec<JoinHandle<()>> {
     let mut clients = Vec::new();
+    let mut stream = || StdRng::seed_from_u64(random.random());
     // An application that has no use for all shards.
     let mut used: Vec<ShardId> = shards().collect();
     if let Some(one) = log.with(|log| log.choosy).map(|by| (usize::from(node.as_str().as_bytes()[1]) + by) % 3)
@@ -158,38 +159,32 @@ pub(crate) fn start(
     let addresses: Vec<_> = addresses().into_iter().filter(|(_, at)| used.contains(&at.shard)).collect();
     for _ in 0..CLIENTS {
         let number = log.with(Inner::next_client);
-        let random = StdRng::seed_from_u64(random.random());
         let (node, service, log) = (node.clone(), service.clone(), log.clone());
-        let client = Client { node, number, service, log, random, addresses: addresses.clone(), made: 0 };
+        let client = Client { node, number, service, log, random: stream(), addresses: addresses.clone(), made: 0 };
         clients.push(tokio::spawn(after(late, client.run())));
     }
     if log.with(|log| log.leases) {
         let number = log.with(Inner::next_client);
-        let random = StdRng::seed_from_u64(random.random());
-        let leases = leases::run(number, service.clone(), handle.clone(), log.clone(), random);
+        let leases = leases::run(number, service.clone(), handle.clone(), log.clone(), stream());
         clients.push(tokio::spawn(after(late, leases)));
     }
     if log.with(|log| log.bank.is_open) {
         let number = log.with(Inner::next_client);
-        let random = StdRng::seed_from_u64(random.random());
-        clients.push(tokio::spawn(after(late, bank::run(number, service.clone(), log.clone(), random))));
+        clients.push(tokio::spawn(after(late, bank::run(number, service.clone(), log.clone(), stream()))));
         clients.push(tokio::spawn(bank::list(service.clone(), log.clone())));
     }
     if log.with(|log| log.depot.is_open) {
         let node = RespInMemory::new(service.clone());
         for _ in 0..depot::WORKERS {
-            let worker = depot::work(node.clone(), log.clone(), StdRng::seed_from_u64(random.random()));
+            let worker = depot::work(node.clone(), log.clone(), stream());
             clients.push(tokio::spawn(after(late, worker)));
         }
     }
-    let reads = StdRng::seed_from_u64(random.random());
-    let (handle, at) = (handle.clone(), addresses.clone());
-    let reader = read_locally(node.clone(), boot, service.clone(), handle, log.clone(), at, reads);
+    let reader = read_locally(node.clone(), boot, service.clone(), handle.clone(), log.clone(), addresses, stream());
     clients.push(tokio::spawn(after(late, reader)));
     for shard in used {
-        let random = StdRng::seed_from_u64(random.random());
         let (node, service, log) = (node.clone(), service.clone(), log.clone());
-        clients.push(tokio::spawn(after(late, Watcher { node, boot, shard, service, log, random }.run())));
+        clients.push(tokio::spawn(after(late, Watcher { node, boot, shard, service, log, random: stream() }.run())));
     }
     clients
 }

@@ -12,7 +12,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
-use crate::clients::{Log, failed, outcome};
+use crate::clients::{Log, TIMEOUT_MS, failed, outcome};
 use crate::history::{Op, Outcome, When};
 use crate::program::Handle;
 use crate::sometimes::sometimes;
@@ -22,7 +22,6 @@ use crate::story::tell;
 pub(crate) const ONE_IN: u32 = 3;
 const THINK_MS_MAX: u64 = 250;
 const TTL_MS: std::ops::Range<i64> = 20..2_000;
-const TIMEOUT_MS: std::ops::Range<u64> = 300..2_000;
 
 /// Takes a lease, or looks who has it, for as long as its node runs.
 pub(crate) async fn run(number: u32, service: Arc<Service>, handle: Handle, log: Log, mut random: StdRng) {

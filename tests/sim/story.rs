@@ -10,6 +10,8 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
+use crate::report::Report;
+
 /// How many lines a failing seed shows.
 pub(crate) const LINES_KEPT_MAX: usize = 200;
 /// FNV-1a, 64 bits.
@@ -36,14 +38,6 @@ struct Story {
     told: u64,
     aloud: bool,
     failure: Option<String>,
-}
-
-/// What is left of a story at its end.
-pub(crate) struct Ending {
-    pub(crate) hash: u64,
-    pub(crate) told: u64,
-    pub(crate) last: Vec<String>,
-    pub(crate) failure: Option<String>,
 }
 
 /// Begins: what is logged becomes part of the story, and a panic, on whichever task, fails the seed. With `aloud` every
@@ -120,11 +114,12 @@ pub(crate) fn failed() -> bool {
     STORY.lock().failure.is_some()
 }
 
-/// What it all came to.
-pub(crate) fn end() -> Ending {
+/// What it all came to: the story's part of a report.
+pub(crate) fn end() -> Report {
     let mut story = STORY.lock();
-    let last = std::mem::take(&mut story.lines).into();
-    Ending { hash: story.hash, told: story.told, last, failure: story.failure.take() }
+    let failure = story.failure.take();
+    let last = if failure.is_some() { std::mem::take(&mut story.lines).into() } else { Vec::new() };
+    Report { hash: story.hash, lines: story.told, failure, story: last, ..Report::default() }
 }
 
 /// Makes a line of everything that is logged.

@@ -19,7 +19,7 @@ use crate::world::World;
 /// In one world in so many voters change.
 const CHANGING_ONE_IN: u32 = 2;
 /// Machines that are there besides the first voters, in such a world.
-const NEWCOMERS: usize = 2;
+pub(crate) const NEWCOMERS: usize = 2;
 /// The fewest voters of which one is removed.
 const VOTERS_MIN: usize = 4;
 /// How many replicas a shard has where not every voter replicates all: with fewer the loss of one disk would be that of rows.
@@ -32,15 +32,10 @@ const LOSS_ONE_IN: u32 = 6;
 const DOOMED_ONE_IN: u32 = 3;
 const DOOMED_WITHIN_MS: u64 = 3_000;
 
-/// The changes of one world.
-pub(crate) struct Changes {
-    random: StdRng,
-}
-
-/// Where the world of this seed is one of those.
-pub(crate) fn of(seed: u64) -> Option<Changes> {
+/// What decides the changes, where the world of this seed is one of those.
+pub(crate) fn of(seed: u64) -> Option<StdRng> {
     let mut random = random::stream(seed, "voters");
-    random.random_ratio(1, CHANGING_ONE_IN).then_some(Changes { random })
+    random.random_ratio(1, CHANGING_ONE_IN).then_some(random)
 }
 
 /// How many of the first voters replicate each shard in the world of this seed; none for all.
@@ -48,20 +43,15 @@ pub(crate) fn factor(seed: u64) -> Option<usize> {
     random::stream(seed, "factor").random_bool(0.5).then_some(FACTOR)
 }
 
-/// Machines that are there besides the first voters.
-pub(crate) fn newcomers(changes: Option<&Changes>) -> usize {
-    changes.map_or(0, |_| NEWCOMERS)
-}
-
 /// Something may happen to who votes.
 pub(crate) fn befall(world: &mut World, machine: usize) {
-    let Some(Changes { mut random }) = world.changes.take() else { return };
+    let Some(mut random) = world.changes.take() else { return };
     if random.random_ratio(1, LOSS_ONE_IN) {
         lose_disk(world, machine);
     } else if random.random_ratio(1, CHANGE_ONE_IN) {
         change(world, machine, &mut random);
     }
-    world.changes = Some(Changes { random });
+    world.changes = Some(random);
 }
 
 fn lose_disk(world: &mut World, machine: usize) {

@@ -26,7 +26,7 @@ use crate::report::Report;
 use crate::sometimes::{self, sometimes};
 use crate::story::{self, tell};
 use crate::time::{TICK, Wall};
-use crate::voters::{self, Changes};
+use crate::voters;
 use crate::weather::{IDLE_LIMIT, SeededWeather};
 
 /// One world in so many has five machines, the others three.
@@ -111,7 +111,7 @@ pub(crate) struct World {
     /// Others may vote too.
     pub(crate) is_changing: bool,
     /// What changes them; none where they stay the voters.
-    pub(crate) changes: Option<Changes>,
+    pub(crate) changes: Option<StdRng>,
     /// Everything was put right, and all sound nodes serve.
     is_well: bool,
     /// Which version the next start is of; none where all are of the same.
@@ -144,23 +144,10 @@ pub(crate) fn live(seed: u64, bug: Option<Bug>, aloud: bool) -> Report {
     world.trouble();
     world.recovery();
     let operations = world.log.with(|log| log.history.entries().len()) as u64;
-    let (simulated, faults, undecided) = (world.now, world.faults, u64::from(world.undecided));
+    let (simulated_ms, faults, undecided) = (world.now.as_millis() as u64, world.faults, u64::from(world.undecided));
     world.end();
     tell!("{} bytes of randomness drawn", random::drawn());
-    let ending = story::end();
-    let story = if ending.failure.is_some() { ending.last } else { Vec::new() };
-    Report {
-        seed,
-        hash: ending.hash,
-        lines: ending.told,
-        simulated_ms: simulated.as_millis() as u64,
-        operations,
-        faults,
-        undecided,
-        sometimes: sometimes::counted(),
-        failure: ending.failure,
-        story,
-    }
+    Report { seed, simulated_ms, operations, faults, undecided, sometimes: sometimes::counted(), ..story::end() }
 }
 
 impl World {
@@ -173,7 +160,7 @@ impl World {
         let has_slow_syncs = random.random_ratio(1, SLOW_SYNCS_ONE_IN);
         let changes = voters::of(seed);
         let mut machines = Vec::new();
-        for n in 0..count + voters::newcomers(changes.as_ref()) {
+        for n in 0..count + changes.as_ref().map_or(0, |_| voters::NEWCOMERS) {
             let name = NodeId::parse(&format!("n{n}")).expect("a fine name");
             let drift_ppm = random.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
             let host = Host::new(name, drift_ppm, Wall::off_by(random.random_range(0..1_000_000)));

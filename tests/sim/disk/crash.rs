@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::content::{Loss, Mood};
+use super::locks::SqliteLocks;
 use super::{Body, SimDisk, State};
 
 impl SimDisk {
@@ -35,7 +36,7 @@ impl State {
     pub(super) fn end_lives(&mut self) {
         self.alive.clear();
         self.locks.clear();
-        self.sqlite.clear();
+        self.sqlite = SqliteLocks::default();
         self.faults.fuse = None;
         self.inodes.values_mut().for_each(|inode| inode.opens = 0);
     }

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
 use rand::RngExt;
 use rustix::io::Errno;
 
@@ -167,13 +168,18 @@ impl SimDisk {
         self.shared.state.lock().files().for_each(|file| file.bad.clear());
     }
 
-    /// Flips a bit of what was once written to a file of this class, and says which; none where there is no such file.
-    pub(crate) fn rot(&self, class: Class) -> Option<String> {
+    /// The state in which all is durable that the syncs done by now cover.
+    fn settled(&self) -> MutexGuard<'_, State> {
         let now = self.now();
         let mut state = self.shared.state.lock();
-        let state = &mut *state;
         state.advance(now);
         state.settle();
+        state
+    }
+
+    /// Flips a bit of what was once written to a file of this class, and says which; none where there is no such file.
+    pub(crate) fn rot(&self, class: Class) -> Option<String> {
+        let state = &mut *self.settled();
         let candidates: Vec<(String, Ino)> = files(&state.inodes, |directory| &directory.seen)
             .files
             .into_iter()
@@ -189,10 +195,7 @@ impl SimDisk {
 
     /// What is on the platter for good.
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let now = self.now();
-        let mut state = self.shared.state.lock();
-        state.advance(now);
-        state.settle();
+        let state = self.settled();
         let held = |body: &Body| match body {
             Body::File(file) => Held::File(file.durable.clone()),
             Body::Directory(directory) => Held::Directory(directory.durable.clone()),
@@ -229,10 +232,7 @@ impl SimDisk {
     /// A short form of all that the disk holds, seen and durable: the same after the same run. SQLite draws the salts of
     /// its logs from one generator for the whole process, so these, and the checksums over them, are left out.
     pub(crate) fn digest(&self) -> u64 {
-        let now = self.now();
-        let mut state = self.shared.state.lock();
-        state.advance(now);
-        state.settle();
+        let state = self.settled();
         let mut hasher = DefaultHasher::new();
         let seen = files(&state.inodes, |directory| &directory.seen);
         hash_files(&state, &seen, |file| &file.seen, &mut hasher);

@@ -41,11 +41,6 @@ struct SharedMemory {
 }
 
 impl SqliteLocks {
-    pub(super) fn clear(&mut self) {
-        self.files.clear();
-        self.shared.clear();
-    }
-
     fn others(&self, ino: Ino, handle: u64) -> impl Iterator<Item = Level> {
         let holders = self.files.get(&ino).into_iter().flatten();
         holders.filter(move |(other, _)| **other != handle).map(|(_, level)| *level)

@@ -79,6 +79,7 @@ impl SimDisk {
 }
 
 /// One process's way to the disk.
+#[derive(Debug)]
 struct Mounted {
     shared: Arc<Shared>,
     life: Life,
@@ -176,13 +177,8 @@ impl Mounted {
     }
 }
 
+#[derive(Debug)]
 struct Mount(Arc<Mounted>);
-
-impl Debug for Mount {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Mount").field("life", &self.0.life).finish_non_exhaustive()
-    }
-}
 
 impl Disk for Mount {
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
@@ -262,16 +258,11 @@ impl Drop for Locked {
 }
 
 /// An open file.
+#[derive(Debug)]
 struct SimFile {
     mounted: Arc<Mounted>,
     ino: Ino,
     number: u64,
-}
-
-impl Debug for SimFile {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimFile").field("ino", &self.ino).finish_non_exhaustive()
-    }
 }
 
 impl Drop for SimFile {

@@ -7,7 +7,6 @@
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ffi::{CStr, CString, OsStr, c_char, c_int, c_void};
-use std::fmt::{self, Debug, Formatter};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -39,6 +38,7 @@ pub(crate) fn seed_sqlite(seed: i32) {
 }
 
 /// A VFS that SQLite knows, and whose disk it leads to.
+#[derive(Debug)]
 pub(super) struct Slot {
     name: CString,
     mounted: Mutex<Weak<Mounted>>,
@@ -106,9 +106,10 @@ impl Drop for Mounted {
 }
 
 /// Memory that the connections to a database share, in regions that never move.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Memory(Mutex<Vec<Region>>);
 
+#[derive(Debug)]
 struct Region {
     start: NonNull<u8>,
     layout: Layout,
@@ -116,12 +117,6 @@ struct Region {
 
 // SAFETY: nothing here looks into a region; SQLite does, and keeps its own threads apart.
 unsafe impl Send for Region {}
-
-impl Debug for Memory {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Memory").finish_non_exhaustive()
-    }
-}
 
 impl Drop for Region {
     fn drop(&mut self) {
