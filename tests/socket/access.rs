@@ -7,20 +7,17 @@ use std::time::Duration;
 
 use outrigger::api::access::{Grant, Pattern, Rule};
 use outrigger::api::limits::OrgLimit;
-use outrigger::api::{self, Gate, TOKENS_REREAD_EVERY};
-use outrigger::clock::OsClock;
-use outrigger::replication::local::LocalReplicator;
-use outrigger::types::ShardId;
+use outrigger::api::{self, Gate};
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Client, Node, command};
+use crate::support::{Answer, Client, Node, command, pipeline, until};
 
 pub(crate) const ACME: &str = "the-token-of-acme";
 pub(crate) const READER: &str = "the-token-of-a-reader";
 pub(crate) const OPERATOR: &str = "the-token-of-an-operator";
 const KEEPER: &str = "the-token-of-a-keeper-of-beta";
 pub(crate) const WRONG: &str = "a-token-that-is-none";
-/// Longer than a change of a file of tokens takes to be noticed, on a busy machine too.
+/// How long a limit may take to be met or lifted, on a busy machine too.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn patterns(texts: &[&str]) -> Vec<Pattern> {
@@ -38,8 +35,7 @@ fn my_uid() -> u32 {
 /// A node with these rules and limits.
 pub(crate) async fn guarded(rules: Vec<Rule>, limits: Vec<OrgLimit>) -> Node {
     let gate = Gate::new(rules, limits).unwrap();
-    let change = move |config| api::Config { gate, mode: 0o666, ..config };
-    Node::start_with(|manager| LocalReplicator::new(manager, OsClock::shared()), change).await
+    Node::configured(|config| api::Config { gate, mode: 0o666, ..config }).await
 }
 
 /// Files of tokens, and rules that take them: one tenant writes to acme's `pay`, a reader reads all of acme, an operator
@@ -66,10 +62,10 @@ impl Tenants {
             },
         ];
         let node = guarded(rules, Vec::new()).await;
-        for (shard, key) in [("acme/pay", "ns/a"), ("acme/pay", "k"), ("acme/mail", "ns/b"), ("beta/x", "ns/c")] {
-            let (org, namespace) = shard.split_once('/').unwrap();
-            let shard = node.manager.get(&ShardId::parse(org, namespace).unwrap()).await.unwrap();
-            shard.put(key, "v").await.unwrap();
+        for (org, namespace, key) in
+            [("acme", "pay", "ns/a"), ("acme", "pay", "k"), ("acme", "mail", "ns/b"), ("beta", "x", "ns/c")]
+        {
+            node.shard(org, namespace).await.put(key, "v").await.unwrap();
         }
         Self { node, dir }
     }
@@ -91,10 +87,9 @@ impl Tenants {
         answer.json()
     }
 
-    /// A RESP connection to acme's `pay`.
-    async fn logged_in(&self, token: &str) -> Client {
+    async fn logged_in(&self, user: &str, token: &str) -> Client {
         let mut client = self.node.connect().await;
-        say(&mut client, &["AUTH", "acme/pay", token], "+OK\r\n").await;
+        client.say(&["AUTH", user, token], "+OK\r\n").await;
         client
     }
 }
@@ -108,20 +103,10 @@ fn write_tokens(path: PathBuf, tokens: &[&str]) -> PathBuf {
     path
 }
 
-async fn say(client: &mut Client, words: &[&str], answer: &str) {
-    client.send(&command(words)).await;
-    client.expect(answer).await;
-}
-
 /// Reads one line, and checks how it begins.
 async fn refused(client: &mut Client, words: &[&str], beginning: &str) {
-    use tokio::io::AsyncReadExt as _;
     client.send(&command(words)).await;
-    let mut line = Vec::new();
-    while !line.ends_with(b"\r\n") {
-        line.push(client.0.read_u8().await.unwrap());
-    }
-    let line = String::from_utf8(line).unwrap();
+    let line = client.read_to("\r\n").await;
     assert!(line.starts_with(beginning), "{words:?}: {line:?} instead of {beginning:?}");
 }
 
@@ -282,10 +267,8 @@ async fn every_path_denies_by_default() {
 #[tokio::test]
 async fn a_value_is_not_read_of_who_may_not_write_it() {
     let tenants = Tenants::start().await;
-    let mut client = tenants.node.connect().await;
     let head = "PUT /v1/kv/acme/pay/k HTTP/1.1\r\nhost: o\r\nexpect: 100-continue\r\ncontent-length: 60000\r\n\r\n";
-    client.send(head.as_bytes()).await;
-    client.expect("HTTP/1.1 401 Unauthorized\r\n").await;
+    tenants.node.sent(head.as_bytes()).await.expect("HTTP/1.1 401 Unauthorized\r\n").await;
 }
 
 #[tokio::test]
@@ -402,13 +385,11 @@ async fn an_upload_takes_the_right_to_write_and_counts_against_the_limits() {
 async fn a_compressed_dump_counts_by_what_it_expands_to() {
     let limit = OrgLimit { org: Pattern::Any, bytes_max: Some(200_000), requests_per_second_max: None };
     let node = guarded(Vec::new(), vec![limit]).await;
-    let mut client = node.connect().await;
     // In LZF: 152 bytes that are an `x`, and 50 times the 264 bytes before.
     let element = [&[0xc3, 0x40, 152, 0x73, 0x91, 0, b'x'][..], &[0xe0, 255, 0].repeat(50)].concat();
     let mut dumped = [&[1, 40][..], &element.repeat(40), &[6, 0]].concat();
     dumped.extend(crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(&dumped).to_le_bytes());
-    client.send(&command(&[b"RESTORE".as_slice(), b"l", b"0", &dumped])).await;
-    client.expect("-QUOTA").await;
+    node.connect().await.say(&[b"RESTORE".as_slice(), b"l", b"0", &dumped], "-QUOTA").await;
 }
 
 /// Else a tenant would read and write a hundred keys for the price of one.
@@ -442,34 +423,28 @@ async fn auth_takes_a_token_and_keeps_what_was_before_where_it_fails() {
     refused(&mut client, &["AUTH", "acme/pay", WRONG], "-WRONGPASS ").await;
     refused(&mut client, &["AUTH", WRONG], "-WRONGPASS ").await;
     refused(&mut client, &["HELLO", "3", "AUTH", "acme/pay", WRONG], "-WRONGPASS ").await;
-    say(&mut client, &["AUTH", "acme/pay", ACME], "+OK\r\n").await;
-    say(&mut client, &["SET", "k", "w"], "+OK\r\n").await;
+    client.say(&["AUTH", "acme/pay", ACME], "+OK\r\n").await;
+    client.say(&["SET", "k", "w"], "+OK\r\n").await;
     refused(&mut client, &["AUTH", "beta/x", ACME], "-NOPERM ").await;
     // Still RESP2, still acme's shard, still acme's rights.
-    say(&mut client, &["GET", "nothing"], "$-1\r\n").await;
-    say(&mut client, &["GET", "k"], "$1\r\nw\r\n").await;
+    client.say(&["GET", "nothing"], "$-1\r\n").await;
+    client.say(&["GET", "k"], "$1\r\nw\r\n").await;
     // A token takes the place of the one before.
-    say(&mut client, &["AUTH", READER], "+OK\r\n").await;
+    client.say(&["AUTH", READER], "+OK\r\n").await;
     refused(&mut client, &["SET", "k", "v"], "-NOPERM ").await;
-    say(&mut client, &["GET", "k"], "$1\r\nw\r\n").await;
+    client.say(&["GET", "k"], "$1\r\nw\r\n").await;
     refused(&mut client, &["AUTH", "beta/x", WRONG], "-WRONGPASS ").await;
-    say(&mut client, &["RESET"], "+RESET\r\n").await;
+    client.say(&["RESET"], "+RESET\r\n").await;
     refused(&mut client, &["GET", "k"], "-NOAUTH ").await;
-    client.send(&command(&["HELLO", "3", "AUTH", "acme/pay", ACME])).await;
-    client.expect("%7\r\n").await;
+    client.say(&["HELLO", "3", "AUTH", "acme/pay", ACME], "%7\r\n").await;
 }
 
 /// On a connection for a whole org a key in the canonical layout goes to the namespace that it names, and is judged by that.
 #[tokio::test]
 async fn a_key_is_judged_where_it_goes() {
     let tenants = Tenants::start().await;
-    let org_wide = async |token| {
-        let mut client = tenants.node.connect().await;
-        say(&mut client, &["AUTH", "acme/*", token], "+OK\r\n").await;
-        client
-    };
-    let mut client = org_wide(ACME).await;
-    say(&mut client, &["SET", "wf/pay/1", "v"], "+OK\r\n").await;
+    let mut client = tenants.logged_in("acme/*", ACME).await;
+    client.say(&["SET", "wf/pay/1", "v"], "+OK\r\n").await;
     for words in [
         &["GET", "wf/mail/1"] as &[&str],
         &["EXISTS", "wf/mail/1"],
@@ -493,16 +468,15 @@ async fn a_key_is_judged_where_it_goes() {
         refused(&mut client, words, "-NOPERM ").await;
     }
     // Not within a run of reads either, which are answered together.
-    let run: Vec<u8> = ["wf/pay/1", "wf/mail/1", "wf/pay/1"].iter().flat_map(|key| command(&["GET", key])).collect();
-    client.send(&run).await;
+    client.send(&pipeline("GET wf/pay/1; GET wf/mail/1; GET wf/pay/1")).await;
     client.expect("$1\r\nv\r\n-NOPERM ").await;
-    let mut client = org_wide(ACME).await;
-    say(&mut client, &["READWRITE"], "+OK\r\n").await;
+    let mut client = tenants.logged_in("acme/*", ACME).await;
+    client.say(&["READWRITE"], "+OK\r\n").await;
     refused(&mut client, &["GET", "wf/mail/1"], "-NOPERM ").await;
     // A client that may see that namespace reaches it.
-    let mut reader = org_wide(READER).await;
-    say(&mut reader, &["GET", "ns/b"], "$-1\r\n").await;
-    say(&mut reader, &["KEYS", "wf/mail/*"], "*0\r\n").await;
+    let mut reader = tenants.logged_in("acme/*", READER).await;
+    reader.say(&["GET", "ns/b"], "$-1\r\n").await;
+    reader.say(&["KEYS", "wf/mail/*"], "*0\r\n").await;
     refused(&mut reader, &["MSET", "wf/mail/1", "v"], "-NOPERM ").await;
 }
 
@@ -510,18 +484,18 @@ async fn a_key_is_judged_where_it_goes() {
 #[tokio::test]
 async fn a_cursor_leads_nowhere_else() {
     let tenants = Tenants::start().await;
-    let mut reader = tenants.logged_in(READER).await;
-    say(&mut reader, &["AUTH", "acme/mail", READER], "+OK\r\n").await;
-    let mail = tenants.node.manager.get(&ShardId::parse("acme", "mail").unwrap()).await.unwrap();
+    let mut reader = tenants.logged_in("acme/pay", READER).await;
+    reader.say(&["AUTH", "acme/mail", READER], "+OK\r\n").await;
+    let mail = tenants.node.shard("acme", "mail").await;
     mail.put("secret", "v").await.unwrap();
     mail.put("secret 2", "v").await.unwrap();
     // Whatever a cursor of that shard is, and whatever a client makes up.
-    let mut acme = tenants.logged_in(ACME).await;
+    let mut acme = tenants.logged_in("acme/pay", ACME).await;
     for cursor in ["0", "1", "2", "3", "4", "18446744073709551615"] {
         acme.send(&command(&["SCAN", cursor, "COUNT", "1"])).await;
     }
     acme.send(&command(&["QUIT"])).await;
-    let told = String::from_utf8(acme.rest().await).unwrap();
+    let told = acme.rest_text().await;
     assert!(!told.contains("secret") && !told.contains('-'), "{told}");
 }
 
@@ -530,14 +504,13 @@ async fn a_watch_tells_only_who_may_read_and_ends_with_the_token() {
     let tenants = Tenants::start().await;
     assert_eq!(tenants.problem(Some(ACME), "GET /v1/watch/acme/mail").await, forbidden());
     assert_eq!(tenants.problem(Some(ACME), "GET /v1/watch/beta/x?since=").await, forbidden());
-    let mut watcher = tenants.node.connect().await;
     let head = format!("GET /v1/watch/acme/pay HTTP/1.1\r\nhost: o\r\nauthorization: Bearer {ACME}\r\n\r\n");
-    watcher.send(head.as_bytes()).await;
-    let seen = until(&mut watcher, "snapshot-end").await;
+    let mut watcher = tenants.node.sent(head.as_bytes()).await;
+    let seen = watcher.read_to("snapshot-end").await;
     assert!(seen.starts_with("HTTP/1.1 200 OK"), "{seen}");
-    let mut subscriber = tenants.logged_in(ACME).await;
+    let mut subscriber = tenants.logged_in("acme/pay", ACME).await;
     subscriber.send(&command(&["SUBSCRIBE", "__keyevent@0__:set"])).await;
-    until(&mut subscriber, ":1\r\n").await;
+    subscriber.read_to(":1\r\n").await;
 
     // Rotation: both are good for a while, then the new one alone.
     let file = tenants.dir.path().join("acme");
@@ -550,11 +523,11 @@ async fn a_watch_tells_only_who_may_read_and_ends_with_the_token() {
     wait_for(&tenants, ACME, 401).await;
     assert_eq!(tenants.ask(Some(new), get, b"").await.status, 200);
 
-    let pay = tenants.node.manager.get(&ShardId::parse("acme", "pay").unwrap()).await.unwrap();
+    let pay = tenants.node.shard("acme", "pay").await;
     pay.put("after", "secret").await.unwrap();
-    let rest = until(&mut watcher, "token-unknown").await;
+    let rest = watcher.read_to("token-unknown").await;
     assert!(rest.contains("event: error") && !rest.contains("after"), "{rest}");
-    let rest = String::from_utf8(subscriber.rest().await).unwrap();
+    let rest = subscriber.rest_text().await;
     assert!(rest.starts_with("-WRONGPASS ") && !rest.contains("after"), "{rest}");
 
     // What cannot be read, or is open to all, holds no good token; once it is right again it does.
@@ -568,27 +541,8 @@ async fn a_watch_tells_only_who_may_read_and_ends_with_the_token() {
 
 /// Waits until a read with this token is answered so.
 async fn wait_for(tenants: &Tenants, token: &str, status: u16) {
-    let asked = async {
-        while tenants.ask(Some(token), "GET /v1/kv/acme/pay/k", b"").await.status != status {
-            tokio::time::sleep(TOKENS_REREAD_EVERY / 10).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, asked).await.unwrap_or_else(|_| panic!("{token} was never answered {status}"));
-}
-
-/// Reads up to `end`.
-async fn until(client: &mut Client, end: &str) -> String {
-    use tokio::io::AsyncReadExt as _;
-    let mut read = Vec::new();
-    let reading = async {
-        while !read.ends_with(end.as_bytes()) {
-            read.push(client.0.read_u8().await.unwrap());
-        }
-    };
-    let in_time = tokio::time::timeout(PATIENCE, reading).await.is_ok();
-    let read = String::from_utf8(read).unwrap();
-    assert!(in_time, "{read:?} and never {end:?}");
-    read
+    let is_answered = async || tenants.ask(Some(token), "GET /v1/kv/acme/pay/k", b"").await.status == status;
+    until(&format!("{token} is answered {status}"), is_answered).await;
 }
 
 #[tokio::test]
@@ -609,14 +563,14 @@ async fn a_node_does_not_start_on_tokens_that_it_cannot_take() {
 async fn an_org_gets_its_requests_per_second_and_no_more() {
     let limit = OrgLimit { org: Pattern::of_orgs("acme").unwrap(), bytes_max: None, requests_per_second_max: Some(5) };
     let node = guarded(Vec::new(), vec![limit]).await;
-    node.manager.get(&ShardId::parse("acme", "a").unwrap()).await.unwrap().put("k", "v").await.unwrap();
+    node.shard("acme", "a").await.put("k", "v").await.unwrap();
     // All at once, so however slow the machine, they are one second's.
     let gets: Vec<u8> = (0..50).flat_map(|_| command(&["GET", "k"])).collect();
     let mut client = node.connect().await;
-    say(&mut client, &["AUTH", "acme/a", "-"], "+OK\r\n").await;
+    client.say(&["AUTH", "acme/a", "-"], "+OK\r\n").await;
     client.send(&gets).await;
     client.send(&command(&["QUIT"])).await;
-    let replies = String::from_utf8(client.rest().await).unwrap();
+    let replies = client.rest_text().await;
     let (let_in, busy) = (replies.matches("$1\r\nv\r\n").count(), replies.matches("-BUSY ").count());
     assert!((5..50).contains(&let_in) && let_in + busy == 50, "{let_in} let in, {busy} refused");
 
@@ -682,12 +636,11 @@ async fn strangers_leave_places_to_those_who_are_known() {
     let mine = Rule { uids: vec![my_uid()], ..rule(&["acme"], &["*"], Grant::Write) };
     for (rules, places) in [(vec![tokens.clone()], 2), (vec![tokens, mine], 4)] {
         let gate = Gate::new(rules, Vec::new()).unwrap();
-        let change = move |config| api::Config { gate, connections_max: 4, ..config };
-        let node = Node::start_with(|manager| LocalReplicator::new(manager, OsClock::shared()), change).await;
+        let node = Node::configured(|config| api::Config { gate, connections_max: 4, ..config }).await;
         let mut kept = Vec::new();
         for _ in 0..places {
             let mut client = node.connect().await;
-            say(&mut client, &["PING"], "+PONG\r\n").await;
+            client.say(&["PING"], "+PONG\r\n").await;
             kept.push(client);
         }
         assert!(node.resp(&[&["PING"]]).await.starts_with("-BUSY too many connections"), "{places}");
@@ -701,11 +654,10 @@ async fn a_stranger_is_not_waited_for_for_ever() {
     tokio::time::pause();
     let mut silent = tenants.node.connect().await;
     assert_eq!(silent.rest().await, b"");
-    let mut idle = tenants.node.connect().await;
-    idle.send(&command(&["PING"])).await;
-    assert_eq!(String::from_utf8(idle.rest().await).unwrap(), "+PONG\r\n-NOAUTH no token was shown in time\r\n");
+    let mut idle = tenants.node.sent(&command(&["PING"])).await;
+    assert_eq!(idle.rest_text().await, "+PONG\r\n-NOAUTH no token was shown in time\r\n");
     // Others may idle for as long as they like.
-    let mut known = tenants.logged_in(ACME).await;
+    let mut known = tenants.logged_in("acme/pay", ACME).await;
     tokio::time::sleep(Duration::from_secs(600)).await;
-    say(&mut known, &["GET", "k"], "$1\r\nv\r\n").await;
+    known.say(&["GET", "k"], "$1\r\nv\r\n").await;
 }

@@ -5,8 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outrigger::clock::OsClock;
-use outrigger::replication::local::LocalReplicator;
 use outrigger::store::feed::WATCHERS_MAX;
 use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
 use outrigger::store::transaction::{Transacted, Transaction};
@@ -14,22 +12,12 @@ use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::ShardId;
 use tokio::io::AsyncWriteExt;
 
-use crate::support::{Client, Node, Scripted};
-
-async fn until(is_so: impl AsyncFn() -> bool) {
-    let waited = async {
-        while !is_so().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), waited).await.unwrap();
-}
+use crate::support::{Client, Node, local, until};
 
 /// Sends a command, and waits until `count` clients are blocked.
 async fn blocked(node: &Node, command: &str, count: usize) -> Client {
-    let mut client = node.connect().await;
-    client.send(format!("{command}\r\n").as_bytes()).await;
-    until(async || node.typed("INFO clients").await.contains(&format!("blocked_clients:{count} "))).await;
+    let client = node.sent(format!("{command}\r\n").as_bytes()).await;
+    until("blocked", async || node.typed("INFO clients").await.contains(&format!("blocked_clients:{count} "))).await;
     client
 }
 
@@ -63,13 +51,11 @@ async fn a_client_that_sends_no_more_waits_no_more() {
 /// `CLIENT UNBLOCK` was lost on a pop that was still trying its keys, which then waited for ever.
 #[tokio::test]
 async fn a_pop_can_be_unblocked_before_it_waits() {
-    let scripted =
-        Scripted::new(Decision::Accept(Outcome { verdict: Verdict::Unchanged, before: None, after: None }), 0);
-    let node = Node::scripted(Arc::clone(&scripted)).await;
-    let mut client = node.connect().await;
-    client.send(b"CLIENT ID\r\nBLPOP l 0\r\n").await;
+    let unchanged = Outcome { verdict: Verdict::Unchanged, before: None, after: None };
+    let (node, scripted) = Node::scripted(Decision::Accept(unchanged), 0).await;
+    let mut client = node.sent(b"CLIENT ID\r\nBLPOP l 0\r\n").await;
     client.expect(":1\r\n").await;
-    until(async || !scripted.asked.lock().is_empty()).await;
+    until("proposed", async || !scripted.asked.lock().is_empty()).await;
     assert_eq!(node.typed("CLIENT UNBLOCK 1").await, ":1");
     scripted.turns.add_permits(1);
     client.expect("*-1\r\n").await;
@@ -103,11 +89,7 @@ impl Replicator for Flaky {
 #[tokio::test]
 async fn a_blocked_client_waits_on_after_a_round_that_took_nothing() {
     let failures = Arc::new(AtomicUsize::new(0));
-    let node = Node::start_with(
-        |manager| Arc::new(Flaky(LocalReplicator::new(manager, OsClock::shared()), Arc::clone(&failures))),
-        |config| config,
-    )
-    .await;
+    let node = Node::replicated(|store| Arc::new(Flaky(local(store), Arc::clone(&failures)))).await;
     let mut worker = blocked(&node, "BLMOVE jobs begun LEFT LEFT 0", 1).await;
     failures.store(3, Ordering::SeqCst);
     assert_eq!(node.typed("RPUSH jobs x").await, ":1");

@@ -7,24 +7,20 @@ use async_trait::async_trait;
 use outrigger::api::access::{Grant, Pattern, Rule};
 use outrigger::api::limits::OrgLimit;
 use outrigger::client::Client;
-use outrigger::clock::OsClock;
-use outrigger::replication::local::LocalReplicator;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
 use serde_json::json;
 
 use crate::access::guarded;
-use crate::support::Node;
+use crate::support::{Node, local};
 
 /// More than are deleted at once.
 const KEYS: usize = 2_500;
 
 /// `SET`s of so many keys.
 async fn fill(node: &Node, shard: &str, keys: usize) {
-    let sets: Vec<_> = (0..keys).map(|n| ["SET".to_owned(), format!("k{n}"), "v".to_owned()]).collect();
-    let sets: Vec<Vec<&str>> = sets.iter().map(|words| words.iter().map(String::as_str).collect()).collect();
-    let auth: &[&str] = &["AUTH", shard, ""];
-    let commands: Vec<&[&str]> = std::iter::once(auth).chain(sets.iter().map(Vec::as_slice)).collect();
-    assert_eq!(node.resp(&commands).await, "+OK\r\n".repeat(keys + 1));
+    let sets: String = (0..keys).map(|n| format!("; SET k{n} v")).collect();
+    // With an empty password.
+    assert_eq!(node.piped(&format!("AUTH {shard} {sets}")).await, "+OK\r\n".repeat(keys + 1));
 }
 
 async fn stored(node: &Node) -> (serde_json::Value, Vec<String>) {
@@ -73,7 +69,7 @@ async fn a_dropped_shard_is_in_no_list_until_it_is_written_to() {
 
 /// Agrees to so many writes, then to none until it is told of more.
 struct Tiring {
-    inner: Arc<LocalReplicator>,
+    inner: Arc<dyn Replicator>,
     left: Arc<AtomicUsize>,
 }
 
@@ -99,10 +95,7 @@ impl Replicator for Tiring {
 #[tokio::test]
 async fn what_was_broken_off_says_so_and_goes_on_when_asked_again() {
     let left = Arc::new(AtomicUsize::new(KEYS + 1_500));
-    let tiring = left.clone();
-    let replicator =
-        |manager: &_| Arc::new(Tiring { inner: LocalReplicator::new(manager, OsClock::shared()), left: tiring }) as _;
-    let node = Node::start_with(replicator, |config| config).await;
+    let node = Node::replicated(|store| Arc::new(Tiring { inner: local(store), left: left.clone() })).await;
     fill(&node, "acme/pay", KEYS).await;
     let broken = node.http("DELETE /v1/shards/acme/pay", b"").await;
     assert_eq!(broken.problem(), (504, "timeout".to_owned(), "unknown".to_owned()));
@@ -114,11 +107,10 @@ async fn what_was_broken_off_says_so_and_goes_on_when_asked_again() {
 /// Each key costs what any write does: more than its org may ask for in a second takes as many seconds, and comes to its end.
 #[tokio::test]
 async fn rules_and_limits_are_asked_as_for_any_write() {
-    let any = || vec![Pattern::Any];
     let rule = |orgs: &str, allow| Rule {
         uids: vec![rustix::process::getuid().as_raw()],
         orgs: vec![Pattern::of_orgs(orgs).unwrap()],
-        namespaces: any(),
+        namespaces: vec![Pattern::Any],
         allow: Some(allow),
         ..Rule::default()
     };

@@ -1,7 +1,7 @@
 //! What Redis' client libraries ask a server about itself, its commands and its connections.
 
 use crate::access::{ACME, READER, Tenants};
-use crate::support::{Client, Node, command};
+use crate::support::{Client, Node};
 
 /// The fields of Redis 7.2, in its order. Client libraries raise on a missing one.
 const FIELDS: &str = "id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem rbs rbp obl \
@@ -9,20 +9,11 @@ const FIELDS: &str = "id addr laddr fd name age idle flags db sub psub ssub mult
 
 /// Asks, and reads the one text that is the answer.
 async fn text(client: &mut Client, words: &[&str]) -> String {
-    client.send(&command(words)).await;
-    client.expect("$").await;
-    let mut length = String::new();
-    while !length.ends_with("\r\n") {
-        length.push(char::from(tokio::io::AsyncReadExt::read_u8(&mut client.0).await.unwrap()));
-    }
+    client.say(words, "$").await;
+    let length = client.read_to("\r\n").await;
     let mut text = vec![0; length.trim().parse::<usize>().unwrap() + 2];
     tokio::io::AsyncReadExt::read_exact(&mut client.0, &mut text).await.unwrap();
     String::from_utf8(text).unwrap()
-}
-
-async fn say(client: &mut Client, words: &[&str], reply: &str) {
-    client.send(&command(words)).await;
-    client.expect(reply).await;
 }
 
 fn field<'a>(line: &'a str, name: &str) -> &'a str {
@@ -34,12 +25,11 @@ fn field<'a>(line: &'a str, name: &str) -> &'a str {
 async fn connections_are_told_of_with_all_fields() {
     let node = Node::start().await;
     let (mut one, mut two) = (node.connect().await, node.connect().await);
-    say(&mut one, &["CLIENT", "SETNAME", "one"], "+OK\r\n").await;
-    say(&mut one, &["CLIENT", "SETINFO", "lib-name", "rs"], "+OK\r\n").await;
-    say(&mut one, &["CLIENT", "SETINFO", "LIB-VER", "1.2"], "+OK\r\n").await;
-    say(&mut two, &["AUTH", "acme/pay", "x"], "+OK\r\n").await;
-    say(&mut two, &["SUBSCRIBE", "__keyevent@0__:set"], "*3\r\n$9\r\nsubscribe\r\n$18\r\n__keyevent@0__:set\r\n:1\r\n")
-        .await;
+    one.say(&["CLIENT", "SETNAME", "one"], "+OK\r\n").await;
+    one.say(&["CLIENT", "SETINFO", "lib-name", "rs"], "+OK\r\n").await;
+    one.say(&["CLIENT", "SETINFO", "LIB-VER", "1.2"], "+OK\r\n").await;
+    two.say(&["AUTH", "acme/pay", "x"], "+OK\r\n").await;
+    two.say(&["SUBSCRIBE", "__keyevent@0__:set"], "*3\r\n$9\r\nsubscribe\r\n$18\r\n__keyevent@0__:set\r\n:1\r\n").await;
     let info = text(&mut one, &["CLIENT", "INFO"]).await;
     let names: Vec<_> = info.trim().split(' ').map(|field| field.split_once('=').unwrap().0).collect();
     assert_eq!(names.join(" "), FIELDS.split_whitespace().collect::<Vec<_>>().join(" "));
@@ -63,22 +53,22 @@ async fn connections_are_told_of_with_all_fields() {
 async fn a_connection_that_is_killed_ends_whatever_it_does() {
     let node = Node::start().await;
     let (mut me, mut other, mut third) = (node.connect().await, node.connect().await, node.connect().await);
-    say(&mut other, &["CLIENT", "ID"], ":").await;
+    other.say(&["CLIENT", "ID"], ":").await;
     let id = char::from(tokio::io::AsyncReadExt::read_u8(&mut other.0).await.unwrap()).to_string();
     // Half a command, and nobody who reads.
     other.send(b"\r\n*2\r\n$3\r\nGET").await;
-    say(&mut third, &["AUTH", "acme/pay", "x"], "+OK\r\n").await;
-    say(&mut me, &["CLIENT", "KILL", "ID", "99"], ":0\r\n").await;
-    say(&mut me, &["CLIENT", "KILL", "1.2.3.4:5"], "-ERR No such client\r\n").await;
-    say(&mut me, &["CLIENT", "KILL", "ID", &id], ":1\r\n").await;
+    third.say(&["AUTH", "acme/pay", "x"], "+OK\r\n").await;
+    me.say(&["CLIENT", "KILL", "ID", "99"], ":0\r\n").await;
+    me.say(&["CLIENT", "KILL", "1.2.3.4:5"], "-ERR No such client\r\n").await;
+    me.say(&["CLIENT", "KILL", "ID", &id], ":1\r\n").await;
     let mut rest = Vec::new();
     // A reset, where not all that was sent had been read.
     let _ = tokio::io::AsyncReadExt::read_to_end(&mut other.0, &mut rest).await;
-    say(&mut me, &["CLIENT", "KILL", "USER", "acme/pay", "SKIPME", "no"], ":1\r\n").await;
+    me.say(&["CLIENT", "KILL", "USER", "acme/pay", "SKIPME", "no"], ":1\r\n").await;
     assert_eq!(third.rest().await, b"");
     let address = format!("{}:0", node.path().display());
-    say(&mut me, &["CLIENT", "KILL", "ADDR", &address], ":0\r\n").await;
-    say(&mut me, &["CLIENT", "KILL", &address], "+OK\r\n").await;
+    me.say(&["CLIENT", "KILL", "ADDR", &address], ":0\r\n").await;
+    me.say(&["CLIENT", "KILL", &address], "+OK\r\n").await;
     assert_eq!(me.rest().await, b"", "the old form takes the caller, too");
 }
 
@@ -88,14 +78,14 @@ async fn connections_are_seen_and_killed_as_the_rules_say() {
     let tenants = Tenants::start().await;
     let (mut acme, mut reader) = (tenants.node.connect().await, tenants.node.connect().await);
     let mut stranger = tenants.node.connect().await;
-    say(&mut acme, &["AUTH", "acme/pay", ACME], "+OK\r\n").await;
-    say(&mut reader, &["AUTH", "acme/mail", READER], "+OK\r\n").await;
+    acme.say(&["AUTH", "acme/pay", ACME], "+OK\r\n").await;
+    reader.say(&["AUTH", "acme/mail", READER], "+OK\r\n").await;
     for (client, seen) in [(&mut stranger, 1), (&mut acme, 1), (&mut reader, 2)] {
         let list = text(client, &["CLIENT", "LIST"]).await;
         assert_eq!(list.trim().lines().count(), seen, "{list}");
     }
-    say(&mut reader, &["CLIENT", "KILL", "USER", "acme/pay"], ":0\r\n").await;
-    say(&mut acme, &["GET", "k"], "$1\r\nv\r\n").await;
+    reader.say(&["CLIENT", "KILL", "USER", "acme/pay"], ":0\r\n").await;
+    acme.say(&["GET", "k"], "$1\r\nv\r\n").await;
 }
 
 /// Client libraries look for these, and wait or raise where they are missing.
@@ -122,7 +112,7 @@ async fn the_server_tells_what_clients_look_for() {
         assert!(info.contains(&format!("{line}\r\n")), "{line}: {info}");
     }
     assert_eq!(text(&mut client, &["INFO", "keyspace"]).await, "# Keyspace\r\n\r\n");
-    say(&mut client, &["MSET", "a", "1", "b", "2"], "+OK\r\n").await;
+    client.say(&["MSET", "a", "1", "b", "2"], "+OK\r\n").await;
     let keyspace = "# Keyspace\r\ndb0:keys=2,expires=0,avg_ttl=0\r\n\r\n";
     assert_eq!(text(&mut client, &["INFO", "KeySpace"]).await, keyspace);
     let all = text(&mut client, &["INFO", "everything"]).await;
@@ -130,7 +120,7 @@ async fn the_server_tells_what_clients_look_for() {
     let replication = "# Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n";
     assert_eq!(text(&mut client, &["INFO", "replication"]).await, replication);
     // Lettuce's `MasterReplica` does not connect without it.
-    say(&mut client, &["ROLE"], "*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n").await;
+    client.say(&["ROLE"], "*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n").await;
     let settings = [
         ("appendonly", "yes"),
         ("databases", "16"),
@@ -141,7 +131,7 @@ async fn the_server_tells_what_clients_look_for() {
     ];
     for (name, value) in settings {
         let reply = format!("*2\r\n${}\r\n{name}\r\n${}\r\n{value}\r\n", name.len(), value.len());
-        say(&mut client, &["CONFIG", "GET", &name.to_uppercase()], &reply).await;
+        client.say(&["CONFIG", "GET", &name.to_uppercase()], &reply).await;
     }
 }
 

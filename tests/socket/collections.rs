@@ -6,8 +6,7 @@ use crate::support::{Node, VALUE_BYTES_MAX};
 
 /// The answers to commands that are parted by `; `, without the lengths of strings and arrays.
 async fn said(node: &Node, commands: &str) -> String {
-    let commands: Vec<Vec<_>> = commands.split("; ").map(|command| command.split(' ').collect()).collect();
-    let answers = node.resp(&commands.iter().map(Vec::as_slice).collect::<Vec<_>>()).await;
+    let answers = node.piped(commands).await;
     answers.lines().filter(|line| !line.starts_with(['$', '*'])).collect::<Vec<_>>().join(" ")
 }
 

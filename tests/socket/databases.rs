@@ -1,7 +1,5 @@
 //! `SELECT`: database 3 of `org/ns` is the namespace `ns.3`.
 
-use outrigger::types::ShardId;
-
 use crate::access::{ACME, Tenants};
 use crate::support::{Node, command};
 
@@ -56,7 +54,7 @@ async fn a_long_namespace_has_the_databases_whose_names_fit() {
 #[tokio::test]
 async fn a_rule_for_a_namespace_does_not_open_its_databases() {
     let tenants = Tenants::start().await;
-    let other = tenants.node.manager.get(&ShardId::parse("acme", "pay.3").unwrap()).await.unwrap();
+    let other = tenants.node.shard("acme", "pay.3").await;
     other.put("k", "v").await.unwrap();
     let got =
         tenants.node.typed(&format!("AUTH acme/pay {ACME}; FLUSHALL; INFO keyspace; SELECT 3; GET k; FLUSHALL")).await;
@@ -67,8 +65,7 @@ async fn a_rule_for_a_namespace_does_not_open_its_databases() {
 #[tokio::test]
 async fn notifications_name_their_database() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    client.send(b"SELECT 2\r\nPSUBSCRIBE __keyevent@*\r\nSUBSCRIBE \"__keyspace@3__:\\x00\"\r\n").await;
+    let mut client = node.sent(b"SELECT 2\r\nPSUBSCRIBE __keyevent@*\r\nSUBSCRIBE \"__keyspace@3__:\\x00\"\r\n").await;
     client.expect("+OK\r\n*3\r\n$10\r\npsubscribe\r\n$12\r\n__keyevent@*\r\n:1\r\n").await;
     client.expect("*3\r\n$9\r\nsubscribe\r\n$16\r\n__keyspace@3__:\0\r\n:2\r\n").await;
     for (database, message) in [

@@ -4,14 +4,14 @@ use std::time::{Duration, SystemTime};
 
 use outrigger::clock::OsClock;
 
-use crate::support::{Node, command};
+use crate::support::{Dialogue, Node, until};
 
 /// Answers as redis-server 7.4 gives them, but for what depends on the moment.
 #[tokio::test]
 async fn every_command_about_expiry_answers_as_redis_does() {
     let node = Node::start().await;
     let mut client = node.connect().await;
-    let dialogue: &[(&[&str], &str)] = &[
+    let dialogue: &Dialogue = &[
         (&["SET", "k", "v", "EX", "100"], "+OK\r\n"),
         (&["TTL", "k"], ":100\r\n"),
         (&["SET", "k", "w", "KEEPTTL"], "+OK\r\n"),
@@ -78,18 +78,10 @@ async fn every_command_about_expiry_answers_as_redis_does() {
         (&["SET", "lock", "you", "NX", "PX", "30"], "$-1\r\n"),
         (&["PEXPIRE", "lock", "30"], ":1\r\n"),
     ];
-    for (words, reply) in dialogue {
-        client.send(&command(words)).await;
-        client.expect(reply).await;
-    }
+    client.talk(dialogue).await;
     // A client that waits for the lock gets it once it has expired.
-    for _ in 0..1_000 {
-        if node.resp(&[&["SET", "lock", "you", "NX", "EX", "100"]]).await == "+OK\r\n" {
-            return assert_eq!(node.resp(&[&["GET", "lock"]]).await, "$3\r\nyou\r\n");
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    panic!("the lock never expired");
+    until("the lock expires", async || node.piped("SET lock you NX EX 100").await == "+OK\r\n").await;
+    assert_eq!(node.piped("GET lock").await, "$3\r\nyou\r\n");
 }
 
 #[tokio::test]
@@ -105,8 +97,7 @@ async fn over_http_a_value_has_a_time_to_live() {
     assert!((Duration::from_secs(3_500)..=Duration::from_secs(3_600)).contains(&left), "{left:?}");
     assert_eq!(expires(&node.http("HEAD /v1/kv/_/default/k", b"").await), expires(&got));
 
-    let listed = node.http("GET /v1/kv/_/default", b"").await;
-    let listed: serde_json::Value = serde_json::from_slice(&listed.body).unwrap();
+    let listed = node.http("GET /v1/kv/_/default", b"").await.json();
     assert_eq!(listed["items"][0]["expires"], nanos.to_string());
 
     assert_eq!(node.http("PUT /v1/kv/_/default/k?keep_ttl=true", b"w").await.status, 204);
@@ -115,15 +106,14 @@ async fn over_http_a_value_has_a_time_to_live() {
     assert_eq!(expires(&node.http("GET /v1/kv/_/default/k", b"").await), None);
 
     for bad in ["ttl=0s", "ttl=soon", "ttl=1h&keep_ttl=true", "ttl="] {
-        let answer = node.http_owned(format!("PUT /v1/kv/_/default/k?{bad}"), b"").await;
+        let answer = node.http(&format!("PUT /v1/kv/_/default/k?{bad}"), b"").await;
         assert_eq!(answer.status, 400, "{bad}: {}", String::from_utf8_lossy(&answer.body));
     }
     assert_eq!(node.http("GET /v1/kv/_/default/k?ttl=1h", b"").await.status, 400, "a read has none");
 
     let batch = br#"{"ops":[{"put":{"key":"b","value":"dg==","ttl":"1h"}},{"get":{"key":"b"}},
         {"put":{"key":"c","value":"dg==","ttl":"1ns"}},{"get":{"key":"c"}}]}"#;
-    let answer = node.http("POST /v1/batch/_/default", batch).await;
-    let answer: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
+    let answer = node.http("POST /v1/batch/_/default", batch).await.json();
     assert!(answer["results"][1]["expires"].as_str().is_some_and(|nanos| nanos > &*now.to_string()));
     assert_eq!(answer["results"][3]["status"], 404, "{answer}");
 }

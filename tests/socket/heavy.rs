@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outrigger::api::{self, Server, Service, ServiceConfig};
-use outrigger::clock::OsClock;
-use outrigger::replication::local::LocalReplicator;
 use outrigger::store::Manager;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
 use outrigger::store::transaction::{Transacted, Transaction};
@@ -16,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
-use crate::support::{Answer, Client, command};
+use crate::support::{Answer, Client, command, local};
 use crate::told::Told;
 
 const MIB: usize = 1 << 20;
@@ -27,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Agrees with itself, but holds back what concerns `_/default` until it is opened.
 struct Dam {
-    local: Arc<LocalReplicator>,
+    local: Arc<dyn Replicator>,
     is_open: watch::Sender<bool>,
     came: watch::Sender<usize>,
 }
@@ -83,7 +81,7 @@ impl Node {
         }
         before.close().await.unwrap();
         let manager = Manager::new(dir.path().join("data")).unwrap();
-        let local = LocalReplicator::new(&manager, OsClock::shared());
+        let local = local(&manager);
         let dam = Arc::new(Dam { local, is_open: watch::Sender::new(false), came: watch::Sender::new(0) });
         manager.with_replicator(dam.clone());
         let config = ServiceConfig {
@@ -125,7 +123,7 @@ impl Node {
     }
 
     async fn ask(&self, line: &str, body: &str) -> Answer {
-        Answer::parse(&self.send(&http(line, body)).await.rest().await)
+        self.send(&http(line, body)).await.answer().await
     }
 }
 
@@ -228,6 +226,6 @@ async fn a_pipeline_is_read_no_further_than_its_rows_allow() {
     node.send(&all("STRLEN k#")).await.rest().await;
     let _unread = node.send(&[&b"READWRITE\r\n"[..], &all("GET k#"), b"CLIENT SETNAME through\r\n"].concat()).await;
     node.dam.until(AT_ONCE).await;
-    let clients = String::from_utf8(node.send(b"CLIENT LIST\r\n").await.rest().await).unwrap();
+    let clients = node.send(b"CLIENT LIST\r\n").await.rest_text().await;
     assert!(clients.contains("cmd=get") && !clients.contains("through"), "{clients}");
 }

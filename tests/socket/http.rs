@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Node, VALUE_BYTES_MAX, version};
+use crate::support::{Answer, Client, Node, VALUE_BYTES_MAX, version};
 
 #[tokio::test]
 async fn a_value_is_written_read_and_deleted() {
@@ -31,7 +31,7 @@ async fn a_value_is_written_read_and_deleted() {
 #[tokio::test]
 async fn conditions_compare_versions() {
     let node = Node::start().await;
-    let put = |headers: &'static str| node.http_owned(format!("PUT /v1/kv/_/default/k{headers}"), b"v");
+    let put = async |headers: &str| node.http(&format!("PUT /v1/kv/_/default/k{headers}"), b"v").await;
     assert_eq!(put("\nif-match: *").await.status, 412);
     let first = put("\nif-none-match: *").await;
     assert_eq!(first.status, 204);
@@ -70,8 +70,7 @@ async fn keys_are_the_rest_of_the_path_as_it_is() {
     let list = node.http("GET /v1/kv/_/default?keys_only=true", b"").await.json();
     let mut expected: Vec<_> = keys.iter().map(|(_, key)| *key).collect();
     expected.sort_unstable();
-    let listed: Vec<_> = list["items"].as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect();
-    assert_eq!(listed, expected);
+    assert_eq!(keys_of(list["items"].as_array().unwrap()), expected);
     assert!(list["items"][0].get("value").is_none());
 }
 
@@ -131,19 +130,27 @@ async fn a_head_that_is_no_http_is_a_problem_too() {
         let mut client = node.connect().await;
         // The node may have heard enough before all is sent.
         let _ = tokio::io::AsyncWriteExt::write_all(&mut client.0, head.as_bytes()).await;
-        let answer = crate::support::Answer::parse(&client.rest().await);
+        let answer = client.answer().await;
         assert_eq!(answer.problem(), (status, kind.to_owned(), "no".to_owned()), "{head:.40}");
         assert_eq!(answer.header("connection"), Some("close"));
     }
     // What was answered before is left as it is, even if it looks like an answer of the server's own.
     let looks = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
     assert_eq!(node.http("PUT /v1/kv/_/default/k", looks.as_bytes()).await.status, 204);
-    let mut client = node.connect().await;
-    client.send(b"GET /v1/kv/_/default/k HTTP/1.1\r\nhost: o\r\n\r\nnonsense\r\n\r\n").await;
-    let got = String::from_utf8(client.rest().await).unwrap();
+    let mut client = node.sent(b"GET /v1/kv/_/default/k HTTP/1.1\r\nhost: o\r\n\r\nnonsense\r\n\r\n").await;
+    let got = client.rest_text().await;
     let (first, second) = got.split_once(looks).unwrap_or_else(|| panic!("{got}"));
     assert!(first.starts_with("HTTP/1.1 200 OK\r\n"), "{got}");
-    assert_eq!(crate::support::Answer::parse(second.as_bytes()).problem().1, "invalid-request");
+    assert_eq!(Answer::parse(second.as_bytes()).problem().1, "invalid-request");
+}
+
+/// The lines of a stream.
+fn lines(stream: &Answer) -> Vec<Value> {
+    stream.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+fn keys_of<'a>(items: impl IntoIterator<Item = &'a Value>) -> Vec<String> {
+    items.into_iter().map(|item| item["key"].as_str().unwrap().to_owned()).collect()
 }
 
 async fn put_all(node: &Node, keys: &[&str]) {
@@ -186,18 +193,27 @@ async fn a_stream_has_every_row_on_a_line() {
     put_all(&node, &["pay/l"]).await;
     let stream = node.http("GET /v1/kv/acme/pay?prefix=k\naccept: application/x-ndjson", b"").await;
     assert_eq!((stream.status, stream.header("content-type")), (200, Some("application/x-ndjson")));
-    let lines: Vec<Value> = stream.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(lines.len(), 900);
-    for (n, line) in lines.iter().enumerate() {
+    let rows = lines(&stream);
+    assert_eq!(rows.len(), 900);
+    for (n, line) in rows.iter().enumerate() {
         assert_eq!((&line["key"], &line["value"]), (&json!(format!("k{n:04}")), &json!("dg==")));
     }
     let few =
         node.http("GET /v1/kv/acme/pay?keys_only=true&limit=3&after=k0100\naccept: application/x-ndjson", b"").await;
-    let keys: Vec<Value> =
-        few.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["key"].clone()).collect();
-    assert_eq!(keys, ["k0101", "k0102", "k0103"]);
+    assert_eq!(keys_of(&lines(&few)), ["k0101", "k0102", "k0103"]);
     let none = node.http("GET /v1/kv/acme/none\naccept: application/x-ndjson", b"").await;
     assert_eq!((none.status, none.text()), (200, ""));
+}
+
+/// A map of MessagePack.
+pub(crate) fn object<const N: usize>(fields: [(&str, rmpv::Value); N]) -> rmpv::Value {
+    rmpv::Value::Map(fields.map(|(name, value)| (name.into(), value)).into())
+}
+
+pub(crate) fn packed(value: &rmpv::Value) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    rmpv::encode::write_value(&mut bytes, value).unwrap();
+    bytes
 }
 
 /// Writes, deletes and rewrites through the batch interface, as many at once as it takes.
@@ -227,10 +243,9 @@ async fn fill(node: &Node) {
 }
 
 /// Asks for a stream and reads no more of it than its first byte.
-async fn begin_stream(node: &Node) -> crate::support::Client {
-    let mut client = node.connect().await;
+async fn begin_stream(node: &Node) -> Client {
     let head = "GET /v1/kv/acme/pay?prefix=k&after=k0099 HTTP/1.1\r\nhost: o\r\nconnection: close\r\n";
-    client.send(format!("{head}accept: application/x-ndjson\r\n\r\n").as_bytes()).await;
+    let mut client = node.sent(format!("{head}accept: application/x-ndjson\r\n\r\n").as_bytes()).await;
     client.expect("HTTP/1.1 200 OK\r\n").await;
     client
 }
@@ -247,8 +262,7 @@ async fn a_stream_read_slowly_shows_the_moment_at_which_it_began() {
     };
     batch(&node, "acme/pay", &(0..STREAMED_ROWS).map(change).collect::<Vec<_>>()).await;
     let rest = [b"HTTP/1.1 200 OK\r\n".to_vec(), client.rest().await].concat();
-    let stream = crate::support::Answer::parse(&rest);
-    let mut lines = stream.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let mut lines = lines(&Answer::parse(&rest)).into_iter();
     for n in 100..STREAMED_ROWS {
         let line = lines.next().unwrap();
         assert_eq!(line["key"], format!("k{n:04}"));
@@ -285,20 +299,16 @@ async fn keys_are_listed_though_streams_are_not_read() {
 async fn kinds_that_span_namespaces_are_listed_across_them() {
     let node = Node::start().await;
     put_all(&node, &["b/ns/b", "a/ns/a", "c/nx/c/e", "c/ns/c", "c/wf/c/1"]).await;
-    let node_ref = &node;
-    let list = |query: &'static str| async move {
-        let page = node_ref.http(&format!("GET /v1/kv/acme?{query}"), b"").await.json();
-        let keys = page["items"].as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap().to_owned());
-        (keys.collect::<Vec<_>>(), page["next"].clone())
+    let list = async |query: &str| {
+        let page = node.http(&format!("GET /v1/kv/acme?{query}"), b"").await.json();
+        (keys_of(page["items"].as_array().unwrap()), page["next"].clone())
     };
     assert_eq!(list("prefix=ns/").await, (vec!["ns/a".into(), "ns/b".into(), "ns/c".into()], Value::Null));
     assert_eq!(list("prefix=ns/&limit=2").await, (vec!["ns/a".into(), "ns/b".into()], json!("ns/b")));
     assert_eq!(list("prefix=ns/&limit=2&after=ns/b").await, (vec!["ns/c".into()], Value::Null));
     assert_eq!(list("prefix=nx/").await.0, ["nx/c/e"]);
     let stream = node.http("GET /v1/kv/acme?prefix=ns/\naccept: application/x-ndjson", b"").await;
-    let keys: Vec<_> = stream.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).collect();
-    let keys: Vec<_> = keys.iter().map(|line| line["key"].as_str().unwrap()).collect();
-    assert_eq!(keys, ["ns/a", "ns/b", "ns/c"]);
+    assert_eq!(keys_of(&lines(&stream)), ["ns/a", "ns/b", "ns/c"]);
     let some = node.http("GET /v1/kv/acme?prefix=ns/&after=ns/a&limit=1\naccept: application/x-ndjson", b"").await;
     assert_eq!(some.text().lines().count(), 1);
     assert!(some.text().starts_with(r#"{"key":"ns/b","value":"#), "{}", some.text());
@@ -355,31 +365,6 @@ async fn versions_in_json_are_strings_and_either_is_taken_back() {
 
 #[tokio::test]
 async fn a_batch_may_be_messagepack() {
-    #[derive(serde::Serialize)]
-    struct Put<'a> {
-        key: &'a str,
-        value: Blob,
-    }
-    struct Blob;
-    impl serde::Serialize for Blob {
-        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-            serializer.serialize_bytes(b"\xffraw")
-        }
-    }
-    #[derive(serde::Serialize)]
-    struct Get<'a> {
-        key: &'a str,
-    }
-    #[derive(serde::Serialize)]
-    #[serde(rename_all = "lowercase")]
-    enum Op<'a> {
-        Put(Put<'a>),
-        Get(Get<'a>),
-    }
-    #[derive(serde::Serialize)]
-    struct Ops<'a> {
-        ops: Vec<Op<'a>>,
-    }
     #[derive(Debug, serde::Deserialize)]
     struct Results {
         results: Vec<OneResult>,
@@ -391,8 +376,9 @@ async fn a_batch_may_be_messagepack() {
         upd: i64,
     }
     let node = Node::start().await;
-    let ops = Ops { ops: vec![Op::Put(Put { key: "k", value: Blob }), Op::Get(Get { key: "k" })] };
-    let body = rmp_serde::to_vec_named(&ops).unwrap();
+    let put = object([("key", "k".into()), ("value", b"\xffraw"[..].into())]);
+    let ops = vec![object([("put", put)]), object([("get", object([("key", "k".into())]))])];
+    let body = packed(&object([("ops", ops.into())]));
     let answer = node.http("POST /v1/batch/_/default\ncontent-type: application/msgpack", &body).await;
     assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/msgpack")));
     let Results { results } = rmp_serde::from_slice(&answer.body).unwrap();
@@ -444,12 +430,7 @@ async fn a_connection_serves_many_requests() {
         let request = format!("PUT /v1/kv/_/default/k{n} HTTP/1.1\r\nhost: o\r\ncontent-length: 1\r\n\r\nv");
         client.send(request.as_bytes()).await;
         client.expect("HTTP/1.1 204 No Content\r\n").await;
-        let mut byte = [0];
-        let mut head = Vec::new();
-        while !head.ends_with(b"\r\n\r\n") {
-            tokio::io::AsyncReadExt::read_exact(&mut client.0, &mut byte).await.unwrap();
-            head.push(byte[0]);
-        }
+        client.read_to("\r\n\r\n").await;
     }
 }
 
@@ -465,13 +446,12 @@ async fn who_still_sends_the_body_of_a_refused_request_hears_why() {
         ("PUT /v1/kv/_/default/k?tiemout=1s", "400"),
         ("PUT /v1/kv/_/default/k", "413"),
     ] {
-        let mut client = node.connect().await;
-        client
-            .send(format!("{request} HTTP/1.1\r\nhost: o\r\ncontent-length: {}\r\n\r\n", body.len()).as_bytes())
+        let mut client = node
+            .sent(format!("{request} HTTP/1.1\r\nhost: o\r\ncontent-length: {}\r\n\r\n", body.len()).as_bytes())
             .await;
         client.send(&body).await;
         client.send(b"GET /v1/cluster/health HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n").await;
-        let answers = String::from_utf8(client.rest().await).unwrap();
+        let answers = client.rest_text().await;
         assert!(answers.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {answers}");
         assert!(answers.contains("HTTP/1.1 200 OK"), "the connection was of no more use after {request}: {answers}");
     }
@@ -481,10 +461,9 @@ async fn who_still_sends_the_body_of_a_refused_request_hears_why() {
 #[tokio::test]
 async fn who_waits_to_be_told_to_send_the_body_is_not_waited_for() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    client
-        .send(b"POST /v1/kv/_/default/k HTTP/1.1\r\nhost: o\r\nexpect: 100-continue\r\ncontent-length: 5\r\n\r\n")
+    let mut client = node
+        .sent(b"POST /v1/kv/_/default/k HTTP/1.1\r\nhost: o\r\nexpect: 100-continue\r\ncontent-length: 5\r\n\r\n")
         .await;
-    let answer = Answer::parse(&client.rest().await);
+    let answer = client.answer().await;
     assert_eq!(answer.problem(), (405, "method-not-allowed".to_owned(), "no".to_owned()));
 }

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::bank::Bank;
+use crate::http::{object, packed};
 use crate::support::{Answer, Node, VALUE_BYTES_MAX, version};
 
 const TXN: &str = "POST /v1/txn/acme/bank";
@@ -83,19 +84,11 @@ async fn a_value_expires_or_keeps_its_time() {
 async fn messagepack_goes_both_ways() {
     let node = Node::start().await;
     let opened = transact(&node, json!({"then": [put("a", "1")]})).await;
-    let text = |text: &str| rmpv::Value::from(text);
-    let object = |fields: Vec<(&str, rmpv::Value)>| {
-        rmpv::Value::Map(fields.into_iter().map(|(name, value)| (text(name), value)).collect())
-    };
-    let is = |key: &str, upd: rmpv::Value| object(vec![("key", text(key)), ("upd", upd)]);
-    let write = object(vec![("put", object(vec![("key", text("a")), ("value", rmpv::Value::Binary(vec![0, 255]))]))]);
-    let read = object(vec![("get", object(vec![("key", text("a"))]))]);
-    let body = object(vec![
-        ("if", rmpv::Value::Array(vec![is("a", version(&opened).into()), is("b", text("absent"))])),
-        ("then", rmpv::Value::Array(vec![write, read])),
-    ]);
-    let mut bytes = Vec::new();
-    rmpv::encode::write_value(&mut bytes, &body).unwrap();
+    let is = |key: &str, upd: rmpv::Value| object([("key", key.into()), ("upd", upd)]);
+    let write = object([("put", object([("key", "a".into()), ("value", rmpv::Value::Binary(vec![0, 255]))]))]);
+    let read = object([("get", object([("key", "a".into())]))]);
+    let conditions = vec![is("a", version(&opened).into()), is("b", "absent".into())];
+    let bytes = packed(&object([("if", conditions.into()), ("then", vec![write, read].into())]));
     let request = format!("{TXN}\ncontent-type: application/msgpack");
     let answer = node.http(&request, &bytes).await;
     assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/msgpack")));
@@ -158,14 +151,14 @@ async fn what_cannot_be_is_refused_with_its_place() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
-    for (request, body, status) in [
-        (format!("{TXN}?consistency=local"), ok.clone(), 400),
-        (format!("{TXN}?what=1"), ok.clone(), 400),
-        (format!("{TXN}\ncontent-type: text/plain"), ok.clone(), 415),
-        ("GET /v1/txn/acme/bank".to_owned(), ok.clone(), 405),
-        ("POST /v1/txn/acme/..".to_owned(), ok.clone(), 400),
+    for (request, status) in [
+        (format!("{TXN}?consistency=local"), 400),
+        (format!("{TXN}?what=1"), 400),
+        (format!("{TXN}\ncontent-type: text/plain"), 415),
+        ("GET /v1/txn/acme/bank".to_owned(), 405),
+        ("POST /v1/txn/acme/..".to_owned(), 400),
     ] {
-        let answer = node.http(&request, json!({ "then": [body] }).to_string().as_bytes()).await;
+        let answer = node.http(&request, json!({ "then": [ok] }).to_string().as_bytes()).await;
         assert_eq!(answer.status, status, "{request}: {}", answer.text());
     }
     assert_eq!(node.http("GET /v1/kv/acme/bank", b"").await.json()["items"], json!([]), "nothing was written");

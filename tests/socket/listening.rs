@@ -4,17 +4,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use outrigger::api;
-use outrigger::clock::OsClock;
-use outrigger::replication::local::LocalReplicator;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::support::{Answer, Client, Node, VALUE_BYTES_MAX, command};
+use crate::support::{Answer, Client, Node, VALUE_BYTES_MAX, command, until};
 
 #[tokio::test]
 async fn the_file_has_its_mode_and_goes_with_the_server() {
-    let node =
-        Node::start_with(|m| LocalReplicator::new(m, OsClock::shared()), |c| api::Config { mode: 0o600, ..c }).await;
+    let node = Node::configured(|config| api::Config { mode: 0o600, ..config }).await;
     let path = node.path();
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(node.server.shutdown(Duration::from_secs(5)).await, 0);
@@ -52,9 +49,7 @@ async fn answered(path: &std::path::Path) {
     loop {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let Ok(stream) = tokio::net::UnixStream::connect(path).await else { continue };
-        let mut client = Client(stream);
-        client.send(&command(&["PING"])).await;
-        return client.expect("+PONG\r\n").await;
+        return Client(stream).say(&["PING"], "+PONG\r\n").await;
     }
 }
 
@@ -105,15 +100,12 @@ async fn a_socket_that_another_process_replaced_is_waited_for() {
 
 #[tokio::test]
 async fn one_connection_too_many_is_told_so_in_its_dialect() {
-    let change = |config| api::Config { connections_max: 1, ..config };
-    let node = Node::start_with(|m| LocalReplicator::new(m, OsClock::shared()), change).await;
+    let node = Node::configured(|config| api::Config { connections_max: 1, ..config }).await;
     let mut first = node.connect().await;
-    first.send(&command(&["PING"])).await;
-    first.expect("+PONG\r\n").await;
+    first.say(&["PING"], "+PONG\r\n").await;
     assert!(node.resp(&[&["PING"]]).await.starts_with("-BUSY "));
-    let mut http = node.connect().await;
-    http.send(b"GET /v1/orgs HTTP/1.1\r\nhost: o\r\n\r\n").await;
-    let answer = Answer::parse(&http.rest().await);
+    let mut http = node.sent(b"GET /v1/orgs HTTP/1.1\r\nhost: o\r\n\r\n").await;
+    let answer = http.answer().await;
     assert_eq!(answer.problem(), (503, "busy".to_owned(), "no".to_owned()));
     assert_eq!(answer.header("retry-after"), Some("1"));
     first.send(&command(&["QUIT"])).await;
@@ -123,14 +115,11 @@ async fn one_connection_too_many_is_told_so_in_its_dialect() {
 #[tokio::test(start_paused = true)]
 async fn half_a_request_is_not_waited_for_for_ever() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    client.send(b"GET /v1/orgs HTT").await;
-    client.rest().await;
-    let mut client = node.connect().await;
-    client
-        .send(b"PUT /v1/kv/_/default/k HTTP/1.1\r\nhost: o\r\nconnection: close\r\ncontent-length: 5\r\n\r\nab")
+    node.sent(b"GET /v1/orgs HTT").await.rest().await;
+    let mut client = node
+        .sent(b"PUT /v1/kv/_/default/k HTTP/1.1\r\nhost: o\r\nconnection: close\r\ncontent-length: 5\r\n\r\nab")
         .await;
-    assert_eq!(Answer::parse(&client.rest().await).problem(), (408, "slow-client".to_owned(), "no".to_owned()));
+    assert_eq!(client.answer().await.problem(), (408, "slow-client".to_owned(), "no".to_owned()));
 }
 
 /// A body that came byte by byte held on to its room for as long as its client liked: 256 of them kept out all large requests.
@@ -155,14 +144,12 @@ async fn a_body_that_comes_byte_by_byte_is_not_waited_for_for_ever() {
 }
 
 /// Fills the node's room with commands that never end, over connections that are then held open.
-async fn fill_the_room(node: &Node) -> Vec<crate::support::Client> {
+async fn fill_the_room(node: &Node) -> Vec<Client> {
     let mut hoarders = Vec::new();
     let piece = "x".repeat(VALUE_BYTES_MAX);
     let half_sent = format!("*4\r\n$4\r\nMSET\r\n$1\r\nk\r\n${VALUE_BYTES_MAX}\r\n{piece}\r\n$1\r\n");
     loop {
-        let mut hoarder = node.connect().await;
-        hoarder.send(half_sent.as_bytes()).await;
-        hoarders.push(hoarder);
+        hoarders.push(node.sent(half_sent.as_bytes()).await);
         // As much as one more of them takes: what is refused shows that the room is full.
         let probe = node.http("PUT /v1/kv/_/default/probe", piece.as_bytes()).await;
         if probe.status == 503 {
@@ -182,40 +169,16 @@ async fn what_finds_no_room_is_refused_and_small_requests_go_on() {
     assert_eq!(answer.header("retry-after"), Some("1"));
     // A command that comes in pieces; its connection stays usable.
     let mut client = node.connect().await;
-    client.send(&command(&["MSET", "k", &large, "l", &large, "m", &large, "n", &large])).await;
-    client.expect("-BUSY the requests on their way in take up all of the ").await;
+    let refused = "-BUSY the requests on their way in take up all of the ";
+    client.say(&["MSET", "k", &large, "l", &large, "m", &large, "n", &large], refused).await;
     client.send(&command(&["SET", "small", "v"])).await;
     client.send(&command(&["QUIT"])).await;
-    let rest = String::from_utf8(client.rest().await).unwrap();
+    let rest = client.rest_text().await;
     assert!(rest.ends_with("\r\n+OK\r\n+OK\r\n"), "{rest}");
     assert_eq!(node.http("GET /v1/kv/_/default/k", b"").await.status, 404);
     drop(hoarders);
     // The node notices by and by that they are gone.
-    while node.http("PUT /v1/kv/_/default/k", large.as_bytes()).await.status != 204 {
-        tokio::task::yield_now().await;
-    }
-}
-
-/// What a client is left with when its node stops.
-#[derive(Debug, PartialEq, Eq)]
-enum Left {
-    Answered,
-    /// Its request cannot have been sent.
-    NotSent,
-}
-
-/// Sends a request, and reads until the node closes the connection.
-async fn ask_last(mut client: Client, request: Vec<u8>) -> Left {
-    match client.0.write_all(&request).await {
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Left::NotSent,
-        Err(error) => panic!("{error}"),
-        Ok(()) => {
-            // Fails where the connection is reset.
-            let rest = client.rest().await;
-            assert!(!rest.is_empty(), "sent, and never answered");
-            Left::Answered
-        }
-    }
+    until("room", async || node.http("PUT /v1/kv/_/default/k", large.as_bytes()).await.status == 204).await;
 }
 
 /// A request that was on its way when the node stopped was thrown away with its connection: its client could not know
@@ -230,13 +193,8 @@ async fn what_was_sent_before_the_end_is_answered_and_later_nothing_can_be_sent(
     };
     let mut kept = Vec::new();
     for n in 0..20 {
-        let mut client = node.connect().await;
-        client.send(&put(n)).await;
-        let end: &[u8] = if n.is_multiple_of(2) { b"\r\n\r\n" } else { b"+OK\r\n" };
-        let mut answer = Vec::new();
-        while !answer.ends_with(end) {
-            answer.push(client.0.read_u8().await.unwrap());
-        }
+        let mut client = node.sent(&put(n)).await;
+        client.read_to(if n.is_multiple_of(2) { "\r\n\r\n" } else { "+OK\r\n" }).await;
         kept.push(client);
     }
     let late = kept.split_off(10);
@@ -259,8 +217,9 @@ async fn what_was_sent_before_the_end_is_answered_and_later_nothing_can_be_sent(
         assert!(!rest.is_empty(), "request {n} was never answered");
     }
     assert_eq!(stopping.await.unwrap(), 0, "none had to be cut off");
-    for (n, client) in late.into_iter().enumerate() {
-        assert_eq!(ask_last(client, put(200 + n)).await, Left::NotSent);
+    for (n, mut client) in late.into_iter().enumerate() {
+        let sent = client.0.write_all(&put(200 + n)).await;
+        assert_eq!(sent.unwrap_err().kind(), std::io::ErrorKind::BrokenPipe);
     }
 }
 
@@ -275,9 +234,8 @@ async fn a_draining_node_says_goodbye_with_each_answer() {
         ("GET /v1/backup/_/default", 503),
         ("GET /v1/orgs", 200),
     ] {
-        let mut client = node.connect().await;
-        client.send(format!("{line} HTTP/1.1\r\nhost: o\r\ncontent-length: 0\r\n\r\n").as_bytes()).await;
-        let answer = Answer::parse(&client.rest().await);
+        let mut client = node.sent(format!("{line} HTTP/1.1\r\nhost: o\r\ncontent-length: 0\r\n\r\n").as_bytes()).await;
+        let answer = client.answer().await;
         assert_eq!((answer.status, answer.header("connection")), (status, Some("close")), "{line}");
     }
     assert!(node.resp(&[&["SET", "k", "v"]]).await.starts_with("-BUSY "));

@@ -1,13 +1,11 @@
 //! One Redis client's work holds up nobody. Node and clients share one thread here, so work that never pauses stops them all.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 use outrigger::store::replicator::{Decision, Frame, Op, Subscriber};
 use outrigger::types::{Ballot, Key, ShardId};
 use tokio::io::AsyncWriteExt;
 
-use crate::support::{Client, Node, Scripted, VALUE_BYTES_MAX, command};
+use crate::support::{Client, Node, VALUE_BYTES_MAX, command, until};
 
 const OTHER_ORG: &[&str] = &["AUTH", "other/x", "any"];
 
@@ -22,24 +20,8 @@ fn repeated<'a>(head: &[&'a str], word: &'a str, times: usize) -> Vec<&'a str> {
     [head, &vec![word; times]].concat()
 }
 
-async fn sent(node: &Node, bytes: &[u8]) -> Client {
-    let mut client = node.connect().await;
-    client.send(bytes).await;
-    client
-}
-
 fn is_unanswered(client: &Client) -> bool {
     client.0.try_read(&mut [0]).is_err()
-}
-
-async fn until_in_flight(node: &Node, count: usize) {
-    let reached = async {
-        while node.service.in_flight() != count {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    // Less than the minute after which reads end anyway.
-    tokio::time::timeout(Duration::from_secs(40), reached).await.unwrap();
 }
 
 /// What `EXEC` answers of a write and so many of these commands, and whether the write is there.
@@ -72,7 +54,7 @@ async fn a_transaction_of_too_much_work_is_stopped_and_told_its_time() {
 }
 
 async fn assert_served_during(node: &Node, work: &str) {
-    let mut busy = sent(node, format!("PING\r\n{work}CLIENT SETNAME done\r\n").as_bytes()).await;
+    let mut busy = node.sent(format!("PING\r\n{work}CLIENT SETNAME done\r\n").as_bytes()).await;
     busy.expect("+PONG\r\n").await;
     assert!(!node.resp(&[&["CLIENT", "LIST"]]).await.contains("name=done"));
     busy.0.shutdown().await.unwrap();
@@ -116,22 +98,22 @@ async fn searches_hold_up_nobody_and_end_when_their_clients_leave() {
     let mset: Vec<_> = ["MSET"].into_iter().chain(keys.iter().flat_map(|key| [key, "1"])).collect();
     assert_eq!(node.resp(&[&mset, OTHER_ORG, &["SET", "k", "1"]]).await, "+OK\r\n".repeat(3));
     let search = command(&["KEYS", &format!("*{}b", "?".repeat(500))]);
-    let searching = join_all((0..64).map(|_| sent(&node, &search))).await;
-    until_in_flight(&node, 64).await;
+    let searching = join_all((0..64).map(|_| node.sent(&search))).await;
+    until("all search", async || node.service.in_flight() == 64).await;
     assert_eq!(node.resp(&[OTHER_ORG, &["KEYS", "*"]]).await, "+OK\r\n*1\r\n$1\r\nk\r\n");
     assert_eq!(node.resp(&[&["GET", "only-the-file-knows"]]).await, "$-1\r\n");
     assert!(searching.iter().all(is_unanswered));
     drop(searching);
-    until_in_flight(&node, 0).await;
+    until("all have ended", async || node.service.in_flight() == 0).await;
     assert_eq!(node.resp(&[&["DBSIZE"]]).await, ":2000\r\n");
 }
 
 #[tokio::test]
 async fn a_script_that_writes_is_carried_out_though_its_client_has_left() {
     let node = Node::start().await;
-    let mut watcher = sent(&node, &command(&["SUBSCRIBE", "__keyspace@0__:k"])).await;
+    let mut watcher = node.sent(&command(&["SUBSCRIBE", "__keyspace@0__:k"])).await;
     watcher.expect("*3\r\n$9\r\nsubscribe\r\n$16\r\n__keyspace@0__:k\r\n:1\r\n").await;
-    drop(sent(&node, &command(&["EVAL", "for i = 1, 1e5 do end redis.call('incr', KEYS[1])", "1", "k"])).await);
+    drop(node.sent(&command(&["EVAL", "for i = 1, 1e5 do end redis.call('incr', KEYS[1])", "1", "k"])).await);
     watcher.expect("*3\r\n$7\r\nmessage\r\n").await;
 }
 
@@ -140,8 +122,8 @@ async fn a_script_that_writes_is_carried_out_though_its_client_has_left() {
 async fn endless_scripts_of_one_org_leave_room_for_those_of_another() {
     let node = Node::start().await;
     let endless = command(&["EVAL", "while true do end", "0"]);
-    let running = join_all((0..16).map(|_| sent(&node, &endless))).await;
-    until_in_flight(&node, 16).await;
+    let running = join_all((0..16).map(|_| node.sent(&endless))).await;
+    until("all run", async || node.service.in_flight() == 16).await;
     assert_eq!(node.resp(&[OTHER_ORG, &["EVAL", "return 1", "0"]]).await, "+OK\r\n:1\r\n");
     assert!(running.iter().all(is_unanswered));
 }
@@ -223,8 +205,8 @@ async fn costly_patterns_are_told_of_a_change_in_their_order() {
     let patterns: Vec<_> = (500..512).map(|n| format!("*{}b", "?".repeat(n))).rev().collect();
     let mut client = node.connect().await;
     for (pattern, count) in patterns.iter().zip(1..) {
-        client.send(&command(&["PSUBSCRIBE", pattern])).await;
-        client.expect(&format!("*3\r\n$10\r\npsubscribe\r\n${}\r\n{pattern}\r\n:{count}\r\n", pattern.len())).await;
+        let reply = format!("*3\r\n$10\r\npsubscribe\r\n${}\r\n{pattern}\r\n:{count}\r\n", pattern.len());
+        client.say(&["PSUBSCRIBE", pattern], &reply).await;
     }
     let key = "a".repeat(1_000) + "b";
     node.resp(&[&["SET", &key, "1"], &["DEL", &key]]).await;
@@ -239,8 +221,7 @@ async fn costly_patterns_are_told_of_a_change_in_their_order() {
 /// Where no replica answered, each 64 keys of a `DEL` waited for a request's time of their own.
 #[tokio::test]
 async fn a_write_of_many_keys_gives_up_where_nobody_answers() {
-    let silent = Scripted::new(Decision::Timeout, 0);
-    let node = Node::scripted(silent.clone()).await;
+    let (node, silent) = Node::scripted(Decision::Timeout, 0).await;
     assert!(node.resp(&[&repeated(&["DEL"], "k", 200)]).await.starts_with("-TIMEOUT"));
     assert!(silent.asked.lock().len() <= 64);
 }
@@ -251,7 +232,7 @@ async fn large_replies_that_nobody_reads_have_a_bound_together() {
     let node = with_value().await;
     let (large, mut unread) = (repeated(&["MGET"], "v", 1_024), Vec::new());
     for _ in 0..4 {
-        let mut client = sent(&node, &command(&large)).await;
+        let mut client = node.sent(&command(&large)).await;
         client.expect("*1024\r\n").await;
         unread.push(client);
     }
@@ -271,6 +252,5 @@ async fn large_replies_that_nobody_reads_have_a_bound_together() {
     let value = format!("${VALUE_BYTES_MAX}\r\n{}\r\n", "x".repeat(VALUE_BYTES_MAX));
     unread[0].expect(&value.repeat(1_024)).await;
     assert!(node.resp(&[&["GET", "large"]]).await.starts_with("$2097152\r\n"));
-    unread[0].send(&command(&large)).await;
-    unread[0].expect("*1024\r\n").await;
+    unread[0].say(&large, "*1024\r\n").await;
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use outrigger::api;
 use outrigger::clock::OsClock;
-use outrigger::replication::local::LocalReplicator;
 use outrigger::store::replicator::Decision;
 use outrigger::store::update::{Change, Condition, Outcome, Row, Verdict};
 use outrigger::store::{Manager, StoreConfig};
@@ -14,25 +13,14 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::support::{Answer, Client, Node, Scripted, VALUE_BYTES_MAX};
+use crate::support::{Answer, Client, Node, VALUE_BYTES_MAX, until};
 
 const LOCK: &str = "/v1/locks/acme/a/job";
 
 /// A client that has sent this request, and has read nothing.
 async fn asking(node: &Node, line: &str, body: &str) -> Client {
-    let mut client = node.connect().await;
-    client.send(format!("{line} HTTP/1.1\r\nhost: o\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).await;
-    client
-}
-
-/// Gives up before a request that waits for a minute ends by itself.
-async fn until(mut is_so: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !is_so().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(50), waiting).await.unwrap();
+    let request = format!("{line} HTTP/1.1\r\nhost: o\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    node.sent(request.as_bytes()).await
 }
 
 fn is_watched(node: &Node) -> bool {
@@ -46,42 +34,41 @@ async fn a_waiter_that_left_loses_its_place_and_one_that_only_sends_no_more_gets
     let held = node.http(&format!("POST {LOCK}?ttl=1h"), b"holder").await.json();
     let wait = format!("POST {LOCK}?ttl=1h&wait=1m");
     let gone = [asking(&node, &wait, "gone").await, asking(&node, &wait, "gone").await];
-    until(async || is_watched(&node)).await;
+    until("they wait", async || is_watched(&node)).await;
     let mut patient = asking(&node, &wait, "patient").await;
     patient.0.shutdown().await.unwrap();
     drop(gone);
-    until(async || node.resp(&[&["INFO", "clients"]]).await.contains("connected_clients:2\r")).await;
+    until("two left", async || node.piped("INFO clients").await.contains("connected_clients:2\r")).await;
     node.http(&format!("DELETE {LOCK}?token={}", held["token"].as_str().unwrap()), b"").await;
-    assert_eq!(Answer::parse(&patient.rest().await).status, 200);
+    assert_eq!(patient.answer().await.status, 200);
 }
 
 #[tokio::test]
 async fn a_lock_is_released_whose_client_left_while_it_was_agreed_on() {
     let after = Some(Row { value: "gone".into(), upd: Ballot(7) });
-    let script = Scripted::new(Decision::Accept(Outcome { verdict: Verdict::Written, before: None, after }), 0);
-    let node = Node::scripted(script.clone()).await;
+    let written = Outcome { verdict: Verdict::Written, before: None, after };
+    let (node, script) = Node::scripted(Decision::Accept(written), 0).await;
     let gone = asking(&node, &format!("POST {LOCK}"), "gone").await;
-    until(async || script.asked.lock().len() == 1).await;
+    until("taken", async || script.asked.lock().len() == 1).await;
     // Not just dropped: a process that another test starts holds a copy of it for a moment.
     gone.0.into_std().unwrap().shutdown(std::net::Shutdown::Both).unwrap();
     script.turns.add_permits(2);
-    until(async || script.asked.lock().len() == 2).await;
+    until("released", async || script.asked.lock().len() == 2).await;
     let release = script.asked.lock()[1].update.clone();
     assert_eq!((release.condition, release.change), (Condition::UpdIs(Ballot(7)), Change::Del));
 }
 
 #[tokio::test]
 async fn reads_end_when_their_client_leaves_and_writes_go_on() {
-    let script = Scripted::new(Decision::Timeout, 0);
-    let node = Node::scripted(script.clone()).await;
+    let (node, script) = Node::scripted(Decision::Timeout, 0).await;
     let gone = [
         asking(&node, "GET /v1/kv/acme/a/k?consistency=quorum&timeout=1m", "").await,
         asking(&node, "POST /v1/batch/acme/a?consistency=quorum&timeout=1m", r#"{"ops":[{"get":{"key":"k"}}]}"#).await,
         asking(&node, "PUT /v1/kv/acme/a/k?timeout=1m", "v").await,
     ];
-    until(async || script.asked.lock().len() == 3).await;
+    until("all proposed", async || script.asked.lock().len() == 3).await;
     drop(gone);
-    until(async || node.resp(&[&["INFO", "clients"]]).await.contains("connected_clients:2\r")).await;
+    until("the readers left", async || node.piped("INFO clients").await.contains("connected_clients:2\r")).await;
     assert_eq!(node.service.in_flight(), 1);
 }
 
@@ -108,8 +95,7 @@ async fn a_watcher_that_left_loses_its_place_at_once() {
 #[tokio::test]
 async fn every_client_that_waits_to_be_accepted_at_the_end_is_answered() {
     for connections_max in [api::CONNECTIONS_MAX, 8] {
-        let config = |config| api::Config { connections_max, ..config };
-        let node = Node::start_with(|m| LocalReplicator::new(m, OsClock::shared()), config).await;
+        let node = Node::configured(|config| api::Config { connections_max, ..config }).await;
         // The node has this thread, so it accepts none meanwhile.
         let connect = |_| {
             let mut client = std::os::unix::net::UnixStream::connect(node.path()).unwrap();
@@ -120,7 +106,7 @@ async fn every_client_that_waits_to_be_accepted_at_the_end_is_answered() {
         let clients: Vec<_> = (0..200).map(connect).collect();
         assert_eq!(node.server.shutdown(Duration::from_secs(60)).await, 0);
         for client in clients {
-            let answer = String::from_utf8(Client(UnixStream::from_std(client).unwrap()).rest().await).unwrap();
+            let answer = Client(UnixStream::from_std(client).unwrap()).rest_text().await;
             assert!(answer == "+PONG\r\n" || answer.starts_with("-BUSY") && answer.contains(" 8 "), "{answer}");
         }
     }
@@ -194,7 +180,7 @@ async fn large_answers_that_are_not_read_have_one_bound_and_small_ones_pass() {
     }
     assert_eq!((last_of(4).await, last_of(20).await), (json!(200), json!(503)));
     drop(silent);
-    until(async || last_of(20).await == 200).await;
+    until("room", async || last_of(20).await == 200).await;
 }
 
 /// Snapshots that were not read kept all shards open that may be, and no other org could open one.

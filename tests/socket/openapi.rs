@@ -1,7 +1,5 @@
 //! What `GET /v1/openapi.json` says of the HTTP interface.
 
-use serde_json::Value;
-
 use crate::support::Node;
 
 /// As the router has them; those under which everything is a key or a name are left out.
@@ -16,7 +14,7 @@ async fn every_request_is_described_and_what_is_described_is_there() {
     let node = Node::start().await;
     let answer = node.http("GET /v1/openapi.json", b"").await;
     assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/json")));
-    let described: Value = serde_json::from_slice(&answer.body).unwrap();
+    let described = answer.json();
     let paths = described["paths"].as_object().unwrap();
     for route in routes() {
         let is_told = paths.contains_key(&route) || ["/v1/kv", "/v1/openapi.json"].contains(&route.as_str());
@@ -25,9 +23,8 @@ async fn every_request_is_described_and_what_is_described_is_there() {
     for (path, operations) in paths {
         let asked = path.replace(['{', '}'], "");
         for method in operations.as_object().unwrap().keys().map(|method| method.to_uppercase()) {
-            let answer = node.http_owned(format!("{method} {asked}?no-such-parameter=1"), b"").await;
-            let detail = String::from_utf8_lossy(&answer.body).into_owned();
-            assert_eq!(answer.status, 400, "{method} {path}: {detail}");
+            let answer = node.http(&format!("{method} {asked}?no-such-parameter=1"), b"").await;
+            assert_eq!(answer.status, 400, "{method} {path}: {}", answer.text());
         }
     }
 }

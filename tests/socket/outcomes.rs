@@ -1,21 +1,16 @@
 //! The table of outcomes in docs/guide/promises.md: every decision of a replicator, as each dialect tells it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger::store::replicator::{Decision, Rejection};
 use outrigger::store::update::{Outcome, Row, Verdict};
 use outrigger::types::{Ballot, Value};
 
-use crate::support::{Node, Scripted, command};
+use crate::support::{Node, command, until};
 
 fn outcome(verdict: Verdict, before: Option<&'static str>, after: Option<&'static str>) -> Decision {
     let row = |value: &'static str| Row { value: Value::from(value), upd: Ballot(17) };
     Decision::Accept(Outcome { verdict, before: before.map(row), after: after.map(row) })
-}
-
-fn scripted(decision: &Decision) -> Arc<Scripted> {
-    Scripted::new(decision.clone(), 1_000)
 }
 
 #[tokio::test]
@@ -29,7 +24,7 @@ async fn every_failure_is_told_as_the_interface_says() {
         (Decision::Timeout, 504, "timeout", "unknown", None, "-TIMEOUT "),
     ];
     for (decision, status, kind, written, retry_after, reply) in rows {
-        let node = Node::scripted(scripted(&decision)).await;
+        let (node, _) = Node::scripted(decision, 1_000).await;
         for request in
             ["PUT /v1/kv/_/default/k", "DELETE /v1/kv/_/default/k", "PUT /v1/kv/_/default/k\nif-match: \"1\""]
         {
@@ -66,7 +61,7 @@ async fn every_failure_is_told_as_the_interface_says() {
 
 #[tokio::test]
 async fn an_accepted_write_is_told_with_its_version() {
-    let node = Node::scripted(scripted(&outcome(Verdict::Written, None, Some("v")))).await;
+    let (node, _) = Node::scripted(outcome(Verdict::Written, None, Some("v")), 1_000).await;
     let answer = node.http("PUT /v1/kv/_/default/k", b"v").await;
     assert_eq!((answer.status, answer.header("etag"), answer.text()), (204, Some("\"17\""), ""));
     assert_eq!(node.resp(&[&["SET", "k", "v"]]).await, "+OK\r\n");
@@ -74,14 +69,14 @@ async fn an_accepted_write_is_told_with_its_version() {
 
 #[tokio::test]
 async fn a_failed_condition_is_412_nil_or_0() {
-    let there = Node::scripted(scripted(&outcome(Verdict::ConditionFailed, Some("x"), Some("x")))).await;
+    let (there, _) = Node::scripted(outcome(Verdict::ConditionFailed, Some("x"), Some("x")), 1_000).await;
     let answer = there.http("PUT /v1/kv/_/default/k\nif-none-match: *", b"v").await;
     assert_eq!(answer.problem(), (412, "condition-failed".to_owned(), "no".to_owned()));
     assert_eq!(answer.header("etag"), Some("\"17\""));
     let replies = there.resp(&[&["SET", "k", "v", "NX"], &["SETNX", "k", "v"], &["SET", "k", "v", "NX", "GET"]]).await;
     assert_eq!(replies, "$-1\r\n:0\r\n$1\r\nx\r\n");
 
-    let absent = Node::scripted(scripted(&outcome(Verdict::ConditionFailed, None, None))).await;
+    let (absent, _) = Node::scripted(outcome(Verdict::ConditionFailed, None, None), 1_000).await;
     let answer = absent.http("DELETE /v1/kv/_/default/k\nif-match: \"3\"", b"").await;
     assert_eq!((answer.problem().0, answer.header("etag")), (412, None));
     assert_eq!(absent.resp(&[&["SET", "k", "v", "XX"]]).await, "$-1\r\n");
@@ -89,8 +84,7 @@ async fn a_failed_condition_is_412_nil_or_0() {
 
 #[tokio::test(start_paused = true)]
 async fn a_replicator_that_never_answers_is_a_timeout_of_unknown_outcome() {
-    let silent = Scripted::new(Decision::Timeout, 0);
-    let node = Node::scripted(Arc::clone(&silent)).await;
+    let (node, silent) = Node::scripted(Decision::Timeout, 0).await;
     let answer = node.http("PUT /v1/kv/_/default/k?timeout=5s", b"v").await;
     assert_eq!(answer.problem(), (504, "timeout".to_owned(), "unknown".to_owned()));
     assert_eq!(silent.asked.lock()[0].timeout, Some(Duration::from_secs(5)));
@@ -114,16 +108,12 @@ async fn while_draining_writes_are_refused_and_reads_go_on() {
 
 #[tokio::test]
 async fn a_shutdown_lets_what_is_under_way_finish() {
-    let slow = Scripted::new(outcome(Verdict::Written, None, Some("v")), 0);
-    let node = Node::scripted(Arc::clone(&slow)).await;
+    let (node, slow) = Node::scripted(outcome(Verdict::Written, None, Some("v")), 0).await;
     let (mut resp, mut http, mut idle) = (node.connect().await, node.connect().await, node.connect().await);
-    idle.send(&command(&["PING"])).await;
-    idle.expect("+PONG\r\n").await;
+    idle.say(&["PING"], "+PONG\r\n").await;
     resp.send(&command(&["SET", "k", "v"])).await;
     http.send(b"PUT /v1/kv/_/default/l HTTP/1.1\r\nhost: o\r\ncontent-length: 1\r\n\r\nv").await;
-    while slow.asked.lock().len() < 2 {
-        tokio::task::yield_now().await;
-    }
+    until("both are proposed", async || slow.asked.lock().len() >= 2).await;
     assert_eq!(node.service.in_flight(), 2);
     node.service.drain();
     let path = node.path();
@@ -139,10 +129,9 @@ async fn a_shutdown_lets_what_is_under_way_finish() {
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_closes_what_does_not_finish_by_its_deadline() {
-    let never = Scripted::new(Decision::Timeout, 0);
-    let node = Node::scripted(Arc::clone(&never)).await;
-    let mut client = node.connect().await;
-    client.send(b"PUT /v1/kv/_/default/k?timeout=60s HTTP/1.1\r\nhost: o\r\ncontent-length: 1\r\n\r\nv").await;
+    let (node, never) = Node::scripted(Decision::Timeout, 0).await;
+    let mut client =
+        node.sent(b"PUT /v1/kv/_/default/k?timeout=60s HTTP/1.1\r\nhost: o\r\ncontent-length: 1\r\n\r\nv").await;
     while never.asked.lock().is_empty() {
         tokio::task::yield_now().await;
     }

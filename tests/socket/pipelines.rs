@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use outrigger::admin;
 use outrigger::api;
-use outrigger::clock::OsClock;
-use outrigger::replication::local::LocalReplicator;
 
 use crate::support::{Answer, Node, command};
 
@@ -40,8 +38,7 @@ async fn check(node: &Node, pipeline: Vec<u8>, expected: Vec<u8>) {
 }
 
 async fn with_bounds(replies_bytes_max: usize, replies_total_bytes_max: usize) -> Node {
-    let change = move |config| api::Config { replies_bytes_max, replies_total_bytes_max, ..config };
-    Node::start_with(|manager| LocalReplicator::new(manager, OsClock::shared()), change).await
+    Node::configured(|config| api::Config { replies_bytes_max, replies_total_bytes_max, ..config }).await
 }
 
 /// A key that makes a pipeline longer than what the kernel keeps of it.
@@ -165,12 +162,8 @@ async fn pipelines_as_long_as_redis_takes_them() {
     node.resp(&[&["MSET", "small", "v", "kib", &kib]]).await;
     check(&node, command(&["GET", "small"]).repeat(200_000), b"$1\r\nv\r\n".repeat(200_000)).await;
     check(&node, command(&["GET", "kib"]).repeat(20_000), format!("$1024\r\n{kib}\r\n").repeat(20_000).into()).await;
-    check(
-        &node,
-        command(&["MGET", "kib", "kib"]).repeat(20_000),
-        format!("*2\r\n$1024\r\n{kib}\r\n$1024\r\n{kib}\r\n").repeat(20_000).into(),
-    )
-    .await;
+    let both = format!("*2\r\n$1024\r\n{kib}\r\n$1024\r\n{kib}\r\n");
+    check(&node, command(&["MGET", "kib", "kib"]).repeat(20_000), both.repeat(20_000).into()).await;
     // Writes of one key wait for one another, each for the disk.
     let each = |words: [&str; 3], name: usize| command(&[words[0], &format!("{}{}", words[1], name % 1_000), words[2]]);
     let sets: Vec<u8> = (0..200_000).flat_map(|n| each(["SET", "s", "v"], n)).collect();

@@ -6,7 +6,7 @@ use outrigger::store::feed::FEED_EVENTS_MAX;
 use outrigger::store::replicator::{Frame, Op, Subscriber};
 use outrigger::types::{Ballot, Key, ShardId};
 
-use crate::support::{Client, Node, command};
+use crate::support::{Client, Node, pipeline};
 
 /// RESP2: an array of these bulk strings and integers.
 fn message(parts: &[&str]) -> String {
@@ -21,9 +21,11 @@ fn told(kind: char, parts: &[&str]) -> String {
     format!("{kind}{}\r\n{}", parts.len(), parts.iter().map(part).collect::<String>())
 }
 
-async fn say(client: &mut Client, words: &[&str], answer: &str) {
-    client.send(&command(words)).await;
-    client.expect(answer).await;
+/// A client that has this one subscription.
+async fn subscribed(node: &Node, how: &str, name: &str) -> Client {
+    let mut client = node.connect().await;
+    client.say(&[how, name], &message(&[&how.to_lowercase(), name, ":1"])).await;
+    client
 }
 
 #[tokio::test]
@@ -32,10 +34,10 @@ async fn channels_and_patterns_tell_of_writes_and_deletions() {
     let (mut subscriber, mut writer) = (node.connect().await, node.connect().await);
     let answers =
         message(&["subscribe", "__keyspace@0__:a", ":1"]) + &message(&["subscribe", "__keyevent@0__:del", ":2"]);
-    say(&mut subscriber, &["SUBSCRIBE", "__keyspace@0__:a", "__keyevent@0__:del"], &answers).await;
+    subscriber.say(&["SUBSCRIBE", "__keyspace@0__:a", "__keyevent@0__:del"], &answers).await;
     let answer = message(&["psubscribe", "__keyspace@0__:a[bc]*", ":3"]);
-    say(&mut subscriber, &["psubscribe", "__keyspace@0__:a[bc]*"], &answer).await;
-    say(&mut subscriber, &["PSUBSCRIBE", "__key*:*"], &message(&["psubscribe", "__key*:*", ":4"])).await;
+    subscriber.say(&["psubscribe", "__keyspace@0__:a[bc]*"], &answer).await;
+    subscriber.say(&["PSUBSCRIBE", "__key*:*"], &message(&["psubscribe", "__key*:*", ":4"])).await;
     for (words, reply) in [
         (&["SET", "a", "1"][..], "+OK\r\n"),
         (&["SET", "ad", "1"], "+OK\r\n"),
@@ -45,7 +47,7 @@ async fn channels_and_patterns_tell_of_writes_and_deletions() {
         (&["DEL", "a"], ":0\r\n"),
         (&["SET", "ab", "2", "NX"], "$-1\r\n"),
     ] {
-        say(&mut writer, words, reply).await;
+        writer.say(words, reply).await;
     }
     let pattern = |pattern: &str, channel: &str, of: &str| message(&["pmessage", pattern, channel, of]);
     let channel = |channel: &str, of: &str| message(&["message", channel, of]);
@@ -67,14 +69,14 @@ async fn channels_and_patterns_tell_of_writes_and_deletions() {
     }
     // One by one, then all that are left; and what was never there.
     let answer = message(&["punsubscribe", "__key*:*", ":3"]) + &message(&["punsubscribe", "news", ":3"]);
-    say(&mut subscriber, &["PUNSUBSCRIBE", "__key*:*", "news"], &answer).await;
-    say(&mut writer, &["SET", "ad", "2"], "+OK\r\n").await;
+    subscriber.say(&["PUNSUBSCRIBE", "__key*:*", "news"], &answer).await;
+    writer.say(&["SET", "ad", "2"], "+OK\r\n").await;
     let answers =
         message(&["unsubscribe", "__keyevent@0__:del", ":2"]) + &message(&["unsubscribe", "__keyspace@0__:a", ":1"]);
-    say(&mut subscriber, &["UNSUBSCRIBE"], &answers).await;
-    say(&mut subscriber, &["UNSUBSCRIBE"], "*3\r\n$11\r\nunsubscribe\r\n$-1\r\n:1\r\n").await;
-    say(&mut subscriber, &["PUNSUBSCRIBE"], &message(&["punsubscribe", "__keyspace@0__:a[bc]*", ":0"])).await;
-    say(&mut subscriber, &["GET", "ad"], "$1\r\n2\r\n").await;
+    subscriber.say(&["UNSUBSCRIBE"], &answers).await;
+    subscriber.say(&["UNSUBSCRIBE"], "*3\r\n$11\r\nunsubscribe\r\n$-1\r\n:1\r\n").await;
+    subscriber.say(&["PUNSUBSCRIBE"], &message(&["punsubscribe", "__keyspace@0__:a[bc]*", ":0"])).await;
+    subscriber.say(&["GET", "ad"], "$1\r\n2\r\n").await;
 }
 
 #[tokio::test]
@@ -82,17 +84,7 @@ async fn resp2_takes_few_commands_between_messages() {
     let node = Node::start().await;
     let mut client = node.connect().await;
     // In one piece: the reply of a write comes before that it is subscribed, and its own write is not told.
-    let pipeline = [
-        command(&["SET", "k", "1"]),
-        command(&["SUBSCRIBE", "__keyspace@0__:k"]),
-        command(&["GET", "k"]),
-        command(&["PING"]),
-        command(&["ping", "hi"]),
-        command(&["UNSUBSCRIBE"]),
-        command(&["GET", "k"]),
-        command(&["PING"]),
-    ];
-    client.send(&pipeline.concat()).await;
+    client.send(&pipeline("SET k 1; SUBSCRIBE __keyspace@0__:k; GET k; PING; ping hi; UNSUBSCRIBE; GET k; PING")).await;
     client.expect("+OK\r\n").await;
     client.expect(&message(&["subscribe", "__keyspace@0__:k", ":1"])).await;
     let refused = "-ERR Can't execute 'get': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context\r\n";
@@ -102,65 +94,54 @@ async fn resp2_takes_few_commands_between_messages() {
     client.expect(&message(&["unsubscribe", "__keyspace@0__:k", ":0"])).await;
     client.expect("$1\r\n1\r\n+PONG\r\n").await;
     // RESET ends it too, and QUIT the connection.
-    say(&mut client, &["SUBSCRIBE", "__keyspace@0__:k"], &message(&["subscribe", "__keyspace@0__:k", ":1"])).await;
-    say(&mut client, &["RESET"], "+RESET\r\n").await;
-    say(&mut client, &["SET", "k", "2"], "+OK\r\n").await;
-    say(&mut client, &["SUBSCRIBE", "__keyspace@0__:k"], &message(&["subscribe", "__keyspace@0__:k", ":1"])).await;
-    say(&mut client, &["QUIT"], "+OK\r\n").await;
+    client.say(&["SUBSCRIBE", "__keyspace@0__:k"], &message(&["subscribe", "__keyspace@0__:k", ":1"])).await;
+    client.say(&["RESET"], "+RESET\r\n").await;
+    client.say(&["SET", "k", "2"], "+OK\r\n").await;
+    client.say(&["SUBSCRIBE", "__keyspace@0__:k"], &message(&["subscribe", "__keyspace@0__:k", ":1"])).await;
+    client.say(&["QUIT"], "+OK\r\n").await;
     assert_eq!(client.rest().await, b"");
 }
 
 #[tokio::test]
 async fn resp3_pushes_and_goes_on_with_everything_else() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    client.send(&command(&["HELLO", "3"])).await;
-    client.send(&command(&["CLIENT", "GETNAME"])).await;
-    let mut seen = Vec::new();
-    while !seen.ends_with(b"_\r\n") {
-        let mut byte = [0];
-        tokio::io::AsyncReadExt::read_exact(&mut client.0, &mut byte).await.unwrap();
-        seen.extend_from_slice(&byte);
-    }
+    let mut client = node.sent(&pipeline("HELLO 3; CLIENT GETNAME")).await;
+    client.read_to("_\r\n").await;
     let push = |parts: &[&str]| told('>', parts);
     let answer = push(&["psubscribe", "__keyspace@0__:*", ":1"]);
-    say(&mut client, &["PSUBSCRIBE", "__keyspace@0__:*"], &answer).await;
-    say(&mut client, &["GET", "k"], "_\r\n").await;
-    say(&mut client, &["PING"], "+PONG\r\n").await;
+    client.say(&["PSUBSCRIBE", "__keyspace@0__:*"], &answer).await;
+    client.say(&["GET", "k"], "_\r\n").await;
+    client.say(&["PING"], "+PONG\r\n").await;
     let mut writer = node.connect().await;
     for n in 0..3 {
-        say(&mut writer, &["SET", &format!("k{n}"), "1"], "+OK\r\n").await;
+        writer.say(&["SET", &format!("k{n}"), "1"], "+OK\r\n").await;
     }
     for n in 0..3 {
         client.expect(&push(&["pmessage", "__keyspace@0__:*", &format!("__keyspace@0__:k{n}"), "set"])).await;
     }
-    say(&mut client, &["GET", "k0"], "$1\r\n1\r\n").await;
+    client.say(&["GET", "k0"], "$1\r\n1\r\n").await;
 }
 
 #[tokio::test]
 async fn subscriptions_are_of_the_connections_shard() {
     let node = Node::start().await;
     let (mut acme, mut other) = (node.connect().await, node.connect().await);
-    say(&mut acme, &["AUTH", "acme/*", "x"], "+OK\r\n").await;
+    acme.say(&["AUTH", "acme/*", "x"], "+OK\r\n").await;
     let all = message(&["psubscribe", "__keyspace@0__:*", ":1"]);
-    say(&mut acme, &["PSUBSCRIBE", "__keyspace@0__:*"], &all).await;
-    say(&mut other, &["SET", "k", "hidden"], "+OK\r\n").await;
-    say(&mut other, &["AUTH", "acme/*", "x"], "+OK\r\n").await;
+    acme.say(&["PSUBSCRIBE", "__keyspace@0__:*"], &all).await;
+    other.say(&["SET", "k", "hidden"], "+OK\r\n").await;
+    other.say(&["AUTH", "acme/*", "x"], "+OK\r\n").await;
     // A key that names its namespace lives there, and is told to those who spell it out.
     let canonical = "__keyspace@0__:wf/mail/*";
-    say(&mut acme, &["PSUBSCRIBE", canonical], &message(&["psubscribe", canonical, ":2"])).await;
+    acme.say(&["PSUBSCRIBE", canonical], &message(&["psubscribe", canonical, ":2"])).await;
     for key in ["mine", "wf/mail/1", "wf/other/1", "last"] {
-        say(&mut other, &["SET", key, "v"], "+OK\r\n").await;
+        other.say(&["SET", key, "v"], "+OK\r\n").await;
     }
     let told = |pattern: &str, key: &str| message(&["pmessage", pattern, &format!("__keyspace@0__:{key}"), "set"]);
-    let mut messages = String::new();
     let expected = [told("__keyspace@0__:*", "mine"), told("__keyspace@0__:*", "last"), told(canonical, "wf/mail/1")];
-    let total: usize = expected.iter().map(String::len).sum();
-    while messages.len() < total {
-        let mut part = vec![0; total - messages.len()];
-        let count = tokio::io::AsyncReadExt::read(&mut acme.0, &mut part).await.unwrap();
-        messages.push_str(std::str::from_utf8(&part[..count]).unwrap());
-    }
+    let mut messages = vec![0; expected.concat().len()];
+    tokio::io::AsyncReadExt::read_exact(&mut acme.0, &mut messages).await.unwrap();
+    let messages = String::from_utf8(messages).unwrap();
     // Two shards: in order within each.
     for message in &expected {
         assert!(messages.contains(message.as_str()), "{messages} lacks {message}");
@@ -174,25 +155,20 @@ async fn too_many_channels_of_keys_are_refused() {
     let mut client = node.connect().await;
     let names: Vec<String> = (0..257).map(|n| format!("__keyspace@0__:k{n}")).collect();
     let words: Vec<&str> = std::iter::once("SUBSCRIBE").chain(names.iter().map(String::as_str)).collect();
-    say(
-        &mut client,
-        &words,
-        "-BUSY a connection may have 256 subscriptions that match keyspace notifications; use a pattern for many\r\n",
-    )
-    .await;
+    let refused =
+        "-BUSY a connection may have 256 subscriptions that match keyspace notifications; use a pattern for many\r\n";
+    client.say(&words, refused).await;
     // None of those was taken.
-    say(&mut client, &["GET", "k"], "$-1\r\n").await;
-    say(&mut client, &["SUBSCRIBE"], "-ERR wrong number of arguments for 'subscribe' command\r\n").await;
+    client.say(&["GET", "k"], "$-1\r\n").await;
+    client.say(&["SUBSCRIBE"], "-ERR wrong number of arguments for 'subscribe' command\r\n").await;
 }
 
 #[tokio::test]
 async fn a_subscriber_that_is_too_slow_is_cut_off_and_told() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
+    let mut client = subscribed(&node, "PSUBSCRIBE", "__key*").await;
     let key = "k".repeat(1000);
     let shard = ShardId::parse("_", "default").unwrap();
-    let answer = message(&["psubscribe", "__key*", ":1"]);
-    say(&mut client, &["PSUBSCRIBE", "__key*"], &answer).await;
     let mut read = Vec::with_capacity(16 << 20);
     for n in 1..=2 * i64::try_from(FEED_EVENTS_MAX).unwrap() {
         let upd = Ballot(n * 4096);
@@ -216,24 +192,20 @@ async fn a_subscriber_that_is_too_slow_is_cut_off_and_told() {
 #[tokio::test]
 async fn subscribers_end_when_the_node_does() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    let answer = message(&["subscribe", "__keyspace@0__:k", ":1"]);
-    say(&mut client, &["SUBSCRIBE", "__keyspace@0__:k"], &answer).await;
+    let mut client = subscribed(&node, "SUBSCRIBE", "__keyspace@0__:k").await;
     node.service.drain();
     let rest = tokio::time::timeout(Duration::from_secs(10), client.rest()).await.unwrap();
     assert!(rest.starts_with(b"-BUSY this node is shutting down"), "{}", String::from_utf8_lossy(&rest));
     let mut late = node.connect().await;
-    late.send(&command(&["SUBSCRIBE", "__keyspace@0__:k"])).await;
-    late.expect("-BUSY this node is shutting down").await;
+    late.say(&["SUBSCRIBE", "__keyspace@0__:k"], "-BUSY this node is shutting down").await;
 }
 
 #[tokio::test]
 async fn messages_reach_the_namespace_in_any_database_and_no_other() {
     let node = Node::start().await;
-    let (mut listener, mut sender) = (node.connect().await, node.connect().await);
-    say(&mut listener, &["SUBSCRIBE", "news"], &message(&["subscribe", "news", ":1"])).await;
-    say(&mut listener, &["PSUBSCRIBE", "n*"], &message(&["psubscribe", "n*", ":2"])).await;
-    say(&mut listener, &["SSUBSCRIBE", "news"], &message(&["ssubscribe", "news", ":1"])).await;
+    let (mut listener, mut sender) = (subscribed(&node, "SUBSCRIBE", "news").await, node.connect().await);
+    listener.say(&["PSUBSCRIBE", "n*"], &message(&["psubscribe", "n*", ":2"])).await;
+    listener.say(&["SSUBSCRIBE", "news"], &message(&["ssubscribe", "news", ":1"])).await;
     for (words, answer) in [
         (&["AUTH", "acme/other", "x"][..], "+OK\r\n"),
         (&["PUBLISH", "news", "hidden"], ":0\r\n"),
@@ -246,27 +218,26 @@ async fn messages_reach_the_namespace_in_any_database_and_no_other() {
         (&["PUBSUB", "NUMSUB", "news", "n"], &message(&["news", ":1", "n", ":0"])),
         (&["PUBSUB", "NUMPAT"], ":1\r\n"),
     ] {
-        say(&mut sender, words, answer).await;
+        sender.say(words, answer).await;
     }
     for parts in [&["smessage", "news", "a"][..], &["message", "news", "b"], &["pmessage", "n*", "news", "b"]] {
         listener.expect(&message(parts)).await;
     }
-    say(&mut listener, &["RESET"], "+RESET\r\n").await;
-    say(&mut sender, &["PUBLISH", "news", "c"], ":0\r\n").await;
+    listener.say(&["RESET"], "+RESET\r\n").await;
+    sender.say(&["PUBLISH", "news", "c"], ":0\r\n").await;
 }
 
 #[tokio::test]
 async fn transactions_and_scripts_publish_once_and_only_if_they_take_effect() {
     let node = Node::start().await;
-    let (mut listener, mut sender) = (node.connect().await, node.connect().await);
-    say(&mut listener, &["SUBSCRIBE", "c"], &message(&["subscribe", "c", ":1"])).await;
+    let (mut listener, mut sender) = (subscribed(&node, "SUBSCRIBE", "c").await, node.connect().await);
     sender.send(b"WATCH k\r\nSET k 1\r\nMULTI\r\nPUBLISH c never\r\nEXEC\r\n").await;
     sender.expect("+OK\r\n+OK\r\n+OK\r\n+QUEUED\r\n*-1\r\n").await;
     sender.send(b"MULTI\r\nPUBLISH c first\r\nINCR k\r\nEXEC\r\n").await;
     sender.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n:2\r\n").await;
     // Listing keys has a script begin anew.
     let script = "redis.call('publish', 'c', 'second') return redis.call('publish', 'c', #redis.call('keys', '*'))";
-    say(&mut sender, &["EVAL", script, "0"], ":1\r\n").await;
+    sender.say(&["EVAL", script, "0"], ":1\r\n").await;
     for text in ["first", "second", "1"] {
         listener.expect(&message(&["message", "c", text])).await;
     }
@@ -275,13 +246,12 @@ async fn transactions_and_scripts_publish_once_and_only_if_they_take_effect() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publisher_does_not_wait_for_a_subscriber_that_reads_nothing() {
     let node = Node::start().await;
-    let (mut listener, mut sender) = (node.connect().await, node.connect().await);
-    say(&mut listener, &["SUBSCRIBE", "c"], &message(&["subscribe", "c", ":1"])).await;
+    let (mut listener, mut sender) = (subscribed(&node, "SUBSCRIBE", "c").await, node.connect().await);
     let text = "x".repeat(crate::support::VALUE_BYTES_MAX);
     for _ in 0..(40 << 20) / text.len() {
-        say(&mut sender, &["PUBLISH", "c", &text], ":1\r\n").await;
+        sender.say(&["PUBLISH", "c", &text], ":1\r\n").await;
     }
-    let heard = String::from_utf8(listener.rest().await).unwrap();
+    let heard = listener.rest_text().await;
     assert!(heard.len() < 8 << 20 && heard.lines().last().unwrap().contains("came faster than they were read"));
 }
 
@@ -289,11 +259,10 @@ async fn a_publisher_does_not_wait_for_a_subscriber_that_reads_nothing() {
 #[tokio::test]
 async fn messages_that_wait_come_before_the_end_of_their_subscription() {
     let node = Node::start().await;
-    let (mut listener, mut sender) = (node.connect().await, node.connect().await);
-    say(&mut listener, &["SUBSCRIBE", "c"], &message(&["subscribe", "c", ":1"])).await;
+    let (mut listener, mut sender) = (subscribed(&node, "SUBSCRIBE", "c").await, node.connect().await);
     let text = "x".repeat(4000);
     for _ in 0..2000 {
-        say(&mut sender, &["PUBLISH", "c", &text], ":1\r\n").await;
+        sender.say(&["PUBLISH", "c", &text], ":1\r\n").await;
     }
     listener.send(b"UNSUBSCRIBE\r\n").await;
     for _ in 0..2000 {

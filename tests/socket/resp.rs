@@ -1,14 +1,13 @@
 //! The Redis dialect, byte by byte.
 
 use std::fmt::Write as _;
-use std::sync::Arc;
 
 use outrigger::store::replicator::Decision;
 use outrigger::store::update::{Outcome, Row, Verdict};
 use outrigger::types::{Ballot, ShardId, Value};
 use tokio::io::AsyncWriteExt;
 
-use crate::support::{Node, Scripted, VALUE_BYTES_MAX, command};
+use crate::support::{Dialogue, Node, VALUE_BYTES_MAX, command, pipeline};
 
 #[tokio::test]
 async fn every_command_answers_as_redis_does() {
@@ -16,7 +15,7 @@ async fn every_command_answers_as_redis_does() {
     let mut client = node.connect().await;
     let x100 = "x".repeat(100);
     let too_much = format!("-ERR unknown command 'x', with args beginning with: '{x100}' '{}' \r\n", "x".repeat(25));
-    let dialogue: &[(&[&str], &str)] = &[
+    let dialogue: &Dialogue = &[
         (&["PING"], "+PONG\r\n"),
         (&["ping", "hi"], "$2\r\nhi\r\n"),
         (&["ECHO", "hi"], "$2\r\nhi\r\n"),
@@ -121,10 +120,7 @@ async fn every_command_answers_as_redis_does() {
         (&["CLIENT", "GETNAME"], "$-1\r\n"),
         (&["QUIT"], "+OK\r\n"),
     ];
-    for (words, reply) in dialogue {
-        client.send(&command(words)).await;
-        client.expect(reply).await;
-    }
+    client.talk(dialogue).await;
     assert_eq!(client.rest().await, b"", "QUIT closes");
 }
 
@@ -164,8 +160,7 @@ async fn the_server_tells_of_itself_and_of_every_command() {
 async fn readwrite_asks_the_quorum_and_readonly_does_not() {
     let row = Row { value: Value::from("agreed"), upd: Ballot(9) };
     let outcome = Outcome { verdict: Verdict::Unchanged, before: Some(row.clone()), after: Some(row) };
-    let scripted = Scripted::new(Decision::Accept(outcome), 2);
-    let node = Node::scripted(Arc::clone(&scripted)).await;
+    let (node, scripted) = Node::scripted(Decision::Accept(outcome), 2).await;
     let got = node.resp(&[&["GET", "k"], &["READWRITE"], &["GET", "k"], &["MGET", "k"], &["READONLY"], &["GET", "k"]]);
     assert_eq!(got.await, "$-1\r\n+OK\r\n$6\r\nagreed\r\n*1\r\n$6\r\nagreed\r\n+OK\r\n$-1\r\n");
     assert_eq!(scripted.asked.lock().len(), 2);
@@ -177,7 +172,7 @@ async fn client_writes_local_takes_what_needs_no_quorum_and_refuses_the_rest() {
     let mut client = node.connect().await;
     let refusal = "-ERR a condition, and a change of the value that is there, need a quorum: leave consistency=local out, \
         or write a whole value without a condition\r\n";
-    let dialogue: &[(&[&str], &str)] = &[
+    let dialogue: &Dialogue = &[
         (&["CLIENT", "WRITES", "some"], "-ERR CLIENT WRITES: want LOCAL or QUORUM\r\n"),
         (&["CLIENT", "WRITES"], "-ERR wrong number of arguments for 'client|writes' command\r\n"),
         (&["client", "writes", "local"], "+OK\r\n"),
@@ -197,10 +192,7 @@ async fn client_writes_local_takes_what_needs_no_quorum_and_refuses_the_rest() {
         (&["RESET"], "+RESET\r\n"),
         (&["INCR", "n"], ":2\r\n"),
     ];
-    for (words, reply) in dialogue {
-        client.send(&command(words)).await;
-        client.expect(reply).await;
-    }
+    client.talk(dialogue).await;
 }
 
 #[tokio::test]
@@ -211,17 +203,9 @@ async fn resp3_has_its_own_words() {
             "{map}$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n7.2.0\r\n$5\r\nproto\r\n:{version}\r\n$2\r\nid\r\n:{id}\r\n$4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n"
         )
     };
-    let got = node
-        .resp(&[
-            &["HELLO"],
-            &["HELLO", "3", "AUTH", "acme/pay", "secret", "SETNAME", "x"],
-            &["GET", "none"],
-            &["CONFIG", "GET", "save"],
-            &["CLIENT", "GETNAME"],
-            &["HELLO", "2"],
-            &["GET", "none"],
-        ])
-        .await;
+    let commands =
+        "HELLO; HELLO 3 AUTH acme/pay secret SETNAME x; GET none; CONFIG GET save; CLIENT GETNAME; HELLO 2; GET none";
+    let got = node.piped(commands).await;
     let expected = [
         hello("2", "*14\r\n", 1),
         hello("3", "%7\r\n", 1),
@@ -235,34 +219,17 @@ async fn resp3_has_its_own_words() {
 #[tokio::test]
 async fn the_user_and_the_key_pick_the_shard() {
     let node = Node::start().await;
-    let got = node
-        .resp(&[
-            &["AUTH", "acme/*", "x"],
-            &["SET", "plain", "1"],
-            &["SET", "wf/other/id/run", "2"],
-            &["GET", "wf/other/id/run"],
-            &["DBSIZE"],
-            &["KEYS", "wf/other/*"],
-            &["MGET", "plain", "wf/other/id/run"],
-            &["SET", "wf/../x", "3"],
-            &["AUTH", "acme/pay", "x"],
-            &["SET", "wf/other/1", "4"],
-            &["SET", "wf/../x", "5"],
-            &["DBSIZE"],
-            &["AUTH", "acme", "x"],
-            &["AUTH", "a/../b", "x"],
-        ])
-        .await;
+    let org = "AUTH acme/* x; SET plain 1; SET wf/other/id/run 2; GET wf/other/id/run; DBSIZE; KEYS wf/other/*; \
+        MGET plain wf/other/id/run; SET wf/../x 3";
+    let shard = "AUTH acme/pay x; SET wf/other/1 4; SET wf/../x 5; DBSIZE";
+    let got = node.piped(&format!("{org}; {shard}; AUTH acme x; AUTH a/../b x")).await;
     let expected = "+OK\r\n+OK\r\n+OK\r\n$1\r\n2\r\n:1\r\n*1\r\n$15\r\nwf/other/id/run\r\n*2\r\n$1\r\n1\r\n$1\r\n2\r\n";
     assert!(got.starts_with(expected), "{got}");
     assert_eq!(got.matches("-ERR ").count(), 3, "{got}");
     assert!(got.contains("\r\n+OK\r\n+OK\r\n+OK\r\n:2\r\n-ERR "), "a shard's own keys may have any name: {got}");
-    let read = |org, namespace, key| {
-        let node = &node;
-        async move {
-            let shard = node.manager.get(&ShardId::parse(org, namespace).unwrap()).await.unwrap();
-            shard.get(key).await.unwrap().map(|row| String::from_utf8(row.value.as_bytes().to_vec()).unwrap())
-        }
+    let read = async |org, namespace, key| {
+        let row = node.shard(org, namespace).await.get(key).await.unwrap();
+        row.map(|row| String::from_utf8(row.value.as_bytes().to_vec()).unwrap())
     };
     assert_eq!(read("acme", "default", "plain").await.as_deref(), Some("1"));
     assert_eq!(read("acme", "pay", "wf/other/1").await.as_deref(), Some("4"));
@@ -274,17 +241,8 @@ async fn the_user_and_the_key_pick_the_shard() {
 #[tokio::test]
 async fn after_a_failed_login_nothing_is_carried_out() {
     let node = Node::start().await;
-    for login in [&["AUTH", "acme", "x"] as &[&str], &["HELLO", "3", "AUTH", "a/../b", "x"]] {
-        let got = node
-            .resp(&[
-                login,
-                &["SET", "k", "v"],
-                &["HELLO", "2"],
-                &["GET", "k"],
-                &["AUTH", "acme/pay", "x"],
-                &["GET", "k"],
-            ])
-            .await;
+    for login in ["AUTH acme x", "HELLO 3 AUTH a/../b x"] {
+        let got = node.piped(&format!("{login}; SET k v; HELLO 2; GET k; AUTH acme/pay x; GET k")).await;
         assert_eq!(got.matches("-NOAUTH ").count(), 2, "{got}");
         assert!(got.ends_with("+OK\r\n$-1\r\n"), "{got}");
         assert_eq!(node.resp(&[&["DBSIZE"]]).await, ":0\r\n");
@@ -294,8 +252,7 @@ async fn after_a_failed_login_nothing_is_carried_out() {
 #[tokio::test]
 async fn reading_what_was_never_written_creates_no_file() {
     let node = Node::start().await;
-    let got =
-        node.resp(&[&["AUTH", "acme/pay", "x"], &["GET", "k"], &["MGET", "k"], &["DBSIZE"], &["KEYS", "*"]]).await;
+    let got = node.piped("AUTH acme/pay x; GET k; MGET k; DBSIZE; KEYS *").await;
     assert_eq!(got, "+OK\r\n$-1\r\n*1\r\n$-1\r\n:0\r\n*0\r\n");
     assert_eq!(node.http("GET /v1/kv/acme/pay/k", b"").await.status, 404);
     assert_eq!(node.http("GET /v1/kv/acme/pay", b"").await.text(), r#"{"items":[],"next":null}"#);
@@ -310,9 +267,7 @@ async fn a_pipeline_is_answered_in_order_and_sees_its_own_writes() {
     for n in 0..2_000_u32 {
         let key = format!("k{}", n % 7);
         let value = n.to_string();
-        sent.extend(command(&["SET", &key, &value]));
-        sent.extend(command(&["GET", &key]));
-        sent.extend(command(&["INCR", "count"]));
+        sent.extend(pipeline(&format!("SET {key} {value}; GET {key}; INCR count")));
         write!(expected, "+OK\r\n${}\r\n{value}\r\n:{}\r\n", value.len(), n + 1).unwrap();
         if n % 500 == 0 {
             sent.extend(command(&["MGET", &key, "none"]));
@@ -337,12 +292,8 @@ async fn a_pipeline_is_answered_in_order_and_sees_its_own_writes() {
 async fn different_keys_wait_together_and_the_same_key_waits_in_turn() {
     let row = Row { value: Value::from("1"), upd: Ballot(9) };
     let outcome = Outcome { verdict: Verdict::Written, before: None, after: Some(row) };
-    let slow = Scripted::new(Decision::Accept(outcome), 0);
-    let node = Node::scripted(Arc::clone(&slow)).await;
-    let mut client = node.connect().await;
-    for words in [&["INCR", "a"][..], &["INCR", "b"], &["PING"], &["INCR", "b"], &["INCR", "c"]] {
-        client.send(&command(words)).await;
-    }
+    let (node, slow) = Node::scripted(Decision::Accept(outcome), 0).await;
+    let mut client = node.sent(&pipeline("INCR a; INCR b; PING; INCR b; INCR c")).await;
     while slow.asked.lock().len() < 2 {
         tokio::task::yield_now().await;
     }
@@ -360,9 +311,8 @@ async fn different_keys_wait_together_and_the_same_key_waits_in_turn() {
 #[tokio::test]
 async fn a_scan_visits_every_key_once_whatever_the_count() {
     let node = Node::start().await;
-    let pairs: Vec<String> = (0..25).flat_map(|n| [format!("key{n:02}"), n.to_string()]).collect();
-    let mset: Vec<&str> = std::iter::once("MSET").chain(pairs.iter().map(String::as_str)).collect();
-    assert_eq!(node.resp(&[&mset]).await, "+OK\r\n");
+    let pairs: String = (0..25).map(|n| format!(" key{n:02} {n}")).collect();
+    assert_eq!(node.piped(&format!("MSET{pairs}")).await, "+OK\r\n");
     let (mut cursor, mut seen, mut rounds) = ("0".to_owned(), Vec::new(), 0);
     loop {
         // Each page over a connection of its own, as pools do.
@@ -408,11 +358,9 @@ async fn inline_commands_are_commands() {
             }
             tokio::task::yield_now().await;
         }
-        let _ = client.0.shutdown().await;
-        assert_eq!(String::from_utf8(client.rest().await).unwrap(), expected, "{sent}");
+        assert_eq!(client.finish().await, expected, "{sent}");
     }
-    let mut client = node.connect().await;
-    client.send(format!("ping {}", "x".repeat(64 * 1024)).as_bytes()).await;
+    let mut client = node.sent(format!("ping {}", "x".repeat(64 * 1024)).as_bytes()).await;
     assert_eq!(client.rest().await, b"-ERR Protocol error: too big inline request\r\n");
 }
 
@@ -421,9 +369,8 @@ async fn inline_commands_are_commands() {
 async fn a_request_of_http_ends_a_connection_that_speaks_resp() {
     let node = Node::start().await;
     for request in ["POST /\r\n", "GET / HTTP/1.1\r\nHost: x\r\n", "*1\r\n$4\r\npost\r\n"] {
-        let mut client = node.connect().await;
-        client.send(format!("PING\r\n{request}SET k v\r\n").as_bytes()).await;
-        let got = String::from_utf8(client.rest().await).unwrap();
+        let mut client = node.sent(format!("PING\r\n{request}SET k v\r\n").as_bytes()).await;
+        let got = client.rest_text().await;
         assert!(got.starts_with("+PONG\r\n") && got.contains("-ERR this is a request of HTTP"), "{got}");
     }
     let posted = node.http("POST /", b"SET k v\r\n").await;
@@ -448,9 +395,8 @@ async fn malformed_bytes_end_the_connection_with_a_word() {
         (b"*1\r\n$-5\r\n", "-ERR Protocol error: invalid bulk length\r\n"),
         (b"*1\r\n*1\r\n", "-ERR Protocol error: expected '$', got '*'\r\n"),
     ] {
-        let mut client = node.connect().await;
-        client.send(bytes).await;
-        assert_eq!(String::from_utf8(client.rest().await).unwrap(), error);
+        let mut client = node.sent(bytes).await;
+        assert_eq!(client.rest_text().await, error);
     }
 }
 
@@ -459,16 +405,12 @@ async fn what_is_too_large_is_refused_and_the_connection_goes_on() {
     let node = Node::start().await;
     let mut client = node.connect().await;
     let largest = "x".repeat(VALUE_BYTES_MAX);
-    client.send(&command(&["SET", "k", &largest])).await;
-    client.expect("+OK\r\n").await;
-    client.send(&command(&["APPEND", "k", "y"])).await;
-    client.expect(&format!("-ERR the value would exceed value_size_max = {VALUE_BYTES_MAX} bytes\r\n")).await;
-    client.send(&command(&["SET", "k", &"x".repeat(VALUE_BYTES_MAX * 5)])).await;
-    client.expect("-ERR an argument exceeds value_size_max").await;
+    client.say(&["SET", "k", &largest], "+OK\r\n").await;
+    let too_large = format!("-ERR the value would exceed value_size_max = {VALUE_BYTES_MAX} bytes\r\n");
+    client.say(&["APPEND", "k", "y"], &too_large).await;
+    client.say(&["SET", "k", &"x".repeat(VALUE_BYTES_MAX * 5)], "-ERR an argument exceeds value_size_max").await;
     client.send(&command(&["PING"])).await;
-    let mut rest = client;
-    rest.0.shutdown().await.unwrap();
-    let rest = String::from_utf8(rest.rest().await).unwrap();
+    let rest = client.finish().await;
     assert!(rest.ends_with("\r\n+PONG\r\n"), "{rest}");
     assert!(node.resp(&[&["SET", &"k".repeat(2_000), "v"]]).await.starts_with("-ERR the key has 2000 bytes"));
 }
@@ -476,9 +418,8 @@ async fn what_is_too_large_is_refused_and_the_connection_goes_on() {
 #[tokio::test(start_paused = true)]
 async fn half_a_command_is_not_waited_for_for_ever() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    client.send(b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$1").await;
-    let got = String::from_utf8(client.rest().await).unwrap();
+    let mut client = node.sent(b"*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$1").await;
+    let got = client.rest_text().await;
     assert_eq!(got, "+PONG\r\n-ERR the rest of the command did not arrive in time\r\n");
 }
 

@@ -3,16 +3,7 @@
 use outrigger::store::transaction::TRANSACTION_KEYS_MAX;
 
 use crate::access::{READER, Tenants};
-use crate::support::{Node, command};
-
-async fn answers(dialogue: &[(&[&str], &str)]) {
-    let node = Node::start().await;
-    let mut client = node.connect().await;
-    for (words, answer) in dialogue {
-        client.send(&command(words)).await;
-        client.expect(answer).await;
-    }
-}
+use crate::support::{Node, answers};
 
 /// What scripts without keys return.
 async fn returned(scripts: &[(&str, &str)]) {

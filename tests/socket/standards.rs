@@ -7,8 +7,7 @@ async fn told(node: &Node, request: &str) -> String {
     let mut client = node.connect().await;
     // The node may have heard enough before all is sent.
     let _ = tokio::io::AsyncWriteExt::write_all(&mut client.0, request.replace('\n', "\r\n").as_bytes()).await;
-    let _ = tokio::io::AsyncWriteExt::shutdown(&mut client.0).await;
-    String::from_utf8(client.rest().await).unwrap()
+    client.finish().await
 }
 
 /// A request, its status, and headers of the answer: with a value, `-` where there must be none, `+` for any. In all of them
@@ -159,9 +158,8 @@ async fn a_malformed_line_is_told_as_such_after_other_requests() {
 async fn nobody_is_told_to_send_what_is_too_large() {
     let node = Node::start().await;
     for (length, expected) in [(VALUE_BYTES_MAX + 1, "HTTP/1.1 413 "), (5, "HTTP/1.1 100 Continue\r\n\r\n")] {
-        let mut client = node.connect().await;
         let head = "PUT /v1/kv/_/default/k HTTP/1.1\r\nhost: o\r\nexpect: 100-continue\r\n";
-        client.send(format!("{head}content-length: {length}\r\n\r\n").as_bytes()).await;
+        let mut client = node.sent(format!("{head}content-length: {length}\r\n\r\n").as_bytes()).await;
         client.expect(expected).await;
         if length == 5 {
             client.send(b"value").await;

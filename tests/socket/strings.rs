@@ -1,21 +1,11 @@
 //! Commands about parts of values, over the Redis protocol.
 
-use std::sync::Arc;
-
+use futures_util::future::join_all;
 use outrigger::store::replicator::Decision;
 use outrigger::store::update::{Change, Condition, Outcome, Row, Verdict};
 use outrigger::types::{Ballot, Value};
 
-use crate::support::{Node, Scripted, VALUE_BYTES_MAX, command};
-
-async fn answers(dialogue: &[(&[&str], &str)]) {
-    let node = Node::start().await;
-    let mut client = node.connect().await;
-    for (words, reply) in dialogue {
-        client.send(&command(words)).await;
-        client.expect(reply).await;
-    }
-}
+use crate::support::{Node, VALUE_BYTES_MAX, answers, command, pipeline};
 
 /// Answers as redis-server 7.0 gives them, here and below.
 #[tokio::test]
@@ -214,8 +204,7 @@ async fn every_key_may_be_the_random_one() {
     let node = Node::start().await;
     let mut client = node.connect().await;
     for n in 0..40 {
-        client.send(&command(&["SET", &format!("k{n:02}"), "v"])).await;
-        client.expect("+OK\r\n").await;
+        client.say(&["SET", &format!("k{n:02}"), "v"], "+OK\r\n").await;
     }
     let mut missing: Vec<String> = (0..40).map(|n| format!("$3\r\nk{n:02}\r\n")).collect();
     // Each is missed by one draw with a chance of 39/40 or so.
@@ -263,24 +252,17 @@ async fn a_local_write_is_no_change_of_what_is_there() {
 async fn every_change_counts_once_however_many_make_them() {
     const CLIENTS: usize = 40;
     const CHANGES: usize = 25;
-    let node = Arc::new(Node::start().await);
-    let client = |n: usize| {
-        let node = Arc::clone(&node);
-        async move {
-            let mut client = node.connect().await;
-            for change in 0..CHANGES {
-                client.send(&command(&["SETBIT", "bits", &(n * CHANGES + change).to_string(), "1"])).await;
-                client.send(&command(&["INCRBYFLOAT", "sum", "0.5"])).await;
-            }
-            tokio::io::AsyncWriteExt::shutdown(&mut client.0).await.unwrap();
-            let got = String::from_utf8(client.rest().await).unwrap();
-            assert_eq!((got.matches(":0").count(), got.matches('$').count()), (CHANGES, CHANGES), "{got}");
+    let node = Node::start().await;
+    let client = async |n: usize| {
+        let mut client = node.connect().await;
+        for change in 0..CHANGES {
+            client.send(&command(&["SETBIT", "bits", &(n * CHANGES + change).to_string(), "1"])).await;
+            client.send(&command(&["INCRBYFLOAT", "sum", "0.5"])).await;
         }
+        let got = client.finish().await;
+        assert_eq!((got.matches(":0").count(), got.matches('$').count()), (CHANGES, CHANGES), "{got}");
     };
-    let clients: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(client(n))).collect();
-    for client in clients {
-        client.await.unwrap();
-    }
+    join_all((0..CLIENTS).map(&client)).await;
     let got = node.resp(&[&["BITCOUNT", "bits"], &["GET", "sum"]]).await;
     assert_eq!(got, format!(":{}\r\n$3\r\n{}\r\n", CLIENTS * CHANGES, CLIENTS * CHANGES / 2));
 }
@@ -293,8 +275,7 @@ fn decided(verdict: Verdict, before: Option<Row>) -> Decision {
 #[tokio::test]
 async fn a_change_that_always_comes_too_late_is_given_up() {
     let row = Row { value: Value::from("1.5"), upd: Ballot(9) };
-    let scripted = Scripted::new(decided(Verdict::ConditionFailed, Some(row)), 1_000_000);
-    let node = Node::scripted(Arc::clone(&scripted)).await;
+    let (node, scripted) = Node::scripted(decided(Verdict::ConditionFailed, Some(row)), 1_000_000).await;
     let got = node.resp(&[&["INCRBYFLOAT", "k", "1"]]).await;
     assert_eq!(got, "-BUSY others change this key all the time; nothing was written, try again\r\n");
     let asked = scripted.asked.lock();
@@ -306,8 +287,7 @@ async fn a_change_that_always_comes_too_late_is_given_up() {
 /// A write that was not answered may have been made. A second one would count twice, so there is none.
 #[tokio::test]
 async fn a_change_without_an_answer_is_not_made_again() {
-    let scripted = Scripted::new(Decision::Timeout, 1_000_000);
-    let node = Node::scripted(Arc::clone(&scripted)).await;
+    let (node, scripted) = Node::scripted(Decision::Timeout, 1_000_000).await;
     let got = node.resp(&[&["INCRBYFLOAT", "k", "1"]]).await;
     assert!(got.starts_with("-TIMEOUT no answer in time: the outcome is unknown"), "{got}");
     assert_eq!(scripted.asked.lock().len(), 1);
@@ -317,8 +297,7 @@ async fn a_change_without_an_answer_is_not_made_again() {
 #[tokio::test]
 async fn what_this_node_knows_is_no_answer_by_itself() {
     let row = Row { value: Value::from("abc"), upd: Ballot(9) };
-    let scripted = Scripted::new(decided(Verdict::Unchanged, Some(row)), 1_000_000);
-    let node = Node::scripted(Arc::clone(&scripted)).await;
+    let (node, _) = Node::scripted(decided(Verdict::Unchanged, Some(row)), 1_000_000).await;
     assert_eq!(node.resp(&[&["SETRANGE", "k", "0", ""]]).await, ":3\r\n");
     assert_eq!(node.resp(&[&["INCRBYFLOAT", "k", "1"]]).await, "-ERR value is not a valid float\r\n");
 }
@@ -327,13 +306,7 @@ async fn what_this_node_knows_is_no_answer_by_itself() {
 #[tokio::test]
 async fn the_dump_of_the_largest_value_is_restored() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    client
-        .send(
-            &[command(&["SET", "a", &"x".repeat(VALUE_BYTES_MAX)]), command(&["DUMP", "a"]), command(&["QUIT"])]
-                .concat(),
-        )
-        .await;
+    let mut client = node.sent(&pipeline(&format!("SET a {}; DUMP a; QUIT", "x".repeat(VALUE_BYTES_MAX)))).await;
     client.expect(&format!("+OK\r\n${}\r\n", VALUE_BYTES_MAX + 16)).await;
     let rest = client.rest().await;
     let mut client = node.connect().await;
@@ -341,8 +314,7 @@ async fn the_dump_of_the_largest_value_is_restored() {
     // The dump of a collection may be longer, so this one is refused only once its type is known.
     let no_value = "-ERR the value has 65553 bytes, more than value_size_max = 65536\r\n";
     for (name, more, answer) in [("RESTORE", 17, no_value), ("SETEX", 1, &too_long), ("restore", 16, "+OK\r\n")] {
-        client.send(&command(&[name.as_bytes(), b"b", b"0", &rest[..VALUE_BYTES_MAX + more]])).await;
-        client.expect(answer).await;
+        client.say(&[name.as_bytes(), b"b", b"0", &rest[..VALUE_BYTES_MAX + more]], answer).await;
     }
     assert_eq!(node.resp(&[&["STRLEN", "b"]]).await, format!(":{VALUE_BYTES_MAX}\r\n"));
 }
@@ -388,7 +360,7 @@ async fn a_key_may_have_no_bytes() {
 #[tokio::test]
 async fn a_user_name_asks_for_quorum_reads() {
     let row = Row { value: Value::from("new"), upd: Ballot(9) };
-    let node = Node::scripted(Scripted::new(decided(Verdict::Unchanged, Some(row)), 100)).await;
+    let (node, _) = Node::scripted(decided(Verdict::Unchanged, Some(row)), 100).await;
     assert_eq!(node.typed("AUTH a/b p; GET k").await, "+OK $-1");
     for login in ["AUTH a/b", "AUTH a%2Fb", "AUTH a/*", "AUTH default", "HELLO 2 AUTH a/b"] {
         let got = node.typed(&format!("{login}~quorum p; SELECT 1; GET k; RESET; GET k")).await;

@@ -11,7 +11,7 @@ use outrigger::cluster::status::{Govern, Observe};
 use outrigger::replication::local::LocalReplicator;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
 use outrigger::store::transaction::{Transacted, Transaction};
-use outrigger::store::{Manager, StoreConfig};
+use outrigger::store::{Manager, Shard, StoreConfig};
 use outrigger::types::ShardId;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -30,12 +30,6 @@ pub(crate) struct Scripted {
     pub(crate) turns: Semaphore,
     /// What it was asked, in order.
     pub(crate) asked: Mutex<Vec<Proposal>>,
-}
-
-impl Scripted {
-    pub(crate) fn new(decision: Decision, turns: usize) -> Arc<Self> {
-        Arc::new(Self { decision, turns: Semaphore::new(turns), asked: Mutex::default() })
-    }
 }
 
 #[async_trait]
@@ -59,7 +53,8 @@ impl Replicator for Scripted {
     async fn close(&self) {}
 }
 
-fn local(manager: &Arc<Manager>) -> Arc<dyn ReplicatorObject> {
+/// Agreement of a node with itself.
+pub(crate) fn local(manager: &Arc<Manager>) -> Arc<dyn Replicator> {
     LocalReplicator::new(manager, OsClock::shared())
 }
 
@@ -75,12 +70,18 @@ pub(crate) struct Node {
 impl Node {
     /// A node that agrees with itself.
     pub(crate) async fn start() -> Self {
-        Self::start_with(local, |config| config).await
+        Self::configured(|config| config).await
     }
 
-    /// A node that decides by script.
-    pub(crate) async fn scripted(replicator: Arc<Scripted>) -> Self {
-        Self::start_with(|_| replicator, |config| config).await
+    /// A node that agrees with itself, with other settings of its socket.
+    pub(crate) async fn configured(change: impl FnOnce(api::Config) -> api::Config) -> Self {
+        Self::start_as(local, change, api::INPUT_BYTES_MAX, None).await
+    }
+
+    /// A node that decides so each time, and may do that so often until it is given more turns.
+    pub(crate) async fn scripted(decision: Decision, turns: usize) -> (Self, Arc<Scripted>) {
+        let scripted = Arc::new(Scripted { decision, turns: Semaphore::new(turns), asked: Mutex::default() });
+        (Self::replicated(|_| scripted.clone()).await, scripted)
     }
 
     /// A node that agrees with itself, and has this one change its cluster.
@@ -93,15 +94,12 @@ impl Node {
         Self::start_as(local, |config| config, input_bytes_max, None).await
     }
 
-    pub(crate) async fn start_with(
-        replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn ReplicatorObject>,
-        change: impl FnOnce(api::Config) -> api::Config,
-    ) -> Self {
-        Self::start_as(replicator, change, api::INPUT_BYTES_MAX, None).await
+    pub(crate) async fn replicated(replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>) -> Self {
+        Self::start_as(replicator, |config| config, api::INPUT_BYTES_MAX, None).await
     }
 
     async fn start_as(
-        replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn ReplicatorObject>,
+        replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>,
         change: impl FnOnce(api::Config) -> api::Config,
         input_bytes_max: usize,
         govern: Option<Arc<dyn Govern>>,
@@ -109,8 +107,7 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let store = StoreConfig { value_bytes_max: VALUE_BYTES_MAX, ..StoreConfig::at(dir.path().join("data")) };
         let manager = Manager::with_config(store, OsClock::shared()).unwrap();
-        let replicator = replicator(&manager);
-        manager.with_replicator(replicator.into_replicator());
+        manager.with_replicator(replicator(&manager));
         let told = Arc::new(Told::default());
         let config = ServiceConfig {
             key_bytes_max: 1024,
@@ -134,26 +131,29 @@ impl Node {
         Client(UnixStream::connect(self.path()).await.unwrap())
     }
 
+    /// A client that has sent this, and has read nothing.
+    pub(crate) async fn sent(&self, bytes: &[u8]) -> Client {
+        let mut client = self.connect().await;
+        client.send(bytes).await;
+        client
+    }
+
+    pub(crate) async fn shard(&self, org: &str, namespace: &str) -> Arc<Shard> {
+        self.manager.get(&ShardId::parse(org, namespace).unwrap()).await.unwrap()
+    }
+
     /// Sends one HTTP request on a connection of its own.
     pub(crate) async fn http(&self, head: &str, body: &[u8]) -> Answer {
-        let mut client = self.connect().await;
         let length = if body.is_empty() { String::new() } else { format!("content-length: {}\r\n", body.len()) };
         let (line, headers) = head.split_once('\n').unwrap_or((head, ""));
         let headers: String = headers.lines().map(|header| format!("{}\r\n", header.trim())).collect();
         let head = format!("{line} HTTP/1.1\r\nhost: o\r\nconnection: close\r\n{headers}{length}\r\n");
-        client.send(&[head.as_bytes(), body].concat()).await;
-        Answer::parse(&client.rest().await)
-    }
-
-    /// The same, for a head made on the way.
-    pub(crate) async fn http_owned(&self, head: String, body: &[u8]) -> Answer {
-        self.http(&head, body).await
+        self.sent(&[head.as_bytes(), body].concat()).await.answer().await
     }
 
     /// Sends inline commands, parted by `; `, and returns all replies with blanks for their line ends.
     pub(crate) async fn typed(&self, commands: &str) -> String {
-        let mut client = self.connect().await;
-        client.send(format!("{}\r\n", commands.replace("; ", "\r\n")).as_bytes()).await;
+        let mut client = self.sent(format!("{}\r\n", commands.replace("; ", "\r\n")).as_bytes()).await;
         client.0.shutdown().await.unwrap();
         client.rest().await.escape_ascii().to_string().replace("\\r\\n", " ").trim_end().to_owned()
     }
@@ -164,21 +164,37 @@ impl Node {
         for words in commands {
             client.send(&command(words)).await;
         }
-        // A node that has refused the connection may be gone already.
-        let _ = client.0.shutdown().await;
-        String::from_utf8(client.rest().await).unwrap()
+        client.finish().await
+    }
+
+    /// The same, for commands as [`pipeline`] takes them.
+    pub(crate) async fn piped(&self, commands: &str) -> String {
+        self.sent(&pipeline(commands)).await.finish().await
     }
 }
 
-/// Lets a test hand over any replicator.
-pub(crate) trait ReplicatorObject {
-    fn into_replicator(self: Arc<Self>) -> Arc<dyn Replicator>;
+/// Looks again and again until it is so. Gives up well before the minute after which a request that waits ends by itself.
+pub(crate) async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !is_so().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    assert!(tokio::time::timeout(Duration::from_secs(40), waiting).await.is_ok(), "never came true: {what}");
 }
 
-impl<T: Replicator> ReplicatorObject for T {
-    fn into_replicator(self: Arc<Self>) -> Arc<dyn Replicator> {
-        self
-    }
+/// Commands, each as its words and with its reply.
+pub(crate) type Dialogue<'a> = [(&'a [&'a str], &'a str)];
+
+/// Has this dialogue with a new node.
+pub(crate) async fn answers(dialogue: &Dialogue<'_>) {
+    let node = Node::start().await;
+    node.connect().await.talk(dialogue).await;
+}
+
+/// RESP commands as bytes, of a text in which `; ` parts commands and a blank their words.
+pub(crate) fn pipeline(commands: &str) -> Vec<u8> {
+    commands.split("; ").flat_map(|words| command(&words.split(' ').collect::<Vec<_>>())).collect()
 }
 
 /// A RESP command as bytes.
@@ -218,11 +234,52 @@ impl Client {
         assert_eq!(String::from_utf8_lossy(&got[..read]), expected);
     }
 
+    pub(crate) async fn say(&mut self, words: &[impl AsRef<[u8]>], reply: &str) {
+        self.send(&command(words)).await;
+        self.expect(reply).await;
+    }
+
+    pub(crate) async fn talk(&mut self, dialogue: &Dialogue<'_>) {
+        for (words, reply) in dialogue {
+            self.say(words, reply).await;
+        }
+    }
+
+    /// Reads up to `end`, and no byte more.
+    pub(crate) async fn read_to(&mut self, end: &str) -> String {
+        let mut read = Vec::new();
+        let reading = async {
+            while !read.ends_with(end.as_bytes()) {
+                read.push(self.0.read_u8().await.unwrap());
+            }
+        };
+        let in_time = tokio::time::timeout(ANSWER_WITHIN, reading).await.is_ok();
+        let read = String::from_utf8(read).unwrap();
+        assert!(in_time, "{read:?} and never {end:?}");
+        read
+    }
+
     /// Everything until the node closes the connection.
     pub(crate) async fn rest(&mut self) -> Vec<u8> {
         let mut rest = Vec::new();
         self.0.read_to_end(&mut rest).await.unwrap();
         rest
+    }
+
+    pub(crate) async fn rest_text(&mut self) -> String {
+        String::from_utf8(self.rest().await).unwrap()
+    }
+
+    /// The rest, as an answer of HTTP.
+    pub(crate) async fn answer(&mut self) -> Answer {
+        Answer::parse(&self.rest().await)
+    }
+
+    /// Says that nothing more is sent, and reads the rest.
+    pub(crate) async fn finish(&mut self) -> String {
+        // A node that has refused the connection may be gone already.
+        let _ = self.0.shutdown().await;
+        self.rest_text().await
     }
 }
 
@@ -247,8 +304,8 @@ impl Answer {
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        let header = |line: &'_ str| line.split_once(": ").map(|(n, _)| n.eq_ignore_ascii_case(name));
-        self.head.lines().find(|line| header(line) == Some(true))?.split_once(": ").map(|(_, value)| value)
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(": "));
+        headers.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value)
     }
 
     pub(crate) fn text(&self) -> &str {

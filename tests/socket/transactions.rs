@@ -1,28 +1,15 @@
 //! `MULTI` and `EXEC`, and commands that write several keys at once.
 
-use std::sync::Arc;
-
+use futures_util::future::join_all;
 use outrigger::store::replicator::{Decision, Rejection};
-use outrigger::types::ShardId;
 
-use crate::support::{Client, Node, Scripted, VALUE_BYTES_MAX, command};
-
-async fn say(client: &mut Client, words: &[&str], answer: &str) {
-    client.send(&command(words)).await;
-    client.expect(answer).await;
-}
-
-async fn dialogue(client: &mut Client, dialogue: &[(&[&str], &str)]) {
-    for (words, answer) in dialogue {
-        say(client, words, answer).await;
-    }
-}
+use crate::support::{Dialogue, Node, VALUE_BYTES_MAX, command, pipeline};
 
 #[tokio::test]
 async fn what_waits_for_exec_is_carried_out_with_it() {
     let node = Node::start().await;
     let (mut client, mut other) = (node.connect().await, node.connect().await);
-    let before: &[(&[&str], &str)] = &[
+    let before: &Dialogue = &[
         (&["SET", "stock", "7"], "+OK\r\n"),
         (&["MULTI"], "+OK\r\n"),
         (&["DECR", "stock"], "+QUEUED\r\n"),
@@ -34,18 +21,14 @@ async fn what_waits_for_exec_is_carried_out_with_it() {
         (&["PING"], "+QUEUED\r\n"),
         (&["DEL", "stock", "none"], "+QUEUED\r\n"),
     ];
-    dialogue(&mut client, before).await;
-    say(&mut other, &["MGET", "stock", "order"], "*2\r\n$1\r\n7\r\n$-1\r\n").await;
+    client.talk(before).await;
+    other.say(&["MGET", "stock", "order"], "*2\r\n$1\r\n7\r\n$-1\r\n").await;
     let answers = "*8\r\n:6\r\n+OK\r\n:100\r\n-ERR value is not an integer or out of range\r\n:2\r\n\
         *3\r\n$1\r\n6\r\n$2\r\n12\r\n$-1\r\n+PONG\r\n:1\r\n";
-    say(&mut client, &["EXEC"], answers).await;
-    say(&mut other, &["MGET", "stock", "order"], "*2\r\n$-1\r\n$2\r\n12\r\n").await;
-    say(&mut other, &["TTL", "order"], ":100\r\n").await;
-    dialogue(
-        &mut client,
-        &[(&["MULTI"], "+OK\r\n"), (&["EXEC"], "*0\r\n"), (&["EXEC"], "-ERR EXEC without MULTI\r\n")],
-    )
-    .await;
+    client.say(&["EXEC"], answers).await;
+    other.say(&["MGET", "stock", "order"], "*2\r\n$-1\r\n$2\r\n12\r\n").await;
+    other.say(&["TTL", "order"], ":100\r\n").await;
+    client.talk(&[(&["MULTI"], "+OK\r\n"), (&["EXEC"], "*0\r\n"), (&["EXEC"], "-ERR EXEC without MULTI\r\n")]).await;
 }
 
 #[tokio::test]
@@ -65,42 +48,32 @@ async fn what_cannot_be_part_of_it_takes_all_along() {
         &["SET", "a", &large],
     ];
     for words in wrong {
-        dialogue(&mut client, &[(&["MULTI"], "+OK\r\n"), (&["SET", "a", "1"], "+QUEUED\r\n")]).await;
-        client
-            .send(&[command(words), command(&["SET", "a", "2"]), command(&["EXEC"]), command(&["PING"])].concat())
-            .await;
-        let mut got = String::new();
-        while !got.ends_with("+PONG\r\n") {
-            let mut byte = [0];
-            tokio::io::AsyncReadExt::read_exact(&mut client.0, &mut byte).await.unwrap();
-            got.push(char::from(byte[0]));
-        }
+        client.talk(&[(&["MULTI"], "+OK\r\n"), (&["SET", "a", "1"], "+QUEUED\r\n")]).await;
+        client.send(&[command(words), pipeline("SET a 2; EXEC; PING")].concat()).await;
+        let got = client.read_to("+PONG\r\n").await;
         let (error, rest) = got.split_once("\r\n").unwrap();
         assert!(error.starts_with("-ERR "), "{words:?}: {error}");
         assert_eq!(rest, format!("+QUEUED\r\n{aborted}+PONG\r\n"), "{words:?}");
     }
-    dialogue(
-        &mut client,
-        &[
-            (&["MULTI"], "+OK\r\n"),
-            (&["MULTI"], "-ERR MULTI calls can not be nested\r\n"),
-            (&["WATCH", "a"], "-ERR WATCH inside MULTI is not allowed\r\n"),
-            (&["GET", "a"], "+QUEUED\r\n"),
-            (&["EXEC"], "*1\r\n$-1\r\n"),
-            (&["MULTI"], "+OK\r\n"),
-            (&["SET", "a", "1"], "+QUEUED\r\n"),
-            (&["DISCARD"], "+OK\r\n"),
-            (&["DISCARD"], "-ERR DISCARD without MULTI\r\n"),
-            (&["MULTI"], "+OK\r\n"),
-            (&["SET", "a", "1"], "+QUEUED\r\n"),
-            (&["RESET"], "+RESET\r\n"),
-            (&["GET", "a"], "$-1\r\n"),
-            (&["MULTI"], "+OK\r\n"),
-            (&["SET", "a", "1"], "+QUEUED\r\n"),
-            (&["QUIT"], "+OK\r\n"),
-        ],
-    )
-    .await;
+    let ended: &Dialogue = &[
+        (&["MULTI"], "+OK\r\n"),
+        (&["MULTI"], "-ERR MULTI calls can not be nested\r\n"),
+        (&["WATCH", "a"], "-ERR WATCH inside MULTI is not allowed\r\n"),
+        (&["GET", "a"], "+QUEUED\r\n"),
+        (&["EXEC"], "*1\r\n$-1\r\n"),
+        (&["MULTI"], "+OK\r\n"),
+        (&["SET", "a", "1"], "+QUEUED\r\n"),
+        (&["DISCARD"], "+OK\r\n"),
+        (&["DISCARD"], "-ERR DISCARD without MULTI\r\n"),
+        (&["MULTI"], "+OK\r\n"),
+        (&["SET", "a", "1"], "+QUEUED\r\n"),
+        (&["RESET"], "+RESET\r\n"),
+        (&["GET", "a"], "$-1\r\n"),
+        (&["MULTI"], "+OK\r\n"),
+        (&["SET", "a", "1"], "+QUEUED\r\n"),
+        (&["QUIT"], "+OK\r\n"),
+    ];
+    client.talk(ended).await;
     assert_eq!(client.rest().await, b"");
     assert_eq!(node.resp(&[&["DBSIZE"]]).await, ":0\r\n");
 }
@@ -121,18 +94,16 @@ async fn a_watched_key_that_changes_ends_it() {
         (&["WATCH", "none", "none"], &[], true),
     ];
     for (watch, changes, is_done) in cases {
-        dialogue(&mut client, &[set, (watch, "+OK\r\n"), (&["MULTI"], "+OK\r\n"), (&["INCR", "n"], "+QUEUED\r\n")])
-            .await;
-        dialogue(&mut other, changes).await;
-        client.send(&command(&["EXEC"])).await;
-        client.expect(if *is_done { "*1\r\n:" } else { "*-1\r\n" }).await;
+        client.talk(&[set, (watch, "+OK\r\n"), (&["MULTI"], "+OK\r\n"), (&["INCR", "n"], "+QUEUED\r\n")]).await;
+        other.talk(changes).await;
+        client.say(&["EXEC"], if *is_done { "*1\r\n:" } else { "*-1\r\n" }).await;
         if *is_done {
             client.expect("1\r\n").await;
-            say(&mut other, &["DEL", "n"], ":1\r\n").await;
+            other.say(&["DEL", "n"], ":1\r\n").await;
         }
     }
     // What the connection itself writes counts, too; and a transaction ends all watching.
-    let ended: &[(&[&str], &str)] = &[
+    let ended: &Dialogue = &[
         (&["WATCH", "a"], "+OK\r\n"),
         set,
         (&["MULTI"], "+OK\r\n"),
@@ -147,7 +118,7 @@ async fn a_watched_key_that_changes_ends_it() {
         (&["EXEC"], "*1\r\n$1\r\n1\r\n"),
         (&["HELLO", "3"], "%7\r\n"),
     ];
-    dialogue(&mut client, ended).await;
+    client.talk(ended).await;
     assert_eq!(node.resp(&[&["GET", "n"]]).await, "$-1\r\n");
 }
 
@@ -155,7 +126,7 @@ async fn a_watched_key_that_changes_ends_it() {
 async fn commands_of_several_keys_write_all_or_nothing() {
     let node = Node::start().await;
     let mut client = node.connect().await;
-    let lines: &[(&[&str], &str)] = &[
+    let lines: &Dialogue = &[
         (&["MSETNX", "a", "1", "b", "2"], ":1\r\n"),
         (&["MSETNX", "b", "3", "c", "4"], ":0\r\n"),
         (&["MSETNX", "b"], "-ERR wrong number of arguments for 'msetnx' command\r\n"),
@@ -178,12 +149,12 @@ async fn commands_of_several_keys_write_all_or_nothing() {
         (&["COPY", "a", "b", "DB", "16"], "-ERR DB index is out of range\r\n"),
         (&["COPY", "a", "b", "x"], "-ERR syntax error\r\n"),
     ];
-    dialogue(&mut client, lines).await;
+    client.talk(lines).await;
     // More than a transaction has are set one by one.
     let pairs: Vec<String> = (0..32_770).map(|n| format!("k{}", n / 2)).collect();
     let words: Vec<&str> = std::iter::once("MSET").chain(pairs.iter().map(String::as_str)).collect();
-    say(&mut client, &words, "+OK\r\n").await;
-    say(&mut client, &["DBSIZE"], ":16387\r\n").await;
+    client.say(&words, "+OK\r\n").await;
+    client.say(&["DBSIZE"], ":16387\r\n").await;
 }
 
 #[tokio::test]
@@ -191,7 +162,7 @@ async fn all_of_it_is_in_one_shard_and_agreed_on() {
     let node = Node::start().await;
     let refused = "-ERR the keys are of several namespaces; what happens at once can only be in one of them\r\n";
     let mut client = node.connect().await;
-    let lines: &[(&[&str], &str)] = &[
+    let lines: &Dialogue = &[
         (&["AUTH", "acme/*", "x"], "+OK\r\n"),
         (&["MULTI"], "+OK\r\n"),
         (&["SET", "wf/a/1", "1"], "+QUEUED\r\n"),
@@ -209,16 +180,16 @@ async fn all_of_it_is_in_one_shard_and_agreed_on() {
         (&["SET", "wf/a/1", "2"], "+QUEUED\r\n"),
         (&["EXEC"], "-ERR a condition, and a change of the value that is there, need a quorum"),
     ];
-    dialogue(&mut client, lines).await;
-    let shard = node.manager.get(&ShardId::parse("acme", "a").unwrap()).await.unwrap();
+    client.talk(lines).await;
+    let shard = node.shard("acme", "a").await;
     assert_eq!(shard.get("wf/a/1").await.unwrap().unwrap().value.as_bytes(), b"1");
 }
 
 /// Whether a key has changed cannot be told without knowing how it was.
 #[tokio::test]
 async fn a_watch_that_failed_ends_the_transaction_that_was_sent_behind_it() {
-    let scripted = Scripted::new(Decision::Reject(Rejection::NoQuorum("nobody is there".to_owned())), 1_000);
-    let node = Node::scripted(Arc::clone(&scripted)).await;
+    let (node, scripted) =
+        Node::scripted(Decision::Reject(Rejection::NoQuorum("nobody is there".to_owned())), 1_000).await;
     let got = node.resp(&[&["READWRITE"], &["WATCH", "a"], &["MULTI"], &["SET", "a", "1"], &["EXEC"]]).await;
     let failed = "-NOQUORUM nobody is there\r\n";
     assert_eq!(got, format!("+OK\r\n{failed}+OK\r\n+QUEUED\r\n{failed}"));
@@ -230,35 +201,25 @@ async fn a_watch_that_failed_ends_the_transaction_that_was_sent_behind_it() {
 async fn nobody_sees_half_a_transfer() {
     const CLIENTS: usize = 8;
     const TRANSFERS: usize = 30;
-    let node = Arc::new(Node::start().await);
+    let node = Node::start().await;
     node.resp(&[&["MSET", "a", "1000", "b", "1000", "c", "1000"]]).await;
-    let client = |n: usize| {
-        let node = Arc::clone(&node);
-        async move {
-            let mut client = node.connect().await;
-            for transfer in 0..TRANSFERS {
-                let (from, to) = [("a", "b"), ("b", "c"), ("c", "a"), ("b", "a")][(n + transfer) % 4];
-                if n.is_multiple_of(2) {
-                    for words in [&["MULTI"] as &[&str], &["DECR", from], &["INCR", to], &["EXEC"]] {
-                        client.send(&command(words)).await;
-                    }
-                } else {
-                    let script = "redis.call('decr', KEYS[1]) return redis.call('incr', KEYS[2])";
-                    client.send(&command(&["EVAL", script, "2", from, to])).await;
-                }
-                let sum =
-                    "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('get', key) end return sum";
-                client.send(&command(&["EVAL_RO", sum, "3", "a", "b", "c"])).await;
+    let client = async |n: usize| {
+        let mut client = node.connect().await;
+        for transfer in 0..TRANSFERS {
+            let (from, to) = [("a", "b"), ("b", "c"), ("c", "a"), ("b", "a")][(n + transfer) % 4];
+            if n.is_multiple_of(2) {
+                client.send(&pipeline(&format!("MULTI; DECR {from}; INCR {to}; EXEC"))).await;
+            } else {
+                let script = "redis.call('decr', KEYS[1]) return redis.call('incr', KEYS[2])";
+                client.send(&command(&["EVAL", script, "2", from, to])).await;
             }
-            tokio::io::AsyncWriteExt::shutdown(&mut client.0).await.unwrap();
-            let got = String::from_utf8(client.rest().await).unwrap();
-            assert_eq!(got.matches("\r\n:3000\r\n").count(), TRANSFERS, "{got}");
+            let sum = "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('get', key) end return sum";
+            client.send(&command(&["EVAL_RO", sum, "3", "a", "b", "c"])).await;
         }
+        let got = client.finish().await;
+        assert_eq!(got.matches("\r\n:3000\r\n").count(), TRANSFERS, "{got}");
     };
-    let clients: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(client(n))).collect();
-    for client in clients {
-        client.await.unwrap();
-    }
+    join_all((0..CLIENTS).map(&client)).await;
 }
 
 /// A command and `count` different keys, each `times` times.
@@ -274,16 +235,16 @@ async fn a_watch_of_too_many_keys_ends_only_a_transaction_that_was_sent_with_it(
     let mut client = node.connect().await;
     let refused =
         "-ERR at most 16384 keys can be watched at once: watch fewer, or one key that every writer changes\r\n";
-    let transaction = [command(&["MULTI"]), command(&["INCR", "n"]), command(&["EXEC"])].concat();
-    say(&mut client, &["PING"], "+PONG\r\n").await;
+    let transaction = pipeline("MULTI; INCR n; EXEC");
+    client.say(&["PING"], "+PONG\r\n").await;
     client.send(&[with_keys("WATCH", 16_385, 1), transaction.clone()].concat()).await;
     client.expect(&format!("{refused}+OK\r\n+QUEUED\r\n{refused}")).await;
     // None of its keys is watched, and those from before still are.
     for (changed, answer) in [("k0", "*1\r\n:1"), ("before", "*-1")] {
-        say(&mut client, &["WATCH", "before"], "+OK\r\n").await;
+        client.say(&["WATCH", "before"], "+OK\r\n").await;
         client.send(&with_keys("WATCH", 16_384, 1)).await;
         client.expect(refused).await;
-        say(&mut client, &["SET", changed, "1"], "+OK\r\n").await;
+        client.say(&["SET", changed, "1"], "+OK\r\n").await;
         client.send(&transaction).await;
         client.expect(&format!("+OK\r\n+QUEUED\r\n{answer}\r\n")).await;
     }
@@ -295,10 +256,8 @@ async fn a_watch_of_too_many_keys_ends_only_a_transaction_that_was_sent_with_it(
 #[tokio::test]
 async fn a_transaction_of_too_many_keys_is_told_the_way_out() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    client
-        .send(&[command(&["MULTI"]), with_keys("MSET", 16_385, 2), command(&["EXEC"]), command(&["QUIT"])].concat())
-        .await;
+    let mut client =
+        node.sent(&[command(&["MULTI"]), with_keys("MSET", 16_385, 2), pipeline("EXEC; QUIT")].concat()).await;
     client.expect("+OK\r\n+QUEUED\r\n-ERR a transaction has at most 16384 keys; this one has 16385. ").await;
-    assert!(String::from_utf8(client.rest().await).unwrap().contains("pipeline(transaction=False)"));
+    assert!(client.rest_text().await.contains("pipeline(transaction=False)"));
 }

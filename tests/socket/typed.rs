@@ -6,16 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use outrigger::client::{BatchOp, Change, Client};
-use outrigger::clock::OsClock;
 use outrigger::cluster::protocol::ProtocolLevel;
-use outrigger::replication::local::LocalReplicator;
-use outrigger::store::Manager;
 use outrigger::store::replicator::{Decision, Proposal, Rejection, Replicator, Subscriber};
 use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::Kind;
 use tokio::sync::Barrier;
 
-use crate::support::{Node, ReplicatorObject, Scripted, VALUE_BYTES_MAX};
+use crate::support::{Node, VALUE_BYTES_MAX, local};
 
 const WRONG: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value";
 const HASH: &str = r#"{"name":"ada","photo":{"base64":"/w=="}}"#;
@@ -93,11 +90,8 @@ async fn what_is_no_collection_is_not_written_as_one() {
         ("?type=hash&consistency=local", HASH, 400),
         ("\nOutrigger-Type: list", &large, 413),
     ] {
-        assert_eq!(
-            node.http(&format!("PUT /v1/kv/_/default/k{how}"), body.as_bytes()).await.problem().0,
-            status,
-            "{how}"
-        );
+        let answer = node.http(&format!("PUT /v1/kv/_/default/k{how}"), body.as_bytes()).await;
+        assert_eq!(answer.problem().0, status, "{how}");
     }
     assert_eq!(node.typed("EXISTS k").await, ":0");
 }
@@ -105,8 +99,7 @@ async fn what_is_no_collection_is_not_written_as_one() {
 #[tokio::test]
 async fn edits_that_wait_for_a_key_share_a_record() {
     let written = Outcome { verdict: Verdict::Written, before: None, after: None };
-    let scripted = Scripted::new(Decision::Accept(written), 1_000);
-    let node = Node::scripted(Arc::clone(&scripted)).await;
+    let (node, scripted) = Node::scripted(Decision::Accept(written), 1_000).await;
     assert_eq!(node.typed(&["SETRANGE k 0 a"; 100].join("; ")).await, [":1"; 100].join(" "));
     // One, unless the machine stands still in the middle of it.
     assert!(scripted.asked.lock().len() < 10);
@@ -158,7 +151,7 @@ impl Replicator for HeldBack {
 
 #[tokio::test]
 async fn no_collection_is_proposed_beside_an_older_member() {
-    let node = Node::start_with(|_| Arc::new(HeldBack), |config| config).await;
+    let node = Node::replicated(|_| Arc::new(HeldBack)).await;
     let put = r#"[{"put":{"key":"k","type":"set","text":"[\"a\"]"}}]"#;
     for (head, body) in [
         ("PUT /v1/kv/_/default/k?type=hash", HASH.to_owned()),
@@ -181,10 +174,10 @@ async fn no_collection_is_proposed_beside_an_older_member() {
 
 /// Agreement whose first round takes long, both to reach the replicas and to come back.
 struct SlowFirstRound {
-    local: Arc<LocalReplicator>,
+    local: Arc<dyn Replicator>,
     has_begun: AtomicBool,
     /// The round and the test meet here when it stops, and when it goes on.
-    stop: Barrier,
+    stop: Arc<Barrier>,
 }
 
 #[async_trait]
@@ -210,13 +203,10 @@ impl Replicator for SlowFirstRound {
 /// A `SADD` joined a round whose replicas had answered before the member was removed. It found the member there, and wrote nothing.
 #[tokio::test]
 async fn an_edit_is_not_answered_from_what_the_replicas_told_before_it_came() {
-    let mut made = None;
-    let replicator = |store: &Arc<Manager>| -> Arc<dyn ReplicatorObject> {
-        let local = LocalReplicator::new(store, OsClock::shared());
-        made.insert(Arc::new(SlowFirstRound { local, has_begun: false.into(), stop: Barrier::new(2) })).clone()
-    };
-    let node = Node::start_with(replicator, |config| config).await;
-    let (stop, mut early, mut late) = (&made.unwrap().stop, node.connect().await, node.connect().await);
+    let stop = Arc::new(Barrier::new(2));
+    let slow = |local| SlowFirstRound { local, has_begun: false.into(), stop: stop.clone() };
+    let node = Node::replicated(|store| Arc::new(slow(local(store)))).await;
+    let (mut early, mut late) = (node.connect().await, node.connect().await);
     early.send(b"SREM s other\r\n").await;
     stop.wait().await;
     assert_eq!(node.http("PUT /v1/kv/_/default/s?type=set", br#"["m"]"#).await.status, 204);

@@ -34,8 +34,7 @@ struct Watcher {
 
 impl Watcher {
     async fn start(node: &Node, path: &str, headers: &str) -> Self {
-        let mut client = node.connect().await;
-        client.send(format!("GET /v1/watch/{path} HTTP/1.0\r\n{headers}\r\n").as_bytes()).await;
+        let client = node.sent(format!("GET /v1/watch/{path} HTTP/1.0\r\n{headers}\r\n").as_bytes()).await;
         let mut watcher = Self { client, unread: String::new() };
         let head = watcher.until("\r\n\r\n").await.expect("a head");
         assert!(head.starts_with("HTTP/1.0 200") && head.contains("text/event-stream"), "{head}");
@@ -93,11 +92,11 @@ impl Watcher {
 }
 
 async fn put(node: &Node, key: &str, value: &str) {
-    assert_eq!(node.http_owned(format!("PUT /v1/kv/_/default/{key}"), value.as_bytes()).await.status, 204);
+    assert_eq!(node.http(&format!("PUT /v1/kv/_/default/{key}"), value.as_bytes()).await.status, 204);
 }
 
 async fn del(node: &Node, key: &str) {
-    assert_eq!(node.http_owned(format!("DELETE /v1/kv/_/default/{key}"), b"").await.status, 204);
+    assert_eq!(node.http(&format!("DELETE /v1/kv/_/default/{key}"), b"").await.status, 204);
 }
 
 fn frame(key: &str, op: Op, upd: i64, ballot: i64) -> Frame {
@@ -406,8 +405,7 @@ async fn the_client_tells_why_it_ended_and_goes_on() {
 #[tokio::test]
 async fn a_head_alone_watches_nothing() {
     let node = Node::start().await;
-    let mut client = node.connect().await;
-    client.send(b"HEAD /v1/watch/_/default HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n").await;
+    let mut client = node.sent(b"HEAD /v1/watch/_/default HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n").await;
     let rest = tokio::time::timeout(PATIENCE, client.rest()).await.unwrap();
     assert_eq!(Answer::parse(&rest).status, 200);
 }
