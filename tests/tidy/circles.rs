@@ -87,6 +87,12 @@ fn module(source: &Source) -> (Vec<&str>, Module<'_>) {
     (place, Module { file: &source.path, imports, paths })
 }
 
+/// Every path that a source imports or names in its code.
+pub(super) fn paths(source: &Source) -> Vec<Vec<&str>> {
+    let (_, Module { imports, paths, .. }) = module(source);
+    imports.into_iter().map(|import| import.path).chain(paths).collect()
+}
+
 /// The module in which the item is that `path` means within `from`; none for what is not of this crate, and for modules
 /// themselves: what is used of them is seen where it is used.
 fn home<'a>(modules: &Modules<'a>, from: &[&'a str], path: &[&'a str], depth: usize) -> Option<Vec<&'a str>> {

@@ -109,7 +109,8 @@ impl Source {
     }
 }
 
-fn files_below(folder: &Path, found: &mut Vec<PathBuf>) {
+fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -117,11 +118,18 @@ fn files_below(folder: &Path, found: &mut Vec<PathBuf>) {
             continue;
         }
         if path.is_dir() {
-            files_below(&path, found);
+            found.extend(files_below(&path));
         } else if path.is_file() {
             found.push(path);
         }
     }
+    found
+}
+
+/// The files with this extension below these folders of the repository.
+fn files(folders: &[&str], extension: &str) -> Vec<PathBuf> {
+    let all = folders.iter().flat_map(|folder| files_below(&root().join(folder)));
+    all.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
 }
 
 fn relative(path: &Path) -> String {
@@ -130,14 +138,9 @@ fn relative(path: &Path) -> String {
 
 /// Every source file of the program itself: files of tests are apart.
 fn sources() -> Vec<Source> {
-    let mut paths = Vec::new();
-    ["client/src", "src"].iter().for_each(|folder| files_below(&root().join(folder), &mut paths));
-    let is_source = |path: &&PathBuf| {
-        let name = relative(path);
-        name.ends_with(".rs") && !name.ends_with("/tests.rs") && !name.contains("/tests/")
-    };
+    let is_source = |path: &&PathBuf| !path.ends_with("tests.rs") && !relative(path).contains("/tests/");
     let read = |path: &PathBuf| Source { path: relative(path), code: code_of(&fs::read_to_string(path).unwrap()) };
-    paths.iter().filter(is_source).map(read).collect()
+    files(&["client/src", "src"], "rs").iter().filter(is_source).map(read).collect()
 }
 
 /// The code of a file: comments and texts blanked, line by line, and everything from its inline tests on cut off.
@@ -213,43 +216,6 @@ fn words(code: &str) -> impl Iterator<Item = &str> {
     code.split(|c: char| !is_word(c)).filter(|word| !word.is_empty())
 }
 
-/// The rooms that `code` names by paths that begin with `prefix`, as in `crate::store` and `crate::{clock, store::x}`.
-fn rooms_after<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
-    let mut rooms = Vec::new();
-    for (at, _) in code.match_indices(prefix) {
-        if code[..at].ends_with(|c: char| is_word(c) || c == ':') {
-            continue;
-        }
-        let after = code[at + prefix.len()..].trim_start();
-        match after.strip_prefix('{') {
-            Some(group) => rooms.extend(heads(group)),
-            None => rooms.extend(words(after).next()),
-        }
-    }
-    rooms
-}
-
-/// The first word of every part of a group of imports, whose `{` is already read.
-fn heads(group: &str) -> Vec<&str> {
-    let (mut depth, mut start, mut parts) = (0_usize, 0, Vec::new());
-    for (at, c) in group.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth == 0 => {
-                parts.push(&group[start..at]);
-                break;
-            }
-            '}' => depth -= 1,
-            ',' if depth == 0 => {
-                parts.push(&group[start..at]);
-                start = at + 1;
-            }
-            _ => {}
-        }
-    }
-    parts.into_iter().filter_map(|part| words(part).next()).collect()
-}
-
 fn storey(room: &str) -> Option<usize> {
     STOREYS.iter().position(|rooms| rooms.contains(&room))
 }
@@ -258,13 +224,13 @@ fn storey(room: &str) -> Option<usize> {
 fn upward(source: &Source) -> Vec<String> {
     let room = source.room();
     let own = storey(room).unwrap_or_else(|| panic!("{}: no storey; give {room} its place in tests/tidy", source.path));
-    let to_root = "super::".repeat(source.depth());
-    let mut named = rooms_after(&source.code, "crate::");
-    named.extend(rooms_after(&source.code, &to_root));
     // The program names the library's rooms through the library.
-    named.extend(rooms_after(&source.code, "outrigger::"));
+    let roots = [vec!["crate"], vec!["super"; source.depth()], vec!["outrigger"]];
+    let paths = circles::paths(source);
+    let named =
+        paths.iter().filter_map(|path| roots.iter().find_map(|root| path.strip_prefix(&root[..])?.first().copied()));
     let is_wrong = |other: &&str| *other != room && storey(other).is_some_and(|theirs| theirs <= own);
-    let wrong: BTreeSet<&str> = named.into_iter().filter(is_wrong).collect();
+    let wrong: BTreeSet<&str> = named.filter(is_wrong).collect();
     wrong.into_iter().map(|other| format!("{} imports {other}", source.path)).collect()
 }
 
@@ -300,10 +266,8 @@ fn files_stay_small() {
 
 #[test]
 fn a_folder_has_its_face_inside() {
-    let mut paths = Vec::new();
-    ["client", "src", "tests"].iter().for_each(|folder| files_below(&root().join(folder), &mut paths));
-    paths
-        .retain(|path| path.extension().is_some_and(|extension| extension == "rs") && path.with_extension("").is_dir());
+    let mut paths = files(&["client", "src", "tests"], "rs");
+    paths.retain(|path| path.with_extension("").is_dir());
     assert!(paths.is_empty(), "these belong into their folders, as mod.rs: {paths:#?}");
 }
 
@@ -378,11 +342,8 @@ fn every_rule_that_the_code_names_is_in_the_protocol() {
     let protocol = fs::read_to_string(root().join("docs/protocol.md")).unwrap();
     let heading = |line: &str| Some(number(line.strip_prefix("### Rule ")?)?.0);
     let written: BTreeSet<u32> = protocol.lines().filter_map(heading).collect();
-    let mut paths = Vec::new();
-    files_below(&root().join("src"), &mut paths);
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
     let mut missing = Vec::new();
-    for path in paths {
+    for path in files(&["src"], "rs") {
         let named = rules_named(&fs::read_to_string(&path).unwrap());
         missing.extend(named.difference(&written).map(|rule| format!("rule {rule}, in {}", relative(&path))));
     }
@@ -392,13 +353,8 @@ fn every_rule_that_the_code_names_is_in_the_protocol() {
 /// What is wrong with a mutant of the program (`tests/sim/mutants`): each hunk of its patch must still find its place.
 fn unfit(patch: &str, read: impl Fn(&str) -> Option<String>) -> Option<String> {
     let mut lines = patch.lines().peekable();
-    let mut said = 0;
-    while lines
-        .next_if(|line| !line.starts_with("--- "))
-        .inspect(|line| said += usize::from(!line.is_empty()))
-        .is_some()
-    {}
-    if said == 0 {
+    let preamble = std::iter::from_fn(|| lines.next_if(|line| !line.starts_with("--- ")));
+    if preamble.collect::<String>().is_empty() {
         return Some("does not say what it does and what it breaks".to_owned());
     }
     let (mut file, mut hunks) = (None, 0);
@@ -426,11 +382,8 @@ fn unfit(patch: &str, read: impl Fn(&str) -> Option<String>) -> Option<String> {
 
 #[test]
 fn every_mutant_still_applies() {
-    let folder = root().join("tests/sim/mutants");
-    let mut paths = Vec::new();
-    files_below(&folder, &mut paths);
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "patch"));
-    assert!(!paths.is_empty(), "{} is empty", folder.display());
+    let paths = files(&["tests/sim/mutants"], "patch");
+    assert!(!paths.is_empty(), "tests/sim/mutants is empty");
     let read = |path: &str| fs::read_to_string(root().join(path)).ok();
     let wrong = |path: &PathBuf| {
         let why = unfit(&fs::read_to_string(path).unwrap(), read)?;
@@ -444,10 +397,8 @@ fn every_mutant_still_applies() {
 fn no_file_knows_the_machine_it_was_written_on() {
     // Put together here, so that this file holds none of them.
     let machine: Vec<String> = ["work", "root", "home"].iter().map(|folder| format!("/{folder}/")).collect();
-    let mut paths = Vec::new();
-    files_below(&root(), &mut paths);
     let mut wrong = Vec::new();
-    for path in paths {
+    for path in files_below(&root()) {
         // What is not text is not ours.
         let Ok(text) = fs::read_to_string(&path) else { continue };
         for (number, line) in text.lines().enumerate() {
