@@ -76,8 +76,8 @@ async fn metric(node: &Node, name: &str) -> f64 {
     page.lines().filter_map(value).sum()
 }
 
-/// Ready, and both others found to hold the same.
-async fn level(node: &mut Node, began: Instant) -> (Duration, Duration) {
+/// Waits until a node is ready and has found both others to hold the same, and tells what that took.
+async fn tell(what: &str, node: &mut Node, began: Instant) {
     node.ready().await;
     let ready = began.elapsed();
     let client = client(node);
@@ -85,10 +85,7 @@ async fn level(node: &mut Node, began: Instant) -> (Duration, Duration) {
         client.cluster().await.is_ok_and(|status| status.nodes.iter().all(|node| node.me || node.in_step))
     })
     .await;
-    (ready, began.elapsed())
-}
-
-async fn tell(what: &str, node: &Node, (ready, level): (Duration, Duration)) {
+    let level = began.elapsed();
     let looks = metric(node, "outrigger_comparison_seconds_count").await;
     let seconds = metric(node, "outrigger_comparison_seconds_sum").await;
     let bytes = metric(node, "outrigger_compared_bytes_total").await;
@@ -132,22 +129,19 @@ async fn main() {
     let began = Instant::now();
     cluster.nodes.iter_mut().for_each(Node::start);
     for n in 0..3 {
-        let took = level(&mut cluster.nodes[n], began).await;
-        tell(&format!("node {n}, nothing missed"), &cluster.nodes[n], took).await;
+        tell(&format!("node {n}, nothing missed"), &mut cluster.nodes[n], began).await;
     }
 
     cluster.nodes[2].terminate();
     client(&cluster.nodes[0]).put(&key(1), "one").await.unwrap();
     let began = Instant::now();
     cluster.nodes[2].start();
-    let took = level(&mut cluster.nodes[2], began).await;
-    tell("one row missed", &cluster.nodes[2], took).await;
+    tell("one row missed", &mut cluster.nodes[2], began).await;
 
     cluster.nodes[2].kill();
     let began = Instant::now();
     cluster.nodes[2].start();
-    let took = level(&mut cluster.nodes[2], began).await;
-    tell("nothing missed, killed", &cluster.nodes[2], took).await;
+    tell("nothing missed, killed", &mut cluster.nodes[2], began).await;
 
     cluster.nodes[2].terminate();
     let began = Instant::now();
@@ -157,8 +151,7 @@ async fn main() {
     cluster.nodes[2].start();
     let stop = Arc::new(AtomicBool::new(false));
     let serving = tokio::spawn(serve(client(&cluster.nodes[2]), client(&cluster.nodes[0]), stop.clone()));
-    let took = level(&mut cluster.nodes[2], began).await;
-    tell(&format!("{missed} rows missed"), &cluster.nodes[2], took).await;
+    tell(&format!("{missed} rows missed"), &mut cluster.nodes[2], began).await;
     stop.store(true, Ordering::Relaxed);
     let [there, here] = serving.await.unwrap();
     println!("    one writer meanwhile, on it: {there}; on another node: {here}");

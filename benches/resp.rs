@@ -15,30 +15,20 @@ fn main() {
     divan::main();
 }
 
-fn pipeline(write: impl Fn(usize) -> Vec<String>) -> Bytes {
+/// Commands of this name: `GET` or `SET`.
+fn pipeline(name: &str) -> Bytes {
     let mut bytes = String::new();
     for n in 0..COMMANDS {
-        let words = write(n);
+        let mut words = vec![name.to_owned(), format!("key:{n:012}")];
+        words.extend((name == "SET").then(|| "x".repeat(VALUE_BYTES)));
         bytes.push_str(&format!("*{}\r\n", words.len()));
         words.iter().for_each(|word| bytes.push_str(&format!("${}\r\n{word}\r\n", word.len())));
     }
     Bytes::from(bytes)
 }
 
-fn gets() -> Bytes {
-    pipeline(|n| vec!["GET".to_owned(), format!("key:{n:012}")])
-}
-
-fn sets() -> Bytes {
-    pipeline(|n| vec!["SET".to_owned(), format!("key:{n:012}"), "x".repeat(VALUE_BYTES)])
-}
-
-fn named(name: &str) -> Bytes {
-    if name == "GET" { gets() } else { sets() }
-}
-
 fn bench(bencher: Bencher<'_, '_>, name: &str, decode: impl Fn(&Bytes) -> usize + Sync) {
-    let pipeline = named(name);
+    let pipeline = pipeline(name);
     assert_eq!(decode(&pipeline), COMMANDS);
     bencher.counter(ItemsCount::new(COMMANDS)).bench(|| decode(divan::black_box(&pipeline)));
 }

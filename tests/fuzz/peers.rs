@@ -125,17 +125,14 @@ fn seeds() -> Vec<Vec<u8>> {
         Body::Chosen { record: record(ballot) },
     ];
     let message = |body| Message { address: address(), body };
-    let batch = |messages: Vec<Message>| {
-        wire::encode(&Batch { epoch: 1, wall: 1_000, correction: 0, messages, bundles: Vec::new() }).unwrap().to_vec()
+    let batch = |messages, bundles| {
+        wire::encode(&Batch { epoch: 1, wall: 1_000, correction: 0, messages, bundles }).unwrap().to_vec()
     };
-    let mut seeds: Vec<_> = bodies.iter().map(|body| batch(vec![message(body.clone())])).collect();
-    seeds.push(batch(bodies.into_iter().map(message).collect()));
+    let mut seeds: Vec<_> = bodies.iter().map(|body| batch(vec![message(body.clone())], Vec::new())).collect();
+    seeds.push(batch(bodies.into_iter().map(message).collect(), Vec::new()));
     let Address { shard, key } = address();
-    seeds.extend(bundles(&shard).into_iter().map(|body| {
-        let bundles = vec![BundleMessage { shard: shard.clone(), body }];
-        let batch = Batch { epoch: 1, wall: 1_000, correction: 0, messages: Vec::new(), bundles };
-        wire::encode(&batch).unwrap().to_vec()
-    }));
+    let of_several = |body| batch(Vec::new(), vec![BundleMessage { shard: shard.clone(), body }]);
+    seeds.extend(bundles(&shard).into_iter().map(of_several));
     let collection = Collection { shard: shard.clone(), floor: Ballot(0xfff), epoch: 1 };
     let requests = [
         Request::Refuse(collection.clone()),

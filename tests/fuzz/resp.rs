@@ -125,14 +125,13 @@ fn how_the_bytes_arrive_makes_no_difference() {
             return 0;
         }
         cases += 1;
-        let mut answers = [true, false].map(|whole| {
+        let [whole, bytes] = [true, false].map(|whole| {
             let shard = format!("o{cases}{}/n", if whole { "w" } else { "b" });
             let auth = format!("*3\r\n$4\r\nAUTH\r\n${}\r\n{shard}\r\n$1\r\nx\r\n", shard.len());
             let bytes = input.chunks(if whole { input.len() } else { 1 });
             node.send(&std::iter::once(auth.as_bytes()).chain(bytes).collect::<Vec<_>>())
         });
-        let [whole, bytes] = &mut answers;
         assert_eq!(whole.escape_ascii().to_string(), bytes.escape_ascii().to_string());
-        hash(&shape(whole))
+        hash(&shape(&whole))
     });
 }
