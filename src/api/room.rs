@@ -137,17 +137,7 @@ impl Share {
 
     /// Wraps `bytes` so that they keep this share until the last of them is sent.
     pub(super) fn kept_by(self, bytes: Bytes) -> Bytes {
-        struct Keeping {
-            bytes: Bytes,
-            _share: Share,
-        }
-
-        impl AsRef<[u8]> for Keeping {
-            fn as_ref(&self) -> &[u8] {
-                &self.bytes
-            }
-        }
-        if self.taken == 0 { bytes } else { Bytes::from_owner(Keeping { bytes, _share: self }) }
+        if self.taken == 0 { bytes } else { keeping(bytes, self) }
     }
 
     fn give_back(&self, bytes: usize) {
@@ -159,6 +149,19 @@ impl Drop for Share {
     fn drop(&mut self) {
         self.give_back(self.taken);
     }
+}
+
+/// Wraps `bytes` so that `share` lives until the last of them is sent.
+pub(super) fn keeping(bytes: impl AsRef<[u8]> + Send + 'static, share: impl Send + 'static) -> Bytes {
+    struct Keeping<B, S>(B, S);
+
+    impl<B: AsRef<[u8]>, S> AsRef<[u8]> for Keeping<B, S> {
+        fn as_ref(&self) -> &[u8] {
+            self.0.as_ref()
+        }
+    }
+
+    Bytes::from_owner(Keeping(bytes, share))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! `Accept` (RFC 9110, section 12.5.1): which of the media types that there are the client likes best.
 
+use std::cmp::Reverse;
+
 use axum::http::header::{ACCEPT, VARY};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
@@ -36,22 +38,13 @@ impl Range {
 pub(super) fn preferred<T: Copy>(headers: &HeaderMap, offers: &[(&str, T)]) -> Option<T> {
     let accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let ranges: Vec<_> = accepted.flat_map(|value| value.split(',')).map(Range::parse).collect();
-    let mut best: Option<(f32, u8, usize, T)> = None;
-    for (kind, offer) in offers {
-        let found =
-            ranges.iter().enumerate().filter_map(|(at, range)| Some((range.closeness(kind)?, at, range.weight)));
+    let rated = offers.iter().filter_map(|(kind, offer)| {
+        let found = ranges.iter().zip(0..).filter_map(|(range, at)| Some((range.closeness(kind)?, Reverse(at), range)));
         // The closest range alone says what weight a type has.
-        let Some((closeness, at, weight)) = found.max_by_key(|(closeness, at, _)| (*closeness, usize::MAX - at)) else {
-            continue;
-        };
-        let is_better = best.is_none_or(|(most, closest, first, _)| {
-            weight.total_cmp(&most).then(closeness.cmp(&closest)).then(first.cmp(&at)).is_gt()
-        });
-        if weight > 0.0 && is_better {
-            best = Some((weight, closeness, at, *offer));
-        }
-    }
-    best.map(|(.., offer)| offer)
+        let (closeness, at, range) = found.max_by_key(|(closeness, at, _)| (*closeness, *at))?;
+        (range.weight > 0.0).then_some(((range.weight, closeness, at), *offer))
+    });
+    rated.reduce(|best, next| if next.0 > best.0 { next } else { best }).map(|(_, offer)| offer)
 }
 
 /// Says of an answer that its media type was chosen so.

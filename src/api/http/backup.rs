@@ -18,7 +18,6 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::kv::json;
-use super::node::shard_in;
 use super::request;
 use crate::api::backup::Copied;
 use crate::api::command::{Consistency, named_org};
@@ -61,11 +60,10 @@ pub(super) async fn list(guest: Guest, request: Request) -> Result<Response, Api
     Ok(json(&json!({ "cluster": cluster, "node": node, "version": version, "shards": shards })))
 }
 
-/// One copy.
 pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: CopyOptions = request::query(request.uri())?;
     let consistency = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
-    let shard = shard_in(request.uri().path().strip_prefix("/v1/backup/").unwrap_or_default())?;
+    let shard = request::shard(request.uri(), "/v1/backup/")?;
     let copied = match (options.salvage, consistency) {
         (false, _) => guest.copy(&shard, consistency).await?,
         (true, Consistency::Local) => guest.salvage(&shard).await?,
@@ -83,18 +81,8 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
         )));
     }
     let (bytes, flaw) = (copied.copy.bytes(), copied.flaw);
-    let pieces = futures_util::stream::unfold(Some((copied, 0)), |state| async move {
-        let (copied, at) = state?;
-        match piece(copied, at).await {
-            Ok((_, read)) if read.is_empty() => None,
-            Ok((copied, read)) => {
-                let next = at + read.len() as u64;
-                Some((Ok(read), Some((copied, next))))
-            }
-            // The body ends before its announced length, which no client takes for its end.
-            Err(error) => Some((Err(error), None)),
-        }
-    });
+    // After an error the body ends before its announced length, which no client takes for its end.
+    let pieces = futures_util::stream::try_unfold((copied, 0), |(copied, at)| piece(copied, at));
     let mut response = Body::from_stream(pieces).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/vnd.sqlite3"));
@@ -105,13 +93,13 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
     Ok(response)
 }
 
-/// The piece of a copy from `at` on; empty at its end.
-async fn piece(copied: Copied, at: u64) -> io::Result<(Copied, Bytes)> {
+/// The piece of a copy from `at` on, and where to go on; none at its end.
+async fn piece(copied: Copied, at: u64) -> io::Result<Option<(Bytes, (Copied, u64))>> {
     let read = blocking::spawn(move || {
         let bytes = PIECE_BYTES.min(copied.copy.bytes().saturating_sub(at));
         let mut piece = vec![0; usize::try_from(bytes).unwrap_or(0)];
         let read = copied.copy.read_at(&mut piece, at);
-        read.map(|()| (copied, Bytes::from(piece)))
+        read.map(|()| (bytes > 0).then(|| (Bytes::from(piece), (copied, at + bytes))))
     });
     read.await.map_err(io::Error::other)?.map_err(io::Error::other)
 }

@@ -41,7 +41,6 @@ use serde::{Deserialize, Serialize};
 use super::entries::{self, ListEntry, Placeholder};
 use super::format::{Blob, Format, at, content};
 use super::kv::check;
-use super::node::shard_in;
 use super::request::{self, Lifetime, Options};
 use super::typed::{self, JsonView};
 use crate::api::access::Want;
@@ -137,12 +136,11 @@ impl ListEntry for ResultBody {
     }
 }
 
-/// Carries out one batch.
 pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: Options = request::query(request.uri())?;
     let (reads, writes) = (options.read_consistency()?, options.write_consistency()?);
     let timeout = options.timeout(&guest)?;
-    let shard = shard_in(request.uri().path().strip_prefix("/v1/batch/").unwrap_or_default())?;
+    let shard = request::shard(request.uri(), "/v1/batch/")?;
     let format = Format::of_body(request.headers())?;
     let answer_format = format.of_answer(request.headers());
     // Who may not even read there has no operation to be judged by itself.

@@ -130,10 +130,7 @@ enum TagElement<'a> {
 fn next_element<'a>(rest: &mut &'a [u8]) -> Option<Option<TagElement<'a>>> {
     let is_between = |byte: &u8| matches!(byte, b' ' | b'\t' | b',');
     let start = rest.iter().position(|byte| !is_between(byte))?;
-    let (element, after) = match element(rest.get(start..)?) {
-        Some(found) => found,
-        None => return Some(None),
-    };
+    let Some((element, after)) = element(rest.get(start..)?) else { return Some(None) };
     *rest = after;
     // Only a comma ends an element, before the line does.
     let is_ended = after.trim_ascii_start().first().is_none_or(|byte| *byte == b',');

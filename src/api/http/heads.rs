@@ -6,7 +6,7 @@
 //!
 //! Nor does hyper tell what it buffers. So [`Tap`] also keeps that small, and counts a long head as input.
 
-use std::future::Future;
+use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,10 +15,9 @@ use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_LENGTH;
-use axum::http::{Request, Response, StatusCode};
+use axum::http::{Response, StatusCode};
 use bytes::{Buf, Bytes};
-use hyper::body::{Frame, Incoming, SizeHint};
-use hyper::service::Service;
+use http_body_util::BodyExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::raw_answer;
@@ -48,15 +47,7 @@ impl Traffic {
 }
 
 /// A request under way: ends with its answer's body.
-#[derive(Debug)]
-pub(super) struct Underway(Arc<Traffic>);
-
-impl Underway {
-    fn begin(traffic: &Arc<Traffic>) -> Self {
-        traffic.begun.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(traffic))
-    }
-}
+struct Underway(Arc<Traffic>);
 
 impl Drop for Underway {
     fn drop(&mut self) {
@@ -64,60 +55,27 @@ impl Drop for Underway {
     }
 }
 
-/// A service whose requests are counted.
-pub(super) struct Counting<S> {
-    pub(super) inner: S,
-    pub(super) traffic: Arc<Traffic>,
-}
-
-impl<S> Service<Request<Incoming>> for Counting<S>
-where
-    S: Service<Request<Incoming>, Response = Response<Body>>,
-    S::Future: Send + 'static,
-{
-    type Response = Response<CountedBody>;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
-
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let underway = Underway::begin(&self.traffic);
-        let answer = self.inner.call(request);
-        Box::pin(async move {
-            let mut answer = answer.await?;
-            if answer.status() == StatusCode::NOT_MODIFIED {
-                // That of its empty body, which would be taken for that of the value.
-                answer.headers_mut().remove(CONTENT_LENGTH);
-            }
-            Ok(answer.map(|inner| CountedBody { inner, _underway: underway }))
-        })
-    }
-}
-
-/// An answer's body, under way for as long as it lives.
-#[derive(Debug)]
-pub(super) struct CountedBody {
-    inner: Body,
-    _underway: Underway,
-}
-
-impl HttpBody for CountedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        Pin::new(&mut self.inner).poll_frame(context)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
-    }
+/// Counts a request as under way, from now until the body of its `answer` is dropped.
+pub(super) fn counted<F: Future<Output = Result<Response<Body>, Infallible>>>(
+    traffic: Arc<Traffic>,
+    answer: F,
+) -> impl Future<Output = Result<Response<impl HttpBody<Data = Bytes, Error = axum::Error>>, Infallible>> {
+    traffic.begun.fetch_add(1, Ordering::Relaxed);
+    let underway = Underway(traffic);
+    // Boxed, or every idle connection would keep room for it.
+    Box::pin(async move {
+        let mut answer = answer.await?;
+        if answer.status() == StatusCode::NOT_MODIFIED {
+            // That of its empty body, which would be taken for that of the value.
+            answer.headers_mut().remove(CONTENT_LENGTH);
+        }
+        // Changes nothing, but lives as long as the body.
+        let keeping = move |error: axum::Error| {
+            let _underway = &underway;
+            error
+        };
+        Ok(answer.map(|body| body.map_err(keeping)))
+    })
 }
 
 /// A connection's bytes, with hyper's own answers replaced.

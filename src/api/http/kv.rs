@@ -50,12 +50,9 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
             Err(ApiError::Invalid(format!("the namespace is empty: want {KEY_PATH}")))
         }
         (None, _) => list(&guest, Scope::Org(org), &head).await,
-        (Some(namespace), None) => {
+        (Some(namespace), key) => {
             let shard = ShardId::parse(org.as_str(), &request::decoded(namespace)?)?;
-            list(&guest, Scope::Shard(shard), &head).await
-        }
-        (Some(namespace), Some(key)) => {
-            let shard = ShardId::parse(org.as_str(), &request::decoded(namespace)?)?;
+            let Some(key) = key else { return list(&guest, Scope::Shard(shard), &head).await };
             let key = request::decoded(key)?;
             let key = Key::parse_bytes(key.as_bytes(), guest.config().key_bytes_max)?;
             one_key(&guest, Address { shard, key }, &head, body).await
@@ -304,7 +301,6 @@ impl ItemBody {
     }
 }
 
-/// A JSON answer.
 pub(super) fn json(body: &impl Serialize) -> Response {
     match serde_json::to_vec(body) {
         Ok(bytes) => ([(CONTENT_TYPE, "application/json")], bytes).into_response(),

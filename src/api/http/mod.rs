@@ -42,7 +42,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use self::heads::{Counting, Tap, Traffic};
+use self::heads::{Tap, Traffic, counted};
 use super::backlog::Backlog;
 use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
 use super::guest::Guest;
@@ -83,14 +83,14 @@ where
 {
     let traffic = Arc::new(Traffic::default());
     let mut tap = Tap::new(stream, Arc::clone(&traffic), guest.share());
-    let counting =
-        Counting { inner: service_fn(|request| measure(guest.clone(), Arc::clone(&backlog), request)), traffic };
+    let service =
+        service_fn(|request| counted(Arc::clone(&traffic), measure(guest.clone(), Arc::clone(&backlog), request)));
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
         .half_close(true)
-        .serve_connection(TokioIo::new(&mut tap), counting);
+        .serve_connection(TokioIo::new(&mut tap), service);
     if let Err(error) = connection.await {
         tracing::debug!(%error, "an HTTP connection ended early");
     }

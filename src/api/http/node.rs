@@ -14,7 +14,10 @@ use crate::api::command::{Consistency, named_org};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::cluster::change::VoterChange;
-use crate::types::{Namespace, NodeId, ShardId};
+use crate::types::NodeId;
+
+const PINS: &str = "/v1/cluster/pins/";
+const SHARDS: &str = "/v1/shards/";
 
 /// Refuses parameters where there are none.
 #[derive(Debug, Deserialize)]
@@ -113,17 +116,13 @@ struct PinOptions {
 pub(super) async fn pin(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let PinOptions { to } = request::query(request.uri())?;
     let to = nodes_in(&to)?;
-    change(&guest, VoterChange::Move { shard: pinned_in(request.uri())?, to }).await
+    change(&guest, VoterChange::Move { shard: request::shard(request.uri(), PINS)?, to }).await
 }
 
 /// `DELETE /v1/cluster/pins/{org}/{ns}`: 202 once it is begun that those replicate it that follow from its name.
 pub(super) async fn unpin(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    change(&guest, VoterChange::Move { shard: pinned_in(request.uri())?, to: Vec::new() }).await
-}
-
-fn pinned_in(uri: &Uri) -> Result<ShardId, ApiError> {
-    shard_in(uri.path().strip_prefix("/v1/cluster/pins/").unwrap_or_default())
+    change(&guest, VoterChange::Move { shard: request::shard(request.uri(), PINS)?, to: Vec::new() }).await
 }
 
 /// The nodes of `a,b,c`.
@@ -145,9 +144,7 @@ fn nodes_in(list: &str) -> Result<Vec<NodeId>, ApiError> {
 
 async fn change(guest: &Guest, change: VoterChange) -> Result<Response, ApiError> {
     guest.change(change).await?;
-    let mut response = json(&guest.cluster());
-    *response.status_mut() = StatusCode::ACCEPTED;
-    Ok(response)
+    Ok((StatusCode::ACCEPTED, json(&guest.cluster())).into_response())
 }
 
 fn voter_in(uri: &Uri) -> Result<NodeId, ApiError> {
@@ -175,7 +172,7 @@ struct ClearOptions {
 pub(super) async fn clear(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: ClearOptions = request::query(request.uri())?;
     let writes = request::consistency(options.consistency.as_deref(), Consistency::Quorum)?;
-    let shard = shard_in(request.uri().path().strip_prefix("/v1/shards/").unwrap_or_default())?;
+    let shard = request::shard(request.uri(), SHARDS)?;
     let deleted = guest.clear(&shard, writes).await?;
     Ok(json(&json!({ "deleted": deleted })))
 }
@@ -183,42 +180,26 @@ pub(super) async fn clear(guest: Guest, request: Request) -> Result<Response, Ap
 /// `POST /v1/shards/{org}/{ns}/checkpoint`: 204.
 pub(super) async fn checkpoint(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    let rest = request.uri().path().strip_prefix("/v1/shards/").unwrap_or_default();
-    guest.checkpoint(&shard_in(rest)?).await?;
+    guest.checkpoint(&request::shard(request.uri(), SHARDS)?).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `POST /v1/shards/{org}/{ns}/scrub`: 202 once it is noted that this shard is to be read through and compared.
 pub(super) async fn scrub_one(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
-    let rest = request.uri().path().strip_prefix("/v1/shards/").unwrap_or_default();
-    guest.scrub(Some(&shard_in(rest)?)).await?;
-    Ok(scrub_noted(&guest))
+    guest.scrub(Some(&request::shard(request.uri(), SHARDS)?)).await?;
+    Ok((StatusCode::ACCEPTED, json(&guest.cluster().scrub)).into_response())
 }
 
 /// `POST /v1/scrub`: 202 once it is noted that all shards of this node are.
 pub(super) async fn scrub(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
     guest.scrub(None).await?;
-    Ok(scrub_noted(&guest))
+    Ok((StatusCode::ACCEPTED, json(&guest.cluster().scrub)).into_response())
 }
 
 /// `GET /v1/scrub`: how that stands.
 pub(super) async fn scrubbing(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let NoOptions {} = request::query(request.uri())?;
     Ok(json(&guest.cluster().scrub))
-}
-
-fn scrub_noted(guest: &Guest) -> Response {
-    let mut response = json(&guest.cluster().scrub);
-    *response.status_mut() = StatusCode::ACCEPTED;
-    response
-}
-
-/// The shard that `{org}/{ns}…` names.
-pub(super) fn shard_in(path: &str) -> Result<ShardId, ApiError> {
-    let mut parts = path.split('/');
-    let mut part = || request::decoded(parts.next().unwrap_or_default());
-    let (org, namespace) = (part()?, part()?);
-    Ok(ShardId { org: named_org(&org)?, namespace: Namespace::parse(&namespace)? })
 }

@@ -11,12 +11,12 @@ use http_body_util::BodyExt;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::command::Consistency;
+use crate::api::command::{Consistency, named_org};
 use crate::api::error::{ApiError, Written, shortened};
 use crate::api::guest::Guest;
 use crate::api::room::Share;
 use crate::store::update::Change;
-use crate::types::{Expiry, Kind, Org, Value};
+use crate::types::{Expiry, Kind, Namespace, Org, ShardId, Value};
 
 /// How long a client may take to send each further piece of a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,6 +42,14 @@ pub(super) fn decoded(part: &str) -> Result<Cow<'_, str>, ApiError> {
     percent_encoding::percent_decode_str(part)
         .decode_utf8()
         .map_err(|_| ApiError::Invalid("the path is not UTF-8 once it is percent-decoded".to_owned()))
+}
+
+/// The shard that a path names as `{org}/{ns}` behind `route`.
+pub(super) fn shard(uri: &Uri, route: &str) -> Result<ShardId, ApiError> {
+    let mut parts = uri.path().strip_prefix(route).unwrap_or_default().split('/');
+    let mut part = || decoded(parts.next().unwrap_or_default());
+    let (org, namespace) = (part()?, part()?);
+    Ok(ShardId { org: named_org(&org)?, namespace: Namespace::parse(&namespace)? })
 }
 
 /// The parameters of a write, and of a read of one key.
@@ -189,17 +197,9 @@ async fn pieces(share: &mut Share, body: &mut Body, max: usize, what: &str) -> R
     }
     share.resize(announced)?;
     let (mut first, mut all) = (Bytes::new(), BytesMut::new());
-    loop {
-        let frame = match tokio::time::timeout(BODY_TIMEOUT, body.frame()).await {
-            Err(_) => {
-                return Err(ApiError::SlowClient(format!(
-                    "{what} did not arrive in time: nothing came for {BODY_TIMEOUT:?}"
-                )));
-            }
-            Ok(None) => break,
-            Ok(Some(Err(why))) => return Err(ApiError::Invalid(format!("{what} ended early: {why}"))),
-            Ok(Some(Ok(frame))) => frame,
-        };
+    let stalled = |_| ApiError::SlowClient(format!("{what} did not arrive in time: nothing came for {BODY_TIMEOUT:?}"));
+    while let Some(frame) = tokio::time::timeout(BODY_TIMEOUT, body.frame()).await.map_err(stalled)? {
+        let frame = frame.map_err(|why| ApiError::Invalid(format!("{what} ended early: {why}")))?;
         let Ok(data) = frame.into_data() else { continue };
         let bytes = first.len() + all.len() + data.len();
         if bytes > max {

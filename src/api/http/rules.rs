@@ -13,14 +13,8 @@ use crate::api::error::ApiError;
 pub(super) async fn keep(request: Request, next: Next) -> Response {
     match check(&request) {
         Ok(()) => next.run(request).await,
-        Err(why) => {
-            let is_coding = matches!(why, ApiError::UnsupportedMediaType(_));
-            let mut response = why.into_response();
-            if is_coding {
-                response.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-            }
-            response
-        }
+        Err(why @ ApiError::UnsupportedMediaType(_)) => ([(ACCEPT_ENCODING, "identity")], why).into_response(),
+        Err(why) => why.into_response(),
     }
 }
 

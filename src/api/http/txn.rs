@@ -28,7 +28,6 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use super::batch::{ResultBody, result_bodies};
 use super::entries::{self, ListEntry as _, Placeholder};
 use super::format::{Blob, Format, at, content};
-use super::node::shard_in;
 use super::request::{self, Lifetime, Options};
 use super::typed::{self, JsonView};
 use crate::api::access::Want;
@@ -149,7 +148,6 @@ struct TransactedBody {
     results: Placeholder,
 }
 
-/// Carries out one transaction.
 pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
     let options: Options = request::query(request.uri())?;
     if options.write_consistency()? == Consistency::Local {
@@ -157,7 +155,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
         return Err(ApiError::Invalid(why.to_owned()));
     }
     let timeout = options.timeout(&guest)?;
-    let shard = shard_in(request.uri().path().strip_prefix("/v1/txn/").unwrap_or_default())?;
+    let shard = request::shard(request.uri(), "/v1/txn/")?;
     let format = Format::of_body(request.headers())?;
     let answer_format = format.of_answer(request.headers());
     // Whether it writes is known once it is read.

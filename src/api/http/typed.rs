@@ -12,7 +12,7 @@ use crate::api::budget::{SLICE_STEPS, Slice};
 use crate::api::error::{ApiError, shortened};
 use crate::api::guest::Guest;
 use crate::api::pages::ASSEMBLED_BYTES_MAX;
-use crate::api::room::Share;
+use crate::api::room::{Share, keeping};
 use crate::collections::{self, Form};
 use crate::store::Item;
 use crate::store::update::Outcome;
@@ -82,17 +82,6 @@ pub(super) struct JsonView<'a> {
     refusal: Option<ApiError>,
 }
 
-struct CountedJson {
-    json: Vec<u8>,
-    _share: Arc<Mutex<Share>>,
-}
-
-impl AsRef<[u8]> for CountedJson {
-    fn as_ref(&self) -> &[u8] {
-        &self.json
-    }
-}
-
 impl<'a> JsonView<'a> {
     pub(super) fn new(guest: &'a Guest, org: &'a Org) -> Self {
         Self { guest, org, slice: Slice::default(), bytes: 0, share: None, refusal: None }
@@ -157,6 +146,6 @@ impl<'a> JsonView<'a> {
         self.bytes += json.len();
         let share = self.share.get_or_insert_with(|| Arc::new(Mutex::new(self.guest.answer_share(self.org))));
         share.lock().resize(self.bytes)?;
-        Ok(Bytes::from_owner(CountedJson { json, _share: Arc::clone(share) }))
+        Ok(keeping(json, Arc::clone(share)))
     }
 }

@@ -14,7 +14,6 @@ use serde_json::json;
 
 use super::conditions::Conditions;
 use super::kv::{json, written};
-use super::node::shard_in;
 use super::request::{self, Lifetime};
 use super::typed::{self, JSON_TIMES_MAX};
 use crate::api::access::Want;
@@ -54,13 +53,12 @@ struct DiscardOptions {
 }
 
 fn upload_in(uri: &Uri, timeout: Option<&str>, guest: &Guest) -> Result<Upload, ApiError> {
-    let rest = uri.path().strip_prefix("/v1/uploads/").unwrap_or_default();
     let is_id = |id: &&str| id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let id = rest.rsplit('/').next().filter(is_id).and_then(|id| u128::from_str_radix(id, 16).ok());
+    let id = uri.path().rsplit('/').next().filter(is_id).and_then(|id| u128::from_str_radix(id, 16).ok());
     let id = id.ok_or_else(|| {
         ApiError::Invalid(format!("the id of an upload: want {ID_DIGITS} hexadecimal digits, drawn by chance"))
     })?;
-    Ok(Upload { shard: shard_in(rest)?, id, timeout: request::timeout(timeout, guest)? })
+    Ok(Upload { shard: request::shard(uri, "/v1/uploads/")?, id, timeout: request::timeout(timeout, guest)? })
 }
 
 pub(super) async fn add(guest: Guest, request: Request) -> Result<Response, ApiError> {

@@ -39,7 +39,6 @@ use serde::{Deserialize, Serialize};
 
 use super::entries::ListEntry as _;
 use super::kv::ItemBody;
-use super::node::shard_in;
 use super::request;
 use super::typed::JsonView;
 use crate::api::access::Want;
@@ -75,7 +74,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
     if rest.split('/').count() != 2 {
         return Err(ApiError::NotFound("want /v1/watch/{org}/{namespace}?prefix=&since=".to_owned()));
     }
-    let shard = shard_in(rest)?;
+    let shard = request::shard(request.uri(), "/v1/watch/")?;
     let options: WatchOptions = request::query(request.uri())?;
     let since = event_id("since", options.since.as_deref().unwrap_or_default())?;
     let since = last_event_id(request.headers())?.or(since);
@@ -152,7 +151,7 @@ fn written(told: Vec<Told>, lead: Lead) -> Vec<Piece> {
     for told in told {
         match told {
             Told::Snapshot => out.put_slice(b"event: snapshot\nid:\ndata: {}\n\n"),
-            Told::SnapshotEnd(id) => event(&mut out, "snapshot-end", Some(id), &NOTHING),
+            Told::SnapshotEnd(id) => out.put_slice(format!("event: snapshot-end\nid: {id}\ndata: {{}}\n\n").as_bytes()),
             Told::Put { key, value, upd, id } => {
                 let mut item = ItemBody::new(Item { key, value: Some(value), upd }, lead);
                 let large =
@@ -182,12 +181,6 @@ fn last_words(error: &ApiError) -> Bytes {
     event(&mut out, "error", None, &error.problem());
     out.freeze()
 }
-
-/// The data of an event that says all by its name.
-const NOTHING: Nothing = Nothing {};
-
-#[derive(Serialize)]
-struct Nothing {}
 
 fn event(out: &mut BytesMut, name: &str, id: Option<EventId>, data: &impl Serialize) {
     out.put_slice(format!("event: {name}\n").as_bytes());
