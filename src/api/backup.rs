@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::command::Consistency;
-use super::error::{ApiError, Written};
+use super::error::ApiError;
 use super::service::{COPIES_MAX, Service};
 use crate::cluster::status::{NodeStatus, Role};
 use crate::store::ShardCopy;
@@ -52,8 +52,8 @@ impl Service {
         self.catch_up(shard, consistency).await?;
         let Some(found) = self.find(shard).await? else { return Ok(None) };
         self.store().mended(shard, MENDED_TIMEOUT).await?;
-        let copied = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await;
-        Ok(Some(Copied { copy: copied.map_err(unwritten)?, flaw: None, _turn: turn }))
+        let copy = self.blocking(Some(&shard.org), move |wanted| found.copy(&|| wanted.still())).await?;
+        Ok(Some(Copied { copy, flaw: None, _turn: turn }))
     }
 
     /// Whatever this node has of a shard, and what is wrong with that. It waits for other replicas only where a majority is in reach.
@@ -69,7 +69,7 @@ impl Service {
         let can_mend = self.has_majority(shard) && store.mended(shard, MENDED_TIMEOUT).await.is_ok();
         let salvaged =
             self.blocking(Some(&shard.org), move |wanted| store.shard(&id).salvage(can_mend, &|| wanted.still()));
-        let (copy, flaw) = salvaged.await.map_err(unwritten)?;
+        let (copy, flaw) = salvaged.await?;
         Ok(Some(Copied { copy, flaw: flaw.or((!is_whole).then_some(Flaw::Behind)), _turn: turn }))
     }
 
@@ -86,12 +86,5 @@ impl Service {
             Ok(Ok(turn)) => Ok(turn),
             _ => Err(ApiError::Busy(format!("{COPIES_MAX} copies of shards are being read already; try again"))),
         }
-    }
-}
-
-fn unwritten(error: ApiError) -> ApiError {
-    match error {
-        ApiError::Internal { detail, .. } => ApiError::Internal { detail, written: Written::No },
-        error => error,
     }
 }

@@ -4,12 +4,16 @@
 //! what does not is an inline command of Redis, such as `PING`. Neither can be answered before that line has ended, so nobody
 //! waits for longer than without looking at it.
 
-use super::metrics::Dialect;
-
 /// The longest first line that is looked at to its end, in bytes.
 const LINE_BYTES_MAX: usize = 8 * 1024;
 /// The methods of HTTP.
 const METHODS: [&[u8]; 9] = [b"GET", b"HEAD", b"PUT", b"POST", b"DELETE", b"PATCH", b"OPTIONS", b"CONNECT", b"TRACE"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Dialect {
+    Http,
+    Resp,
+}
 
 /// Tells the dialect, if `first` is enough to: all that has come so far, without the line ends before the first line.
 pub(super) fn tell(first: &[u8]) -> Option<Dialect> {

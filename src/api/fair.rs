@@ -18,6 +18,7 @@ use crate::types::Org;
 /// See the [module](self).
 pub(super) struct Places(Arc<Mutex<Occupancy>>);
 
+#[derive(Default)]
 struct Occupancy {
     count: usize,
     taken: usize,
@@ -48,13 +49,7 @@ pub(super) struct FairPlace {
 
 impl Places {
     pub(super) fn new(count: usize) -> Self {
-        Self(Arc::new(Mutex::new(Occupancy {
-            count,
-            taken: 0,
-            org_max: count.div_ceil(2),
-            ticks: 0,
-            lines: BTreeMap::new(),
-        })))
+        Self(Arc::new(Mutex::new(Occupancy { count, org_max: count.div_ceil(2), ..Occupancy::default() })))
     }
 
     /// Waits for a place for work of `org`, or of the node itself.

@@ -130,11 +130,6 @@ impl Gate {
         self.policy.read().rules.iter().any(|rule| rule.token_file.is_some())
     }
 
-    /// True where no rule is known to concern `who`, as long as it shows no (other) token.
-    pub(super) fn is_stranger(&self, who: &Who) -> bool {
-        !self.shows(who, Want::Anything)
-    }
-
     pub(super) fn knows(&self, token: &TokenDigest) -> bool {
         self.policy.read().tokens.know(token)
     }

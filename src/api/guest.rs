@@ -67,7 +67,7 @@ impl Guest {
 
     /// True where nothing is known of the caller that any rule cares for.
     pub(super) fn is_stranger(&self) -> bool {
-        self.gate.is_stranger(&self.who)
+        !self.may(Want::Anything)
     }
 
     pub(super) fn has_known_token(&self) -> bool {
@@ -166,7 +166,7 @@ impl Guest {
     /// Nodes and figures, as the admin port shows them to all; and the shards that this caller may see.
     pub(super) fn cluster(&self) -> ClusterStatus {
         let cluster = self.service.observe().cluster();
-        if self.gate.shows(&self.who, Want::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
+        if self.may(Want::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
     }
 
     pub(super) fn cluster_report(&self) -> ClusterReport {
@@ -506,7 +506,7 @@ impl Guest {
     ) -> Result<Vec<ShardId>, ApiError> {
         self.check(Want::KeepSome)?;
         let mut shards = self.service.shards_to_copy(org, consistency).await?;
-        shards.retain(|shard| self.gate.shows(&self.who, Want::Keep(shard)));
+        shards.retain(|shard| self.may(Want::Keep(shard)));
         Ok(shards)
     }
 

@@ -54,13 +54,20 @@ impl Listing {
     }
 }
 
-/// A shard that is kept open for a snapshot, which is read at its client's pace.
-pub(super) struct HeldShard {
-    pub(super) shard: Arc<Shard>,
+/// The rows of a snapshot, which are read at their client's pace. Their shard stays open for as long.
+pub(super) struct HeldRows {
+    rows: Rows,
+    shard: Arc<Shard>,
     _place: FairPlace,
 }
 
-impl std::fmt::Debug for HeldShard {
+impl HeldRows {
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
+        self.rows.next().await.map_err(|error| ApiError::from_store(error, Written::No))
+    }
+}
+
+impl std::fmt::Debug for HeldRows {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.shard.fmt(f)
     }
@@ -71,13 +78,7 @@ impl std::fmt::Debug for HeldShard {
 pub(super) enum Whole {
     /// The shard is not stored here.
     Nothing,
-    /// Of one shard, which stays open for as long.
-    Shard {
-        /// Taken as they are read.
-        rows: Rows,
-        _shard: HeldShard,
-    },
-    /// Of an org.
+    Shard(HeldRows),
     Org {
         /// All in memory.
         items: std::vec::IntoIter<Item>,
@@ -93,7 +94,7 @@ impl Whole {
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Item>>, ApiError> {
         match self {
             Self::Nothing => Ok(None),
-            Self::Shard { rows, .. } => rows.next().await.map_err(|error| ApiError::from_store(error, Written::No)),
+            Self::Shard(rows) => rows.next().await,
             Self::Org { until, clock, .. } if clock.monotonic() > *until => {
                 Err(ApiError::from_store(StoreError::Stalled(LIST_WAIT_MAX), Written::No))
             }
@@ -111,9 +112,14 @@ impl Whole {
 }
 
 impl Service {
-    /// The shard if anything is stored in it. Orgs share the places for that, or the slow readers of one would leave no shard that
-    /// can be closed, and so none that others can open.
-    pub(super) async fn hold(&self, shard: &ShardId) -> Result<Option<HeldShard>, ApiError> {
+    /// Begins [`Shard::rows_as_of`], if anything is stored in the shard. Orgs share the places for that, or the slow readers of one
+    /// would leave no shard that can be closed, and so none that others can open.
+    pub(super) async fn hold(
+        &self,
+        shard: &ShardId,
+        query: ListQuery,
+        mark: impl FnMut() + Send + 'static,
+    ) -> Result<Option<HeldRows>, ApiError> {
         self.fetch_copy(shard).await.map_err(|error| ApiError::from_store(error, Written::No))?;
         let place = tokio::time::timeout(SNAPSHOT_TURN_TIMEOUT, self.snapshots.take(Some(&shard.org))).await;
         let _place = place.map_err(|_| {
@@ -122,7 +128,9 @@ impl Service {
                 "too many whole lists and snapshots of watches are being read: an org has {max} at most; try again"
             ))
         })?;
-        Ok(self.find_untorn(shard).await?.map(|shard| HeldShard { shard, _place }))
+        let Some(shard) = self.find_untorn(shard).await? else { return Ok(None) };
+        let rows = shard.rows_as_of(query, mark).await.map_err(|error| ApiError::from_store(error, Written::No))?;
+        Ok(Some(HeldRows { rows, shard, _place }))
     }
 
     /// Begins a whole list: of an org, of the shards that `shows` lets through. `rows_max` is how many rows its client wants:
@@ -135,11 +143,7 @@ impl Service {
         shows: &(impl Fn(&ShardId) -> bool + Sync),
     ) -> Result<Whole, ApiError> {
         match scope {
-            Scope::Shard(shard) => {
-                let Some(held) = self.hold(&shard).await? else { return Ok(Whole::Nothing) };
-                let rows = held.shard.rows(query).await.map_err(|error| ApiError::from_store(error, Written::No))?;
-                Ok(Whole::Shard { rows, _shard: held })
-            }
+            Scope::Shard(shard) => Ok(self.hold(&shard, query, || ()).await?.map_or(Whole::Nothing, Whole::Shard)),
             Scope::Org(org) => {
                 check_spans_namespaces(&query.prefix)?;
                 let _turn = self.org_list_turn().await?;
@@ -251,8 +255,12 @@ impl Service {
             }
             Scope::Org(org) => {
                 check_spans_namespaces(&query.prefix)?;
-                let shards = self.every_shard_of(org).await?.into_iter().filter(shows).collect();
-                self.merge_pages(shards, query).await
+                let mut merge = Merge::new(query.limit, query.bytes_max);
+                let shards: Vec<_> = self.every_shard_of(org).await?.into_iter().filter(shows).collect();
+                for shard in shards {
+                    merge.add(&shard.namespace, self.page(&shard, query.clone()).await?);
+                }
+                Ok(merge.finish())
             }
         }
     }
@@ -261,15 +269,6 @@ impl Service {
     pub(super) async fn page(&self, shard: &ShardId, query: PageQuery) -> Result<Page, ApiError> {
         let Some(found) = self.find_untorn(shard).await? else { return Ok(Page { items: Vec::new(), next: None }) };
         self.blocking(Some(&shard.org), move |_| found.page(&query)).await
-    }
-
-    async fn merge_pages(&self, shards: Vec<ShardId>, query: PageQuery) -> Result<Listing, ApiError> {
-        let mut merge = Merge::new(query.limit, query.bytes_max);
-        for shard in shards {
-            let page = self.page(&shard, query.clone()).await?;
-            merge.add(&shard.namespace, page);
-        }
-        Ok(merge.finish())
     }
 }
 
@@ -360,10 +359,7 @@ impl Merge {
     }
 
     fn lower_horizon(&mut self, key: Key) {
-        self.horizon = Some(match self.horizon.take() {
-            Some(old) => old.min(key),
-            None => key,
-        });
+        self.horizon = self.horizon.take().into_iter().chain([key]).min();
     }
 
     fn drop_beyond_horizon(&mut self) {

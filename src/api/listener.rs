@@ -21,16 +21,16 @@ use tokio_util::task::TaskTracker;
 use super::access::Peer;
 use super::backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX, WaitingReplies};
 use super::cancel::Cancellation;
+use super::dialect::{self, Dialect};
 use super::gate::Gate;
 use super::guest::{Guest, STRANGER_TIMEOUT};
-use super::metrics::Dialect;
 use super::place::{Error, SocketFile};
 use super::port::{self, PortError};
 use super::resp::{self, Shared};
 use super::service::Service;
 use super::socket::Stream;
 use super::stream::{GracefulStream, Guarded, Patience};
-use super::{ApiError, dialect, http};
+use super::{ApiError, http};
 use crate::telemetry;
 
 /// How many connections are served at once, where nothing else is configured.

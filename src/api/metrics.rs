@@ -5,22 +5,6 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use super::error::LABELS;
 use crate::telemetry;
 
-/// Which dialect a connection speaks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Dialect {
-    Http,
-    Resp,
-}
-
-impl Dialect {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Http => "http",
-            Self::Resp => "resp",
-        }
-    }
-}
-
 /// What a request does, as far as its time is concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Class {
@@ -39,8 +23,7 @@ pub(super) struct DialectMetrics {
 }
 
 impl DialectMetrics {
-    fn new(dialect: Dialect) -> Self {
-        let dialect = dialect.as_str();
+    fn new(dialect: &'static str) -> Self {
         let seconds =
             |class: &'static str| histogram!(telemetry::REQUEST_SECONDS, "dialect" => dialect, "class" => class);
         let error = |label: &&'static str| {
@@ -82,8 +65,8 @@ pub(super) struct Metrics {
 impl Metrics {
     pub(super) fn new() -> Self {
         Self {
-            http: DialectMetrics::new(Dialect::Http),
-            resp: DialectMetrics::new(Dialect::Resp),
+            http: DialectMetrics::new("http"),
+            resp: DialectMetrics::new("resp"),
             connections: gauge!(telemetry::CONNECTIONS),
         }
     }

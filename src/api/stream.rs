@@ -165,29 +165,22 @@ impl<S: AsyncRead + AsyncWrite + Incoming + Unpin> Guarded<S> {
         if self.is_broken {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let mut is_moving = false;
         while let Some(piece) = self.queue.front_mut() {
             match Pin::new(&mut self.inner).poll_write(context, piece) {
                 Poll::Ready(Ok(count @ 1..)) => {
-                    is_moving = true;
+                    (self.silence, self.unread) = (None, None);
                     piece.advance(count);
                     self.backlog.take(count);
                     if piece.is_empty() {
                         self.queue.pop_front();
                     }
+                    if self.queue.is_empty() {
+                        self.queue = VecDeque::new();
+                    }
                 }
                 Poll::Ready(ended) => return Err(self.broken(ended.err().unwrap_or(io::ErrorKind::WriteZero.into()))),
-                Poll::Pending => {
-                    if is_moving {
-                        (self.silence, self.unread) = (None, None);
-                    }
-                    return self.wait(context);
-                }
+                Poll::Pending => return self.wait(context),
             }
-        }
-        if is_moving {
-            (self.silence, self.unread) = (None, None);
-            self.queue = VecDeque::new();
         }
         Ok(())
     }

@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::error::{ApiError, Written};
-use super::list::HeldShard;
+use super::list::HeldRows;
 use super::service::Service;
 use crate::store::feed::{Cut, Event, EventId, Watch};
 use crate::store::update::Op;
-use crate::store::{Item, ListQuery, Rows};
+use crate::store::{Item, ListQuery};
 use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The most changes of one portion.
@@ -71,18 +71,11 @@ enum WatchStage {
     /// Rows are still to come: the first are here, and the others where there are any.
     Snapshot {
         first: Option<Vec<Item>>,
-        rest: Option<Rest>,
+        rest: Option<HeldRows>,
         began: Arc<Mutex<EventId>>,
     },
     Live,
     Over,
-}
-
-/// The rows of a snapshot, whose shard stays open for as long.
-#[derive(Debug)]
-struct Rest {
-    rows: Rows,
-    _shard: HeldShard,
 }
 
 impl Service {
@@ -100,15 +93,10 @@ impl Service {
         }
         // Where there is no shard, this is the moment: whatever comes into being is told from here on.
         let began = Arc::new(Mutex::new(watch.begin_now()));
-        let (mut first, mut rest) = (None, None);
-        if let Some(held) = self.hold(shard).await? {
-            let (watch, began) = (Arc::clone(&watch), Arc::clone(&began));
-            let rows = held.shard.rows_as_of(ListQuery::prefix(prefix), move || *began.lock() = watch.begin_now());
-            let mut rows = rows.await.map_err(|error| ApiError::from_store(error, Written::No))?;
-            // The first rows decide whether there is a snapshot at all.
-            first = rows.next().await.map_err(|error| ApiError::from_store(error, Written::No))?;
-            rest = Some(Rest { rows, _shard: held });
-        }
+        let (marked, moment) = (Arc::clone(&watch), Arc::clone(&began));
+        let mut rest = self.hold(shard, ListQuery::prefix(prefix), move || *moment.lock() = marked.begin_now()).await?;
+        // The first rows decide whether there is a snapshot at all.
+        let first = if let Some(rest) = &mut rest { rest.next().await? } else { None };
         Ok(Watching { watch, stage: WatchStage::Snapshot { first: Some(first.unwrap_or_default()), rest, began } })
     }
 }
@@ -138,10 +126,7 @@ impl Watching {
         self.watch.check_open()?;
         let (mut told, rows) = match (first.take(), rest.as_mut()) {
             (Some(rows), _) => (vec![Told::Snapshot], Some(rows).filter(|rows| !rows.is_empty())),
-            (None, Some(rest)) => {
-                let rows = rest.rows.next().await;
-                (Vec::new(), rows.map_err(|error| ApiError::from_store(error, Written::No))?)
-            }
+            (None, Some(rest)) => (Vec::new(), rest.next().await?),
             (None, None) => (Vec::new(), None),
         };
         match rows {

@@ -35,16 +35,12 @@ pub(crate) struct Hub {
 /// Under one lock, so that a peer hears of the changes of a topic in their order.
 #[derive(Debug)]
 struct Routes {
-    table: TopicTable<Arc<Mailbox>, NodeId>,
+    table: TopicTable<Arc<Mailbox>>,
     outlets: BTreeMap<NodeId, Arc<Outlet>>,
 }
 
 impl Routes {
-    fn matching(
-        &self,
-        channel: &Topic,
-        slice: &mut Slice,
-    ) -> Result<Vec<TopicEntry<'_, Arc<Mailbox>, NodeId>>, ApiError> {
+    fn matching(&self, channel: &Topic, slice: &mut Slice) -> Result<Vec<TopicEntry<'_, Arc<Mailbox>>>, ApiError> {
         let budget = Budget::of_steps(MATCH_STEPS_MAX);
         let found = self.table.matching(channel, &budget);
         slice.spend(MATCH_STEPS_MAX - budget.steps_left());
@@ -111,7 +107,7 @@ impl Hub {
     }
 
     /// Returns the number of deliveries.
-    fn post(&self, message: Publication, found: &[TopicEntry<'_, Arc<Mailbox>, NodeId>], slice: &mut Slice) -> usize {
+    fn post(&self, message: Publication, found: &[TopicEntry<'_, Arc<Mailbox>>], slice: &mut Slice) -> usize {
         let deliveries: usize = found.iter().map(|(_, audience)| audience.local.len()).sum();
         slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
         let posted = Posted::new(message, deliveries, &self.bytes);
@@ -201,7 +197,7 @@ impl Hub {
     fn visit(
         &self,
         from: Bound<&Topic>,
-        mut visit: impl FnMut(&Topic, &Audience<Arc<Mailbox>, NodeId>),
+        mut visit: impl FnMut(&Topic, &Audience<Arc<Mailbox>>),
     ) -> Option<Bound<Topic>> {
         let routes = self.routes.read();
         let mut entries = routes.table.from(from);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::glob::{self, Glob};
-use crate::types::ShardId;
+use crate::types::{NodeId, ShardId};
 
 /// How a subscription names its channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -46,44 +46,44 @@ impl Topic {
     }
 }
 
-/// The subscribers of one topic: connections `C` of this node, and counts by peer `P`.
+/// The subscribers of one topic: connections `C` of this node, and counts by peer.
 #[derive(Debug)]
-pub(super) struct Audience<C, P> {
+pub(super) struct Audience<C> {
     pub(super) local: Vec<C>,
-    pub(super) remote: Vec<(P, u32)>,
+    pub(super) remote: Vec<(NodeId, u32)>,
     glob: Option<Box<Glob>>,
 }
 
-impl<C, P> Audience<C, P> {
+impl<C> Audience<C> {
     pub(super) fn count(&self) -> usize {
         self.local.len() + self.remote.iter().map(|(_, count)| *count as usize).sum::<usize>()
     }
 }
 
 #[derive(Debug)]
-pub(super) struct TopicTable<C, P> {
-    topics: BTreeMap<Topic, Audience<C, P>>,
+pub(super) struct TopicTable<C> {
+    topics: BTreeMap<Topic, Audience<C>>,
     /// How many of them are patterns.
     patterns: usize,
 }
 
-pub(super) type TopicEntry<'a, C, P> = (&'a Topic, &'a Audience<C, P>);
+pub(super) type TopicEntry<'a, C> = (&'a Topic, &'a Audience<C>);
 
-impl<C, P> TopicTable<C, P> {
+impl<C> TopicTable<C> {
     pub(super) fn new() -> Self {
         Self { topics: BTreeMap::new(), patterns: 0 }
     }
 
-    pub(super) fn get(&self, topic: &Topic) -> Option<&Audience<C, P>> {
+    pub(super) fn get(&self, topic: &Topic) -> Option<&Audience<C>> {
         self.topics.get(topic)
     }
 
-    pub(super) fn from(&self, first: Bound<&Topic>) -> impl Iterator<Item = TopicEntry<'_, C, P>> + use<'_, C, P> {
+    pub(super) fn from(&self, first: Bound<&Topic>) -> impl Iterator<Item = TopicEntry<'_, C>> + use<'_, C> {
         self.topics.range((first, Bound::Unbounded))
     }
 
     /// Returns how many local subscribers the topic has then. One without any subscriber is forgotten.
-    pub(super) fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience<C, P>)) -> usize {
+    pub(super) fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience<C>)) -> usize {
         let glob = || (topic.by == By::Pattern).then(|| Box::new(Glob::new(&topic.name)));
         let empty = || Audience { local: Vec::new(), remote: Vec::new(), glob: glob() };
         let before = self.topics.len();
@@ -100,14 +100,14 @@ impl<C, P> TopicTable<C, P> {
     }
 
     /// The patterns that have the stem of this one.
-    pub(super) fn of_stem(&self, pattern: &Topic) -> impl Iterator<Item = TopicEntry<'_, C, P>> + use<'_, C, P> {
+    pub(super) fn of_stem(&self, pattern: &Topic) -> impl Iterator<Item = TopicEntry<'_, C>> + use<'_, C> {
         let first = Topic { name: Bytes::new(), ..pattern.clone() };
         self.from(Bound::Included(&first))
             .take_while(move |(topic, _)| topic.stem == first.stem && topic.is_beside(&first))
     }
 
     /// The channel itself, then the patterns that match it.
-    pub(super) fn matching(&self, channel: &Topic, budget: &Budget) -> Result<Vec<TopicEntry<'_, C, P>>, Stop> {
+    pub(super) fn matching(&self, channel: &Topic, budget: &Budget) -> Result<Vec<TopicEntry<'_, C>>, Stop> {
         let mut found = Vec::from_iter(self.topics.get_key_value(channel));
         if channel.by != By::Channel || self.patterns == 0 {
             return Ok(found);
@@ -145,7 +145,7 @@ mod tests {
         Topic::new(ShardId::parse("acme", namespace).unwrap(), by, name.into())
     }
 
-    fn table<'a>(topics: impl IntoIterator<Item = &'a Topic>) -> TopicTable<(), ()> {
+    fn table<'a>(topics: impl IntoIterator<Item = &'a Topic>) -> TopicTable<()> {
         let mut table = TopicTable::new();
         for topic in topics {
             table.change(topic, |audience| audience.local.push(()));
