@@ -80,16 +80,16 @@ impl Repository {
         .await
     }
 
-    /// The object that holds `content` under this name.
-    pub(super) async fn sealed(
+    /// Seals `content`, and puts it under this name.
+    pub(super) async fn write(
         &self,
         name: String,
         content: impl Serialize + Send + 'static,
         has_pages: bool,
-    ) -> Result<bytes::Bytes, BackupError> {
-        let keys = Arc::clone(&self.keys);
-        elsewhere(move || keys.seal(&name, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, has_pages))
-            .await
+    ) -> Result<(), BackupError> {
+        let (keys, own) = (Arc::clone(&self.keys), name.clone());
+        let seal = move || keys.seal(&own, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, has_pages);
+        self.objects.put(&name, elsewhere(seal).await?).await
     }
 
     pub(super) fn damaged(&self, name: &str, why: &str) -> BackupError {

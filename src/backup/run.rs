@@ -202,14 +202,13 @@ impl BackupRun {
         manifest.shards.sort_by(|a, b| a.shard.cmp(&b.shard));
         let parent = self.parent.map(|parent| parent.run).unwrap_or_default();
         let name = BackupName { history, ended: now.max(run.millis()), run, parent };
-        let objects = &self.repository.objects;
         let has_pages = manifest.has_pages();
-        objects.put(&name.to_string(), self.repository.sealed(name.to_string(), manifest, has_pages).await?).await?;
+        self.repository.write(name.to_string(), manifest, has_pages).await?;
         // A node that stood still for long may find that another has cleared away what it built on.
         if let Some(parent) = self.parent
             && !self.repository.backups().await?.contains(&parent)
         {
-            objects.delete(name.to_string()).await?;
+            self.repository.objects.delete(name.to_string()).await?;
             return Err(BackupError::Failed(format!(
                 "{parent} was cleared away while a backup built on it; try again"
             )));

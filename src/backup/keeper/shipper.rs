@@ -177,8 +177,7 @@ impl<'a> Shipper<'a> {
         }
         if let Some((name, slices)) = unconfirmed.clone() {
             let has_pages = slices.iter().any(ChangeSlice::has_pages);
-            let object = self.repository.sealed(name.within(self.history), slices, has_pages).await?;
-            self.repository.objects.put(&name.within(self.history), object).await?;
+            self.repository.write(name.within(self.history), slices, has_pages).await?;
             *unconfirmed = None;
             self.queue.lock().next = name.place.next();
         }

@@ -59,11 +59,8 @@ impl HostAnswer {
     pub(super) fn complaint(&self) -> String {
         let words = ["Code", "Message"].into_iter().filter_map(|name| self.field(name)).map(|text| format!(": {text}"));
         let words: String = words.collect();
-        format!(
-            "{}{}",
-            self.status,
-            words.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect::<String>()
-        )
+        let shown: String = words.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect();
+        format!("{}{shown}", self.status)
     }
 
     fn may_pass(&self) -> bool {
