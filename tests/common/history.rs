@@ -57,11 +57,8 @@ pub(crate) enum Outcome {
 /// One operation with what came of it.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
-    /// Who asked.
     pub(crate) client: u32,
-    /// Of which key.
     pub(crate) key: String,
-    /// What.
     pub(crate) op: Op,
     /// When it left the client.
     pub(crate) called_ns: u64,

@@ -18,13 +18,13 @@
 //! **Limits.** A shared version may be read after its round has ended, as long as the order holds. Histories in which few
 //! versions are told may end as [`Violation`] "undecided", never as accepted.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 
 use super::history::{Entry, History, Op, Outcome, When};
 
 /// How many states of one key are looked at before it is given up as undecided.
-pub(crate) const STATES_MAX: usize = 400_000;
+const STATES_MAX: usize = 400_000;
 /// How many of the operations around a failure are told.
 const STORY_OPS_MAX: usize = 24;
 /// A value that was put and that nobody can have seen.
@@ -33,7 +33,6 @@ const UNSEEN: u32 = 0;
 /// What was checked.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Stats {
-    /// Keys.
     pub(crate) keys: usize,
     /// Operations, those refused apart.
     pub(crate) ops: usize,
@@ -46,7 +45,6 @@ pub(crate) struct Stats {
 /// Why a history is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Violation {
-    /// The key.
     pub(crate) key: String,
     /// True where the search gave up: nothing is proven, and it counts as a failure.
     pub(crate) undecided: bool,
@@ -71,11 +69,6 @@ pub(crate) fn is_shared(upd: i64) -> bool {
 
 /// Looks for an order of all operations.
 pub(crate) fn check(history: &History) -> Result<Stats, Violation> {
-    check_within(history, STATES_MAX)
-}
-
-/// As [`check`], giving up after `states_max` states of one key.
-pub(crate) fn check_within(history: &History, states_max: usize) -> Result<Stats, Violation> {
     let mut keys: BTreeMap<&str, Vec<&Entry>> = BTreeMap::new();
     for entry in history.entries().iter().filter(|entry| *entry.outcome() != Outcome::Refused) {
         keys.entry(&entry.key).or_default().push(entry);
@@ -85,11 +78,11 @@ pub(crate) fn check_within(history: &History, states_max: usize) -> Result<Stats
         stats.ops += entries.len();
         stats.unknown += entries.iter().filter(|entry| *entry.outcome() == Outcome::Unknown).count();
         let search = Search::new(&entries);
-        let verdict = search.run(states_max);
+        let verdict = search.run();
         stats.states += verdict.states;
         if !verdict.found {
             let story = search.story(&entries, &verdict);
-            return Err(Violation { key: key.to_owned(), undecided: verdict.states >= states_max, story });
+            return Err(Violation { key: key.to_owned(), undecided: verdict.states >= STATES_MAX, story });
         }
     }
     Ok(stats)
@@ -98,10 +91,8 @@ pub(crate) fn check_within(history: &History, states_max: usize) -> Result<Stats
 /// Checks what is left once all is quiet: the same on every node, and possible as the last state of the history.
 pub(crate) fn check_final(history: &History, finals: &Finals) -> Result<Stats, Violation> {
     let mut history = history.clone();
-    let mut keys: Vec<&str> = history.entries.iter().map(|entry| entry.key.as_str()).collect();
+    let mut keys: BTreeSet<&str> = history.entries.iter().map(|entry| entry.key.as_str()).collect();
     keys.extend(finals.values().flat_map(|rows| rows.keys().map(String::as_str)));
-    keys.sort_unstable();
-    keys.dedup();
     let mut reads: Vec<(String, Outcome)> = Vec::new();
     for key in keys {
         let mut rows = finals.iter().map(|(node, rows)| (node, rows.get(key)));
@@ -210,6 +201,10 @@ impl Values {
         if id == UNSEEN { None } else { self.ints[id as usize - 1] }
     }
 
+    fn sum(&self, state: State, by: i64) -> Option<i64> {
+        state.row.map_or(Some(0), |(value, _)| self.int(value))?.checked_add(by)
+    }
+
     fn of_int(&mut self, number: i64) -> u32 {
         self.id(number.to_string().as_bytes())
     }
@@ -230,9 +225,7 @@ fn bind(state: State, told: Option<i64>) -> Option<State> {
     match (upd, told) {
         (_, None) => Some(state),
         (Upd::Known(upd), Some(told)) => (upd == told).then_some(state),
-        (Upd::Hidden, Some(told)) => {
-            above(state.high, told).then(|| State { row: Some((value, Upd::Known(told))), high: state.high.max(told) })
-        }
+        (Upd::Hidden, Some(_)) => write(state, value, told),
     }
 }
 
@@ -246,13 +239,8 @@ fn holds(state: State, when: When) -> Option<State> {
         When::Always => Some(state),
         When::Absent => state.row.is_none().then_some(state),
         // No row ever has a shared version.
-        When::UpdIs(upd) => {
-            if is_shared(upd) {
-                None
-            } else {
-                bind(state, Some(upd))
-            }
-        }
+        When::UpdIs(upd) if is_shared(upd) => None,
+        When::UpdIs(upd) => bind(state, Some(upd)),
     }
 }
 
@@ -271,21 +259,14 @@ fn step(values: &mut Values, state: State, act: Act) -> Option<State> {
                 Effect::Put(value) => write(state, value, told),
                 Effect::Delete => Some(State { row: None, ..state }),
                 Effect::Add(by) => {
-                    let base = state.row.map_or(Some(0), |(value, _)| values.int(value))?;
-                    let sum = base.checked_add(by)?;
-                    let value = values.of_int(sum);
-                    write(state, value, told)
+                    let sum = values.sum(state, by)?;
+                    write(state, values.of_int(sum), told)
                 }
             }
         }
         Act::Found => state.row.map(|_| State { row: None, ..state }),
-        Act::Sum(by, sum, told) => {
-            let base = state.row.map_or(Some(0), |(value, _)| values.int(value))?;
-            (base.checked_add(by) == Some(sum)).then_some(())?;
-            let value = values.of_int(sum);
-            write(state, value, told)
-        }
-        Act::Never => None,
+        Act::Sum(by, sum, told) if values.sum(state, by) == Some(sum) => write(state, values.of_int(sum), told),
+        Act::Sum(..) | Act::Never => None,
     }
 }
 
@@ -419,7 +400,7 @@ impl Search {
         Self { values: values.into(), musts, told, classes }
     }
 
-    fn run(&self, states_max: usize) -> Verdict {
+    fn run(&self) -> Verdict {
         let start = Config {
             first: 0,
             window: Vec::new(),
@@ -439,7 +420,7 @@ impl Search {
                 continue;
             }
             verdict.states += 1;
-            if verdict.states >= states_max {
+            if verdict.states >= STATES_MAX {
                 return verdict;
             }
             let done = |config: &Config| config.first + config.window.len();

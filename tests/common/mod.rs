@@ -18,15 +18,21 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use outrigger::client::{Client, Consistency};
+use outrigger::client::{Builder, Client, Consistency, Error, Item};
 pub(crate) use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Writes a file that only its owner may read, as a key has to be.
 pub(crate) fn secret(path: &Path, text: &str) {
     let mut options = fs::File::options();
     let file = options.create(true).truncate(true).write(true).mode(0o600).open(path);
     file.unwrap().write_all(text.as_bytes()).unwrap();
+}
+
+/// A directory for sockets, whose paths are short: the system's limit is 107 bytes.
+pub(crate) fn short_dir() -> tempfile::TempDir {
+    tempfile::Builder::new().prefix("og").tempdir_in("/tmp").unwrap()
 }
 
 /// How long anything may take before a test calls it lost.
@@ -78,17 +84,12 @@ impl Cluster {
     /// Writes the files of `count` nodes on loopback, of which the first `voters` vote; none runs yet.
     pub(crate) fn prepare_voters(count: usize, voters: usize) -> Self {
         let place = |_| (SocketAddr::from(([127, 0, 0, 1], free_port())), free_port());
-        Self::prepare_some(&(0..count).map(place).collect::<Vec<_>>(), voters)
+        Self::prepare_at(&(0..count).map(place).collect::<Vec<_>>(), voters)
     }
 
     /// Writes the files of one node for each address for its peers and port for its admins.
-    pub(crate) fn prepare_at(places: &[(SocketAddr, u16)]) -> Self {
-        Self::prepare_some(places, places.len())
-    }
-
-    fn prepare_some(places: &[(SocketAddr, u16)], voters: usize) -> Self {
-        // Socket paths are short: the system's limit is 107 bytes.
-        let dir = tempfile::Builder::new().prefix("og").tempdir_in("/tmp").unwrap();
+    pub(crate) fn prepare_at(places: &[(SocketAddr, u16)], voters: usize) -> Self {
+        let dir = short_dir();
         secret(&dir.path().join("cluster.key"), "0123456789abcdef0123456789abcdef\n");
         let node = |(n, place): (usize, &(SocketAddr, u16))| Node {
             name: format!("n{n}"),
@@ -131,14 +132,23 @@ listen = "127.0.0.1:{admin_port}"
 
     /// Starts `count` nodes and waits until every one is ready.
     pub(crate) async fn start(count: usize) -> Self {
+        Self::start_with(count, "").await
+    }
+
+    /// The same, with these sections at the end of each node's configuration.
+    pub(crate) async fn start_with(count: usize, sections: &str) -> Self {
         let mut cluster = Self::prepare(count);
-        for node in &mut cluster.nodes {
-            node.start();
-        }
-        for node in &mut cluster.nodes {
-            node.ready().await;
-        }
+        cluster.nodes.iter().for_each(|node| node.configure(sections));
+        start_all(&mut cluster.nodes).await;
         cluster
+    }
+}
+
+/// Starts all before it waits for any: none gets ready without a quorum.
+pub(crate) async fn start_all(nodes: &mut [Node]) {
+    nodes.iter_mut().for_each(Node::start);
+    for node in nodes {
+        node.ready().await;
     }
 }
 
@@ -153,6 +163,18 @@ impl Node {
 
     pub(crate) fn config(&self) -> PathBuf {
         self.dir.join("outrigger.toml")
+    }
+
+    /// Adds sections to its configuration.
+    pub(crate) fn configure(&self, sections: &str) {
+        fs::write(self.config(), fs::read_to_string(self.config()).unwrap() + sections).unwrap();
+    }
+
+    /// Replaces a part of its configuration, which has to be there.
+    pub(crate) fn reconfigure(&self, part: &str, by: &str) {
+        let config = fs::read_to_string(self.config()).unwrap();
+        assert!(config.contains(part), "{config:?} lacks {part:?}");
+        fs::write(self.config(), config.replace(part, by)).unwrap();
     }
 
     /// Starts the process; its log goes to `log` in its directory.
@@ -172,6 +194,11 @@ impl Node {
         command.env("TOKIO_WORKER_THREADS", std::env::var_os("TOKIO_WORKER_THREADS").unwrap_or("2".into()));
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.child = Some(command.spawn().unwrap());
+    }
+
+    pub(crate) async fn start_ready(&mut self) {
+        self.start();
+        self.ready().await;
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -210,8 +237,7 @@ impl Node {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
+        send(self.child.as_ref().unwrap(), signal);
     }
 
     /// Waits until `/readyz` says so.
@@ -232,13 +258,20 @@ impl Node {
 
     /// The whole answer of the admin port.
     pub(crate) async fn admin(&self, path: &str) -> Option<String> {
-        use tokio::io::{AsyncReadExt, AsyncWriteExt};
-        let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", self.admin_port)).await.ok()?;
-        let request = format!("GET {path} HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.ok()?;
-        Some(answer)
+        admin(self.admin_port, path).await
+    }
+
+    pub(crate) async fn metric(&self, name: &str) -> Option<f64> {
+        metric(self.admin_port, name).await
+    }
+
+    /// Whether any series that begins so is other than 0.
+    pub(crate) async fn has_counted(&self, series: &str) -> bool {
+        self.admin("/metrics").await.unwrap().lines().any(|line| line.starts_with(series) && !line.ends_with(" 0"))
+    }
+
+    pub(crate) fn shard(&self, org: &str, namespace: &str) -> Builder {
+        Client::builder(self.socket()).shard(org, namespace).unwrap()
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -260,20 +293,71 @@ impl Drop for Node {
     }
 }
 
-/// Looks again and again until it is so.
-pub(crate) async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
-    let waited = tokio::time::timeout(PATIENCE, async {
+pub(crate) fn send(child: &Child, signal: Signal) {
+    kill_process(Pid::from_child(child), signal).unwrap();
+}
+
+/// The whole answer of the admin port with this number.
+pub(crate) async fn admin(port: u16, path: &str) -> Option<String> {
+    let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.ok()?;
+    let request = format!("GET {path} HTTP/1.1\r\nhost: o\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.ok()?;
+    Some(answer)
+}
+
+/// What `/metrics` says there of one series.
+pub(crate) async fn metric(port: u16, name: &str) -> Option<f64> {
+    admin(port, "/metrics").await?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+/// Looks again and again until it is so; false where it never was.
+pub(crate) async fn within(limit: Duration, mut is: impl AsyncFnMut() -> bool) -> bool {
+    let waited = tokio::time::timeout(limit, async {
         while !is().await {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     });
-    assert!(waited.await.is_ok(), "never came true: {what}");
+    waited.await.is_ok()
+}
+
+/// Looks again and again until it is so.
+pub(crate) async fn until(what: &str, is: impl AsyncFnMut() -> bool) {
+    assert!(within(PATIENCE, is).await, "never came true: {what}");
+}
+
+/// Asks again and again until there is an answer.
+pub(crate) async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
+    let mut found = None;
+    until(what, async || {
+        found = ask().await;
+        found.is_some()
+    })
+    .await;
+    found.unwrap()
+}
+
+/// All of a list that comes as one stream, with the values.
+pub(crate) async fn items(client: &Client, prefix: &str) -> Result<Vec<Item>, Error> {
+    let (mut listing, mut items) = (client.list(prefix, false).await?, Vec::new());
+    while let Some(item) = listing.next().await? {
+        items.push(item);
+    }
+    Ok(items)
+}
+
+pub(crate) fn text(bytes: &[u8]) -> String {
+    String::from_utf8(bytes.to_vec()).unwrap()
+}
+
+pub(crate) fn read_only(file: &Path) -> rusqlite::Connection {
+    rusqlite::Connection::open_with_flags(file, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY).unwrap()
 }
 
 /// The rows of a shard file, read as any SQLite program would.
 pub(crate) fn rows_of(file: &Path) -> Vec<(String, Vec<u8>, i64)> {
-    let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY;
-    let connection = rusqlite::Connection::open_with_flags(file, flags).unwrap();
+    let connection = read_only(file);
     let mut statement = connection.prepare("SELECT key, value, upd FROM kv ORDER BY key").unwrap();
     let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).unwrap();
     rows.map(Result::unwrap).collect()

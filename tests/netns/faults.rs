@@ -1,9 +1,8 @@
 //! Faults of the network.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::common::Signal;
-use crate::load::now;
 use crate::network::BURST_BYTES;
 use crate::trial::Trial;
 
@@ -17,26 +16,27 @@ const ENDURE: Duration = Duration::from_secs(5);
 /// What a slow link carries, in kilobits per second: a third of what the load would use.
 const SLOW_KILOBITS: u32 = 256;
 
+/// From now on the minority answers nothing as if a quorum had agreed, and comes to refuse. The majority works before and after that.
+async fn only_the_majority_works(trial: &Trial, majority: &[usize], minority: &[usize]) {
+    let cut = Instant::now();
+    trial.work_goes_on(majority).await;
+    trial.work_is_refused(minority).await;
+    trial.work_goes_on(majority).await;
+    trial.nothing_was_done(minority, cut);
+}
+
 /// One of three sees nobody: packets vanish on the way to it and from it, or it has no link.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_cut_off() {
     let Some(trial) = Trial::start(3).await else { return };
     trial.network.part(&[0], &[1, 2]);
-    let cut = now();
-    trial.work_goes_on(&[1, 2]).await;
-    trial.work_is_refused(&[0]).await;
-    trial.work_goes_on(&[1, 2]).await;
-    trial.nothing_was_done(&[0], cut);
+    only_the_majority_works(&trial, &[1, 2], &[0]).await;
     trial.network.heal();
     trial.everybody_is_ready().await;
     trial.everybody_works().await;
 
     trial.network.unplug(1);
-    let unplugged = now();
-    trial.work_goes_on(&[0, 2]).await;
-    trial.work_is_refused(&[1]).await;
-    trial.work_goes_on(&[0, 2]).await;
-    trial.nothing_was_done(&[1], unplugged);
+    only_the_majority_works(&trial, &[0, 2], &[1]).await;
     trial.network.plug(1);
     trial.end().await;
 }
@@ -80,11 +80,7 @@ async fn a_mute_node_and_a_deaf_one() {
             let (from, to) = if is_mute { (node, other) } else { (other, node) };
             trial.network.cut(from, to);
         }
-        let cut = now();
-        trial.work_goes_on(&others).await;
-        trial.work_is_refused(&[node]).await;
-        trial.work_goes_on(&others).await;
-        trial.nothing_was_done(&[node], cut);
+        only_the_majority_works(&trial, &others, &[node]).await;
         trial.network.heal();
         trial.everybody_is_ready().await;
         trial.everybody_works().await;
@@ -152,14 +148,10 @@ async fn links_are_slow() {
 async fn two_of_five_cut_off() {
     let Some(trial) = Trial::start(5).await else { return };
     trial.network.part(&[0, 1], &[2, 3, 4]);
-    let cut = now();
-    trial.work_goes_on(&[2, 3, 4]).await;
-    trial.work_is_refused(&[0, 1]).await;
-    trial.work_goes_on(&[2, 3, 4]).await;
-    trial.nothing_was_done(&[0, 1], cut);
+    only_the_majority_works(&trial, &[2, 3, 4], &[0, 1]).await;
 
     trial.network.part(&[2], &[3, 4]);
-    let cut = now();
+    let cut = Instant::now();
     trial.work_is_refused(&[0, 1, 2, 3, 4]).await;
     trial.nothing_was_done(&[0, 1, 2, 3, 4], cut);
     trial.network.heal();
@@ -174,7 +166,7 @@ async fn a_node_is_stopped_during_a_cut() {
     trial.network.part(&[0], &[1, 2]);
     trial.work_goes_on(&[1, 2]).await;
     trial.stop(1).await;
-    let stopped = now();
+    let stopped = Instant::now();
     trial.work_is_refused(&[0, 2]).await;
     trial.nothing_was_done(&[0, 2], stopped);
     trial.network.heal();

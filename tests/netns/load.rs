@@ -47,7 +47,7 @@ pub(crate) enum End {
 pub(crate) struct Told {
     node: usize,
     began: Instant,
-    end: End,
+    pub(crate) end: End,
     /// How long it took.
     pub(crate) took: Duration,
     /// What a client was told that was not served.
@@ -106,7 +106,7 @@ impl Load {
     /// `per_node` clients of each node, and one that reads each node's own copy.
     pub(crate) fn start(nodes: &[Node], per_node: usize) -> Self {
         let shared = Arc::new(Shared {
-            began: now(),
+            began: Instant::now(),
             stop: AtomicBool::new(false),
             serial: AtomicU64::new(0),
             boots: nodes.iter().map(|_| AtomicU64::new(0)).collect(),
@@ -155,7 +155,7 @@ impl Load {
     pub(crate) async fn read_all(&self, node: usize, client: &Client) {
         let number = LAST_READS + u32::try_from(node).unwrap();
         for key in KEYS {
-            let id = self.shared.history.lock().call(number, key, Op::Get, self.shared.at_ns(now()));
+            let id = self.shared.history.lock().call(number, key, Op::Get, self.shared.at_ns(Instant::now()));
             let row = tokio::time::timeout(LAST_READ_WITHIN, async {
                 loop {
                     // On a busy machine even a whole cluster may be late.
@@ -167,7 +167,7 @@ impl Load {
             });
             let row = row.await.unwrap_or_else(|_| panic!("{key} cannot be read on n{node}"));
             let read = Outcome::Read(row.map(|row| (row.value.to_vec(), Some(row.upd.0))));
-            self.shared.history.lock().returns(id, read, self.shared.at_ns(now()));
+            self.shared.history.lock().returns(id, read, self.shared.at_ns(Instant::now()));
         }
     }
 
@@ -182,12 +182,6 @@ impl Drop for Load {
         for client in &self.clients {
             client.abort();
         }
-    }
-}
-
-impl Told {
-    pub(crate) fn ended(&self, end: End) -> bool {
-        self.end == end
     }
 }
 
@@ -213,20 +207,14 @@ impl Session {
         while !self.shared.stop.load(Ordering::Relaxed) {
             let key = rand::rng().random_range(0..KEYS.len());
             let op = self.choose(key);
-            let pause = match self.ask(KEYS[key], op).await {
-                Some(Outcome::Read(Some((_, upd)))) | Some(Outcome::Written(upd)) => {
-                    self.seen[key] = upd;
-                    None
-                }
-                Some(Outcome::Read(None)) => {
-                    self.seen[key] = None;
-                    None
-                }
-                Some(_) => None,
-                None => Some(PAUSE),
-            };
-            let random = || Duration::from_millis(rand::rng().random_range(0..=PAUSE_MS_MAX));
-            tokio::time::sleep(pause.unwrap_or_else(random)).await;
+            let outcome = self.ask(KEYS[key], op).await;
+            match outcome {
+                Some(Outcome::Read(Some((_, upd))) | Outcome::Written(upd)) => self.seen[key] = upd,
+                Some(Outcome::Read(None)) => self.seen[key] = None,
+                _ => {}
+            }
+            let random = |_| Duration::from_millis(rand::rng().random_range(0..=PAUSE_MS_MAX));
+            tokio::time::sleep(outcome.map_or(PAUSE, random)).await;
         }
     }
 
@@ -244,10 +232,10 @@ impl Session {
 
     /// One operation, written down. None where it was not served.
     async fn ask(&mut self, key: &str, op: Op) -> Option<Outcome> {
-        let began = now();
+        let began = Instant::now();
         let id = self.shared.history.lock().call(self.number, key, op.clone(), self.shared.at_ns(began));
         let answer = self.perform(key, &op).await;
-        let ended = now();
+        let ended = Instant::now();
         let (outcome, end, why) = match &answer {
             Ok(outcome) => (outcome.clone(), End::Done, String::new()),
             Err(Failure::Refused(why)) => (Outcome::Refused, End::Refused, format!("{op} of {key}: {why}")),
@@ -331,7 +319,7 @@ async fn read_locally(node: usize, client: Client, shared: Arc<Shared>) {
         for key in KEYS {
             let before = boot();
             let read = tokio::time::timeout(GIVE_UP, client.get(key)).await;
-            let at_ns = shared.at_ns(now());
+            let at_ns = shared.at_ns(Instant::now());
             // An answer that came while the node was started again may be either process's.
             if let Ok(Ok(row)) = read
                 && before == boot()
@@ -343,8 +331,4 @@ async fn read_locally(node: usize, client: Client, shared: Arc<Shared>) {
         }
         tokio::time::sleep(PAUSE).await;
     }
-}
-
-pub(crate) fn now() -> Instant {
-    Instant::now()
 }

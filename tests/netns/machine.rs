@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use outrigger::client::{Error, Written};
 
-use crate::common::Node;
+use crate::common::{Node, within};
 use crate::network::say;
-use crate::trial::{Trial, within};
+use crate::trial::Trial;
 
 /// The disk's size in megabytes, and how much of it something else uses up: what is left is a few journal segments.
 const DISK_MB: usize = 400;
@@ -72,16 +72,17 @@ impl Lie {
         Self(node.dir.join("clock"))
     }
 
-    /// What the node is to be started with.
-    fn launcher(&self, library: &Path) -> Vec<String> {
-        let told = |variable: &str, value: &dyn std::fmt::Display| format!("{variable}={value}");
-        vec![
+    /// Has the node start with this clock, so far ahead.
+    fn install(node: &mut Node, library: &Path, seconds: i64) {
+        let lie = Self::of(node);
+        lie.tell(seconds);
+        node.launcher.extend([
             "env".to_owned(),
-            told("LD_PRELOAD", &library.display()),
-            told("FAKETIME_TIMESTAMP_FILE", &self.0.display()),
-            told("FAKETIME_NO_CACHE", &1),
-            told("FAKETIME_DONT_FAKE_MONOTONIC", &1),
-        ]
+            format!("LD_PRELOAD={}", library.display()),
+            format!("FAKETIME_TIMESTAMP_FILE={}", lie.0.display()),
+            "FAKETIME_NO_CACHE=1".to_owned(),
+            "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned(),
+        ]);
     }
 
     /// From now on the clock is ahead by so much. At once: the file is never seen half written.
@@ -108,9 +109,7 @@ async fn a_clock_is_set() {
     let Some(library) = faketime() else { return };
     let prepare = |number: usize, node: &mut Node| {
         if number == 0 {
-            let lie = Lie::of(node);
-            lie.tell(0);
-            node.launcher.extend(lie.launcher(&library));
+            Lie::install(node, &library, 0);
         }
     };
     let Some(mut trial) = Trial::start_with(3, prepare).await else { return };
@@ -134,11 +133,7 @@ async fn a_clock_is_set() {
 async fn all_clocks_were_ahead() {
     let Some(library) = faketime() else { return };
     let year: i64 = 365 * 24 * 3600;
-    let prepare = |_: usize, node: &mut Node| {
-        let lie = Lie::of(node);
-        lie.tell(year);
-        node.launcher.extend(lie.launcher(&library));
-    };
+    let prepare = |_: usize, node: &mut Node| Lie::install(node, &library, year);
     let Some(mut trial) = Trial::start_with(3, prepare).await else { return };
     trial.restart_everybody(|node| Lie::of(node).tell(0)).await;
     trial.everybody_works().await;

@@ -172,10 +172,8 @@ impl Network {
         let mut met = 0;
         for host in 0..self.hosts {
             let namespace = self.namespace(host);
-            met += number_after(
-                "overlimits",
-                &run("tc", &["-n", &namespace, "-s", "qdisc", "show", "dev", "eth0"]).unwrap(),
-            );
+            let shown = run("tc", &["-n", &namespace, "-s", "qdisc", "show", "dev", "eth0"]).unwrap();
+            met += number_after("overlimits", &shown);
             run("tc", &["-n", &namespace, "qdisc", "del", "dev", "eth0", "root"]).unwrap();
         }
         assert!(met > 0, "the limit was never met");

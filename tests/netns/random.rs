@@ -3,13 +3,12 @@
 //! `NETNS_SECONDS` says for how long (one round by default), `NETNS_SEED` with which choices; what becomes of them is up
 //! to the machine.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::common::Signal;
-use crate::load::now;
 use crate::trial::Trial;
 
 /// Faults of one round.
@@ -100,7 +99,7 @@ impl Round {
 /// Any faults, in any order, that pile up and go away again.
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_happens() {
-    let began = now();
+    let began = Instant::now();
     let limit = Duration::from_secs(setting("NETNS_SECONDS").unwrap_or(0));
     let seed = setting("NETNS_SEED").unwrap_or_else(rand::random);
     for round in seed.. {

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use outrigger::client::Client;
 use parking_lot::Mutex;
 
-use crate::common::{Cluster, Node, Signal};
+use crate::common::{Cluster, Node, Signal, within};
 use crate::linearizable::{Finals, Stats, Violation, check, check_final};
-use crate::load::{End, KEYS, Load, Told, now};
+use crate::load::{End, KEYS, Load};
 use crate::network::Network;
 
 /// Clients of each node.
@@ -27,8 +27,6 @@ const AGREED_WITHIN: Duration = Duration::from_secs(60);
 const PROGRESS_OPERATIONS: usize = 10;
 /// How many refusals in a row tell that a node has noticed.
 const REFUSALS: usize = 5;
-/// How often a condition is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Fields go in the order in which they have to: the load's clients, the processes, their network.
 pub(crate) struct Trial {
@@ -48,7 +46,7 @@ impl Trial {
     /// As `start`, after `prepare` made of each node what it wants.
     pub(crate) async fn start_with(nodes: usize, mut prepare: impl FnMut(usize, &mut Node)) -> Option<Self> {
         let network = Network::new(nodes)?;
-        let mut cluster = Cluster::prepare_at(&network.places());
+        let mut cluster = Cluster::prepare_at(&network.places(), nodes);
         for (number, node) in cluster.nodes.iter_mut().enumerate() {
             node.launcher = network.launcher(number);
             prepare(number, node);
@@ -65,7 +63,7 @@ impl Trial {
 
     /// Waits until each of these nodes has carried out operations that began after this call.
     pub(crate) async fn work_goes_on(&self, nodes: &[usize]) {
-        let since = now();
+        let since = Instant::now();
         let done = |node: &usize| self.load.count(*node, since, End::Done) >= PROGRESS_OPERATIONS;
         if !within(PROGRESS_WITHIN, async || nodes.iter().all(done)).await {
             let stuck: Vec<_> = nodes.iter().filter(|node| !done(node)).collect();
@@ -82,7 +80,7 @@ impl Trial {
 
     /// Waits until each of these nodes refuses what it is asked.
     pub(crate) async fn work_is_refused(&self, nodes: &[usize]) {
-        let since = now();
+        let since = Instant::now();
         let refused = |node: &usize| self.load.count(*node, since, End::Refused) >= REFUSALS;
         let noticed = within(NOTICED_WITHIN, async || nodes.iter().all(refused)).await;
         let told = || self.told(nodes, since);
@@ -121,18 +119,14 @@ impl Trial {
 
     /// Waits for `trouble` to end; these nodes make progress all the while.
     pub(crate) async fn endure(&self, nodes: &[usize], trouble: impl Future<Output = ()>) {
-        let mut trouble = std::pin::pin!(trouble);
-        let mut is_over = false;
-        while !is_over {
-            let over = async {
-                (&mut trouble).await;
-                is_over = true;
-            };
-            // Progress is asked for again and again until the trouble is over.
-            tokio::select! {
-                () = over => {}
-                _ = self.work_goes_on(nodes) => {}
+        let progress = async {
+            loop {
+                self.work_goes_on(nodes).await;
             }
+        };
+        tokio::select! {
+            () = trouble => {}
+            () = progress => {}
         }
     }
 
@@ -143,7 +137,6 @@ impl Trial {
         }
     }
 
-    /// SIGKILL.
     /// Kills every node, does something to each, and starts all again; returns once all are ready.
     pub(crate) async fn restart_everybody(&mut self, meanwhile: impl Fn(&Node)) {
         for node in 0..self.cluster.nodes.len() {
@@ -156,6 +149,7 @@ impl Trial {
         self.everybody_is_ready().await;
     }
 
+    /// SIGKILL.
     pub(crate) fn kill(&mut self, node: usize) {
         self.cluster.nodes[node].kill();
         self.load.on_killed(node);
@@ -174,7 +168,7 @@ impl Trial {
         let logs = self.logs();
         let Self { load, cluster, network, longest } = self;
         let (history, told) = load.take();
-        let count = |end| told.iter().filter(|told: &&Told| told.ended(end)).count();
+        let count = |end| told.iter().filter(|told| told.end == end).count();
         let (done, refused, unknown) = (count(End::Done), count(End::Refused), count(End::Unknown));
         let slowest = told.iter().map(|told| told.took).max().unwrap_or_default();
         let longest = longest.into_inner();
@@ -249,14 +243,4 @@ async fn agreed(nodes: &[Node]) -> Finals {
         }
     }
     finals
-}
-
-/// Looks again and again until it is so; false where it never was.
-pub(crate) async fn within(limit: Duration, mut is: impl AsyncFnMut() -> bool) -> bool {
-    let waited = tokio::time::timeout(limit, async {
-        while !is().await {
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
-    });
-    waited.await.is_ok()
 }

@@ -12,27 +12,22 @@ use std::time::Duration;
 use outrigger::client::{BatchOp, Client};
 use parking_lot::Mutex;
 
-use crate::common::{Cluster, Node, REST, rows_of, until};
+use crate::common::{Cluster, Node, REST, items, rows_of, text, until};
+use crate::operator::{command, err, out};
 
-/// Runs a command against a node; its output.
+/// Lets the test's other futures go on meanwhile.
 async fn run(node: &Node, args: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    command.args(args).arg("--socket").arg(node.socket()).stdin(Stdio::null());
-    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
-}
-
-fn text(bytes: &[u8]) -> &str {
-    std::str::from_utf8(bytes).unwrap()
+    tokio::process::Command::from(command(node, args)).output().await.unwrap()
 }
 
 fn assert_exit(output: &Output, code: i32) {
-    assert_eq!(output.status.code(), Some(code), "{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(code), "{}\n{}", out(output), err(output));
 }
 
 /// A failure of one line that says all of this.
 fn assert_refused(output: &Output, code: i32, says: &[&str]) {
     assert_exit(output, code);
-    let said = text(&output.stderr);
+    let said = err(output);
     assert_eq!(said.lines().count(), 1, "{said}");
     assert!(says.iter().all(|part| said.contains(part)), "{says:?} of: {said}");
 }
@@ -43,16 +38,11 @@ fn summary(output: &Output) -> serde_json::Value {
 }
 
 fn client(node: &Node, org: &str, namespace: &str) -> Client {
-    Client::builder(node.socket()).shard(org, namespace).unwrap().build()
+    node.shard(org, namespace).build()
 }
 
 async fn rows(client: &Client) -> BTreeMap<String, Vec<u8>> {
-    let mut listing = client.list("", false).await.unwrap();
-    let mut rows = BTreeMap::new();
-    while let Some(item) = listing.next().await.unwrap() {
-        rows.insert(item.key, item.value.unwrap().to_vec());
-    }
-    rows
+    items(client, "").await.unwrap().into_iter().map(|item| (item.key, item.value.unwrap().to_vec())).collect()
 }
 
 fn backed_up(file: &Path) -> BTreeMap<String, Vec<u8>> {
@@ -86,23 +76,22 @@ async fn cluster_and_backup() -> (Cluster, PathBuf) {
     (cluster, dir)
 }
 
-/// What each writer had acknowledged, by key: a value that only grows.
-type Acknowledged = Arc<Mutex<BTreeMap<String, u64>>>;
+#[derive(Default)]
+struct Writes {
+    /// By key: a value that only grows.
+    acknowledged: Mutex<BTreeMap<String, u64>>,
+    total: AtomicU64,
+    stop: AtomicBool,
+}
 
-async fn write(
-    client: Client,
-    writer: usize,
-    acknowledged: Acknowledged,
-    total: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
-) {
+async fn write(client: Client, writer: usize, writes: Arc<Writes>) {
     let mut number = 0_u64;
-    while !stop.load(Ordering::Relaxed) {
+    while !writes.stop.load(Ordering::Relaxed) {
         number += 1;
         let key = format!("w{writer}/{}", number % 50);
         if client.put(&key, number.to_string()).await.is_ok() {
-            acknowledged.lock().insert(key, number);
-            total.fetch_add(1, Ordering::Relaxed);
+            writes.acknowledged.lock().insert(key, number);
+            writes.total.fetch_add(1, Ordering::Relaxed);
         }
         tokio::time::sleep(REST).await;
     }
@@ -112,18 +101,13 @@ async fn write(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_under_load_has_every_write_acknowledged_before() {
     let cluster = Cluster::start(3).await;
-    let (acknowledged, total, stop) =
-        (Acknowledged::default(), Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-    let writers: Vec<_> = (0..9)
-        .map(|n| {
-            let client = client(&cluster.nodes[n % 3], "acme", &format!("load{}", n % 2));
-            tokio::spawn(write(client, n, acknowledged.clone(), total.clone(), stop.clone()))
-        })
-        .collect();
+    let writes = Arc::<Writes>::default();
+    let of = |n: usize| client(&cluster.nodes[n % 3], "acme", &format!("load{}", n % 2));
+    let writers: Vec<_> = (0..9).map(|n| tokio::spawn(write(of(n), n, writes.clone()))).collect();
     for round in 0..6 {
-        let before_round = total.load(Ordering::Relaxed);
-        until("writes go on", async || total.load(Ordering::Relaxed) > before_round + 500).await;
-        let before = acknowledged.lock().clone();
+        let before_round = writes.total.load(Ordering::Relaxed);
+        until("writes go on", async || writes.total.load(Ordering::Relaxed) > before_round + 500).await;
+        let before = writes.acknowledged.lock().clone();
         let dir = cluster.dir.path().join(format!("backup{round}"));
         let done = summary(&run(&cluster.nodes[round % 3], &["backup", path(&dir), "--json"]).await);
         assert_eq!(done["shards"], 2);
@@ -142,7 +126,7 @@ async fn a_backup_under_load_has_every_write_acknowledged_before() {
             assert!(found >= Some(number), "{key} was acknowledged as {number}; in backup {round} it is {found:?}");
         }
     }
-    stop.store(true, Ordering::Relaxed);
+    writes.stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await.unwrap();
     }
@@ -190,11 +174,9 @@ async fn a_cluster_with_data_of_its_own_keeps_what_the_backup_has_not() {
     let all = ["restore", path(&dir), "--yes", "--org", "acme", "--ns", "pay"];
     let (restored, _) = tokio::join!(run(&cluster.nodes[1], &all), pay.put("meanwhile", "too"));
     assert_exit(&restored, 0);
-    let told = text(&restored.stderr);
+    let told = err(&restored);
     assert!(told.contains("1 shard, 301 rows") && told.contains("not in the backup stay"), "{told}");
-    assert!(text(&restored.stdout).contains("1 written, 300 were there already"), "{}", text(&restored.stdout));
-    let reader = cluster.nodes[0].quorum_reader();
-    drop(reader);
+    assert!(out(&restored).contains("1 written, 300 were there already"), "{}", out(&restored));
     until("the restored value is here", async || pay.get("k/000").await.unwrap().unwrap().value == "pay 0").await;
     assert!(pay.get("k/000").await.unwrap().unwrap().upd > other, "a restored value is a new version");
     for key in ["new", "meanwhile", "k/001"] {
@@ -266,23 +248,16 @@ async fn rows_that_no_node_can_hold_are_left_out_and_named() {
     let dir = old.dir.path().join("backup");
     let made = run(&old.nodes[0], &["backup", path(&dir)]).await;
     assert_exit(&made, 0);
-    assert!(text(&made.stdout).contains(": 1 shard, 6 keys, "), "{}", text(&made.stdout));
+    assert!(out(&made).contains(": 1 shard, 6 keys, "), "{}", out(&made));
 
-    let mut small = Cluster::prepare(1);
-    let mut config = fs::File::options().append(true).open(small.nodes[0].config()).unwrap();
-    std::io::Write::write_all(&mut config, b"[store]\nvalue_size_max = \"64KiB\"\n").unwrap();
-    small.nodes[0].start();
-    small.nodes[0].ready().await;
+    let small = Cluster::start_with(1, "[store]\nvalue_size_max = \"64KiB\"\n").await;
     for figure in ["written", "unchanged"] {
         let restored = run(&small.nodes[0], &["restore", path(&dir), "--yes", "--json"]).await;
         assert_exit(&restored, 1);
         let done: serde_json::Value = serde_json::from_slice(&restored.stdout).unwrap();
-        assert_eq!(
-            (&done[figure], &done["left_out"], &done["complete"]),
-            (&5.into(), &1.into(), &false.into()),
-            "{done}"
-        );
-        let said = text(&restored.stderr);
+        let told = (&done[figure], &done["left_out"], &done["complete"]);
+        assert_eq!(told, (&5.into(), &1.into(), &false.into()), "{done}");
+        let said = err(&restored);
         assert!(said.contains("shard acme/pay, key \"k2/large\": ") && said.contains("value_size_max"), "{said}");
         assert!(said.contains("1 row left out"), "{said}");
     }
@@ -375,7 +350,7 @@ async fn without_a_quorum_only_a_local_copy_is_to_be_had() {
     // A restore says after its time that it could not go on, and why.
     let late = run(node, &["restore", path(&dir), "--yes", "--retry-for", "1s"]).await;
     assert_exit(&late, 69);
-    let said = text(&late.stderr);
+    let said = err(&late);
     assert!(said.contains("tried for 1s") && said.contains("of 903 rows 0 were written"), "{said}");
 }
 
@@ -400,9 +375,8 @@ async fn a_backup_that_breaks_off_is_none() {
     assert!(!full.join("_manifest.json").exists() && !full.join("acme/big.db").exists());
 
     let dir = cluster.dir.path().join("killed");
-    let mut backup = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    backup.args(["backup", path(&dir), "--socket"]).arg(cluster.nodes[0].socket());
-    let backup = backup.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut backup = command(&cluster.nodes[0], &["backup", path(&dir)]);
+    let backup = backup.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let partial = dir.join("acme/big.db.partial");
     until("the copy is on its way", async || fs::metadata(&partial).is_ok_and(|file| file.len() > 0)).await;
     cluster.nodes[0].kill();
@@ -410,8 +384,7 @@ async fn a_backup_that_breaks_off_is_none() {
     assert_refused(&ended, 69, &["shard acme/big", "unfinished backup", "remove it"]);
     assert!(!dir.join("_manifest.json").exists());
     // The node itself is none the worse.
-    cluster.nodes[0].start();
-    cluster.nodes[0].ready().await;
+    cluster.nodes[0].start_ready().await;
     let whole = cluster.dir.path().join("whole");
     assert_exit(&run(&cluster.nodes[0], &["backup", path(&whole)]).await, 0);
     assert_eq!(backed_up(&whole.join("acme/big.db")).len(), 96);

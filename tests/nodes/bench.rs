@@ -7,20 +7,17 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 use crate::common::Cluster;
+use crate::operator::{err, out, program};
 
 fn bench(socket: &Path, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    command.env_remove("OUTRIGGER_SOCKET").args(["bench", "--socket"]).arg(socket).args(args).stdin(Stdio::null());
+    let mut command = program(&["bench", "--socket"]);
+    command.arg(socket).args(args);
     command
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8(bytes.to_vec()).unwrap()
 }
 
 #[track_caller]
 fn ended(output: &Output, code: i32) -> Value {
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let (out, err) = (out(output), err(output));
     assert_eq!(output.status.code(), Some(code), "stdout {out:?} stderr {err:?}");
     assert_eq!(out.lines().count(), 1, "{out:?}");
     serde_json::from_str(&out).unwrap()
@@ -71,7 +68,7 @@ async fn both_dialects_do_what_the_summary_says() {
         let proposed = accepted(&cluster).await - before;
         assert!(proposed >= writes, "{writes} writes, and the node knows of {proposed}: {summary}");
 
-        let client = outrigger::Client::builder(&socket).shard("acme", protocol).unwrap().build();
+        let client = cluster.nodes[0].shard("acme", protocol).build();
         let page = client.page("", None, 1000, false).await.unwrap();
         assert_eq!(page.items.len(), 50);
         for item in page.items {
@@ -87,7 +84,7 @@ async fn it_says_how_far_it_is_and_leaves_only_what_was_there() {
     client.put("bench/mine", "v").await.unwrap();
     let args = ["--clients", "2", "--keys", "20", "--seconds", "2", "--reads", "0"];
     let output = bench(&cluster.nodes[0].socket(), &args).output().unwrap();
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let (out, err) = (out(&output), err(&output));
     assert_eq!(output.status.code(), Some(0), "{out}{err}");
     for part in ["2 clients over http, 256 B values, 20 keys", "P99.9", "reads      0", "errors: 0"] {
         assert!(out.contains(part), "{out:?} lacks {part:?}");
@@ -122,8 +119,7 @@ async fn a_node_that_goes_is_counted_and_the_summary_still_printed() {
         for part in ["operations failed: ", "connection ", "keys of the bench were left, under bench/"] {
             assert!(rest.contains(part), "{rest:?} lacks {part:?}");
         }
-        cluster.nodes[0].start();
-        cluster.nodes[0].ready().await;
+        cluster.nodes[0].start_ready().await;
     }
 }
 
@@ -132,7 +128,7 @@ fn nothing_begins_without_a_node_or_with_bad_flags() {
     let nobody = Path::new("/no/such.sock");
     for protocol in ["http", "resp"] {
         let output = bench(nobody, &["--protocol", protocol]).output().unwrap();
-        let complaint = text(&output.stderr);
+        let complaint = err(&output);
         assert_eq!((output.status.code(), output.stdout.len()), (Some(69), 0), "{complaint}");
         assert!(complaint.contains("/no/such.sock") && complaint.lines().count() == 1, "{complaint}");
     }
@@ -150,8 +146,8 @@ fn nothing_begins_without_a_node_or_with_bad_flags() {
         (&["--keys", "1000000", "--size", "1MiB"], "--keys times --size"),
     ] {
         let output = bench(nobody, flags).output().unwrap();
-        assert_eq!(output.status.code(), Some(2), "{flags:?}: {}", text(&output.stderr));
-        assert!(text(&output.stderr).contains(part), "{flags:?}: {}", text(&output.stderr));
+        assert_eq!(output.status.code(), Some(2), "{flags:?}: {}", err(&output));
+        assert!(err(&output).contains(part), "{flags:?}: {}", err(&output));
     }
 }
 
@@ -171,5 +167,5 @@ async fn a_short_run_writes_no_more_keys_than_it_has_time_for() {
 async fn a_value_that_the_node_would_not_take_is_bad_usage() {
     let cluster = Cluster::start(1).await;
     let output = bench(&cluster.nodes[0].socket(), &["--size", "2MiB", "--keys", "10"]).output().unwrap();
-    assert_eq!((output.status.code(), output.stdout.len()), (Some(2), 0), "{}", text(&output.stderr));
+    assert_eq!((output.status.code(), output.stdout.len()), (Some(2), 0), "{}", err(&output));
 }

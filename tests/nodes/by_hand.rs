@@ -8,9 +8,10 @@ use outrigger::client::Client;
 use outrigger::token::{self, Token};
 use tempfile::NamedTempFile;
 
-use crate::cli::{command, err, exits, fails_with, out, run};
+use crate::cli::{exits, fails_with, run};
 use crate::common::{Cluster, Node, secret, until};
 use crate::fake::Fake;
+use crate::operator::{err, out, program};
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
@@ -25,7 +26,7 @@ fn utf16(text: &str) -> Vec<u8> {
 }
 
 fn check_config(bytes: impl AsRef<[u8]>) -> Output {
-    command(&["check-config"]).arg(file(bytes).path()).output().unwrap()
+    program(&["check-config"]).arg(file(bytes).path()).output().unwrap()
 }
 
 /// The configuration of a node without peers.
@@ -60,7 +61,7 @@ fn a_variable_that_is_not_set_writes_nothing() {
 fn a_variable_without_effect_is_named() {
     let fake = Fake::start();
     let said = |names: &[&str]| {
-        let mut put = command(&["put", "k", "v", "--ns", "a"]);
+        let mut put = program(&["put", "k", "v", "--ns", "a"]);
         put.env("OUTRIGGER_SOCKET", &fake.socket).envs(names.iter().map(|name| (format!("OUTRIGGER_{name}"), TOKEN)));
         let put = put.output().unwrap();
         assert!(put.status.success() && !err(&put).contains(TOKEN));
@@ -136,8 +137,7 @@ async fn a_quoted_token_lets_in_with_and_without_its_quotes() {
     let (mut cluster, quoted) = (Cluster::prepare(1), format!("\"{TOKEN}\""));
     let (node, tokens) = (&mut cluster.nodes[0], file(&quoted));
     alone(node, &format!("access.rules = [{{ token_file = {:?}, orgs = '*', allow = 'read' }}]", tokens.path()));
-    node.start();
-    node.ready().await;
+    node.start_ready().await;
     for (shown, is_taken) in [(TOKEN, true), (&quoted, true), (&TOKEN[1..], false)] {
         let client = Client::builder(node.socket()).token(Token::parse(shown).unwrap()).build();
         assert_eq!(client.get("k").await.is_ok(), is_taken, "{shown}");
@@ -156,8 +156,7 @@ async fn what_is_odd_in_a_key_file_is_named() {
         assert_eq!(node.wait().code(), Some(64));
     }
     secret(&key, &"\"@\"\n@\u{a0}\n@\r@\nkey=@\n@ # new\n@".replace('@', TOKEN));
-    node.start();
-    node.ready().await;
+    node.start_ready().await;
     let log = node.log();
     for cause in ["quotes around it", "U+00A0", "carriage return", "a name before it", "like a comment"] {
         assert!(log.contains(cause), "{cause}: {log}");

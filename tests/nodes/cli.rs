@@ -3,35 +3,24 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
+use crate::common::{Signal, secret, send};
 use crate::fake::{Answer, CLUSTER, Fake, problem};
+use crate::operator::{err, out, program};
 
-pub(crate) fn command(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OUTRIGGER")) {
-        command.env_remove(name);
-    }
-    command.args(args).stdin(Stdio::null());
-    command
+fn write_with_mode(path: &Path, text: &str, mode: u32) {
+    std::fs::write(path, text).unwrap();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
 }
 
-/// A file that only its owner may read.
-fn secret(path: &Path, text: &str) {
-    std::fs::write(path, text).unwrap();
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
+/// The program by itself, without a node.
+fn alone(args: &[&str]) -> Output {
+    program(args).output().unwrap()
 }
 
 pub(crate) fn run(fake: &Fake, args: &[&str]) -> Output {
-    command(args).env("OUTRIGGER_SOCKET", &fake.socket).output().unwrap()
-}
-
-pub(crate) fn out(output: &Output) -> String {
-    String::from_utf8(output.stdout.clone()).unwrap()
-}
-
-pub(crate) fn err(output: &Output) -> String {
-    String::from_utf8(output.stderr.clone()).unwrap()
+    program(args).env("OUTRIGGER_SOCKET", &fake.socket).output().unwrap()
 }
 
 #[track_caller]
@@ -48,7 +37,16 @@ pub(crate) fn fails_with(output: &Output, code: i32, parts: &[&str]) {
     }
 }
 
-fn with_stdin(mut command: Command, input: &[u8]) -> Output {
+/// It succeeds, and complains of nothing.
+#[track_caller]
+fn prints(output: &Output, text: &str) {
+    exits(output, 0);
+    assert_eq!(out(output), text);
+}
+
+fn with_stdin(fake: &Fake, args: &[&str], input: &[u8]) -> Output {
+    let mut command = program(args);
+    command.env("OUTRIGGER_SOCKET", &fake.socket);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(input).unwrap();
     child.wait_with_output().unwrap()
@@ -57,9 +55,7 @@ fn with_stdin(mut command: Command, input: &[u8]) -> Output {
 #[test]
 fn put_get_del() {
     let fake = Fake::start();
-    let put = run(&fake, &["put", "greeting", "hello"]);
-    exits(&put, 0);
-    assert_eq!(out(&put), "1001\n");
+    prints(&run(&fake, &["put", "greeting", "hello"]), "1001\n");
     let get = run(&fake, &["get", "greeting"]);
     assert_eq!(get.stdout, b"hello", "no newline that is not in the value");
     let json: serde_json::Value = serde_json::from_str(&out(&run(&fake, &["--json", "get", "greeting"]))).unwrap();
@@ -75,9 +71,7 @@ fn values_come_from_standard_input_byte_for_byte() {
     let fake = Fake::start();
     let bytes: Vec<u8> = (0..=255).cycle().take(300_000).collect();
     for args in [&["put", "k", "-"] as &[&str], &["put", "k"]] {
-        let mut command = command(args);
-        command.env("OUTRIGGER_SOCKET", &fake.socket);
-        exits(&with_stdin(command, &bytes), 0);
+        exits(&with_stdin(&fake, args, &bytes), 0);
         assert_eq!(run(&fake, &["get", "k"]).stdout, bytes);
     }
     exits(&run(&fake, &["put", "k", "-5"]), 0);
@@ -87,10 +81,8 @@ fn values_come_from_standard_input_byte_for_byte() {
 #[test]
 fn options_pick_the_shard_and_the_promise() {
     let fake = Fake::start();
-    exits(
-        &run(&fake, &["put", "k", "v", "--org", "acme", "--ns", "pay", "--consistency", "local", "--timeout", "1s"]),
-        0,
-    );
+    let put = ["put", "k", "v", "--org", "acme", "--ns", "pay", "--consistency", "local", "--timeout", "1s"];
+    exits(&run(&fake, &put), 0);
     let request = &fake.seen()[0];
     assert_eq!(request.path, "/v1/kv/acme/pay/k");
     assert_eq!((request.query["consistency"].as_str(), request.query["timeout"].as_str()), ("local", "1s"));
@@ -101,9 +93,7 @@ fn options_pick_the_shard_and_the_promise() {
 #[test]
 fn cas_prints_the_new_version_or_fails_with_the_one_there() {
     let fake = Fake::start();
-    let first = run(&fake, &["cas", "lock", "--expect", "absent", "w1"]);
-    exits(&first, 0);
-    assert_eq!(out(&first), "1001\n");
+    prints(&run(&fake, &["cas", "lock", "--expect", "absent", "w1"]), "1001\n");
     fails_with(&run(&fake, &["cas", "lock", "--expect", "absent", "w2"]), 1, &["nothing written", "1001", "absent"]);
     exits(&run(&fake, &["cas", "lock", "--expect", "1001", "w3"]), 0);
     let stale = run(&fake, &["cas", "lock", "--expect", "1001", "w4", "--json"]);
@@ -125,11 +115,8 @@ fn txn_sends_what_it_reads_and_prints_the_answer() {
     std::fs::write(&file, transaction).unwrap();
     for args in [&["txn", "--ns", "pay"] as &[&str], &["txn", "-"], &["txn", file.to_str().unwrap()]] {
         let expected = answer(true);
-        let mut command = command(args);
-        command.env("OUTRIGGER_SOCKET", &fake.socket);
-        let done = with_stdin(command, if args.len() == 2 && args[1] != "-" { b"" } else { transaction.as_bytes() });
-        exits(&done, 0);
-        assert_eq!(out(&done), expected);
+        let input = if args.len() == 2 && args[1] != "-" { "" } else { transaction }.as_bytes();
+        prints(&with_stdin(&fake, args, input), &expected);
         assert_eq!(fake.seen().last().unwrap().body, transaction.as_bytes());
     }
     assert_eq!(fake.seen()[0].path, "/v1/txn/_/pay");
@@ -156,9 +143,7 @@ fn list_for_people_scripts_and_machines() {
     assert_eq!(lines, ["UPD SIZE KEY VALUE", "1001 3 B a/1 one", "1002 2 B a/2 (binary)"]);
     assert_eq!(out(&run(&fake, &["list", "--keys-only"])), "a/1\na/2\nb\n");
     assert_eq!(out(&run(&fake, &["list", "a/1", "--json"])), "{\"key\":\"a/1\",\"upd\":\"1001\",\"value\":\"b25l\"}\n");
-    let none = run(&fake, &["list", "zzz"]);
-    exits(&none, 0);
-    assert!(none.stdout.is_empty());
+    prints(&run(&fake, &["list", "zzz"]), "");
 }
 
 #[test]
@@ -167,7 +152,7 @@ fn a_reader_who_has_seen_enough_is_not_an_error() {
     for n in 0..5000 {
         fake.set(&format!("{n:05}"), &[b'x'; 100]);
     }
-    let mut command = command(&["list"]);
+    let mut command = program(&["list"]);
     command.env("OUTRIGGER_SOCKET", &fake.socket).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut first = String::new();
@@ -191,12 +176,8 @@ fn votes_of_all_that_go_are_taken_one_by_one_the_highest_number_first() {
     let fake = Fake::start();
     let (all, fewer) = (["app-0", "app-9", "app-10", "other-11"], ["app-0", "app-9", "other-11"]);
     let few = ["app-0", "other-11"];
-    for answer in [&all as &[_], &all, &fewer, &fewer, &fewer, &few, &few] {
-        fake.dictate(voters(answer));
-    }
-    let removed = run(&fake, &["cluster", "remove", "app-3", "--and-higher"]);
-    exits(&removed, 0);
-    assert_eq!(out(&removed), "epoch 1: voters app-0, other-11\n");
+    fake.dictate_all([&all as &[_], &all, &fewer, &fewer, &fewer, &few, &few].map(voters));
+    prints(&run(&fake, &["cluster", "remove", "app-3", "--and-higher"]), "epoch 1: voters app-0, other-11\n");
     let asked: Vec<_> =
         fake.seen().into_iter().filter(|request| request.method == "DELETE").map(|it| it.path).collect();
     assert_eq!(asked, ["/v1/cluster/voters/app-10", "/v1/cluster/voters/app-9"]);
@@ -210,26 +191,18 @@ fn votes_of_all_that_go_are_taken_one_by_one_the_highest_number_first() {
 fn a_change_waits_for_its_turn_where_it_is_told_to() {
     let fake = Fake::start();
     let three = ["a", "b", "c"];
-    for answer in [voters(&three), problem(409, "change-refused", "no")] {
-        fake.dictate(answer);
-    }
+    fake.dictate_all([voters(&three), problem(409, "change-refused", "no")]);
     fails_with(&run(&fake, &["cluster", "add", "d"]), 1, &["detail of change-refused"]);
-    for answer in [voters(&three), problem(409, "change-refused", "no"), voters(&three), voters(&["a", "b", "c", "d"])]
-    {
-        fake.dictate(answer);
-    }
+    fake.dictate_all([
+        voters(&three),
+        problem(409, "change-refused", "no"),
+        voters(&three),
+        voters(&["a", "b", "c", "d"]),
+    ]);
     let added = run(&fake, &["cluster", "add", "d", "--within", "1m"]);
-    assert_eq!(
-        (added.status.code(), out(&added).as_str()),
-        (Some(0), "epoch 1: voters a, b, c, d\n"),
-        "{}",
-        err(&added)
-    );
-    assert!(
-        err(&added).contains("detail of change-refused") && err(&added).ends_with("; trying again\n"),
-        "{}",
-        err(&added)
-    );
+    succeeds_with(&added, "epoch 1: voters a, b, c, d\n");
+    let said = err(&added);
+    assert!(said.contains("detail of change-refused") && said.ends_with("; trying again\n"), "{said}");
 }
 
 /// What a node answers whose cluster has these replicas.
@@ -250,26 +223,19 @@ fn succeeds_with(output: &Output, line: &str) {
 fn a_replication_factor_is_waited_for_until_it_is_in_force() {
     let fake = Fake::start();
     // The epoch rises by another change before, and the joint epoch is not the end of it.
-    for answer in [
+    fake.dictate_all([
         placed(1, None, &[], false),
         placed(1, None, &[], false),
         placed(3, None, &[], false),
         placed(4, Some(2), &[], true),
         placed(5, Some(2), &[], false),
-    ] {
-        fake.dictate(answer);
-    }
+    ]);
     let set = run(&fake, &["cluster", "replication-factor", "2"]);
     succeeds_with(&set, "epoch 5: voters a, b, c; each shard on 2 of the voters\n");
     let asked = fake.seen();
-    assert_eq!(
-        (asked.len(), asked[1].method.as_str(), asked[1].path.as_str()),
-        (5, "PUT", "/v1/cluster/replication-factor")
-    );
+    assert_eq!((asked.len(), asked[1].line().as_str()), (5, "PUT /v1/cluster/replication-factor"));
     assert_eq!(asked[1].query["value"], "2");
-    for answer in [placed(5, Some(2), &[], false), placed(6, None, &[], true)] {
-        fake.dictate(answer);
-    }
+    fake.dictate_all([placed(5, Some(2), &[], false), placed(6, None, &[], true)]);
     let begun = run(&fake, &["cluster", "replication-factor", "all", "--no-wait"]);
     succeeds_with(&begun, "epoch 6: voters a, b, c; each shard on all voters (a change is under way)\n");
     assert_eq!(fake.seen()[6].query["value"], "all");
@@ -287,37 +253,28 @@ fn a_shard_is_moved_to_the_nodes_that_are_named_and_back() {
     let shard = ["--org", "acme", "--namespace", "payments"];
     let migrate = |more: &[&str]| run(&fake, &[&["migrate"] as &[&str], &shard, more].concat());
     let (none, there) = ([], [("acme", "payments", &["b", "c"] as &[&str])]);
-    for answer in [
+    fake.dictate_all([
         placed(1, Some(2), &none, false),
         placed(1, Some(2), &none, false),
         placed(2, Some(2), &there, true),
         placed(3, Some(2), &there, false),
-    ] {
-        fake.dictate(answer);
-    }
+    ]);
     succeeds_with(&migrate(&["--to", "c,b"]), "epoch 3: acme/payments pinned to c, b\n");
     let asked = fake.seen().remove(1);
-    assert_eq!((asked.method.as_str(), asked.path.as_str()), ("PUT", "/v1/cluster/pins/acme/payments"));
+    assert_eq!(asked.line(), "PUT /v1/cluster/pins/acme/payments");
     assert_eq!(asked.query["to"], "c,b");
-    for answer in [
+    fake.dictate_all([
         placed(3, Some(2), &there, false),
         problem(409, "change-refused", "no"),
         placed(3, Some(2), &there, false),
         placed(4, Some(2), &none, true),
         placed(5, Some(2), &none, false),
-    ] {
-        fake.dictate(answer);
-    }
+    ]);
     succeeds_with(&migrate(&["--back", "--within", "1m"]), "epoch 5: acme/payments back where its name puts it\n");
-    assert_eq!(
-        (fake.seen()[7].method.as_str(), fake.seen()[7].path.as_str()),
-        ("DELETE", "/v1/cluster/pins/acme/payments")
-    );
+    assert_eq!(fake.seen()[7].line(), "DELETE /v1/cluster/pins/acme/payments");
     // The org of those who have none, and the namespace of those who name none.
     let there = [("_", "default", &["b"] as &[&str])];
-    for answer in [placed(5, Some(2), &none, false), placed(7, Some(2), &there, false)] {
-        fake.dictate(answer);
-    }
+    fake.dictate_all([placed(5, Some(2), &none, false), placed(7, Some(2), &there, false)]);
     succeeds_with(&run(&fake, &["migrate", "--to", "b"]), "epoch 7: _/default pinned to b\n");
     let count = fake.seen().len();
     assert_eq!(fake.seen()[count - 1].path, "/v1/cluster/pins/_/default");
@@ -351,7 +308,7 @@ fn status_says_where_shards_are_if_not_everywhere() {
 fn a_node_that_votes_as_far_as_is_known_needs_no_majority_to_be_added() {
     let fake = Fake::start();
     let known = run(&fake, &["cluster", "add", "a"]);
-    assert_eq!((known.status.code(), out(&known).as_str()), (Some(0), "epoch 1: voters a, b, c\n"), "{}", err(&known));
+    succeeds_with(&known, "epoch 1: voters a, b, c\n");
     assert!(err(&known).contains("as far as this node knows"), "{}", err(&known));
     fails_with(&run(&fake, &["cluster", "add", "d"]), 69, &["detail of unhealthy"]);
     fails_with(&run(&fake, &["cluster", "remove", "a"]), 69, &["detail of unhealthy"]);
@@ -412,22 +369,20 @@ fn exit_codes_tell_whom_to_blame() {
     }
     fake.dictate(Answer::CutOff(Vec::new()));
     fails_with(&run(&fake, &["put", "k", "v"]), 69, &["unknown"]);
-    let nobody = command(&["get", "k", "--socket", "/no/such.sock"]).output().unwrap();
+    let nobody = alone(&["get", "k", "--socket", "/no/such.sock"]);
     fails_with(&nobody, 69, &["/no/such.sock", "outrigger serve", "--socket"]);
-    fails_with(&command(&["get"]).output().unwrap(), 2, &["Usage"]);
-    fails_with(&command(&["get", "k", "--log-level", "a=b=c"]).output().unwrap(), 2, &["--log-level"]);
-    fails_with(&command(&["get", "k", "--log-level", "verbose"]).output().unwrap(), 2, &["--log-level", "verbose"]);
+    fails_with(&alone(&["get"]), 2, &["Usage"]);
+    fails_with(&alone(&["get", "k", "--log-level", "a=b=c"]), 2, &["--log-level"]);
+    fails_with(&alone(&["get", "k", "--log-level", "verbose"]), 2, &["--log-level", "verbose"]);
     let long = "x".repeat(120);
-    fails_with(&command(&["get", "k", "--socket", &long]).output().unwrap(), 69, &["at most 107 bytes"]);
+    fails_with(&alone(&["get", "k", "--socket", &long]), 69, &["at most 107 bytes"]);
 }
 
 #[test]
 fn health_is_one_line_and_an_exit_status() {
     let fake = Fake::start();
     fake.dictate(Answer::Whole(200, Vec::new(), Vec::new()));
-    let healthy = run(&fake, &["health"]);
-    exits(&healthy, 0);
-    assert_eq!(out(&healthy), "healthy: this node serves quorum operations\n");
+    prints(&run(&fake, &["health"]), "healthy: this node serves quorum operations\n");
     assert_eq!(fake.seen()[0].path, "/v1/cluster/health");
     for answer in [
         problem(503, "unhealthy", "no"),
@@ -442,10 +397,10 @@ fn health_is_one_line_and_an_exit_status() {
         fails_with(&ill, 69, &["outrigger: "]);
         assert_eq!((err(&ill).lines().count(), out(&ill).as_str()), (1, ""), "{answer:?}");
     }
-    let nobody = command(&["health", "--socket", "/no/such.sock"]).output().unwrap();
+    let nobody = alone(&["health", "--socket", "/no/such.sock"]);
     fails_with(&nobody, 69, &["/no/such.sock", "outrigger serve"]);
-    fails_with(&command(&["health", "--admin", "127.0.0.1:1"]).output().unwrap(), 69, &["admin port 127.0.0.1:1"]);
-    fails_with(&command(&["health", "--admin", "here"]).output().unwrap(), 69, &["admin port here"]);
+    fails_with(&alone(&["health", "--admin", "127.0.0.1:1"]), 69, &["admin port 127.0.0.1:1"]);
+    fails_with(&alone(&["health", "--admin", "here"]), 69, &["admin port here"]);
 }
 
 #[test]
@@ -462,10 +417,8 @@ fn health_of_an_admin_port_is_its_readiness() {
             stream.write_all(format!("HTTP/1.1 {answer}").as_bytes()).unwrap();
         }
     });
-    let ready = command(&["health", "--admin", &admin]).output().unwrap();
-    exits(&ready, 0);
-    assert_eq!(out(&ready), "healthy: ready\n");
-    let unready = command(&["health", "--admin", &admin]).output().unwrap();
+    prints(&alone(&["health", "--admin", &admin]), "healthy: ready\n");
+    let unready = alone(&["health", "--admin", &admin]);
     fails_with(&unready, 69, &[&admin, "503", "not ready: 1 of 3 in reach"]);
     assert_eq!(err(&unready).lines().count(), 1);
     server.join().unwrap();
@@ -477,13 +430,11 @@ fn alive_is_a_node_that_answers_at_the_socket_whatever_it_says() {
     let fake = Fake::start();
     for answer in [problem(503, "unhealthy", "no"), problem(401, "token-needed", "no"), Answer::CutOff(Vec::new())] {
         fake.dictate(answer);
-        let alive = run(&fake, &["health", "--live"]);
-        exits(&alive, 0);
-        assert_eq!(out(&alive), "healthy: alive\n");
+        prints(&run(&fake, &["health", "--live"]), "healthy: alive\n");
     }
     fake.dictate(Answer::Never);
     fails_with(&run(&fake, &["health", "--live"]), 69, &["no answer from the socket"]);
-    let nobody = command(&["health", "--live", "--socket", "/no/such.sock"]).output().unwrap();
+    let nobody = alone(&["health", "--live", "--socket", "/no/such.sock"]);
     fails_with(&nobody, 69, &["no node answers at the socket /no/such.sock"]);
     fails_with(&run(&fake, &["health", "--live", "--admin", "127.0.0.1:1"]), 69, &["admin port 127.0.0.1:1"]);
 }
@@ -494,22 +445,21 @@ fn check_config_prints_what_counts_or_the_first_error() {
     let file = dir.path().join("outrigger.toml");
     let file = file.to_str().unwrap();
     std::fs::write(file, "[node]\nname = \"a\"\n").unwrap();
-    let good = command(&["check-config", file]).env("OUTRIGGER__SOCKET__MODE", "0600").output().unwrap();
+    let good = program(&["check-config", file]).env("OUTRIGGER__SOCKET__MODE", "0600").output().unwrap();
     exits(&good, 0);
     assert!(out(&good).contains("name = \"a\"") && out(&good).contains("mode = \"0600\""), "{}", out(&good));
     std::fs::write(file, "[node]\nnane = \"a\"\n").unwrap();
     for args in [["check-config", file, "--log-level=warn"], ["serve", "--config", file]] {
-        let bad = command(&args).output().unwrap();
+        let bad = alone(&args);
         fails_with(&bad, 64, &[file, "unknown key node.nane", "did you mean node.name?"]);
         assert_eq!(err(&bad).lines().count(), 1);
     }
     // The key is on this machine, and open to all: `serve` would refuse it, too.
-    std::fs::write(dir.path().join("k"), "0123456789abcdef").unwrap();
     let cluster = format!("[cluster]\nvoters = [\"a\", \"node\"]\nkey_file = {:?}\n", dir.path().join("k"));
     std::fs::write(file, format!("[peer]\nadvertise = \"h:1\"\n{cluster}")).unwrap();
     for (mode, code) in [(0o640, 0), (0o644, 64), (0o660, 64)] {
-        std::fs::set_permissions(dir.path().join("k"), std::fs::Permissions::from_mode(mode)).unwrap();
-        let checked = command(&["check-config", file]).output().unwrap();
+        write_with_mode(&dir.path().join("k"), "0123456789abcdef", mode);
+        let checked = alone(&["check-config", file]);
         exits(&checked, code);
         assert!(code == 0 || err(&checked).contains(&format!("k has mode {mode:04o}")), "{}", err(&checked));
     }
@@ -517,28 +467,26 @@ fn check_config_prints_what_counts_or_the_first_error() {
     let tokens = dir.path().join("tokens");
     let rule = format!("{{ token_file = {tokens:?}, orgs = [\"*\"], allow = \"read\" }}");
     std::fs::write(file, format!("[access]\nrules = [{rule}]\n")).unwrap();
-    exits(&command(&["check-config", file]).output().unwrap(), 0);
+    exits(&alone(&["check-config", file]), 0);
     for (length, code) in [(15, 64), (16, 0)] {
-        std::fs::write(&tokens, "t".repeat(length)).unwrap();
-        std::fs::set_permissions(&tokens, std::fs::Permissions::from_mode(0o600)).unwrap();
-        exits(&command(&["check-config", file]).output().unwrap(), code);
+        secret(&tokens, &"t".repeat(length));
+        exits(&alone(&["check-config", file]), code);
     }
-    let flag = command(&["serve", "--admin", "here"]).output().unwrap();
+    let flag = alone(&["serve", "--admin", "here"]);
     fails_with(&flag, 64, &["flag --admin", "admin.listen", "\"here\""]);
-    fails_with(&command(&["serve", "--org", "acme"]).output().unwrap(), 2, &["--org"]);
+    fails_with(&alone(&["serve", "--org", "acme"]), 2, &["--org"]);
 }
 
 #[test]
 fn a_node_that_cannot_start_names_the_key_to_change() {
     let dir = tempfile::tempdir().unwrap();
     let serve = |args: &[&str]| {
-        let mut serve = command(&["serve", "--admin", "127.0.0.1:0", "--listen", "127.0.0.1:0"]);
+        let mut serve = program(&["serve", "--admin", "127.0.0.1:0", "--listen", "127.0.0.1:0"]);
         serve.args(args).current_dir(dir.path()).output().unwrap()
     };
     let cluster = ["--name", "a", "--voter", "a,b,c", "--key-file"];
     secret(&dir.path().join("short.key"), "short");
-    std::fs::write(dir.path().join("open.key"), "0123456789abcdef0123456789abcdef").unwrap();
-    std::fs::set_permissions(dir.path().join("open.key"), std::fs::Permissions::from_mode(0o644)).unwrap();
+    write_with_mode(&dir.path().join("open.key"), "0123456789abcdef0123456789abcdef", 0o644);
     for key_file in ["no-such.key", ".", "short.key", "open.key"] {
         let failed = serve(&[&cluster as &[_], &[key_file]].concat());
         fails_with(&failed, 64, &["cluster.key_file", &format!("key file {key_file}")]);
@@ -555,7 +503,7 @@ fn a_node_that_cannot_start_names_the_key_to_change() {
 fn a_node_refuses_the_data_of_another() {
     let dir = tempfile::tempdir().unwrap();
     let serve = |name: &str| {
-        let mut serve = command(&["serve", "--admin", "127.0.0.1:0", "--name", name]);
+        let mut serve = program(&["serve", "--admin", "127.0.0.1:0", "--name", name]);
         serve.current_dir(dir.path()).stderr(Stdio::piped());
         serve
     };
@@ -563,7 +511,7 @@ fn a_node_refuses_the_data_of_another() {
         let mut node = serve("b").spawn().unwrap();
         let mut log = BufReader::new(node.stderr.take().unwrap()).lines();
         assert!(log.any(|line| line.unwrap().contains("ready")), "the owner was refused");
-        rustix::process::kill_process(rustix::process::Pid::from_child(&node), rustix::process::Signal::KILL).unwrap();
+        send(&node, Signal::KILL);
         node.wait().unwrap();
     }
     fails_with(&serve("c").output().unwrap(), 64, &["node.data_dir", "outrigger-data", "\"b\"", "c"]);
@@ -579,7 +527,7 @@ fn dev_shows_the_log_of_a_node_that_does_not_start() {
     std::fs::write(dev.join("dev.toml"), format!("[[node]]\n{node}")).unwrap();
     secret(&dev.join("cluster.key"), "0123456789abcdef0123456789abcdef");
     std::fs::write(dev.join("a/data"), "not a directory").unwrap();
-    let failed = command(&["dev", "--dir", dev.to_str().unwrap()]).output().unwrap();
+    let failed = alone(&["dev", "--dir", dev.to_str().unwrap()]);
     fails_with(&failed, 1, &["node a", "ended with status 1", dev.join("a/log").to_str().unwrap(), "outrigger: "]);
     assert!(Path::new(&dev).join("a/node.toml").exists());
 }
@@ -587,7 +535,7 @@ fn dev_shows_the_log_of_a_node_that_does_not_start() {
 #[test]
 fn a_node_alone_serves_until_told_whether_or_not_its_log_is_read() {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = command(&["serve", "--admin", "127.0.0.1:0"]);
+    let mut command = program(&["serve", "--admin", "127.0.0.1:0"]);
     let mut node = command.current_dir(dir.path()).stderr(Stdio::piped()).spawn().unwrap();
     let mut log = BufReader::new(node.stderr.take().unwrap());
     let mut line = String::new();
@@ -597,7 +545,7 @@ fn a_node_alone_serves_until_told_whether_or_not_its_log_is_read() {
     }
     // Nobody reads any further: each later line of the log fails to be written.
     drop(log);
-    let client = |args: &[&str]| self::command(args).current_dir(dir.path()).output().unwrap();
+    let client = |args: &[&str]| program(args).current_dir(dir.path()).output().unwrap();
     exits(&client(&["health"]), 0);
     exits(&client(&["put", "k", "v"]), 0);
     assert_eq!(out(&client(&["get", "k", "--consistency", "quorum"])), "v");
@@ -605,21 +553,15 @@ fn a_node_alone_serves_until_told_whether_or_not_its_log_is_read() {
     assert!(out(&client(&["status"])).contains("quorum: 1 of 1 voters live, 1 needed"));
     assert!(out(&client(&["shards"])).contains("_    default       1"), "{}", out(&client(&["shards"])));
     assert!(dir.path().join("outrigger-data/_/default.db").exists());
-    let pid = rustix::process::Pid::from_child(&node);
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    send(&node, Signal::TERM);
     assert_eq!(node.wait().unwrap().code(), Some(0));
     fails_with(&client(&["get", "k"]), 69, &["./outrigger.sock"]);
 }
 
 #[test]
 fn a_node_with_rules_wants_tokens_which_clients_read_from_files() {
-    use std::os::unix::fs::PermissionsExt as _;
     let dir = tempfile::tempdir().unwrap();
-    let write = |name: &str, text: &str, mode: u32| {
-        let path = dir.path().join(name);
-        std::fs::write(&path, text).unwrap();
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-    };
+    let write = |name: &str, text: &str, mode| write_with_mode(&dir.path().join(name), text, mode);
     let (app, operator) = ("the-token-of-the-app", "the-token-of-the-operator");
     write("app", app, 0o600);
     write("operator", operator, 0o644);
@@ -627,7 +569,7 @@ fn a_node_with_rules_wants_tokens_which_clients_read_from_files() {
     let rules = "[access]\nrules = [{ token_file = \"app\", orgs = [\"acme\"], allow = \"write\" },\n\
                  { token_file = \"operator\", admin = true }]\n";
     write("node.toml", rules, 0o600);
-    let run = |args: &[&str]| command(args).current_dir(dir.path()).output().unwrap();
+    let run = |args: &[&str]| program(args).current_dir(dir.path()).output().unwrap();
 
     fails_with(&run(&["check-config", "node.toml"]), 64, &["access.rules", "operator", "0644", "chmod"]);
     let serve = ["serve", "--config", "node.toml", "--admin", "127.0.0.1:0"];
@@ -637,14 +579,14 @@ fn a_node_with_rules_wants_tokens_which_clients_read_from_files() {
     let shown = out(&run(&["check-config", "node.toml"]));
     assert!(shown.contains("token_file = \"app\"") && !shown.contains(app), "{shown}");
     // It ends with this process, whose assertions may fail.
-    let mut node = command(&serve);
+    let mut node = program(&serve);
     node.arg("--exit-with-parent").current_dir(dir.path()).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut node = node.spawn().unwrap();
     let mut log = BufReader::new(node.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(log.any(|line| line.contains("what no rule of [access] allows is denied")), "the start does not say so");
     assert!(log.any(|line| line.contains("ready")), "never ready");
     let acme = |args: &[&str]| {
-        let mut client = command(args);
+        let mut client = program(args);
         client.env("OUTRIGGER_TOKEN_FILE", "app").args(["--org", "acme"]).current_dir(dir.path());
         client.output().unwrap()
     };
@@ -667,7 +609,7 @@ fn a_node_with_rules_wants_tokens_which_clients_read_from_files() {
     exits(&run(&["--token-file", "operator", "backup", "copy"]), 0);
     assert!(dir.path().join("copy/acme/default.db").exists());
     exits(&run(&["health"]), 0);
-    rustix::process::kill_process(rustix::process::Pid::from_child(&node), rustix::process::Signal::TERM).unwrap();
+    send(&node, Signal::TERM);
     let log: String = log.collect();
     assert!(!log.contains(app) && !log.contains(operator), "{log}");
     assert!(log.contains("refused by the rules of [access]"), "{log}");

@@ -6,6 +6,7 @@ use outrigger::client::{BatchDone, Cas, Client, Condition, Consistency, Error, E
 use outrigger::types::{Ballot, Org};
 use serde_json::json;
 
+use crate::common::items;
 use crate::fake::{Answer, Fake, problem};
 
 fn client(fake: &Fake) -> Client {
@@ -33,12 +34,8 @@ async fn values_come_back_as_they_went_over_one_connection() {
 #[tokio::test]
 async fn options_reach_the_node() {
     let fake = Fake::start();
-    let client = Client::builder(&fake.socket)
-        .shard("acme", "ns")
-        .unwrap()
-        .consistency(Consistency::Quorum)
-        .timeout(Duration::from_millis(61_500))
-        .build();
+    let client = Client::builder(&fake.socket).shard("acme", "ns").unwrap();
+    let client = client.consistency(Consistency::Quorum).timeout(Duration::from_millis(61_500)).build();
     client.get("k").await.unwrap();
     client.page("p/", Some("p/é&"), 7, true).await.unwrap();
     let seen = fake.seen();
@@ -98,10 +95,7 @@ async fn a_transaction_says_what_must_hold_and_what_to_do() {
     assert_eq!(large.as_ref().unwrap_err().status, 413);
 
     let seen = &fake.seen()[0];
-    assert_eq!(
-        (seen.method.as_str(), seen.path.as_str(), seen.query["timeout"].as_str()),
-        ("POST", "/v1/txn/acme/pay", "1s")
-    );
+    assert_eq!((seen.line().as_str(), seen.query["timeout"].as_str()), ("POST /v1/txn/acme/pay", "1s"));
     let body: rmpv::Value = rmpv::decode::read_value(&mut &seen.body[..]).unwrap();
     let text = |value: &rmpv::Value| value.as_str().unwrap().to_owned();
     let upds = [0, 1, 3].map(|n| body["if"][n]["upd"].clone());
@@ -131,11 +125,7 @@ async fn lists_come_in_pages_or_as_one_stream() {
             break;
         }
     }
-    let mut listing = client.list("p/", false).await.unwrap();
-    let mut streamed = Vec::new();
-    while let Some(item) = listing.next().await.unwrap() {
-        streamed.push(item);
-    }
+    let streamed = items(&client, "p/").await.unwrap();
     assert_eq!(streamed.len(), 25);
     assert_eq!(streamed, paged);
     assert_eq!(streamed[3].value.as_deref(), Some(vec![b'v'; 3000].as_slice()));

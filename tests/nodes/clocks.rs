@@ -11,8 +11,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::ALONE;
-use crate::common::until;
-use crate::in_process::{SettableClock, client, config, ready};
+use crate::common::{short_dir, until};
+use crate::in_process::{SettableClock, client, config, ready, seeds};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const HOUR: i64 = 3_600;
@@ -28,7 +28,7 @@ struct Nodes {
 impl Nodes {
     /// One for each clock, which is wrong by so many seconds.
     async fn start(off_by: &[i64]) -> Self {
-        let dir = tempfile::Builder::new().prefix("og").tempdir_in("/tmp").unwrap();
+        let dir = short_dir();
         let clocks = off_by.iter().copied().map(SettableClock::off_by).collect();
         let mut nodes = Self { dir, clocks, running: Vec::new() };
         nodes.run().await;
@@ -37,9 +37,7 @@ impl Nodes {
 
     async fn run(&mut self) {
         for (name, clock) in NAMES.iter().zip(&self.clocks) {
-            let seeds: Vec<_> =
-                self.running.iter().map(|node| node.member().peer_addr().unwrap().to_string()).collect();
-            let mut config = config(self.dir.path(), name, &seeds);
+            let mut config = config(self.dir.path(), name, &seeds(&self.running));
             // Fifteen nodes share this process.
             config.timeouts.propose = Duration::from_secs(20);
             config.cluster.voters.truncate(self.clocks.len());

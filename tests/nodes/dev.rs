@@ -2,11 +2,13 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use crate::common::{Signal, send};
+use crate::locks::state;
+use crate::operator::{err, program};
 
 /// Far more than any step takes; only a failing test waits for it.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -19,16 +21,11 @@ struct Dev {
 
 impl Dev {
     fn start(dir: &Path, args: &[&str]) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-        command.args(["dev", "--dir", dir.to_str().unwrap()]).args(args);
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let out: ChildStdout = child.stdout.take().unwrap();
-        let (send, lines) = mpsc::channel();
-        std::thread::spawn(move || {
-            for line in BufReader::new(out).lines() {
-                let _ = send.send(line.unwrap());
-            }
-        });
+        let mut command = program(&["dev", "--dir", dir.to_str().unwrap()]);
+        let mut child = command.args(args).stdout(Stdio::piped()).spawn().unwrap();
+        let out = BufReader::new(child.stdout.take().unwrap());
+        let (sender, lines) = mpsc::channel();
+        std::thread::spawn(move || out.lines().for_each(|line| drop(sender.send(line.unwrap()))));
         Self { child, lines }
     }
 
@@ -42,10 +39,6 @@ impl Dev {
             lines.push(self.line());
         }
         lines
-    }
-
-    fn signal(&self, signal: Signal) {
-        kill_process(pid(self.child.id()), signal).unwrap();
     }
 
     fn ends(&mut self) -> std::process::ExitStatus {
@@ -62,10 +55,6 @@ impl Drop for Dev {
     }
 }
 
-fn pid(raw: u32) -> Pid {
-    Pid::from_raw(i32::try_from(raw).unwrap()).unwrap()
-}
-
 fn shell(command: &str) -> Output {
     Command::new("sh").args(["-c", command]).output().unwrap()
 }
@@ -77,15 +66,9 @@ fn under<'a>(lines: &'a [String], comment: &str) -> &'a str {
     &lines[at + 1]
 }
 
-fn pids(lines: &[String]) -> Vec<Pid> {
+fn pids(lines: &[String]) -> Vec<String> {
     let rows = lines.iter().skip(1).take_while(|line| !line.is_empty());
-    rows.map(|line| pid(line.split_whitespace().nth(1).unwrap().parse().unwrap())).collect()
-}
-
-fn gone(pid: Pid) -> bool {
-    // A process whose parent died is reaped by another; until then it is a zombie, which is gone enough.
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
-    test_kill_process(pid).is_err() || stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('Z'))
+    rows.map(|line| line.split_whitespace().nth(1).unwrap().parse::<u32>().unwrap().to_string()).collect()
 }
 
 fn wait_until(what: &str, holds: impl Fn() -> bool) {
@@ -107,9 +90,9 @@ fn what_dev_prints_works_as_printed() {
     let nodes = pids(&lines);
     assert_eq!(nodes.len(), 3, "{lines:?}");
 
-    let second = Command::new(env!("CARGO_BIN_EXE_outrigger")).arg("dev").arg("--dir").arg(&dir).output().unwrap();
+    let second = program(&["dev", "--dir"]).arg(&dir).output().unwrap();
     assert_eq!(second.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&second.stderr).contains("another `outrigger dev`"), "{second:?}");
+    assert!(err(&second).contains("another `outrigger dev`"), "{second:?}");
 
     assert!(shell(under(&lines, "# write on a")).status.success());
     let read = shell(under(&lines, "# read on b"));
@@ -126,17 +109,17 @@ fn what_dev_prints_works_as_printed() {
     let read_on_c = under(&lines, "# read on b").replace("/b/outrigger.sock", "/c/outrigger.sock");
     wait_until("c catches up", || shell(&read_on_c).stdout == b"again");
 
-    dev.signal(Signal::TERM);
+    send(&dev.child, Signal::TERM);
     assert!(dev.ends().success());
-    assert!(nodes.iter().all(|pid| gone(*pid)));
+    assert!(nodes.iter().all(|pid| state(pid).is_none()));
     assert!(by_hand.try_wait().unwrap().is_none(), "what was started by hand is not for dev to stop");
-    kill_process(pid(by_hand.id()), Signal::TERM).unwrap();
+    send(&by_hand, Signal::TERM);
     assert!(by_hand.wait().unwrap().success());
 
     let mut dev = Dev::start(&dir, &[]);
     let lines = dev.lines_until("Ctrl-C");
     assert_eq!(shell(under(&lines, "# read on b")).stdout, b"again", "data stays for the next time");
-    dev.signal(Signal::INT);
+    send(&dev.child, Signal::INT);
     assert!(dev.ends().success());
 }
 
@@ -145,8 +128,8 @@ fn nodes_do_not_outlive_a_dev_that_is_killed() {
     let temp = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(&temp.path().join("d"), &["--nodes", "2"]);
     let nodes = pids(&dev.lines_until("Ctrl-C"));
-    assert!(nodes.len() == 2 && !nodes.iter().any(|pid| gone(*pid)));
-    dev.signal(Signal::KILL);
+    assert!(nodes.len() == 2 && nodes.iter().all(|pid| state(pid).is_some()));
+    send(&dev.child, Signal::KILL);
     assert!(!dev.ends().success());
-    wait_until("the nodes end", || nodes.iter().all(|pid| gone(*pid)));
+    wait_until("the nodes end", || nodes.iter().all(|pid| state(pid).is_none()));
 }

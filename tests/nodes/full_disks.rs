@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::common::{Cluster, Node, until};
+use crate::common::{Cluster, Node, start_all, until};
 use crate::outcomes::{http, problem, resp};
 
 const DISK_BYTES: u64 = 64 << 20;
@@ -22,10 +22,8 @@ impl Mounted {
 
     /// It has no `fallocate`.
     fn ext2(node: &Node) -> Option<Self> {
-        Self::by(
-            node,
-            &format!("truncate -s {DISK_BYTES} image && mkfs.ext2 -q -m 0 -b 4096 image && mount -o loop image data"),
-        )
+        let image = format!("truncate -s {DISK_BYTES} image && mkfs.ext2 -q -m 0 -b 4096 image");
+        Self::by(node, &format!("{image} && mount -o loop image data"))
     }
 
     fn by(node: &Node, script: &str) -> Option<Self> {
@@ -77,15 +75,9 @@ impl Drop for Mounted {
 }
 
 async fn start(cluster: &mut Cluster) {
-    for node in &mut cluster.nodes {
-        // Large values take their time on a busy machine.
-        let mut config = fs::File::options().append(true).open(node.config()).unwrap();
-        config.write_all(b"[timeouts]\npropose = \"30s\"\n").unwrap();
-        node.start();
-    }
-    for node in &mut cluster.nodes {
-        node.ready().await;
-    }
+    // Large values take their time on a busy machine.
+    cluster.nodes.iter().for_each(|node| node.configure("[timeouts]\npropose = \"30s\"\n"));
+    start_all(&mut cluster.nodes).await;
 }
 
 /// True where it was written, false where it was refused for want of room. No outcome may be unknown.
@@ -168,13 +160,7 @@ async fn every_kind_of_deletion_works_where_another_program_filled_all_disks() {
     delete(node, "/v1/kv/_/default/k0").await;
     assert_eq!(resp(node, &["DEL", "k1"]).await, ":1");
     assert_eq!(resp(node, &["DEL", "k2", "k3", "none"]).await, ":2");
-    let is_expired = async |node: &Node| {
-        node.admin("/metrics")
-            .await
-            .unwrap()
-            .lines()
-            .any(|line| line.starts_with("outrigger_expired") && !line.ends_with(" 0"))
-    };
+    let is_expired = async |node: &Node| node.has_counted("outrigger_expired").await;
     until("what expired is deleted", async || {
         futures_util::future::join_all(cluster.nodes.iter().map(is_expired)).await.contains(&true)
     })

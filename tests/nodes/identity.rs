@@ -1,29 +1,23 @@
 //! A whole node, and a thief who has the certificate and the private key of another one.
 
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger::config::{Config, Environment, Overrides};
+use outrigger::config::{Config, Environment};
 use outrigger::node::Node;
 use outrigger::transport::quic::{self, QuicTransport};
 use outrigger::transport::{Greeter, Transport as _, tls};
 use outrigger::types::NodeId;
 use outrigger::{clock::OsClock, cluster::hello};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::ALONE;
-
-/// How long anything may take before a test calls it lost.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::common::{self, PATIENCE, eventually, secret, short_dir};
+use crate::in_process::overrides;
 
 fn file(path: &Path, text: &str) -> String {
-    let file = std::fs::File::options().create(true).truncate(true).write(true).mode(0o600).open(path);
-    file.unwrap().write_all(text.as_bytes()).unwrap();
+    secret(path, text);
     path.to_str().unwrap().to_owned()
 }
 
@@ -36,7 +30,7 @@ struct Authority {
 
 impl Authority {
     fn new() -> Self {
-        let dir = tempfile::Builder::new().prefix("og").tempdir_in("/tmp").unwrap();
+        let dir = short_dir();
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -57,40 +51,16 @@ impl Authority {
 
     fn config(&self, name: &str) -> Config {
         let (cert, key) = self.sign(name, 2100);
-        let home = self.dir.path().join(name);
-        let path = |path: &Path| Some(path.to_str().unwrap().to_owned());
-        let overrides = Overrides::default()
-            .text("node.name", Some(name.to_owned()))
-            .text("node.data_dir", path(&home.join("data")))
-            .text("socket.path", path(&self.dir.path().join(format!("{name}.sock"))))
-            .text("peer.listen", Some("127.0.0.1:0".to_owned()))
-            .list("cluster.voters", ["a", "b", "c"].map(str::to_owned).to_vec())
+        let overrides = overrides(self.dir.path(), name)
             .text("cluster.tls.ca", Some(self.ca.clone()))
             .text("cluster.tls.cert", Some(cert))
-            .text("cluster.tls.key", Some(key))
-            .text("admin.listen", Some("127.0.0.1:0".to_owned()));
+            .text("cluster.tls.key", Some(key));
         Config::load(None, &Environment::default(), overrides).unwrap()
     }
 }
 
 async fn metric(node: &Node, name: &str) -> Option<f64> {
-    let mut stream = tokio::net::TcpStream::connect(node.admin_addr()).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.unwrap();
-    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
-}
-
-async fn until<T>(what: &str, ask: impl AsyncFn() -> Option<T>) -> T {
-    let asking = async {
-        loop {
-            if let Some(found) = ask().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, asking).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
+    common::metric(node.admin_addr().port(), name).await
 }
 
 /// Says that it is `claims`, and believes everything.
@@ -145,7 +115,7 @@ async fn a_stolen_certificate_lets_nobody_in_as_another_node() {
     for claims in ["c", "a"] {
         let (transport, _inbox) = QuicTransport::start(thief("b"), Arc::new(Thief { claims })).unwrap();
         transport.dial(node.member().peer_addr().unwrap());
-        let reason = until("the refusal", async || transport.refusals().pop().map(|refusal| refusal.reason)).await;
+        let reason = eventually("the refusal", async || transport.refusals().pop().map(|refusal| refusal.reason)).await;
         let wanted = if claims == "a" { "our own name" } else { "calls itself c but its certificate is for b" };
         assert!(reason.contains(wanted) || reason.contains("certificate is for b"), "{reason}");
         assert!(transport.links().is_empty());
@@ -172,10 +142,10 @@ async fn metrics_tell_when_the_certificate_ends_and_that_a_new_one_cannot_be_use
 
     // Expired; the files are looked at every ten seconds.
     authority.sign("a", 2020);
-    until("the trouble", async || metric(&node, "outrigger_identity_outdated").await.filter(|v| *v == 1.0)).await;
+    eventually("the trouble", async || metric(&node, "outrigger_identity_outdated").await.filter(|v| *v == 1.0)).await;
     assert_eq!(expiry().await, Some(end_of(2100)), "the former one is still in use");
     authority.sign("a", 2101);
-    until("the new one", async || expiry().await.filter(|found| *found == end_of(2101))).await;
+    eventually("the new one", async || expiry().await.filter(|found| *found == end_of(2101))).await;
     assert_eq!(metric(&node, "outrigger_identity_outdated").await, Some(0.0));
     assert_eq!(metric(&node, "outrigger_identity_changes_total").await, Some(1.0));
     node.drain().await;

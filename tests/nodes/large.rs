@@ -136,7 +136,7 @@ async fn a_damaged_collection_is_named_and_the_others_are_restored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repository_has_its_new_format_only_with_pages() {
-    let (old, mut new, dir) = (Cluster::start(1).await, Cluster::prepare(1), tempfile::tempdir().unwrap());
+    let (old, dir) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
     let (from, place) = (&old.nodes[0], format!("file://{}", dir.path().display()));
     from.client().put("string", "v").await.unwrap();
     done(&outrigger(from, &["backup", &place]));
@@ -146,27 +146,22 @@ async fn a_repository_has_its_new_format_only_with_pages() {
     assert!(formats(&dir.path().join("backups")).contains(&2));
 
     // Here the middling one does not fit into a batch.
-    let to = &mut new.nodes[0];
-    start_with(to, "[store]\nvalue_size_max = \"16KiB\"\n").await;
+    let new = Cluster::start_with(1, "[store]\nvalue_size_max = \"16KiB\"\n").await;
+    let to = &new.nodes[0];
     let restored = summary(to, &["restore", &place, "--yes"]);
     assert_eq!([&restored["rows"], &restored["written"]], [6, 6]);
     assert_has(to, &COLLECTIONS).await;
 }
 
-async fn start_with(node: &mut Node, settings: &str) {
-    fs::write(node.config(), fs::read_to_string(node.config()).unwrap() + settings).unwrap();
-    node.start();
-    node.ready().await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_fills_itself_from_a_scheduled_backup_and_the_changes_after_it() {
-    let (mut old, mut new, dir) = (Cluster::start(1).await, Cluster::prepare(1), tempfile::tempdir().unwrap());
+    let (mut old, dir) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
     let (from, place) = (&mut old.nodes[0], format!("file://{}", dir.path().display()));
     let (before, after) = COLLECTIONS.split_at(2);
     fill(from, before).await;
     from.terminate();
-    start_with(from, &format!("[backup]\nto = {place:?}\n")).await;
+    from.configure(&format!("[backup]\nto = {place:?}\n"));
+    from.start_ready().await;
     until("there is a backup", async || {
         out(&outrigger(from, &["restore", &place, "--list", "--json"])).contains(r#""keys":2"#)
     })
@@ -177,7 +172,7 @@ async fn a_new_cluster_fills_itself_from_a_scheduled_backup_and_the_changes_afte
     from.terminate();
     assert!(formats(&dir.path().join("changes")).contains(&2));
 
-    start_with(&mut new.nodes[0], &format!("[backup]\nto = {place:?}\nrestore_if_new = true\n")).await;
+    let new = Cluster::start_with(1, &format!("[backup]\nto = {place:?}\nrestore_if_new = true\n")).await;
     assert_has(&new.nodes[0], &[&[COLLECTIONS[0], ("list", Kind::List, 1_400)], after].concat()).await;
 }
 
@@ -191,8 +186,7 @@ async fn a_collection_that_lost_its_root_says_so_and_leaves_nothing_behind() {
     let path = node.data().join("_/default.db");
     let run = |sql: &str| Connection::open(&path).unwrap().query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
     run("UPDATE kv SET value = x'00' WHERE key < char(1) AND hex(key) LIKE '%2E30' RETURNING upd");
-    node.start();
-    node.ready().await;
+    node.start_ready().await;
     let answer = raw(node, "HGET hash field\r\n");
     assert!(answer.contains("a page of this collection is lost"), "{answer}");
     assert_eq!(raw(node, "DEL hash\r\n"), ":1\r\n");

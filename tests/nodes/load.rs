@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use outrigger::client::{Client, Consistency, Error, Written};
 use parking_lot::Mutex;
 
-use crate::common::{Node, PATIENCE, REST, until};
+use crate::common::{Node, PATIENCE, REST, eventually, text, until};
 
 /// Writers of one load, each with keys of its own.
 const WRITERS: usize = 4;
@@ -45,9 +45,8 @@ impl Load {
         let (stop, done, told) = (Arc::default(), Arc::default(), Arc::default());
         let tasks = (0..WRITERS).map(|writer| {
             let prefix = format!("{}w{writer}", node.name);
-            let client = Client::builder(node.socket()).shard("", namespace).unwrap();
             // A disk may stand still for seconds where many tests share it; what nobody carries on with takes all of this.
-            let client = client.consistency(Consistency::Quorum).timeout(PATIENCE).build();
+            let client = node.shard("", namespace).consistency(Consistency::Quorum).timeout(PATIENCE).build();
             tokio::spawn(write(client, prefix, Arc::clone(&stop), Arc::clone(&done), Arc::clone(&told)))
         });
         Self { tasks: tasks.collect(), stop, done, told, namespace: namespace.to_owned() }
@@ -64,14 +63,9 @@ impl Load {
         for task in self.tasks {
             task.await.unwrap();
         }
-        let told = std::mem::take(&mut *self.told.lock());
-        eprintln!(
-            "{} writes, the slowest {:.2?}; refused {:?}; left open {:?}",
-            self.done.load(Ordering::Relaxed),
-            told.slowest,
-            told.refused,
-            told.left_open
-        );
+        let (done, told) = (self.done.load(Ordering::Relaxed), std::mem::take(&mut *self.told.lock()));
+        let Told { slowest, refused, left_open, .. } = &told;
+        eprintln!("{done} writes, the slowest {slowest:.2?}; refused {refused:?}; left open {left_open:?}");
         Outcome(told, self.namespace)
     }
 }
@@ -85,18 +79,10 @@ impl Outcome {
         let Told { acknowledged, unknown, .. } = &self.0;
         assert!(acknowledged.len() as u64 > KEYS, "too little was written to prove anything: {}", acknowledged.len());
         for node in nodes {
-            let reader = Client::builder(node.socket()).shard("", &self.1).unwrap();
-            let reader = reader.consistency(Consistency::Quorum).build();
+            let reader = node.shard("", &self.1).consistency(Consistency::Quorum).build();
             for (key, number) in acknowledged {
-                let mut found = None;
-                until("a quorum read is answered", async || match reader.get(key).await {
-                    Ok(row) => {
-                        found = row.map(|row| std::str::from_utf8(&row.value).unwrap().parse::<u64>().unwrap());
-                        true
-                    }
-                    Err(_) => false,
-                })
-                .await;
+                let row = eventually("a quorum read is answered", async || reader.get(key).await.ok()).await;
+                let found = row.map(|row| text(&row.value).parse::<u64>().unwrap());
                 let is_open = |found: &u64| unknown.get(key).is_some_and(|open| open.contains(found));
                 let is_fine = found.is_some_and(|found| found == *number || is_open(&found));
                 assert!(is_fine, "{}: {key} was acknowledged as {number}, found {found:?}\n{}", node.name, node.log());

@@ -2,12 +2,12 @@
 //! back, and overtaken by what is newer.
 
 use std::fs;
-use std::process::{Command, Output};
 use std::time::Duration;
 
 use outrigger::client::{BatchOp, Change, Client, Consistency, Error, Expect, Watch};
 
-use crate::common::{Cluster, Node, PATIENCE, until};
+use crate::common::{Cluster, Node, PATIENCE, items, start_all, text, until};
+use crate::operator::{done, out, outrigger};
 
 /// Keys that may have a local write, in the test that fills an outbox.
 const ENTRIES_MAX: usize = 40;
@@ -16,18 +16,9 @@ fn alone(node: &Node) -> Client {
     Client::builder(node.socket()).consistency(Consistency::Local).build()
 }
 
-fn cli(node: &Node, arguments: &[&str]) -> Output {
-    let program = env!("CARGO_BIN_EXE_outrigger");
-    Command::new(program).args(arguments).arg("--socket").arg(node.socket()).output().unwrap()
-}
-
 async fn listed(node: &Node) -> Vec<(String, String)> {
-    let mut listing = node.client().list("", false).await.unwrap();
-    let mut rows = Vec::new();
-    while let Some(item) = listing.next().await.unwrap() {
-        rows.push((item.key, String::from_utf8(item.value.unwrap().to_vec()).unwrap()));
-    }
-    rows
+    let items = items(&node.client(), "").await.unwrap();
+    items.into_iter().map(|item| (item.key, text(&item.value.unwrap()))).collect()
 }
 
 async fn outbox(node: &Node) -> u64 {
@@ -67,21 +58,19 @@ async fn a_node_left_alone_takes_local_writes_and_hands_them_on() {
     lonely.del("deleted").await.unwrap();
     lonely.put("overtaken", "older").await.unwrap();
     let ops = |key: &str| BatchOp::Put { key: key.to_owned(), value: "batched".into(), expect: None, ttl: None };
-    let done = lonely.batch(&[ops("x"), ops("y"), BatchOp::Get("x".to_owned())]).await.unwrap();
-    assert_eq!(done[2].as_ref().unwrap().value.as_deref(), Some(&b"batched"[..]));
-    let put = cli(&cluster.nodes[0], &["put", "typed", "by hand", "--consistency", "local"]);
-    assert!(put.status.success(), "{put:?}");
-    let deleted = cli(&cluster.nodes[0], &["del", "x", "--consistency", "local"]);
-    assert!(deleted.status.success(), "{deleted:?}");
+    let batched = lonely.batch(&[ops("x"), ops("y"), BatchOp::Get("x".to_owned())]).await.unwrap();
+    assert_eq!(batched[2].as_ref().unwrap().value.as_deref(), Some(&b"batched"[..]));
+    done(&outrigger(&cluster.nodes[0], &["put", "typed", "by hand", "--consistency", "local"]));
+    done(&outrigger(&cluster.nodes[0], &["del", "x", "--consistency", "local"]));
     let there = [("mine", "1"), ("overtaken", "older"), ("typed", "by hand"), ("y", "batched")];
-    let there: Vec<_> = there.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
+    let there = there.map(|(key, value)| (key.to_owned(), value.to_owned()));
     assert_eq!(listed(&cluster.nodes[0]).await, there);
     assert_eq!(lonely.get("mine").await.unwrap().unwrap().upd, upd);
     assert_eq!(next(&mut watch).await, Change::Put { key: "mine".to_owned(), value: "1".into(), upd, expires: None });
     assert!(matches!(next(&mut watch).await, Change::Del { key, .. } if key == "deleted"));
     // Shown a few times a second.
     until("six are counted", async || outbox(&cluster.nodes[0]).await == 6).await;
-    let status = String::from_utf8(cli(&cluster.nodes[0], &["status"]).stdout).unwrap();
+    let status = out(&outrigger(&cluster.nodes[0], &["status"]));
     assert!(status.contains("6 local writes"), "{status}");
     let metrics = cluster.nodes[0].admin("/metrics").await.unwrap();
     assert!(metrics.contains("outrigger_outbox_writes 6") && metrics.contains("outrigger_outbox_oldest_seconds"));
@@ -117,7 +106,7 @@ async fn a_node_left_alone_takes_local_writes_and_hands_them_on() {
     let figures = cluster.nodes[0].client().cluster().await.unwrap().outbox;
     assert_eq!((figures.superseded, figures.oldest_ms), (1, None));
     let there = [("mine", "1"), ("overtaken", "newer"), ("typed", "by hand"), ("y", "batched")];
-    let there: Vec<_> = there.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
+    let there = there.map(|(key, value)| (key.to_owned(), value.to_owned()));
     for node in &cluster.nodes {
         node.quorum_reader().del("probe").await.unwrap();
         until("all is everywhere", async || listed(node).await == there).await;
@@ -128,14 +117,7 @@ async fn a_node_left_alone_takes_local_writes_and_hands_them_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_outbox_is_busy_and_what_is_left_at_the_end_stays() {
-    let mut cluster = Cluster::prepare(3);
-    let config = cluster.nodes[0].config();
-    let text = fs::read_to_string(&config).unwrap() + &format!("[store]\noutbox_entries_max = {ENTRIES_MAX}\n");
-    fs::write(&config, text).unwrap();
-    cluster.nodes.iter_mut().for_each(Node::start);
-    for node in &mut cluster.nodes {
-        node.ready().await;
-    }
+    let mut cluster = Cluster::start_with(3, &format!("[store]\noutbox_entries_max = {ENTRIES_MAX}\n")).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     has_no_quorum(&cluster.nodes[0]).await;
@@ -150,10 +132,7 @@ async fn a_full_outbox_is_busy_and_what_is_left_at_the_end_stays() {
     assert!(cluster.nodes[0].terminate().success());
     let log = cluster.nodes[0].log();
     assert!(log.contains("local writes stay on this disk") && log.contains(&format!("writes={ENTRIES_MAX}")), "{log}");
-    cluster.nodes.iter_mut().for_each(Node::start);
-    for node in &mut cluster.nodes {
-        node.ready().await;
-    }
+    start_all(&mut cluster.nodes).await;
     until("the outbox is handed on", async || outbox(&cluster.nodes[0]).await == 0).await;
     let again = cluster.nodes[2].quorum_reader().get("k7").await.unwrap().unwrap();
     assert_eq!(again.value, "again");
@@ -183,7 +162,7 @@ async fn a_node_asked_to_stop_hands_its_outbox_on() {
 async fn a_write_whose_file_cannot_be_made_is_refused() {
     let cluster = Cluster::start(1).await;
     let (node, org) = (&cluster.nodes[0], cluster.nodes[0].data().join("acme"));
-    let client = Client::builder(node.socket()).consistency(Consistency::Local).shard("acme", "a").unwrap().build();
+    let client = node.shard("acme", "a").consistency(Consistency::Local).build();
     std::os::unix::fs::symlink(node.dir.join("nowhere"), &org).unwrap();
     assert_eq!(status_of(&client.put("k", "v").await.unwrap_err()).0, 500);
     fs::remove_file(org).unwrap();

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
-use rustix::process::{Pid, kill_process};
-
-use crate::common::{Cluster, Node, PATIENCE, Signal, until};
+use crate::common::{Cluster, Node, PATIENCE, Signal, send, until};
+use crate::operator::{command, out};
 
 const TTL: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -83,24 +82,16 @@ async fn a_lock_whose_future_is_dropped_is_released() {
 async fn a_restore_leaves_locks_alone() {
     let cluster = Cluster::start(1).await;
     let (client, backup) = (cluster.nodes[0].client(), cluster.dir.path().join("backup"));
-    let run = |words: &[&str]| {
-        String::from_utf8(outrigger(&cluster.nodes[0]).args(words).arg(&backup).output().unwrap().stdout)
-    };
+    let run = |words: &[&str]| out(&command(&cluster.nodes[0], words).arg(&backup).output().unwrap());
     client.put("lock/by-hand", "v").await.unwrap();
     let first = client.lock("leader", "pod-1", HOUR, Duration::ZERO).await.unwrap().unwrap();
-    run(&["backup"]).unwrap();
+    run(&["backup"]);
     first.release().await.unwrap();
     client.del("lock/by-hand").await.unwrap();
     let second = client.lock("leader", "pod-2", HOUR, Duration::ZERO).await.unwrap().unwrap();
-    let told = run(&["restore", "--yes"]).unwrap();
+    let told = run(&["restore", "--yes"]);
     assert!(told.ends_with("1 written, 0 were there already, 0 kept; 1 lock not restored\n"), "{told}");
     second.release().await.unwrap();
-}
-
-fn outrigger(node: &Node) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    command.arg("--socket").arg(node.socket()).stdin(Stdio::null());
-    command
 }
 
 /// A command under the lock `work` that writes down its token again and again.
@@ -108,8 +99,7 @@ struct Worker(Child);
 
 impl Worker {
     fn start(node: &Node, log: &Path) -> Self {
-        let mut command = outrigger(node);
-        command.args(["lock", "work", "--ttl", "4s", "--", "sh", "-c"]);
+        let mut command = command(node, &["lock", "work", "--ttl", "4s", "--", "sh", "-c"]);
         command.arg(format!("while echo $OUTRIGGER_LOCK_TOKEN >> {}; do sleep 0.02; done", log.display()));
         Self(command.spawn().unwrap())
     }
@@ -117,13 +107,13 @@ impl Worker {
     /// One whose script has begun, and has printed the id of a process.
     fn with_script(node: &Node, lock: &str, ttl: &str, script: &str) -> (Self, String) {
         let words = ["lock", lock, "--ttl", ttl, "--", "sh", "-c", script];
-        let mut child = outrigger(node).args(words).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = command(node, &words).stdout(Stdio::piped()).spawn().unwrap();
         let id = BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
         (Self(child), id)
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap(), signal).unwrap();
+        send(&self.0, signal);
     }
 
     async fn end(mut self) -> ExitStatus {
@@ -171,8 +161,8 @@ async fn a_command_ends_before_another_has_its_lock() {
     assert!(free.is_some(), "and the lock is released");
 }
 
-/// The state of a process as `ps` shows it; none once it has ended.
-fn state(id: &str) -> Option<char> {
+/// The state of a process as `ps` shows it; none once it has ended. One whose parent died is a zombie until another reaps it.
+pub(crate) fn state(id: &str) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.chars().next().filter(|state| *state != 'Z')
 }

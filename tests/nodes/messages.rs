@@ -82,8 +82,7 @@ async fn a_node_that_starts_learns_of_a_hundred_thousand_subscriptions() {
     cluster.nodes[1].terminate();
     let channels: Vec<_> = (0..100_000).map(|n| format!("user-{n}")).collect();
     let mut listener = Listener::on(&cluster.nodes[0], &channels);
-    cluster.nodes[1].start();
-    cluster.nodes[1].ready().await;
+    cluster.nodes[1].start_ready().await;
     counts(&cluster.nodes[1], "user-99999", 1).await;
     assert_eq!(raw(&cluster.nodes[1], "PUBLISH user-5 hello\r\n"), ":1\r\n");
     assert_eq!(listener.message(), "hello");

@@ -27,8 +27,7 @@ async fn local_reads_go_on_during_a_large_transaction() {
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
     node.launcher = ["env", "TOKIO_WORKER_THREADS=1"].map(Into::into).into();
-    node.start();
-    node.ready().await;
+    node.start_ready().await;
     let [reader, writer] = [(); 2].map(|()| Client::builder(node.socket()).timeout(Duration::from_secs(60)).build());
     writer.put("other", "v").await.unwrap();
     let sets: String = (0..16_384).map(|n| format!("SET key-{n} v\r\n")).collect();

@@ -7,15 +7,25 @@ use std::time::Duration;
 use outrigger::cluster::status::ClusterStatus;
 use outrigger::types::NodeId;
 
-use crate::common::{Node, PATIENCE, until};
+use crate::common::{Node, PATIENCE, eventually, text};
 
 /// What a proposal may take: as long may a client wait while a change goes on.
 pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The program, without the variables of who runs the tests.
+pub(crate) fn program(args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OUTRIGGER")) {
+        command.env_remove(name);
+    }
+    command.args(args).stdin(Stdio::null());
+    command
+}
+
 /// A command as an operator types it, with this node's socket.
 pub(crate) fn command(node: &Node, args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    command.args(args).env("OUTRIGGER_SOCKET", node.socket()).stdin(Stdio::null());
+    let mut command = program(args);
+    command.env("OUTRIGGER_SOCKET", node.socket());
     command
 }
 
@@ -24,11 +34,11 @@ pub(crate) fn outrigger(node: &Node, args: &[&str]) -> Output {
 }
 
 pub(crate) fn out(output: &Output) -> String {
-    String::from_utf8(output.stdout.clone()).unwrap()
+    text(&output.stdout)
 }
 
 pub(crate) fn err(output: &Output) -> String {
-    String::from_utf8(output.stderr.clone()).unwrap()
+    text(&output.stderr)
 }
 
 #[track_caller]
@@ -38,13 +48,7 @@ pub(crate) fn done(output: &Output) -> String {
 }
 
 pub(crate) async fn status(node: &Node) -> ClusterStatus {
-    let mut found = None;
-    until("the node answers", async || {
-        found = node.client().cluster().await.ok();
-        found.is_some()
-    })
-    .await;
-    found.unwrap()
+    eventually("the node answers", async || node.client().cluster().await.ok()).await
 }
 
 pub(crate) fn names(nodes: &[NodeId]) -> Vec<&str> {
@@ -74,6 +78,12 @@ pub(crate) async fn members(node: &Node, expected: &[&str]) {
 pub(crate) fn fails_with(output: &Output, code: i32, part: &str) {
     let said = err(output);
     assert!(output.status.code() == Some(code) && said.contains(part), "{}: {said:?} lacks {part:?}", output.status);
+}
+
+/// A command in the Redis protocol.
+pub(crate) fn encoded(words: &[&str]) -> String {
+    let each: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+    format!("*{}\r\n{each}", words.len())
 }
 
 /// Sends these bytes, reads until the end.

@@ -6,6 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use crate::common::{Cluster, Node, Signal, until};
+use crate::operator::encoded;
 
 /// One HTTP request on a connection of its own: the status line's code, the head, the body.
 pub(crate) async fn http(node: &Node, method: &str, path: &str, headers: &str, body: &[u8]) -> (u16, String, String) {
@@ -32,11 +33,7 @@ async fn put(node: &Node, key: &str, query: &str) -> (u16, String, String) {
 /// One RESP command; the first line of its answer.
 pub(crate) async fn resp(node: &Node, words: &[&str]) -> String {
     let mut stream = UnixStream::connect(node.socket()).await.unwrap();
-    let mut command = format!("*{}\r\n", words.len());
-    for word in words {
-        command.push_str(&format!("${}\r\n{word}\r\n", word.len()));
-    }
-    stream.write_all(command.as_bytes()).await.unwrap();
+    stream.write_all(encoded(words).as_bytes()).await.unwrap();
     let mut line = Vec::new();
     while !line.ends_with(b"\r\n") {
         line.push(stream.read_u8().await.unwrap());

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use outrigger::client::{Cas, Client, Expect, Health};
 
-use crate::common::{Cluster, PATIENCE, REST, Signal, rows_of, until};
+use crate::common::{Cluster, Node, PATIENCE, REST, Signal, items, rows_of, secret, start_all, text, until, within};
+use crate::operator::{out, program};
 
 const WRITERS: usize = 8;
 
@@ -17,8 +19,6 @@ const WRITERS: usize = 8;
 struct Ledger {
     acknowledged: HashMap<String, u64>,
     unknown: HashMap<String, Vec<u64>>,
-    slowest: Duration,
-    refused: u64,
 }
 
 /// Writes rising numbers to keys of its own until told to stop.
@@ -28,18 +28,13 @@ async fn write(client: Client, writer: usize, stop: Arc<AtomicBool>) -> Ledger {
     while !stop.load(Ordering::Relaxed) {
         number += 1;
         let key = format!("w{writer}/{}", number % 20);
-        let started = Instant::now();
         match client.put(&key, number.to_string()).await {
             Ok(_) => {
-                ledger.slowest = ledger.slowest.max(started.elapsed());
                 ledger.unknown.remove(&key);
                 ledger.acknowledged.insert(key, number);
             }
             Err(error) if error.to_string().is_empty() => unreachable!("errors say something"),
-            Err(_) => {
-                ledger.refused += 1;
-                ledger.unknown.entry(key).or_default().push(number);
-            }
+            Err(_) => ledger.unknown.entry(key).or_default().push(number),
         }
         tokio::time::sleep(REST).await;
     }
@@ -59,13 +54,8 @@ fn check(ledgers: &[Ledger], rows: &HashMap<String, u64>, place: &str) {
 }
 
 async fn rows(client: &Client) -> HashMap<String, u64> {
-    let mut listing = client.list("", false).await.unwrap();
-    let mut rows = HashMap::new();
-    while let Some(item) = listing.next().await.unwrap() {
-        let number = std::str::from_utf8(&item.value.unwrap()).unwrap().parse().unwrap();
-        rows.insert(item.key, number);
-    }
-    rows
+    let items = items(client, "").await.unwrap();
+    items.into_iter().map(|item| (item.key, text(&item.value.unwrap()).parse().unwrap())).collect()
 }
 
 /// Kills and restarts nodes, one after the other, while all of them are written to.
@@ -87,14 +77,10 @@ async fn killed_nodes_lose_nothing_acknowledged() {
         for n in 0..50 {
             probe.put("probe", n.to_string()).await.unwrap();
         }
-        cluster.nodes[victim].start();
-        cluster.nodes[victim].ready().await;
+        cluster.nodes[victim].start_ready().await;
     }
     stop.store(true, Ordering::Relaxed);
-    let mut ledgers = Vec::new();
-    for writer in writers {
-        ledgers.push(writer.await.unwrap());
-    }
+    let ledgers = try_join_all(writers).await.unwrap();
     let total: usize = ledgers.iter().map(|ledger| ledger.acknowledged.len()).sum();
     assert!(total >= WRITERS * 10, "too little was written to prove anything: {total} keys");
     cluster.nodes[0].quorum_reader().del("probe").await.unwrap();
@@ -102,17 +88,13 @@ async fn killed_nodes_lose_nothing_acknowledged() {
         let client = node.client();
         until("the deletion arrived", async || client.get("probe").await.unwrap().is_none()).await;
         // What another node acknowledged a moment ago may still be on its way here: completion is in the background.
-        let patience = Instant::now() + PATIENCE;
-        loop {
-            let rows = rows(&client).await;
-            let caught_up =
-                ledgers.iter().flat_map(|ledger| &ledger.acknowledged).all(|(key, n)| rows.get(key) >= Some(n));
-            if caught_up || Instant::now() > patience {
-                check(&ledgers, &rows, &node.name);
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let mut found = HashMap::new();
+        within(PATIENCE, async || {
+            found = rows(&client).await;
+            ledgers.iter().flat_map(|ledger| &ledger.acknowledged).all(|(key, n)| found.get(key) >= Some(n))
+        })
+        .await;
+        check(&ledgers, &found, &node.name);
     }
     // And in the files themselves, by SQLite alone, after a clean stop.
     for node in &mut cluster.nodes {
@@ -134,20 +116,10 @@ async fn a_power_cut_of_all_nodes_loses_nothing_acknowledged() {
     for n in 0..200 {
         probe.put("probe", n.to_string()).await.unwrap();
     }
-    for node in &mut cluster.nodes {
-        node.kill();
-    }
+    cluster.nodes.iter_mut().for_each(Node::kill);
     stop.store(true, Ordering::Relaxed);
-    let mut ledgers = Vec::new();
-    for writer in writers {
-        ledgers.push(writer.await.unwrap());
-    }
-    for node in &mut cluster.nodes {
-        node.start();
-    }
-    for node in &mut cluster.nodes {
-        node.ready().await;
-    }
+    let ledgers = try_join_all(writers).await.unwrap();
+    start_all(&mut cluster.nodes).await;
     for node in &cluster.nodes {
         let reader = node.quorum_reader();
         let mut rows = HashMap::new();
@@ -173,8 +145,7 @@ async fn without_a_majority_writes_are_refused_and_local_reads_go_on() {
     assert!(refused.is_unavailable(), "{refused}");
     assert!(started.elapsed() < Duration::from_millis(1500), "known at once, not after {:?}", started.elapsed());
     assert_eq!(client.get("k").await.unwrap().unwrap().value, "v");
-    cluster.nodes[1].start();
-    cluster.nodes[1].ready().await;
+    cluster.nodes[1].start_ready().await;
     until("writes go on", async || client.put("k", "x").await.is_ok()).await;
 }
 
@@ -200,7 +171,7 @@ async fn a_node_that_hangs_delays_nobody() {
 async fn a_version_is_swapped_by_one_client_only() {
     const ROUNDS: usize = 20;
     let cluster = Cluster::start(3).await;
-    let clients: Vec<Client> = cluster.nodes.iter().map(crate::common::Node::quorum_reader).collect();
+    let clients: Vec<Client> = cluster.nodes.iter().map(Node::quorum_reader).collect();
     clients[0].put("k", "start").await.unwrap();
     for round in 0..ROUNDS {
         let upd = clients[0].get("k").await.unwrap().unwrap().upd;
@@ -221,32 +192,20 @@ async fn an_absent_node_is_fine_and_a_stranger_is_refused() {
     for node in &mut cluster.nodes {
         assert!(node.terminate().success());
     }
-    cluster.nodes[0].start();
-    cluster.nodes[1].start();
-    cluster.nodes[0].ready().await;
-    cluster.nodes[1].ready().await;
+    start_all(&mut cluster.nodes[..2]).await;
     cluster.nodes[0].client().put("k", "v").await.unwrap();
     // The third comes with another secret.
-    let config = std::fs::read_to_string(cluster.nodes[2].config()).unwrap();
-    let wrong = cluster.dir.path().join("wrong.key");
-    crate::common::secret(&wrong, "another secret, just as long as the first\n");
-    let right = cluster.dir.path().join("cluster.key");
-    let changed = config.replace(&*right.to_string_lossy(), &wrong.to_string_lossy());
-    assert_ne!(changed, config);
-    std::fs::write(cluster.nodes[2].config(), changed).unwrap();
+    secret(&cluster.dir.path().join("wrong.key"), "another secret, just as long as the first\n");
+    cluster.nodes[2].reconfigure("cluster.key", "wrong.key");
     cluster.nodes[2].start();
-    let metrics = async |n: usize| cluster.nodes[n].admin("/metrics").await.unwrap_or_default();
-    let refused = |text: &str| {
-        text.lines().any(|line| line.starts_with("outrigger_peer_connections_refused_total{") && !line.ends_with(" 0"))
-    };
-    until("the stranger is refused and counted", async || refused(&metrics(0).await)).await;
+    let refused = async || cluster.nodes[0].has_counted("outrigger_peer_connections_refused_total{").await;
+    until("the stranger is refused and counted", refused).await;
     assert!(!cluster.nodes[2].is_ready().await);
     cluster.nodes[0].client().put("k", "w").await.unwrap();
     // With the right one it is let in.
     cluster.nodes[2].kill();
-    std::fs::write(cluster.nodes[2].config(), config).unwrap();
-    cluster.nodes[2].start();
-    cluster.nodes[2].ready().await;
+    cluster.nodes[2].reconfigure("wrong.key", "cluster.key");
+    cluster.nodes[2].start_ready().await;
     let late = cluster.nodes[2].client();
     assert_eq!(late.get("k").await.unwrap().unwrap().value, "w");
 }
@@ -256,15 +215,8 @@ async fn an_absent_node_is_fine_and_a_stranger_is_refused() {
 async fn status_says_who_refused_whom_and_why() {
     let mut cluster = Cluster::start(3).await;
     cluster.nodes[2].kill();
-    let config = std::fs::read_to_string(cluster.nodes[2].config()).unwrap();
-    crate::common::secret(&cluster.dir.path().join("other.key"), &"f".repeat(64));
-    let other = cluster.dir.path().join("other.key").display().to_string();
-    let changed: String = config
-        .lines()
-        .map(|line| if line.starts_with("key_file") { format!("key_file = {other:?}\n") } else { format!("{line}\n") })
-        .collect();
-    assert_ne!(changed, config);
-    std::fs::write(cluster.nodes[2].config(), changed).unwrap();
+    secret(&cluster.dir.path().join("other.key"), &"f".repeat(64));
+    cluster.nodes[2].reconfigure("cluster.key", "other.key");
     cluster.nodes[2].start();
     let client = cluster.nodes[2].client();
     until("the refusal is shown", async || {
@@ -287,8 +239,7 @@ async fn many_clients_leave_shards_and_probes_their_files() {
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
     node.launcher = with_files(1024);
-    node.start();
-    node.ready().await;
+    node.start_ready().await;
     let mut silent = Vec::new();
     for _ in 0..100 {
         silent.push(tokio::net::TcpStream::connect(("127.0.0.1", node.admin_port)).await.unwrap());
@@ -352,10 +303,9 @@ async fn a_cluster_without_one_of_its_voters_is_degraded_at_every_door() {
     assert!(node.admin("/status.json").await.unwrap().contains(&format!("\"degraded\":\"{why}\"")));
     let socket = node.socket();
     for door in [["--socket", socket.to_str().unwrap()], ["--admin", &format!("127.0.0.1:{}", node.admin_port)]] {
-        let health =
-            std::process::Command::new(env!("CARGO_BIN_EXE_outrigger")).arg("health").args(door).output().unwrap();
+        let health = program(&["health"]).args(door).output().unwrap();
         assert!(health.status.success(), "it serves");
-        assert_eq!(String::from_utf8(health.stdout).unwrap(), format!("degraded: {why}\n"));
+        assert_eq!(out(&health), format!("degraded: {why}\n"));
     }
     // Without a quorum it is worse than that.
     cluster.nodes[1].kill();
@@ -372,19 +322,17 @@ async fn rules_are_followed_as_the_configuration_changes_and_bad_ones_are_not() 
     let before = std::fs::read_to_string(node.config()).unwrap();
     let configure = |rules: &str| std::fs::write(node.config(), format!("{before}{rules}")).unwrap();
     let may_write = async || node.client().put("k", "v").await.is_ok();
-    let is_outdated = async |is: &str| {
-        node.admin("/metrics").await.unwrap().lines().any(|line| line == format!("outrigger_access_outdated {is}"))
-    };
+    let outdated = async || node.metric("outrigger_access_outdated").await;
     assert!(may_write().await);
     configure("[access]\nrules = [{ anyone = true, orgs = [\"*\"], allow = \"read\" }]\n");
     until("writes are refused", async || !may_write().await).await;
     assert!(node.client().get("k").await.unwrap().is_some());
     configure("[access]\nrules = [{ anyone = true, orgs = [\"*\"], allow = \"everything\" }]\n");
-    until("it says that it cannot go by that", async || is_outdated("1").await).await;
+    until("it says that it cannot go by that", async || outdated().await == Some(1.0)).await;
     assert!(node.log().contains("the former rules of [access] and [limits] stay"), "{}", node.log());
     assert!(!may_write().await, "the former rules stay");
     configure("[limits]\norgs = [{ org = \"_\", bytes_max = \"1B\" }]\n");
-    until("it is right again", async || is_outdated("0").await).await;
+    until("it is right again", async || outdated().await == Some(0.0)).await;
     let refused = node.client().put("k", "v").await.unwrap_err().to_string();
     assert!(refused.contains("may have 1"), "{refused}");
     configure("");

@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
-use crate::common::{Cluster, Signal, until};
+use crate::common::{Cluster, Node, Signal, until};
+use crate::operator::encoded;
 
 /// Clients of each dialect.
 const CLIENTS: usize = 6;
@@ -94,14 +95,6 @@ async fn http(number: usize, sockets: Vec<PathBuf>, shared: Arc<Shared>) {
     }
 }
 
-fn command(parts: &[&str]) -> Vec<u8> {
-    let mut bytes = format!("*{}\r\n", parts.len()).into_bytes();
-    for part in parts {
-        bytes.extend(format!("${}\r\n{part}\r\n", part.len()).into_bytes());
-    }
-    bytes
-}
-
 /// The key that a client's increments count in: the first half have one each, the others share one.
 fn counter(number: usize) -> String {
     if number < CLIENTS / 2 { format!("counter{number}") } else { "shared".to_owned() }
@@ -131,12 +124,12 @@ async fn session(number: usize, stream: UnixStream, value: &mut u64, shared: &Sh
         let (mut input, mut sets) = (Vec::new(), Vec::new());
         for place in 0..PIPELINE {
             if place % 2 == 0 {
-                input.extend(command(&["INCR", &counter(number)]));
+                input.extend(encoded(&["INCR", &counter(number)]).bytes());
                 sets.push(None);
             } else {
                 *value += 1;
                 let key = format!("resp{number}/{}", *value % 10);
-                input.extend(command(&["SET", &key, &value.to_string()]));
+                input.extend(encoded(&["SET", &key, &value.to_string()]).bytes());
                 sets.push(Some((key, *value)));
             }
         }
@@ -185,7 +178,7 @@ async fn session(number: usize, stream: UnixStream, value: &mut u64, shared: &Sh
 async fn a_rolling_restart_is_noticed_by_nobody() {
     let mut cluster = Cluster::start(3).await;
     let shared = Arc::new(Shared::default());
-    let sockets: Vec<_> = cluster.nodes.iter().map(crate::common::Node::socket).collect();
+    let sockets: Vec<_> = cluster.nodes.iter().map(Node::socket).collect();
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
         clients.push(tokio::spawn(http(number, sockets.clone(), shared.clone())));
@@ -203,8 +196,7 @@ async fn a_rolling_restart_is_noticed_by_nobody() {
         assert!(ended.success(), "{} ended with {ended}:\n{}", node.name, node.log());
         assert!(took < DRAIN_WITHIN, "{} took {took:?} to end:\n{}", node.name, node.log());
         eprintln!("{} ended after {took:.2?}", node.name);
-        node.start();
-        node.ready().await;
+        node.start_ready().await;
     }
     shared.stop.store(true, Ordering::Relaxed);
     for client in clients {
@@ -215,13 +207,8 @@ async fn a_rolling_restart_is_noticed_by_nobody() {
     }
     let logs = || cluster.nodes.iter().map(|node| format!("{}:\n{}\n", node.name, node.log())).collect::<String>();
     let violations = shared.violations.lock().clone();
-    assert!(
-        violations.is_empty(),
-        "{} times: {:#?}\n{}",
-        violations.len(),
-        &violations[..violations.len().min(20)],
-        logs()
-    );
+    let first = &violations[..violations.len().min(20)];
+    assert!(violations.is_empty(), "{} times: {first:#?}\n{}", violations.len(), logs());
     let reader = cluster.nodes[0].quorum_reader();
     let count = async |key: &str| {
         let value = reader.get(key).await.unwrap().unwrap().value;

@@ -1,6 +1,5 @@
 //! The TCP port for clients.
 
-use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
@@ -15,18 +14,16 @@ fn prepare(ip: &str, rules: &str) -> Cluster {
     let cluster = Cluster::prepare(1);
     let (node, tokens) = (&cluster.nodes[0], cluster.dir.path().join("tokens"));
     secret(&tokens, TOKEN);
-    let listen = format!("[socket]\nlisten = \"{ip}:{}\"", node.peer.port());
-    let config = fs::read_to_string(node.config()).unwrap().replace("[socket]", &listen);
+    node.reconfigure("[socket]", &format!("[socket]\nlisten = \"{ip}:{}\"", node.peer.port()));
     let rules = rules.replace("TOKEN", &format!("token_file = {tokens:?}"));
     let rules = rules.replace("ALL", r#"orgs = ["*"], namespaces = ["*"], allow = "write""#);
-    fs::write(node.config(), format!("{config}[access]\nrules = [{rules}]\n")).unwrap();
+    node.configure(&format!("[access]\nrules = [{rules}]\n"));
     cluster
 }
 
 async fn start(rules: &str) -> Cluster {
     let mut cluster = prepare("127.0.0.1", rules);
-    cluster.nodes[0].start();
-    cluster.nodes[0].ready().await;
+    cluster.nodes[0].start_ready().await;
     until("the port is open", async || TcpStream::connect(cluster.nodes[0].peer).is_ok()).await;
     cluster
 }

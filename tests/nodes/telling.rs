@@ -7,8 +7,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 
 use crate::by_hand::alone;
-use crate::cli::{command, out};
 use crate::common::{Cluster, until};
+use crate::operator::{command, out};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -17,12 +17,10 @@ async fn the_version_of_each_node_is_shown() {
     let cluster = Cluster::start(2).await;
     let node = &cluster.nodes[0];
     until("both versions", async || node.client().cluster_report().await.unwrap().versions.len() == 2).await;
-    let table = out(&command(&["status", "--socket"]).arg(node.socket()).output().unwrap());
+    let table = out(&command(node, &["status"]).output().unwrap());
     assert_eq!(table.lines().filter(|line| line.trim_end().ends_with(VERSION)).count(), 2, "{table}");
     assert!(node.admin("/status.json").await.unwrap().contains(&format!("\"n1\":\"{VERSION}\"")));
-    assert!(
-        node.admin("/metrics").await.unwrap().contains(&format!("outrigger_build_info{{version=\"{VERSION}\"}} 1"))
-    );
+    assert_eq!(node.metric(&format!("outrigger_build_info{{version=\"{VERSION}\"}}")).await, Some(1.0));
 }
 
 /// It showed 10.0.0.1:7117, which no interface had.
@@ -31,8 +29,7 @@ async fn a_node_that_is_alone_has_no_address() {
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
     alone(node, "");
-    node.start();
-    node.ready().await;
+    node.start_ready().await;
     assert_eq!(node.client().cluster().await.unwrap().nodes[0].address, None);
 }
 

@@ -1,46 +1,29 @@
 //! Three real processes that remember deletions for half a second: all forget them once all hold them, none before, and what
 //! was deleted stays away over SIGKILL and restarts.
 
-use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use crate::common::{Cluster, Node, rows_of, until};
+use crate::common::{Cluster, Node, read_only, rows_of, start_all, until};
+use crate::operator::{out, outrigger};
 
 const GRACE: Duration = Duration::from_millis(500);
 const KEYS: usize = 60;
 
 async fn start() -> Cluster {
-    let mut cluster = Cluster::prepare(3);
-    for node in &mut cluster.nodes {
-        let mut config = std::fs::OpenOptions::new().append(true).open(node.config()).unwrap();
-        writeln!(config, "[store]\ntombstone_grace = \"{}ms\"", GRACE.as_millis()).unwrap();
-        // Several clusters make their journals at once, which holds up a slow disk for longer than a client waits otherwise.
-        writeln!(config, "[timeouts]\npropose = \"20s\"").unwrap();
-        node.start();
-    }
-    for node in &mut cluster.nodes {
-        node.ready().await;
-    }
-    cluster
-}
-
-/// What `/metrics` says of one without labels.
-async fn metric(node: &Node, name: &str) -> Option<f64> {
-    let metrics = node.admin("/metrics").await?;
-    let line = metrics.lines().find(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(' ')))?;
-    line.rsplit(' ').next()?.parse().ok()
+    let store = format!("[store]\ntombstone_grace = \"{}ms\"\n", GRACE.as_millis());
+    // Several clusters make their journals at once, which holds up a slow disk for longer than a client waits otherwise.
+    Cluster::start_with(3, &(store + "[timeouts]\npropose = \"20s\"\n")).await
 }
 
 fn remembered(node: &Node) -> i64 {
-    let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY;
-    let file = rusqlite::Connection::open_with_flags(node.data().join("_/default.db"), flags).unwrap();
+    let file = read_only(&node.data().join("_/default.db"));
     file.query_row("SELECT count(*) FROM tombstone", [], |row| row.get(0)).unwrap()
 }
 
 async fn all_forgotten(cluster: &Cluster) {
     for node in &cluster.nodes {
         until(&format!("{} has forgotten all deletions", node.name), async || {
-            metric(node, "outrigger_tombstones").await == Some(0.0) && remembered(node) == 0
+            node.metric("outrigger_tombstones").await == Some(0.0) && remembered(node) == 0
         })
         .await;
     }
@@ -60,23 +43,15 @@ async fn deletions_go_from_all_nodes_and_nothing_deleted_comes_back() {
         }
         cluster.nodes[n % 2].client().del(&key(n)).await.unwrap();
     }
-    cluster.nodes[2].start();
-    cluster.nodes[2].ready().await;
+    cluster.nodes[2].start_ready().await;
     all_forgotten(&cluster).await;
-    let dropped = metric(&cluster.nodes[0], "outrigger_tombstones_dropped_total").await;
+    let dropped = cluster.nodes[0].metric("outrigger_tombstones_dropped_total").await;
     assert!(dropped >= Some(KEYS as f64), "{dropped:?} dropped");
-    assert_eq!(metric(&cluster.nodes[0], "outrigger_tombstone_age_seconds").await, Some(0.0));
+    assert_eq!(cluster.nodes[0].metric("outrigger_tombstone_age_seconds").await, Some(0.0));
 
-    for victims in [vec![0], vec![1, 2], vec![0, 1, 2]] {
-        for n in &victims {
-            cluster.nodes[*n].kill();
-        }
-        for n in &victims {
-            cluster.nodes[*n].start();
-        }
-        for n in &victims {
-            cluster.nodes[*n].ready().await;
-        }
+    for victims in [0..1, 1..3, 0..3] {
+        cluster.nodes[victims.clone()].iter_mut().for_each(Node::kill);
+        start_all(&mut cluster.nodes[victims]).await;
         for n in 0..KEYS {
             let node = &cluster.nodes[n % 3];
             assert!(node.client().get(&key(n)).await.unwrap().is_none(), "{}: {} is back", node.name, key(n));
@@ -100,18 +75,16 @@ async fn a_deletion_waits_for_a_node_that_is_stopped() {
     }
     cluster.nodes[2].kill();
     cluster.nodes[0].client().del("k").await.unwrap();
-    until("the deletion is counted", async || metric(&cluster.nodes[0], "outrigger_tombstones").await == Some(1.0))
-        .await;
+    until("the deletion is counted", async || cluster.nodes[0].metric("outrigger_tombstones").await == Some(1.0)).await;
     let deleted = Instant::now();
     until("many times the grace has passed", async || {
         assert_eq!(remembered(&cluster.nodes[0]), 1, "forgotten while a node is stopped that holds the row");
         deleted.elapsed() > 10 * GRACE
     })
     .await;
-    assert_eq!(metric(&cluster.nodes[0], "outrigger_tombstones").await, Some(1.0));
-    assert_eq!(metric(&cluster.nodes[0], "outrigger_tombstones_dropped_total").await.unwrap_or(0.0), 0.0);
-    cluster.nodes[2].start();
-    cluster.nodes[2].ready().await;
+    assert_eq!(cluster.nodes[0].metric("outrigger_tombstones").await, Some(1.0));
+    assert_eq!(cluster.nodes[0].metric("outrigger_tombstones_dropped_total").await.unwrap_or(0.0), 0.0);
+    cluster.nodes[2].start_ready().await;
     all_forgotten(&cluster).await;
     for node in &cluster.nodes {
         assert!(node.client().get("k").await.unwrap().is_none(), "{}: it is back", node.name);
@@ -123,11 +96,7 @@ async fn a_deletion_waits_for_a_node_that_is_stopped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_shard_is_gone_from_all_nodes() {
     let cluster = start().await;
-    let run = |arguments: &[&str]| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_outrigger"));
-        command.args(arguments).arg("--socket").arg(cluster.nodes[1].socket()).stdin(std::process::Stdio::null());
-        command.output().unwrap()
-    };
+    let run = |arguments: &[&str]| outrigger(&cluster.nodes[1], arguments);
     for n in 0..KEYS {
         cluster.nodes[n % 3].client().put(&format!("k{n}"), "v").await.unwrap();
     }
@@ -135,7 +104,7 @@ async fn a_dropped_shard_is_gone_from_all_nodes() {
         assert_eq!(run(&refused).status.code(), Some(2), "{refused:?}");
     }
     let dropped = run(&["drop", "--ns", "default", "--yes"]);
-    assert_eq!(String::from_utf8(dropped.stdout).unwrap(), format!("{KEYS} keys deleted\n"));
+    assert_eq!(out(&dropped), format!("{KEYS} keys deleted\n"));
     for node in &cluster.nodes {
         until("it is on no list", async || node.client().shards(None).await.unwrap().is_empty()).await;
         assert!(node.client().copyable(None).await.unwrap().shards.is_empty(), "{} would back it up", node.name);

@@ -8,7 +8,7 @@ use outrigger::client::{Client, Operation};
 use rustix::process::Signal;
 
 use crate::bank::Bank;
-use crate::common::{Cluster, Node, PATIENCE, REST};
+use crate::common::{Cluster, Node, PATIENCE, REST, start_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_transfer_is_lost_halved_or_doubled_whichever_node_is_killed() {
@@ -18,8 +18,7 @@ async fn no_transfer_is_lost_halved_or_doubled_whichever_node_is_killed() {
         bank.goes_on(100).await;
         cluster.nodes[victim].kill();
         bank.goes_on(100).await;
-        cluster.nodes[victim].start();
-        cluster.nodes[victim].ready().await;
+        cluster.nodes[victim].start_ready().await;
     }
     cluster.nodes[2].signal(Signal::STOP);
     bank.goes_on(100).await;
@@ -33,15 +32,8 @@ async fn transfers_survive_the_end_of_all_nodes_at_once() {
     let mut cluster = Cluster::start(3).await;
     let bank = Bank::open(cluster.nodes.iter().map(Node::socket).collect()).await;
     bank.goes_on(200).await;
-    for node in &mut cluster.nodes {
-        node.kill();
-    }
-    for node in &mut cluster.nodes {
-        node.start();
-    }
-    for node in &mut cluster.nodes {
-        node.ready().await;
-    }
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    start_all(&mut cluster.nodes).await;
     bank.goes_on(100).await;
     bank.close().await;
 }
@@ -111,8 +103,7 @@ async fn a_large_transaction_is_all_or_nothing_when_its_proposer_or_every_node_i
         cluster.nodes[1].ready().await;
         let without_proposer = the_one_value(&cluster.nodes[1]).await;
         assert!(without_proposer == value || (without_proposer == before && !is_acknowledged));
-        cluster.nodes[0].start();
-        cluster.nodes[0].ready().await;
+        cluster.nodes[0].start_ready().await;
         assert!([without_proposer, value].contains(&the_one_value(&cluster.nodes[0]).await));
     }
 }

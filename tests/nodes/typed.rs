@@ -99,8 +99,7 @@ async fn a_backup_brings_types_into_another_cluster() {
 
 /// How many rounds the node has ended.
 async fn rounds(node: &Node) -> u64 {
-    let (metrics, name) = (node.admin("/metrics").await.unwrap(), outrigger::telemetry::FOLDED_UPDATES);
-    metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix("_count ")?.parse().ok()).unwrap()
+    node.metric(&format!("{}_count", outrigger::telemetry::FOLDED_UPDATES)).await.unwrap() as u64
 }
 
 /// While a shard's file was not open its keys were taken for absent, so each change of one was first refused by the replicas.

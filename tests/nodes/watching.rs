@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufRead as _, BufReader, Read as _};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +11,8 @@ use outrigger::client::{Change, Client, Mirror};
 use outrigger::types::Ballot;
 use parking_lot::Mutex;
 
-use crate::common::{Cluster, Node, PATIENCE, REST, until};
+use crate::common::{Cluster, Node, PATIENCE, REST, items, until};
+use crate::operator::command;
 
 const KEYS: u64 = 60;
 const WRITERS: u64 = 4;
@@ -85,12 +86,8 @@ async fn write(client: Client, writer: u64, stop: Arc<AtomicBool>) {
 }
 
 async fn rows(client: &Client) -> Option<Rows> {
-    let mut listing = client.list("k", false).await.ok()?;
-    let mut rows = Rows::new();
-    while let Some(item) = listing.next().await.ok()? {
-        rows.insert(item.key, (item.value?.to_vec(), item.upd));
-    }
-    Some(rows)
+    let items = items(client, "k").await.ok()?;
+    items.into_iter().map(|item| Some((item.key, (item.value?.to_vec(), item.upd)))).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,12 +95,9 @@ async fn watchers_everywhere_see_all_that_happens_over_a_nodes_death() {
     let mut cluster = Cluster::start(3).await;
     let stop = Arc::new(AtomicBool::new(false));
     let told: Vec<Arc<Mutex<Told>>> = (0..3).map(|_| Arc::default()).collect();
-    let watchers: Vec<_> = cluster
-        .nodes
-        .iter()
-        .zip(&told)
-        .map(|(node, told)| tokio::spawn(watch(node.client(), node.name.clone(), told.clone())))
-        .collect();
+    let begin =
+        |(node, told): (&Node, &Arc<Mutex<Told>>)| tokio::spawn(watch(node.client(), node.name.clone(), told.clone()));
+    let watchers: Vec<_> = cluster.nodes.iter().zip(&told).map(begin).collect();
     let writers: Vec<_> =
         (0..WRITERS).map(|n| tokio::spawn(write(cluster.nodes[n as usize % 3].client(), n, stop.clone()))).collect();
     let goes_on = async |n: usize| {
@@ -117,8 +111,7 @@ async fn watchers_everywhere_see_all_that_happens_over_a_nodes_death() {
         assert_eq!(told[2].lock().snapshots, life);
         cluster.nodes[2].kill();
         goes_on(0).await;
-        cluster.nodes[2].start();
-        cluster.nodes[2].ready().await;
+        cluster.nodes[2].start_ready().await;
         // Another life of the node: a snapshot, and on from there.
         until("the watcher is back", async || told[2].lock().snapshots > life).await;
         goes_on(2).await;
@@ -184,7 +177,7 @@ async fn load(node: &Node, lasting: Duration) -> (f64, Duration) {
     (f64::from(written) / began.elapsed().as_secs_f64(), (processor_time(node.pid()) - before) / written)
 }
 
-/// What 1,000 watchers of one node cost its writers: `cargo test --release --test watching -- --ignored --nocapture`.
+/// What 1,000 watchers of one node cost its writers: `cargo test --release --test nodes watching -- --ignored --nocapture`.
 /// Each watches a prefix of its own; ten of them one that is written to.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement, for a quiet machine and a release build"]
@@ -231,10 +224,8 @@ async fn a_thousand_watchers_cost_little() {
     assert!(figures[1][1].0 > figures[0][1].0 / 2.0, "writes with watchers are less than half as fast");
 }
 
-fn command(node: &Node, args: &[&str]) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    command.args(args).arg("--socket").arg(node.socket());
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+fn spawn(node: &Node, args: &[&str]) -> Child {
+    command(node, args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 fn lines(child: &mut Child) -> impl Iterator<Item = String> + use<> {
@@ -253,8 +244,8 @@ async fn the_command_prints_changes_and_says_how_to_go_on() {
     let client = cluster.nodes[0].client();
     let first = client.put("a", "1").await.unwrap();
     client.put("other", "x").await.unwrap();
-    let mut text = command(&cluster.nodes[0], &["watch", "a"]);
-    let mut json = command(&cluster.nodes[0], &["watch", "a", "--json"]);
+    let mut text = spawn(&cluster.nodes[0], &["watch", "a"]);
+    let mut json = spawn(&cluster.nodes[0], &["watch", "a", "--json"]);
     let (mut text_lines, mut json_lines) = (lines(&mut text), lines(&mut json));
     let mut object = || -> serde_json::Value { serde_json::from_str(&json_lines.next().unwrap()).unwrap() };
     assert_eq!(text_lines.next().unwrap(), "snapshot");
@@ -279,22 +270,21 @@ async fn the_command_prints_changes_and_says_how_to_go_on() {
     assert_eq!((&del["event"], &del["key"]), (&"del".into(), &"a".into()));
     assert!(del["id"].is_string() && del.get("value").is_none());
 
-    let mut since = command(&cluster.nodes[0], &["watch", "a", "--since", &id]);
+    let mut since = spawn(&cluster.nodes[0], &["watch", "a", "--since", &id]);
     let mut since_lines = lines(&mut since);
     assert_eq!(since_lines.next().unwrap(), format!("put  {second}  ab  two\\nlines"));
-    let wrong = ended(command(&cluster.nodes[0], &["watch", "--since", "yesterday"]));
+    let wrong = ended(spawn(&cluster.nodes[0], &["watch", "--since", "yesterday"]));
     assert!(wrong.0 == Some(2) && wrong.1.contains("yesterday"), "{wrong:?}");
 
     // Over the node's end: one gives up and says how to go on, the other goes on.
-    let mut again = command(&cluster.nodes[0], &["watch", "a", "--reconnect"]);
+    let mut again = spawn(&cluster.nodes[0], &["watch", "a", "--reconnect"]);
     let mut again_lines = lines(&mut again);
     while !again_lines.next().unwrap().starts_with("snapshot-end") {}
     assert!(cluster.nodes[0].terminate().success());
     let (code, complaint) = ended(text);
     assert_eq!(code, Some(69), "{complaint}");
     assert!(complaint.contains("shutting down") && complaint.contains("go on with --since "), "{complaint}");
-    cluster.nodes[0].start();
-    cluster.nodes[0].ready().await;
+    cluster.nodes[0].start_ready().await;
     let read = tokio::task::spawn_blocking(move || {
         while again_lines.next().unwrap() != "snapshot" {}
         again_lines.next().unwrap()
@@ -311,7 +301,7 @@ async fn the_command_prints_changes_and_says_how_to_go_on() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_command_ends_with_its_reader() {
     let cluster = Cluster::start(1).await;
-    let mut child = command(&cluster.nodes[0], &["watch"]);
+    let mut child = spawn(&cluster.nodes[0], &["watch"]);
     let mut read = lines(&mut child);
     while !read.next().unwrap().starts_with("snapshot-end") {}
     assert!(child.try_wait().unwrap().is_none(), "it goes on while its output is read");

@@ -108,14 +108,9 @@ async fn a_local_backup_names_the_shard_that_it_leaves_out() {
     rusqlite::Connection::open(node.dir.join("later")).unwrap().execute_batch(sql).unwrap();
     fs::rename(node.dir.join("later"), later).unwrap();
     let to = cluster.dir.path().join("backups/some");
-    fails_with(
-        &outrigger(node, &["backup", to.to_str().unwrap(), "--consistency", "local"]),
-        3,
-        "acme/later is left out",
-    );
+    let backup = outrigger(node, &["backup", to.to_str().unwrap(), "--consistency", "local"]);
+    fails_with(&backup, 3, "acme/later is left out");
     let manifest = manifest(&cluster, "some");
-    assert_eq!(
-        (&manifest["left_out"][0]["namespace"], &manifest["shards"][0]["keys"]),
-        (&"later".into(), &ROWS.into())
-    );
+    assert_eq!(manifest["left_out"][0]["namespace"], "later");
+    assert_eq!(manifest["shards"][0]["keys"], ROWS);
 }

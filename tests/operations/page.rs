@@ -89,12 +89,8 @@ pub(crate) struct Step(String);
 impl Step {
     /// With this node for `N` and `NODE`.
     pub(crate) fn with(&self, node: usize) -> Self {
-        Self(
-            self.0
-                .replace("NODE", "app-outrigger-N")
-                .replace("o N ", &format!("o {node} "))
-                .replace("-N", &format!("-{node}")),
-        )
+        let line = self.0.replace("NODE", "app-outrigger-N");
+        Self(line.replace("o N ", &format!("o {node} ")).replace("-N", &format!("-{node}")))
     }
 
     /// Runs it in a shell. Only the names of the nodes and the place of the backups are the test's.

@@ -13,12 +13,9 @@ async fn voters_change_and_shards_move() {
     let first = &cluster.nodes[0];
     says(&Procedure::of("Operations").next("status").done(&cluster), "quorum: 3 of 3");
     says(&Procedure::of("Alerts").next("status").with(4).done(&cluster), "seen by n4");
-    fails_with(
-        &outrigger(first, &["cluster", "replace", "n1", "--with", "n1"]),
-        1,
-        "runs on the disk that votes for it",
-    );
-    fails_with(&outrigger(first, &["cluster", "replace", "n1", "--with", "n2"]), 1, "n2 has a vote already");
+    for (with, why) in [("n1", "runs on the disk that votes for it"), ("n2", "n2 has a vote already")] {
+        fails_with(&outrigger(first, &["cluster", "replace", "n1", "--with", with]), 1, why);
+    }
 
     let mut page = Procedure::of("Change voters by hand");
     says(&page.next("add").done(&cluster), "voters n0, n1, n2, n3\n");
@@ -100,19 +97,14 @@ async fn a_directory_that_was_moved_away_serves_again_once_it_is_back() {
     fails_with(&outrigger(node, &["put", "k", "v"]), 69, "deleted or moved away");
     node.kill();
     fs::rename(away, journal).unwrap();
-    node.start();
-    node.ready().await;
+    node.start_ready().await;
     assert_eq!(kept(node, "payments", ROWS).await, ROWS);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_measured() {
-    let mut cluster = Cluster::prepare(1);
-    let node = &mut cluster.nodes[0];
     // On a busy machine 64 clients wait longer than is allowed by default.
-    fs::write(node.config(), fs::read_to_string(node.config()).unwrap() + "[timeouts]\npropose = \"30s\"\n").unwrap();
-    node.start();
-    node.ready().await;
+    let cluster = Cluster::start_with(1, "[timeouts]\npropose = \"30s\"\n").await;
     says(&Procedure::of("Size").next("bench").done(&cluster), "errors: 0");
     assert_eq!(cluster.nodes[0].client().shards(None).await.unwrap().len(), 0, "it deletes what it wrote");
 }
@@ -168,7 +160,7 @@ async fn health_names_a_refused_connection() {
     let node = &mut cluster.nodes[1];
     node.terminate();
     secret(&cluster.dir.path().join("other.key"), &"fedcba9876543210".repeat(2));
-    fs::write(node.config(), fs::read_to_string(node.config()).unwrap().replace("cluster.key", "other.key")).unwrap();
+    node.reconfigure("cluster.key", "other.key");
     node.start();
     until("it says why", async || err(&outrigger(node, &["health"])).contains("no connection to")).await;
     says(&node.admin("/readyz").await.unwrap(), "no connection to");

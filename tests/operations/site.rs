@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use outrigger::client::{Client, Consistency};
 use outrigger::cluster::status::{ClusterStatus, Role};
 
-use crate::common::{Cluster, Node, PATIENCE, until};
+use crate::common::{Cluster, Node, PATIENCE, eventually, until};
 use crate::operator::{raw, sees};
 
 /// Rows of `acme/payments`, the shard of the manual's examples: about ten pages.
@@ -41,8 +41,7 @@ pub(crate) async fn sees_voters(node: &Node, count: usize) {
 }
 
 pub(crate) fn client(node: &Node, namespace: &str) -> Client {
-    let builder = Client::builder(node.socket()).consistency(Consistency::Quorum).timeout(PATIENCE / 4);
-    builder.shard("acme", namespace).unwrap().build()
+    node.shard("acme", namespace).consistency(Consistency::Quorum).timeout(PATIENCE / 4).build()
 }
 
 fn row(n: usize) -> (String, String) {
@@ -60,8 +59,7 @@ pub(crate) async fn fill(node: &Node, namespace: &str, rows: usize) {
 pub(crate) async fn kept(node: &Node, namespace: &str, rows: usize) -> usize {
     let (client, mut kept) = (client(node, namespace), 0);
     for (key, value) in (0..rows).map(row) {
-        let mut found = None;
-        until("a read", async || client.get(&key).await.map(|row| found = row).is_ok()).await;
+        let found = eventually("a read", async || client.get(&key).await.ok()).await;
         kept += usize::from(found.is_some_and(|row| row.value == value.as_bytes()));
     }
     kept

@@ -1,21 +1,13 @@
 //! What operators see of load and data: in metrics, on the page and in `top`.
 
-use std::process::Command;
-
 use serde_json::Value;
 
-use crate::common::{Cluster, Node, until};
-use crate::operator::done;
+use crate::common::{Cluster, Node, eventually, until};
+use crate::operator::{done, outrigger};
 use crate::site::{ROWS, client, fill, says, sees_voters, start};
 
 async fn metrics_with(node: &Node, part: &str) -> String {
-    let mut text = String::new();
-    until(part, async || {
-        text = node.admin("/metrics").await.unwrap_or_default();
-        text.contains(part)
-    })
-    .await;
-    text
+    eventually(part, async || node.admin("/metrics").await.filter(|text| text.contains(part))).await
 }
 
 async fn page(node: &Node) -> Value {
@@ -25,8 +17,7 @@ async fn page(node: &Node) -> Value {
 
 /// The cells of one node's line.
 fn top(node: &Node, name: &str) -> Vec<String> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    let table = done(&command.args(["top", "-n", "1", "--socket"]).arg(node.socket()).output().unwrap());
+    let table = done(&outrigger(node, &["top", "-n", "1"]));
     table.lines().find(|line| line.starts_with(name)).unwrap().split_whitespace().map(str::to_owned).collect()
 }
 
@@ -60,8 +51,7 @@ async fn keys_are_counted_in_closed_files_too_and_only_the_largest_orgs_are_name
     fill(node, "payments", ROWS).await;
     node.client().put("small", "v").await.unwrap();
     assert!(node.terminate().success());
-    let config = std::fs::read_to_string(node.config()).unwrap();
-    std::fs::write(node.config(), config.replace("[admin]\n", "[admin]\norg_metrics_max = 1\n")).unwrap();
+    node.reconfigure("[admin]\n", "[admin]\norg_metrics_max = 1\n");
     node.start();
     let text = metrics_with(node, &format!("\noutrigger_stored_keys {}\n", ROWS + 1)).await;
     says(&text, &format!("outrigger_org_stored_keys{{org=\"acme\"}} {ROWS}\n"));

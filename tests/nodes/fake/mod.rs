@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 
@@ -21,6 +22,12 @@ pub(crate) struct Request {
     pub(crate) body: Vec<u8>,
     /// Which connection it came over, from 0.
     pub(crate) connection: usize,
+}
+
+impl Request {
+    pub(crate) fn line(&self) -> String {
+        format!("{} {}", self.method, self.path)
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -74,15 +81,19 @@ impl Fake {
 
     /// The next request gets this, whatever it is.
     pub(crate) fn dictate(&self, answer: Answer) {
-        self.state.lock().unwrap().dictated.push_back(answer);
+        self.state.lock().dictated.push_back(answer);
+    }
+
+    pub(crate) fn dictate_all(&self, answers: impl IntoIterator<Item = Answer>) {
+        self.state.lock().dictated.extend(answers);
     }
 
     pub(crate) fn seen(&self) -> Vec<Request> {
-        self.state.lock().unwrap().seen.clone()
+        self.state.lock().seen.clone()
     }
 
     pub(crate) fn set(&self, key: &str, value: &[u8]) -> i64 {
-        self.state.lock().unwrap().set(key, value)
+        self.state.lock().set(key, value)
     }
 }
 
@@ -94,15 +105,13 @@ impl State {
     }
 
     fn answer(&mut self, request: &Request) -> Answer {
+        self.seen.push(request.clone());
         if let Some(answer) = self.dictated.pop_front() {
             return answer;
         }
         let parts: Vec<&str> = request.path.splitn(6, '/').collect();
         match parts.as_slice() {
-            ["", "v1", "kv", _, _, key] => {
-                let key = percent_decode_str(key).decode_utf8().unwrap().into_owned();
-                self.key(request, &key)
-            }
+            ["", "v1", "kv", _, _, key] => self.key(request, &decode(key)),
             ["", "v1", "kv", _, _] => self.list(request),
             ["", "v1", "cluster", "health"] => Answer::Whole(200, vec![], b"ok".to_vec()),
             ["", "v1", "cluster"] => Answer::Whole(200, vec![], CLUSTER.as_bytes().to_vec()),
@@ -156,11 +165,7 @@ impl State {
 fn serve(connection: usize, stream: UnixStream, state: &Mutex<State>) {
     let mut reader = BufReader::new(stream);
     while let Some(request) = read_request(connection, &mut reader) {
-        let answer = {
-            let mut state = state.lock().unwrap();
-            state.seen.push(request.clone());
-            state.answer(&request)
-        };
+        let answer = state.lock().answer(&request);
         if !write_answer(reader.get_mut(), answer) {
             return;
         }
@@ -192,6 +197,10 @@ fn write_answer(stream: &mut UnixStream, answer: Answer) -> bool {
     }
 }
 
+fn decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8().unwrap().into_owned()
+}
+
 fn read_request(connection: usize, reader: &mut BufReader<UnixStream>) -> Option<Request> {
     let mut line = String::new();
     reader.read_line(&mut line).ok().filter(|bytes| *bytes > 0)?;
@@ -208,7 +217,6 @@ fn read_request(connection: usize, reader: &mut BufReader<UnixStream>) -> Option
     let mut body = vec![0; length];
     reader.read_exact(&mut body).ok()?;
     let (path, query) = target.split_once('?').unwrap_or((&target, ""));
-    let decode = |text: &str| percent_decode_str(text).decode_utf8().unwrap().into_owned();
     let query = query.split('&').filter_map(|pair| pair.split_once('=')).map(|(k, v)| (decode(k), decode(v))).collect();
     Some(Request { method, path: path.to_owned(), query, headers, body, connection })
 }

@@ -55,8 +55,7 @@ async fn without_a_majority_of_its_replicas_a_shard_refuses_writes_at_once_and_o
     }
     assert!(served > 3 && stuck > 3, "{served} served, {stuck} stuck: too few to prove anything");
     // One of the two is enough.
-    cluster.nodes[lost[0]].start();
-    cluster.nodes[lost[0]].ready().await;
+    cluster.nodes[lost[0]].start_ready().await;
     for n in [left, outsider] {
         let writes = client(&cluster.nodes[n], "s0");
         until("writes go on", async || writes.put(&format!("by{n}"), "x").await.is_ok()).await;

@@ -15,7 +15,7 @@ use outrigger::cluster::status::ShardStatus;
 use outrigger::types::{NodeId, ShardId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::common::{Cluster, Node, PATIENCE, rows_of, until};
+use crate::common::{Cluster, Node, PATIENCE, Signal, eventually, read_only, rows_of, start_all, text, until};
 use crate::operator::{PROPOSE_TIMEOUT, done, fails_with, members, outrigger, raw, status};
 
 /// The org of all shards here but those of a load.
@@ -34,18 +34,13 @@ async fn start(voters: usize, observers: usize, factor: usize) -> Cluster {
             config.lines().filter(|line| !line.starts_with("voters")).fold(String::new(), |all, line| all + line + "\n")
         };
         fs::write(node.config(), config).unwrap();
-        if n < voters {
-            node.start();
-        }
     }
-    for node in &mut cluster.nodes[..voters] {
-        node.ready().await;
-    }
+    start_all(&mut cluster.nodes[..voters]).await;
     cluster
 }
 
 fn client(node: &Node, namespace: &str) -> Client {
-    Client::builder(node.socket()).shard(ORG, namespace).unwrap().build()
+    node.shard(ORG, namespace).build()
 }
 
 /// By number, who replicates a shard of so many voters, as its name says.
@@ -83,9 +78,7 @@ fn held(node: &Node) -> BTreeSet<String> {
 }
 
 fn assert_sound(file: &Path) {
-    let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY;
-    let open = rusqlite::Connection::open_with_flags(file, flags).unwrap();
-    let sound: String = open.query_row("PRAGMA integrity_check", [], |row| row.get(0)).unwrap();
+    let sound: String = read_only(file).query_row("PRAGMA integrity_check", [], |row| row.get(0)).unwrap();
     assert_eq!(sound, "ok", "{}", file.display());
 }
 
@@ -114,14 +107,12 @@ fn filled(n: usize) -> Vec<(String, String)> {
 /// All rows that a local list shows.
 async fn listed(client: &Client) -> Result<Vec<(String, String)>, outrigger::client::Error> {
     let page = client.page("", None, 10_000, false).await?;
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     Ok(page.items.iter().map(|item| (item.key.clone(), text(item.value.as_ref().unwrap()))).collect())
 }
 
 /// The rows of a shard's file, as any SQLite program sees them.
-fn stored(node: &Node, namespace: &str) -> Vec<(String, String)> {
-    let rows = rows_of(&file(node, ORG, namespace));
-    rows.into_iter().map(|(key, value, _)| (key, String::from_utf8(value).unwrap())).collect()
+fn stored(file: &Path) -> Vec<(String, String)> {
+    rows_of(file).into_iter().map(|(key, value, _)| (key, text(&value))).collect()
 }
 
 /// Waits until exactly these nodes have the shard's file, with these rows.
@@ -130,8 +121,9 @@ async fn is_exactly_on(cluster: &Cluster, nodes: &BTreeSet<usize>, n: usize, row
     until(&format!("{} is on {nodes:?} alone", name(n)), async || have().collect::<BTreeSet<_>>() == *nodes).await;
     for node in nodes {
         let node = &cluster.nodes[*node];
-        until(&format!("{} has the rows of {}", node.name, name(n)), async || stored(node, &name(n)) == rows).await;
-        assert_sound(&file(node, ORG, &name(n)));
+        let file = file(node, ORG, &name(n));
+        until(&format!("{} has the rows of {}", node.name, name(n)), async || stored(&file) == rows).await;
+        assert_sound(&file);
     }
 }
 
@@ -211,16 +203,14 @@ async fn each_shard_is_on_its_replicas_alone_and_others_read_and_watch_it() {
     client(&cluster.nodes[replica], "s3").put("told", "x").await.unwrap();
     hears(&mut stream, "set\r\n").await;
     let outsider = outsiders(5, &placed[2])[0];
-    let quorum = Client::builder(cluster.nodes[outsider].socket()).shard(ORG, "s2").unwrap();
-    let quorum = quorum.consistency(Consistency::Quorum).build();
+    let quorum = cluster.nodes[outsider].shard(ORG, "s2").consistency(Consistency::Quorum).build();
     assert_eq!(quorum.get("k3").await.unwrap().unwrap().value, "2 3");
     // A copy outlives its node's death, and what was missed meanwhile comes to it.
     let outsider = outsiders(5, &placed[0])[0];
     cluster.nodes[outsider].kill();
     let replica = *placed[0].first().unwrap();
     client(&cluster.nodes[replica], "s0").put("k3", "missed").await.unwrap();
-    cluster.nodes[outsider].start();
-    cluster.nodes[outsider].ready().await;
+    cluster.nodes[outsider].start_ready().await;
     let reads = client(&cluster.nodes[outsider], "s0");
     until("what was missed is there", async || reads.get("k3").await.unwrap().unwrap().value == "missed").await;
     // Nobody else got any of these.
@@ -242,8 +232,7 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     const SHARDS: usize = 8;
     let mut cluster = start(3, 1, 0).await;
     fill(&cluster, SHARDS, 3, 3).await;
-    cluster.nodes[3].start();
-    cluster.nodes[3].ready().await;
+    cluster.nodes[3].start_ready().await;
     members(&cluster.nodes[0], &["n3"]).await;
     let observer = &cluster.nodes[3];
     assert!(held(observer).is_empty(), "{:?}", held(observer));
@@ -264,7 +253,7 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     .await;
     // While its peers stand still it says so, and does not keep anybody for long.
     for voter in &cluster.nodes[..3] {
-        voter.signal(crate::common::Signal::STOP);
+        voter.signal(Signal::STOP);
     }
     let asked = std::time::Instant::now();
     let error = listed(&client(observer, "s2")).await.unwrap_err();
@@ -276,12 +265,10 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     assert!(asked.elapsed() < 2 * PROPOSE_TIMEOUT + Duration::from_secs(2), "{:?}", asked.elapsed());
     assert_eq!(listed(&client(observer, "s0")).await.unwrap(), rows);
     for voter in &cluster.nodes[..3] {
-        voter.signal(crate::common::Signal::CONT);
+        voter.signal(Signal::CONT);
     }
     cluster.nodes[3].kill();
-    for n in 0..3 {
-        cluster.nodes[n].kill();
-    }
+    cluster.nodes[..3].iter_mut().for_each(Node::kill);
     cluster.nodes[3].start();
     let observer = &cluster.nodes[3];
     until("it reads its copy all alone", async || listed(&client(observer, "s0")).await.is_ok_and(|all| all == rows))
@@ -292,7 +279,7 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     eprintln!("nobody there: {:?}: {error}", asked.elapsed());
     assert!(asked.elapsed() < Duration::from_secs(5));
     // What it takes on its own it shows, of whichever shard, and hands on later.
-    let alone = Client::builder(observer.socket()).shard(ORG, "s3").unwrap().consistency(Consistency::Local).build();
+    let alone = observer.shard(ORG, "s3").consistency(Consistency::Local).build();
     alone.put("own", "x").await.unwrap();
     assert_eq!(alone.get("own").await.unwrap().unwrap().value, "x");
     assert!(alone.get("k0").await.unwrap_err().is_unavailable());
@@ -300,9 +287,7 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     assert!(listing.starts_with("HTTP/1.1 503") && listing.contains("0 of 3 voters"), "not all of it: {listing}");
     let said = error.to_string();
     assert!(said.contains("no copy of acme/s2") && error.is_unavailable(), "{said}");
-    for node in &mut cluster.nodes[..3] {
-        node.start();
-    }
+    cluster.nodes[..3].iter_mut().for_each(Node::start);
     for node in &mut cluster.nodes {
         node.ready().await;
     }
@@ -321,12 +306,8 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     for n in [4, 5] {
         client(&cluster.nodes[n % 3], &name(n)).put(&format!("ns/{n}"), "x").await.unwrap();
     }
-    let mut listing = String::new();
-    until("it has fetched them within a request's time", async || {
-        listing = org_list(observer);
-        listing.starts_with("HTTP/1.1 200")
-    })
-    .await;
+    let whole = async || Some(org_list(observer)).filter(|listing| listing.starts_with("HTTP/1.1 200"));
+    let listing = eventually("it has fetched them within a request's time", whole).await;
     assert!(listing.contains(r#""ns/4""#) && listing.contains(r#""ns/5""#), "{listing}");
     for n in 0..SHARDS {
         assert_sound(&file(observer, ORG, &name(n)));
@@ -342,9 +323,7 @@ async fn a_backup_through_a_node_that_replicates_nothing_of_it_has_all_rows() {
     done(&outrigger(&cluster.nodes[outsider], &["--org", ORG, "backup", dir.to_str().unwrap()]));
     for n in 0..placed.len() {
         let copy = dir.join(ORG).join(format!("{}.db", name(n)));
-        let rows: Vec<_> =
-            rows_of(&copy).into_iter().map(|(key, value, _)| (key, String::from_utf8(value).unwrap())).collect();
-        assert_eq!(rows, filled(n), "{}", copy.display());
+        assert_eq!(stored(&copy), filled(n), "{}", copy.display());
         assert_sound(&copy);
     }
     // Nobody else came to hold more for that.
@@ -357,13 +336,11 @@ async fn a_backup_through_a_node_that_replicates_nothing_of_it_has_all_rows() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_placed_so_is_refused_and_changes_nothing() {
     let mut cluster = start(4, 1, 3).await;
-    cluster.nodes[4].start();
-    cluster.nodes[4].ready().await;
+    cluster.nodes[4].start_ready().await;
     members(&cluster.nodes[0], &["n4"]).await;
     let before = status(&cluster.nodes[0]).await;
     let refused = |n: usize, args: &[&str], code, part| fails_with(&outrigger(&cluster.nodes[n], args), code, part);
-    let migrate =
-        |to: &'static str| ["--org", ORG, "migrate", "--namespace", "s0", "--to", to].into_iter().collect::<Vec<_>>();
+    let migrate = |to: &'static str| ["--org", ORG, "migrate", "--namespace", "s0", "--to", to];
     refused(0, &migrate("nobody"), 1, "nobody is no voter (voters: n0, n1, n2, n3)");
     refused(1, &migrate("n4"), 1, "n4 is no voter");
     refused(2, &migrate("n0,n1,n2,n3"), 1, "4 nodes are named, and each shard has 3 replicas");

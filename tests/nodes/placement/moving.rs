@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::*;
 
-use crate::common::Signal;
 use crate::load::Load;
 use crate::operator::{command, sees};
 
@@ -114,8 +113,7 @@ async fn a_move_outlives_the_node_that_drives_it() {
             until("the move is made by another", async || outrigger(&cluster.nodes[witness], again).status.success())
                 .await;
         }
-        cluster.nodes[driver].start();
-        cluster.nodes[driver].ready().await;
+        cluster.nodes[driver].start_ready().await;
         until("the move is seen by who was to drive it", async || {
             let replicas = told(&cluster.nodes[driver], ITS_ORG).await.get(LOADED).cloned().unwrap_or_default();
             replicas.contains(&to) == (round % 2 == 0)

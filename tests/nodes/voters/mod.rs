@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use outrigger::cluster::status::{ClusterStatus, Role};
 
-use crate::common::{Cluster, Node, until};
+use crate::common::{Cluster, Node, start_all, until};
 use crate::load::Load;
 use crate::operator::{command, done, err, fails_with, members, names, out, outrigger, sees, status};
 
@@ -21,12 +21,7 @@ async fn voters_are(node: &Node, expected: &[&str]) {
 /// Starts these nodes, of which the first `voters` vote from the beginning, and waits until all of those are ready.
 async fn start(count: usize, voters: usize) -> Cluster {
     let mut cluster = Cluster::prepare_voters(count, voters);
-    for node in &mut cluster.nodes[..voters] {
-        node.start();
-    }
-    for node in &mut cluster.nodes[..voters] {
-        node.ready().await;
-    }
+    start_all(&mut cluster.nodes[..voters]).await;
     cluster
 }
 
@@ -49,8 +44,7 @@ async fn three_become_five_and_three_again_under_load() {
     let load = Load::on(&cluster.nodes[2], "default");
     load.goes_on().await;
     for n in [3, 4] {
-        cluster.nodes[n].start();
-        cluster.nodes[n].ready().await;
+        cluster.nodes[n].start_ready().await;
     }
     members(&cluster.nodes[1], &["n3", "n4"]).await;
     assert!(done(&outrigger(&cluster.nodes[1], &["cluster", "add", "n3"])).contains("epoch 3: voters n0, n1, n2, n3"));
@@ -71,8 +65,7 @@ async fn three_become_five_and_three_again_under_load() {
     // And of the three any two are enough.
     cluster.nodes[3].kill();
     load.goes_on().await;
-    cluster.nodes[3].start();
-    cluster.nodes[3].ready().await;
+    cluster.nodes[3].start_ready().await;
     let outcome = load.stop().await;
     outcome.was_served();
     outcome.is_on(&cluster.nodes[2..]).await;
@@ -84,8 +77,7 @@ async fn three_become_five_and_three_again_under_load() {
 async fn a_change_outlives_the_node_that_drives_it() {
     let mut cluster = start(4, 3).await;
     let load = Load::on(&cluster.nodes[1], "default");
-    cluster.nodes[3].start();
-    cluster.nodes[3].ready().await;
+    cluster.nodes[3].start_ready().await;
     members(&cluster.nodes[1], &["n3"]).await;
     let mut begun_by_the_dead = 0;
     for (round, after_ms) in [0, 20, 60, 120, 200, 300, 450, 700].into_iter().enumerate() {
@@ -108,8 +100,7 @@ async fn a_change_outlives_the_node_that_drives_it() {
                 .await;
         }
         voters_are(&cluster.nodes[2], voters).await;
-        cluster.nodes[0].start();
-        cluster.nodes[0].ready().await;
+        cluster.nodes[0].start_ready().await;
         voters_are(&cluster.nodes[0], voters).await;
         load.goes_on().await;
     }
@@ -146,8 +137,7 @@ async fn a_lost_disk_is_replaced_on_its_own_again_and_again() {
         cluster.nodes[gone].kill();
         let probe = cluster.nodes[other].client();
         until("writes go on", async || probe.put("probe", n.to_string()).await.is_ok()).await;
-        cluster.nodes[gone].start();
-        cluster.nodes[gone].ready().await;
+        cluster.nodes[gone].start_ready().await;
     }
     for load in loads {
         load.stop().await.is_on(&cluster.nodes).await;
@@ -164,15 +154,13 @@ async fn a_copy_of_yesterday_never_votes_and_starts_over_in_the_same_process() {
         assert!(cluster.nodes[2].terminate().success());
         let yesterday = cluster.dir.path().join(format!("yesterday{round}"));
         copy(&cluster.nodes[2].data(), &yesterday);
-        cluster.nodes[2].start();
-        cluster.nodes[2].ready().await;
+        cluster.nodes[2].start_ready().await;
         load.goes_on().await;
         cluster.nodes[2].client().put("today", round.to_string()).await.unwrap();
         let disk = |now: &ClusterStatus| now.nodes.iter().find(|node| node.me).unwrap().storage_id;
         // The others hear how far its disk is as it connects again.
         assert!(cluster.nodes[2].terminate().success());
-        cluster.nodes[2].start();
-        cluster.nodes[2].ready().await;
+        cluster.nodes[2].start_ready().await;
         let before = status(&cluster.nodes[2]).await;
         cluster.nodes[2].kill();
         fs::remove_dir_all(cluster.nodes[2].data()).unwrap();

@@ -23,8 +23,7 @@ async fn changes_that_cannot_be_are_refused_and_change_nothing() {
     assert!(done(&outrigger(&cluster.nodes[0], &["cluster", "add", "n1"])).contains("epoch 1"), "it votes already");
     assert_eq!(status(&cluster.nodes[0]).await.epoch, 1);
     // One at a time: this one waits for a newcomer that stands still.
-    cluster.nodes[3].start();
-    cluster.nodes[3].ready().await;
+    cluster.nodes[3].start_ready().await;
     members(&cluster.nodes[0], &["n3"]).await;
     cluster.nodes[3].signal(Signal::STOP);
     done(&outrigger(&cluster.nodes[0], &["cluster", "add", "n3", "--no-wait"]));
@@ -43,8 +42,7 @@ async fn changes_that_cannot_be_are_refused_and_change_nothing() {
     .await;
     fails_with(&outrigger(&cluster.nodes[0], &["cluster", "remove", "n2"]), 69, "could not decide together");
     cluster.nodes[0].client().put("k", "v").await.unwrap();
-    cluster.nodes[1].start();
-    cluster.nodes[1].ready().await;
+    cluster.nodes[1].start_ready().await;
     // Down to one, and no further.
     for name in ["n2", "n1"] {
         done(&outrigger(&cluster.nodes[0], &["cluster", "remove", name]));
@@ -57,8 +55,7 @@ async fn changes_that_cannot_be_are_refused_and_change_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_cluster_keeps_of_itself_is_nobody_s_to_read_or_write() {
     let mut cluster = start(4, 3).await;
-    cluster.nodes[3].start();
-    cluster.nodes[3].ready().await;
+    cluster.nodes[3].start_ready().await;
     let node = &cluster.nodes[0];
     members(node, &["n3"]).await;
     done(&outrigger(node, &["cluster", "add", "n3"]));
