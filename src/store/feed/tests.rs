@@ -189,47 +189,25 @@ fn an_id_outlives_its_watcher_for_a_while_only() {
 fn ids_are_read_as_they_are_written() {
     let id = EventId { storage_id: StorageId(0xf3), number: u64::MAX };
     assert_eq!(id.to_string().parse(), Ok(id));
-    for wrong in
-        ["", "1", ".", "00000000000000f3", "00000000000000f3.", "f3.1", "00000000000000f3.-1", "00000000000000f3.+1"]
-    {
-        assert_eq!(wrong.parse::<EventId>(), Err(InvalidEventId), "{wrong:?}");
-    }
-    for wrong in ["00000000000000f3.18446744073709551616", "00000000000000g3.1", "+0000000000000f3.1", "0.1.2"] {
+    let shapes = ["", "1", ".", "00000000000000f3", "00000000000000f3.", "0.1.2"];
+    let storage_ids = ["f3.1", "00000000000000g3.1", "+0000000000000f3.1"];
+    let numbers = ["00000000000000f3.-1", "00000000000000f3.+1", "00000000000000f3.18446744073709551616"];
+    for wrong in shapes.iter().chain(&storage_ids).chain(&numbers) {
         assert_eq!(wrong.parse::<EventId>(), Err(InvalidEventId), "{wrong:?}");
     }
 }
 
+/// A frame is a write, the same chosen again, or one that comes late. `unknown`: nobody can say what was there.
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    /// A write, the same chosen again, or one that comes late; and whether nobody can say what was there.
-    Write {
-        at: (usize, usize),
-        unknown: bool,
-    },
-    Again {
-        at: (usize, usize),
-    },
-    Late {
-        at: (usize, usize),
-    },
-    Watch {
-        on: usize,
-        prefixes: usize,
-        since: Option<usize>,
-    },
-    Take {
-        watcher: usize,
-        events_max: usize,
-    },
-    Begin {
-        watcher: usize,
-    },
-    Leave {
-        watcher: usize,
-    },
-    Pass {
-        seconds: u64,
-    },
+    Write { at: (usize, usize), unknown: bool },
+    Again { at: (usize, usize) },
+    Late { at: (usize, usize) },
+    Watch { on: usize, prefixes: usize, since: Option<usize> },
+    Take { watcher: usize, events_max: usize },
+    Begin { watcher: usize },
+    Leave { watcher: usize },
+    Pass { seconds: u64 },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -323,10 +301,7 @@ impl Model {
 
     /// What is taken is what concerns the reader, each once, in order, without a gap.
     fn take(&mut self, watcher: usize, events_max: usize) {
-        if self.readers.is_empty() {
-            return;
-        }
-        let place = watcher % self.readers.len();
+        let Some(place) = watcher.checked_rem(self.readers.len()) else { return };
         let Reader { id, on, prefixes, read } = self.readers[place];
         let unread: Vec<(usize, Change)> = self.changes.iter().copied().enumerate().skip(read).collect();
         let mine = unread.iter().filter(|(_, change)| self.concerns((on, prefixes), change));
@@ -357,7 +332,6 @@ impl Model {
     }
 
     fn live(&mut self, step: Step) {
-        let reader = |watcher: usize, model: &Self| (!model.readers.is_empty()).then(|| watcher % model.readers.len());
         match step {
             Step::Write { at, unknown } => self.write(at, unknown),
             Step::Again { at } => self.again(at),
@@ -365,13 +339,13 @@ impl Model {
             Step::Watch { on, prefixes, since } => self.watch(on, prefixes, since),
             Step::Take { watcher, events_max } => self.take(watcher, events_max),
             Step::Begin { watcher } => {
-                if let Some(place) = reader(watcher, self) {
+                if let Some(place) = watcher.checked_rem(self.readers.len()) {
                     self.given.push((self.ring.begin_now(self.readers[place].id), self.changes.len()));
                     self.readers[place].read = self.changes.len();
                 }
             }
             Step::Leave { watcher } => {
-                if let Some(place) = reader(watcher, self) {
+                if let Some(place) = watcher.checked_rem(self.readers.len()) {
                     self.ring.leave(self.readers.remove(place).id, self.now);
                 }
             }

@@ -55,18 +55,15 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::clock::ManualClock;
+    use crate::store::StoredRow;
+    use crate::store::tests::store_at_noon;
     use crate::store::update::Op;
-    use crate::store::{StoreConfig, StoredRow};
     use crate::types::{Ballot, Key, ShardId, Value};
 
     /// A node kept the rows of a burst for ever, as its own background work reads the cluster's configuration.
     #[test]
     fn rows_that_nobody_used_for_long_leave_memory() {
-        let dir = tempfile::tempdir().unwrap();
-        let clock = ManualClock::new(0);
-        let store = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+        let (_dir, clock, store) = store_at_noon();
         let (edition, key) = (store.context.cache.new_edition(), Key::parse("k").unwrap());
         let [used, system] = [ShardId::parse("acme", "a").unwrap(), ShardId::system()].map(|id| store.shard(&id));
         used.touch();

@@ -139,10 +139,3 @@ impl Summaries {
         (all.unknown == 0).then_some(all.root)
     }
 }
-
-#[cfg(test)]
-impl Summaries {
-    pub(crate) fn complete(&self) {
-        self.is_complete.store(true, Ordering::Release);
-    }
-}

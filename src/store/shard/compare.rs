@@ -205,7 +205,7 @@ impl Shard {
     }
 
     /// Another program may have made the tables without: they lie in key order.
-    fn has_rowids(&self) -> Result<bool, Error> {
+    pub(super) fn has_rowids(&self) -> Result<bool, Error> {
         self.query("looking at", queries::has_rowids)
     }
 

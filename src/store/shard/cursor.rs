@@ -48,7 +48,7 @@ impl Shard {
         let is_live = |op: &Op| op.value().is_some_and(|value| is_wanted(value.kind()) && !value.has_expired(time));
         let limit = limit.max(1);
         self.check_settled(&KeyRange::for_clients("", None), None)?;
-        if !self.query("looking at", queries::has_rowids)? {
+        if !self.has_rowids()? {
             // A file that another program made so.
             return self.all_keys(only);
         }
@@ -57,12 +57,8 @@ impl Shard {
         let mut keys: HashSet<Key> = HashSet::new();
         if cursor == 0 {
             let waiting = overlay.excerpt(Eyes::Client, "", None, usize::MAX, || ()).frames;
-            keys.extend(
-                waiting
-                    .into_iter()
-                    .filter(|(key, pending)| !key.is_internal() && is_live(&pending.op))
-                    .map(|(key, _)| key),
-            );
+            let live = waiting.into_iter().filter(|(key, pending)| !key.is_internal() && is_live(&pending.op));
+            keys.extend(live.map(|(key, _)| key));
         }
         let from = if cursor == 0 { i64::MAX } else { number(cursor) };
         let moment = overlay.moment();
@@ -134,11 +130,8 @@ fn number(cursor: u64) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
-    use crate::store::Manager;
-    use crate::types::ShardId;
+    use crate::store::tests::opened;
 
     #[test]
     fn a_row_s_number_comes_back_from_its_cursor() {
@@ -149,17 +142,10 @@ mod tests {
         assert_eq!(number(u64::MAX), -i64::MAX, "whatever a client makes up is some number");
     }
 
-    async fn shard() -> (tempfile::TempDir, Arc<Manager>, Arc<Shard>) {
-        let dir = tempfile::tempdir().unwrap();
-        let manager = Manager::new(dir.path()).unwrap();
-        let shard = manager.get(&ShardId::parse("acme", "a").unwrap()).await.unwrap();
-        (dir, manager, shard)
-    }
-
     /// The node remembered 4,096 cursors of all tenants together: a tenant with more scans under way broke another's.
     #[tokio::test]
     async fn what_was_there_all_the_while_is_found_by_any_number_of_walks() {
-        let (_dir, _manager, shard) = shard().await;
+        let (_dir, _manager, shard) = opened();
         for n in 0..60 {
             shard.put(&format!("stays {n}"), "v").await.unwrap();
             shard.put(&format!("goes {n}"), "v").await.unwrap();
@@ -190,7 +176,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_walk_of_nothing_ends_at_once_and_a_deleted_key_is_not_told() {
-        let (_dir, _manager, shard) = shard().await;
+        let (_dir, _manager, shard) = opened();
         assert_eq!(shard.walk_keys(0, 10).unwrap(), Walked::default());
         shard.put("k", "v").await.unwrap();
         shard.put("gone", "v").await.unwrap();
@@ -204,7 +190,7 @@ mod tests {
     /// A walk that went upwards never ended where others wrote new keys faster than it read.
     #[tokio::test]
     async fn a_walk_ends_however_fast_others_write() {
-        let (_dir, _manager, shard) = shard().await;
+        let (_dir, _manager, shard) = opened();
         for n in 0..20 {
             shard.put(&format!("k{n}"), "v").await.unwrap();
         }

@@ -1,7 +1,5 @@
 //! What a user of the store relies on.
 
-use std::sync::Arc;
-
 use rusqlite::Connection;
 
 use super::*;
@@ -11,9 +9,7 @@ use crate::types::{InvalidInput, Org};
 
 #[tokio::test]
 async fn a_write_is_read_back_and_survives_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (dir, manager, shard) = opened();
     let upd = shard.put("k", "v").await.unwrap();
     assert_eq!(shard.get("k").await.unwrap().unwrap().upd, upd);
     assert!(shard.path().ends_with("_/a.db"));
@@ -28,8 +24,7 @@ async fn a_write_is_read_back_and_survives_a_restart() {
 
 #[tokio::test]
 async fn an_answered_write_is_in_the_file_for_another_program() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (_dir, manager) = store();
     let shard = manager.get(&id("acme", "a")).await.unwrap();
     shard.put("k", "v").await.unwrap();
     shard.put("gone", "v").await.unwrap();
@@ -57,7 +52,7 @@ async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_
     let theirs = Store::new(elsewhere.path()).unwrap();
     theirs.get(&id("acme", "a")).await.unwrap().put("k", "theirs").await.unwrap();
     theirs.close().await.unwrap();
-    std::fs::create_dir(dir.path().join("data")).unwrap();
+    fs::create_dir(dir.path().join("data")).unwrap();
     symlink(dir.path().join("data"), dir.path().join("volume")).unwrap();
     let manager = Store::new(dir.path().join("volume")).unwrap();
     manager.get(&id("own", "a")).await.unwrap().put("k", "v").await.unwrap();
@@ -76,14 +71,13 @@ async fn links_inside_the_data_directory_are_not_followed_and_the_directory_may_
     assert_eq!(manager.shards_of(&Org::parse("own").unwrap()).unwrap(), [id("own", "a")]);
     manager.close().await.unwrap();
     // What this store made, its owner alone may look into.
-    let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(root.join("own")).unwrap().permissions());
+    let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(root.join("own")).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o700);
 }
 
 #[tokio::test]
 async fn orgs_and_namespaces_are_apart() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (dir, manager) = store();
     for (org, namespace) in [("", "a"), ("acme", "a"), ("acme", "b"), ("zeta", "a")] {
         let shard = manager.get(&id(org, namespace)).await.unwrap();
         shard.put("k", format!("{org}/{namespace}")).await.unwrap();
@@ -93,11 +87,11 @@ async fn orgs_and_namespaces_are_apart() {
         assert_eq!(value_of(&shard, "k").unwrap(), format!("{org}/{namespace}").into_bytes());
     }
     // What else lies around is nobody's shard.
-    std::fs::create_dir_all(dir.path().join(".outrigger")).unwrap();
-    std::fs::create_dir_all(dir.path().join("empty")).unwrap();
-    std::fs::create_dir_all(dir.path().join("acme/dir.db")).unwrap();
-    std::fs::write(dir.path().join("acme/notes.txt"), "x").unwrap();
-    std::fs::write(dir.path().join("acme/-bad.db"), "x").unwrap();
+    fs::create_dir_all(dir.path().join(".outrigger")).unwrap();
+    fs::create_dir_all(dir.path().join("empty")).unwrap();
+    fs::create_dir_all(dir.path().join("acme/dir.db")).unwrap();
+    fs::write(dir.path().join("acme/notes.txt"), "x").unwrap();
+    fs::write(dir.path().join("acme/-bad.db"), "x").unwrap();
     let orgs: Vec<String> = manager.orgs().unwrap().into_iter().map(String::from).collect();
     assert_eq!(orgs, ["_", "acme", "zeta"]);
     let acme = Org::parse("acme").unwrap();
@@ -109,21 +103,18 @@ async fn orgs_and_namespaces_are_apart() {
 
 #[tokio::test]
 async fn finding_creates_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    assert!(manager.find(&id("", "a")).await.unwrap().is_none());
-    assert!(!manager.shard_path(&id("", "a")).exists() && !manager.exists(&id("", "a")));
+    let (_dir, manager) = store();
+    assert!(manager.find(&a()).await.unwrap().is_none());
+    assert!(!manager.shard_path(&a()).exists() && !manager.exists(&a()));
     // A frame for a shard that has no file yet makes it exist at once.
-    commit(&manager, &put(&id("", "a"), "k", "v", 5));
-    let shard = manager.find(&id("", "a")).await.unwrap().unwrap();
+    commit(&manager, &put(&a(), "k", "v", 5));
+    let shard = manager.find(&a()).await.unwrap().unwrap();
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
 }
 
 #[tokio::test]
 async fn what_is_too_large_or_malformed_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, _manager, shard) = opened();
     let invalid = |result: Result<Ballot, Error>| match result {
         Err(Error::Invalid(why)) => why,
         other => panic!("{other:?}"),
@@ -139,9 +130,7 @@ async fn what_is_too_large_or_malformed_is_refused() {
 
 #[tokio::test]
 async fn conditional_writes_see_the_row() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, _manager, shard) = opened();
     let upd = shard.put("k", "1").await.unwrap();
     let cas = |condition| Update { condition, change: Change::Put(Value::from("2")) };
     let failed = shard.update(&key("k"), cas(Condition::UpdIs(Ballot(1))), None).await.unwrap();
@@ -153,13 +142,12 @@ async fn conditional_writes_see_the_row() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn increments_from_many_tasks_all_count() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (_dir, manager) = store();
     let tasks: Vec<_> = (0..50)
         .map(|_| {
             let manager = Arc::clone(&manager);
             tokio::spawn(async move {
-                let shard = manager.get(&id("", "a")).await.unwrap();
+                let shard = manager.get(&a()).await.unwrap();
                 shard.update(&key("n"), Update::always(Change::Add(1)), None).await.unwrap();
             })
         })
@@ -167,18 +155,16 @@ async fn increments_from_many_tasks_all_count() {
     for task in tasks {
         task.await.unwrap();
     }
-    assert_eq!(value_of(&manager.get(&id("", "a")).await.unwrap(), "n").unwrap(), b"50");
+    assert_eq!(value_of(&manager.get(&a()).await.unwrap(), "n").unwrap(), b"50");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, manager, shard) = opened();
     // Several portions: what is written while the first is looked at must not show in the last.
     for n in 0..1_000_i64 {
         let op = Op::Put(Value::from(vec![b'x'; 1_000]));
-        commit(&manager, &frame(&id("", "a"), &format!("k{n:04}"), op, n + 1, n + 1));
+        commit(&manager, &frame(&a(), &format!("k{n:04}"), op, n + 1, n + 1));
     }
     let mut seen = Vec::new();
     let handle = tokio::runtime::Handle::current();
@@ -202,10 +188,8 @@ async fn a_list_is_one_snapshot_while_its_callback_writes_to_the_shard() {
 
 #[tokio::test]
 async fn reads_in_a_row_are_never_older_than_their_call() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
-    let write = |name, ballot| frame(&id("", "a"), name, Op::Put(Value::from(vec![b'v'; 9])), ballot, ballot);
+    let (_dir, manager, shard) = opened();
+    let write = |name, ballot| frame(&a(), name, Op::Put(Value::from(vec![b'v'; 9])), ballot, ballot);
     commit(&manager, &write("other", 1));
     shard
         .reading(|reads| {
@@ -221,7 +205,7 @@ async fn reads_in_a_row_are_never_older_than_their_call() {
                 }
                 assert_eq!((upd("k"), upd("other"), upd("none")), (Some(n), Some(1), None));
             }
-            commit(&manager, &frame(&id("", "a"), "k", Op::Del, 1_000, 1_000));
+            commit(&manager, &frame(&a(), "k", Op::Del, 1_000, 1_000));
             assert_eq!(upd("k"), None);
             shard.wait_applied();
             assert_eq!(upd("k"), None);
@@ -234,10 +218,8 @@ async fn reads_in_a_row_are_never_older_than_their_call() {
 
 #[tokio::test]
 async fn what_is_written_under_a_walk_does_not_show_in_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
-    let old = |n: i64| put(&id("", "a"), &format!("k{n:03}"), "old", n + 1);
+    let (_dir, manager, shard) = opened();
+    let old = |n: i64| put(&a(), &format!("k{n:03}"), "old", n + 1);
     (0..300).for_each(|n| commit(&manager, &old(n)));
     // Some rows are in the file, some still in memory.
     shard.wait_applied();
@@ -249,8 +231,8 @@ async fn what_is_written_under_a_walk_does_not_show_in_it() {
         if seen.is_empty() {
             for n in 0..600 {
                 let op = if n % 3 == 0 { Op::Del } else { Op::Put(Value::from("new")) };
-                commit(&manager, &frame(&id("", "a"), &format!("k{n:03}"), op, n + 1_000, n + 1_000));
-                commit(&manager, &put(&id("", "a"), &format!("k{n:03}+"), "new", n + 1_000));
+                commit(&manager, &frame(&a(), &format!("k{n:03}"), op, n + 1_000, n + 1_000));
+                commit(&manager, &put(&a(), &format!("k{n:03}+"), "new", n + 1_000));
             }
             shard.wait_applied();
         }
@@ -265,9 +247,7 @@ async fn what_is_written_under_a_walk_does_not_show_in_it() {
 
 #[tokio::test]
 async fn a_list_ends_with_its_callbacks_error() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, _manager, shard) = opened();
     shard.put("a", "1").await.unwrap();
     shard.put("b", "1").await.unwrap();
     let mut calls = 0;
@@ -285,7 +265,7 @@ async fn a_list_ends_with_its_callbacks_error() {
 async fn a_file_of_another_program_opens_and_keeps_its_tables() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("acme/legacy.db");
-    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
     let theirs = Connection::open(&path).unwrap();
     theirs
         .execute_batch(
@@ -325,7 +305,7 @@ fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
     for without in ["", " WITHOUT ROWID"] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("acme/a.db");
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
         let theirs = Connection::open(&path).unwrap();
         let kv = "CREATE TABLE kv(key TEXT PRIMARY KEY, value BLOB NOT NULL, upd INTEGER NOT NULL)";
         theirs.execute_batch(&format!("{kv}{without}")).unwrap();
@@ -357,9 +337,7 @@ fn many_rows_at_once_reach_tables_with_and_without_row_numbers() {
 
 #[tokio::test]
 async fn a_key_that_is_not_text_is_told_and_spoils_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, _manager, shard) = opened();
     shard.put("a", "1").await.unwrap();
     let theirs = Connection::open(shard.path()).unwrap();
     theirs.execute("INSERT INTO kv VALUES(CAST(x'62ff' AS TEXT), x'', 1)", []).unwrap();
@@ -370,20 +348,17 @@ async fn a_key_that_is_not_text_is_told_and_spoils_nothing() {
 
 #[tokio::test]
 async fn a_file_that_is_no_database_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let path = manager.shard_path(&id("", "a"));
-    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-    std::fs::write(&path, vec![7; 8192]).unwrap();
-    assert!(matches!(manager.get(&id("", "a")).await, Err(Error::Sqlite { .. })));
+    let (_dir, manager) = store();
+    let path = manager.shard_path(&a());
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, vec![7; 8192]).unwrap();
+    assert!(matches!(manager.get(&a()).await, Err(Error::Sqlite { .. })));
     assert_eq!(manager.open_shard_count(), 0);
 }
 
 #[tokio::test]
 async fn unsettled_keys_are_not_read_locally() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, _manager, shard) = opened();
     for name in ["a", "m", "z"] {
         shard.put(name, "1").await.unwrap();
     }
@@ -403,10 +378,8 @@ async fn unsettled_keys_are_not_read_locally() {
 
 #[tokio::test]
 async fn a_version_without_room_above_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
-    commit(&manager, &put(&id("", "a"), "k", "v", i64::MAX));
+    let (_dir, manager, shard) = opened();
+    commit(&manager, &put(&a(), "k", "v", i64::MAX));
     assert!(matches!(shard.put("k", "w").await, Err(Error::Rejected(Rejection::Refused(_)))));
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
 }
@@ -415,8 +388,8 @@ async fn a_version_without_room_above_is_refused() {
 fn a_copy_is_byte_for_byte() {
     let dir = tempfile::tempdir().unwrap();
     let [src, dst] = ["src", "dst"].map(|name| dir.path().join(name));
-    std::fs::write(&src, b"content").unwrap();
+    fs::write(&src, b"content").unwrap();
     assert_eq!(crate::store::copy_file(&dst, &src).unwrap(), 7);
-    assert_eq!(std::fs::read(&dst).unwrap(), b"content");
+    assert_eq!(fs::read(&dst).unwrap(), b"content");
     assert!(crate::store::copy_file(&dst, dir.path().join("missing")).is_err());
 }

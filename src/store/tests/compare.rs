@@ -6,28 +6,21 @@ use super::*;
 use crate::store::digest::{Root, Summary};
 use crate::store::memory::summaries::{Summaries, Tracked};
 
-fn close(manager: &Store) {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(manager.close()).unwrap();
-}
-
 fn saved(shard: &Shard) -> Option<Digest> {
     shard.with_writer(|writer| writer.digest().known().cloned()).unwrap()
 }
 
 #[test]
 fn a_digest_is_kept_through_a_good_end() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (dir, manager, shard) = opened();
     for (n, name) in (1..).zip(["a", "b", "c"]) {
-        commit(&manager, &put(&id("", "a"), name, "v", n));
+        commit(&manager, &put(&a(), name, "v", n));
     }
-    commit(&manager, &frame(&id("", "a"), "b", Op::Del, 9, 9));
+    commit(&manager, &frame(&a(), "b", Op::Del, 9, 9));
     let digest = shard.digest().unwrap();
     assert_eq!(digest, digest_of_rows(&shard));
     close(&manager);
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_manager, shard) = opened_at(dir.path());
     assert_eq!(saved(&shard), Some(digest), "not built anew");
 }
 
@@ -39,12 +32,12 @@ fn a_digest_that_is_in_the_file_is_not_written_again() {
     for life in 0..3 {
         let manager = Store::new(dir.path()).unwrap();
         if life == 0 {
-            commit(&manager, &put(&id("", "a"), "k", "v", 1));
+            commit(&manager, &put(&a(), "k", "v", 1));
         }
-        let shard = manager.open(&id("", "a")).unwrap();
+        let shard = manager.open(&a()).unwrap();
         assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
         close(&manager);
-        bytes.push(std::fs::read(dir.path().join("_/a.db")).unwrap());
+        bytes.push(fs::read(dir.path().join("_/a.db")).unwrap());
     }
     assert!(bytes.iter().all(|later| *later == bytes[0]));
 }
@@ -54,21 +47,18 @@ fn a_digest_that_is_in_the_file_is_not_written_again() {
 /// what had been written since. Found by the simulated world.
 #[test]
 fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
-    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    std::fs::create_dir(copy.path().join("_")).unwrap();
+    let (dir, mut left) = (tempfile::tempdir().unwrap(), Image::new());
     for life in 1..4 {
         let manager = Store::new(dir.path()).unwrap();
         // As a journal does that is replayed, while the file is not open.
-        commit_many(&manager, &id("", "a"));
-        commit(&manager, &put(&id("", "a"), "k", "v", life));
-        manager.open(&id("", "a")).unwrap().wait_applied();
-        for name in ["_/a.db", "_/a.db-wal"] {
-            std::fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
-        }
+        commit_many(&manager, &a());
+        commit(&manager, &put(&a(), "k", "v", life));
+        manager.open(&a()).unwrap().wait_applied();
+        left = image(dir.path());
         close(&manager);
     }
-    let crashed = Store::new(copy.path()).unwrap();
-    let shard = crashed.open(&id("", "a")).unwrap();
+    let copy = left_with(&left);
+    let (_crashed, shard) = opened_at(copy.path());
     assert_eq!(saved(&shard), None);
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
@@ -76,24 +66,18 @@ fn a_digest_of_earlier_rows_is_not_trusted_though_batches_count_anew() {
 /// A file that was not closed.
 #[test]
 fn a_digest_of_earlier_rows_is_not_trusted() {
-    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    commit_many(&manager, &id("", "a"));
-    commit(&manager, &put(&id("", "a"), "k", "v", 1));
+    let (dir, manager, shard) = opened();
+    commit_many(&manager, &a());
+    commit(&manager, &put(&a(), "k", "v", 1));
     manager.sync_all().unwrap();
-    commit(&manager, &put(&id("", "a"), "l", "v", 2));
+    commit(&manager, &put(&a(), "l", "v", 2));
     shard.wait_applied();
-    std::fs::create_dir(copy.path().join("_")).unwrap();
-    for name in ["_/a.db", "_/a.db-wal"] {
-        std::fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
-    }
-    let crashed = Store::new(copy.path()).unwrap();
-    let crashed_shard = crashed.open(&id("", "a")).unwrap();
+    let copy = left_with(&image(dir.path()));
+    let (crashed, crashed_shard) = opened_at(copy.path());
     assert_eq!(saved(&crashed_shard), None);
     assert_eq!(crashed_shard.digest().unwrap(), shard.digest().unwrap());
     assert_eq!(crashed_shard.digest().unwrap(), digest_of_rows(&crashed_shard));
-    commit(&crashed, &put(&id("", "a"), "k", "w", 3));
+    commit(&crashed, &put(&a(), "k", "w", 3));
     crashed_shard.wait_applied();
     assert_eq!(crashed_shard.digest().unwrap(), digest_of_rows(&crashed_shard));
 }
@@ -102,7 +86,7 @@ fn a_digest_of_earlier_rows_is_not_trusted() {
 #[test]
 fn rows_of_another_program_are_summed_as_they_are_read() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::create_dir(dir.path().join("_")).unwrap();
+    fs::create_dir(dir.path().join("_")).unwrap();
     let file = rusqlite::Connection::open(dir.path().join("_/a.db")).unwrap();
     file.execute_batch(
         "CREATE TABLE kv(key TEXT PRIMARY KEY, value BLOB NOT NULL, upd INTEGER NOT NULL);
@@ -112,11 +96,10 @@ fn rows_of_another_program_are_summed_as_they_are_read() {
     )
     .unwrap();
     drop(file);
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (manager, shard) = opened_at(dir.path());
     let before = shard.digest().unwrap();
     for (n, name) in (100..).zip(["both", "odd", "gone", "plain"]) {
-        commit(&manager, &frame(&id("", "a"), name, Op::Del, n, n));
+        commit(&manager, &frame(&a(), name, Op::Del, n, n));
     }
     shard.wait_applied();
     assert_ne!(shard.digest().unwrap(), before);
@@ -125,15 +108,13 @@ fn rows_of_another_program_are_summed_as_they_are_read() {
 
 #[test]
 fn a_digest_is_built_while_writes_go_on() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_dir, manager, shard) = opened();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for n in 1.. {
                 let op = if n % 7 == 0 { Op::Del } else { Op::Put(Value::from("v")) };
-                commit(&manager, &frame(&id("", "a"), &format!("k{}", n * 31 % 500), op, n, n));
+                commit(&manager, &frame(&a(), &format!("k{}", n * 31 % 500), op, n, n));
                 if n % 50 == 0 {
                     shard.wait_applied();
                 }
@@ -156,8 +137,7 @@ fn a_digest_is_built_while_writes_go_on() {
 /// Two nodes that saw the same frames in another order agree, shard by shard and in all; whatever their files have got.
 #[test]
 fn nodes_with_the_same_rows_agree() {
-    let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (one, other) = (Store::new(dir.path()).unwrap(), Store::new(other_dir.path()).unwrap());
+    let ((dir, one), (_other_dir, other)) = (store(), store());
     assert_eq!(one.root(), None, "not looked for yet");
     let shards = ["a", "b", "c"].map(|name| id("acme", name));
     let frame = |n: i64| {
@@ -193,9 +173,8 @@ fn nodes_with_the_same_rows_agree() {
 /// those could not be closed, so that comparing rows failed as busy, time and again.
 #[test]
 fn more_shards_than_may_be_open_are_summed_while_frames_wait_for_them() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shards: Vec<_> = (0..4 * crate::store::OPEN_SHARDS_MAX).map(|n| id("", &format!("s{n:04}"))).collect();
+    let (_dir, manager) = store();
+    let shards: Vec<_> = (0..4 * OPEN_SHARDS_MAX).map(|n| id("", &format!("s{n:04}"))).collect();
     // The applier begins at the other end.
     for (n, shard) in (1..).zip(shards.iter().rev()) {
         commit(&manager, &put(shard, "k", "v", n));
@@ -208,11 +187,10 @@ fn more_shards_than_may_be_open_are_summed_while_frames_wait_for_them() {
 /// One file that is no database kept all others of its node from being compared, and the node from ever being ready.
 #[test]
 fn a_file_that_cannot_be_read_does_not_stand_in_the_others_way() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (dir, manager) = store();
     commit(&manager, &put(&id("acme", "a"), "k", "v", 1));
     close(&manager);
-    std::fs::write(manager.shard_path(&id("acme", "junk")), [0x5a; 9000]).unwrap();
+    fs::write(manager.shard_path(&id("acme", "junk")), [0x5a; 9000]).unwrap();
     let manager = Store::new(dir.path()).unwrap();
     let summaries = manager.summaries().unwrap();
     assert_eq!(summaries.keys().collect::<Vec<_>>(), [&id("acme", "a")]);
@@ -222,13 +200,13 @@ fn a_file_that_cannot_be_read_does_not_stand_in_the_others_way() {
 
 #[test]
 fn the_root_that_is_kept_up_is_that_of_all_summaries() {
-    let (a, b) = (id("", "a"), id("", "b"));
+    let (a, b) = (a(), id("", "b"));
     let of = |n: i64| Summary { sum: Sum::of("k", Ballot(n), true), floor: Ballot::ZERO };
     let summaries = Summaries::default();
     assert_eq!(summaries.root(), None, "not all were looked for");
-    summaries.complete();
+    summaries.is_complete.store(true, Ordering::Release);
     let steps = [(&a, Some(of(1))), (&b, Some(of(1))), (&a, Some(of(2))), (&b, None), (&b, None), (&b, Some(of(3)))];
-    let mut all = std::collections::BTreeMap::new();
+    let mut all = BTreeMap::new();
     for (shard, summary) in steps {
         summaries.set(shard, summary);
         all.insert(shard, summary);
@@ -266,15 +244,13 @@ fn a_digest_that_is_being_built_takes_in_what_comes_meanwhile() {
 /// A summary that was kept said nothing of what waited for its file, and one that had to be built was not kept.
 #[test]
 fn a_summary_is_of_what_reads_see_and_is_kept() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_dir, manager, shard) = opened();
     for n in 1..50 {
-        commit(&manager, &put(&id("", "a"), "k", "v", n));
-        assert_eq!(manager.summaries().unwrap()[&id("", "a")], shard.digest().unwrap().summary());
+        commit(&manager, &put(&a(), "k", "v", n));
+        assert_eq!(manager.summaries().unwrap()[&a()], shard.digest().unwrap().summary());
     }
     shard.with_writer(|writer| *writer.digest() = Tracked::Unknown).unwrap();
-    commit(&manager, &put(&id("", "a"), "k", "v", 99));
+    commit(&manager, &put(&a(), "k", "v", 99));
     shard.wait_applied();
     assert_eq!(manager.root(), None);
     let summaries = manager.summaries().unwrap();
@@ -286,8 +262,7 @@ fn a_summary_is_of_what_reads_see_and_is_kept() {
 
 #[test]
 fn a_shard_is_filled_where_clients_see_a_row_be_it_in_memory() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (_dir, manager) = store();
     let shard = manager.open(&id("acme", "a")).unwrap();
     commit(&manager, &frame(&id("acme", "a"), "k", Op::Del, 1, 1));
     manager.sync_all().unwrap();
@@ -303,13 +278,11 @@ fn a_shard_is_filled_where_clients_see_a_row_be_it_in_memory() {
 /// Where many rows of other buckets waited in memory, those that were asked for seemed not to be there.
 #[test]
 fn pairs_are_found_behind_many_that_are_not_asked_for() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_dir, manager, shard) = opened();
     let names: Vec<String> = (0..200).map(|n| format!("k{n:03}")).collect();
     let hold = shard.hold_applier();
     for (n, name) in (1..).zip(&names) {
-        commit(&manager, &frame(&id("", "a"), name, Op::Put(Value::from("v")), n, n + 1_000));
+        commit(&manager, &frame(&a(), name, Op::Put(Value::from("v")), n, n + 1_000));
     }
     let bucket = Buckets::from_iter([bucket_of("k199")]);
     let first = names.iter().find(|name| bucket.hold(&key(name))).unwrap();

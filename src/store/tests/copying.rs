@@ -3,13 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use crate::store::ShardCopy;
 use crate::store::shard::backup::copy;
 
-fn opened(copy: &ShardCopy, path: &std::path::Path) -> rusqlite::Connection {
-    let mut bytes = vec![0; usize::try_from(copy.bytes()).unwrap()];
-    copy.read_at(&mut bytes, 0).unwrap();
-    std::fs::write(path, bytes).unwrap();
+fn connect(copy: &ShardCopy, path: &Path) -> rusqlite::Connection {
+    fs::write(path, bytes_of(copy)).unwrap();
     rusqlite::Connection::open(path).unwrap()
 }
 
@@ -17,7 +14,7 @@ fn opened(copy: &ShardCopy, path: &std::path::Path) -> rusqlite::Connection {
 #[test]
 fn a_copy_holds_all_of_a_transaction_or_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (manager, shard) = (Store::new(dir.path().join("data")).unwrap(), id("", "a"));
+    let (manager, shard) = (Store::new(dir.path().join("data")).unwrap(), a());
     let is_over = AtomicBool::new(false);
     let write = |n| {
         // Between the first and the last in the file lie more rows than one portion takes.
@@ -38,7 +35,7 @@ fn a_copy_holds_all_of_a_transaction_or_nothing() {
         let shard = manager.open(&shard).unwrap();
         let sums: Vec<i64> = (0..50)
             .map(|n| {
-                let copied = opened(&copy(&shard, &|| true).unwrap(), &dir.path().join(format!("{n}.db")));
+                let copied = connect(&copy(&shard, &|| true).unwrap(), &dir.path().join(format!("{n}.db")));
                 let sum = "SELECT sum(CAST(CAST(value AS TEXT) AS INTEGER)) FROM kv WHERE key IN ('alice', 'zoe')";
                 copied.query_row(sum, [], |row| row.get(0)).unwrap()
             })

@@ -7,31 +7,19 @@
 //!
 //! Another program is in the file before syncs, and in every other disk of a crash before the store is.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
-
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::outsiders::{DEEDS, visit};
 use super::*;
 use crate::clock::OsClock;
-use crate::store::StoreConfig;
 
 const BLOCK: usize = 512;
 const KEYS: i64 = 8;
 
-pub(super) type Image = BTreeMap<PathBuf, Vec<u8>>;
-
-/// In memory where that is to be had: hundreds of disks are made and synced.
-pub(super) fn fast_dir() -> tempfile::TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
-}
-
 /// A store and the ballot of its last commit. Each commit writes `ballot` under one of a few keys.
 struct Run {
-    dir: tempfile::TempDir,
+    dir: TempDir,
     manager: Arc<Store>,
     last: i64,
 }
@@ -48,13 +36,13 @@ impl Run {
 
     /// Commits frames in as many transactions, some of them of many pages.
     fn commit(&mut self, frames: i64, bytes: usize) {
-        let shard = self.manager.open(&id("", "a")).unwrap();
+        let shard = self.manager.open(&a()).unwrap();
         for _ in 0..frames {
             self.last += 1;
             let mut value = self.last.to_le_bytes().to_vec();
             value.resize(8 + bytes, 7);
             let name = format!("k{}", self.last % KEYS);
-            commit(&self.manager, &frame(&id("", "a"), &name, Op::Put(Value::from(value)), self.last, self.last));
+            commit(&self.manager, &frame(&a(), &name, Op::Put(Value::from(value)), self.last, self.last));
             shard.wait_applied();
         }
     }
@@ -62,15 +50,12 @@ impl Run {
     /// Syncs, after another program has done one of the things that work on an open file.
     fn sync(&self) {
         let deed = DEEDS[usize::try_from(self.last).unwrap() / 2 % (DEEDS.len() - 1)];
-        visit(&self.manager.shard_path(&id("", "a")), deed);
+        visit(&self.manager.shard_path(&a()), deed);
         self.manager.sync_all().unwrap();
     }
 
-    /// The files as they are; without the index of the log.
     fn image(&self) -> Image {
-        let files = fs::read_dir(self.dir.path().join("_")).unwrap().map(|entry| entry.unwrap().path());
-        let files = files.filter(|path| !path.to_string_lossy().ends_with("-shm"));
-        files.map(|path| (path.file_name().unwrap().into(), fs::read(path).unwrap())).collect()
+        image(self.dir.path())
     }
 }
 
@@ -132,17 +117,12 @@ fn images(before: &Image, after: &Image, rng: &mut StdRng) -> Vec<Image> {
 
 /// Opens an image: sound, as of one of the commits from `synced` to `last`, and open to more.
 fn check(image: &Image, synced: i64, last: i64) {
-    let dir = fast_dir();
-    fs::create_dir_all(dir.path().join("_")).unwrap();
-    for (path, bytes) in image {
-        fs::write(dir.path().join("_").join(path), bytes).unwrap();
-    }
+    let dir = left_with(image);
     let chance = image.values().fold(0, |sum, bytes| crc32c::crc32c_append(sum, bytes)) as usize;
     if let Some(deed) = DEEDS.get(chance % (2 * DEEDS.len())) {
         visit(&dir.path().join("_/a.db"), deed);
     }
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (manager, shard) = opened_at(dir.path());
     let held = |n: i64| {
         let value = value_of(&shard, &format!("k{n}"))?;
         Some(i64::from_le_bytes(value[..8].try_into().unwrap()))
@@ -153,7 +133,7 @@ fn check(image: &Image, synced: i64, last: i64) {
     };
     assert!((synced..=last).any(|commit| found == as_of(commit)), "{found:?} is not of {synced}..={last}");
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard), "a digest of other rows was trusted");
-    commit(&manager, &put(&id("", "a"), "later", "v", last + 1));
+    commit(&manager, &put(&a(), "later", "v", last + 1));
     shard.wait_applied();
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     assert_eq!(value_of(&shard, "later").unwrap(), b"v");
@@ -190,7 +170,7 @@ fn a_log_that_a_closed_shard_left_loses_nothing_either() {
     let (mut run, mut rng) = (Run::start(), StdRng::seed_from_u64(3));
     let close = |run: &Run| {
         run.manager.open(&id("other", "b")).unwrap();
-        assert!(run.manager.cached(&id("", "a")).is_none());
+        assert!(run.manager.cached(&a()).is_none());
     };
     for _ in 0..2 {
         run.commit(5, 100);
@@ -210,7 +190,7 @@ fn a_log_that_a_closed_shard_left_loses_nothing_either() {
 #[test]
 fn a_checkpoint_cut_short_loses_nothing() {
     let (mut run, mut rng) = (Run::start(), StdRng::seed_from_u64(2));
-    commit_many(&run.manager, &id("", "a"));
+    commit_many(&run.manager, &a());
     run.commit(5, 100);
     run.manager.sync_all().unwrap();
     run.commit(5, 6_000);

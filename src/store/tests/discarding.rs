@@ -1,31 +1,22 @@
 //! A copy that is given up, and the mark of a whole one.
 
-use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::crash::{Image, fast_dir, integrity};
+use super::crash::integrity;
 use super::*;
-use crate::clock::{ManualClock, OsClock};
+use crate::clock::OsClock;
 use crate::disk::{Disk, File, Kind, Lock, OsDisk};
 use crate::store::digest::Root;
-use crate::store::{Error, ListQuery, Rejection, StoreConfig};
+use crate::store::{Error, ListQuery, Rejection};
 use crate::types::StorageId;
 
 /// Whose files these are.
 const DISK: StorageId = StorageId(7);
-/// Time enough on any machine.
-const PATIENCE: Duration = Duration::from_secs(60);
 
-fn a() -> ShardId {
-    id("", "a")
-}
-
-fn store() -> (tempfile::TempDir, Arc<Store>) {
+fn fast_store() -> (TempDir, Arc<Store>) {
     let dir = fast_dir();
     let manager = Store::new(dir.path()).unwrap();
     (dir, manager)
@@ -43,7 +34,7 @@ fn names(dir: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn a_discarded_shard_is_as_if_it_had_never_been() {
-    let (dir, manager) = store();
+    let (dir, manager) = fast_store();
     fill(&manager, &id("", "kept"));
     manager.summaries().unwrap();
     let (root, bytes) = (manager.root().unwrap(), manager.stored_bytes(&a().org).unwrap());
@@ -74,7 +65,7 @@ fn a_discarded_shard_is_as_if_it_had_never_been() {
 /// An org whose last shard went is none any more.
 #[test]
 fn an_org_without_shards_is_not_named() {
-    let (_dir, manager) = store();
+    let (_dir, manager) = fast_store();
     fill(&manager, &id("acme", "a"));
     assert_eq!(manager.orgs().unwrap().len(), 1);
     assert!(manager.discard(&id("acme", "a"), || true).unwrap());
@@ -83,7 +74,7 @@ fn an_org_without_shards_is_not_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_in_use_stays() {
-    let (dir, clock) = (fast_dir(), ManualClock::new(1_700_000_000_000_000_000));
+    let (dir, clock) = (fast_dir(), ManualClock::new(NOON));
     // A list under way counts its waiting by this clock: one moved on by IDLE_EVICT_AFTER once used up all of that, and the
     // list ended as too slow wherever its thread had to wait again.
     let idle_evict_after = Duration::from_secs(1);
@@ -144,13 +135,8 @@ async fn what_is_in_use_stays() {
     }
     assert_eq!(listed, 6);
 
-    let discarded = async {
-        // The list's thread is perhaps not gone yet.
-        while !manager.discard(&a(), || true).unwrap() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, discarded).await.expect("nobody uses it any more");
+    // The list's thread is perhaps not gone yet.
+    eventually("nobody uses it any more", || manager.discard(&a(), || true).unwrap()).await;
     // What was kept of its changes is no story to go on in.
     let watch = manager.feed().watch(&a(), vec![String::new()], Some(seen), Arc::default()).unwrap();
     assert!(!watch.is_resumed());
@@ -160,8 +146,7 @@ async fn what_is_in_use_stays() {
 #[test]
 fn frames_on_their_way_keep_a_shard() {
     let dir = fast_dir();
-    let disk = Arc::new(Stepped::default());
-    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let (disk, manager) = stepped(dir.path());
     disk.is_full.store(1, Ordering::SeqCst);
     commit(&manager, &put(&id("other", "a"), "k", "v", 5));
     assert!(matches!(manager.sync_all(), Err(Error::Rejected(Rejection::DiskFull(_)))));
@@ -188,15 +173,10 @@ struct Step {
     is_sync: bool,
 }
 
-fn config(root: &Path, disk: &Arc<Stepped>) -> StoreConfig {
-    StoreConfig { disk: Arc::clone(disk) as Arc<dyn Disk>, ..StoreConfig::at(root) }
-}
-
-/// The files of a directory, without the index of the log, which is memory.
-fn image(dir: &Path) -> Image {
-    let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let files = files.filter(|path| !path.to_string_lossy().ends_with("-shm"));
-    files.map(|path| (path.file_name().unwrap().into(), fs::read(path).unwrap())).collect()
+fn stepped(root: &Path) -> (Arc<Stepped>, Arc<Store>) {
+    let disk = Arc::new(Stepped::default());
+    let config = StoreConfig { disk: disk.clone(), ..StoreConfig::at(root) };
+    (disk, Store::with_config(config, OsClock::shared()).unwrap())
 }
 
 impl Stepped {
@@ -281,11 +261,7 @@ const ROWS: i64 = 40;
 
 /// Starts on what a crash left: all of the shard, or nothing; and a frame that comes then is beside that alone.
 fn check(image: &Image) -> bool {
-    let dir = fast_dir();
-    fs::create_dir_all(dir.path().join("_")).unwrap();
-    for (path, bytes) in image {
-        fs::write(dir.path().join("_").join(path), bytes).unwrap();
-    }
+    let dir = left_with(image);
     let is_there = image.contains_key(Path::new("a.db"));
     assert!(is_there || image.is_empty(), "a log without its file would be the next file's: {:?}", image.keys());
     let manager = Store::new(dir.path()).unwrap();
@@ -312,16 +288,15 @@ fn fill_and_mark(manager: &Arc<Store>) {
 
 /// Discards at `dir`, of which every crash on the way is tried.
 fn crash_at_each_step(dir: &Path, open: bool) {
-    let disk = Arc::new(Stepped::default());
-    let manager = Store::with_config(config(dir, &disk), OsClock::shared()).unwrap();
+    let (disk, manager) = stepped(dir);
     if open {
         manager.open(&a()).unwrap();
     }
-    let first = image(&dir.join("_"));
-    *disk.watched.lock() = Some(dir.join("_"));
+    let first = image(dir);
+    *disk.watched.lock() = Some(dir.to_owned());
     assert!(manager.discard(&a(), || true).unwrap());
     *disk.watched.lock() = None;
-    let (steps, last) = (std::mem::take(&mut *disk.steps.lock()), image(&dir.join("_")));
+    let (steps, last) = (std::mem::take(&mut *disk.steps.lock()), image(dir));
     assert!(last.is_empty() && steps.last().unwrap().is_sync, "gone, and durably");
     let found: Vec<bool> = crashes(&first, &steps, &last).iter().map(check).collect();
     assert!(found.contains(&true) && found.contains(&false), "{found:?}");
@@ -329,25 +304,22 @@ fn crash_at_each_step(dir: &Path, open: bool) {
 
 #[test]
 fn a_crash_at_any_step_leaves_all_or_nothing() {
-    let (dir, manager) = store();
+    let (dir, manager) = fast_store();
     fill_and_mark(&manager);
     // A process that died: all that was committed since the last checkpoint is in the log alone.
-    let left = image(&dir.path().join("_"));
+    let left = image(dir.path());
     assert!(!left[Path::new("a.db-wal")].is_empty());
     drop(manager);
     crash_at_each_step(dir.path(), true);
     for open in [true, false] {
-        let dir = fast_dir();
-        fs::create_dir_all(dir.path().join("_")).unwrap();
-        left.iter().for_each(|(name, bytes)| fs::write(dir.path().join("_").join(name), bytes).unwrap());
-        crash_at_each_step(dir.path(), open);
+        crash_at_each_step(left_with(&left).path(), open);
     }
 }
 
 /// A log that another program holds cannot be brought into the file, and must not go before that.
 #[test]
 fn a_file_that_another_program_reads_stays_whole() {
-    let (dir, manager) = store();
+    let (dir, manager) = fast_store();
     fill_and_mark(&manager);
     let theirs = rusqlite::Connection::open(dir.path().join("_/a.db")).unwrap();
     theirs.execute_batch("BEGIN; SELECT count(*) FROM kv").unwrap();
@@ -362,13 +334,12 @@ fn a_file_that_another_program_reads_stays_whole() {
 #[test]
 fn frames_committed_at_every_step_begin_the_next_file() {
     let dir = fast_dir();
-    let disk = Arc::new(Stepped::default());
-    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let (_, manager) = stepped(dir.path());
     fill(&manager, &a());
     // Closed first: what comes as long as it is being closed keeps it.
     drop(manager);
-    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
-    *disk.watched.lock() = Some(dir.path().join("_"));
+    let (disk, manager) = stepped(dir.path());
+    *disk.watched.lock() = Some(dir.path().to_owned());
     *disk.busy.lock() = Some(Arc::clone(&manager));
     assert!(manager.discard(&a(), || true).unwrap());
     (*disk.busy.lock(), *disk.watched.lock()) = (None, None);
@@ -386,7 +357,7 @@ fn frames_committed_at_every_step_begin_the_next_file() {
 fn no_frame_is_lost_to_a_discard_beside_it() {
     const KEYS: i64 = 4;
     const ROUNDS: usize = 60;
-    let (dir, manager) = store();
+    let (dir, manager) = fast_store();
     manager.summaries().unwrap();
     let (committed, is_over, clock) = (AtomicI64::new(0), AtomicU64::new(0), OsClock::shared());
     let deadline = clock.now().monotonic + PATIENCE;
@@ -456,8 +427,8 @@ fn no_frame_is_lost_to_a_discard_beside_it() {
 /// After a loss of power a floor was gone by which others had forgotten deletions, and so was the mark of a copy that was read by it.
 #[test]
 fn a_floor_and_a_mark_are_synced_when_it_is_said_that_they_are_there() {
-    let (dir, disk) = (fast_dir(), Arc::new(Stepped::default()));
-    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let dir = fast_dir();
+    let (disk, manager) = stepped(dir.path());
     fill(&manager, &a());
     let shard = manager.open(&a()).unwrap();
     let synced = || disk.logs_synced.swap(0, Ordering::SeqCst) > 0;
@@ -471,17 +442,17 @@ fn a_floor_and_a_mark_are_synced_when_it_is_said_that_they_are_there() {
 /// Where nothing but its file keeps a write, the file's name has to be there after a loss of power, too.
 #[tokio::test]
 async fn a_write_that_its_file_alone_keeps_is_in_a_directory_that_was_synced() {
-    let (dir, disk) = (fast_dir(), Arc::new(Stepped::default()));
-    let manager = Store::with_config(config(dir.path(), &disk), OsClock::shared()).unwrap();
+    let dir = fast_dir();
+    let (disk, manager) = stepped(dir.path());
     let shard = manager.get(&a()).await.unwrap();
-    *disk.watched.lock() = Some(dir.path().join("_"));
+    *disk.watched.lock() = Some(dir.path().to_owned());
     shard.put("k", "v").await.unwrap();
     assert!(disk.steps.lock().iter().any(|step| step.is_sync));
 }
 
 #[test]
 fn the_mark_is_of_one_file_and_goes_with_it() {
-    let (dir, manager) = store();
+    let (dir, manager) = fast_store();
     manager.mark_whole(&a(), DISK).unwrap();
     assert!(!manager.is_whole(&a(), DISK).unwrap() && !manager.exists(&a()), "no file is made for it");
     fill(&manager, &a());
@@ -492,10 +463,8 @@ fn the_mark_is_of_one_file_and_goes_with_it() {
     assert!(!manager.is_whole(&a(), StorageId(8)).unwrap());
     // A backup is of this shard, and not this node's copy of it.
     let copy = manager.open(&a()).unwrap().copy(&|| true).unwrap();
-    let mut bytes = vec![0; usize::try_from(copy.bytes()).unwrap()];
-    copy.read_at(&mut bytes, 0).unwrap();
     fs::create_dir(dir.path().join("restored")).unwrap();
-    fs::write(dir.path().join("restored/a.db"), bytes).unwrap();
+    fs::write(dir.path().join("restored/a.db"), bytes_of(&copy)).unwrap();
     assert!(!manager.is_whole(&id("restored", "a"), DISK).unwrap());
     assert_eq!(value_of(&manager.open(&id("restored", "a")).unwrap(), "k").unwrap(), b"v");
     drop(manager);

@@ -1,16 +1,12 @@
 //! Values that expire: what clients see of them, and what the file keeps.
 
-use std::time::Duration;
-
 use super::*;
-use crate::clock::{Clock, ManualClock};
 use crate::store::expiry::Expired;
 use crate::store::update::{Change, Update, Verdict};
-use crate::store::{ListQuery, PageQuery, StoreConfig};
+use crate::store::{ListQuery, PageQuery};
 use crate::types::Expiry;
 
 const SECOND: i64 = 1_000_000_000;
-const NOON: i64 = 1_700_000_000 * SECOND;
 
 async fn put_for(shard: &Shard, name: &str, seconds: i64) {
     let value = Value::from("v").expiring(Some(Expiry(NOON + seconds * SECOND)));
@@ -19,10 +15,8 @@ async fn put_for(shard: &Shard, name: &str, seconds: i64) {
 
 #[tokio::test]
 async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
-    let open = || Store::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
-    let manager = open();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (dir, clock, manager) = store_at_noon();
+    let shard = manager.get(&a()).await.unwrap();
     for (name, seconds) in [("early", 10), ("late", 20)] {
         put_for(&shard, name, seconds).await;
     }
@@ -58,11 +52,11 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
     drop(shard);
     manager.close().await.unwrap();
 
-    let manager = open();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
     assert!(manager.shards_with_expired().is_empty(), "not opened yet");
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let shard = manager.get(&a()).await.unwrap();
     assert_eq!(shown(&shard).await, ["late", "never"]);
-    assert_eq!(manager.shards_with_expired(), [id("", "a")]);
+    assert_eq!(manager.shards_with_expired(), [a()]);
     assert_eq!(
         shard.expired(10).unwrap(),
         [Expired { key: key("early"), expires: Expiry(NOON + 10 * SECOND), bytes: 6 }]
@@ -85,9 +79,8 @@ async fn an_expired_value_is_not_shown_and_found_again_after_a_restart() {
 /// `SCAN` and `DBSIZE` showed expired values. And after each look, a shard's next value waited for five seconds.
 #[test]
 fn frames_in_memory_decide_what_has_expired() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_dir, clock, manager) = store_at_noon();
+    let shard = manager.open(&a()).unwrap();
     let put = |name, seconds: i64, upd| {
         let value = Value::from("v").expiring(Some(Expiry(NOON + seconds * SECOND)));
         commit(&manager, &frame(shard.id(), name, Op::Put(value), upd, upd));
@@ -109,17 +102,16 @@ fn frames_in_memory_decide_what_has_expired() {
     assert_eq!(expired, ["shortened", "filed", "new"].map(key));
     assert!(manager.shards_with_expired().is_empty());
     clock.advance(Duration::from_secs(1));
-    assert_eq!(manager.shards_with_expired(), [id("", "a")]);
+    assert_eq!(manager.shards_with_expired(), [a()]);
 }
 
 #[tokio::test]
 async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
-    let (dir, clock, a) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON), id("", "a"));
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
-    let shard = manager.get(&a).await.unwrap();
+    let (_dir, clock, manager) = store_at_noon();
+    let shard = manager.get(&a()).await.unwrap();
     put_for(&shard, "k", 10).await;
     manager.close_shard(&shard).await.unwrap();
-    let listed = || (manager.figures(&a).unwrap().unwrap().stats.keys, manager.is_filled(&a));
+    let listed = || (manager.figures(&a()).unwrap().unwrap().stats.keys, manager.is_filled(&a()));
     assert_eq!(listed(), (1, true));
     clock.advance(Duration::from_secs(10));
     assert_eq!(listed(), (0, false));
@@ -128,9 +120,7 @@ async fn lists_of_shards_leave_out_what_expired_in_a_closed_file() {
 /// Rounds go by the row that weighing leaves in the cache.
 #[tokio::test]
 async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, manager, shard) = opened();
     let of = |bytes| Op::Put(Value::from(vec![7; bytes]).expiring(Some(Expiry(NOON))));
     for (name, op, bytes) in [("small", of(4096), 4096), ("large", of(4097), 4097), ("deleted", Op::Del, 0)] {
         commit(&manager, &frame(shard.id(), name, op, 1, 2));
@@ -149,8 +139,7 @@ async fn weighing_remembers_a_small_row_as_it_is_and_reads_no_large_one() {
 /// been dead at birth.
 #[tokio::test]
 async fn time_follows_the_cluster() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone() as Arc<dyn Clock>).unwrap();
+    let (_dir, _clock, manager) = store_at_noon();
     assert_eq!(manager.time(), NOON);
     manager.set_time(-5 * SECOND, Ballot::ZERO);
     assert_eq!(manager.time(), NOON - 5 * SECOND, "the clock is five seconds ahead of the others'");

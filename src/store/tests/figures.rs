@@ -1,18 +1,16 @@
 //! Counting shards, and what that costs others.
 
 use std::ops::ControlFlow;
-use std::time::Duration;
 
-use super::{commit, id, put};
-use crate::clock::{Clock as _, ManualClock};
+use super::*;
+use crate::clock::Clock as _;
+use crate::store::ListQuery;
 use crate::store::sqlite::readers::{READERS_MAX, SCAN_READERS_MAX};
-use crate::store::{ListQuery, Store, StoreConfig};
 
 /// Every list of shards opened each closed one, and closed those in use for that.
 #[tokio::test]
 async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(0));
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let (_dir, clock, manager) = store_at_noon();
     let shard = id("acme", "a");
     assert!(manager.figures(&shard).unwrap().is_none());
     let figures = || manager.figures(&shard).unwrap().unwrap();
@@ -35,8 +33,7 @@ async fn a_closed_shard_is_counted_once_and_again_after_each_change() {
 /// Four long scans took all readers of a shard. A read of one key then blocked a thread that serves everybody.
 #[test]
 fn scans_leave_a_reader_for_single_keys() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (_dir, manager) = store();
     commit(&manager, &put(&id("acme", "a"), "k", "v", 1));
     let shard = manager.open(&id("acme", "a")).unwrap();
     let (gate, (begun, scanning)) = (parking_lot::RwLock::new(()), std::sync::mpsc::channel());
@@ -59,9 +56,8 @@ fn scans_leave_a_reader_for_single_keys() {
 /// One broken file ended the list of all shards.
 #[test]
 fn a_file_that_cannot_be_read_has_no_figures() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (_dir, manager) = store();
     manager.open(&id("acme", "sound")).unwrap();
-    std::fs::write(manager.shard_path(&id("acme", "broken")), [0x5a; 9_000]).unwrap();
+    fs::write(manager.shard_path(&id("acme", "broken")), [0x5a; 9_000]).unwrap();
     assert!(manager.figures(&id("acme", "broken")).unwrap().is_none());
 }

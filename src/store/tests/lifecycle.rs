@@ -1,27 +1,18 @@
 //! Opening, closing, evicting.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use super::*;
-use crate::clock::ManualClock;
-use crate::store::{Error, IDLE_EVICT_AFTER, OPEN_SHARDS_MAX, PageQuery, Rejection, StoreConfig};
-
-const WALL: i64 = 1_700_000_000_000_000_000;
+use crate::store::{Error, IDLE_EVICT_AFTER, PageQuery, Rejection};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_opens_get_one_object() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (_dir, manager) = store();
     let opens: Vec<_> = (0..32)
         .map(|n| {
             let manager = Arc::clone(&manager);
-            tokio::spawn(async move {
-                if n % 2 == 0 { manager.get(&id("", "a")).await } else { manager.open(&id("", "a")) }
-            })
+            tokio::spawn(async move { if n % 2 == 0 { manager.get(&a()).await } else { manager.open(&a()) } })
         })
         .collect();
-    let first = manager.get(&id("", "a")).await.unwrap();
+    let first = manager.get(&a()).await.unwrap();
     for open in opens {
         assert!(Arc::ptr_eq(&open.await.unwrap().unwrap(), &first));
     }
@@ -30,19 +21,17 @@ async fn concurrent_opens_get_one_object() {
 
 #[tokio::test]
 async fn everything_is_closed_after_close() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (dir, manager, shard) = opened();
     shard.put("k", "v").await.unwrap();
     manager.close().await.unwrap();
     manager.close().await.unwrap();
     assert_eq!(manager.open_shard_count(), 0);
-    assert!(matches!(manager.get(&id("", "a")).await, Err(Error::Closed)));
+    assert!(matches!(manager.get(&a()).await, Err(Error::Closed)));
     assert!(matches!(manager.open(&id("", "b")), Err(Error::Closed)));
-    assert!(matches!(manager.find(&id("", "a")).await, Err(Error::Closed)));
+    assert!(matches!(manager.find(&a()).await, Err(Error::Closed)));
     assert!(matches!(manager.orgs(), Err(Error::Closed)));
     assert!(matches!(manager.sync_all(), Err(Error::Closed)));
-    assert!(manager.cached(&id("", "a")).is_none());
+    assert!(manager.cached(&a()).is_none());
     assert!(matches!(shard.put("k", "w").await, Err(Error::Closed)));
     assert!(matches!(shard.get("k").await, Err(Error::Closed)));
     assert!(matches!(shard.page(&PageQuery::prefix("")), Err(Error::Closed)));
@@ -53,14 +42,12 @@ async fn everything_is_closed_after_close() {
 
 #[tokio::test]
 async fn a_closed_shard_opens_anew() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let old = manager.get(&id("", "a")).await.unwrap();
-    commit(&manager, &put(&id("", "a"), "k", "v", 5));
+    let (_dir, manager, old) = opened();
+    commit(&manager, &put(&a(), "k", "v", 5));
     manager.close_shard(&old).await.unwrap();
     manager.close_shard(&old).await.unwrap();
     assert!(matches!(old.get("k").await, Err(Error::Closed)));
-    let new = manager.get(&id("", "a")).await.unwrap();
+    let new = manager.get(&a()).await.unwrap();
     assert!(!Arc::ptr_eq(&old, &new));
     assert_eq!(value_of(&new, "k").unwrap(), b"v");
     // The handle of the closed one does not close the new one.
@@ -70,9 +57,7 @@ async fn a_closed_shard_opens_anew() {
 
 #[tokio::test]
 async fn idle_shards_are_closed_and_others_are_not() {
-    let dir = tempfile::tempdir().unwrap();
-    let clock = ManualClock::new(WALL);
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let (dir, clock, manager) = store_at_noon();
     for namespace in ["idle", "used", "held"] {
         manager.get(&id("", namespace)).await.unwrap().put("k", "v").await.unwrap();
     }
@@ -100,12 +85,10 @@ async fn idle_shards_are_closed_and_others_are_not() {
 
 #[tokio::test]
 async fn a_shard_with_frames_to_apply_is_not_evicted() {
-    let dir = tempfile::tempdir().unwrap();
-    let clock = ManualClock::new(WALL);
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, clock, manager) = store_at_noon();
+    let shard = manager.get(&a()).await.unwrap();
     let hold = shard.hold_applier();
-    commit(&manager, &put(&id("", "a"), "k", "v", 5));
+    commit(&manager, &put(&a(), "k", "v", 5));
     clock.advance(IDLE_EVICT_AFTER * 2);
     manager.evict_idle();
     assert_eq!(manager.open_shard_count(), 1);
@@ -118,8 +101,7 @@ async fn a_shard_with_frames_to_apply_is_not_evicted() {
 
 #[tokio::test]
 async fn open_files_are_bounded() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (_dir, manager) = store();
     let name = |n: usize| id("", &format!("n{n}"));
     for n in 0..OPEN_SHARDS_MAX + 3 {
         manager.get(&name(n)).await.unwrap();
@@ -150,8 +132,8 @@ async fn a_shard_whose_frames_gather_gives_up_its_place() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { open_shards_max: 4, ..StoreConfig::at(dir.path()) };
     // Its clock stands still: nothing is applied before a caller waits for it.
-    let manager = Store::with_config(config, ManualClock::new(WALL)).unwrap();
-    manager.with_replicator(Arc::new(super::Durable));
+    let manager = Store::with_config(config, ManualClock::new(NOON)).unwrap();
+    manager.with_replicator(Arc::new(Durable));
     for n in 0..16 {
         let name = id("", &format!("n{n}"));
         commit(&manager, &put(&name, "k", "v", 5));
@@ -164,14 +146,13 @@ async fn a_shard_whose_frames_gather_gives_up_its_place() {
 /// Many small ones reached the number at which clients are refused before they were due.
 #[tokio::test]
 async fn frames_do_not_gather_once_there_are_many() {
-    let dir = tempfile::tempdir().unwrap();
     // Its clock stands still: nothing is applied because its time has come.
-    let manager = Store::with_config(StoreConfig::at(dir.path()), ManualClock::new(WALL)).unwrap();
-    manager.with_replicator(Arc::new(super::Durable));
+    let (_dir, _clock, manager) = store_at_noon();
+    manager.with_replicator(Arc::new(Durable));
     let write = |names: std::ops::Range<u64>, bytes| {
         for n in names {
             let op = Op::Put(Value::from(vec![0; bytes]));
-            commit(&manager, &frame(&id("", "a"), &format!("{bytes}-{n}"), op, 5, 5));
+            commit(&manager, &frame(&a(), &format!("{bytes}-{n}"), op, 5, 5));
         }
     };
     write(0..1, 1);
@@ -179,12 +160,7 @@ async fn frames_do_not_gather_once_there_are_many() {
     assert_eq!(manager.apply_backlog(), 1, "little waits");
     for (count, bytes) in [(16, 1024 * 1024), (crate::store::GATHERED_FRAMES_MAX, 1)] {
         write(1..count + 1, bytes);
-        let applied = async {
-            while manager.apply_backlog() >= count {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), applied).await.expect("they are applied at once");
+        eventually("they are applied at once", || manager.apply_backlog() < count).await;
     }
 }
 
@@ -193,12 +169,11 @@ async fn frames_do_not_gather_once_there_are_many() {
 async fn the_metrics_count_frames_as_they_come() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
     let _recording = metrics::set_default_local_recorder(&recorder);
-    let dir = tempfile::tempdir().unwrap();
     // Its clock stands still: nothing is applied.
-    let manager = Store::with_config(StoreConfig::at(dir.path()), ManualClock::new(WALL)).unwrap();
-    manager.with_replicator(Arc::new(super::Durable));
+    let (_dir, _clock, manager) = store_at_noon();
+    manager.with_replicator(Arc::new(Durable));
     for waiting in 1..4 {
-        commit(&manager, &put(&id("", "a"), &format!("k{waiting}"), "v", 5));
+        commit(&manager, &put(&a(), &format!("k{waiting}"), "v", 5));
         let told = recorder.handle().render();
         assert!(told.contains(&format!("outrigger_apply_backlog_frames {waiting}\n")), "{told}");
     }
@@ -207,10 +182,8 @@ async fn the_metrics_count_frames_as_they_come() {
 /// Writes to ten thousand closed shards waited for each other's files, which were opened, and closed again, for one row each.
 #[tokio::test]
 async fn frames_gather_for_five_seconds() {
-    let dir = tempfile::tempdir().unwrap();
-    let clock = ManualClock::new(WALL);
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
-    manager.with_replicator(Arc::new(super::Durable));
+    let (_dir, clock, manager) = store_at_noon();
+    manager.with_replicator(Arc::new(Durable));
     let (early, late) = (id("", "early"), id("", "late"));
     // Each frame has the appliers look at the time.
     let write = |to: &ShardId, upd| commit(&manager, &put(to, "k", "v", upd));
@@ -222,41 +195,30 @@ async fn frames_gather_for_five_seconds() {
     assert!(manager.cached(&early).is_none(), "nobody opened it");
     clock.advance(Duration::from_secs(1));
     write(&late, 6);
-    let applied = async {
-        while manager.apply_backlog() != 1 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), applied).await.expect("the first is applied");
-}
-
-/// Opens as many other shards as may be open.
-fn open_others(manager: &Arc<Store>) {
-    (0..OPEN_SHARDS_MAX).for_each(|n| drop(manager.open(&id("other", &format!("n{n}"))).unwrap()));
+    eventually("the first is applied", || manager.apply_backlog() == 1).await;
 }
 
 /// Each vote on a key of a closed shard waited until its file was open, on every replica: after thousands of new shards that took
 /// seconds, and clients were told that there was no quorum.
 #[test]
 fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let known = |name| manager.known(&id("", "a"), &key(name)).unwrap();
+    let (_dir, manager) = store();
+    let known = |name| manager.known(&a(), &key(name)).unwrap();
     let ballot = |name| known(name).map(|known| known.ballot().0);
     assert_eq!(ballot("k"), Some(0), "there is no file");
-    commit(&manager, &put(&id("", "a"), "k", "v", 5));
+    commit(&manager, &put(&a(), "k", "v", 5));
     assert_eq!((ballot("k"), ballot("l")), (Some(5), Some(0)));
     manager.sync_all().unwrap();
     assert_eq!(ballot("k"), Some(5));
     open_others(&manager);
-    assert!(manager.cached(&id("", "a")).is_none());
+    assert!(manager.cached(&a()).is_none());
     assert_eq!((ballot("k"), ballot("l")), (Some(5), None), "only the file can tell of the other");
-    commit(&manager, &put(&id("", "a"), "l", "v", 6));
+    commit(&manager, &put(&a(), "l", "v", 6));
     manager.sync_all().unwrap();
     open_others(&manager);
     assert_eq!((ballot("k"), ballot("l")), (Some(5), Some(6)), "it was opened for a batch meanwhile");
-    assert!(manager.cached(&id("", "a")).is_none());
-    assert!(manager.discard(&id("", "a"), || true).unwrap());
+    assert!(manager.cached(&a()).is_none());
+    assert!(manager.discard(&a(), || true).unwrap());
     assert_eq!(ballot("k"), Some(0));
 }
 
@@ -264,8 +226,8 @@ fn a_key_that_was_written_lately_is_known_while_its_file_is_closed() {
 fn a_shard_opens_its_evicted_file_on_use_and_then_holds_it() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
-    let store = Store::with_config(config, ManualClock::new(WALL)).unwrap();
-    let shard = store.shard(&id("", "a"));
+    let store = Store::with_config(config, ManualClock::new(NOON)).unwrap();
+    let shard = store.shard(&a());
     commit(&store, &put(shard.id(), "k", "v", 5));
     store.sync_all().unwrap();
     store.open(&id("", "b")).unwrap();
@@ -279,23 +241,20 @@ fn a_shard_opens_its_evicted_file_on_use_and_then_holds_it() {
 
 #[test]
 fn the_holder_of_a_file_that_is_replaced_is_told_to_try_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::new(dir.path()).unwrap();
-    let held = store.open(&id("", "a")).unwrap();
+    let (_dir, store, held) = opened();
     store.give_up(held.id(), "damaged".to_owned());
     store.renew(held.id()).unwrap_err();
     assert!(matches!(held.read(&key("k")), Err(Error::Rejected(Rejection::Busy(_)))));
     drop(held);
-    assert!(store.renew(&id("", "a")).unwrap());
+    assert!(store.renew(&a()).unwrap());
 }
 
 #[tokio::test]
 async fn a_dropped_store_leaves_no_shard_in_memory() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::new(dir.path()).unwrap();
-    let state = Arc::downgrade(&store.open(&id("", "a")).unwrap().state);
+    let (_dir, store) = store();
+    let state = Arc::downgrade(&store.open(&a()).unwrap().state);
     store.close().await.unwrap();
-    commit(&store, &put(&id("", "a"), "late", "v", 5));
+    commit(&store, &put(&a(), "late", "v", 5));
     drop(store);
     assert!(state.upgrade().is_none());
 }
@@ -303,18 +262,16 @@ async fn a_dropped_store_leaves_no_shard_in_memory() {
 /// To close a file whole takes several syncs, for which the next one to be opened waited.
 #[test]
 fn a_file_that_others_need_the_room_of_leaves_its_log_until_it_is_idle() {
-    let dir = tempfile::tempdir().unwrap();
-    let clock = ManualClock::new(WALL);
-    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    let (dir, clock, manager) = store_at_noon();
     let log = dir.path().join("_/a.db-wal");
-    let has_log = || std::fs::metadata(&log).is_ok_and(|log| log.len() > 0);
-    commit(&manager, &put(&id("", "a"), "k", "v", 5));
-    manager.open(&id("", "a")).unwrap().wait_applied();
+    let has_log = || fs::metadata(&log).is_ok_and(|log| log.len() > 0);
+    commit(&manager, &put(&a(), "k", "v", 5));
+    manager.open(&a()).unwrap().wait_applied();
     open_others(&manager);
-    assert!(manager.cached(&id("", "a")).is_none() && has_log());
+    assert!(manager.cached(&a()).is_none() && has_log());
     manager.sync_all().unwrap();
     assert!(has_log(), "synced where it is");
-    let shard = manager.open(&id("", "a")).unwrap();
+    let shard = manager.open(&a()).unwrap();
     assert_eq!(value_of(&shard, "k").unwrap(), b"v");
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     drop(shard);
@@ -322,17 +279,15 @@ fn a_file_that_others_need_the_room_of_leaves_its_log_until_it_is_idle() {
     clock.advance(IDLE_EVICT_AFTER);
     manager.evict_idle();
     assert!(!has_log());
-    assert_eq!(value_of(&manager.open(&id("", "a")).unwrap(), "k").unwrap(), b"v");
+    assert_eq!(value_of(&manager.open(&a()).unwrap(), "k").unwrap(), b"v");
 }
 
 #[tokio::test]
 async fn a_checkpoint_leaves_all_in_the_one_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
-    commit(&manager, &put(&id("", "a"), "k", "v", 5));
+    let (dir, manager, shard) = opened();
+    commit(&manager, &put(&a(), "k", "v", 5));
     shard.checkpoint().await.unwrap();
-    assert_eq!(std::fs::metadata(dir.path().join("_/a.db-wal")).unwrap().len(), 0);
+    assert_eq!(fs::metadata(dir.path().join("_/a.db-wal")).unwrap().len(), 0);
     let copy = dir.path().join("copy.db");
     assert!(std::process::Command::new("cp").arg(shard.path()).arg(&copy).status().unwrap().success());
     let copied = rusqlite::Connection::open(&copy).unwrap();
@@ -343,8 +298,7 @@ async fn a_checkpoint_leaves_all_in_the_one_file() {
 /// shards closed meanwhile included.
 #[tokio::test]
 async fn after_sync_all_the_files_alone_hold_everything() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (dir, manager) = store();
     for n in 0..3_000_i64 {
         commit(&manager, &put(&id("", ["a", "b", "c"][usize::try_from(n % 3).unwrap()]), &format!("k{n}"), "v", n + 1));
     }
@@ -364,8 +318,7 @@ async fn after_sync_all_the_files_alone_hold_everything() {
 /// `sync_all` may not wait for what comes after it: under endless rewriting of one key it would never return.
 #[tokio::test(flavor = "multi_thread")]
 async fn sync_all_ends_while_keys_are_rewritten() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (_dir, manager) = store();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let writer = {
         let (manager, stop) = (Arc::clone(&manager), Arc::clone(&stop));
@@ -373,7 +326,7 @@ async fn sync_all_ends_while_keys_are_rewritten() {
             let mut n = 0;
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 n += 1;
-                commit(&manager, &put(&id("", "a"), "hot", "v", n));
+                commit(&manager, &put(&a(), "hot", "v", n));
             }
         })
     };
@@ -385,14 +338,12 @@ async fn sync_all_ends_while_keys_are_rewritten() {
 
 #[test]
 fn the_log_is_used_anew_instead_of_growing() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (dir, manager, shard) = opened();
     for n in 1..=48 {
-        commit(&manager, &frame(&id("", "a"), "k", Op::Put(Value::from(vec![0; 1024 * 1024])), n, n));
+        commit(&manager, &frame(&a(), "k", Op::Put(Value::from(vec![0; 1024 * 1024])), n, n));
         shard.wait_applied();
     }
-    let mib = std::fs::metadata(dir.path().join("_/a.db-wal")).unwrap().len() / (1024 * 1024);
+    let mib = fs::metadata(dir.path().join("_/a.db-wal")).unwrap().len() / (1024 * 1024);
     assert!(mib < 24, "{mib} MiB of log after 48 MiB written");
 }
 
@@ -400,19 +351,14 @@ fn the_log_is_used_anew_instead_of_growing() {
 /// that was most of the time.
 #[tokio::test]
 async fn a_file_that_was_closed_is_known_to_be_synced_and_one_left_by_a_crash_is_not() {
-    let (dir, crashed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let is_synced = |root: &std::path::Path| {
+    let is_synced = |root: &Path| {
         let path = root.join("_/a.db");
         crate::store::sqlite::schema::open_writer(&*crate::disk::OsDisk::shared(), root, &path).unwrap().1.is_synced
     };
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    commit(&manager, &put(&id("", "a"), "k", "v", 1));
+    let (dir, manager, shard) = opened();
+    commit(&manager, &put(&a(), "k", "v", 1));
     shard.wait_applied();
-    std::fs::create_dir(crashed.path().join("_")).unwrap();
-    for name in ["a.db", "a.db-wal"] {
-        std::fs::copy(dir.path().join("_").join(name), crashed.path().join("_").join(name)).unwrap();
-    }
+    let crashed = left_with(&image(dir.path()));
     drop(shard);
     manager.close().await.unwrap();
     assert!(is_synced(dir.path()));

@@ -15,13 +15,106 @@ mod scrubbing;
 mod tombstones;
 mod trouble;
 
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
+
+use tempfile::TempDir;
 
 use super::digest::{Buckets, Digest, Sum, bucket_of};
 use super::update::Op;
-use super::{Frame, Shard, Store, Subscriber};
+use super::{Frame, OPEN_SHARDS_MAX, Shard, ShardCopy, Store, StoreConfig, Subscriber};
+use crate::clock::ManualClock;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::types::{Ballot, Key, ShardId, Value};
+
+const NOON: i64 = 1_700_000_000_000_000_000;
+/// Time enough on any machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn store() -> (TempDir, Arc<Store>) {
+    let dir = tempfile::tempdir().unwrap();
+    let manager = Store::new(dir.path()).unwrap();
+    (dir, manager)
+}
+
+/// A store whose clock stands still until it is advanced.
+pub(super) fn store_at_noon() -> (TempDir, Arc<ManualClock>, Arc<Store>) {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(NOON));
+    let manager = Store::with_config(StoreConfig::at(dir.path()), clock.clone()).unwrap();
+    (dir, clock, manager)
+}
+
+/// A new store, and its shard [`a`].
+pub(super) fn opened() -> (TempDir, Arc<Store>, Arc<Shard>) {
+    let dir = tempfile::tempdir().unwrap();
+    let (manager, shard) = opened_at(dir.path());
+    (dir, manager, shard)
+}
+
+fn opened_at(root: &Path) -> (Arc<Store>, Arc<Shard>) {
+    let manager = Store::new(root).unwrap();
+    let shard = manager.open(&a()).unwrap();
+    (manager, shard)
+}
+
+/// Opens as many other shards as may be open.
+fn open_others(manager: &Store) {
+    (0..OPEN_SHARDS_MAX).for_each(|n| drop(manager.open(&id("other", &format!("n{n}"))).unwrap()));
+}
+
+/// In memory where that is to be had: hundreds of disks are made and synced.
+fn fast_dir() -> TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+}
+
+/// The files of the org of [`a`], by their names.
+type Image = BTreeMap<PathBuf, Vec<u8>>;
+
+/// The files as they are; without the index of the log, which is memory.
+fn image(root: &Path) -> Image {
+    let files = fs::read_dir(root.join("_")).unwrap().map(|entry| entry.unwrap().path());
+    let files = files.filter(|path| !path.to_string_lossy().ends_with("-shm"));
+    files.map(|path| (path.file_name().unwrap().into(), fs::read(path).unwrap())).collect()
+}
+
+/// A data directory with these files, as a crash leaves it.
+fn left_with(image: &Image) -> TempDir {
+    let dir = fast_dir();
+    fs::create_dir(dir.path().join("_")).unwrap();
+    image.iter().for_each(|(name, bytes)| fs::write(dir.path().join("_").join(name), bytes).unwrap());
+    dir
+}
+
+fn bytes_of(copy: &ShardCopy) -> Vec<u8> {
+    let mut bytes = vec![0; usize::try_from(copy.bytes()).unwrap()];
+    copy.read_at(&mut bytes, 0).unwrap();
+    bytes
+}
+
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+fn close(manager: &Store) {
+    runtime().block_on(manager.close()).unwrap();
+}
+
+async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+    let wait = async {
+        while !is_so() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, wait).await.expect(what);
+}
+
+/// The shard of most tests.
+fn a() -> ShardId {
+    id("", "a")
+}
 
 fn id(org: &str, namespace: &str) -> ShardId {
     ShardId::parse(org, namespace).unwrap()

@@ -1,7 +1,5 @@
 //! The store against the simplest thing that could be right, whatever is in memory and whatever in the file.
 
-use std::collections::BTreeMap;
-
 use proptest::prelude::*;
 
 use super::*;
@@ -10,7 +8,7 @@ use crate::store::compare::Place;
 use crate::store::memory::overlay::Eyes;
 use crate::store::sqlite::queries::{KeyRange, ScanFor, Snapshot};
 use crate::store::sqlite::schema;
-use crate::store::{PageQuery, StoreConfig, StoredRow};
+use crate::store::{PageQuery, StoredRow};
 
 /// Keys that touch every edge of the order: one byte, the ends of UTF-8's lengths, its gap and its last character.
 const PIECES: [&str; 12] = [
@@ -148,14 +146,14 @@ proptest! {
     #[test]
     fn reads_agree_with_a_map(steps in prop::collection::vec(step(), 1..60)) {
         let dir = tempfile::tempdir().unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = runtime();
         let _entered = runtime.enter();
         let begin = || {
             let config = StoreConfig { open_shards_max: 1, ..StoreConfig::at(dir.path()) };
             Store::with_config(config, OsClock::shared()).unwrap()
         };
         let mut manager = begin();
-        let mut shard = manager.open(&id("", "a")).unwrap();
+        let mut shard = manager.open(&a()).unwrap();
         let mut model = Model::new();
         let mut frames: Vec<Frame> = Vec::new();
         let mut ballot = 0;
@@ -171,7 +169,7 @@ proptest! {
                     Step::Commit(name, del, above) => {
                         ballot += 16;
                         let op = if del { Op::Del } else { Op::Put(Value::from(ballot.to_string().into_bytes())) };
-                        let new = frame(&id("", "a"), &name, op, ballot, ballot + i64::from(above));
+                        let new = frame(&a(), &name, op, ballot, ballot + i64::from(above));
                         commit(&manager, &new);
                         model.insert(name, StoredRow { op: new.op.clone(), upd: new.upd, ballot: new.ballot });
                         frames.push(new);
@@ -192,18 +190,18 @@ proptest! {
                 Some(Step::Reopen) => {
                     runtime.block_on(manager.close()).unwrap();
                     manager = begin();
-                    shard = manager.open(&id("", "a")).unwrap();
+                    shard = manager.open(&a()).unwrap();
                 }
                 Some(Step::Evict) => {
                     shard.wait_applied();
                     drop(shard);
                     manager.open(&id("other", "b")).unwrap();
-                    assert!(manager.cached(&id("", "a")).is_none());
+                    assert!(manager.cached(&a()).is_none());
                     for name in model.keys().map(String::as_str).chain(["absent"]) {
-                        let known = manager.known(&id("", "a"), &key(name)).unwrap();
+                        let known = manager.known(&a(), &key(name)).unwrap();
                         assert!(known.is_none_or(|known| known.row.as_ref() == model.get(name)), "{name:?}");
                     }
-                    shard = manager.open(&id("", "a")).unwrap();
+                    shard = manager.open(&a()).unwrap();
                 }
                 _ => {}
             }
@@ -217,13 +215,11 @@ proptest! {
 /// Two keys rise in turn, the first ahead of the second. A page that mixes two moments shows the second ahead.
 #[test]
 fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_dir, manager, shard) = opened();
     let [first, second] = ["z-first", "a-second"];
     let write = |name: &str, n: i64| {
         let op = Op::Put(Value::from(n.to_string().into_bytes()));
-        commit(&manager, &frame(&id("", "a"), name, op, n, n));
+        commit(&manager, &frame(&a(), name, op, n, n));
     };
     write(first, 1);
     write(second, 1);
@@ -252,9 +248,7 @@ fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
 
 #[test]
 fn a_revote_keeps_its_version_and_raises_its_ballot() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_dir, manager, shard) = opened();
     let row = |value, upd, ballot| {
         Some(StoredRow { op: Op::Put(Value::from(value)), upd: Ballot(upd), ballot: Ballot(ballot) })
     };
@@ -262,37 +256,35 @@ fn a_revote_keeps_its_version_and_raises_its_ballot() {
         let theirs = rusqlite::Connection::open(shard.path()).unwrap();
         theirs.query_row("SELECT count(*) FROM outrigger_ballot", [], |row| row.get::<_, i64>(0)).unwrap()
     };
-    commit(&manager, &put(&id("", "a"), "k", "v", 10));
+    commit(&manager, &put(&a(), "k", "v", 10));
     shard.wait_applied();
     assert_eq!(beside(), 0);
-    commit(&manager, &frame(&id("", "a"), "k", Op::Put(Value::from("v")), 10, 30));
+    commit(&manager, &frame(&a(), "k", Op::Put(Value::from("v")), 10, 30));
     assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
     shard.wait_applied();
     assert_eq!((shard.stored(&key("k")).unwrap(), beside()), (row("v", 10, 30), 1));
     // Between version and ballot: chosen earlier, so it changes nothing. The same again: neither.
-    for late in [put(&id("", "a"), "k", "late", 20), frame(&id("", "a"), "k", Op::Del, 10, 30)] {
+    for late in [put(&a(), "k", "late", 20), frame(&a(), "k", Op::Del, 10, 30)] {
         commit(&manager, &late);
         assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
         shard.wait_applied();
         assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
     }
     // A version never sinks, whatever its ballot.
-    commit(&manager, &frame(&id("", "a"), "k", Op::Put(Value::from("old")), 5, 40));
+    commit(&manager, &frame(&a(), "k", Op::Put(Value::from("old")), 5, 40));
     shard.wait_applied();
     assert_eq!(shard.stored(&key("k")).unwrap(), row("v", 10, 30));
-    commit(&manager, &put(&id("", "a"), "k", "w", 50));
+    commit(&manager, &put(&a(), "k", "w", 50));
     shard.wait_applied();
     assert_eq!((shard.stored(&key("k")).unwrap(), beside()), (row("w", 50, 50), 0));
 }
 
 #[test]
 fn pages_are_bounded_in_bytes() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_dir, manager, shard) = opened();
     for (n, name) in ["a", "b", "c"].into_iter().enumerate() {
         let n = i64::try_from(n).unwrap() + 1;
-        commit(&manager, &frame(&id("", "a"), name, Op::Put(Value::from(vec![0; 100])), n, n));
+        commit(&manager, &frame(&a(), name, Op::Put(Value::from(vec![0; 100])), n, n));
     }
     let sized = |bytes_max| shard.page(&PageQuery { bytes_max, ..PageQuery::prefix("") }).unwrap();
     assert_eq!((sized(303).items.len(), sized(303).next), (3, None));
@@ -304,10 +296,8 @@ fn pages_are_bounded_in_bytes() {
 /// may hold later frames without earlier ones that still wait, so it is looked at again.
 #[test]
 fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    commit(&manager, &put(&id("", "a"), "k", "v", 1));
+    let (_dir, manager, shard) = opened();
+    commit(&manager, &put(&a(), "k", "v", 1));
     shard.wait_applied();
     let conn = schema::open_reader(&crate::disk::OsDisk, shard.path()).unwrap();
     let range = KeyRange::new("", None);
@@ -316,7 +306,7 @@ fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
         tries += 1;
         let excerpt = range.of(Eyes::Protocol, shard.overlay(), usize::MAX, || ());
         if tries <= 2 {
-            commit(&manager, &put(&id("", "a"), "k", "v", 1 + tries));
+            commit(&manager, &put(&a(), "k", "v", 1 + tries));
             shard.wait_applied();
         }
         excerpt
@@ -333,23 +323,21 @@ fn a_snapshot_newer_than_its_excerpt_is_opened_again() {
 /// Below the GC floor, what is absent was deleted: a late frame must not bring it back, in memory or in the file.
 #[test]
 fn frames_below_the_gc_floor_do_not_bring_a_row_back() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    commit(&manager, &put(&id("", "a"), "old", "v", 50));
+    let (_dir, manager, shard) = opened();
+    commit(&manager, &put(&a(), "old", "v", 50));
     shard.wait_applied();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = runtime();
     runtime.block_on(manager.close_shard(&shard)).unwrap();
     let file = rusqlite::Connection::open(shard.path()).unwrap();
     file.execute("INSERT INTO outrigger_meta VALUES('gc_floor', 100)", []).unwrap();
     drop(file);
 
-    let shard = manager.open(&id("", "a")).unwrap();
+    let shard = manager.open(&a()).unwrap();
     assert_eq!(shard.gc_floor(), Ballot(100));
     let hold = shard.hold_applier();
-    commit(&manager, &put(&id("", "a"), "deleted", "v", 100));
-    commit(&manager, &put(&id("", "a"), "new", "v", 101));
-    commit(&manager, &put(&id("", "a"), "old", "w", 60));
+    commit(&manager, &put(&a(), "deleted", "v", 100));
+    commit(&manager, &put(&a(), "new", "v", 101));
+    commit(&manager, &put(&a(), "old", "w", 60));
     let seen = || {
         assert_eq!(shard.stored(&key("deleted")).unwrap(), None);
         assert_eq!(value_of(&shard, "old").unwrap(), b"w");

@@ -1,12 +1,10 @@
 //! Other programs in the shard files: they open, read, bring in logs, write the file anew, and close, at any moment.
 
-use std::path::{Path, PathBuf};
-
 use rusqlite::Connection;
 
 use super::*;
 use crate::store::directory::files;
-use crate::store::{Error, ListQuery, OPEN_SHARDS_MAX};
+use crate::store::{Error, ListQuery};
 
 /// What an operator does with `sqlite3`, and what tools do that show databases.
 pub(super) const DEEDS: [&str; 6] = [
@@ -31,7 +29,7 @@ pub(super) fn visit(file: &Path, deed: &str) {
 
 /// A store whose files a journal makes durable, and a shard in it.
 struct Visited {
-    _dir: tempfile::TempDir,
+    _dir: TempDir,
     manager: Arc<Store>,
     file: PathBuf,
     count: i64,
@@ -39,10 +37,9 @@ struct Visited {
 
 impl Visited {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let manager = Store::new(dir.path()).unwrap();
+        let (dir, manager) = store();
         manager.with_replicator(Arc::new(Durable));
-        let file = manager.shard_path(&id("", "a"));
+        let file = manager.shard_path(&a());
         Self { _dir: dir, manager, file, count: 0 }
     }
 
@@ -50,23 +47,21 @@ impl Visited {
     fn write(&mut self) {
         for _ in 0..20 {
             self.count += 1;
-            commit(&self.manager, &put(&id("", "a"), &format!("k{}", self.count % 50), "v", self.count));
+            commit(&self.manager, &put(&a(), &format!("k{}", self.count % 50), "v", self.count));
         }
-        self.manager.open(&id("", "a")).unwrap().flush().unwrap();
+        self.manager.open(&a()).unwrap().flush().unwrap();
     }
 
     /// Closes the file to make room for others, its log beside it.
     fn close(&self) {
-        for n in 0..OPEN_SHARDS_MAX {
-            self.manager.open(&id("other", &format!("n{n}"))).unwrap();
-        }
-        assert!(self.manager.cached(&id("", "a")).is_none());
+        open_others(&self.manager);
+        assert!(self.manager.cached(&a()).is_none());
     }
 
     fn check(&self) {
         self.manager.sync_all().unwrap();
         assert_eq!(self.manager.failures().len(), 0);
-        let shard = self.manager.open(&id("", "a")).unwrap();
+        let shard = self.manager.open(&a()).unwrap();
         for n in (1..=self.count).rev().take(50) {
             assert!(shard.stored(&key(&format!("k{}", n % 50))).unwrap().unwrap().upd >= Ballot(n), "{n}");
         }
@@ -97,7 +92,7 @@ fn closed_files_may_be_opened_by_anybody() {
 #[test]
 fn so_may_open_ones() {
     let mut store = Visited::new();
-    let _held = store.manager.open(&id("", "a")).unwrap();
+    let _held = store.manager.open(&a()).unwrap();
     for deed in &DEEDS[..5] {
         store.write();
         visit(&store.file, deed);
@@ -111,9 +106,9 @@ fn so_may_open_ones() {
 async fn a_reader_that_ends_last_leaves_the_log() {
     let mut store = Visited::new();
     let large = Op::Put(Value::from(vec![b'x'; 400_000]));
-    (0..20).for_each(|n| commit(&store.manager, &frame(&id("", "a"), &format!("large {n}"), large.clone(), 1, 1)));
+    (0..20).for_each(|n| commit(&store.manager, &frame(&a(), &format!("large {n}"), large.clone(), 1, 1)));
     store.manager.sync_all().unwrap();
-    let shard = store.manager.get(&id("", "a")).await.unwrap();
+    let shard = store.manager.get(&a()).await.unwrap();
     let (reads, ends) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
     let reader = shard.share();
     let list = std::thread::spawn(move || {
@@ -146,11 +141,11 @@ fn a_log_that_was_removed_is_missed() {
     let mut store = Visited::new();
     store.write();
     store.close();
-    std::fs::remove_file(files::wal_path(&store.file)).unwrap();
+    fs::remove_file(files::wal_path(&store.file)).unwrap();
     let error = store.manager.sync_all().unwrap_err();
     assert!(error.to_string().contains("is gone") && !error.is_of_disk(), "{error}");
     let failed = store.manager.failures();
-    assert_eq!(failed.iter().map(|(shard, _)| shard.clone()).collect::<Vec<_>>(), [id("", "a")]);
+    assert_eq!(failed.iter().map(|(shard, _)| shard.clone()).collect::<Vec<_>>(), [a()]);
 }
 
 /// What failed is set aside with its log, and the shard goes on with a new file, to which comes what waited in memory.
@@ -159,19 +154,19 @@ fn a_file_that_cannot_be_used_makes_room_for_a_new_one() {
     let mut store = Visited::new();
     store.write();
     store.close();
-    std::fs::write(&store.file, [0x5a; 9_000]).unwrap();
-    assert!(matches!(store.manager.open(&id("", "a")), Err(Error::Sqlite { .. })));
-    store.manager.lacks(&id("", "a"));
-    assert!(store.manager.renew(&id("", "a")).unwrap());
-    assert!(!store.manager.renew(&id("", "a")).unwrap(), "that one is sound");
+    fs::write(&store.file, [0x5a; 9_000]).unwrap();
+    assert!(matches!(store.manager.open(&a()), Err(Error::Sqlite { .. })));
+    store.manager.lacks(&a());
+    assert!(store.manager.renew(&a()).unwrap());
+    assert!(!store.manager.renew(&a()).unwrap(), "that one is sound");
     let aside = store.file.with_file_name("a.db.lost");
-    assert!(std::fs::read(&aside).unwrap().starts_with(&[0x5a; 16]));
-    let shard = store.manager.open(&id("", "a")).unwrap();
+    assert!(fs::read(&aside).unwrap().starts_with(&[0x5a; 16]));
+    let shard = store.manager.open(&a()).unwrap();
     assert!(matches!(shard.read(&key("k1")), Err(Error::Unsettled)));
-    commit(&store.manager, &put(&id("", "a"), "new", "v", 1_000));
+    commit(&store.manager, &put(&a(), "new", "v", 1_000));
     store.manager.sync_all().unwrap();
     assert!(shard.copy(&|| true).is_err(), "a backup of it would be nearly empty");
-    store.manager.has_all_again(&id("", "a"));
+    store.manager.has_all_again(&a());
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "new").unwrap()), (None, b"v".to_vec()));
 }
 
@@ -183,19 +178,17 @@ fn so_is_the_first_log_after_a_start_missed() {
     let root = store.manager.root_dir().to_owned();
     store.manager = Store::new(root).unwrap();
     store.manager.with_replicator(Arc::new(Durable));
-    commit(&store.manager, &put(&id("", "a"), "new", "v", 1_000));
-    store.manager.shard(&id("", "a")).flush().unwrap();
+    commit(&store.manager, &put(&a(), "new", "v", 1_000));
+    store.manager.shard(&a()).flush().unwrap();
     store.close();
-    std::fs::remove_file(files::wal_path(&store.file)).unwrap();
+    fs::remove_file(files::wal_path(&store.file)).unwrap();
     assert!(store.manager.sync_all().unwrap_err().to_string().contains("is gone"));
 }
 
 /// What waited for one locked file filled the memory for frames, and then no shard took writes.
 #[tokio::test]
 async fn a_locked_file_leaves_memory_to_the_others() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let locked = manager.open(&id("", "a")).unwrap();
+    let (_dir, manager, locked) = opened();
     let theirs = Connection::open(locked.path()).unwrap();
     theirs.execute_batch("BEGIN EXCLUSIVE").unwrap();
     let large = Op::Put(Value::from(vec![0; 1 << 20]));
@@ -210,13 +203,13 @@ async fn a_locked_file_leaves_memory_to_the_others() {
 #[test]
 fn a_file_that_opens_may_be_damaged_all_the_same() {
     let mut store = Visited::new();
-    commit_many(&store.manager, &id("", "a"));
+    commit_many(&store.manager, &a());
     store.manager = Store::new(store.manager.root_dir()).unwrap();
     let root = "SELECT rootpage FROM sqlite_schema WHERE name = 'kv'";
     let page: u32 = Connection::open(&store.file).unwrap().query_row(root, [], |row| row.get(0)).unwrap();
-    let mut bytes = std::fs::read(&store.file).unwrap();
+    let mut bytes = fs::read(&store.file).unwrap();
     bytes.chunks_mut(4096).nth(page as usize - 1).unwrap().fill(0x5a);
-    std::fs::write(&store.file, bytes).unwrap();
-    assert!(store.manager.renew_if_damaged(&id("", "a")).unwrap());
-    assert!(!store.manager.renew_if_damaged(&id("", "a")).unwrap());
+    fs::write(&store.file, bytes).unwrap();
+    assert!(store.manager.renew_if_damaged(&a()).unwrap());
+    assert!(!store.manager.renew_if_damaged(&a()).unwrap());
 }

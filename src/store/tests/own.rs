@@ -4,24 +4,21 @@ use super::*;
 use crate::store::PageQuery;
 use crate::store::feed::{Cut, Watch};
 
-fn opened(dir: &std::path::Path) -> (Arc<Store>, Arc<Shard>, Watch) {
-    let manager = Store::new(dir).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    let watch = manager.feed().watch(&id("", "a"), vec![String::new()], None, Arc::default()).unwrap();
-    (manager, shard, watch)
+fn watch(manager: &Store) -> Watch {
+    manager.feed().watch(&a(), vec![String::new()], None, Arc::default()).unwrap()
 }
 
 fn show(manager: &Store, value: &'static str, upd: i64) {
-    manager.show(&id("", "a"), &key("k"), &Op::Put(Value::from(value)), Ballot(upd));
+    manager.show(&a(), &key("k"), &Op::Put(Value::from(value)), Ballot(upd));
 }
 
 #[test]
 fn clients_see_it_until_something_as_new_is_committed_and_others_never() {
-    let dir = tempfile::tempdir().unwrap();
-    let (manager, shard, watch) = opened(dir.path());
+    let (_dir, manager, shard) = opened();
+    let watch = watch(&manager);
     // So that nothing leaves memory meanwhile.
     let hold = shard.hold_applier();
-    commit(&manager, &put(&id("", "a"), "k", "committed", 5));
+    commit(&manager, &put(&a(), "k", "committed", 5));
     show(&manager, "older", 4);
     show(&manager, "as old", 5);
     assert_eq!((value_of(&shard, "k").unwrap(), shard.has_own(&key("k"))), (b"committed".to_vec(), false));
@@ -29,13 +26,13 @@ fn clients_see_it_until_something_as_new_is_committed_and_others_never() {
     show(&manager, "older", 9);
     let upds: Vec<_> = watch.take(10, 1_000).unwrap().events.iter().map(|event| event.upd).collect();
     assert_eq!(upds, [Ballot(5), Ballot(10)], "who watches is told");
-    commit(&manager, &put(&id("", "a"), "k", "committed", 9));
+    commit(&manager, &put(&a(), "k", "committed", 9));
     assert_eq!((value_of(&shard, "k").unwrap(), shard.has_own(&key("k"))), (b"own".to_vec(), true));
     let page = shard.page(&PageQuery::prefix("")).unwrap();
     assert_eq!(page.items.iter().map(|item| item.upd).collect::<Vec<_>>(), [Ballot(10)]);
     assert_eq!(shard.stored(&key("k")).unwrap().unwrap().upd, Ballot(9));
     assert_eq!(shard.pairs(&Buckets::all(), None, 9).unwrap(), [(key("k"), Ballot(9))]);
-    commit(&manager, &put(&id("", "a"), "k", "agreed on", 10));
+    commit(&manager, &put(&a(), "k", "agreed on", 10));
     assert_eq!((value_of(&shard, "k").unwrap(), shard.has_own(&key("k"))), (b"agreed on".to_vec(), false));
     drop(hold);
 }
@@ -43,13 +40,13 @@ fn clients_see_it_until_something_as_new_is_committed_and_others_never() {
 /// What was overtaken took a newer write of the same key along, or those who watched went on believing in it.
 #[test]
 fn it_is_hidden_where_it_is_still_what_was_overtaken() {
-    let dir = tempfile::tempdir().unwrap();
-    let (manager, shard, watch) = opened(dir.path());
+    let (_dir, manager, shard) = opened();
+    let watch = watch(&manager);
     show(&manager, "own", 10);
-    manager.hide(&id("", "a"), &key("k"), Ballot(9));
+    manager.hide(&a(), &key("k"), Ballot(9));
     assert_eq!(value_of(&shard, "k").unwrap(), b"own");
     assert_eq!(watch.take(10, 1_000).unwrap().events.len(), 1);
-    manager.hide(&id("", "a"), &key("k"), Ballot(10));
+    manager.hide(&a(), &key("k"), Ballot(10));
     assert_eq!((value_of(&shard, "k"), shard.has_own(&key("k"))), (None, false));
     assert_eq!(watch.take(10, 1_000), Err(Cut::Lost), "what it shows now is not known");
 }

@@ -23,39 +23,34 @@ fn row(value: &'static str, upd: i64) -> StoredRow {
 /// Rows changed in the file, and the digest in memory went on as if they were not.
 #[test]
 fn a_digest_that_is_not_of_the_rows_is_corrected_while_the_shard_goes_on() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (dir, manager, shard) = opened();
     for (n, name) in (1..).zip(["a", "b", "c"]) {
-        commit(&manager, &put(&id("", "a"), name, "v", n));
+        commit(&manager, &put(&a(), name, "v", n));
     }
     assert!(shard.verify_digest().unwrap().is_empty());
     tamper(&shard, "DELETE FROM kv WHERE key = 'a'");
     tamper(&shard, "UPDATE kv SET upd = 7 WHERE key = 'b'");
     tamper(&shard, "INSERT INTO tombstone VALUES('d', 9)");
     assert_ne!(shard.digest().unwrap(), digest_of_rows(&shard));
-    commit(&manager, &put(&id("", "a"), "b", "w", 8));
+    commit(&manager, &put(&a(), "b", "w", 8));
     assert_eq!(shard.verify_digest().unwrap().len(), 3);
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     assert!(shard.verify_digest().unwrap().is_empty());
-    commit(&manager, &put(&id("", "a"), "a", "w", 10));
+    commit(&manager, &put(&a(), "a", "w", 10));
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     // One that is in the file already is written anew.
     manager.sync_all().unwrap();
     tamper(&shard, "DELETE FROM kv WHERE key = 'a'");
     assert_eq!(shard.verify_digest().unwrap().len(), 1);
     drop((shard, manager));
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_manager, shard) = opened_at(dir.path());
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
 #[test]
 fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    commit(&manager, &put(&id("", "a"), "k", "bad", 5));
+    let (_dir, manager, shard) = opened();
+    commit(&manager, &put(&a(), "k", "bad", 5));
     shard.wait_applied();
     let mend = |name: &str, to: Option<StoredRow>| Mend {
         key: key(name),
@@ -75,13 +70,13 @@ fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
     // What waits in memory is newer than what was compared.
     let again = mend("k", Some(row("v", 5)));
     let held = shard.hold_applier();
-    commit(&manager, &put(&id("", "a"), "k", "w", 9));
+    commit(&manager, &put(&a(), "k", "w", 9));
     drop(held);
     assert!(!shard.mend(&again).unwrap());
     shard.wait_applied();
     assert_eq!(shard.read(&key("k")).unwrap().unwrap().value, "w".into());
     // Others may not have heard of the round that chose it again.
-    commit(&manager, &frame(&id("", "a"), "again", Op::Put("bad".into()), 5, 9));
+    commit(&manager, &frame(&a(), "again", Op::Put("bad".into()), 5, 9));
     shard.wait_applied();
     assert!(shard.mend(&mend("again", Some(row("good", 5)))).unwrap());
     assert_eq!(shard.stored(&key("again")).unwrap().unwrap().ballot, Ballot(9), "nor does a ballot");
@@ -89,10 +84,8 @@ fn a_row_is_mended_if_it_is_what_was_compared_and_never_to_an_older_version() {
 
 #[test]
 fn below_the_floor_rows_are_brought_back_and_taken_away() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    commit(&manager, &put(&id("", "a"), "added", "v", 5));
+    let (dir, manager, shard) = opened();
+    commit(&manager, &put(&a(), "added", "v", 5));
     shard.raise_floor(Ballot(100), &[]).unwrap();
     let mend =
         |name: &str, to: Option<StoredRow>| Mend { key: key(name), floor: Ballot(100), seen: seen(&shard, name), to };
@@ -103,25 +96,18 @@ fn below_the_floor_rows_are_brought_back_and_taken_away() {
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     assert!(shard.verify_digest().unwrap().is_empty());
     // After a crash no digest is found that was of the rows before.
-    let copy = tempfile::tempdir().unwrap();
-    std::fs::create_dir(copy.path().join("_")).unwrap();
-    for name in ["_/a.db", "_/a.db-wal"] {
-        std::fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
-    }
-    let crashed = Store::new(copy.path()).unwrap();
-    let shard = crashed.open(&id("", "a")).unwrap();
+    let copy = left_with(&image(dir.path()));
+    let (_crashed, shard) = opened_at(copy.path());
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
 }
 
 #[test]
 fn rows_come_by_portions_with_what_waits_in_memory_and_only_what_was_agreed_on() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    let (_dir, manager, shard) = opened();
     for n in 0..10 {
-        commit(&manager, &put(&id("", "a"), &format!("k{n}"), "v", n + 1));
+        commit(&manager, &put(&a(), &format!("k{n}"), "v", n + 1));
     }
-    manager.show(&id("", "a"), &key("k3"), &Op::Put("own".into()), Ballot(99));
+    manager.show(&a(), &key("k3"), &Op::Put("own".into()), Ballot(99));
     let whole = shard.agreed(None, None, 100, u64::MAX).unwrap();
     assert_eq!((whole.rows.len(), &whole.next), (10, &None));
     assert_eq!(whole.rows[3].upd, Ballot(4), "what this node accepted on its own is not agreed on");
@@ -145,38 +131,34 @@ fn rows_come_by_portions_with_what_waits_in_memory_and_only_what_was_agreed_on()
 fn a_damaged_page_is_found() {
     let dir = tempfile::tempdir().unwrap();
     let path = {
-        let manager = Store::new(dir.path()).unwrap();
-        let shard = manager.open(&id("", "a")).unwrap();
+        let (manager, shard) = opened_at(dir.path());
         for n in 0..2_000 {
             let value = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
-            commit(&manager, &put(&id("", "a"), &format!("k{n:05}"), value, n + 1));
+            commit(&manager, &put(&a(), &format!("k{n:05}"), value, n + 1));
         }
         shard.wait_applied();
         assert_eq!(shard.damage().unwrap(), None);
         shard.path().to_owned()
     };
-    let mut bytes = std::fs::read(&path).unwrap();
+    let mut bytes = fs::read(&path).unwrap();
     // The page of a row in the middle. Which page is in the middle of the file depends on how writes were batched, and one was
     // needed to open it.
     let row = memchr::memmem::find(&bytes, b"k010000123456789abcdef").unwrap();
     let at = row / 4096 * 4096;
     bytes[at..at + 64].fill(0xff);
-    std::fs::write(&path, bytes).unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
+    fs::write(&path, bytes).unwrap();
+    let (manager, shard) = opened_at(dir.path());
     assert!(shard.damage().unwrap().is_some());
     assert!(manager.failure().is_none(), "it is said, and not the end of the shard");
 }
 
 #[test]
 fn when_it_was_scrubbed_outlives_the_process() {
-    let dir = tempfile::tempdir().unwrap();
-    {
-        let manager = Store::new(dir.path()).unwrap();
-        let shard = manager.open(&id("", "a")).unwrap();
-        assert_eq!(shard.scrubbed().unwrap(), 0);
-        shard.set_scrubbed(1_700_000_000).unwrap();
-    }
+    let (dir, manager, shard) = opened();
+    assert_eq!(shard.scrubbed().unwrap(), 0);
+    shard.set_scrubbed(1_700_000_000).unwrap();
+    drop(shard);
+    drop(manager);
     let manager = Store::new(dir.path()).unwrap();
-    assert_eq!(manager.open(&id("", "a")).unwrap().scrubbed().unwrap(), 1_700_000_000);
+    assert_eq!(manager.open(&a()).unwrap().scrubbed().unwrap(), 1_700_000_000);
 }

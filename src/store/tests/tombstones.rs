@@ -6,13 +6,7 @@ use crate::store::feed::Cut;
 use crate::types::Expiry;
 
 fn del(name: &str, upd: i64, ballot: i64) -> Frame {
-    frame(&id("", "a"), name, Op::Del, upd, ballot)
-}
-
-fn opened(dir: &std::path::Path) -> (Arc<Store>, Arc<Shard>) {
-    let manager = Store::new(dir).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    (manager, shard)
+    frame(&a(), name, Op::Del, upd, ballot)
 }
 
 fn rows_in_file(shard: &Shard, table: &str) -> Vec<String> {
@@ -24,7 +18,7 @@ fn rows_in_file(shard: &Shard, table: &str) -> Vec<String> {
 
 /// One whose deletion is at the floor, one above it, one that was chosen again above it, and rows of both ages.
 fn fill(manager: &Arc<Store>) {
-    let shard = id("", "a");
+    let shard = a();
     for frame in [put(&shard, "old", "v", 5), put(&shard, "new", "v", 500), put(&shard, "gone", "v", 6)] {
         commit(manager, &frame);
     }
@@ -35,8 +29,7 @@ fn fill(manager: &Arc<Store>) {
 
 #[test]
 fn what_is_not_above_the_floor_is_forgotten() {
-    let dir = tempfile::tempdir().unwrap();
-    let (manager, shard) = opened(dir.path());
+    let (_dir, manager, shard) = opened();
     fill(&manager);
     let before = shard.digest().unwrap();
     assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 2);
@@ -46,7 +39,7 @@ fn what_is_not_above_the_floor_is_forgotten() {
     let after = shard.digest().unwrap();
     assert_eq!(after, digest_of_rows(&shard));
     assert!(before.summary().agrees(&after.summary()), "live rows are the same");
-    assert_eq!(manager.summaries().unwrap()[&id("", "a")], after.summary());
+    assert_eq!(manager.summaries().unwrap()[&a()], after.summary());
     let counted = shard.tombstones().unwrap();
     assert_eq!((counted.count, counted.oldest), (1, Some(Ballot(101))));
     let known = |name: &str| shard.known(&key(name)).unwrap();
@@ -54,7 +47,7 @@ fn what_is_not_above_the_floor_is_forgotten() {
     assert_eq!(known("again").ballot(), Ballot(300));
     assert_eq!(known("old").ballot(), Ballot(5));
     // What comes late does not bring it back.
-    commit(&manager, &put(&id("", "a"), "gone", "late", 99));
+    commit(&manager, &put(&a(), "gone", "late", 99));
     assert_eq!(value_of(&shard, "gone"), None);
     shard.wait_applied();
     assert_eq!((value_of(&shard, "gone"), shard.digest().unwrap()), (None, after));
@@ -66,9 +59,8 @@ fn what_is_not_above_the_floor_is_forgotten() {
 /// The ballot of a row went with a deletion that another program had left beside it: an older round could have replaced the row.
 #[test]
 fn a_row_keeps_its_ballot_when_a_deletion_beside_it_is_forgotten() {
-    let dir = tempfile::tempdir().unwrap();
-    let (manager, shard) = opened(dir.path());
-    commit(&manager, &frame(&id("", "a"), "k", Op::Put(Value::from("v")), 5, 50));
+    let (_dir, manager, shard) = opened();
+    commit(&manager, &frame(&a(), "k", Op::Put(Value::from("v")), 5, 50));
     shard.wait_applied();
     let file = rusqlite::Connection::open(shard.path()).unwrap();
     file.execute("INSERT INTO tombstone VALUES('k', 3)", []).unwrap();
@@ -79,21 +71,20 @@ fn a_row_keeps_its_ballot_when_a_deletion_beside_it_is_forgotten() {
 #[test]
 fn the_floor_and_the_digest_outlive_the_process() {
     for is_clean in [true, false] {
-        let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (manager, shard) = opened(dir.path());
+        let (dir, manager, shard) = opened();
         fill(&manager);
         shard.raise_floor(Ballot(100), &[]).unwrap();
         let digest = shard.digest().unwrap();
         if is_clean {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(manager.close()).unwrap();
+            close(&manager);
         }
-        std::fs::create_dir(copy.path().join("_")).unwrap();
-        for entry in std::fs::read_dir(dir.path().join("_")).unwrap() {
+        let copy = tempfile::tempdir().unwrap();
+        fs::create_dir(copy.path().join("_")).unwrap();
+        for entry in fs::read_dir(dir.path().join("_")).unwrap() {
             let entry = entry.unwrap();
-            std::fs::copy(entry.path(), copy.path().join("_").join(entry.file_name())).unwrap();
+            fs::copy(entry.path(), copy.path().join("_").join(entry.file_name())).unwrap();
         }
-        let (_manager, shard) = opened(copy.path());
+        let (_manager, shard) = opened_at(copy.path());
         assert_eq!((shard.gc_floor(), shard.digest().unwrap()), (Ballot(100), digest));
         assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));
     }
@@ -102,8 +93,7 @@ fn the_floor_and_the_digest_outlive_the_process() {
 /// Nodes that forgot at different floors, and one that forgot more than it had to, hold the same.
 #[test]
 fn what_lies_below_the_floor_is_not_compared() {
-    let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let ((first, one), (second, other)) = (opened(one.path()), opened(other.path()));
+    let ((_dir, first, one), (_other_dir, second, other)) = (opened(), opened());
     fill(&first);
     fill(&second);
     // There it was never chosen again.
@@ -119,8 +109,7 @@ fn what_lies_below_the_floor_is_not_compared() {
 
 #[test]
 fn more_than_goes_into_one_transaction_is_forgotten() {
-    let dir = tempfile::tempdir().unwrap();
-    let (manager, shard) = opened(dir.path());
+    let (_dir, manager, shard) = opened();
     for n in 0..20_000 {
         commit(&manager, &del(&format!("k{n:05}"), 1 + n % 10, 1 + n % 10));
     }
@@ -133,12 +122,11 @@ fn more_than_goes_into_one_transaction_is_forgotten() {
 /// What was deleted while this node was behind goes with the floor, unless it is newer here.
 #[test]
 fn rows_that_were_deleted_elsewhere_go_if_they_are_not_newer() {
-    let dir = tempfile::tempdir().unwrap();
-    let (manager, shard) = opened(dir.path());
+    let (_dir, manager, shard) = opened();
     fill(&manager);
     let lent = Value::from("v").expiring(Some(Expiry(i64::MAX)));
-    commit(&manager, &frame(&id("", "a"), "lent", Op::Put(lent), 7, 7));
-    let watch = manager.feed().watch(&id("", "a"), vec![String::new()], None, Arc::default()).unwrap();
+    commit(&manager, &frame(&a(), "lent", Op::Put(lent), 7, 7));
+    let watch = manager.feed().watch(&a(), vec![String::new()], None, Arc::default()).unwrap();
     shard.raise_floor(Ballot(100), &["old", "new", "never", "lent"].map(key)).unwrap();
     assert_eq!(watch.take(10, 1_000), Err(Cut::Lost), "nobody can tell who watches what went");
     assert_eq!(rows_in_file(&shard, "outrigger_expiry"), [""; 0]);
@@ -149,11 +137,10 @@ fn rows_that_were_deleted_elsewhere_go_if_they_are_not_newer() {
 /// What two replicas compare before they forget: rows of versions up to there, whatever came since.
 #[test]
 fn old_rows_are_compared_apart_from_new_ones() {
-    let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let ((first, one), (second, other)) = (opened(one.path()), opened(other.path()));
+    let ((_dir, first, one), (_other_dir, second, other)) = (opened(), opened());
     fill(&first);
     fill(&second);
-    commit(&second, &put(&id("", "a"), "newest", "v", 900));
+    commit(&second, &put(&a(), "newest", "v", 900));
     commit(&second, &del("deleted lately", 901, 901));
     let old = |shard: &Shard, above: i64| shard.digest_of_old(Ballot(above), Ballot(400)).unwrap();
     assert_eq!(old(&one, 0), old(&other, 0));
@@ -169,26 +156,25 @@ fn old_rows_are_compared_apart_from_new_ones() {
 /// A file kept the size that it once had, though nothing was left in it.
 #[test]
 fn a_file_without_rows_gives_its_room_back() {
-    let dir = tempfile::tempdir().unwrap();
-    let (manager, shard) = opened(dir.path());
+    let (_dir, manager, shard) = opened();
     let large = Value::from(vec![b'v'; 64 * 1024]);
     for n in 0..100 {
-        commit(&manager, &frame(&id("", "a"), &format!("k{n}"), Op::Put(large.clone()), 1, 1));
+        commit(&manager, &frame(&a(), &format!("k{n}"), Op::Put(large.clone()), 1, 1));
     }
     shard.wait_applied();
     for n in 0..100 {
         commit(&manager, &del(&format!("k{n}"), 2, 2));
     }
     manager.sync_all().unwrap();
-    let bytes = || std::fs::metadata(shard.path()).unwrap().len();
+    let bytes = || fs::metadata(shard.path()).unwrap().len();
     assert!(bytes() > 100 * 64 * 1024);
     assert_eq!(shard.raise_floor(Ballot(1), &[]).unwrap(), 0);
     assert!(bytes() > 100 * 64 * 1024, "deletions are remembered in it");
     assert_eq!(shard.raise_floor(Ballot(100), &[]).unwrap(), 100);
     assert!(bytes() < 256 * 1024, "{} bytes", bytes());
     // The floor is what the file stays for.
-    commit(&manager, &put(&id("", "a"), "k1", "late", 99));
-    commit(&manager, &put(&id("", "a"), "k2", "new", 101));
+    commit(&manager, &put(&a(), "k1", "late", 99));
+    commit(&manager, &put(&a(), "k2", "new", 101));
     manager.sync_all().unwrap();
     assert_eq!((value_of(&shard, "k1"), value_of(&shard, "k2")), (None, Some(b"new".to_vec())));
     assert_eq!(shard.digest().unwrap(), digest_of_rows(&shard));

@@ -1,16 +1,14 @@
 //! Full disks and failed writes.
 
-use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use super::*;
 use crate::clock::OsClock;
-use crate::store::{Error, Rejection, StoreConfig};
+use crate::store::{Error, Rejection};
 
 /// A file system of a given size; gone when dropped.
-struct SmallDisk(tempfile::TempDir);
+struct SmallDisk(TempDir);
 
 impl SmallDisk {
     /// None, with the reason printed, where this process may not mount.
@@ -38,7 +36,7 @@ impl Drop for SmallDisk {
 
 fn fill(path: &Path) {
     use std::io::Write;
-    let mut file = std::fs::File::create(path).unwrap();
+    let mut file = fs::File::create(path).unwrap();
     while file.write_all(&[1; 4096]).is_ok() {}
 }
 
@@ -46,14 +44,14 @@ fn fill(path: &Path) {
 fn a_full_disk_loses_nothing_and_is_retried() {
     let Some(disk) = SmallDisk::mount("4m") else { return };
     let manager = Store::new(disk.path().join("data")).unwrap();
-    let shard = manager.open(&id("", "a")).unwrap();
-    commit(&manager, &put(&id("", "a"), "before", "v", 1));
+    let shard = manager.open(&a()).unwrap();
+    commit(&manager, &put(&a(), "before", "v", 1));
     manager.sync_all().unwrap();
     let ballast = disk.path().join("ballast");
     fill(&ballast);
     for n in 0..300_i64 {
         let op = Op::Put(Value::from(vec![b'x'; 1_000]));
-        commit(&manager, &frame(&id("", "a"), &format!("k{n}"), op, n + 2, n + 2));
+        commit(&manager, &frame(&a(), &format!("k{n}"), op, n + 2, n + 2));
     }
     // A shard whose file cannot even be created.
     commit(&manager, &put(&id("other", "b"), "k", "v", 1));
@@ -63,12 +61,12 @@ fn a_full_disk_loses_nothing_and_is_retried() {
     assert!(trouble.contains("disk full") && !trouble.contains(".db") && !trouble.contains("other"), "{trouble}");
     assert_eq!(value_of(&shard, "k299").unwrap().len(), 1_000);
     assert_eq!(value_of(&shard, "before").unwrap(), b"v");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = runtime();
     let refused = runtime.block_on(shard.put("new", "v"));
     assert!(matches!(refused, Err(Error::Rejected(Rejection::DiskFull(_)))), "{refused:?}");
     assert_eq!(value_of(&shard, "new"), None);
 
-    std::fs::remove_file(&ballast).unwrap();
+    fs::remove_file(&ballast).unwrap();
     shard.wait_applied();
     manager.open(&id("other", "b")).unwrap().wait_applied();
     manager.sync_all().unwrap();
@@ -76,15 +74,13 @@ fn a_full_disk_loses_nothing_and_is_retried() {
     runtime.block_on(shard.put("new", "v")).unwrap();
     runtime.block_on(manager.close()).unwrap();
     let manager = Store::new(disk.path().join("data")).unwrap();
-    assert_eq!(manager.open(&id("", "a")).unwrap().stats().unwrap().keys, 302);
+    assert_eq!(manager.open(&a()).unwrap().stats().unwrap().keys, 302);
     assert_eq!(value_of(&manager.open(&id("other", "b")).unwrap(), "k").unwrap(), b"v");
 }
 
 #[tokio::test]
 async fn a_failed_write_spoils_the_shard_with_its_first_error() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, manager, shard) = opened();
     let sound = manager.get(&id("", "b")).await.unwrap();
     let theirs = rusqlite::Connection::open(shard.path()).unwrap();
     theirs.execute_batch("CREATE TRIGGER no BEFORE INSERT ON kv BEGIN SELECT RAISE(ABORT, 'broken'); END").unwrap();
@@ -100,20 +96,18 @@ async fn a_failed_write_spoils_the_shard_with_its_first_error() {
     assert!(first.contains("a.db"), "{first}");
     // Neither closing nor opening it again cures it: what the lost frames left undone is not known here.
     assert_eq!(manager.close_shard(&shard).await.unwrap_err().to_string(), first);
-    assert_eq!(manager.get(&id("", "a")).await.unwrap_err().to_string(), first);
+    assert_eq!(manager.get(&a()).await.unwrap_err().to_string(), first);
     sound.put("k", "v").await.unwrap();
     assert_eq!(manager.close().await.unwrap_err().to_string(), first);
 }
 
 #[tokio::test]
 async fn a_full_memory_refuses_writes() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
-    let shard = manager.get(&id("", "a")).await.unwrap();
+    let (_dir, manager, shard) = opened();
     let hold = shard.hold_applier();
     let mib = Value::from(vec![0; 1024 * 1024]);
     for n in 0..=256_i64 {
-        commit(&manager, &frame(&id("", "a"), &format!("k{n}"), Op::Put(mib.clone()), n + 1, n + 1));
+        commit(&manager, &frame(&a(), &format!("k{n}"), Op::Put(mib.clone()), n + 1, n + 1));
     }
     assert!(manager.is_overloaded());
     // The hold is a blocking lock, so nothing here may wait for the file: a refusal does not.
@@ -121,7 +115,7 @@ async fn a_full_memory_refuses_writes() {
     assert_eq!(manager.apply_backlog(), 257);
     // Rewriting counts once.
     for n in 0..=256_i64 {
-        commit(&manager, &put(&id("", "a"), &format!("k{n}"), "small", n + 1_000));
+        commit(&manager, &put(&a(), &format!("k{n}"), "small", n + 1_000));
     }
     assert!(!manager.is_overloaded());
     drop(hold);
@@ -135,17 +129,17 @@ async fn a_full_memory_refuses_writes() {
 async fn the_log_of_a_file_that_is_gone_is_not_the_next_one_s() {
     let dir = tempfile::tempdir().unwrap();
     let (db, log) = (dir.path().join("acme/a.db"), dir.path().join("acme/a.db-wal"));
-    let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("acme", "a")).await.unwrap();
     for n in 0..50 {
         shard.put(&format!("k{n}"), vec![b'v'; 1_000]).await.unwrap();
     }
-    let left = std::fs::read(&log).unwrap();
+    let left = fs::read(&log).unwrap();
     drop(shard);
     manager.close().await.unwrap();
-    std::fs::remove_file(&db).unwrap();
-    std::fs::write(&log, left).unwrap();
-    let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
+    fs::remove_file(&db).unwrap();
+    fs::write(&log, left).unwrap();
+    let manager = Store::new(dir.path()).unwrap();
     let shard = manager.get(&id("acme", "a")).await.unwrap();
     assert_eq!(shard.get("k7").await.unwrap(), None);
     shard.put("k7", "new").await.unwrap();
@@ -162,17 +156,12 @@ async fn a_failed_sync_spoils_the_shard() {
     let shard = manager.get(&id("acme", "a")).await.unwrap();
     shard.put("k", "v").await.unwrap();
     let is_queued = || manager.resident(shard.id()).unwrap().state.is_queued.load(Ordering::Acquire);
-    let served = async {
-        while is_queued() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), served).await.expect("the applier still has it");
+    eventually("the applier lets go of it", || !is_queued()).await;
     let [here, gone] = ["acme", "moved"].map(|name| dir.path().join(name));
-    std::fs::rename(&here, &gone).unwrap();
+    fs::rename(&here, &gone).unwrap();
     let first = manager.sync_all().unwrap_err().to_string();
     assert!(first.contains("a.db-wal"), "{first}");
-    std::fs::rename(&gone, &here).unwrap();
+    fs::rename(&gone, &here).unwrap();
     assert_eq!(manager.sync_all().unwrap_err().to_string(), first);
     assert_eq!(shard.get("k").await.unwrap_err().to_string(), first);
     assert_eq!(manager.failure().unwrap().to_string(), first);
@@ -186,8 +175,7 @@ async fn a_failed_sync_spoils_the_shard() {
 /// NFS tells of a full disk at the sync, which was tried again then, and succeeded without the pages.
 #[test]
 fn a_sync_that_found_no_room_is_not_tried_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (dir, manager) = store();
     let full = |doing| Error::io(doing, dir.path(), std::io::ErrorKind::StorageFull.into());
     assert!(manager.is_passing(&full("creating")) && !manager.is_passing(&full(crate::store::error::SYNCING)));
 }
@@ -195,12 +183,11 @@ fn a_sync_that_found_no_room_is_not_tried_again() {
 /// SQLite calls a quota an I/O error, which cost the shard its file. `/dev/full` leaves an `errno` of that kind.
 #[test]
 fn errno_tells_a_full_disk_from_a_broken_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let manager = Store::new(dir.path()).unwrap();
+    let (dir, manager) = store();
     for (written, is_full) in [(Path::new("/dev/full"), true), (dir.path(), false)] {
         let failure =
             rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_IOERR_WRITE), None);
-        std::fs::write(written, "x").unwrap_err();
+        fs::write(written, "x").unwrap_err();
         assert_eq!(manager.is_passing(&Error::sqlite("writing", dir.path())(failure)), is_full);
     }
 }
@@ -211,16 +198,16 @@ fn a_file_shrinks_with_next_to_no_room() {
     let Some(disk) = SmallDisk::mount("16m") else { return };
     let manager = Store::new(disk.path()).unwrap();
     manager.with_replicator(Arc::new(Durable));
-    let (shard, large) = (id("", "a"), Op::Put(Value::from(vec![b'x'; 1 << 20])));
+    let (shard, large) = (a(), Op::Put(Value::from(vec![b'x'; 1 << 20])));
     for (n, (name, op)) in (1..).zip([("first", large.clone()), ("last", large), ("first", Op::Del)]) {
         commit(&manager, &frame(&shard, name, op, n, n));
         manager.sync_all().unwrap();
     }
     let open = manager.open(&shard).unwrap();
     open.with_writer(|writer| writer.checkpoint_truncate()).unwrap().unwrap();
-    std::fs::write(disk.path().join("little"), vec![1; 200_000]).unwrap();
+    fs::write(disk.path().join("little"), vec![1; 200_000]).unwrap();
     fill(&disk.path().join("ballast"));
-    std::fs::remove_file(disk.path().join("little")).unwrap();
+    fs::remove_file(disk.path().join("little")).unwrap();
     manager.keep_margin(1 << 20);
     manager.shrink_all_next().unwrap();
     while manager.shrink() {}
