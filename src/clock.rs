@@ -79,7 +79,7 @@ impl ManualClock {
     pub fn advance(&self, by: Duration) {
         let mut now = self.0.lock();
         now.monotonic += by;
-        now.wall += i64::try_from(by.as_nanos()).unwrap_or(i64::MAX);
+        now.wall += nanos(by);
     }
 
     /// Moves the wall clock alone by `nanos`, as a careless administrator would.
@@ -229,7 +229,7 @@ impl Clock for SteadyClock {
 /// telling whose clock is wrong.
 #[must_use]
 pub fn correction(ahead: &[i64], majority: usize, max_skew: Duration) -> Option<i64> {
-    let limit = i64::try_from(max_skew.as_nanos()).unwrap_or(i64::MAX);
+    let limit = nanos(max_skew);
     let mut off: Vec<i64> = ahead.iter().copied().filter(|nanos| *nanos > limit).collect();
     if off.len() < majority {
         off = ahead.iter().copied().filter(|nanos| *nanos < -limit).collect();

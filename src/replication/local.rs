@@ -45,22 +45,15 @@ impl LocalReplicator {
             is_closed: AtomicBool::new(false),
         })
     }
-}
 
-fn closed<T>() -> Decision<T> {
-    Decision::Reject(Rejection::Busy("the replicator is closed".to_owned()))
-}
-
-impl LocalReplicator {
-    async fn open<T>(&self, shard: &ShardId) -> Result<Arc<Shard>, Decision<T>> {
-        let open = self.store.upgrade().filter(|_| !self.is_closed.load(Ordering::Acquire));
-        let store = open.ok_or_else(closed)?;
-        match store.get(shard).await {
-            Ok(shard) => Ok(shard),
-            Err(Error::Closed) => Err(closed()),
-            Err(Error::Rejected(rejection)) => Err(Decision::Reject(rejection)),
-            Err(error) => Err(Decision::Reject(Rejection::Refused(error.to_string()))),
-        }
+    async fn open(&self, shard: &ShardId) -> Result<Arc<Shard>, Rejection> {
+        let closed = || Rejection::Busy("the replicator is closed".to_owned());
+        let store = self.store.upgrade().filter(|_| !self.is_closed.load(Ordering::Acquire)).ok_or_else(closed)?;
+        store.get(shard).await.map_err(|error| match error {
+            Error::Closed => closed(),
+            Error::Rejected(rejection) => rejection,
+            error => Rejection::Refused(error.to_string()),
+        })
     }
 }
 
@@ -69,7 +62,7 @@ impl Replicator for LocalReplicator {
     async fn propose(&self, proposal: Proposal) -> Decision {
         let shard = match self.open(&proposal.shard).await {
             Ok(open) => open,
-            Err(ended) => return ended,
+            Err(rejection) => return Decision::Reject(rejection),
         };
         update(&shard, &proposal, self.clock.now().wall, |frame| {
             for subscriber in self.subscribers.read().iter() {
@@ -86,7 +79,7 @@ impl Replicator for LocalReplicator {
     ) -> Decision<Transacted> {
         let shard = match self.open(shard).await {
             Ok(open) => open,
-            Err(ended) => return ended,
+            Err(rejection) => return Decision::Reject(rejection),
         };
         transact(&shard, &transaction, self.clock.now().wall, |frames| {
             for subscriber in self.subscribers.read().iter() {
@@ -206,15 +199,15 @@ impl Counters {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::path::Path;
 
     use parking_lot::Mutex;
 
     use super::*;
     use crate::clock::ManualClock;
-    use crate::store::update::{Change, Op, Update, Verdict};
-    use crate::store::{Frame, StoreConfig};
-    use crate::types::{Ballot, Key, ShardId, Value};
+    use crate::store::StoreConfig;
+    use crate::store::update::{Change, Update};
+    use crate::types::Value;
 
     const WALL: i64 = 1_700_000_000_000_000_000;
 
@@ -227,13 +220,9 @@ mod tests {
         }
     }
 
-    fn installed(
-        root: &std::path::Path,
-        clock: &Arc<ManualClock>,
-    ) -> (Arc<Store>, Arc<LocalReplicator>, Arc<Recorder>) {
-        let clock: Arc<dyn Clock> = clock.clone();
-        let store = Store::with_config(StoreConfig::at(root), Arc::clone(&clock)).unwrap();
-        let local = LocalReplicator::new(&store, clock);
+    fn installed(root: &Path, clock: &Arc<ManualClock>) -> (Arc<Store>, Arc<LocalReplicator>, Arc<Recorder>) {
+        let store = Store::with_config(StoreConfig::at(root), clock.clone()).unwrap();
+        let local = LocalReplicator::new(&store, clock.clone());
         let recorder = Arc::new(Recorder::default());
         local.subscribe(recorder.clone());
         store.with_replicator(local.clone());

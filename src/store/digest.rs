@@ -84,7 +84,11 @@ impl Sum {
 }
 
 fn hash(parts: &[&[u8]]) -> u64 {
-    sha256(parts).as_ref().iter().take(8).fold(0, |number, byte| (number << 8) | u64::from(*byte))
+    number_at(&sha256(parts), 0)
+}
+
+fn number_at(bytes: &ring::digest::Digest, from: usize) -> u64 {
+    bytes.as_ref().iter().skip(from).take(8).fold(0, |number, byte| (number << 8) | u64::from(*byte))
 }
 
 fn sha256(parts: &[&[u8]]) -> ring::digest::Digest {
@@ -109,22 +113,14 @@ impl Fingerprint {
         // Nor is a key empty: what begins with a NUL is a collection.
         let [mark, kind] = if value.is_collection() { ["\0", value.kind().name()] } else { [""; 2] }.map(str::as_bytes);
         let bytes = sha256(&[mark, kind, key.as_bytes(), &[0], &upd.0.to_le_bytes(), value.as_bytes(), expires]);
-        let number = |from: usize| {
-            let bytes = bytes.as_ref().iter().skip(from).take(8);
-            bytes.fold(0, |number, byte| (number << 8) | u64::from(*byte))
-        };
-        Self(number(0), number(8))
+        Self(number_at(&bytes, 0), number_at(&bytes, 8))
     }
 
     /// The sum of the rows of both.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
-        let wide = |Self(high, low): Self| (u128::from(high) << 64) | u128::from(low);
-        let sum = wide(self).wrapping_add(wide(other));
-        Self(
-            u64::try_from(sum >> 64).unwrap_or_default(),
-            u64::try_from(sum & u128::from(u64::MAX)).unwrap_or_default(),
-        )
+        let (low, carry) = self.1.overflowing_add(other.1);
+        Self(self.0.wrapping_add(other.0).wrapping_add(u64::from(carry)), low)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The shapes in which rows leave the store, and the rules by which one replaces another.
+//! The shapes in which rows leave the store, and the rules by which one is fetched or forgotten.
 
 use super::update::{Op, Row};
 use crate::types::{Ballot, Key, Value};
@@ -44,15 +44,6 @@ impl Stored {
     #[must_use]
     pub fn ballot(&self) -> Ballot {
         self.row.as_ref().map_or(self.floor, |row| row.ballot)
-    }
-}
-
-/// Whether a mutation of (`ballot`, `upd`) replaces what is stored: only a later round does, a version never sinks, and
-/// where nothing is stored everything up to the GC floor was a deletion since forgotten.
-pub(super) fn supersedes(ballot: Ballot, upd: Ballot, stored: Option<&StoredRow>, gc_floor: Ballot) -> bool {
-    match stored {
-        Some(row) => ballot > row.ballot && upd >= row.upd,
-        None => ballot > gc_floor,
     }
 }
 

@@ -93,10 +93,10 @@ impl FromStr for EventId {
     fn from_str(text: &str) -> Result<Self, InvalidEventId> {
         let (storage_id, number) = text.split_once('.').ok_or(InvalidEventId)?;
         let is_written = |text: &str, digit: fn(&u8) -> bool| !text.is_empty() && text.bytes().all(|byte| digit(&byte));
-        if storage_id.len() != 16 || !is_written(storage_id, u8::is_ascii_hexdigit) {
-            return Err(InvalidEventId);
-        }
-        if !is_written(number, u8::is_ascii_digit) {
+        if storage_id.len() != 16
+            || !is_written(storage_id, u8::is_ascii_hexdigit)
+            || !is_written(number, u8::is_ascii_digit)
+        {
             return Err(InvalidEventId);
         }
         let storage_id = StorageId::try_from(storage_id.to_owned()).map_err(|_| InvalidEventId)?;

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use super::Store;
 use crate::store::Error;
 use crate::store::digest::{Root, Sum, Summary};
-use crate::store::sqlite::writer::FileFault;
 use crate::types::{Ballot, ShardId};
 
 impl Store {
@@ -56,12 +55,7 @@ impl Store {
             }
             match self.summarize(&id) {
                 Ok(summary) => drop(summaries.insert(id, summary)),
-                Err(error)
-                    if FileFault::of(&*self.context.config.disk, &error) == FileFault::Fatal
-                        && !self.context.is_closed() =>
-                {
-                    self.shard(&id).spoil(&error);
-                }
+                Err(error) if !self.is_passing(&error) && !self.context.is_closed() => self.shard(&id).spoil(&error),
                 // Locked, or not this user's to read. It is not empty, so it is told as unlike any other.
                 Err(Error::Sqlite { .. }) => {
                     let sum = Sum::of("", Ballot(self.context.clock.now().wall), true);
@@ -78,9 +72,8 @@ impl Store {
     /// be closed again, and after a hundred of them no further one could be opened.
     fn leave_to_applier(&self, id: &ShardId) {
         let Some(shard) = self.resident(id).filter(|_| !self.context.open.has(id)) else { return };
-        let is_hopeless = || shard.poisoned().is_err() || shard.stuck().is_some() || self.context.is_closed();
+        let give_up = || shard.check_applies().and_then(|()| self.context.check_open());
         // Where they cannot get there, opening it tells why.
-        let _ =
-            shard.state.overlay.wait_past(shard.state.overlay.last(), || if is_hopeless() { Err(()) } else { Ok(()) });
+        let _ = shard.state.overlay.wait_past(shard.state.overlay.last(), give_up);
     }
 }

@@ -1,7 +1,6 @@
 //! Syncs all files: before a journal forgets their frames, and as the store closes.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -29,13 +28,7 @@ impl Store {
         let is_kept =
             |shard: &&Shard| !shard.state.is_given_up.load(Ordering::Acquire) && !carried.contains(shard.id());
         for shard in self.residents().iter().filter(is_kept) {
-            shard.state.overlay.wait_past(number, || {
-                shard.poisoned()?;
-                match shard.stuck() {
-                    Some(stuck) => Err(stuck.into()),
-                    None => self.context.check_open(),
-                }
-            })?;
+            shard.state.overlay.wait_past(number, || shard.check_applies().and_then(|()| self.context.check_open()))?;
         }
         self.sync_files(carried)
     }
@@ -75,8 +68,7 @@ impl Store {
         let open = shard.if_open();
         let log = *shard.state.log.lock();
         if let (None, LeftLog::Unsynced(batch)) = (&open, log) {
-            let synced = files::sync_wal(&*self.context.config.disk, shard.path());
-            match synced {
+            match files::sync_wal(&*self.context.config.disk, shard.path()) {
                 Err(error) if error.is_not_found() => shard.sync_without_log()?,
                 synced => {
                     synced.inspect_err(|error| shard.spoil(error))?;
@@ -93,9 +85,8 @@ impl Store {
 
     /// Makes the entries of these shards' files durable.
     fn sync_entries(&self, shards: &[Shard]) -> Result<(), Error> {
-        let paths = shards.iter().map(|shard| shard.path());
         let directories: BTreeSet<_> =
-            paths.flat_map(|path| path.ancestors().skip(1).take(2).map(PathBuf::from).collect::<Vec<_>>()).collect();
+            shards.iter().flat_map(|shard| shard.path().ancestors().skip(1).take(2)).collect();
         directories.iter().try_for_each(|directory| files::sync_directory(&*self.context.config.disk, directory))
     }
 

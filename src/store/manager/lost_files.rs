@@ -14,7 +14,6 @@ use std::sync::atomic::Ordering;
 use super::Store;
 use crate::store::directory::files;
 use crate::store::shard::Shard;
-use crate::store::sqlite::writer::FileFault;
 use crate::store::{Error, Rejection};
 use crate::types::ShardId;
 
@@ -100,7 +99,7 @@ impl Store {
             return Ok(true);
         }
         match shard.at_closed(|_| Ok(())) {
-            Err(error) if FileFault::of(&*self.context.config.disk, &error) == FileFault::Fatal => {
+            Err(error) if !self.is_passing(&error) => {
                 shard.poison(&error);
                 Ok(false)
             }
@@ -130,16 +129,15 @@ impl Store {
 
     /// The shards whose files have failed, and whose rows are not all here again.
     pub(crate) fn lacking(&self) -> Vec<ShardId> {
-        let shards = self.residents();
-        shards
-            .iter()
-            .filter(|shard| shard.is_lacking() || shard.poisoned().is_err())
-            .map(|shard| shard.id().clone())
-            .collect()
+        self.residents().iter().filter(|shard| lacks_rows(shard)).map(|shard| shard.id().clone()).collect()
     }
 
     /// Whether it is among [`Store::lacking`].
     pub(crate) fn is_lacking(&self, id: &ShardId) -> bool {
-        self.resident(id).is_some_and(|shard| shard.is_lacking() || shard.poisoned().is_err())
+        self.resident(id).is_some_and(|shard| lacks_rows(&shard))
     }
+}
+
+fn lacks_rows(shard: &Shard) -> bool {
+    shard.is_lacking() || shard.poisoned().is_err()
 }

@@ -97,7 +97,7 @@ struct RowWeigher;
 
 impl Weighter<CacheKey, Option<StoredRow>> for RowWeigher {
     fn weight(&self, CacheKey(_, key): &CacheKey, row: &Option<StoredRow>) -> u64 {
-        let value = row.as_ref().and_then(|row| row.op.value()).map_or(0, |value| value.as_bytes().len());
+        let value = row.as_ref().map_or(0, |row| row.op.weight());
         u64::try_from(ENTRY_OVERHEAD_BYTES + key.as_str().len() + value).unwrap_or(u64::MAX)
     }
 }

@@ -105,9 +105,19 @@ impl PendingFrame {
         StoredRow { op: self.op.clone(), upd: self.upd, ballot: self.ballot }
     }
 
-    /// What it adds to the digest where the file, of this GC floor, holds nothing of `key`.
-    pub(crate) fn sum(&self, floor: Ballot, key: &Key) -> Sum {
-        Sum::above(floor, key.as_str(), self.upd, self.op != Op::Del)
+    /// Whether it replaces what is stored: only a later round does, a version never sinks, and where nothing is stored
+    /// everything up to the GC floor was a deletion since forgotten.
+    pub(crate) fn supersedes(&self, stored: Option<&StoredRow>, gc_floor: Ballot) -> bool {
+        match stored {
+            Some(row) => self.ballot > row.ballot && self.upd >= row.upd,
+            None => self.ballot > gc_floor,
+        }
+    }
+
+    /// What it changes of the digest; none where it does not replace what is stored.
+    pub(crate) fn digest_change(&self, key: &Key, stored: Option<&StoredRow>, gc_floor: Ballot) -> Option<Sum> {
+        let sum = || Sum::above(gc_floor, key.as_str(), self.upd, self.op != Op::Del);
+        self.supersedes(stored, gc_floor).then(|| sum().minus(Sum::of_stored(gc_floor, key.as_str(), stored)))
     }
 
     pub(crate) fn is_above_file(&self) -> bool {
@@ -231,8 +241,7 @@ pub(crate) struct Overlay {
 }
 
 fn weight(key: &Key, op: &Op) -> u64 {
-    let value = op.value().map_or(0, |value| value.as_bytes().len());
-    FRAME_OVERHEAD_BYTES + u64::try_from(key.as_str().len() + value).unwrap_or(u64::MAX / 2)
+    FRAME_OVERHEAD_BYTES + u64::try_from(key.as_str().len() + op.weight()).unwrap_or(u64::MAX / 2)
 }
 
 impl Overlay {
@@ -544,8 +553,7 @@ impl Overlay {
     pub(crate) async fn wait_past_async<E>(&self, number: u64, give_up: impl Fn() -> Result<(), E>) -> Result<(), E> {
         let _waiting = Hurry::new(&self.backlog);
         loop {
-            let moved = self.moved_async.notified();
-            tokio::pin!(moved);
+            let mut moved = std::pin::pin!(self.moved_async.notified());
             moved.as_mut().enable();
             if self.is_past(number) {
                 return Ok(());
@@ -624,39 +632,35 @@ mod tests {
     #[test]
     fn what_was_read_before_a_batch_is_not_remembered_after_it() {
         let (overlay, key) = (overlay(), Key::parse("k").unwrap());
-        let filed = |overlay: &Overlay| {
-            let (_, moment) = overlay.look(Eyes::Protocol, &key);
-            overlay.in_file(moment, &key).known().map(|row| row.map(|row| row.ballot.0))
-        };
-        let (_, before) = overlay.look(Eyes::Protocol, &key);
+        let filed = || overlay.in_file(overlay.moment(), &key).known().map(|row| row.map(|row| row.ballot.0));
+        let before = overlay.moment();
         overlay.remember(before, &key, &None);
-        assert_eq!(filed(&overlay), Some(None), "absence is remembered, too");
+        assert_eq!(filed(), Some(None), "absence is remembered, too");
         overlay.insert(&[frame("k", 1)], |_, _| ());
         let batch = overlay.take(9, 999).unwrap();
         batch.frames[0].1.set_above_file(true);
         overlay.finish(&batch);
         overlay.remember(before, &key, &None);
-        assert_eq!(filed(&overlay), Some(Some(1)));
+        assert_eq!(filed(), Some(Some(1)));
         overlay.file_changed();
-        assert_eq!(filed(&overlay), None);
+        assert_eq!(filed(), None);
 
         // The file of a shard that was given up was opened anew for a batch; a read between the two found nothing there, and its
         // answer outlived the batch.
         overlay.insert(&[frame("k", 2)], |_, _| ());
         let batch = overlay.take(9, 999).unwrap();
         overlay.file_changed();
-        let (_, between) = overlay.look(Eyes::Protocol, &key);
-        overlay.remember(between, &key, &None);
+        overlay.remember(overlay.moment(), &key, &None);
         batch.frames[0].1.set_above_file(true);
         overlay.finish(&batch);
-        assert_eq!(filed(&overlay), None);
+        assert_eq!(filed(), None);
 
         // A batch that failed may be in the file all the same.
-        overlay.remember(overlay.look(Eyes::Protocol, &key).1, &key, &None);
+        overlay.remember(overlay.moment(), &key, &None);
         overlay.insert(&[frame("k", 3)], |_, _| ());
-        assert_eq!(filed(&overlay), Some(None));
+        assert_eq!(filed(), Some(None));
         overlay.put_back(&overlay.take(9, 999).unwrap());
-        assert_eq!(filed(&overlay), None);
+        assert_eq!(filed(), None);
     }
 
     proptest! {

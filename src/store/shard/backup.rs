@@ -9,7 +9,6 @@
 //! transaction, no log that grows. Its name is taken away before it is read, so that whatever becomes of the reader the
 //! room comes back; a name left by a process that died is taken away at the next start.
 
-use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -22,7 +21,7 @@ use crate::disk::{self, Disk, File, Kind};
 use crate::store::config::StoreConfig;
 use crate::store::directory::files;
 use crate::store::memory::overlay::Eyes;
-use crate::store::sqlite::queries::{KeyRange, Snapshot};
+use crate::store::sqlite::queries::{self, KeyRange, Snapshot};
 use crate::store::sqlite::schema;
 use crate::store::sqlite::upserts::lay_over;
 use crate::store::{Error, Rejection};
@@ -107,8 +106,8 @@ pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Res
     // A connection of its own: those that are lent belong to reads that take microseconds.
     let from = schema::open_reader(made.disk, shard.path())?;
     let untorn = || snapshot(shard, &from).map(|(snapshot, was_torn)| (!was_torn).then_some(snapshot));
-    fill(&shard.untorn(untorn)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
-    made.into_copy()
+    let has_pages = fill(&shard.untorn(untorn)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    made.into_copy(has_pages)
 }
 
 /// Copies `shard`, also where it stays torn; true where it did.
@@ -123,8 +122,8 @@ pub(super) fn copy_even_if_torn(
     let made = Named::beside(shard.config(), &[shard.path()])?;
     let from = schema::open_reader(made.disk, shard.path())?;
     let (snapshot, was_torn) = snapshot(shard, &from)?;
-    fill(&snapshot, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
-    Ok((made.into_copy()?, was_torn))
+    let has_pages = fill(&snapshot, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    Ok((made.into_copy(has_pages)?, was_torn))
 }
 
 /// All of the shard at one moment, and whether it was torn then.
@@ -159,20 +158,14 @@ fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull)
 }
 
-/// Copies all pages, in one read transaction, and makes the copy do without a log.
-fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() -> bool) -> Result<(), Error> {
+/// Copies all pages, in one read transaction, and makes the copy do without a log. True where it has rows of internal keys.
+fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() -> bool) -> Result<bool, Error> {
     let failed = || Error::sqlite("copying a shard to", &to.path);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let open = || {
-        let conn = match to.disk.sqlite_vfs() {
-            Some(vfs) => Connection::open_with_flags_and_vfs(&to.path, flags, vfs)?,
-            None => Connection::open_with_flags(&to.path, flags)?,
-        };
-        // Nobody needs half a copy after a crash.
-        conn.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -1024;")?;
-        Ok(conn)
-    };
-    let mut conn = open().map_err(failed())?;
+    let mut conn = schema::open_on(to.disk, &to.path, flags).map_err(failed())?;
+    // Nobody needs half a copy after a crash.
+    conn.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -1024;")
+        .map_err(failed())?;
     let (file, overlay, gc_floor) = from.parts();
     let backup = Backup::new(file, &mut conn).map_err(failed())?;
     loop {
@@ -186,7 +179,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     drop(backup);
     lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
     tell_dates(&conn, lead).map_err(failed())?;
-    to.note_pages(&conn).map_err(failed())?;
+    let has_pages = queries::has_internal_keys(&conn).map_err(failed())?;
     // That was true of this node's copy, among its peers; a node that restores it has to compare anew.
     schema::unmark_whole(&conn).map_err(failed())?;
     let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(failed())?;
@@ -194,7 +187,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
         let why = format!("its journal mode stays {mode:?}, want \"delete\"");
         return Err(Error::UnusableFile { path: to.path.clone(), why });
     }
-    conn.close().map_err(|(_, error)| failed()(error))
+    conn.close().map(|()| has_pages).map_err(|(_, error)| failed()(error))
 }
 
 /// A backup tells the dates at which values expire.
@@ -210,7 +203,6 @@ pub(super) fn tell_dates(copy: &Connection, lead: Lead) -> rusqlite::Result<()> 
 pub(super) struct Named<'a> {
     disk: &'a dyn Disk,
     pub(super) path: PathBuf,
-    has_pages: Cell<bool>,
 }
 
 impl<'a> Named<'a> {
@@ -224,19 +216,13 @@ impl<'a> Named<'a> {
             disk::create_directory(disk, &directory).map_err(|source| Error::io("creating", &directory, source))?;
         }
         let path = directory.join(format!("{PREFIX}{}.db", NUMBER.fetch_add(1, Ordering::Relaxed)));
-        Ok(Self { disk, path, has_pages: Cell::new(false) })
+        Ok(Self { disk, path })
     }
 
-    /// Once `copy`, its database, has all rows.
-    pub(super) fn note_pages(&self, copy: &Connection) -> rusqlite::Result<()> {
-        self.has_pages.set(copy.prepare("SELECT 1 FROM kv WHERE key >= char(0) AND key < char(1)")?.exists([])?);
-        Ok(())
-    }
-
-    pub(super) fn into_copy(self) -> Result<ShardCopy, Error> {
+    pub(super) fn into_copy(self, has_pages: bool) -> Result<ShardCopy, Error> {
         let file = self.disk.open(&self.path).map_err(|source| Error::io("opening", &self.path, source))?;
         let bytes = file.bytes().map_err(|source| Error::io("looking at", &self.path, source))?;
-        Ok(ShardCopy { file, bytes, has_pages: self.has_pages.get() })
+        Ok(ShardCopy { file, bytes, has_pages })
     }
 }
 

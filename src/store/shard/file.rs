@@ -35,7 +35,7 @@ impl ShardFile {
         context.roster.add(id);
         meta.is_synced |= meta.is_digest_saved && matches!(*shard.state.log.lock(), LeftLog::Synced(_));
         shard.state.overlay.resume_batches(meta.batch);
-        if let Some(first) = queries::first_expiry(&conn).map_err(Error::sqlite("reading", path))? {
+        if let Some(first) = queries::first_expiry_from(&conn, i64::MIN).map_err(Error::sqlite("reading", path))? {
             context.expiries.note(id, first);
         }
         if queries::has_anchors(&conn).map_err(Error::sqlite("reading", path))? {

@@ -166,13 +166,7 @@ impl Shard {
 
     /// Waits until an applier has written everything committed before the call. Holds no file open for that.
     pub(in crate::store) fn wait_for_applier(&self) -> Result<(), Error> {
-        self.state.overlay.wait_past(self.state.overlay.last(), || {
-            self.poisoned()?;
-            match self.stuck() {
-                Some(stuck) => Err(stuck.into()),
-                None => Ok(()),
-            }
-        })
+        self.state.overlay.wait_past(self.state.overlay.last(), || self.check_applies())
     }
 
     /// Where there are no threads and thus no applier to wait for, applies what waits here.

@@ -91,7 +91,6 @@ impl Shard {
         let overlay = self.state.overlay.excerpt(Eyes::Protocol, "", None, usize::MAX, || ());
         let made = Named::beside(config, sources)?;
         let (mut to, _) = schema::open_writer(&*config.disk, &config.root_dir, &made.path)?;
-        let named = &made;
         let fill = move || {
             to.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")?;
             for from in sources.iter().filter_map(|path| open_damaged(&*config.disk, path)) {
@@ -100,11 +99,11 @@ impl Shard {
             to.execute_batch("COMMIT")?;
             lay_over(&mut to, &overlay, Ballot::ZERO)?;
             tell_dates(&to, self.context().lead())?;
-            named.note_pages(&to)?;
-            to.close().map_err(|(_, error)| error)
+            let has_pages = queries::has_internal_keys(&to)?;
+            to.close().map(|()| has_pages).map_err(|(_, error)| error)
         };
-        fill().map_err(Error::sqlite("copying a shard to", &made.path))?;
-        if is_wanted() { made.into_copy() } else { Err(Error::Closed) }
+        let has_pages = fill().map_err(Error::sqlite("copying a shard to", &made.path))?;
+        if is_wanted() { made.into_copy(has_pages) } else { Err(Error::Closed) }
     }
 }
 
@@ -112,10 +111,7 @@ impl Shard {
 fn open_damaged(disk: &dyn Disk, path: &Path) -> Option<Connection> {
     files::refuse_links(disk, path).and_then(|()| files::check_is_there(disk, path)).ok()?;
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let conn = match disk.sqlite_vfs() {
-        Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs).ok()?,
-        None => Connection::open_with_flags(path, flags).ok()?,
-    };
+    let conn = schema::open_on(disk, path, flags).ok()?;
     // Without the first, SQLite reads nothing of a file that is shorter than its header says.
     conn.execute_batch("PRAGMA writable_schema = ON; PRAGMA cell_size_check = ON; BEGIN").ok()?;
     Some(conn)

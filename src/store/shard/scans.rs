@@ -98,10 +98,8 @@ impl Shard {
     /// Counts this shard. Blocking, and reads all of it.
     pub fn stats(&self) -> Result<ShardStats, Error> {
         let range = KeyRange::for_clients("", None);
-        let (keys, last_upd) = {
-            let eyes = Eyes::Client;
-            self.snapshot(eyes, &range, usize::MAX, &mut || (), |snapshot| snapshot.count())?
-        };
+        let (keys, last_upd) =
+            self.snapshot(Eyes::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.count())?;
         let bytes = files::bytes_on_disk(&*self.config().disk, self.path());
         Ok(ShardStats { keys, bytes, last_upd, tombstones: self.tombstones()?.count })
     }

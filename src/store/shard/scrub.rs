@@ -16,10 +16,9 @@ use std::ops::ControlFlow;
 
 use super::Shard;
 use crate::store::Error;
-use crate::store::digest::{Buckets, Digest, Fingerprint};
+use crate::store::digest::{Buckets, Fingerprint};
 use crate::store::directory::files;
 use crate::store::memory::overlay::Eyes;
-use crate::store::memory::summaries::Tracked;
 use crate::store::sqlite::queries::{self, End, KeyRange, ScanFor};
 use crate::store::sqlite::schema;
 use crate::store::sqlite::writer::Mend;
@@ -177,14 +176,11 @@ impl Shard {
         let wrong = reader.run(|conn| {
             let snapshot = conn.unchecked_transaction().map_err(failed())?;
             let mut writer = self.file()?.writer()?;
-            let taken = match writer.digest() {
-                Tracked::Known(digest) => digest.clone(),
-                Tracked::Unknown | Tracked::Building(_) => return Ok(Buckets::default()),
-            };
+            let Some(taken) = writer.digest().known().cloned() else { return Ok(Buckets::default()) };
             // The first read is the snapshot's moment: nothing is written before the writer is let go.
             schema::meta(&snapshot, "batch").map_err(failed())?;
             drop(writer);
-            let found: Digest = queries::digest(&snapshot, taken.floor()).map_err(failed())?;
+            let found = queries::digest(&snapshot, taken.floor()).map_err(failed())?;
             let wrong = taken.differing(&found);
             if !wrong.is_empty() {
                 // Nor may what memory knows of its rows be what the file holds.

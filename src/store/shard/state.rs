@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -14,7 +15,7 @@ use super::context::StoreContext;
 use super::latch::Latch;
 use super::pages::PageState;
 use crate::store::memory::overlay::{Eyes, Overlay, PendingFrame};
-use crate::store::rows::{Stored, StoredRow, supersedes};
+use crate::store::rows::{Stored, StoredRow};
 use crate::store::sqlite::queries::KeyRange;
 use crate::store::sqlite::writer::{FileFault, LeftLog};
 use crate::store::{Error, Rejection};
@@ -197,7 +198,7 @@ impl Shard {
             return Ok(Some(pending.to_stored()));
         }
         let filed = filed()?;
-        if supersedes(pending.ballot, pending.upd, filed.as_ref(), self.gc_floor()) {
+        if pending.supersedes(filed.as_ref(), self.gc_floor()) {
             pending.set_above_file(true);
             return Ok(Some(pending.to_stored()));
         }
@@ -259,6 +260,12 @@ impl Shard {
         self.state.stuck.lock().clone()
     }
 
+    /// An error where its frames cannot get into the file now, so that nobody should wait for that.
+    pub(in crate::store) fn check_applies(&self) -> Result<(), Error> {
+        self.poisoned()?;
+        self.stuck().map_or(Ok(()), |stuck| Err(stuck.into()))
+    }
+
     /// Whether its frames wait for anything else than room: see `health.rs`.
     pub(in crate::store) fn is_stalled(&self) -> bool {
         self.state.stuck.lock().as_ref().is_some_and(|stuck| !stuck.is_full)
@@ -318,10 +325,7 @@ impl Shard {
         if unsettled.is_lacking {
             return false;
         }
-        let first = unsettled
-            .keys
-            .range::<str, _>((std::ops::Bound::Included(range.start.as_str()), std::ops::Bound::Unbounded))
-            .next();
+        let first = unsettled.keys.range::<str, _>((Bound::Included(range.start.as_str()), Bound::Unbounded)).next();
         first.is_none_or(|first| {
             range.end.as_ref().is_some_and(|end| first.as_str() >= end.as_str())
                 || last.is_some_and(|last| first > last)

@@ -3,7 +3,7 @@
 use rusqlite::{Connection, OptionalExtension as _};
 
 use super::{queries, schema};
-use crate::store::digest::{Digest, Sum, bucket_of};
+use crate::store::digest::{Digest, Sum};
 use crate::types::Ballot;
 
 /// Deletions forgotten in one transaction.
@@ -36,13 +36,7 @@ pub(crate) struct Dropped {
 /// Adds the deletions above `above` and up to `upto` to `digest`.
 pub(crate) fn sum(conn: &Connection, above: Ballot, upto: Ballot, digest: &mut Digest) -> rusqlite::Result<()> {
     let mut statement = conn.prepare_cached(SUMMED)?;
-    let mut rows = statement.query([above.0, upto.0])?;
-    while let Some(row) = rows.next()? {
-        // What is no key can be read by nobody, so it is not compared either.
-        let Ok(key) = row.get_ref(0)?.as_str() else { continue };
-        digest.add(bucket_of(key), Sum::of(key, queries::version(row.get_ref(1)?), false));
-    }
-    Ok(())
+    queries::add_rows(digest, statement.query([above.0, upto.0])?, |key, upd| Sum::of(key, upd, false))
 }
 
 /// Gives the room back that a file without rows has left; false where there is nothing to give. No place in a table is known to

@@ -7,17 +7,16 @@
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::Arc;
 
 use rusqlite::types::{Value as SqlValue, ValueRef};
-use rusqlite::{Connection, OptionalExtension, params_from_iter};
+use rusqlite::{Connection, OptionalExtension, Rows, params_from_iter};
 
 use super::schema;
 use crate::collections::paged::ANCHORS_PREFIX;
 use crate::store::digest::{Buckets, Digest, Sum, bucket_of};
 use crate::store::error::Error;
 use crate::store::memory::overlay::{Excerpt, Eyes, Overlay, PendingFrame};
-use crate::store::rows::{Item, StoredRow, supersedes};
+use crate::store::rows::{Item, StoredRow};
 use crate::store::update::Op;
 use crate::store::{Rejection, keys};
 use crate::types::{Ballot, Expiry, Key, Kind, Value};
@@ -102,13 +101,7 @@ impl ScanFor<'_> {
 pub(crate) fn digest(conn: &Connection, gc_floor: Ballot) -> rusqlite::Result<Digest> {
     let mut digest = Digest::new(gc_floor);
     for (sql, is_live) in [("SELECT key, upd FROM kv", true), ("SELECT key, upd FROM tombstone", false)] {
-        let mut statement = conn.prepare(sql)?;
-        let mut rows = statement.query([])?;
-        while let Some(row) = rows.next()? {
-            // What is no key can be read by nobody, so it is not compared either.
-            let Ok(key) = row.get_ref(0)?.as_str() else { continue };
-            digest.add(bucket_of(key), Sum::above(gc_floor, key, version(row.get_ref(1)?), is_live));
-        }
+        add_rows(&mut digest, conn.prepare(sql)?.query([])?, |key, upd| Sum::above(gc_floor, key, upd, is_live))?;
     }
     Ok(digest)
 }
@@ -117,12 +110,22 @@ pub(crate) fn digest(conn: &Connection, gc_floor: Ballot) -> rusqlite::Result<Di
 pub(crate) fn digest_of_live(conn: &Connection, gc_floor: Ballot, upto: Ballot) -> rusqlite::Result<Digest> {
     let mut digest = Digest::new(gc_floor);
     let mut statement = conn.prepare_cached("SELECT key, upd FROM kv WHERE upd <= ?1")?;
-    let mut rows = statement.query([upto.0])?;
-    while let Some(row) = rows.next()? {
-        let Ok(key) = row.get_ref(0)?.as_str() else { continue };
-        digest.add(bucket_of(key), Sum::of(key, version(row.get_ref(1)?), true));
-    }
+    add_rows(&mut digest, statement.query([upto.0])?, |key, upd| Sum::of(key, upd, true))?;
     Ok(digest)
+}
+
+/// Adds the `sum` of each of these rows of a key and its version.
+pub(super) fn add_rows(
+    digest: &mut Digest,
+    mut rows: Rows<'_>,
+    sum: impl Fn(&str, Ballot) -> Sum,
+) -> rusqlite::Result<()> {
+    while let Some(row) = rows.next()? {
+        // What is no key can be read by nobody, so it is not compared either.
+        let Ok(key) = row.get_ref(0)?.as_str() else { continue };
+        digest.add(bucket_of(key), sum(key, version(row.get_ref(1)?)));
+    }
+    Ok(())
 }
 
 /// The first thing that SQLite finds wrong with the file, if it finds anything.
@@ -135,6 +138,10 @@ pub(crate) fn damage(conn: &Connection) -> rusqlite::Result<Option<String>> {
 pub(crate) fn has_anchors(conn: &Connection) -> rusqlite::Result<bool> {
     let anchors = KeyRange::new(ANCHORS_PREFIX, None).parameters(ScanFor::Keys);
     conn.prepare("SELECT 1 FROM kv WHERE key >= ?1 AND key < ?2")?.exists(params_from_iter(anchors))
+}
+
+pub(crate) fn has_internal_keys(conn: &Connection) -> rusqlite::Result<bool> {
+    conn.prepare("SELECT 1 FROM kv WHERE key >= char(0) AND key < char(1)")?.exists([])
 }
 
 /// Clients' rows with a value, expired or not.
@@ -308,11 +315,6 @@ pub(crate) fn expired(
     Ok(expired)
 }
 
-/// When the first value expires, of those that do.
-pub(crate) fn first_expiry(conn: &Connection) -> rusqlite::Result<Option<Expiry>> {
-    first_expiry_from(conn, i64::MIN)
-}
-
 /// The earliest expiry at `time` or later.
 pub(crate) fn first_expiry_from(conn: &Connection, time: i64) -> rusqlite::Result<Option<Expiry>> {
     let mut first = conn.prepare_cached(
@@ -343,7 +345,7 @@ fn expires(stored: ValueRef<'_>) -> Option<Expiry> {
 }
 
 /// Another program may have stored a version that is no number; any write replaces it.
-pub(crate) fn version(stored: ValueRef<'_>) -> Ballot {
+fn version(stored: ValueRef<'_>) -> Ballot {
     stored.as_i64().map_or(Ballot::ZERO, Ballot)
 }
 
@@ -502,12 +504,12 @@ impl<'a> Snapshot<'a> {
         }
     }
 
-    fn is_above_file(&self, key: &Key, pending: &Arc<PendingFrame>) -> Result<bool, Error> {
+    fn is_above_file(&self, key: &Key, pending: &PendingFrame) -> Result<bool, Error> {
         if pending.is_above_file() {
             return Ok(true);
         }
         let stored = point(&self.conn, key).map_err(Error::sqlite("reading", self.path))?;
-        let above = supersedes(pending.ballot, pending.upd, stored.as_ref(), self.gc_floor);
+        let above = pending.supersedes(stored.as_ref(), self.gc_floor);
         if above {
             pending.set_above_file(true);
         }
@@ -543,8 +545,7 @@ impl<'a> Snapshot<'a> {
             one("SELECT max(coalesce((SELECT max(upd) FROM kv), 0), coalesce((SELECT max(upd) FROM tombstone), 0))")?;
         for (key, pending) in &self.excerpt.frames {
             let stored = point(&self.conn, key).map_err(failed())?;
-            let is_newest = || supersedes(pending.ballot, pending.upd, stored.as_ref(), self.gc_floor);
-            if pending.is_above_file() || is_newest() {
+            if pending.is_above_file() || pending.supersedes(stored.as_ref(), self.gc_floor) {
                 let was_live = stored.is_some_and(|row| is_live(&row.op));
                 keys += i64::from(is_live(&pending.op)) - i64::from(was_live);
                 last = last.max(pending.upd.0);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rusqlite::config::DbConfig;
 use rusqlite::functions::FunctionFlags;
-use rusqlite::{Connection, OpenFlags, OptionalExtension};
+use rusqlite::{Connection, OpenFlags, OptionalExtension, ToSql};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::Disk;
@@ -204,8 +204,7 @@ pub(crate) fn is_whole(conn: &Connection, on: StorageId) -> rusqlite::Result<boo
 
 /// Has it say so.
 pub(crate) fn mark_whole(conn: &Connection, on: StorageId) -> rusqlite::Result<()> {
-    let mut set = conn.prepare_cached("INSERT OR REPLACE INTO outrigger_meta(key, value) VALUES(?1, ?2)")?;
-    set.execute((WHOLE, on.to_string())).map(drop)
+    set_meta(conn, WHOLE, on.to_string())
 }
 
 /// Has it say so no more.
@@ -213,13 +212,18 @@ pub(crate) fn unmark_whole(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [WHOLE]).map(drop)
 }
 
+/// A connection through the disk's VFS, with nothing set up.
+pub(crate) fn open_on(disk: &dyn Disk, path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+    match disk.sqlite_vfs() {
+        Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs),
+        None => Connection::open_with_flags(path, flags),
+    }
+}
+
 fn connect(disk: &dyn Disk, path: &Path, flags: OpenFlags) -> Result<Connection, Error> {
     files::refuse_links(disk, path)?;
     let open = || {
-        let conn = match disk.sqlite_vfs() {
-            Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs)?,
-            None => Connection::open_with_flags(path, flags)?,
-        };
+        let conn = open_on(disk, path, flags)?;
         conn.busy_timeout(BUSY_TIMEOUT)?;
         conn.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         let mode: String = conn.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
@@ -281,8 +285,7 @@ pub(crate) fn meta(conn: &Connection, key: &str) -> rusqlite::Result<i64> {
     Ok(get.query_row([key], |row| row.get(0)).optional()?.unwrap_or(0))
 }
 
-/// Sets a number of the meta table.
-pub(crate) fn set_meta(conn: &Connection, key: &str, value: i64) -> rusqlite::Result<()> {
+pub(crate) fn set_meta(conn: &Connection, key: &str, value: impl ToSql) -> rusqlite::Result<()> {
     conn.prepare_cached("INSERT OR REPLACE INTO outrigger_meta(key, value) VALUES(?1, ?2)")?
         .execute((key, value))
         .map(drop)

@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::{queries, schema};
 use crate::store::digest::Sum;
 use crate::store::memory::overlay::{Excerpt, PendingFrame};
-use crate::store::rows::{StoredRow, supersedes};
+use crate::store::rows::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Ballot, Expiry, Key, Value};
 
@@ -70,10 +70,7 @@ pub(crate) fn apply_one(
     stored: Option<StoredRow>,
     gc_floor: Ballot,
 ) -> rusqlite::Result<Option<Sum>> {
-    if !supersedes(pending.ballot, pending.upd, stored.as_ref(), gc_floor) {
-        return Ok(None);
-    }
-    let mut change = pending.sum(gc_floor, key).minus(Sum::of_stored(gc_floor, key.as_str(), stored.as_ref()));
+    let Some(mut change) = pending.digest_change(key, stored.as_ref(), gc_floor) else { return Ok(None) };
     let same = stored.as_ref().is_some_and(|row| row.upd == pending.upd && row.op == pending.op);
     let run = |sql: &str| conn.prepare_cached(sql)?.execute([key.as_str()]).map(drop);
     match &pending.op {

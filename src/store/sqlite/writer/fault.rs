@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rusqlite::{ErrorCode, ffi};
 
-use crate::disk::Disk;
+use crate::disk::{self, Disk};
 use crate::store::directory::files;
 use crate::store::error::Error;
 
@@ -27,7 +27,7 @@ impl FileFault {
             Error::Sqlite { source, path, .. } => Self::of_sqlite(disk, source, path),
             Error::Io { source, path, .. } => match source.kind() {
                 std::io::ErrorKind::InvalidData => Self::Fatal,
-                std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => Self::Full,
+                _ if disk::is_full(source) => Self::Full,
                 _ if source.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => Self::Passing,
                 _ if files::is_out_of_room(disk, path, 0) => Self::Full,
                 _ => Self::Fatal,

@@ -12,7 +12,6 @@ use crate::store::directory::room::{DiskBudget, Room};
 use crate::store::error::Error;
 use crate::store::memory::cache::InFile;
 use crate::store::memory::overlay::FrameBatch;
-use crate::store::rows::supersedes;
 use crate::store::sqlite::upserts::PlacedFrame;
 use crate::store::sqlite::{queries, schema};
 use crate::store::update::Op;
@@ -97,7 +96,7 @@ impl Writer {
     fn lacks(&self, frame: PlacedFrame<'_>, filed: impl Fn(&Key) -> InFile) -> Result<bool, Error> {
         let stored = filed(frame.key).or_read(|| queries::point(&self.conn, frame.key));
         let stored = stored.map_err(Error::sqlite("reading", &self.path))?;
-        let lacks = supersedes(frame.pending.ballot, frame.pending.upd, stored.as_ref(), self.gc_floor);
+        let lacks = frame.pending.supersedes(stored.as_ref(), self.gc_floor);
         frame.pending.set_above_file(lacks);
         Ok(lacks)
     }

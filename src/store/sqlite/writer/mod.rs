@@ -23,7 +23,7 @@ use crate::store::error::Error;
 use crate::store::memory::cache::InFile;
 use crate::store::memory::overlay::{Excerpt, FrameBatch};
 use crate::store::memory::summaries::Tracked;
-use crate::store::rows::{StoredRow, supersedes};
+use crate::store::rows::StoredRow;
 use crate::store::update::Op;
 use crate::types::{Ballot, Key, StorageId};
 
@@ -129,13 +129,7 @@ impl Writer {
         durable: bool,
     ) -> Result<(), Error> {
         let applied = self.try_apply(batch, frames, &filed, durable);
-        let applied = applied.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
-            if FileFault::of(&*self.disk, error) == FileFault::Fatal {
-                // Whether it is in the file is not known.
-                self.digest = Tracked::Unknown;
-            }
-        });
-        let (changes, is_digest_saved) = applied?;
+        let (changes, is_digest_saved) = self.rows_written(applied)?;
         self.digest.change(&changes);
         (self.is_digest_saved, self.may_hold_digest) = (is_digest_saved, is_digest_saved);
         self.batch = batch;
@@ -145,10 +139,26 @@ impl Writer {
         self.note_logged(frames)
     }
 
+    /// Passes on the result of a change of rows. After a fatal error it is not known whether that is in the file.
+    fn rows_written<T>(&mut self, result: rusqlite::Result<T>) -> Result<T, Error> {
+        result.map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
+            if FileFault::of(&*self.disk, error) == FileFault::Fatal {
+                self.digest = Tracked::Unknown;
+            }
+        })
+    }
+
+    /// Passes on the result of work that can be left undone: none where it failed for a reason that passes.
+    fn if_possible<T>(&self, doing: &'static str, result: rusqlite::Result<T>) -> Result<Option<T>, Error> {
+        match result.map_err(Error::sqlite(doing, &self.path)) {
+            Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
+            result => Ok(result.ok()),
+        }
+    }
+
     /// Counts what these frames added to the log, and brings that into the file once it is long.
     fn note_logged(&mut self, frames: &[PlacedFrame<'_>]) -> Result<(), Error> {
-        let values = frames.iter().filter_map(|frame| frame.pending.op.value());
-        let values: usize = values.map(|value| value.as_bytes().len()).sum();
+        let values: usize = frames.iter().map(|frame| frame.pending.op.weight()).sum();
         let commits = u64::try_from(frames.len() + 1).unwrap_or(u64::MAX / WAL_BYTES_PER_FRAME);
         self.logged += commits * WAL_BYTES_PER_FRAME + u64::try_from(values).unwrap_or(0);
         if self.logged > WAL_BYTES_SOFT_MAX {
@@ -242,12 +252,8 @@ impl Writer {
     /// the returned key. Durable on return.
     pub(crate) fn raise_floor(&mut self, floor: Ballot, forgotten: &[Key]) -> Result<Dropped, Error> {
         self.is_unsynced = true;
-        let raised = self.try_raise_floor(floor, forgotten).map_err(Error::sqlite("writing", &self.path));
-        let (gone, dropped) = raised.inspect_err(|error| {
-            if FileFault::of(&*self.disk, error) == FileFault::Fatal {
-                self.digest = Tracked::Unknown;
-            }
-        })?;
+        let raised = self.try_raise_floor(floor, forgotten);
+        let (gone, dropped) = self.rows_written(raised)?;
         self.gc_floor = floor;
         self.digest.raise(floor, &gone);
         (self.is_digest_saved, self.may_hold_digest) = (false, false);
@@ -256,9 +262,8 @@ impl Writer {
     }
 
     fn try_raise_floor(&mut self, floor: Ballot, forgotten: &[Key]) -> rusqlite::Result<(Digest, Dropped)> {
-        let (before, may_hold_digest) = (self.gc_floor, self.may_hold_digest);
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let mut gone = Digest::new(before);
+        let mut gone = Digest::new(self.gc_floor);
         for key in forgotten {
             let stored = queries::point(&tx, key)?.filter(|row| row.op != Op::Del && row.ballot <= floor);
             if let Some(row) = stored {
@@ -269,8 +274,8 @@ impl Writer {
                 tx.prepare_cached(DROP_TYPE)?.execute([key.as_str()])?;
             }
         }
-        deletions::sum(&tx, before, floor, &mut gone)?;
-        if may_hold_digest {
+        deletions::sum(&tx, self.gc_floor, floor, &mut gone)?;
+        if self.may_hold_digest {
             schema::drop_digest(&tx)?;
         }
         schema::set_meta(&tx, "gc_floor", floor.0)?;
@@ -281,10 +286,9 @@ impl Writer {
     /// Drops some more of the deletions that need not be remembered, after this key.
     pub(crate) fn drop_tombstones(&mut self, after: &str) -> Result<Dropped, Error> {
         self.is_unsynced = true;
-        let floor = self.gc_floor;
         let mut run = || {
             let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
-            let dropped = deletions::drop_some(&tx, floor, after)?;
+            let dropped = deletions::drop_some(&tx, self.gc_floor, after)?;
             tx.commit().map(|()| dropped)
         };
         let dropped = run().map_err(Error::sqlite("writing", &self.path))?;
@@ -299,11 +303,8 @@ impl Writer {
     /// another time.
     pub(crate) fn shrink_if_empty(&mut self) -> Result<(), Error> {
         self.is_unsynced = true;
-        match deletions::shrink_if_empty(&self.conn).map_err(Error::sqlite("making smaller", &self.path)) {
-            Ok(true) => self.checkpoint_passive(),
-            Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
-            _ => Ok(()),
-        }
+        let is_shrunk = self.if_possible("making smaller", deletions::shrink_if_empty(&self.conn))?;
+        if is_shrunk == Some(true) { self.checkpoint_passive() } else { Ok(()) }
     }
 
     /// The digest of the file's rows, where it is known, in one sum.
@@ -327,12 +328,8 @@ impl Writer {
             return Ok(false);
         }
         self.is_unsynced = true;
-        let change = self.try_mend(mend).map_err(Error::sqlite("writing", &self.path)).inspect_err(|error| {
-            if FileFault::of(&*self.disk, error) == FileFault::Fatal {
-                self.digest = Tracked::Unknown;
-            }
-        })?;
-        let Some(change) = change else { return Ok(false) };
+        let mended = self.try_mend(mend);
+        let Some(change) = self.rows_written(mended)? else { return Ok(false) };
         self.digest.change(&[(bucket_of(mend.key.as_str()), change)]);
         (self.is_digest_saved, self.may_hold_digest) = (false, false);
         self.logged += 2 * WAL_BYTES_PER_FRAME;
@@ -340,7 +337,6 @@ impl Writer {
     }
 
     fn try_mend(&mut self, Mend { key, floor, seen, to }: &Mend) -> rusqlite::Result<Option<Sum>> {
-        let may_hold_digest = self.may_hold_digest;
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let stored = queries::point(&tx, key)?;
         if Seen::of(key, stored.as_ref(), *floor) != *seen || !is_mendable(stored.as_ref(), to.as_ref(), *floor) {
@@ -370,7 +366,7 @@ impl Writer {
             }
             _ => run("DELETE FROM outrigger_ballot WHERE key = ?1")?,
         }
-        if may_hold_digest {
+        if self.may_hold_digest {
             schema::drop_digest(&tx)?;
         }
         let sum = |row: Option<&StoredRow>| Sum::of_stored(*floor, key.as_str(), row);
@@ -396,13 +392,11 @@ impl Writer {
         excerpt: &Excerpt,
         filed: impl Fn(&Key) -> InFile,
     ) -> Result<Option<Digest>, Error> {
-        let gc_floor = self.gc_floor;
         let Some(mut digest) = self.digest.known().cloned() else { return Ok(None) };
         for (key, pending) in &excerpt.frames {
             let stored = filed(key).or_read(|| queries::point(&self.conn, key));
             let stored = stored.map_err(Error::sqlite("reading", &self.path))?;
-            if supersedes(pending.ballot, pending.upd, stored.as_ref(), gc_floor) {
-                let change = pending.sum(gc_floor, key).minus(Sum::of_stored(gc_floor, key.as_str(), stored.as_ref()));
+            if let Some(change) = pending.digest_change(key, stored.as_ref(), self.gc_floor) {
                 digest.add(bucket_of(key.as_str()), change);
             }
         }
@@ -414,15 +408,9 @@ impl Writer {
         let Some(digest) = self.digest.known().filter(|_| !self.is_digest_saved) else { return Ok(()) };
         let saved = schema::save_digest(&self.conn, digest);
         self.may_hold_digest = true;
-        match saved.map_err(Error::sqlite("writing", &self.path)) {
-            Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
-            // No room: it is built anew where it is needed.
-            Err(_) => Ok(()),
-            Ok(()) => {
-                self.is_digest_saved = true;
-                Ok(())
-            }
-        }
+        // No room: it is built anew where it is needed.
+        self.is_digest_saved = self.if_possible("writing", saved)?.is_some();
+        Ok(())
     }
 
     /// Whether the file is marked as holding all of its shard, on this disk.
@@ -452,10 +440,7 @@ impl Writer {
     fn checkpoint_passive(&mut self) -> Result<(), Error> {
         self.logged = 0;
         let done = self.conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
-        match done.map_err(Error::sqlite("checkpointing", &self.path)) {
-            Err(error) if FileFault::of(&*self.disk, &error) == FileFault::Fatal => Err(error),
-            _ => Ok(()),
-        }
+        self.if_possible("checkpointing", done).map(drop)
     }
 
     /// Empties the log into the file, waiting up to the busy timeout for readers. False where one held on.
