@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use outrigger_client::status::MOVE;
 
-use super::membership::{MEMBERS_MAX, Member, Membership, VOTERS_MAX};
+use super::membership::{MEMBERS_MAX, Member, Membership, VOTERS_MAX, names};
 use super::placement::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId, Slot, StorageId};
 
@@ -271,10 +271,8 @@ impl Membership {
     /// An observer that is not connected, to be struck off the list if that lasts.
     #[must_use]
     pub fn absent_observer(&self, is_connected: impl Fn(usize) -> bool) -> Option<VoterChange> {
-        let observers = self.members.iter().filter(|member| !self.is_voter(member.replica()));
-        let absent = observers
-            .into_iter()
-            .find(|member| !is_connected(member.replica()) && self.voter_of(&member.node).is_none());
+        let mut observers = self.members.iter().filter(|member| !self.is_voter(member.replica()));
+        let absent = observers.find(|member| !is_connected(member.replica()) && self.voter_of(&member.node).is_none());
         absent.map(|absent| VoterChange::Remove(absent.node.clone()))
     }
 
@@ -320,8 +318,7 @@ impl Membership {
     }
 
     fn member_names(&self) -> String {
-        let members: BTreeSet<_> = self.members.iter().map(|member| member.node.clone()).collect();
-        names(&members.into_iter().collect::<Vec<_>>())
+        names(self.members.iter().map(|member| &member.node).collect::<BTreeSet<_>>())
     }
 }
 
@@ -334,24 +331,13 @@ fn no_observer(node: &NodeId, members: &str) -> String {
     )
 }
 
-fn names(nodes: &[NodeId]) -> String {
-    nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
-    use crate::cluster::membership::majority;
-
-    fn node(name: &str) -> NodeId {
-        NodeId::parse(name).unwrap()
-    }
+    use crate::cluster::membership::fixtures::{cluster, node};
 
     fn three() -> Membership {
-        let first = Membership::epoch_one(["a", "b", "c"].map(node).to_vec()).unwrap();
-        first.with_disks(|node| Some(StorageId(u64::from(node.as_str().as_bytes()[0]))))
+        cluster(3, None)
     }
 
     fn names_of(membership: &Membership) -> Vec<String> {
@@ -507,34 +493,6 @@ mod tests {
             membership = membership.register(&node("d"), StorageId(1000 + disk)).unwrap().unwrap();
             let slot = membership.slot_of(&node("d"), StorageId(1000 + disk)).unwrap().number();
             assert_eq!(u64::from(slot), 3 + disk % (4095 - 3), "{disk}");
-        }
-    }
-
-    proptest! {
-        /// What decides in an epoch meets what decides in the next, whatever is changed and in whatever order.
-        #[test]
-        fn quorums_of_neighbouring_epochs_meet(steps in prop::collection::vec((0_u8..4, 0_usize..6), 1..30)) {
-            let mut membership = three();
-            for (kind, which) in steps {
-                let name = node(["a", "b", "c", "d", "e", "f"][which]);
-                let next = match kind {
-                    0 => membership.register(&name, StorageId(which as u64 + 50)).unwrap(),
-                    1 => membership.finish(),
-                    2 => membership.begin(&VoterChange::Add(name)).ok().flatten(),
-                    _ => membership.begin(&VoterChange::Remove(name)).ok().flatten(),
-                };
-                let Some(next) = next else { continue };
-                prop_assert!(next.clone().checked().is_ok());
-                prop_assert_eq!(Membership::decode(&next.encode()), Ok(next.clone()));
-                for (one, other) in [(&membership, &next), (&next, &membership)] {
-                    // The fewest of one that decide there; without them nothing of the other may.
-                    let few: BTreeSet<usize> = [one.old_voters(), one.new_voters()].into_iter()
-                        .flat_map(|voters| voters.iter().copied().take(majority(voters.len()))).collect();
-                    prop_assert!(one.quorums().is_met(|slot| few.contains(&slot)));
-                    prop_assert!(!other.quorums().is_met(|slot| !few.contains(&slot)));
-                }
-                membership = next;
-            }
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use std::fmt;
 
-use super::membership::{Member, Membership};
+use super::membership::{Member, Membership, names};
 use crate::types::{NodeId, StorageId};
 
 /// What a first voter on a new disk is to do.
@@ -30,10 +30,7 @@ impl fmt::Display for Founding {
         match self {
             Self::Found(_) => f.write_str("all first voters are connected, and begin a new one"),
             Self::LeftTo(founder) => write!(f, "waiting for {founder}, which begins a new one"),
-            Self::Meet(missing) => {
-                let names: Vec<_> = missing.iter().map(NodeId::as_str).collect();
-                write!(f, "waiting for {}, or for a node that knows one", names.join(", "))
-            }
+            Self::Meet(missing) => write!(f, "waiting for {}, or for a node that knows one", names(missing)),
         }
     }
 }
@@ -61,16 +58,12 @@ pub fn founding(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn nodes(names: &[&str]) -> Vec<NodeId> {
-        names.iter().map(|name| NodeId::parse(name).unwrap()).collect()
-    }
+    use crate::cluster::membership::fixtures::{node, nodes};
 
     /// What `me`, whose disk is 9, is to do where these are there and new.
     fn decided(me: &str, there: &[&str]) -> Founding {
         let (first, there) = (Membership::epoch_one(nodes(&["c", "a", "b"])).unwrap(), nodes(there));
-        let me = NodeId::parse(me).unwrap();
-        founding(&first, (&me, StorageId(9)), |node| {
+        founding(&first, (&node(me), StorageId(9)), |node| {
             there.iter().position(|known| known == node).map(|at| StorageId(at as u64))
         })
     }
@@ -94,7 +87,7 @@ mod tests {
         assert_eq!(disks, [Some(StorageId(9)), Some(StorageId(0)), Some(StorageId(1))]);
         assert_eq!((founded.epoch(), founded.voter_names()), (1, nodes(&["a", "b", "c"])));
         for me in ["b", "c"] {
-            assert_eq!(decided(me, &["a", "b", "c"]), Founding::LeftTo(nodes(&["a"]).remove(0)));
+            assert_eq!(decided(me, &["a", "b", "c"]), Founding::LeftTo(node("a")));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::membership::{Membership, NO_EPOCH, VOTERS_MAX};
+use super::membership::{Membership, NO_EPOCH, VOTERS_MAX, names};
 use super::memory::{Figures, Remembered};
 use super::protocol::ProtocolLevel;
 use crate::messagepack;
@@ -193,7 +193,7 @@ pub enum Refusal {
     #[error(
         "the voters of epoch {epoch} differ: {node} has [{}], {us} has [{}]: [cluster] voters must be the same on every \
          node that it names, and stay as they were at first (see `outrigger cluster --help`)",
-        NodeList(.theirs), NodeList(.ours)
+        names(.theirs), names(.ours)
     )]
     VotersDiffer {
         node: NodeId,
@@ -209,7 +209,7 @@ pub enum Refusal {
         "the replication factors of epoch {epoch} differ: {node} has {}, {us} has {}: [cluster] replication_factor must be \
          the same on every node that [cluster] voters names, and stay as it was at first (see `outrigger cluster \
          replication-factor --help`)",
-        Factor(*.theirs), Factor(*.ours)
+        as_configured(*.theirs), as_configured(*.ours)
     )]
     FactorsDiffer {
         node: NodeId,
@@ -235,30 +235,9 @@ pub enum Refusal {
     },
 }
 
-struct NodeList<'a>(&'a [NodeId]);
-
-impl fmt::Display for NodeList<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (n, node) in self.0.iter().enumerate() {
-            if n > 0 {
-                f.write_str(", ")?;
-            }
-            write!(f, "{node}")?;
-        }
-        Ok(())
-    }
-}
-
-/// As the configuration file has it.
-struct Factor(Option<usize>);
-
-impl fmt::Display for Factor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            Some(factor) => write!(f, "{factor}"),
-            None => f.write_str("0 (all voters)"),
-        }
-    }
+/// A replication factor, as the configuration file has it.
+fn as_configured(factor: Option<usize>) -> String {
+    factor.map_or_else(|| "0 (all voters)".to_owned(), |factor| factor.to_string())
 }
 
 /// Judges what a peer said, whose certificate is for `certificate_name`. Whether its disk has forgotten is another
@@ -314,14 +293,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn nodes(names: &[&str]) -> Vec<NodeId> {
-        names.iter().map(|name| NodeId::parse(name).unwrap()).collect()
-    }
-
-    fn node(name: &str) -> NodeId {
-        NodeId::parse(name).unwrap()
-    }
+    use crate::cluster::membership::fixtures::{node, nodes};
 
     fn local() -> Local {
         Local {
@@ -398,8 +370,7 @@ mod tests {
 
     #[test]
     fn our_own_name_is_refused_and_who_is_no_member_or_in_another_epoch_is_not() {
-        let mut twin = hello();
-        twin.node = node("a");
+        let twin = Hello { node: node("a"), ..hello() };
         assert_eq!(judge(&local(), &twin, &node("a")), Err(Refusal::OurName(node("a"))));
         let observer = Hello { node: node("x"), slot: None, ..hello() };
         assert_eq!(judge(&local(), &observer, &node("x")), Ok(()));

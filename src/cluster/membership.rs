@@ -297,8 +297,14 @@ impl Membership {
     /// The names of the members that voted before a change that is under way, sorted.
     #[must_use]
     pub fn old_voter_names(&self) -> Vec<NodeId> {
-        let old = self.members.iter().filter(|member| self.now.voters.contains(&member.replica()));
-        old.map(|member| member.node.clone()).collect::<BTreeSet<_>>().into_iter().collect()
+        self.names_of(&self.now.voters)
+    }
+
+    /// The names of the members with these slots, sorted, each once.
+    #[must_use]
+    pub fn names_of(&self, slots: &BTreeSet<usize>) -> Vec<NodeId> {
+        let members = slots.iter().filter_map(|slot| self.member(*slot));
+        members.map(|member| member.node.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// The slots of the members that voted before a change that is under way.
@@ -388,24 +394,48 @@ impl Membership {
     }
 }
 
+/// "a, b, c".
+pub(crate) fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    nodes.into_iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+pub(crate) mod fixtures {
+    use super::*;
+
+    pub(crate) const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+
+    pub(crate) fn node(name: &str) -> NodeId {
+        NodeId::parse(name).unwrap()
+    }
+
+    pub(crate) fn nodes(names: &[&str]) -> Vec<NodeId> {
+        names.iter().copied().map(node).collect()
+    }
+
+    /// Epoch 1 of the first so many [`NAMES`], each on the disk that has the number of its letter.
+    pub(crate) fn cluster(voters: usize, factor: Option<usize>) -> Membership {
+        let first = Membership::epoch_one(nodes(&NAMES[..voters])).unwrap();
+        let first = first.with_disks(|node| Some(StorageId(u64::from(node.as_str().as_bytes()[0]))));
+        first.with_replication_factor(factor).unwrap()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
 
+    use super::fixtures::{node, nodes};
     use super::*;
-
-    fn node(name: &str) -> NodeId {
-        NodeId::parse(name).unwrap()
-    }
 
     fn slot(membership: &Membership, name: &str) -> Option<Slot> {
         membership.slot_of(&node(name), StorageId(1))
     }
 
     fn membership(names: &[&str]) -> Membership {
-        Membership::epoch_one(names.iter().map(|name| node(name)).collect()).unwrap()
+        Membership::epoch_one(nodes(names)).unwrap()
     }
 
     fn shard() -> ShardId {

@@ -24,7 +24,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::membership::{Membership, Quorums};
+use super::membership::{Membership, Quorums, names};
 use super::quorums::score;
 pub use super::quorums::{PINS_MAX, Placement};
 use crate::types::{NodeId, ShardId};
@@ -63,13 +63,6 @@ impl Membership {
         let mut replicas = self.old_replicas(shard);
         replicas.extend(self.new_replicas(shard));
         self.names_of(&replicas)
-    }
-
-    /// The names of the members with these slots, sorted, each once.
-    #[must_use]
-    pub fn names_of(&self, slots: &BTreeSet<usize>) -> Vec<NodeId> {
-        let members = slots.iter().filter_map(|slot| self.member(*slot));
-        members.map(|member| member.node.clone()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Which of the replicas of `shard` decide, by their slots.
@@ -220,8 +213,7 @@ impl Electorate {
         let told = electors.quorums.tell_on(shard, &is_there);
         let away = electors.replicas.iter().copied().filter(|slot| !is_there(*slot)).collect();
         let away = self.placing.as_ref().map(|membership| membership.names_of(&away)).unwrap_or_default();
-        let names: Vec<&str> = away.iter().map(NodeId::as_str).collect();
-        if names.is_empty() { told } else { format!("{told}; away: {}", names.join(", ")) }
+        if away.is_empty() { told } else { format!("{told}; away: {}", names(&away)) }
     }
 }
 
@@ -234,28 +226,16 @@ impl From<Quorums> for Electorate {
 
 #[cfg(test)]
 mod tests {
-    use crate::cluster::quorums::majority;
     use proptest::prelude::*;
 
     use super::*;
     use crate::cluster::change::{Refused, VoterChange};
+    use crate::cluster::membership::fixtures::{NAMES, cluster, node, nodes};
+    use crate::cluster::quorums::majority;
     use crate::types::StorageId;
-
-    const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-
-    fn node(name: &str) -> NodeId {
-        NodeId::parse(name).unwrap()
-    }
 
     fn shard(name: &str) -> ShardId {
         ShardId::parse("acme", name).unwrap()
-    }
-
-    fn cluster(voters: usize, factor: Option<usize>) -> Membership {
-        let names = NAMES.iter().take(voters).map(|name| node(name)).collect();
-        let first = Membership::epoch_one(names).unwrap();
-        let first = first.with_disks(|node| Some(StorageId(u64::from(node.as_str().as_bytes()[0]))));
-        first.with_replication_factor(factor).unwrap()
     }
 
     #[test]
@@ -310,8 +290,7 @@ mod tests {
     #[test]
     fn a_shard_is_pinned_to_as_many_as_it_has_replicas_and_no_more() {
         let five = cluster(5, Some(3));
-        let to = |count: usize| NAMES[..count].iter().map(|name| node(name)).collect();
-        let begin = |count| five.begin(&VoterChange::Move { shard: shard("x"), to: to(count) });
+        let begin = |count: usize| five.begin(&VoterChange::Move { shard: shard("x"), to: nodes(&NAMES[..count]) });
         assert_eq!(begin(3).unwrap().unwrap().finish().unwrap().old_replicas(&shard("x")), (0..3).collect());
         assert_eq!(begin(4), Err(Refused::TooManyReplicas(4, 3)));
     }
@@ -390,7 +369,7 @@ mod tests {
         /// On every shard, what decides in an epoch meets what decides in the next, whatever is changed.
         #[test]
         fn quorums_of_neighbouring_epochs_meet_on_every_shard(
-            factor in prop::option::of(1_usize..5), steps in prop::collection::vec((0_u8..5, 0_usize..6), 1..25)
+            factor in prop::option::of(1_usize..5), steps in prop::collection::vec((0_u8..5, 0_usize..6), 1..40)
         ) {
             let mut membership = cluster(3, factor);
             for (kind, which) in steps {
@@ -404,8 +383,10 @@ mod tests {
                 };
                 let Some(next) = next else { continue };
                 prop_assert_eq!(Membership::decode(&next.encode()), Ok(next.clone()));
+                prop_assert_eq!(next.quorums(), next.quorums_on(&ShardId::system()));
                 for shard in [shard("x"), shard("y"), ShardId::system()] {
                     for (one, other) in [(&membership, &next), (&next, &membership)] {
+                        // The fewest of one that decide there; without them nothing of the other may.
                         let few: BTreeSet<usize> = [one.old_replicas(&shard), one.new_replicas(&shard)].into_iter()
                             .flat_map(|replicas| { let n = majority(replicas.len()); replicas.into_iter().take(n) }).collect();
                         prop_assert!(one.quorums_on(&shard).is_met(|slot| few.contains(&slot)));

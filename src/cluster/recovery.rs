@@ -76,20 +76,18 @@ pub(crate) fn listed(names: impl IntoIterator<Item: Display>) -> String {
 mod tests {
     use super::*;
     use crate::cluster::change::VoterChange;
-    use crate::types::{NodeId, StorageId};
+    use crate::cluster::membership::fixtures::{cluster, node};
+    use crate::types::StorageId;
 
     /// Five voters with a factor of 3; d has come back with another disk, in slot 5.
-    fn five() -> (Membership, NodeId) {
-        let names = ["a", "b", "c", "d", "e"].map(|name| NodeId::parse(name).unwrap());
-        let five = Membership::epoch_one(names.to_vec()).unwrap().with_replication_factor(Some(3)).unwrap();
-        let five = five.with_disks(|_| Some(StorageId(1)));
-        (five.register(&names[3], StorageId(2)).unwrap().unwrap(), names[3].clone())
+    fn five() -> Membership {
+        cluster(5, Some(3)).register(&node("d"), StorageId(2)).unwrap().unwrap()
     }
 
     #[test]
     fn survivors_keep_their_shards_also_in_a_change_that_is_stuck() {
-        let ((five, d), lost) = (five(), BTreeSet::from([3, 4]));
-        let stuck = five.begin(&VoterChange::Replace { node: d, with: None }).unwrap().unwrap();
+        let (five, lost) = (five(), BTreeSet::from([3, 4]));
+        let stuck = five.begin(&VoterChange::Replace { node: node("d"), with: None }).unwrap().unwrap();
         for before in [five, stuck] {
             let joint = before.without(&lost, |_| true).unwrap();
             assert_eq!((joint.epoch(), joint.placement()), (before.epoch() + 1, before.placement()));
@@ -105,7 +103,7 @@ mod tests {
     #[test]
     fn no_comparison_among_the_survivors_may_be_missing() {
         let lost = BTreeSet::from([3, 4]);
-        let joint = five().0.without(&lost, |_| true).unwrap();
+        let joint = five().without(&lost, |_| true).unwrap();
         assert!(joint.not_compared(&lost, |_, old| old < 3).is_empty());
         for missing in [0, 1, 2, 5].into_iter().flat_map(|new| (0..3).map(move |old| (new, old))) {
             assert_eq!(joint.not_compared(&lost, |new, old| (new, old) != missing), BTreeSet::from([missing.1]));

@@ -181,6 +181,12 @@ pub struct Refusal {
     pub reason: String,
 }
 
+/// One form of each address. A dual-stack socket shows IPv4 peers as IPv6; the rest of the program knows them by their IPv4
+/// address, or the same node would be dialled twice.
+pub(crate) fn canonical(addr: SocketAddr) -> SocketAddr {
+    SocketAddr::new(addr.ip().to_canonical(), addr.port())
+}
+
 /// A node's door to the others.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {

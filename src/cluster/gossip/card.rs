@@ -68,17 +68,6 @@ const KEYS: [&str; 13] = [
     "ready",
 ];
 
-/// What a card's keys and values amount to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum CardContents {
-    /// A card, and whether its node has said that it leaves.
-    Card(Box<Card>, bool),
-    /// Some keys have not arrived yet.
-    Incomplete,
-    /// This key has a value that no card has.
-    Malformed(&'static str),
-}
-
 impl Card {
     /// What it says of its node's disk.
     #[must_use]
@@ -112,16 +101,16 @@ impl Card {
         pairs
     }
 
-    /// Reads a card; keys of later versions are skipped.
-    pub(super) fn read<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> CardContents {
+    /// Reads a card, and whether its node has said that it leaves; keys of later versions are skipped. `None` while some keys
+    /// have not arrived yet. An error names the key that has a value that no card has.
+    pub(super) fn read<'a>(
+        pairs: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Option<(Self, bool)>, &'static str> {
         let pairs: BTreeMap<&str, &str> = pairs.collect();
         if KEYS.iter().any(|key| !pairs.contains_key(key)) {
-            return CardContents::Incomplete;
+            return Ok(None);
         }
-        match Self::parse(&pairs) {
-            Ok(card) => CardContents::Card(Box::new(card), pairs.contains_key(LEFT)),
-            Err(key) => CardContents::Malformed(key),
-        }
+        Ok(Some((Self::parse(&pairs)?, pairs.contains_key(LEFT))))
     }
 
     fn parse(pairs: &BTreeMap<&str, &str>) -> Result<Self, &'static str> {
@@ -185,49 +174,47 @@ mod tests {
         }
     }
 
-    fn read(pairs: &[(&str, String)]) -> CardContents {
+    fn read(pairs: &[(&str, String)]) -> Result<Option<(Card, bool)>, &'static str> {
         Card::read(pairs.iter().map(|(key, value)| (*key, value.as_str())))
     }
 
     #[test]
     fn a_card_survives_the_way_through_text() {
-        assert_eq!(read(&card().pairs(false)), CardContents::Card(Box::new(card()), false));
-        assert_eq!(read(&card().pairs(true)), CardContents::Card(Box::new(card()), true));
+        assert_eq!(read(&card().pairs(false)), Ok(Some((card(), false))));
+        assert_eq!(read(&card().pairs(true)), Ok(Some((card(), true))));
     }
 
     #[test]
     fn keys_of_later_versions_are_skipped_and_missing_ones_waited_for() {
         let mut pairs = card().pairs(false);
         pairs.push(("colour", "sea".into()));
-        assert_eq!(read(&pairs), CardContents::Card(Box::new(card()), false));
+        assert_eq!(read(&pairs), Ok(Some((card(), false))));
         for (missing, key) in KEYS.iter().enumerate() {
             let mut pairs = card().pairs(false);
             pairs.remove(missing);
-            assert_eq!(read(&pairs), CardContents::Incomplete, "without {key}");
+            assert_eq!(read(&pairs), Ok(None), "without {key}");
         }
     }
 
     #[test]
     fn a_root_that_is_missing_or_told_otherwise_is_not_known() {
         let rootless = Card { root: None, ..card() };
-        assert_eq!(read(&rootless.pairs(false)), CardContents::Card(Box::new(rootless.clone()), false));
+        assert_eq!(read(&rootless.pairs(false)), Ok(Some((rootless.clone(), false))));
         for other in [None, Some(""), Some("2-00ff"), Some("1-xyz"), Some("00ff")] {
             let mut pairs = card().pairs(false);
             pairs.retain(|(key, _)| *key != ROOT);
             pairs.extend(other.map(|value| (ROOT, value.to_owned())));
-            assert_eq!(read(&pairs), CardContents::Card(Box::new(rootless.clone()), false), "{other:?}");
+            assert_eq!(read(&pairs), Ok(Some((rootless.clone(), false))), "{other:?}");
         }
     }
 
     #[test]
     fn a_value_out_of_bounds_is_named() {
-        for (at, bad) in ["nowhere", "xyz", "4096", "-1", "x", "high", "", "65536", "", "1.5", "-2", "many", "perhaps"]
-            .iter()
-            .enumerate()
-        {
+        let bad = ["nowhere", "xyz", "4096", "-1", "x", "high", "", "65536", "", "1.5", "-2", "many", "perhaps"];
+        for (at, bad) in bad.iter().enumerate() {
             let mut pairs = card().pairs(false);
             pairs[at].1 = (*bad).to_owned();
-            assert_eq!(read(&pairs), CardContents::Malformed(KEYS[at]));
+            assert_eq!(read(&pairs), Err(KEYS[at]));
         }
     }
 

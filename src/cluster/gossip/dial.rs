@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::transport::Transport;
+use crate::transport::{Transport, canonical};
 
 /// How often the seeds' names are looked up: a pod that moved is found within this time.
 pub const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
@@ -119,9 +119,4 @@ impl DialList {
         }
         book.dialled = wanted;
     }
-}
-
-/// One form of each address: IPv4 behind IPv6 is IPv4, or the same node would be dialled twice.
-fn canonical(addr: SocketAddr) -> SocketAddr {
-    SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }

@@ -296,10 +296,10 @@ async fn look_up_seeds(shared: Arc<GossipState>, resolver: Arc<dyn Resolve>, sto
 async fn supervise(shared: Arc<GossipState>, first: ChitchatHandle, stop: CancellationToken) {
     let mut handle = first;
     for restart in 1..1 << RESTART_BITS {
-        let session = tokio::spawn(GossipSession::new(shared.clone(), handle).run(stop.clone()));
-        let reason = match session.await {
-            Ok(SessionEnd::Stopped) => return,
-            Ok(SessionEnd::Failed(reason)) => reason,
+        let session = GossipSession { shared: shared.clone(), handle, malformed: HashSet::new(), turn: 0 };
+        let reason = match tokio::spawn(session.run(stop.clone())).await {
+            Ok(Ok(())) => return,
+            Ok(Err(reason)) => reason,
             Err(error) => error.to_string(),
         };
         tracing::error!(reason, restart, "the gossip ended; it is started again");
@@ -350,11 +350,6 @@ impl GossipState {
     }
 }
 
-enum SessionEnd {
-    Stopped,
-    Failed(String),
-}
-
 /// One life of chitchat's server.
 struct GossipSession {
     shared: Arc<GossipState>,
@@ -366,20 +361,17 @@ struct GossipSession {
 }
 
 impl GossipSession {
-    fn new(shared: Arc<GossipState>, handle: ChitchatHandle) -> Self {
-        Self { shared, handle, malformed: HashSet::new(), turn: 0 }
-    }
-
-    async fn run(mut self, stop: CancellationToken) -> SessionEnd {
+    /// Runs until it is stopped; an error says why the server has ended before.
+    async fn run(mut self, stop: CancellationToken) -> Result<(), String> {
         let mut ticks = tokio::time::interval(self.shared.config.interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut heard = self.handle.chitchat().lock().await.live_nodes_watcher();
         let mut terminated = std::pin::pin!(self.handle.termination_watcher());
         loop {
             let said = tokio::select! {
-                () = stop.cancelled() => return self.end().await,
+                () = stop.cancelled() => break,
                 ended = &mut terminated => {
-                    return SessionEnd::Failed(ended.err().map_or_else(|| "it stopped".to_owned(), |e| format!("{e:#}")));
+                    return Err(ended.err().map_or_else(|| "it stopped".to_owned(), |e| format!("{e:#}")));
                 }
                 () = self.shared.changed.notified() => true,
                 _ = ticks.tick() => false,
@@ -388,12 +380,9 @@ impl GossipSession {
             };
             self.exchange(said).await;
         }
-    }
-
-    async fn end(self) -> SessionEnd {
         // Whatever error it ends with, it has ended.
         let _ = self.handle.shutdown().await;
-        SessionEnd::Stopped
+        Ok(())
     }
 
     /// Passes on what this node says and takes in what the others said.
@@ -459,7 +448,12 @@ impl GossipSession {
                 Ok(Some(known)) => known,
                 Ok(None) => continue,
                 Err(what) => {
-                    self.count_malformed(id, state, what, &mut malformed);
+                    let key = (id.clone(), state.max_version());
+                    if !self.malformed.contains(&key) {
+                        tracing::debug!(node = ?id, what, "a malformed card, ignored");
+                        self.shared.line.count_malformed();
+                    }
+                    malformed.insert(key);
                     continue;
                 }
             };
@@ -489,21 +483,6 @@ impl GossipSession {
         beside_cards.retain(|node, _| latest.contains_key(node));
         GossipView { peers: latest.into_values().map(|(_, _, peer)| peer).collect(), names }
     }
-
-    fn count_malformed(
-        &self,
-        id: &ChitchatId,
-        state: &NodeState,
-        what: &'static str,
-        malformed: &mut HashSet<(ChitchatId, Version)>,
-    ) {
-        let key = (id.clone(), state.max_version());
-        if !self.malformed.contains(&key) {
-            tracing::debug!(node = ?id, what, "a malformed card, ignored");
-            self.shared.line.count_malformed();
-        }
-        malformed.insert(key);
-    }
 }
 
 /// The next `most` of `all`, at least one, from the one whose `turn` it is.
@@ -523,9 +502,5 @@ struct GossipView {
 /// `None` while nothing, or not all, is known of the node yet; an error names the part that is malformed.
 fn read(id: &ChitchatId, state: &NodeState) -> Result<Option<(NodeId, Card, bool)>, &'static str> {
     let node = NodeId::parse(&id.node_id).map_err(|_| "name")?;
-    match Card::read(state.key_values()) {
-        card::CardContents::Card(card, left) => Ok(Some((node, *card, left))),
-        card::CardContents::Incomplete => Ok(None),
-        card::CardContents::Malformed(key) => Err(key),
-    }
+    Ok(Card::read(state.key_values())?.map(|(card, left)| (node, card, left)))
 }

@@ -100,7 +100,7 @@ impl GossipLine {
             return None;
         }
         let read = if digest::is_greeting(bytes) {
-            Greeting::read(bytes).and_then(|greeting| self.greeted(from, greeting, chitchat).transpose())
+            Greeting::read(bytes).and_then(|greeting| self.greeted(from, greeting, chitchat))
         } else {
             ChitchatMessage::deserialize(&mut &bytes[..]).map(Some)
         };
@@ -117,11 +117,11 @@ impl GossipLine {
         from: SocketAddr,
         mut greeting: Greeting<'_>,
         chitchat: &Chitchat,
-    ) -> Option<anyhow::Result<ChitchatMessage>> {
+    ) -> anyhow::Result<Option<ChitchatMessage>> {
         if let Some(cluster) = &greeting.cluster {
             if *cluster != self.cluster_id {
                 self.tell_stranger(from, cluster);
-                return None;
+                return Ok(None);
             }
             let forgotten: HashSet<_> = chitchat.scheduled_for_deletion_nodes().collect();
             let known = chitchat.node_states().iter().filter(|(id, _)| !forgotten.contains(id));
@@ -131,7 +131,7 @@ impl GossipLine {
             Unfit::Name => self.count_malformed(),
             Unfit::TooMany => self.tell_too_many(node),
         });
-        Some(greeting.into_message())
+        greeting.into_message().map(Some)
     }
 
     /// True the first time, and never for more than the log can bear.

@@ -27,9 +27,9 @@ pub(super) async fn ask(link: &Arc<QuicLink>, request: Bytes) -> Result<Answers,
     }
     let permit = tokio::select! {
         permit = Arc::clone(&link.calls).acquire_owned() => permit.map_err(|_| broken(link, "it closes"))?,
-        error = link.connection().closed() => return Err(broken(link, &CloseCause::of(&error).into_words())),
+        error = link.connection.closed() => return Err(broken(link, &CloseCause::of(&error).into_words())),
     };
-    let (mut send, recv) = link.connection().open_bi().await.map_err(|error| broken(link, &error.to_string()))?;
+    let (mut send, recv) = link.connection.open_bi().await.map_err(|error| broken(link, &error.to_string()))?;
     let mut chunks = [Bytes::copy_from_slice(&head(&request)), request];
     send.write_all_chunks(&mut chunks).await.map_err(|error| broken(link, &error.to_string()))?;
     let _ = send.finish();
@@ -79,7 +79,7 @@ fn broken(link: &QuicLink, reason: &str) -> CallError {
 /// Takes calls until the connection ends; QUIC's own limit bounds how many are open.
 pub(super) async fn serve(link: Arc<QuicLink>, calls: mpsc::Sender<Call>) {
     let mut open = JoinSet::new();
-    while let Ok((send, recv)) = link.connection().accept_bi().await {
+    while let Ok((send, recv)) = link.connection.accept_bi().await {
         while open.try_join_next().is_some() {}
         open.spawn(answer(Arc::clone(&link), Answering { send, complete: false }, recv, calls.clone()));
     }

@@ -26,11 +26,11 @@ use super::close::{CloseCause, DUPLICATE, MALFORMED, MYSELF, REFUSED, TOO_MANY, 
 use super::doorway::{DoorVerdict, Doorway};
 use super::lanes;
 use super::link::{QuicLink, say};
-use super::shared::{QuicState, canonical};
+use super::shared::QuicState;
 use crate::transport::dialer::{Connector, DialOutcome};
 use crate::transport::refusal::{ConnectionStage, no_room};
 use crate::transport::registry::{Knowledge, Registration, Registry};
-use crate::transport::{HELLO_BYTES_MAX, certificate, wire};
+use crate::transport::{HELLO_BYTES_MAX, canonical, certificate, wire};
 use crate::types::NodeId;
 
 /// How long the TLS handshake may take, and then the hellos.

@@ -80,10 +80,6 @@ impl QuicLink {
         }
     }
 
-    pub(super) fn connection(&self) -> &Connection {
-        &self.connection
-    }
-
     pub(super) fn queue(&self, lane: Lane) -> &SendQueue {
         match lane {
             Lane::Protocol => &self.protocol,

@@ -35,11 +35,11 @@ use tokio::time::timeout;
 
 use self::close::LEAVING;
 pub use self::shared::{Config, Error};
-use self::shared::{QuicMetrics, QuicState, canonical};
+use self::shared::{QuicMetrics, QuicState};
 use super::dialer::{BACKOFF_MAX, Dialer};
 use super::refusal::Refusals;
 use super::registry::Registry;
-use super::{CallError, Greeter, Inbox, Lane, Link, Refusal, SendError, Transport};
+use super::{CallError, Greeter, Inbox, Lane, Link, Refusal, SendError, Transport, canonical};
 use crate::types::NodeId;
 
 /// How long [`Transport::close`] takes at most.

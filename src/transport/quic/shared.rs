@@ -111,8 +111,3 @@ impl QuicMetrics {
         self.expiry.set(at as f64);
     }
 }
-
-/// A dual-stack socket shows IPv4 peers as IPv6; the rest of the program knows them by their IPv4 address.
-pub(super) fn canonical(addr: SocketAddr) -> SocketAddr {
-    SocketAddr::new(addr.ip().to_canonical(), addr.port())
-}

@@ -8,9 +8,9 @@ use tokio::time::timeout;
 
 use super::super::{
     CALLS_PER_PEER_MAX, Call, CallError, Event, INBOX_EVENTS_MAX, LANE_MESSAGES_MAX, MESSAGE_BYTES_MAX,
-    REQUEST_BYTES_MAX, SendError,
+    REQUEST_BYTES_MAX, SendError, Transport,
 };
-use super::{Harness, OverMemory, OverQuic, Peer, Words, node, polite, soon, until};
+use super::{Harness, OverMemory, OverQuic, Peer, Words, node, soon, until};
 
 macro_rules! conformance {
     ($($test:ident)*) => {
@@ -46,7 +46,7 @@ conformance! {
 }
 
 async fn both_ends_learn_of_each_other_and_of_the_end(harness: impl Harness) {
-    let (mut a, mut b) = (harness.start("a", polite()).await, harness.start("b", polite()).await);
+    let (mut a, mut b) = (harness.start("a").await, harness.start("b").await);
     assert_eq!(a.transport.send(&b.node, Bytes::from_static(b"x")), Err(SendError::NotConnected));
     b.transport.dial(a.addr);
     assert_eq!(a.up("b").await, "hello to a");
@@ -92,7 +92,7 @@ async fn large_messages_pass_and_too_large_ones_do_not(harness: impl Harness) {
     assert!(matches!(a.transport.call(&b.node, too_large).await, Err(CallError::TooLarge { .. })));
 }
 
-async fn next_call(peer: &mut Peer) -> Call {
+async fn next_call(peer: &mut Peer<impl Transport>) -> Call {
     soon("a call", peer.inbox.calls.recv()).await.unwrap()
 }
 
@@ -124,8 +124,7 @@ async fn a_slow_caller_slows_the_handler_and_delays_nobody_else(harness: impl Ha
         taken += 1;
         assert!(taken < 200, "nothing slows the handler");
     }
-    a.send(&b, "a vote");
-    assert_eq!(b.message("a").await, "a vote");
+    a.tells(&mut b, "a vote").await;
     drop(call);
     for _ in 0..taken {
         soon("an answer", answers.recv()).await.unwrap().unwrap();
@@ -176,7 +175,7 @@ async fn calls_beyond_the_bound_wait(harness: impl Harness) {
 
 async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
     let rude = Arc::new(Words { says: "go away", refuses: "nothing" });
-    let (mut a, mut b) = (harness.start("a", polite()).await, harness.start("b", rude).await);
+    let (mut a, mut b) = (harness.start("a").await, harness.start_greeting("b", rude).await);
     b.transport.dial(a.addr);
     let refusal = a.refusal("go away to a? no").await;
     assert_eq!(refusal.node.as_ref(), Some(&b.node));
@@ -184,10 +183,8 @@ async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
     assert_eq!(refusal.node.as_ref(), Some(&a.node));
     a.transport.dial(b.addr);
     // A third one that fits is the first that anybody hears of.
-    let mut c = harness.start("c", polite()).await;
-    c.transport.dial(a.addr);
-    c.up("a").await;
-    a.up("c").await;
+    let mut c = harness.start("c").await;
+    c.meets(&mut a).await;
     assert!(b.inbox.events.try_recv().is_err());
     assert_eq!(a.transport.refusals().len(), 1, "one reason, however often it was tried");
 }
@@ -195,16 +192,14 @@ async fn a_refused_hello_brings_nobody_up(harness: impl Harness) {
 async fn simultaneous_dials_end_with_one_connection(harness: impl Harness) {
     for round in 0..10 {
         let (a_name, b_name) = (format!("a{round}"), format!("b{round}"));
-        let (mut a, mut b) = (harness.start(&a_name, polite()).await, harness.start(&b_name, polite()).await);
+        let (mut a, mut b) = (harness.start(&a_name).await, harness.start(&b_name).await);
         a.transport.dial(b.addr);
         b.transport.dial(a.addr);
         a.up(&b_name).await;
         b.up(&a_name).await;
         for n in 0..20 {
-            a.send(&b, format!("{n}"));
-            assert_eq!(b.message(&a_name).await, format!("{n}"));
-            b.send(&a, format!("{n}"));
-            assert_eq!(a.message(&b_name).await, format!("{n}"));
+            a.tells(&mut b, &n.to_string()).await;
+            b.tells(&mut a, &n.to_string()).await;
         }
         assert_eq!((a.transport.links().len(), b.transport.links().len()), (1, 1));
     }
@@ -216,23 +211,21 @@ async fn a_restarted_peer_is_dialled_again(harness: impl Harness) {
     b.transport.close().await;
     drop(b);
     a.down("b").await;
-    let mut b = harness.start("b", polite()).await;
+    let mut b = harness.start("b").await;
     assert_eq!(b.addr, former);
     b.up("a").await;
     a.up("b").await;
-    a.send(&b, "again");
-    assert_eq!(b.message("a").await, "again");
+    a.tells(&mut b, "again").await;
 }
 
 async fn a_forgotten_peer_is_not_dialled_again(harness: impl Harness) {
     let (mut a, mut b) = harness.connected("a", "b").await;
     a.transport.forget(b.addr);
-    a.send(&b, "it stands");
-    assert_eq!(b.message("a").await, "it stands");
+    a.tells(&mut b, "it stands").await;
     b.transport.close().await;
     drop(b);
     a.down("b").await;
-    let mut b = harness.start("b", polite()).await;
+    let mut b = harness.start("b").await;
     assert!(timeout(Duration::from_millis(700), b.inbox.events.recv()).await.is_err());
 }
 
@@ -240,22 +233,14 @@ async fn a_full_queue_says_so_and_keeps_what_it_took(harness: impl Harness) {
     let (a, mut b) = harness.connected("a", "b").await;
     let message = |n: usize| Bytes::from(format!("{n:>2048}"));
     let mut taken = 0;
-    let refused = until("a full queue", || match a.transport.send(&b.node, message(taken)) {
-        Ok(()) => {
-            taken += 1;
-            // Windows and buffers hold a few MiB more than the queue.
-            assert!(taken < LANE_MESSAGES_MAX + INBOX_EVENTS_MAX + 16_384, "nothing stops the sender");
-            (0..100).find_map(|_| match a.transport.send(&b.node, message(taken)) {
-                Ok(()) => {
-                    taken += 1;
-                    None
-                }
-                Err(error) => Some(error),
-            })
-        }
-        Err(error) => Some(error),
-    })
-    .await;
+    let mut send = || {
+        let refused = a.transport.send(&b.node, message(taken)).err();
+        taken += usize::from(refused.is_none());
+        // Windows and buffers hold a few MiB more than the queue.
+        assert!(taken < LANE_MESSAGES_MAX + INBOX_EVENTS_MAX + 16_384, "nothing stops the sender");
+        refused
+    };
+    let refused = until("a full queue", || (0..100).find_map(|_| send())).await;
     assert_eq!(refused, SendError::QueueFull);
     for n in 0..taken {
         assert_eq!(b.message("a").await, message(n));
@@ -264,7 +249,7 @@ async fn a_full_queue_says_so_and_keeps_what_it_took(harness: impl Harness) {
 
 async fn gossip_goes_by_address_both_ways(harness: impl Harness) {
     let (mut a, mut b) = harness.connected("a", "b").await;
-    let nowhere = harness.start("c", polite()).await.addr;
+    let nowhere = harness.start("c").await.addr;
     assert_eq!(a.transport.gossip(nowhere, Bytes::from_static(b"x")), Err(SendError::NotConnected));
     let large = Bytes::from(vec![b'g'; 65_507]);
     a.transport.gossip(b.addr, large.clone()).unwrap();
@@ -288,7 +273,7 @@ async fn closing_sends_what_was_queued(harness: impl Harness) {
 }
 
 async fn twins_refuse_each_other(harness: impl Harness) {
-    let mut a = harness.start("a", polite()).await;
+    let mut a = harness.start("a").await;
     let mut twin = harness.twin("a").await;
     assert_ne!(a.addr, twin.addr);
     a.transport.dial(twin.addr);
@@ -298,15 +283,14 @@ async fn twins_refuse_each_other(harness: impl Harness) {
 }
 
 async fn dialling_oneself_or_twice_does_no_harm(harness: impl Harness) {
-    let (mut a, mut b) = (harness.start("a", polite()).await, harness.start("b", polite()).await);
+    let (mut a, mut b) = (harness.start("a").await, harness.start("b").await);
     a.transport.dial(a.addr);
     for _ in 0..3 {
         a.transport.dial(b.addr);
     }
     a.up("b").await;
     b.up("a").await;
-    a.send(&b, "x");
-    assert_eq!(b.message("a").await, "x");
+    a.tells(&mut b, "x").await;
     assert_eq!(a.transport.links().len(), 1);
     assert!(a.transport.refusals().is_empty());
     let event: Result<Event, _> = a.inbox.events.try_recv();

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::memory::Network;
+use super::memory::{MemoryTransport, Network};
 use super::quic::{Config, Error, QuicTransport};
 use super::{Event, Greeter, Inbox, Refusal, Transport, tls};
 use crate::types::NodeId;
@@ -66,15 +66,15 @@ pub(in crate::transport) fn polite() -> Arc<dyn Greeter> {
     Arc::new(Words { says: "hello", refuses: "go away" })
 }
 
-pub(in crate::transport) struct Peer {
+pub(in crate::transport) struct Peer<T> {
     pub(in crate::transport) node: NodeId,
     pub(in crate::transport) addr: SocketAddr,
-    pub(in crate::transport) transport: Arc<dyn Transport>,
+    pub(in crate::transport) transport: Arc<T>,
     pub(in crate::transport) inbox: Inbox,
 }
 
-impl Peer {
-    pub(in crate::transport) fn new(name: &str, transport: Arc<dyn Transport>, inbox: Inbox) -> Self {
+impl<T: Transport> Peer<T> {
+    pub(in crate::transport) fn new(name: &str, (transport, inbox): (Arc<T>, Inbox)) -> Self {
         Self { node: node(name), addr: transport.local_addr(), transport, inbox }
     }
 
@@ -107,6 +107,23 @@ impl Peer {
         self.transport.send(&to.node, message.into()).unwrap();
     }
 
+    /// Dials `other`, and waits until both ends are up.
+    pub(in crate::transport) async fn meets(&mut self, other: &mut Self) {
+        self.meets_at(other.addr, other).await;
+    }
+
+    pub(in crate::transport) async fn meets_at(&mut self, addr: SocketAddr, other: &mut Self) {
+        self.transport.dial(addr);
+        self.up(other.node.as_str()).await;
+        other.up(self.node.as_str()).await;
+    }
+
+    /// Sends a message, which must be the next thing that happens to `other`.
+    pub(in crate::transport) async fn tells(&self, other: &mut Self, message: &str) {
+        self.send(other, message.to_owned());
+        assert_eq!(other.message(self.node.as_str()).await, message);
+    }
+
     pub(in crate::transport) async fn refusal(&self, words: &str) -> Refusal {
         let find = || self.transport.refusals().into_iter().find(|refusal| refusal.reason.contains(words));
         until(words, find).await
@@ -115,19 +132,23 @@ impl Peer {
 
 /// Makes nodes of one cluster; a node started under a former name listens where that one did.
 pub(in crate::transport) trait Harness: Default {
-    async fn start(&self, name: &str, greeter: Arc<dyn Greeter>) -> Peer;
+    type Door: Transport;
+
+    async fn start_greeting(&self, name: &str, greeter: Arc<dyn Greeter>) -> Peer<Self::Door>;
+
+    async fn start(&self, name: &str) -> Peer<Self::Door> {
+        self.start_greeting(name, polite()).await
+    }
 
     /// A second node of that name, elsewhere.
-    async fn twin(&self, name: &str) -> Peer {
-        self.start(name, polite()).await
+    async fn twin(&self, name: &str) -> Peer<Self::Door> {
+        self.start(name).await
     }
 
     /// Two nodes with a connection between them.
-    async fn connected(&self, a: &str, b: &str) -> (Peer, Peer) {
-        let (mut a, mut b) = (self.start(a, polite()).await, self.start(b, polite()).await);
-        a.transport.dial(b.addr);
-        a.up(b.node.as_str()).await;
-        b.up(a.node.as_str()).await;
+    async fn connected(&self, a: &str, b: &str) -> (Peer<Self::Door>, Peer<Self::Door>) {
+        let (mut a, mut b) = (self.start(a).await, self.start(b).await);
+        a.meets(&mut b).await;
         (a, b)
     }
 }
@@ -141,11 +162,14 @@ impl Default for OverMemory {
 }
 
 impl Harness for OverMemory {
-    async fn start(&self, name: &str, greeter: Arc<dyn Greeter>) -> Peer {
-        let (transport, inbox) = self.0.join(node(name), greeter);
-        Peer::new(name, transport, inbox)
+    type Door = MemoryTransport;
+
+    async fn start_greeting(&self, name: &str, greeter: Arc<dyn Greeter>) -> Peer<MemoryTransport> {
+        Peer::new(name, self.0.join(node(name), greeter))
     }
 }
+
+pub(in crate::transport) type QuicPeer = Peer<QuicTransport>;
 
 pub(in crate::transport) struct OverQuic {
     pub(in crate::transport) dir: tempfile::TempDir,
@@ -176,32 +200,31 @@ impl OverQuic {
         Config::new(node(name), listen, tls::Identity::KeyFile(self.dir.path().join("key")), reset_key)
     }
 
+    pub(in crate::transport) async fn start_with(&self, config: Config) -> QuicPeer {
+        self.listen(config, polite()).await
+    }
+
     /// A former holder's socket closes a moment after its last connection.
-    pub(in crate::transport) async fn start_with(
-        &self,
-        config: Config,
-        greeter: Arc<dyn Greeter>,
-    ) -> (Peer, Arc<QuicTransport>) {
-        let name = config.node.as_str().to_owned();
-        let (transport, inbox) =
-            until("the port", || match QuicTransport::start(config.clone(), Arc::clone(&greeter)) {
-                Ok(started) => Some(started),
-                Err(Error::Listen { .. }) => None,
-                Err(error) => panic!("{error}"),
-            })
-            .await;
-        self.ports.lock().insert(name.clone(), transport.local_addr().port());
-        (Peer::new(&name, Arc::clone(&transport) as Arc<dyn Transport>, inbox), transport)
+    async fn listen(&self, config: Config, greeter: Arc<dyn Greeter>) -> QuicPeer {
+        let start = || match QuicTransport::start(config.clone(), Arc::clone(&greeter)) {
+            Err(Error::Listen { .. }) => None,
+            started => Some(started.unwrap()),
+        };
+        let peer = Peer::new(config.node.as_str(), until("the port", start).await);
+        self.ports.lock().insert(peer.node.to_string(), peer.addr.port());
+        peer
     }
 }
 
 impl Harness for OverQuic {
-    async fn start(&self, name: &str, greeter: Arc<dyn Greeter>) -> Peer {
-        self.start_with(self.config(name), greeter).await.0
+    type Door = QuicTransport;
+
+    async fn start_greeting(&self, name: &str, greeter: Arc<dyn Greeter>) -> QuicPeer {
+        self.listen(self.config(name), greeter).await
     }
 
-    async fn twin(&self, name: &str) -> Peer {
+    async fn twin(&self, name: &str) -> QuicPeer {
         self.ports.lock().remove(name);
-        self.start(name, polite()).await
+        self.start(name).await
     }
 }

@@ -2,7 +2,6 @@
 //! of its own with a clock of its own, as in the simulation; these stand still but while they are ticked.
 
 use std::collections::VecDeque;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,10 +78,6 @@ impl Machine {
             .collect()
     }
 
-    fn start<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        self.runtime.spawn(work)
-    }
-
     fn done<T>(&self, task: JoinHandle<T>) -> T {
         assert!(task.is_finished(), "not yet");
         self.runtime.block_on(task).unwrap()
@@ -146,7 +141,7 @@ fn equal_delays_keep_the_order_and_the_last_words_arrive() {
         a.transport.send(&b.node, Bytes::from(n.to_string())).unwrap();
     }
     let transport = Arc::clone(&a.transport);
-    let closing = a.start(async move { transport.close().await });
+    let closing = a.runtime.spawn(async move { transport.close().await });
     pass(&mut [&mut a, &mut b], 30 * MS);
     assert_eq!(b.events(), Vec::<String>::new());
     pass(&mut [&mut a, &mut b], 20 * MS);
@@ -228,7 +223,7 @@ type Answers = mpsc::Receiver<Result<Bytes, CallError>>;
 /// Calls `b` from `a`, and gives back both ends.
 fn call(a: &mut Machine, b: &mut Machine) -> (Answers, Call) {
     let (transport, to) = (Arc::clone(&a.transport), b.node.clone());
-    let answers = a.start(async move { transport.call(&to, Bytes::from_static(b"tell")).await });
+    let answers = a.runtime.spawn(async move { transport.call(&to, Bytes::from_static(b"tell")).await });
     pass(&mut [a, b], 20 * MS);
     (a.done(answers).unwrap(), b.inbox.calls.try_recv().unwrap())
 }

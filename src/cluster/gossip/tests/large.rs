@@ -10,43 +10,23 @@ const TOLD_AT_ONCE: usize = 100;
 
 /// The SYN of a node that knows all these.
 fn syn(names: &[String]) -> Bytes {
-    let (mut entries, mut count) = (Vec::new(), 0_u16);
+    let mut bytes = HEAD.to_vec();
+    bytes.push(0);
+    u16::try_from(names.len()).unwrap().serialize(&mut bytes);
     for name in names {
-        ChitchatId::new(name.as_str(), 1 << RESTART_BITS, at(9)).serialize(&mut entries);
+        ChitchatId::new(name.as_str(), 1 << RESTART_BITS, at(9)).serialize(&mut bytes);
         // Heartbeat, and the versions of what is forgotten and what is known.
-        [1_u64, 0, 0].iter().for_each(|number| number.serialize(&mut entries));
-        count += 1;
+        [1_u64, 0, 0].iter().for_each(|number| number.serialize(&mut bytes));
     }
-    let mut bytes = 45_139_u16.to_le_bytes().to_vec();
-    bytes.extend([0, 0]);
-    count.serialize(&mut bytes);
-    bytes.extend(entries);
     "blue".to_owned().serialize(&mut bytes);
     Bytes::from(bytes)
 }
 
 /// The ACK of a node that has the cards of all these.
-fn ack(names: &[String]) -> Bytes {
-    const UNCOMPRESSED: u8 = 2;
-    let mut ops = Vec::new();
-    for name in names {
-        ops.push(0);
-        ChitchatId::new(name.as_str(), 1 << RESTART_BITS, at(9)).serialize(&mut ops);
-        [0_u64, 0].iter().for_each(|version| version.serialize(&mut ops));
-        for ((key, value), version) in card(at(9), 1).pairs(false).into_iter().zip(1_u64..) {
-            ops.push(1);
-            key.to_owned().serialize(&mut ops);
-            value.serialize(&mut ops);
-            version.serialize(&mut ops);
-            ops.push(0);
-        }
-    }
-    let mut bytes = 45_139_u16.to_le_bytes().to_vec();
-    bytes.extend([0, 2, UNCOMPRESSED]);
-    u16::try_from(ops.len()).unwrap().serialize(&mut bytes);
-    bytes.extend(ops);
-    bytes.push(0);
-    Bytes::from(bytes)
+fn cards(names: &[String]) -> Bytes {
+    let pairs = card(at(9), 1).pairs(false);
+    let keys: Vec<_> = pairs.iter().zip(1..).map(|((key, value), version)| (*key, value.as_str(), version)).collect();
+    ack(&names.iter().flat_map(|name| news(name, at(9), &keys)).collect::<Vec<_>>())
 }
 
 /// Much is said in each message: nodes that say it fifty times a second do nothing else.
@@ -62,17 +42,14 @@ async fn nodes_of_a_large_cluster_find_a_new_one() {
     let seed = at(1).to_string();
     let a = start(&net, unhurried("a", 1, &[])).await;
     let b = start(&net, unhurried("b", 2, &[&seed])).await;
-    until(&a, |peers| live(peers) == ["b"]).await;
-    until(&b, |peers| live(peers) == ["a"]).await;
+    all_hear_each_other(&[&a, &b]).await;
     let names: Vec<_> = (0..TOLD).map(|n| format!("{n:0>NAME_BYTES_MAX$}")).collect();
     for some in names.chunks(TOLD_AT_ONCE) {
         assert!(net.inject(at(2), at(1), syn(some)));
     }
 
     let c = start(&net, unhurried("c", 3, &[&seed])).await;
-    until(&a, |peers| live(peers) == ["b", "c"]).await;
-    until(&b, |peers| live(peers) == ["a", "c"]).await;
-    until(&c, |peers| live(peers) == ["a", "b"]).await;
+    all_hear_each_other(&[&a, &b, &c]).await;
     let said = Card { open_shards: 7, ..card(at(3), 1) };
     c.say(said.clone());
     until(&b, |peers| peers.iter().any(|peer| peer.card == said)).await;
@@ -87,7 +64,7 @@ async fn nodes_that_are_gone_take_no_place_from_those_that_are_heard() {
     let a = start(&net, unhurried("a", 1, &[])).await;
     let gone: Vec<_> = (0..PEERS_MAX).map(|n| format!("gone-{n}")).collect();
     for some in gone.chunks(TOLD_AT_ONCE) {
-        assert!(net.inject(at(9), at(1), syn(some)) && net.inject(at(9), at(1), ack(some)));
+        assert!(net.inject(at(9), at(1), syn(some)) && net.inject(at(9), at(1), cards(some)));
     }
     until(&a, |peers| peers.len() == PEERS_MAX).await;
     let _z = start(&net, unhurried("z", 2, &[&at(1).to_string()])).await;

@@ -14,6 +14,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::*;
+use crate::cluster::membership::fixtures::node;
 use crate::transport::memory::Network;
 use crate::transport::quic::{self, QuicTransport};
 use crate::transport::{CallError, Greeter, Inbox, Link, Refusal, SendError, tls};
@@ -21,6 +22,8 @@ use crate::types::{Ballot, Slot, StorageId};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const INBOX_MESSAGES: usize = 256;
+/// What chitchat's messages begin with: its number, and the version of its protocol.
+const HEAD: [u8; 3] = [0x53, 0xb0, 0];
 
 /// A network that shows what is dialled, and takes whatever bytes a test has: two nodes are connected once one has dialled the address of the other.
 #[derive(Default)]
@@ -120,10 +123,6 @@ impl Transport for Port {
     async fn close(&self) {}
 }
 
-fn node(name: &str) -> NodeId {
-    NodeId::parse(name).unwrap()
-}
-
 fn at(port: u16) -> SocketAddr {
     ([127, 0, 0, 1], port).into()
 }
@@ -180,6 +179,23 @@ fn live(peers: &[Peer]) -> Vec<&str> {
     peers.iter().filter(|peer| peer.live).map(|peer| peer.node.as_str()).collect()
 }
 
+/// Waits until each shows all others as live, and nobody else. They are given in the order of their names.
+async fn all_hear_each_other(all: &[&Gossip]) {
+    let names = || all.iter().map(|gossip| &gossip.shared.config.node).map(NodeId::as_str);
+    for (gossip, own) in all.iter().zip(names()) {
+        until(gossip, |peers| live(peers).into_iter().eq(names().filter(|name| *name != own))).await;
+    }
+}
+
+/// `a` at port 1, and `b` at port 2 with that as its seed, once they hear each other.
+async fn two_nodes() -> (Arc<Net>, Arc<Gossip>, Arc<Gossip>) {
+    let net = Arc::new(Net::default());
+    let a = start(&net, config("a", at(1), 1, &[])).await;
+    let b = start(&net, config("b", at(2), 1, &[&at(1).to_string()])).await;
+    all_hear_each_other(&[&a, &b]).await;
+    (net, a, b)
+}
+
 #[tokio::test]
 async fn three_nodes_find_each_other_from_one_seed() {
     let net = Arc::new(Net::default());
@@ -204,11 +220,8 @@ async fn three_nodes_find_each_other_from_one_seed() {
 
 #[tokio::test]
 async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_believed() {
-    let net = Arc::new(Net::default());
+    let (net, a, b) = two_nodes().await;
     let seed = at(1).to_string();
-    let a = start(&net, config("a", at(1), 1, &[])).await;
-    let b = start(&net, config("b", at(2), 1, &[&seed])).await;
-    until(&a, |peers| live(peers) == ["b"]).await;
     b.leave().await;
     let left = until(&a, |peers| live(peers).is_empty()).await;
     assert_eq!((left.len(), left[0].card.boot), (1, 1), "its last card is still shown");
@@ -224,10 +237,8 @@ async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_beli
 /// went by its old card, and did not notice when its new disk went back to an earlier state.
 #[tokio::test]
 async fn a_node_on_another_disk_is_another_incarnation() {
-    let net = Arc::new(Net::default());
+    let (net, a, b) = two_nodes().await;
     let seed = at(1).to_string();
-    let a = start(&net, config("a", at(1), 1, &[])).await;
-    let b = start(&net, config("b", at(2), 1, &[&seed])).await;
     b.say(Card { position: 900, ..card(at(2), 1) });
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.position == 900).await;
     b.close().await;
@@ -392,14 +403,10 @@ async fn a_seed_dials_no_more_addresses_than_its_bound() {
 
 #[tokio::test]
 async fn unreadable_gossip_does_no_harm() {
-    let net = Arc::new(Net::default());
-    let a = start(&net, config("a", at(1), 1, &[])).await;
-    let b = start(&net, config("b", at(2), 1, &[&at(1).to_string()])).await;
-    until(&a, |peers| live(peers) == ["b"]).await;
-    until(&b, |peers| live(peers) == ["a"]).await;
+    let (net, a, b) = two_nodes().await;
 
     // Of a node that nobody knows: a damaged message may well be readable, and then it is believed.
-    let valid = ack("z", &[("key", 1)], 1).to_vec();
+    let valid = bad_ack("z", "key", 1, 1).to_vec();
     let mut random = SmallRng::seed_from_u64(7);
     let send = |bytes: Vec<u8>| assert!(net.inject(at(2), at(1), bytes), "the inbox has room");
     send(vec![0; GOSSIP_BYTES_MAX + 1]);
@@ -423,14 +430,10 @@ async fn unreadable_gossip_does_no_harm() {
 
 #[tokio::test]
 async fn a_message_that_breaks_an_assertion_of_chitchat_ends_one_session_alone() {
-    let net = Arc::new(Net::default());
-    let a = start(&net, config("a", at(1), 1, &[])).await;
-    let b = start(&net, config("b", at(2), 1, &[&at(1).to_string()])).await;
-    until(&a, |peers| live(peers) == ["b"]).await;
-    until(&b, |peers| live(peers) == ["a"]).await;
+    let (net, a, b) = two_nodes().await;
 
     // A highest version below that of a key: chitchat panics on it.
-    assert!(net.inject(at(2), at(1), ack("b", &[("open_shards", 1_000_009)], 1_000_007)));
+    assert!(net.inject(at(2), at(1), bad_ack("b", "open_shards", 1_000_009, 1_000_007)));
     let said = Card { open_shards: 78, ..card(at(1), 1) };
     a.say(said.clone());
     until(&b, |peers| live(peers) == ["a"] && peers[0].card == said).await;
@@ -440,14 +443,11 @@ async fn a_message_that_breaks_an_assertion_of_chitchat_ends_one_session_alone()
 
 #[tokio::test]
 async fn malformed_cards_are_ignored_until_they_are_well_formed() {
-    let net = Arc::new(Net::default());
-    let a = start(&net, config("a", at(1), 1, &[])).await;
-    let b = start(&net, config("b", at(2), 1, &[&at(1).to_string()])).await;
-    until(&a, |peers| live(peers) == ["b"]).await;
+    let (net, a, b) = two_nodes().await;
     let before = a.peers();
     // b is cut off, or it would hear of its bad card and correct it.
     net.leave(at(2));
-    assert!(net.inject(at(2), at(1), ack("b", &[("slot", 1_009)], 1_009)));
+    assert!(net.inject(at(2), at(1), bad_ack("b", "slot", 1_009, 1_009)));
     until_true(|| a.malformed() > 0).await;
     let shown = until(&a, |peers| live(peers).is_empty()).await;
     assert_eq!(shown[0].card, before[0].card, "the last good card");
@@ -457,28 +457,33 @@ async fn malformed_cards_are_ignored_until_they_are_well_formed() {
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.boot == 2).await;
 }
 
-/// An ACK that sets keys of the card of `name` to `bad` at these versions.
-fn ack(name: &str, keys: &[(&str, u64)], max_version: u64) -> Bytes {
-    const UNCOMPRESSED: u8 = 2;
+/// What an ACK says of a node: keys, their values and their versions.
+fn news(name: &str, address: SocketAddr, keys: &[(&str, &str, u64)]) -> Vec<u8> {
     let mut ops = vec![0];
-    ChitchatId::new(name, 1 << RESTART_BITS, at(2)).serialize(&mut ops);
-    0_u64.serialize(&mut ops);
-    0_u64.serialize(&mut ops);
-    for (key, version) in keys {
+    ChitchatId::new(name, 1 << RESTART_BITS, address).serialize(&mut ops);
+    [0_u64, 0].iter().for_each(|version| version.serialize(&mut ops));
+    for (key, value, version) in keys {
         ops.push(1);
-        key.to_string().serialize(&mut ops);
-        "bad".to_string().serialize(&mut ops);
+        [key, value].iter().for_each(|text| text.to_string().serialize(&mut ops));
         version.serialize(&mut ops);
         ops.push(0);
     }
+    ops
+}
+
+fn ack(ops: &[u8]) -> Bytes {
+    const ACK: u8 = 2;
+    const UNCOMPRESSED: u8 = 2;
+    let length = u16::try_from(ops.len()).unwrap().to_le_bytes();
+    [&HEAD[..], &[ACK, UNCOMPRESSED], &length, ops, &[0]].concat().into()
+}
+
+/// An ACK that sets a key of the card of `name` to `bad` at this version.
+fn bad_ack(name: &str, key: &str, version: u64, max_version: u64) -> Bytes {
+    let mut ops = news(name, at(2), &[(key, "bad", version)]);
     ops.push(2);
     max_version.serialize(&mut ops);
-    let mut bytes = 45_139_u16.to_le_bytes().to_vec();
-    bytes.extend([0, 2, UNCOMPRESSED]);
-    u16::try_from(ops.len()).unwrap().serialize(&mut bytes);
-    bytes.extend(ops);
-    bytes.push(0);
-    Bytes::from(bytes)
+    ack(&ops)
 }
 
 /// Lets everyone in.
@@ -521,9 +526,7 @@ async fn nodes_find_each_other_over_quic_and_one_that_moved_is_found_again() {
     let seed = format!("localhost:{}", a_door.local_addr().port());
     let (b, b_door) = start_over_quic("b", 1, key.path(), &[&seed]).await;
     let (c, c_door) = start_over_quic("c", 1, key.path(), &[&seed]).await;
-    until(&a, |peers| live(peers) == ["b", "c"]).await;
-    until(&b, |peers| live(peers) == ["a", "c"]).await;
-    until(&c, |peers| live(peers) == ["a", "b"]).await;
+    all_hear_each_other(&[&a, &b, &c]).await;
     until_true(|| [&a_door, &b_door, &c_door].iter().all(|door| door.links().len() == 2)).await;
 
     b.leave().await;
@@ -555,9 +558,7 @@ async fn nodes_that_were_cut_off_are_away_and_come_back_by_themselves() {
         transports.push(transport);
     }
     let [a, b, c] = &gossips[..] else { panic!("three") };
-    until(a, |peers| live(peers) == ["b", "c"]).await;
-    until(b, |peers| live(peers) == ["a", "c"]).await;
-    until(c, |peers| live(peers) == ["a", "b"]).await;
+    all_hear_each_other(&[a, b, c]).await;
 
     network.cut(&names[0], &names[2]);
     network.cut(&names[1], &names[2]);

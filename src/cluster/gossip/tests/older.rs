@@ -63,7 +63,7 @@ async fn nodes_of_both_versions_tell_each_other_of_all() {
         let chitchat = chitchat.lock().await;
         let of_c = chitchat.node_states().iter().find(|(id, _)| &*id.node_id == "c");
         let card = of_c.map(|(_, state)| Card::read(state.key_values()));
-        card == Some(card::CardContents::Card(Box::new(said.clone()), false)) && chitchat.live_nodes().count() == 3
+        card == Some(Ok(Some((said.clone(), false)))) && chitchat.live_nodes().count() == 3
     };
     let waiting = async {
         while !hears(b.chitchat()).await {

@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, date_time_ymd};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{DigitallySignedStruct, SignatureScheme};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
+use super::super::Config;
 use super::super::doorway::HANDSHAKES_PER_HOST_MAX;
-use super::super::{Config, QuicTransport};
-use super::{Authority, Credulous};
-use crate::transport::tests::{Harness as _, OverQuic, Peer, polite, soon, until};
+use super::Authority;
+use crate::transport::tests::{Harness as _, OverQuic, QuicPeer, soon, until};
 use crate::transport::{HELLO_BYTES_MAX, Transport as _, tls};
 
 /// What a peer shows of itself.
@@ -25,25 +27,59 @@ struct Papers {
 
 impl Authority {
     fn papers(&self, change: impl FnOnce(&mut CertificateParams)) -> Papers {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, "b");
-        change(&mut params);
-        let chain = vec![params.signed_by(&key, &self.issuer).unwrap().der().clone()];
-        Papers { chain, key: PrivateKeyDer::try_from(key.serialize_der()).unwrap() }
+        let (certificate, key) = self.sign("b", change);
+        Papers { chain: vec![certificate.der().clone()], key: PrivateKeyDer::try_from(key.serialize_der()).unwrap() }
     }
 }
 
-/// Shows its papers to anybody, and would take up a session where it was left.
-fn client(papers: &Papers) -> quinn::ClientConfig {
+/// Takes any server.
+#[derive(Debug)]
+struct Credulous;
+
+impl ServerCertVerifier for Credulous {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519, SignatureScheme::ECDSA_NISTP256_SHA256]
+    }
+}
+
+/// Shows its papers, if it has any, to anybody, and would take up a session where it was left.
+fn client(papers: Option<&Papers>) -> quinn::ClientConfig {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = rustls::ClientConfig::builder_with_provider(provider)
+    let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Credulous))
-        .with_client_auth_cert(papers.chain.clone(), papers.key.clone_key())
-        .unwrap();
+        .with_custom_certificate_verifier(Arc::new(Credulous));
+    let mut config = match papers {
+        Some(papers) => builder.with_client_auth_cert(papers.chain.clone(), papers.key.clone_key()).unwrap(),
+        None => builder.with_no_client_auth(),
+    };
     config.alpn_protocols = vec![tls::ALPN.to_vec()];
     config.enable_early_data = true;
     quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()))
@@ -70,13 +106,11 @@ fn endpoint() -> quinn::Endpoint {
     quinn::Endpoint::client(loopback()).unwrap()
 }
 
-async fn guarded(harness: &OverQuic, ours: &Authority) -> (Peer, Arc<QuicTransport>) {
-    harness.start_with(ours.config(harness, "a", "a", &ours.pem), polite()).await
+async fn guarded(harness: &OverQuic, ours: &Authority) -> QuicPeer {
+    harness.start_with(ours.config(harness, "a", "a", &ours.pem)).await
 }
 
-async fn refused_when_dialling(what: &str, ours: &Authority, papers: &Papers) {
-    let harness = OverQuic::default();
-    let (mut a, _) = guarded(&harness, ours).await;
+async fn refused_when_dialling(what: &str, mut a: QuicPeer, papers: Option<&Papers>) {
     let endpoint = endpoint();
     // A client is through with its handshake before the server has looked at its certificate.
     if let Ok(connection) = soon(what, endpoint.connect_with(client(papers), a.addr, "x").unwrap()).await {
@@ -84,13 +118,13 @@ async fn refused_when_dialling(what: &str, ours: &Authority, papers: &Papers) {
         assert!(matches!(error, quinn::ConnectionError::ConnectionClosed(_)), "{what}: {error}");
     }
     let refusal = a.refusal("its certificate was not accepted").await;
-    assert_eq!(refusal.node, None, "{what}");
+    assert!(refusal.node.is_none() && refusal.reason.contains("same key_file"), "{what}: {refusal:?}");
     assert!(a.inbox.events.try_recv().is_err(), "{what}");
 }
 
 async fn refused_when_dialled(what: &str, ours: &Authority, papers: &Papers) {
     let harness = OverQuic::default();
-    let (mut a, _) = guarded(&harness, ours).await;
+    let mut a = guarded(&harness, ours).await;
     let endpoint = quinn::Endpoint::server(server(papers), loopback()).unwrap();
     a.transport.dial(endpoint.local_addr().unwrap());
     let connecting = soon(what, endpoint.accept()).await.unwrap().accept().unwrap();
@@ -109,35 +143,40 @@ async fn papers_that_are_not_in_order_are_refused_whichever_side_dialled() {
         ("no node's", ours.papers(|params| params.distinguished_name.push(DnType::CommonName, "not a name"))),
     ];
     for (what, papers) in &both {
-        refused_when_dialling(what, &ours, papers).await;
+        refused_when_dialling(what, guarded(&OverQuic::default(), &ours).await, Some(papers)).await;
         refused_when_dialled(what, &ours, papers).await;
     }
     let only = |usage| ours.papers(|params| params.extended_key_usages = vec![usage]);
     let (servers, clients) = (only(ExtendedKeyUsagePurpose::ServerAuth), only(ExtendedKeyUsagePurpose::ClientAuth));
-    refused_when_dialling("for servers only", &ours, &servers).await;
+    refused_when_dialling("for servers only", guarded(&OverQuic::default(), &ours).await, Some(&servers)).await;
     refused_when_dialled("for clients only", &ours, &clients).await;
     // A peer with everything in order gets as far as the hello.
     let harness = OverQuic::default();
-    let (a, _) = guarded(&harness, &ours).await;
+    let a = guarded(&harness, &ours).await;
     let endpoint = endpoint();
-    let connecting = endpoint.connect_with(client(&ours.papers(|_| ())), a.addr, "x").unwrap();
+    let connecting = endpoint.connect_with(client(Some(&ours.papers(|_| ()))), a.addr, "x").unwrap();
     let error = soon("the close", soon("the handshake", connecting).await.unwrap().closed()).await;
     assert!(error.to_string().contains("no hello within"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_without_a_certificate_gets_nowhere() {
+    refused_when_dialling("no certificate", OverQuic::default().start("a").await, None).await;
 }
 
 /// Early data could be sent again by any host that saw them. A node gives out no ticket that they need, and uses none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_can_be_said_before_the_handshake_is_over() {
     let (harness, ours) = (OverQuic::default(), Authority::new());
-    let (a, raw) = guarded(&harness, &ours).await;
-    let (endpoint, client) = (endpoint(), client(&ours.papers(|_| ())));
+    let a = guarded(&harness, &ours).await;
+    let (endpoint, client) = (endpoint(), client(Some(&ours.papers(|_| ()))));
     // Its end, three seconds later, comes after any ticket.
     let first = soon("the handshake", endpoint.connect_with(client.clone(), a.addr, "x").unwrap()).await.unwrap();
     soon("the close", first.closed()).await;
     assert!(endpoint.connect_with(client.clone(), a.addr, "x").unwrap().into_0rtt().is_err());
 
     // A server that gives out tickets gets early data from that client, and from a node none.
-    let nodes = raw.shared.client.read().clone();
+    let nodes = a.transport.shared.client.read().clone();
     for (config, is_early) in [(client, true), (nodes, false)] {
         // Each has its own: what is left of the one's second connection stood in front of the other's first, mostly.
         let eager = quinn::Endpoint::server(server(&ours.papers(|_| ())), loopback()).unwrap();
@@ -206,37 +245,31 @@ impl Tap {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hello_that_is_said_again_is_not_heard() {
     let harness = OverQuic::default();
-    let (mut a, raw) = harness.start_with(harness.config("a"), polite()).await;
-    let mut b = harness.start("b", polite()).await;
+    let mut a = harness.start("a").await;
+    let mut b = harness.start("b").await;
     let tap = Tap::before(b.addr).await;
-    a.transport.dial(tap.addr);
-    a.up("b").await;
-    b.up("a").await;
-    a.send(&b, "x");
-    assert_eq!(b.message("a").await, "x");
+    a.meets_at(tap.addr, &mut b).await;
+    a.tells(&mut b, "x").await;
     assert!(tap.says_it_again().await >= 3);
     a.send(&b, "y");
     assert_eq!(b.message("a").await, "y", "and not x again");
-    raw.close().await;
+    a.transport.close().await;
     b.down("a").await;
 
     tap.says_it_again().await;
-    let (mut c, raw) = harness.start_with(harness.config("c"), polite()).await;
-    c.transport.dial(b.addr);
-    b.up("c").await;
-    c.up("b").await;
+    let mut c = harness.start("c").await;
+    c.meets(&mut b).await;
     // One that began later and says nothing, either, is given up after the handshake that was begun again.
-    let client = raw.shared.client.read().clone();
-    let silent = raw.shared.endpoint.connect_with(client, b.addr, "x").unwrap();
+    let silent = c.connects_silently(b.addr);
     soon("its end", soon("a handshake", silent).await.unwrap().closed()).await;
     assert!(b.inbox.events.try_recv().is_err());
     assert!(b.transport.links().iter().all(|link| link.node.as_str() == "c"));
 }
 
 /// A connection with good papers, what it says first, and how it ends.
-async fn says(a: &Peer, ours: &Authority, first: &[u8], pace: Duration) -> String {
+async fn says(a: &QuicPeer, ours: &Authority, first: &[u8], pace: Duration) -> String {
     let (endpoint, papers) = (endpoint(), ours.papers(|_| ()));
-    let connecting = endpoint.connect_with(client(&papers), a.addr, "x").unwrap();
+    let connecting = endpoint.connect_with(client(Some(&papers)), a.addr, "x").unwrap();
     let connection = soon("the handshake", connecting).await.unwrap();
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     let speaking = async {
@@ -254,7 +287,7 @@ async fn says(a: &Peer, ours: &Authority, first: &[u8], pace: Duration) -> Strin
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hello_that_is_too_large_or_takes_too_long_ends_the_connection() {
     let (harness, ours) = (OverQuic::default(), Authority::new());
-    let (mut a, _) = guarded(&harness, &ours).await;
+    let mut a = guarded(&harness, &ours).await;
     let claims = |bytes: usize| u32::try_from(bytes).unwrap().to_be_bytes();
     for bytes in [8 + HELLO_BYTES_MAX + 1, u32::MAX as usize] {
         let ended = says(&a, &ours, &claims(bytes), Duration::ZERO).await;
@@ -276,8 +309,8 @@ async fn a_hello_that_is_too_large_or_takes_too_long_ends_the_connection() {
 async fn a_host_that_opens_connections_and_says_nothing_keeps_nobody_else_out() {
     const AT_ONCE: usize = 100;
     let (harness, ours) = (OverQuic::default(), Authority::new());
-    let (mut a, _) = guarded(&harness, &ours).await;
-    let (papers, to, loiterers) = (client(&ours.papers(|_| ())), a.addr, endpoint());
+    let mut a = guarded(&harness, &ours).await;
+    let (papers, to, loiterers) = (client(Some(&ours.papers(|_| ()))), a.addr, endpoint());
     let open = Arc::new(tokio::sync::Semaphore::new(0));
     let mut crowd = JoinSet::new();
     for _ in 0..AT_ONCE {
@@ -294,9 +327,7 @@ async fn a_host_that_opens_connections_and_says_nothing_keeps_nobody_else_out() 
     until("a crowd", || (open.available_permits() >= HANDSHAKES_PER_HOST_MAX).then_some(())).await;
     let elsewhere = SocketAddr::new(IpAddr::from([127, 0, 0, 2]), 0);
     let config = Config { listen: elsewhere, ..ours.config(&harness, "c", "c", &ours.pem) };
-    let (mut c, _) = harness.start_with(config, polite()).await;
-    c.transport.dial(a.addr);
-    c.up("a").await;
-    a.up("c").await;
+    let mut c = harness.start_with(config).await;
+    c.meets(&mut a).await;
     crowd.shutdown().await;
 }

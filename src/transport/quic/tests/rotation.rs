@@ -4,49 +4,31 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::{Config, QuicTransport};
+use super::super::Config;
 use super::with_key;
-use crate::transport::tests::{OverQuic, Peer, polite, until};
+use crate::transport::tests::{OverQuic, QuicPeer, until};
 use crate::transport::{Event, Transport as _};
 
 const OLD: &str = "the old secret of all of them";
 const NEW: &str = "the new secret of all of them";
 
-struct Member {
-    name: &'static str,
-    peer: Peer,
-    raw: Arc<QuicTransport>,
-}
-
-async fn start(harness: &OverQuic, name: &'static str, keys: &[&str]) -> Member {
+async fn start(harness: &OverQuic, name: &str, keys: &[&str]) -> QuicPeer {
     let config = Config { reload_every: Duration::from_millis(20), ..with_key(harness, name, &keys.join("\n")) };
-    let (peer, raw) = harness.start_with(config, polite()).await;
-    Member { name, peer, raw }
+    harness.start_with(config).await
 }
 
-impl Member {
+impl QuicPeer {
     /// Has other keys from now on, without a restart.
     async fn turns_to(&self, harness: &OverQuic, keys: &[&str]) {
-        let before = self.raw.identity_changes();
-        harness.file(&format!("key of {}", self.name), format!("{}\n", keys.join("\n")));
-        until("the change", || (self.raw.identity_changes() > before).then_some(())).await;
-    }
-
-    async fn meets(&mut self, other: &mut Self) {
-        self.peer.transport.dial(other.peer.addr);
-        self.peer.up(other.name).await;
-        other.peer.up(self.name).await;
-    }
-
-    async fn tells(&self, other: &mut Self, word: &'static str) {
-        self.peer.send(&other.peer, word);
-        assert_eq!(other.peer.message(self.name).await, word);
+        let before = self.transport.identity_changes();
+        harness.file(&format!("key of {}", self.node), format!("{}\n", keys.join("\n")));
+        until("the change", || (self.transport.identity_changes() > before).then_some(())).await;
     }
 
     /// Its one connection ends with it.
     async fn leaves(self, other: &mut Self) {
-        self.raw.close().await;
-        other.peer.down(self.name).await;
+        self.transport.close().await;
+        other.down(self.node.as_str()).await;
     }
 }
 
@@ -77,13 +59,13 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     a.tells(&mut late, "still here").await;
     late.tells(&mut a, "me too").await;
     let mut forgotten = start(&harness, "forgotten", &[OLD]).await;
-    forgotten.peer.transport.dial(a.peer.addr);
-    forgotten.peer.refusal("key_file").await;
-    assert!(forgotten.peer.inbox.events.try_recv().is_err());
+    forgotten.transport.dial(a.addr);
+    forgotten.refusal("key_file").await;
+    assert!(forgotten.inbox.events.try_recv().is_err());
     // It catches up while it runs, and gets in.
     forgotten.turns_to(&harness, &[OLD, NEW]).await;
-    forgotten.peer.up("a").await;
-    a.peer.up("forgotten").await;
+    forgotten.up("a").await;
+    a.up("forgotten").await;
     forgotten.leaves(&mut a).await;
 
     // Third: the old key goes. A node that has nothing else is out.
@@ -92,15 +74,15 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
         member.turns_to(&harness, &[NEW]).await;
     }
     let stolen = start(&harness, "stolen", &[OLD, NEW]).await;
-    stolen.peer.transport.dial(b.peer.addr);
-    b.peer.refusal("key_file").await;
+    stolen.transport.dial(b.addr);
+    b.refusal("key_file").await;
     b.meets(&mut late).await;
 
     a.tells(&mut b, "never interrupted").await;
     b.tells(&mut a, "nor I").await;
     a.tells(&mut late, "nor we").await;
     for member in [&mut a, &mut b, &mut late] {
-        assert!(!matches!(member.peer.inbox.events.try_recv(), Ok(Event::Down { .. })), "{}", member.name);
+        assert!(!matches!(member.inbox.events.try_recv(), Ok(Event::Down { .. })), "{}", member.node);
     }
 }
 
@@ -110,7 +92,7 @@ async fn a_key_file_that_cannot_be_used_changes_nothing() {
     let harness = OverQuic::default();
     let mut a = start(&harness, "a", &[OLD]).await;
     let key = harness.dir.path().join("key of a");
-    let raw = Arc::clone(&a.raw);
+    let raw = Arc::clone(&a.transport);
     let trouble = async |words: &str| until(words, || raw.trouble().filter(|trouble| trouble.contains(words))).await;
     harness.file("key of a", "");
     trouble("holds 0 bytes").await;

@@ -10,7 +10,8 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::transport::tests::{Harness, OverQuic, Peer, polite, soon, until};
+use crate::transport::Transport as _;
+use crate::transport::tests::{Harness, OverQuic, QuicPeer, soon, until};
 
 /// 10 Mbit/s: so many bytes in so long.
 const BYTES_PER_TICK: usize = 2_500;
@@ -81,20 +82,11 @@ async fn pass_on(mut router: mpsc::Receiver<Vec<u8>>, socket: Arc<UdpSocket>, pa
     }
 }
 
-async fn slowly_connected(harness: &OverQuic) -> (Peer, Peer, SlowLink) {
-    let (mut a, mut b) = (harness.start("a", polite()).await, harness.start("b", polite()).await);
-    let link = SlowLink::to(b.addr).await;
-    a.transport.dial(link.addr);
-    a.up("b").await;
-    b.up("a").await;
-    (a, b, link)
-}
-
 const CALLS: usize = 16;
 const ANSWER_BYTES: usize = 1024 * 1024;
 
 /// Has `b` answer `a` without end.
-async fn ask_for_bulk(a: &Peer, b: &mut Peer) {
+async fn ask_for_bulk(a: &QuicPeer, b: &mut QuicPeer) {
     for _ in 0..CALLS {
         let mut answers = a.transport.call(&b.node, Bytes::from_static(b"bulk")).await.unwrap();
         let call = soon("a call", b.inbox.calls.recv()).await.unwrap();
@@ -112,13 +104,14 @@ const PASSED_BYTES_MAX: usize = 2 * 1024 * 1024;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn votes_and_small_calls_do_not_wait_for_bulk_on_a_slow_link() {
     let harness = OverQuic::default();
-    let (mut a, mut b, link) = slowly_connected(&harness).await;
+    let (mut a, mut b) = (harness.start("a").await, harness.start("b").await);
+    let link = SlowLink::to(b.addr).await;
+    a.meets_at(link.addr, &mut b).await;
     ask_for_bulk(&a, &mut b).await;
     until("bulk", || (link.returned() > ANSWER_BYTES).then_some(())).await;
     for round in 0..10 {
         let before = link.returned();
-        b.send(&a, "a vote");
-        assert_eq!(a.message("b").await, "a vote");
+        b.tells(&mut a, "a vote").await;
         let passed = link.returned() - before;
         assert!(passed < PASSED_BYTES_MAX, "{round}: {passed} bytes of bulk before a vote");
 
