@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::segment::settle;
+use super::segment::{checksum, settle};
 use super::{JournalError, full_or_io, io};
 use crate::cluster::memory::PeerMemory;
 use crate::cluster::protocol::ProtocolLevel;
@@ -83,17 +83,7 @@ impl Header {
         if has_journal {
             return Err(JournalError::HeaderLost(path));
         }
-        Self::create(disk, directory, path, fresh_storage_id, None)
-    }
-
-    /// Makes one for a disk that takes the place of one that must not vote any more, for this reason.
-    pub(super) fn displaced_from(
-        disk: &dyn Disk,
-        directory: &Path,
-        fresh_storage_id: u64,
-        why: &str,
-    ) -> Result<Self, JournalError> {
-        Self::create(disk, directory, directory.join(Self::NAME), fresh_storage_id, Some(why.to_owned()))
+        Self::create(disk, directory, fresh_storage_id, None)
     }
 
     fn read(disk: &dyn Disk, path: PathBuf) -> Result<Self, JournalError> {
@@ -112,15 +102,15 @@ impl Header {
         }
     }
 
-    /// Under another name until it is whole and durable: a header that is there was written once.
-    fn create(
+    /// Makes one for a new disk. Where that takes the place of one that must not vote any more, `displaced` says why. It has
+    /// another name until it is whole and durable: a header that is there was written once.
+    pub(super) fn create(
         disk: &dyn Disk,
         directory: &Path,
-        path: PathBuf,
         fresh_storage_id: u64,
-        displaced: Option<String>,
+        displaced: Option<&str>,
     ) -> Result<Self, JournalError> {
-        let unfinished = directory.join("node.new");
+        let (path, unfinished) = (directory.join(Self::NAME), directory.join("node.new"));
         let file = disk.create(&unfinished).map_err(io("create", &unfinished))?;
         // All of its room at once: a full disk must not keep a node from noting down that it may not vote.
         file.reserve(2 * SLOT_BYTES as u64).map_err(io("reserve room in", &unfinished))?;
@@ -134,7 +124,7 @@ impl Header {
             kept_from: 1,
             newest_segment: 0,
             barred: None,
-            displaced,
+            displaced: displaced.map(str::to_owned),
             needs_configuration: true,
             level: Some(0),
             peers: PeerMemory::default(),
@@ -300,10 +290,6 @@ impl Header {
     }
 }
 
-fn checksum(generation: u64, body: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&generation.to_le_bytes()), body)
-}
-
 fn read_slot(file: &dyn File, slot: u64) -> Option<(u64, HeaderBody)> {
     let mut prefix = [0; PREFIX_BYTES];
     let at = slot * SLOT_BYTES as u64;
@@ -394,7 +380,7 @@ mod tests {
         assert!(open(&dir).unwrap().was_level(1));
         header.body.boot = 1;
         assert!(!header.was_level(1));
-        let other = Header::displaced_from(&OsDisk, dir.path(), 9, "it has forgotten").unwrap();
+        let other = Header::create(&OsDisk, dir.path(), 9, Some("it has forgotten")).unwrap();
         assert_eq!([1, 3].map(|epoch| other.was_level(epoch)), [false, false], "another disk");
     }
 

@@ -201,18 +201,21 @@ impl Journal {
         // A segment that never got a whole batch has the new one's name, and is the new one now.
         let segments = found.into_iter().filter(|scanned| scanned.first < next_number);
         let segments = segments.map(segment::Scanned::close).collect();
-        let journal = Self {
+        Ok((Self { segments, next_number, was_marked, ..Self::empty(config, directory, header, lock) }, recovered))
+    }
+
+    fn empty(config: JournalConfig, directory: PathBuf, header: Header, lock: Lock) -> Self {
+        Self {
             config,
             directory,
             header,
-            segments,
+            segments: Vec::new(),
             current: None,
-            next_number,
+            next_number: 1,
             poisoned: None,
-            was_marked,
+            was_marked: false,
             _lock: lock,
-        };
-        Ok((journal, recovered))
+        }
     }
 
     /// As another disk, which has promised nothing. What is chosen is so whichever node knows it, and what this node's clients wrote
@@ -228,21 +231,10 @@ impl Journal {
     ) -> Result<(Self, Recovered), JournalError> {
         tracing::error!(why, given_up = %was.storage_id(), "this disk must not vote: it starts over as another one");
         give_up(&*config.disk, &directory, was.storage_id())?;
-        let mut header = Header::displaced_from(&*config.disk, &directory, fresh_storage_id, why)?;
+        let mut header = Header::create(&*config.disk, &directory, fresh_storage_id, Some(why))?;
         header.begin_boot(Ballot::ZERO, 0, None)?;
         let Recovered { chosen, outbox, .. } = replay.finish(Ballot::ZERO);
-        let segments = Vec::new();
-        let mut journal = Self {
-            config,
-            directory,
-            header,
-            segments,
-            current: None,
-            next_number: 1,
-            poisoned: None,
-            was_marked: false,
-            _lock: lock,
-        };
+        let mut journal = Self::empty(config, directory, header, lock);
         let written: Vec<_> =
             outbox.iter().map(|(address, write)| Entry::Local(address.clone(), write.clone())).collect();
         if !written.is_empty() {

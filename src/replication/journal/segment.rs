@@ -157,7 +157,7 @@ pub(super) fn encode(number: u64, entries: &[Entry]) -> Result<Vec<u8>, JournalE
     Ok(batch)
 }
 
-fn checksum(number: u64, body: &[u8]) -> u32 {
+pub(super) fn checksum(number: u64, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), body)
 }
 

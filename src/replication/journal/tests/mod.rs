@@ -36,6 +36,26 @@ fn open(dir: &Path) -> (Journal, Recovered) {
     Journal::open(config(dir), 1).unwrap()
 }
 
+/// A journal in a new directory.
+fn fresh() -> (tempfile::TempDir, Journal) {
+    let dir = tempfile::tempdir().unwrap();
+    let (journal, _) = open(dir.path());
+    (dir, journal)
+}
+
+fn reopen(journal: Journal) -> (Journal, Recovered) {
+    let dir = journal.config.data_dir.clone();
+    drop(journal);
+    open(&dir)
+}
+
+/// Keys and their ballots, sorted.
+fn ballots(records: &[(Address, Record)]) -> Vec<(&str, i64)> {
+    let sorted: BTreeSet<_> = records.iter().map(|(at, record)| (at.key.as_str(), record.ballot.0)).collect();
+    assert_eq!(sorted.len(), records.len());
+    sorted.into_iter().collect()
+}
+
 /// Where the current segment's file is, and how many bytes of it are batches.
 fn tail(journal: &Journal) -> (PathBuf, u64) {
     let current = journal.current.as_ref().unwrap();
@@ -46,22 +66,18 @@ fn tail(journal: &Journal) -> (PathBuf, u64) {
 /// what others had chosen since.
 #[test]
 fn a_vote_that_was_dropped_stays_so() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (_dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10), accepted("b", 11), accepted("c", 12)], Lsn(3)).unwrap();
     let dropped = [("a", 10), ("b", 10)].map(|(key, ballot)| Entry::Dropped(address(key), Ballot(ballot)));
     journal.append(&dropped, Lsn(5)).unwrap();
-    drop(journal);
-    let (_, recovered) = open(dir.path());
-    let pending: BTreeSet<_> = recovered.restored.pending.iter().map(|(at, _)| at.key.as_str()).collect();
-    assert_eq!(pending, BTreeSet::from(["b", "c"]));
+    let (_, recovered) = reopen(journal);
+    assert_eq!(ballots(&recovered.restored.pending), [("b", 11), ("c", 12)]);
 }
 
 /// What a later round had come to was taken back by word of an earlier one that was written after it.
 #[test]
 fn what_is_said_late_of_an_older_round_takes_nothing_back() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (_dir, mut journal) = fresh();
     let shard = || address("a").shard;
     let first = [
         accepted("a", 20),
@@ -77,24 +93,16 @@ fn what_is_said_late_of_an_older_round_takes_nothing_back() {
         Entry::Refused(shard(), Ballot(10)),
     ];
     journal.append(&late, Lsn(8)).unwrap();
-    drop(journal);
-    let (_, Recovered { restored, chosen, .. }) = open(dir.path());
-    let told = |records: &[(Address, Record)]| -> BTreeSet<_> {
-        records.iter().map(|(at, record)| (at.key.to_string(), record.ballot.0)).collect()
-    };
-    let set = |records: &[(&str, i64)]| {
-        records.iter().map(|(key, ballot)| ((*key).to_owned(), *ballot)).collect::<BTreeSet<_>>()
-    };
-    let pending: Vec<_> = restored.pending.into_iter().collect();
-    assert_eq!((told(&pending), told(&chosen)), (set(&[("a", 20), ("b", 20)]), set(&[("b", 10), ("c", 20)])));
+    let (_, Recovered { restored, chosen, .. }) = reopen(journal);
+    assert_eq!(ballots(&restored.pending), [("a", 20), ("b", 20)]);
+    assert_eq!(ballots(&chosen), [("b", 10), ("c", 20)]);
     assert_eq!(restored.refused[&shard()], Ballot(20));
 }
 
 /// The last batches of a journal were gone, and the process that had started after them had noted how many there were.
 #[test]
 fn a_journal_that_ends_before_its_last_start_is_damaged() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10)], Lsn(1)).unwrap();
     let (path, kept) = tail(&journal);
     journal.append(&[accepted("b", 11)], Lsn(2)).unwrap();
@@ -113,16 +121,11 @@ fn what_was_appended_is_there_again() {
     journal.append(&[Entry::Ceiling(Ballot(90)), accepted("a", 10), accepted("b", 11)], Lsn(3)).unwrap();
     journal.append(&[Entry::Committed(address("a"), Ballot(10))], Lsn(4)).unwrap();
     journal.append(&[Entry::Chosen(address("c"), record(12)), accepted("a", 13)], Lsn(6)).unwrap();
-    drop(journal);
-    let (journal, recovered) = open(dir.path());
+    let (journal, recovered) = reopen(journal);
     assert_eq!((journal.header().boot(), journal.position()), (2, 3));
     assert_eq!(recovered.restored.ceiling, Ballot(90));
-    let mut pending: Vec<_> = recovered.restored.pending.iter().map(|(a, r)| (a.key.as_str(), r.ballot.0)).collect();
-    pending.sort_unstable();
-    assert_eq!(pending, [("a", 13), ("b", 11)]);
-    let mut chosen: Vec<_> = recovered.chosen.iter().map(|(a, r)| (a.key.as_str(), r.ballot.0)).collect();
-    chosen.sort_unstable();
-    assert_eq!(chosen, [("a", 10), ("c", 12)]);
+    assert_eq!(ballots(&recovered.restored.pending), [("a", 13), ("b", 11)]);
+    assert_eq!(ballots(&recovered.chosen), [("a", 10), ("c", 12)]);
     assert_eq!(recovered.damage, None);
 }
 
@@ -130,8 +133,7 @@ fn what_was_appended_is_there_again() {
 /// second time failed, and the node stopped voting.
 #[test]
 fn rotating_twice_without_a_batch_between_is_harmless() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (_dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10)], Lsn(1)).unwrap();
     journal.rotate(0).unwrap();
     let entries: Vec<_> = (0..200).map(|n| accepted(&format!("k{n}"), 20 + n)).collect();
@@ -142,23 +144,20 @@ fn rotating_twice_without_a_batch_between_is_harmless() {
     journal.append(&[accepted("b", 900)], Lsn(202)).unwrap();
     journal.drop_before(3).unwrap();
     assert_eq!(journal.closed_segments(), 0);
-    drop(journal);
-    let (_, recovered) = open(dir.path());
+    let (_, recovered) = reopen(journal);
     assert_eq!((recovered.restored.pending.len(), recovered.damage), (1, None));
 }
 
 /// Opening made a whole segment: a node whose disk was full did not come up to say so.
 #[test]
 fn opening_takes_no_room() {
-    let dir = tempfile::tempdir().unwrap();
-    let (journal, _) = open(dir.path());
+    let (_dir, journal) = fresh();
     assert_eq!(journal.bytes(), 0);
 }
 
 #[test]
 fn one_process_at_a_time() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_journal, _) = open(dir.path());
+    let (dir, _journal) = fresh();
     assert!(matches!(Journal::open(config(dir.path()), 2), Err(JournalError::Locked(_))));
 }
 
@@ -186,8 +185,7 @@ fn a_journal_that_is_a_link_to_elsewhere_is_refused_and_a_data_directory_that_is
 
 #[test]
 fn a_tail_cut_at_any_byte_loses_only_the_batch_that_was_never_acknowledged() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10)], Lsn(1)).unwrap();
     let (path, start) = tail(&journal);
     journal.append(&[accepted("b", 11)], Lsn(2)).unwrap();
@@ -208,8 +206,7 @@ fn a_tail_cut_at_any_byte_loses_only_the_batch_that_was_never_acknowledged() {
         assert_eq!(recovered.damage, None, "cut at {cut}");
         assert_eq!(recovered.restored.pending.len(), if kept { 2 } else { 1 }, "cut at {cut}");
         journal.append(&[accepted("c", 12)], Lsn(1)).unwrap();
-        drop(journal);
-        let (_, recovered) = open(dir.path());
+        let (_, recovered) = reopen(journal);
         assert_eq!(recovered.damage, None, "reopened after a cut at {cut}");
         assert_eq!(recovered.restored.pending.len(), if kept { 3 } else { 2 });
     }
@@ -217,8 +214,7 @@ fn a_tail_cut_at_any_byte_loses_only_the_batch_that_was_never_acknowledged() {
 
 #[test]
 fn damage_before_the_end_is_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10)], Lsn(1)).unwrap();
     let (path, start) = tail(&journal);
     for n in 0..2 {
@@ -228,8 +224,7 @@ fn damage_before_the_end_is_reported() {
     File::options().write(true).open(&path).unwrap().write_all_at(b"x", start + 60).unwrap();
     let (journal, recovered) = open(dir.path());
     assert!(recovered.damage.unwrap().contains("is damaged, yet batch"));
-    drop(journal);
-    let (_, recovered) = open(dir.path());
+    let (_, recovered) = reopen(journal);
     assert!(recovered.damage.is_some(), "a disk once found damaged stays so");
 }
 
@@ -237,8 +232,7 @@ fn damage_before_the_end_is_reported() {
 #[test]
 fn a_missing_segment_is_damage_wherever_it_was() {
     for missing in 0..3 {
-        let dir = tempfile::tempdir().unwrap();
-        let (mut journal, _) = open(dir.path());
+        let (dir, mut journal) = fresh();
         for n in 0..3 {
             journal.rotate(0).unwrap();
             journal.append(&[accepted("a", 10 + n)], Lsn(1)).unwrap();
@@ -253,8 +247,7 @@ fn a_missing_segment_is_damage_wherever_it_was() {
 /// What an older version could not decode it took for a torn tail, and wrote over it.
 #[test]
 fn a_batch_of_a_later_version_is_refused_not_cut_off() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (dir, mut journal) = fresh();
     journal.append(&[accepted("a", 10)], Lsn(1)).unwrap();
     let (path, end) = tail(&journal);
     drop(journal);
@@ -269,8 +262,7 @@ fn a_batch_of_a_later_version_is_refused_not_cut_off() {
 
 #[test]
 fn segments_roll_over_and_are_given_up() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (_dir, mut journal) = fresh();
     for n in 0..300 {
         journal.append(&[accepted("a", 10 + n)], Lsn(1)).unwrap();
     }
@@ -280,8 +272,7 @@ fn segments_roll_over_and_are_given_up() {
     journal.append(&[accepted("a", 400)], Lsn(2)).unwrap();
     journal.drop_before(keep).unwrap();
     assert_eq!(journal.closed_segments(), 0);
-    drop(journal);
-    let (_, recovered) = open(dir.path());
+    let (_, recovered) = reopen(journal);
     assert_eq!(recovered.restored.pending[0].1.ballot, Ballot(400));
     assert_eq!(recovered.damage, None);
 }
@@ -290,8 +281,7 @@ fn segments_roll_over_and_are_given_up() {
 /// disk may not, and voted on it.
 #[tokio::test]
 async fn a_disk_whose_write_failed_stays_barred() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (dir, mut journal) = fresh();
     let lost = std::io::Error::from_raw_os_error(5);
     journal.poisoned = Some(io("sync", dir.path())(lost));
     let (events, mut told) = tokio::sync::mpsc::unbounded_channel();
@@ -306,8 +296,7 @@ async fn a_disk_whose_write_failed_stays_barred() {
 /// Where there are others, a disk that must not vote is another one from then on; what it may take along stays.
 #[test]
 fn a_barred_disk_starts_over_as_another_and_keeps_what_is_no_vote() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut journal, _) = open(dir.path());
+    let (dir, mut journal) = fresh();
     let was = journal.header().storage_id();
     let write = LocalWrite { upd: Ballot(30), op: Op::Del };
     let entries =
@@ -372,14 +361,12 @@ fn a_local_write_is_there_until_something_as_new_is_chosen() {
         .unwrap();
     // One that was overtaken before it was written down.
     journal.append(&[Entry::Chosen(address("d"), record(15)), own("d", 14)], Lsn(9)).unwrap();
-    drop(journal);
-    let (mut journal, recovered) = open(dir.path());
+    let (mut journal, recovered) = reopen(journal);
     let mut left: Vec<_> = recovered.outbox.iter().map(|(a, w)| (a.key.as_str(), w.upd.0)).collect();
     left.sort_unstable();
     assert_eq!(left, [("b", 11), ("c", 13)]);
     // What is chosen from a vote counts as well.
     journal.append(&[Entry::Committed(address("b"), Ballot(20))], Lsn(1)).unwrap();
-    drop(journal);
-    let (_, recovered) = open(dir.path());
+    let (_, recovered) = reopen(journal);
     assert_eq!(recovered.outbox.len(), 1);
 }
