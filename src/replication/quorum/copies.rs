@@ -240,8 +240,6 @@ mod tests {
         assert!(copies.is_whole(&shard("b")) && copies.is_used(&shard("b")));
     }
 
-    /// A copy went while the shard's new replicas still went by the old configuration, in which this node had a say; or a moment
-    /// before the shard came back.
     #[test]
     fn who_follows_too_much_is_told_of_everything() {
         let (copies, b) = (Copies::default(), NodeId::parse("b").unwrap());

@@ -2,13 +2,14 @@
 //! because connections are made on other tasks, and a hello must tell what is durable at that very moment.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::clock::Lead;
+use crate::clock::{Clock, Lead};
 use crate::cluster::founding::{Founding, founding};
 use crate::cluster::hello::{self, Hello, Local, Refusal};
 use crate::cluster::membership::Membership;
@@ -26,7 +27,7 @@ pub struct Greeter {
     boot: u64,
     was_level: bool,
     level_epoch: Option<u64>,
-    clock: std::sync::Arc<dyn crate::clock::Clock>,
+    clock: Arc<dyn Clock>,
     /// [`GreeterState::protocol_level`], which requests read without the lock.
     protocol_level: AtomicU16,
     state: Mutex<GreeterState>,
@@ -108,13 +109,7 @@ impl Greeter {
     /// A greeter for the node that `local` describes, on the disk that `header` does; `run` is a random number of this
     /// process.
     #[must_use]
-    pub fn new(
-        local: Local,
-        header: &Header,
-        ceiling: Ballot,
-        run: u64,
-        clock: std::sync::Arc<dyn crate::clock::Clock>,
-    ) -> Self {
+    pub fn new(local: Local, header: &Header, ceiling: Ballot, run: u64, clock: Arc<dyn Clock>) -> Self {
         let mine = Figures { storage_id: header.storage_id(), run, ceiling, position: header.position() };
         let displaced = header.displaced().map(str::to_owned);
         let membership = local.membership.clone();

@@ -4,7 +4,7 @@ use tokio::sync::mpsc;
 
 use super::Input;
 use super::catch_up::level::settle;
-use super::catch_up::rows::fetches_ended;
+use super::catch_up::rows::{fetches_ended, own_digest};
 use super::catch_up::{level, roots};
 use super::garbage::floors;
 use super::handles::{Handles, HelperError, LevelWith, PRINTS_MAX, blocking};
@@ -21,7 +21,7 @@ use crate::replication::wire::{
 };
 use crate::store::Store;
 use crate::store::compare::{PAIRS_PER_SCAN_MAX, Place};
-use crate::store::digest::{Buckets, Digest, Fingerprint};
+use crate::store::digest::{Buckets, Fingerprint};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, ShardId};
 
@@ -88,10 +88,7 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), HelperError> {
             changes::register(handles, &call.node, disk).await.map_err(|why| HelperError::Change(why.to_string()))
         }
         Request::DiskOf(node) => say(call, &Answer::Disk(handles.greeter.connected(&node))).await,
-        Request::Refuse(collection) => {
-            let refused = floors::refuse(handles, &collection).await?;
-            say(call, &Answer::Refused(refused)).await
-        }
+        Request::Refuse(collection) => say(call, &Answer::Refused(floors::refuse(handles, &collection).await?)).await,
         Request::Old(collection, above) => {
             let digest = floors::old(handles, &collection, above).await?;
             say(call, &Answer::Digest(digest)).await
@@ -139,23 +136,15 @@ async fn meet(call: &Call, handles: &Handles) -> Result<(), HelperError> {
 /// case, as nothing that a fetch asks for waits in turn.
 async fn digest(call: &Call, handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
     fetches_ended(handles, None).await;
-    let digest = match handles.manager.find(shard).await? {
-        Some(open) => blocking(move || open.digest()).await?,
-        None => Digest::new(Ballot::ZERO),
-    };
-    say(call, &Answer::Digest(digest)).await
+    say(call, &Answer::Digest(own_digest(handles, shard).await?)).await
 }
 
 async fn pairs(call: &Call, manager: &Store, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
     let Some(open) = manager.find(shard).await? else { return Ok(()) };
     let mut place = Place::Start;
     while place != Place::End {
-        let (shard, from, buckets) = (open.clone(), place, buckets.clone());
-        let list = move || {
-            let mut place = from;
-            let pairs = shard.next_pairs(&buckets, &mut place, PAIRS_PER_SCAN_MAX)?;
-            Ok((pairs, place))
-        };
+        let (shard, buckets) = (open.clone(), buckets.clone());
+        let list = move || Ok((shard.next_pairs(&buckets, &mut place, PAIRS_PER_SCAN_MAX)?, place));
         let (pairs, next) = blocking(list).await?;
         place = next;
         for some in pairs.chunks(PAIRS_PER_ANSWER_MAX) {

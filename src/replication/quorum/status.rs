@@ -86,13 +86,7 @@ impl QuorumStatus {
         if let Some(why) = &self.barred {
             return Err(format!("this node must not vote: {why}"));
         }
-        if let Some(why) = &self.full {
-            return Err(why.clone());
-        }
-        match self.not_joined.as_ref().or(self.no_quorum.as_ref()) {
-            Some(why) => Err(why.clone()),
-            None => Ok(()),
-        }
+        self.full.as_ref().or(self.not_joined.as_ref()).or(self.no_quorum.as_ref()).cloned().map_or(Ok(()), Err)
     }
 
     /// `Ok` once this node also has what the others have, and its loss would be no other voter's; otherwise what it waits for.

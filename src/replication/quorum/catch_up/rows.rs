@@ -167,7 +167,7 @@ impl<'a> With<'a> {
 
     /// Fetches all rows of `shard` that are newer there, with what the peer had only accepted before.
     pub(super) async fn level(&mut self, shard: &ShardId) -> Result<(), HelperError> {
-        self.ask(&Request::Settle(shard.clone())).await?.end().await?;
+        self.tell(&Request::Settle(shard.clone())).await?;
         let _turn = self.turn().await;
         self.fetch_newer(&mut Comparison::default(), shard).await
     }
@@ -203,13 +203,13 @@ impl<'a> With<'a> {
             let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
             let open = self.handles.manager.get(shard).await?;
             let below = move || {
-                let is_below = |(key, ballot): (Key, Ballot)| -> Option<Result<Key, store::Error>> {
-                    match open.stored(&key) {
-                        Ok(row) => row.is_none_or(|row| row.ballot < ballot).then_some(Ok(key)),
-                        Err(error) => Some(Err(error)),
+                let mut below = Vec::new();
+                for (key, ballot) in pairs {
+                    if open.stored(&key)?.is_none_or(|row| row.ballot < ballot) {
+                        below.push(key);
                     }
-                };
-                pairs.into_iter().filter_map(is_below).collect::<Result<Vec<_>, _>>()
+                }
+                Ok(below)
             };
             for keys in portions(blocking(below).await?) {
                 self.fetch(shard, keys).await?;
@@ -238,9 +238,9 @@ impl<'a> With<'a> {
     /// Has the peer tell of what is chosen in these shards from now on, and, where this begins `anew`, in no others.
     pub(super) async fn follow(&self, shards: &[ShardId], anew: bool) -> Result<(), HelperError> {
         let (first, rest) = shards.split_at(shards.len().min(SHARDS_PER_ANSWER_MAX));
-        self.ask(&Request::Follow { shards: first.to_vec(), anew }).await?.end().await?;
+        self.tell(&Request::Follow { shards: first.to_vec(), anew }).await?;
         for shards in rest.chunks(SHARDS_PER_ANSWER_MAX).map(<[ShardId]>::to_vec) {
-            self.ask(&Request::Follow { shards, anew: false }).await?.end().await?;
+            self.tell(&Request::Follow { shards, anew: false }).await?;
         }
         Ok(())
     }
@@ -255,12 +255,12 @@ impl<'a> With<'a> {
 
     /// Waits until the peer has all that a majority has of what it is to replicate by `next`.
     pub(in crate::replication::quorum) async fn wait_level(&self, next: &Membership) -> Result<(), HelperError> {
-        self.ask(&Request::Level(Value::from(next.encode()))).await?.end().await
+        self.tell(&Request::Level(Value::from(next.encode()))).await
     }
 
     /// Has the peer give this disk a slot.
     pub(in crate::replication::quorum) async fn register(&self, disk: StorageId) -> Result<(), HelperError> {
-        self.ask(&Request::Register(disk)).await?.end().await
+        self.tell(&Request::Register(disk)).await
     }
 
     /// The disk with which `node` is connected to the peer.
@@ -311,7 +311,7 @@ impl<'a> With<'a> {
         collection: &Collection,
         storage_id: StorageId,
     ) -> Result<(), HelperError> {
-        self.ask(&Request::Forget(collection.clone(), storage_id)).await?.end().await
+        self.tell(&Request::Forget(collection.clone(), storage_id)).await
     }
 
     async fn differing_shards(&self, is_meant: impl Fn(&ShardId) -> bool) -> Result<Vec<ShardId>, HelperError> {
@@ -340,9 +340,9 @@ impl<'a> With<'a> {
     }
 
     async fn fetch_newer(&mut self, comparison: &mut Comparison, shard: &ShardId) -> Result<(), HelperError> {
-        let before = if comparison.is_first_look() { None } else { Some(self.own_digest(shard).await?) };
-        let theirs = self.digest(shard).await?;
-        let mine = self.own_digest(shard).await?;
+        let before = if comparison.is_first_look() { None } else { Some(own_digest(self.handles, shard).await?) };
+        let theirs = self.ask_digest(&Request::Digest(shard.clone())).await?;
+        let mine = own_digest(self.handles, shard).await?;
         let buckets = comparison.buckets(shard, &mine, &theirs);
         if let Some(before) = before {
             comparison.pass_over(shard, &before.differing(&mine));
@@ -362,7 +362,7 @@ impl<'a> With<'a> {
         }
         self.wait_installed(0).await?;
         if is_behind {
-            self.adopt_floor(open, shard, theirs.floor(), buckets).await?;
+            self.adopt_floor(open, theirs.floor(), buckets).await?;
         }
         Ok(())
     }
@@ -371,17 +371,11 @@ impl<'a> With<'a> {
     /// there have been fetched. What is here up to the floor and not there, which shows in these buckets, was deleted while
     /// this node was away, and goes. So a new replica gets the floor before it votes, one that a collection did not come to
     /// makes up for it, and a copy that lay around for long brings nothing back.
-    async fn adopt_floor(
-        &mut self,
-        open: Arc<Shard>,
-        shard: &ShardId,
-        floor: Ballot,
-        buckets: Buckets,
-    ) -> Result<(), HelperError> {
+    async fn adopt_floor(&mut self, open: Arc<Shard>, floor: Ballot, buckets: Buckets) -> Result<(), HelperError> {
         let (mut forgotten, mut left) = (Vec::new(), buckets);
         while !left.is_empty() {
             let mut theirs = Versions::out_of(left.clone());
-            let mut answers = self.ask(&Request::Pairs(shard.clone(), left.clone())).await?;
+            let mut answers = self.ask(&Request::Pairs(open.id().clone(), left.clone())).await?;
             while let Some(answer) = answers.next().await? {
                 let Answer::Pairs(pairs) = answer else { return Err(HelperError::Incomplete) };
                 theirs.add(&pairs, VERSIONS_MAX);
@@ -395,23 +389,12 @@ impl<'a> With<'a> {
             }
             left = left.and(&listed.not());
         }
-        floors::adopt(self.handles, open, shard, floor, forgotten).await
+        floors::adopt(self.handles, open, floor, forgotten).await
     }
 
     /// Waits for other comparisons that fetch rows, which may well be the same.
     async fn turn(&self) -> Option<OwnedMutexGuard<()>> {
         tokio::time::timeout(TURN_MAX, self.handles.fetching.clone().lock_owned()).await.ok()
-    }
-
-    async fn own_digest(&self, shard: &ShardId) -> Result<Digest, HelperError> {
-        match self.handles.manager.find(shard).await? {
-            Some(open) => blocking(move || open.digest()).await,
-            None => Ok(Digest::new(Ballot::ZERO)),
-        }
-    }
-
-    async fn digest(&self, shard: &ShardId) -> Result<Digest, HelperError> {
-        self.ask_digest(&Request::Digest(shard.clone())).await
     }
 
     async fn fetch_missed(&mut self, open: &Arc<Shard>, shard: &ShardId, buckets: Buckets) -> Result<(), HelperError> {
@@ -495,6 +478,17 @@ impl<'a> With<'a> {
     async fn ask(&self, request: &impl Serialize) -> Result<PeerAnswers, HelperError> {
         let parts = self.handles.transport.call(self.node, wire::encode(request)?).await?;
         Ok(PeerAnswers { parts, bytes: self.bytes.clone() })
+    }
+}
+
+/// That of no rows where the shard is not here.
+pub(in crate::replication::quorum) async fn own_digest(
+    handles: &Handles,
+    shard: &ShardId,
+) -> Result<Digest, HelperError> {
+    match handles.manager.find(shard).await? {
+        Some(open) => blocking(move || open.digest()).await,
+        None => Ok(Digest::new(Ballot::ZERO)),
     }
 }
 

@@ -154,7 +154,10 @@ pub(in crate::replication::quorum) async fn follow(
                 if !known.follows_on(&before) {
                     keep_for_now(&handles).await;
                 }
-                follow_all(&handles).await;
+                // It may replicate other shards than before: every peer is asked to tell of all that is followed.
+                if !handles.copies.holds_every_shard() {
+                    tell_all(&handles, &handles.followed()).await;
+                }
             }
             _ = look_over.tick() => handles.copies.let_unused_go(|shard| handles.manager.feed().is_watched(shard)),
             _ = look.tick() => {
@@ -173,12 +176,8 @@ async fn first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     if !handles.copies.use_from_now_on(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
-    match tokio::time::timeout(FETCH_WITHIN, make_whole(shard, handles)).await {
-        Ok(made) => made?,
-        Err(_) => {
-            return Err(Rejection::no_copy_within(shard, FETCH_WITHIN));
-        }
-    }
+    let made = tokio::time::timeout(FETCH_WITHIN, make_whole(shard, handles)).await;
+    made.map_err(|_| Rejection::no_copy_within(shard, FETCH_WITHIN))??;
     handles.copies.set_whole(shard);
     Ok(())
 }
@@ -208,13 +207,6 @@ async fn make_whole(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     }
     let (manager, of, disk) = (handles.manager.clone(), shard.clone(), handles.greeter.figures().storage_id);
     blocking(move || manager.mark_whole(&of, disk)).await.map_err(|error| no_copy(error.to_string()))
-}
-
-/// Asks every peer to tell of all that is followed, after this node has come to replicate other shards than before.
-async fn follow_all(handles: &Handles) {
-    if !handles.copies.holds_every_shard() {
-        tell_all(handles, &handles.followed()).await;
-    }
 }
 
 /// A peer that cannot be told now is told when rows are next compared with it.
@@ -292,23 +284,25 @@ fn is_spare(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::membership::fixtures::{NAMES, cluster, node};
     use crate::replication::quorum::VoterChange;
 
     fn shard(name: &str) -> ShardId {
         ShardId::parse("acme", name).unwrap()
     }
 
+    /// A copy went while the shard's new replicas still went by the old configuration, in which this node had a say; or a moment
+    /// before the shard came back.
     #[test]
     fn a_copy_is_spare_once_a_majority_of_the_replicas_knows_that_it_is_theirs() {
-        let names = ["a", "b", "c", "d", "e"].map(|name| NodeId::parse(name).unwrap());
-        let five = Membership::epoch_one(names.to_vec()).unwrap().with_replication_factor(Some(3)).unwrap();
+        let five = cluster(5, Some(3));
         let replicas: Vec<usize> = five.old_replicas(&shard("x")).into_iter().collect();
-        let me = (0..names.len()).find(|slot| !replicas.contains(slot)).unwrap();
+        let me = (0..5).find(|slot| !replicas.contains(slot)).unwrap();
         let go_by_it = |slots: &[usize], epoch| slots.iter().map(|slot| (*slot, epoch)).collect::<BTreeMap<_, _>>();
         let is_spare = |epochs: &BTreeMap<usize, u64>, next| is_spare(&shard("x"), me, &five, epochs, next);
         assert!(is_spare(&go_by_it(&replicas[..2], 1), None) && is_spare(&go_by_it(&replicas[..2], 2), None));
         assert!(!is_spare(&go_by_it(&replicas[..1], 1), None) && !is_spare(&go_by_it(&replicas, 0), None));
-        let back = VoterChange::Move { shard: shard("x"), to: vec![names[me].clone()] };
+        let back = VoterChange::Move { shard: shard("x"), to: vec![node(NAMES[me])] };
         let next = five.begin(&back).unwrap().unwrap();
         assert!(!is_spare(&go_by_it(&replicas, 1), Some(&next)) && is_spare(&go_by_it(&replicas, 1), Some(&five)));
     }

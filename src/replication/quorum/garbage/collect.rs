@@ -100,13 +100,13 @@ impl Collector {
     }
 
     async fn see_to(&self, shard: &ShardId, floor: Ballot) {
-        let replicas = match floors::replicas(&self.handles, shard).await {
-            Ok(Some(replicas)) => Ok(replicas),
+        let collected = match floors::replicas(&self.handles, shard).await {
+            Ok(Some(Replicas { peers, epoch })) => {
+                let collection = Collection { shard: shard.clone(), floor, epoch };
+                let forgotten = tokio::time::timeout(COLLECT_WITHIN, self.forget(&collection, &peers)).await;
+                forgotten.unwrap_or(Ok(Collected::Waiting))
+            }
             Ok(None) => return,
-            Err(error) => Err(error),
-        };
-        let collected = match replicas {
-            Ok(replicas) => self.collect(shard, floor, replicas).await,
             Err(error) => Err(error),
         };
         let outcome = match &collected {
@@ -119,15 +119,6 @@ impl Collector {
         match collected {
             Ok(outcome) => tracing::debug!(%shard, %floor, ?outcome, "old deletions were looked at"),
             Err(error) => tracing::debug!(%shard, %floor, %error, "old deletions are remembered for longer"),
-        }
-    }
-
-    async fn collect(&self, shard: &ShardId, floor: Ballot, replicas: Replicas) -> Result<Collected, HelperError> {
-        let Replicas { peers, epoch } = replicas;
-        let collection = Collection { shard: shard.clone(), floor, epoch };
-        match tokio::time::timeout(COLLECT_WITHIN, self.forget(&collection, &peers)).await {
-            Ok(outcome) => outcome,
-            Err(_) => Ok(Collected::Waiting),
         }
     }
 

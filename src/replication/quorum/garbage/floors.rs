@@ -56,7 +56,7 @@ pub(in crate::replication::quorum) async fn forget(
     let open = handles.manager.get(&collection.shard).await?;
     if open.gc_floor() < collection.floor {
         vouch(handles, collection).await?;
-        raise(handles, open, &collection.shard, collection.floor, Vec::new()).await?;
+        raise(handles, open, collection.floor, Vec::new()).await?;
     }
     Ok(())
 }
@@ -65,13 +65,13 @@ pub(in crate::replication::quorum) async fn forget(
 pub(in crate::replication::quorum) async fn adopt(
     handles: &Handles,
     open: Arc<Shard>,
-    shard: &ShardId,
     floor: Ballot,
     forgotten: Vec<Key>,
 ) -> Result<(), HelperError> {
-    refuse_upto(handles, shard, floor, None).await?;
+    let shard = open.id().clone();
+    refuse_upto(handles, &shard, floor, None).await?;
     let rows = forgotten.len();
-    raise(handles, open, shard, floor, forgotten).await?;
+    raise(handles, open, floor, forgotten).await?;
     tracing::info!(%shard, %floor, rows, "a peer's floor was adopted: older deletions are forgotten");
     Ok(())
 }
@@ -81,16 +81,11 @@ async fn vouch(handles: &Handles, Collection { shard, floor, epoch }: &Collectio
     handles.ask(asked).await?.ok_or(HelperError::NotRefused)
 }
 
-async fn raise(
-    handles: &Handles,
-    open: Arc<Shard>,
-    shard: &ShardId,
-    floor: Ballot,
-    forgotten: Vec<Key>,
-) -> Result<(), HelperError> {
+async fn raise(handles: &Handles, open: Arc<Shard>, floor: Ballot, forgotten: Vec<Key>) -> Result<(), HelperError> {
+    let shard = open.id().clone();
     let dropped = blocking(move || open.raise_floor(floor, &forgotten)).await?;
     metrics::counter!(telemetry::TOMBSTONES_DROPPED).increment(dropped);
-    raised(handles, shard.clone(), floor).await
+    raised(handles, shard, floor).await
 }
 
 /// A restart finds refusals in the journal that floors had taken over: these need not be kept any more.

@@ -22,7 +22,7 @@ use crate::clock::Clock as _;
 use crate::cluster::change::{ChangeError, Refused, VoterChange};
 use crate::cluster::founding::Founding;
 use crate::cluster::hello::Refusal;
-use crate::cluster::membership::{FIRST_EPOCH, Membership};
+use crate::cluster::membership::{FIRST_EPOCH, Membership, names};
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::catch_up;
 use crate::replication::quorum::catch_up::rows::With;
@@ -328,8 +328,7 @@ async fn prepare(
     let gaining: Vec<&NodeId> =
         next.members().iter().filter(|member| next.may_gain(member.replica())).map(|member| &member.node).collect();
     if !gaining.is_empty() {
-        let names = gaining.iter().map(|node| node.as_str()).collect::<Vec<_>>().join(", ");
-        say(format!("copying what a majority has, on {names}"), false);
+        say(format!("copying what a majority has, on {}", names(gaining.iter().copied())), false);
     }
     let fetches = gaining.iter().map(async |node| (*node, level(handles, next, node).await));
     for (node, fetched) in futures_util::future::join_all(fetches).await {

@@ -37,10 +37,6 @@ pub(super) async fn decree(handles: &Handles, membership: &Membership, wall: i64
     let ballot = Ballot::at(wall, slot).max(known.next_of(slot));
     let op = Op::Put(Value::from(membership.encode()));
     let record = Record { ballot, upd: ballot, op, lineage: Lineage::default() };
-    install(handles, address, record).await
-}
-
-async fn install(handles: &Handles, address: Address, record: Record) -> Result<(), ChangeError> {
     let installed =
         handles.ask(|done| Input::Install { rows: vec![(address, record)], done }).await.map_err(unavailable)?;
     installed.ok_or_else(|| unavailable("the configuration could not be written to this disk"))

@@ -53,9 +53,7 @@ pub(in crate::replication::quorum) async fn follow(handles: Handles) {
 async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
     let epoch = membership.epoch();
     *handles.level_with.lock() = LevelWith { epoch, with: BTreeSet::new() };
-    if !membership.is_joint() || !me.is_some_and(|me| membership.new_voters().contains(&me)) {
-        return;
-    }
+    let Some(me) = me.filter(|me| membership.is_joint() && membership.will_vote(*me)) else { return };
     handles.copies.none_given_up().await;
     let old = membership.voters().filter(|voter| membership.old_voters().contains(&voter.replica()));
     let mut comparing: FuturesUnordered<_> = old.map(|old| compare(old, membership, me, handles)).collect();
@@ -66,10 +64,10 @@ async fn scan(membership: &Membership, me: Option<usize>, handles: &Handles) {
 }
 
 /// Tries until it is done; returns the old voter's slot.
-async fn compare(old: &Member, membership: &Membership, me: Option<usize>, handles: &Handles) -> usize {
+async fn compare(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> usize {
     let epoch = membership.epoch();
     loop {
-        let compared = if me == Some(old.replica()) {
+        let compared = if me == old.replica() {
             settle_inherited(handles, epoch, old.replica()).await
         } else {
             compare_with(old, membership, me, handles).await
@@ -84,14 +82,9 @@ async fn compare(old: &Member, membership: &Membership, me: Option<usize>, handl
     }
 }
 
-async fn compare_with(
-    old: &Member,
-    membership: &Membership,
-    me: Option<usize>,
-    handles: &Handles,
-) -> Result<(), HelperError> {
+async fn compare_with(old: &Member, membership: &Membership, me: usize, handles: &Handles) -> Result<(), HelperError> {
     let comes_here = |shard: &ShardId| {
-        let is_new = || me.is_some_and(|me| membership.new_replicas(shard).contains(&me));
+        let is_new = || membership.new_replicas(shard).contains(&me);
         membership.moves(shard) && membership.old_replicas(shard).contains(&old.replica()) && is_new()
     };
     let ceiling = With::new(&old.node, handles).scan(membership.epoch(), old.replica(), comes_here).await?;
@@ -125,12 +118,9 @@ async fn how_far(handles: &Handles, new: &Member) -> Option<(usize, LevelWith)> 
         return Some((slot, handles.level_with.lock().clone()));
     }
     let asked = tokio::time::timeout(ASK_TIMEOUT, With::new(&new.node, handles).level_with()).await;
-    let error = match asked.unwrap_or(Err(HelperError::Unsettled)) {
-        Ok(level_with) => return Some((slot, level_with)),
-        Err(error) => error,
-    };
-    tracing::debug!(peer = %new.node, %error, "asking how far a new voter is");
-    None
+    let asked = asked.unwrap_or(Err(HelperError::Unsettled));
+    let asked = asked.inspect_err(|error| tracing::debug!(peer = %new.node, %error, "asking how far a new voter is"));
+    Some((slot, asked.ok()?))
 }
 
 /// Whether a new voter has compared with an old one.
@@ -142,13 +132,12 @@ pub(super) fn has_compared(level_with: &BTreeMap<usize, LevelWith>, epoch: u64, 
 mod tests {
     use super::*;
     use crate::cluster::change::VoterChange;
-    use crate::types::{NodeId, StorageId};
+    use crate::cluster::membership::fixtures::{cluster, node};
+    use crate::types::StorageId;
 
     #[test]
     fn a_new_voter_is_level_once_it_has_compared_with_a_majority_of_the_old_in_this_epoch() {
-        let node = |name: &str| NodeId::parse(name).unwrap();
-        let three = Membership::epoch_one(["a", "b", "c"].map(node).to_vec()).unwrap();
-        let four = three.register(&node("d"), StorageId(4)).unwrap().unwrap();
+        let four = cluster(3, None).register(&node("d"), StorageId(4)).unwrap().unwrap();
         let joint = four.begin(&VoterChange::Add(node("d"))).unwrap().unwrap();
         let with = |epoch, slots: &[usize]| LevelWith { epoch, with: slots.iter().copied().collect() };
         let level_with = BTreeMap::from([
