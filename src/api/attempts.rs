@@ -149,7 +149,7 @@ impl Guest {
         Ok(Attempts { is_charged: true, ..self.begin_attempts(at.shard, vec![at.key], bytes).await? })
     }
 
-    pub(super) fn scratch(&self, rows: &RowsByKey) -> Scratch {
+    pub(super) fn scratch<'a>(&self, rows: impl IntoIterator<Item = (&'a Key, &'a Row)>) -> Scratch {
         Scratch::new(rows, self.time(), self.lead(), self.config().value_bytes_max)
     }
 
@@ -358,11 +358,8 @@ impl Attempts<'_> {
             if !self.is_charged {
                 self.guest.admit_write(&at.shard, &at.key, &update.change).await?;
             }
-            let Outcome { verdict, before, .. } =
-                self.guest.service().write_with(&mut self.pass, at, update, left).await?;
-            // Deleting a key without a value writes nothing, and is done all the same.
-            let is_refused = verdict != Verdict::Written && (verdict != Verdict::Unchanged || before.is_some());
-            return Ok(is_refused.then(|| before.map(|row| (key, row)).into_iter().collect()));
+            let outcome = self.guest.service().write_with(&mut self.pass, at, update, left).await?;
+            return Ok(is_refused(&outcome).then(|| outcome.before.map(|row| (key, row)).into_iter().collect()));
         }
         transaction.otherwise = self.keys.iter().map(|key| (key.clone(), Change::Read)).collect();
         let transacted = self.transact(transaction, left).await?;
@@ -398,6 +395,11 @@ impl Attempts<'_> {
         let rows = self.keys.iter().zip(transacted.outcomes);
         rows.filter_map(|(key, outcome)| Some((key.clone(), outcome.before?))).collect()
     }
+}
+
+/// Whether the write that a scratch came to has met another row. Deleting a key without a value writes nothing, and is done all the same.
+pub(super) fn is_refused(Outcome { verdict, before, .. }: &Outcome) -> bool {
+    *verdict != Verdict::Written && (*verdict != Verdict::Unchanged || before.is_some())
 }
 
 fn demand<'a>(shard: &'a ShardId, keys: &'a [Key], bytes: usize) -> Demand<'a> {

@@ -275,8 +275,13 @@ impl Guest {
     }
 
     pub(super) async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
+        self.write_weighed(write, None).await
+    }
+
+    /// For a caller that has asked for the key's [bytes](Self::value_bytes).
+    pub(super) async fn write_weighed(&self, write: Write, found: Option<usize>) -> Result<Outcome, ApiError> {
         self.admit_write(&write.at.shard, &write.at.key, &write.update.change).await?;
-        self.service.write(write).await
+        self.service.write_weighed(write, found).await
     }
 
     /// The shard, to be read, if that can be done without waiting for its file or a quorum. Each read of it is to be

@@ -128,8 +128,13 @@ impl Load {
 
     /// Waits until the command may begin. A timeout that its client named includes the wait; the default begins after it.
     pub(super) async fn enter(&self, demand: Demand<'_>) -> Result<Pass, ApiError> {
+        self.enter_weighed(demand, None).await
+    }
+
+    /// [`Load::enter`] for a caller that may have `found` how many bytes the keys hold.
+    pub(super) async fn enter_weighed(&self, demand: Demand<'_>, found: Option<usize>) -> Result<Pass, ApiError> {
         let timeout = demand.timeout.unwrap_or(self.timeout_default).min(self.timeout_max);
-        match self.weigh_at_once(demand) {
+        match found.map(|found| self.weight(demand, found)).or_else(|| self.weigh_at_once(demand)) {
             Some(bytes) if !is_heavy(bytes) => Ok(Pass { place: None, quick: None, bytes, timeout }),
             // Boxed, so that the futures of light commands stay small.
             weight => Box::pin(self.wait(demand, weight, timeout)).await,

@@ -40,11 +40,7 @@ impl LocalCopy {
         }
         budget.pay(READ_STEPS)?;
         scratch.check_size()?;
-        let row = match guest.service().open_shard(&self.shard) {
-            Some(open) => open.read(key).ok().flatten(),
-            None => guest.service().row_in_memory(&self.shard, key),
-        };
-        scratch.adopt(key, row);
+        scratch.adopt(key, guest.service().row_at_hand(&self.shard, key));
         Ok(())
     }
 

@@ -60,6 +60,18 @@ impl Cell {
         let life = row.as_ref().and_then(|row| life_of(&row.value));
         Self { before: row.as_ref().map(|row| row.upd), life, now: row, ..Self::default() }
     }
+
+    fn condition(&self) -> Option<Condition> {
+        self.is_read.then(|| unchanged_since(self.before))
+    }
+
+    fn change(&self) -> Option<Change> {
+        self.is_written.then(|| match self.now.as_ref().map(|row| row.value.clone().caused_by(self.causes)) {
+            Some(value) if self.keeps_expiry => Change::PutKeepingExpiry(value.expiring(None)),
+            Some(value) => Change::Put(value),
+            None => Change::Del,
+        })
+    }
 }
 
 /// See the [module](self).
@@ -84,13 +96,19 @@ pub(super) struct Scratch {
 
 impl Scratch {
     /// Of these rows, at about `time`, in Unix nanoseconds. What is not among them has no value.
-    pub(super) fn new(rows: &BTreeMap<Key, Row>, time: i64, lead: Lead, value_bytes_max: usize) -> Self {
-        // The replicas may have judged these rows by another clock.
-        let ends = rows.values().filter_map(|row| row.value.expires()).map(|expires| expires.0 - 1);
-        let time = ends.fold(time, i64::min);
-
-        let cells = rows.iter().map(|(key, row)| (key.clone(), Cell::of(Some(row.clone())))).collect();
-        let held_bytes = rows.values().map(Some).map(bytes_of).sum();
+    pub(super) fn new<'a>(
+        rows: impl IntoIterator<Item = (&'a Key, &'a Row)>,
+        mut time: i64,
+        lead: Lead,
+        value_bytes_max: usize,
+    ) -> Self {
+        let (mut cells, mut held_bytes) = (BTreeMap::new(), 0);
+        for (key, row) in rows {
+            // The replicas may have judged these rows by another clock.
+            time = row.value.expires().map_or(time, |expires| time.min(expires.0 - 1));
+            held_bytes += bytes_of(Some(row));
+            cells.insert(key.clone(), Cell::of(Some(row.clone())));
+        }
         Self {
             held_bytes,
             time,
@@ -249,19 +267,16 @@ impl Scratch {
     pub(super) fn transaction(&self) -> Transaction {
         let mut transaction = Transaction::default();
         for (key, cell) in &self.cells {
-            if cell.is_read {
-                transaction.when.push((key.clone(), unchanged_since(cell.before)));
-            }
-            if cell.is_written {
-                let change = match cell.now.as_ref().map(|row| row.value.clone().caused_by(cell.causes)) {
-                    Some(value) if cell.keeps_expiry => Change::PutKeepingExpiry(value.expiring(None)),
-                    Some(value) => Change::Put(value),
-                    None => Change::Del,
-                };
-                transaction.then.push((key.clone(), change));
-            }
+            transaction.when.extend(cell.condition().map(|condition| (key.clone(), condition)));
+            transaction.then.extend(cell.change().map(|change| (key.clone(), change)));
         }
         transaction
+    }
+
+    /// Its transaction as an update, where that writes its only key and no pages.
+    pub(super) fn sole_write(&self) -> Option<Update> {
+        let cell = self.cells.values().next().filter(|_| self.cells.len() == 1 && self.page_changes().is_empty())?;
+        Some(Update { condition: cell.condition().unwrap_or(Condition::Always), change: cell.change()? })
     }
 }
 
@@ -313,7 +328,7 @@ mod tests {
 
     fn scratch(rows: &[(&str, Value)]) -> Scratch {
         let row = |(name, value): &(&str, Value)| (key(name), Row { value: value.clone(), upd: Ballot(7) });
-        Scratch::new(&rows.iter().map(row).collect(), NOW, Lead::NONE, 100)
+        Scratch::new(&rows.iter().map(row).collect::<BTreeMap<_, _>>(), NOW, Lead::NONE, 100)
     }
 
     #[test]

@@ -299,6 +299,14 @@ impl Service {
         self.store.resident(shard).filter(|_| self.replicator.has_copy(shard))?.read_from_memory(key)
     }
 
+    /// A guess at the key's row, from the open file or from memory. It may block where files are slow, unless the key was just weighed.
+    pub(super) fn row_at_hand(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        match self.open_shard(shard) {
+            Some(open) => open.read(key).ok().flatten(),
+            None => self.row_in_memory(shard, key),
+        }
+    }
+
     /// Reads one key. A local read of a shard that is not stored here finds nothing and creates nothing.
     pub async fn get(&self, get: Get) -> Result<Option<Row>, ApiError> {
         if get.consistency == Consistency::Quorum {
@@ -339,6 +347,11 @@ impl Service {
 
     /// Carries out one update. That its condition does not hold is an outcome, not an error.
     pub async fn write(&self, write: Write) -> Result<Outcome, ApiError> {
+        self.write_weighed(write, None).await
+    }
+
+    /// [`Service::write`] for a caller that may have `found` how many bytes the key holds.
+    pub(super) async fn write_weighed(&self, write: Write, found: Option<usize>) -> Result<Outcome, ApiError> {
         let Write { at, update, consistency, timeout } = write;
         if consistency == Consistency::Local && update.blind().is_none() {
             return Err(not_blind());
@@ -347,7 +360,7 @@ impl Service {
         if update.change.brings_collection() {
             self.allow_collections(consistency).await?;
         }
-        let pass = self.load.enter(demand(&at, &update, consistency, timeout)).await?;
+        let pass = self.load.enter_weighed(demand(&at, &update, consistency, timeout), found).await?;
         // After the wait, so that a drain refuses what has not begun.
         let _token = self.begin_unless_draining()?;
         self.update(at, update, consistency, pass.timeout, Written::Unknown).await

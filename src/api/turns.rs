@@ -40,6 +40,12 @@ impl Queues {
         Turn { _first: Arc::clone(&place.queue).lock_owned().await, _place: place }
     }
 
+    /// The turn, unless another request has it or waits for it.
+    pub(super) fn if_free(&self, at: &Address) -> Option<Turn<'_>> {
+        let place = self.join(at);
+        Some(Turn { _first: Arc::clone(&place.queue).try_lock_owned().ok()?, _place: place })
+    }
+
     /// The turns of several keys of a shard, each given once. They are taken in key order, so that nobody waits in a circle.
     pub(super) async fn of_all(&self, mut all: Vec<Address>) -> Vec<Turn<'_>> {
         all.sort_by(|one, other| one.key.cmp(&other.key));

@@ -18,6 +18,7 @@ mod clients;
 mod cluster;
 mod collections;
 mod databases;
+mod edits;
 mod expiry;
 mod heavy;
 mod http;

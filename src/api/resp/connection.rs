@@ -473,9 +473,9 @@ impl Connection {
         }
     }
 
-    /// The weight of a command on one key.
-    pub(super) fn weigh(&self, at: &Address, input_bytes: usize, may_answer_value: bool) -> Weight {
-        Weight::of_row(input_bytes, self.guest.value_bytes(at), may_answer_value.then_some(self.value_bytes_max))
+    /// The weight of a command on one key whose reply may be the value.
+    pub(super) fn weigh_with_reply(&self, at: &Address, input_bytes: usize) -> Weight {
+        Weight::of_row(input_bytes, self.guest.value_bytes(at), Some(self.value_bytes_max))
     }
 
     /// The client is gone. Its writes that were begun are carried out, also those that wait for their turn.

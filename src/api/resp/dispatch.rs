@@ -7,6 +7,7 @@ use super::args::Refusal;
 use super::atomic::{BatchItem, CommandBatch};
 use super::connection::{Begun, Connection};
 use super::context::{Answered, Context};
+use super::flight::Weight;
 use super::keyspace::Keyspace;
 use super::operation::{Needs, Several, Single};
 use super::reply::Reply;
@@ -60,21 +61,24 @@ impl Connection {
         match single {
             Single::Read(view) => self.begin_read(at, view, bytes),
             Single::Write(update, answer) if answer.needs == Needs::ValueBefore => {
-                let (weight, job) = (self.weigh(&at, bytes, true), self.context().exchange(at.clone(), update, answer));
+                let weight = self.weigh_with_reply(&at, bytes);
+                let job = self.context().exchange(at.clone(), update, answer);
                 self.start(Some(at), Class::Write, weight, job);
             }
             Single::Write(update, answer) => {
-                let weight = self.weigh(&at, bytes, false);
-                let job = self.context().write(at.clone(), update, answer);
-                self.start(Some(at), Class::Write, weight, job);
+                let found = self.guest.value_bytes(&at);
+                let job = self.context().write(at.clone(), found, update, answer);
+                self.start(Some(at), Class::Write, Weight::of_row(bytes, found, None), job);
             }
             Single::Edit { growth, .. } => {
                 let queued = self.queued_edits.entry(at.clone()).or_default();
                 *queued += 1;
                 // Edits of one key share its row. A few bytes may ask for a large value.
-                let weight = if *queued == 1 { self.weigh(&at, bytes, false) } else { bytes.into() };
-                let weight = weight.at_least(growth.min(self.value_bytes_max));
-                let job = self.context().edit(&at, growth, single);
+                let found = if *queued == 1 { self.guest.value_bytes(&at) } else { Some(0) };
+                let weight = Weight::of_row(bytes, found, None).at_least(growth.min(self.value_bytes_max));
+                // No job is polled while the connection waits for its peers.
+                let found = found.filter(|_| *queued == 1 && !self.waits_for_peers);
+                let job = self.context().edit(&at, found, growth, single);
                 self.start(Some(at), Class::Write, weight, job);
             }
         }

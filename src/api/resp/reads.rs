@@ -40,7 +40,7 @@ impl Connection {
         // It waits for a quorum or a file. The run may have gone on to another key.
         if let Some(PendingRead { key, view, bytes }) = next {
             let at = Address { shard, key };
-            let (weight, job) = (self.weigh(&at, bytes, true), self.context().read(at.clone(), view));
+            let (weight, job) = (self.weigh_with_reply(&at, bytes), self.context().read(at.clone(), view));
             self.start(Some(at), Class::Read, weight, job);
         }
     }

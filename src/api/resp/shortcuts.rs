@@ -77,8 +77,16 @@ impl Context {
         Ok(Answered { share: Some(share), ..answered })
     }
 
-    pub(super) async fn write(self, at: Address, update: Update, answer: &Answer) -> Result<Answered, ApiError> {
-        let outcome = self.guest.write(Write { at, update, consistency: self.writes, timeout: None }).await?;
+    /// `found` is the size of the key's value, where that is known.
+    pub(super) async fn write(
+        self,
+        at: Address,
+        found: Option<usize>,
+        update: Update,
+        answer: &Answer,
+    ) -> Result<Answered, ApiError> {
+        let write = Write { at, update, consistency: self.writes, timeout: None };
+        let outcome = self.guest.write_weighed(write, found).await?;
         Ok(self.answer(|reply| answer.write(&outcome, reply)))
     }
 
@@ -98,7 +106,7 @@ impl Context {
         }
         match update.condition {
             Condition::Absent | Condition::ValueIs(_) | Condition::ValueIsNot(_) => {
-                return self.write(at, update, answer).await;
+                return self.write(at, None, update, answer).await;
             }
             Condition::Always => {
                 let guarded =
@@ -112,7 +120,7 @@ impl Context {
             }
             _ => {}
         }
-        self.edit(&at, update.change.weight(), Single::Write(update, answer)).await
+        self.edit(&at, None, update.change.weight(), Single::Write(update, answer)).await
     }
 
     pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Result<Answered, ApiError> {

@@ -108,20 +108,28 @@ fn run(
     budget: &Budget,
     program: impl FnOnce(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop>,
 ) -> Result<QueueResult, Stop> {
+    let before = scratch.clone();
+    answer_on(context, scratch, pages, budget, program).map(Ok).or_else(|stop| {
+        *scratch = before;
+        if let Stop::Failed(why) = stop { Ok(Err(why)) } else { Err(stop) }
+    })
+}
+
+/// Runs one command. The scratch is of no more use where it stops.
+pub(super) fn answer_on(
+    context: &Context,
+    scratch: &mut Scratch,
+    pages: &Arc<PageSupply>,
+    budget: &Budget,
+    program: impl FnOnce(&mut Workspace<'_>, &mut Reply<'_>) -> Result<bool, Stop>,
+) -> Result<Option<Answered>, Stop> {
     budget.pay(ITEM_STEPS)?;
-    let (before, mut has_answer) = (scratch.clone(), false);
-    let mut share = context.guest.answer_share(&context.keyspace.shard.org);
-    let ran = Answered::unless_stopped(context.version, |reply| {
+    let (mut share, mut has_answer) = (context.guest.answer_share(&context.keyspace.shard.org), false);
+    let answered = Answered::unless_stopped(context.version, |reply| {
         has_answer =
             Workspace::new(scratch, budget, &context.keyspace, pages, None).command(|work| program(work, reply))?;
         // Before anything is written.
         Ok(share.resize(reply.bytes())?)
-    });
-    match ran {
-        Ok(answered) => Ok(Ok(has_answer.then_some(Answered { share: Some(share), ..answered }))),
-        Err(stop) => {
-            *scratch = before;
-            if let Stop::Failed(why) = stop { Ok(Err(why)) } else { Err(stop) }
-        }
-    }
+    })?;
+    Ok(has_answer.then_some(Answered { share: Some(share), ..answered }))
 }

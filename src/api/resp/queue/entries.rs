@@ -24,6 +24,11 @@ impl PendingAnswer {
             |_| ApiError::Internal { detail: "the key's queue ended early".to_owned(), written: Written::Unknown };
         self.0.await.map_err(lost)?
     }
+
+    /// Only a pop can find nothing to answer.
+    pub(super) async fn of_plain_edit(self) -> Result<Answered, ApiError> {
+        Ok(self.received().await?.unwrap_or_default())
+    }
 }
 
 pub(super) enum EditKind {
@@ -41,6 +46,8 @@ pub(super) struct EditCommand {
 pub(super) struct QueuedEdit {
     pub(super) command: Arc<EditCommand>,
     pub(super) growth: usize,
+    /// Its org's limits have counted it.
+    pub(super) is_let_in: bool,
     /// By the monotonic clock.
     pub(super) since: Duration,
     /// Until a round takes it up.
@@ -52,10 +59,8 @@ impl QueuedEdit {
     pub(super) fn new(context: Context, growth: usize, kind: EditKind) -> (Self, PendingAnswer) {
         let ((answer, pending), since) = (oneshot::channel(), context.guest.monotonic());
         let waiting = context.span.as_ref().map(|span| span.child("wait for key"));
-        (
-            Self { command: Arc::new(EditCommand { context, kind }), growth, since, waiting, answer },
-            PendingAnswer(pending),
-        )
+        let command = Arc::new(EditCommand { context, kind });
+        (Self { command, growth, is_let_in: false, since, waiting, answer }, PendingAnswer(pending))
     }
 
     /// The key that it moves an element to.

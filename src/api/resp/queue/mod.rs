@@ -7,8 +7,8 @@
 //!                          └─ the feed: the key has changed, through whichever node
 //! ```
 //!
-//! The first command for a key starts its *runner*, a task that ends once the queue has stayed empty for a moment. What arrives during
-//! one round goes into the next, so a hot key takes a round for many commands.
+//! The first edit of a key goes ahead by itself (`lone.rs`). Commands behind it get a *runner*, a task that ends when the queue is empty.
+//! What arrives during one round goes into the next, so a hot key takes a round for many commands.
 //!
 //! A blocking pop first tries its keys in order, as an edit of each. Then it waits in all of their queues, and holds nothing else. A
 //! runner serves as many waiters as there are elements, in the record of the push if that came through this node.
@@ -16,13 +16,17 @@
 mod batch;
 mod deference;
 mod entries;
+mod lone;
 mod runner;
 mod streak;
 mod table;
 
 use std::sync::Arc;
 
+use futures_util::future::Either;
+
 use self::entries::{EditKind, PendingAnswer, QueuedEdit};
+use self::lone::LoneEdit;
 use self::runner::KeyRunner;
 pub(super) use self::table::KeyQueues;
 use super::context::{Answered, Context};
@@ -37,24 +41,43 @@ const WAITED_KEYS_MAX: usize = 128;
 
 impl Context {
     /// Queues an `edit` that makes the value longer by `growth` bytes at most. It has its place on return, before the future is polled.
+    /// `found` is the size of the key's value, where that is known and the future is polled at once.
     pub(super) fn edit(
         self,
         at: &Address,
+        found: Option<usize>,
         growth: usize,
         edit: Single,
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
-        let queued = self.enqueue(at, growth, EditKind::Plain(edit));
-        // Only a pop can find nothing to answer.
-        async move { Ok(queued?.received().await?.unwrap_or_default()) }
+        let placed =
+            self.check_edit(at).map(|()| match LoneEdit::claim(self, at, found.map(|found| found.max(growth))) {
+                Ok(lone) => Either::Left((lone, edit)),
+                Err(context) => Either::Right(context.enqueue(at, growth, EditKind::Plain(edit))),
+            });
+        async move {
+            match placed? {
+                Either::Left((lone, edit)) => lone.carry_out(growth, edit).await,
+                Either::Right(answer) => answer.of_plain_edit().await,
+            }
+        }
     }
 
-    fn enqueue(self, at: &Address, growth: usize, kind: EditKind) -> Result<PendingAnswer, ApiError> {
+    fn check_edit(&self, at: &Address) -> Result<(), ApiError> {
         self.check_quorum_writes()?;
-        self.guest.check(Want::Write(&at.shard))?;
+        self.guest.check(Want::Write(&at.shard))
+    }
+
+    /// Each edit counts as one write of its growth, however large the value is.
+    async fn let_edit_in(&self, Address { shard, key }: &Address, growth: usize) -> Result<(), ApiError> {
+        let more = (growth > 0).then(|| key.as_str().len().saturating_add(growth) as u64);
+        self.guest.let_through(Want::Write(shard), shard, 1, more).await.map(drop)
+    }
+
+    fn enqueue(self, at: &Address, growth: usize, kind: EditKind) -> PendingAnswer {
         let (edit, answer) = QueuedEdit::new(self, growth, kind);
         let command = Arc::clone(&edit.command);
         command.context.shared.queues.push(at, edit, |bell| KeyRunner::spawn(&command.context, at, bell));
-        Ok(answer)
+        answer
     }
 
     /// Carries out a blocking pop of the connection numbered `client`.
@@ -63,8 +86,8 @@ impl Context {
             (self.guest.monotonic(), self.shared.queues.begin_pop(client, self.keyspace.shard.clone()));
         let sources = self.sources(&pop).await?;
         for at in &sources {
-            if let Some(answered) =
-                self.clone().enqueue(at, 0, EditKind::FirstTry(Arc::clone(&pop)))?.received().await?
+            self.check_edit(at)?;
+            if let Some(answered) = self.clone().enqueue(at, 0, EditKind::FirstTry(Arc::clone(&pop))).received().await?
             {
                 return Ok(answered);
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use parking_lot::MutexGuard;
 use tokio::sync::Notify;
 
 use super::batch::{EditBatch, WorkedBatch};
@@ -26,7 +27,7 @@ use crate::types::{Key, Kind};
 /// The most edits of one round.
 const BATCH_EDITS_MAX: usize = 1_024;
 /// The most work for each command that is done on this task. Many runners work side by side.
-const COMMAND_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
+pub(super) const COMMAND_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
 /// How long waiters are left alone after this node could not serve them.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How soon to look again whether the first waiter is still to be served from another key.
@@ -42,7 +43,8 @@ pub(super) struct KeyRunner {
     /// Those that the gate has let through.
     edits: VecDeque<QueuedEdit>,
     waiters: Vec<Arc<Waiter>>,
-    streak: Streak,
+    /// Its last round has answered several edits, whose clients are likely to be back at once.
+    is_hot: bool,
     deference: Deference,
     /// For how long the element that was just seen is left to other nodes, or to other keys.
     deferred_for: Option<Duration>,
@@ -61,20 +63,25 @@ struct RoundOpener {
 
 impl KeyRunner {
     pub(super) fn spawn(context: &Context, at: &Address, bell: Arc<Notify>) {
-        let (context, at, streak) = (context.clone(), at.clone(), Streak::default());
+        Self::spawn_after(None, context, at, bell);
+    }
+
+    /// It leaves the key to other nodes for a `pause` first.
+    pub(super) fn spawn_after(pause: Option<Duration>, context: &Context, at: &Address, bell: Arc<Notify>) {
         let mut runner = Self {
-            context,
-            at,
+            context: context.clone(),
+            at: at.clone(),
             bell,
             edits: VecDeque::new(),
             waiters: Vec::new(),
-            streak,
+            is_hot: false,
             deference: Deference::default(),
             deferred_for: None,
             fruitless: 0,
             retry_at: None,
         };
         tokio::spawn(async move {
+            stand_back(pause).await;
             // A bug in one command must not leave its key without a runner.
             while AssertUnwindSafe(runner.run()).catch_unwind().await.is_err() {
                 runner.edits.clear();
@@ -87,19 +94,21 @@ impl KeyRunner {
         self.context.guest.monotonic()
     }
 
+    fn streak(&self) -> MutexGuard<'_, Streak> {
+        self.context.shared.queues.streaks.of(&self.at)
+    }
+
     async fn run(&mut self) {
         loop {
             self.take_in().await;
             if let Some(opener) = self.opener().await {
-                if let Some(pause) = Box::pin(self.round(opener)).await {
-                    // At random, so that nodes do not fall into a rhythm that leaves one out.
-                    tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
-                }
+                stand_back(Box::pin(self.round(opener)).await).await;
                 tokio::task::consume_budget().await;
             } else if self.waiters.is_empty() {
-                // The next command of a client that sends one at a time belongs to the same streak.
-                let is_idle = tokio::time::timeout(self.streak.pause(), self.bell.notified()).await.is_err();
-                if is_idle && self.context.shared.queues.close(&self.at) {
+                if std::mem::take(&mut self.is_hot) {
+                    let pause = self.streak().pause();
+                    let _ = tokio::time::timeout(pause, self.bell.notified()).await;
+                } else if self.context.shared.queues.close_unless(&self.at, false).is_none() {
                     return;
                 }
             } else if let Some(pause) = self.deferred_for.take().or(self.retry_at.map(|_| RETRY_AFTER)) {
@@ -111,14 +120,13 @@ impl KeyRunner {
         }
     }
 
-    /// Takes over what has come. Each edit counts as one write of its growth, however large the value is.
+    /// Takes over what has come.
     async fn take_in(&mut self) {
         let (edits, waiters) = self.context.shared.queues.take(&self.at);
         self.waiters = waiters;
-        let Address { shard, key } = &self.at;
         for edit in edits {
-            let more = (edit.growth > 0).then(|| key.as_str().len().saturating_add(edit.growth) as u64);
-            match edit.command.context.guest.let_through(Want::Write(shard), shard, 1, more).await.map(drop) {
+            let context = &edit.command.context;
+            match if edit.is_let_in { Ok(()) } else { context.let_edit_in(&self.at, edit.growth).await } {
                 Ok(()) => self.edits.push_back(edit),
                 Err(why) => edit.end(Err(why)),
             }
@@ -225,7 +233,7 @@ impl KeyRunner {
             match settled {
                 Ok(Settled::Done) => {}
                 Ok(Settled::Again | Settled::Overtaken) => {
-                    self.streak.lost();
+                    self.streak().lost(self.now());
                     has_lost = true;
                     continue;
                 }
@@ -245,9 +253,10 @@ impl KeyRunner {
             if self.fruitless >= FRUITLESS_ROUNDS_MAX {
                 self.retry_later();
             }
+            self.is_hot = results.len() > 1;
             served.into_iter().for_each(|(waiter, result)| waiter.end(result));
             self.edits.drain(..results.len()).zip(results).for_each(|(edit, result)| edit.end(result));
-            return if scratch.is_written(&self.at.key) { self.streak.won(began, self.now()) } else { None };
+            return if scratch.is_written(&self.at.key) { self.streak().won(began, self.now()) } else { None };
         }
     }
 
@@ -308,6 +317,13 @@ impl KeyRunner {
         while let Some(edit) = self.edits.pop_front_if(|edit| now >= edit.since + patience) {
             edit.end(Err(Stop::Waited.error("the command", patience)));
         }
+    }
+}
+
+async fn stand_back(pause: Option<Duration>) {
+    if let Some(pause) = pause {
+        // At random, so that nodes do not fall into a rhythm that leaves one out.
+        tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
     }
 }
 

@@ -4,7 +4,13 @@
 //! every round, and never learn that others lose. So it pauses after a *streak* of rounds, long enough for another node to learn the
 //! version and write. Once it has lost a round itself its streaks are short, and they grow again while it loses none.
 
+use std::hash::BuildHasher;
 use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::api::command::Address;
+use crate::types::Seeded;
 
 /// The longest streak. Another node gets several chances within the default timeout.
 const STREAK_MAX: Duration = Duration::from_millis(200);
@@ -16,6 +22,29 @@ const PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Bounds what pauses cost a node that has the key to itself.
 const PAUSE_ALONE_MAX: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// A key that was left alone for so long no longer counts as wanted by other nodes.
+const CONTENDED_FOR: Duration = PAUSE_MAX.saturating_mul(4);
+const STREAKS: usize = 1024;
+
+/// The streaks of all keys. Keys whose hashes meet share one, which costs them a pause too many at worst.
+pub(super) struct Streaks {
+    hasher: Seeded,
+    all: Box<[Mutex<Streak>; STREAKS]>,
+}
+
+impl Default for Streaks {
+    fn default() -> Self {
+        Self { hasher: Seeded::default(), all: Box::new(std::array::from_fn(|_| Mutex::default())) }
+    }
+}
+
+impl Streaks {
+    #[expect(clippy::indexing_slicing, reason = "a remainder of the length")]
+    pub(super) fn of(&self, at: &Address) -> MutexGuard<'_, Streak> {
+        self.all[self.hasher.hash_one(at) as usize % STREAKS].lock()
+    }
+}
 
 /// Times are those of the monotonic clock.
 #[derive(Debug, Default)]
@@ -36,12 +65,17 @@ impl Streak {
             .clamp(PAUSE_MIN, if self.rounds_max.is_some() { PAUSE_MAX } else { PAUSE_ALONE_MAX })
     }
 
-    pub(super) fn lost(&mut self) {
-        (self.rounds, self.rounds_max) = (0, Some(CONTENDED_ROUNDS));
+    pub(super) fn is_contended(&self) -> bool {
+        self.rounds_max.is_some()
+    }
+
+    pub(super) fn lost(&mut self, now: Duration) {
+        (self.rounds, self.rounds_max, self.ended) = (0, Some(CONTENDED_ROUNDS), now);
     }
 
     /// Takes note of a round that wrote. Returns the pause to make now, if the streak is over.
     pub(super) fn won(&mut self, began: Duration, ended: Duration) -> Option<Duration> {
+        self.rounds_max.take_if(|_| began >= self.ended + CONTENDED_FOR);
         if self.rounds == 0 || began >= self.ended + self.pause() {
             (self.began, self.rounds) = (began, 0);
         }
@@ -71,7 +105,7 @@ mod tests {
     fn streaks_are_short_after_a_loss_and_grow_again() {
         let mut streak = Streak::default();
         assert_eq!((length(&mut streak, Duration::ZERO), streak.pause()), (Some(200), 4 * ROUND));
-        streak.lost();
+        streak.lost(streak.ended);
         let lengths: Vec<_> = (0..9).filter_map(|_| length(&mut streak, Duration::ZERO)).collect();
         assert_eq!(lengths, [2, 4, 8, 16, 32, 64, 128, 200, 200]);
     }
@@ -79,7 +113,8 @@ mod tests {
     #[test]
     fn a_node_that_leaves_gaps_never_pauses() {
         let mut streak = Streak::default();
-        streak.lost();
-        assert_eq!(length(&mut streak, 4 * ROUND), None);
+        streak.lost(streak.ended);
+        assert_eq!((length(&mut streak, 4 * ROUND), streak.is_contended()), (None, true));
+        assert_eq!((length(&mut streak, CONTENDED_FOR), streak.is_contended()), (None, false));
     }
 }

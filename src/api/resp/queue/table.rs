@@ -1,7 +1,8 @@
-//! The queues of all keys. A key is in the table exactly while its runner lives.
+//! The queues of all keys. A key is in the table exactly while it has a runner, or a lone edit in the runner's place.
 //!
 //! Connections bound its size: each has a limited number of commands under way, and one of them blocked at most.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::entries::{PendingAnswer, QueuedEdit, Unblocker, Waiter};
+use super::streak::Streaks;
 use crate::api::access::Want;
 use crate::api::command::Address;
 use crate::api::error::ApiError;
@@ -28,6 +30,7 @@ pub(in crate::api::resp) struct KeyQueues {
     /// How many of them wait.
     blocked: AtomicUsize,
     tickets: AtomicU64,
+    pub(super) streaks: Streaks,
 }
 
 #[derive(Default)]
@@ -39,6 +42,12 @@ struct KeyLine {
     bell: Arc<Notify>,
     /// Rings the bell when the key changes, while there are waiters.
     alarm: Option<KeyAlarm>,
+}
+
+impl KeyLine {
+    fn is_empty(&self) -> bool {
+        self.edits.is_empty() && self.waiters.is_empty()
+    }
 }
 
 impl fmt::Debug for KeyQueues {
@@ -55,11 +64,9 @@ impl KeyQueues {
             line.edits.push(edit);
             return line.bell.notify_one();
         }
-        let bell = Arc::new(Notify::new());
-        by_key.insert(
-            at.clone(),
-            KeyLine { edits: vec![edit], waiters: BTreeMap::new(), bell: Arc::clone(&bell), alarm: None },
-        );
+        let line = by_key.entry(at.clone()).or_default();
+        line.edits.push(edit);
+        let bell = Arc::clone(&line.bell);
         drop(by_key);
         start(bell);
     }
@@ -115,8 +122,26 @@ impl KeyQueues {
     }
 }
 
-/// For runners.
+/// For runners and lone edits.
 impl KeyQueues {
+    /// Gives a key an empty queue without a runner. False where it has one already.
+    pub(super) fn open(&self, at: &Address) -> bool {
+        let mut by_key = self.by_key.lock();
+        let Entry::Vacant(place) = by_key.entry(at.clone()) else { return false };
+        place.insert(KeyLine::default());
+        true
+    }
+
+    pub(super) fn is_empty(&self, at: &Address) -> bool {
+        self.by_key.lock().get(at).is_none_or(KeyLine::is_empty)
+    }
+
+    pub(super) fn push_first(&self, at: &Address, edit: QueuedEdit) {
+        if let Some(line) = self.by_key.lock().get_mut(at) {
+            line.edits.insert(0, edit);
+        }
+    }
+
     /// The edits that have come, and all waiters.
     pub(super) fn take(&self, at: &Address) -> (Vec<QueuedEdit>, Vec<Arc<Waiter>>) {
         let mut by_key = self.by_key.lock();
@@ -124,14 +149,11 @@ impl KeyQueues {
         (std::mem::take(&mut line.edits), line.waiters.values().cloned().collect())
     }
 
-    /// Removes the key's queue if it is empty.
-    pub(super) fn close(&self, at: &Address) -> bool {
+    /// Removes the key's queue if it is empty, and not `is_kept`. Returns the bell of one that stays.
+    pub(super) fn close_unless(&self, at: &Address, is_kept: bool) -> Option<Arc<Notify>> {
         let mut by_key = self.by_key.lock();
-        let is_empty = by_key.get(at).is_none_or(|line| line.edits.is_empty() && line.waiters.is_empty());
-        if is_empty {
-            by_key.remove(at);
-        }
-        is_empty
+        let (at, line) = by_key.remove_entry(at).filter(|(_, line)| is_kept || !line.is_empty())?;
+        Some(Arc::clone(&by_key.entry(at).or_insert(line).bell))
     }
 }
 

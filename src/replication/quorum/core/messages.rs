@@ -183,6 +183,11 @@ impl Core {
             let body = Body::Refused { ballot, above: Ballot::ZERO, why };
             return members.send(now, from, Message { address: message.address, body });
         }
+        if let Body::Accept { record, .. } = &message.body
+            && members.me() == Some(from)
+        {
+            members.hurry_for(record, stored);
+        }
         let epoch = members.epoch();
         match rounds.vote(now, message, stored) {
             Ok(Some(answer)) => self.take(now, answer.map(|message| Effect::Send { epoch, to: from, message })),

@@ -265,7 +265,7 @@ impl Core {
             Action::Ask { ballot, message } => self.ask(now, ballot, &message, None),
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
-                    self.members.announce(now, &address, &record, &self.rounds);
+                    self.members.announce(now, &address, record.ballot, &self.rounds);
                 }
                 self.traced.on_chosen(|id| decisions.iter().any(|(chosen, _)| *chosen == id));
                 self.metrics.folded.record(decisions.len() as f64);

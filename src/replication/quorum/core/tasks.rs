@@ -37,6 +37,7 @@ impl Core {
             Task::Message { from, message, .. } => self.on_message(now, from, message, stored),
             Task::Start(address) => self.start(now, &address, Some(stored)),
             Task::Chosen { address, record, decisions } => {
+                self.members.hurry_for(&record, stored);
                 let ballot = record.ballot;
                 if stored.ballot() >= ballot {
                     self.rounds.on_stored(&address, ballot, &mut self.files);

@@ -4,7 +4,9 @@ use super::peer::{PeerState, Stamp};
 use super::{Members, Rounds};
 use crate::clock::Now;
 use crate::replication::register::{Address, Body, BundleMessage, Message, Record};
-use crate::types::{Ballot, Kind, NodeId, ShardId};
+use crate::store::update::Op;
+use crate::store::{Stored, StoredRow};
+use crate::types::{Ballot, Kind, NodeId, ShardId, Value};
 
 impl Members {
     pub(crate) fn send(&mut self, now: Now, to: usize, message: Message) {
@@ -69,14 +71,16 @@ impl Members {
     }
 
     /// Tells the peers that hold the shard of what this node had chosen.
-    pub(crate) fn announce(&mut self, now: Now, address: &Address, record: &Record, rounds: &Rounds) {
-        // A client of the peer may be blocked until it hears of this.
-        let may_wake = record.op.value().is_some_and(|value| matches!(value.kind(), Kind::List | Kind::SortedSet));
+    pub(crate) fn announce(&mut self, now: Now, address: &Address, ballot: Ballot, rounds: &Rounds) {
         for to in self.told_of(&address.shard, rounds) {
-            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot: record.ballot } });
-            if may_wake && let Some(peer) = self.peers.get_mut(&to) {
-                peer.is_urgent = true;
-            }
+            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
+        }
+    }
+
+    /// Holds nothing back this time, if clients of other nodes may be blocked until they hear of this node's `record`.
+    pub(crate) fn hurry_for(&mut self, record: &Record, stored: &Stored) {
+        if may_wake(&record.op, record.ballot, stored.row.as_ref()) {
+            self.peers.values_mut().for_each(|peer| peer.is_urgent = true);
         }
     }
 
@@ -108,5 +112,36 @@ impl Members {
         let follows = |node: &NodeId| self.handles.copies.is_followed_by(node, shard);
         let others = self.peers.iter().filter(|(slot, peer)| **slot != from && observes(slot) && follows(&peer.node));
         others.map(|(slot, _)| *slot).collect()
+    }
+}
+
+/// Clients wait for a list or sorted set that is new, or that their own node has taken from last.
+fn may_wake(op: &Op, ballot: Ballot, before: Option<&StoredRow>) -> bool {
+    let kind_of = |op: &Op| op.value().map(Value::kind);
+    matches!(kind_of(op), Some(Kind::List | Kind::SortedSet))
+        && before.is_none_or(|row| kind_of(&row.op) != kind_of(op) || row.ballot.slot() != ballot.slot())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every push was sent to all peers at once, which cost a third of the speed of pushes.
+    #[test]
+    fn only_what_a_blocked_client_may_wait_for_is_hurried() {
+        let [list, hash] = [Kind::List, Kind::Hash].map(|kind| Op::Put(Value::from("v").of_kind(kind)));
+        let own = Ballot(1 << 40);
+        let foreign = (1..).map(|less| Ballot(own.0 - less)).find(|other| other.slot() != own.slot()).unwrap();
+        let row = |op: &Op, ballot| Some(StoredRow { op: op.clone(), upd: ballot, ballot });
+        for (op, before, is_hurried) in [
+            (&list, None, true),
+            (&list, row(&Op::Del, own), true),
+            (&list, row(&list, foreign), true),
+            (&list, row(&list, own), false),
+            (&hash, None, false),
+            (&Op::Del, row(&list, foreign), false),
+        ] {
+            assert_eq!(may_wake(op, own, before.as_ref()), is_hurried, "{op:?} after {before:?}");
+        }
     }
 }

@@ -1,0 +1,85 @@
+//! Edits of one key that meet each other, or another write, on their way.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
+use outrigger::store::transaction::{Transacted, Transaction};
+use outrigger::types::ShardId;
+use tokio::sync::Notify;
+
+use crate::support::{Client, Node, local, until};
+
+#[derive(Default)]
+struct Gate {
+    proposals: AtomicUsize,
+    opened: Notify,
+}
+
+/// Agrees with itself. Its first proposal waits at the gate.
+struct Gated(Arc<dyn Replicator>, Arc<Gate>);
+
+#[async_trait]
+impl Replicator for Gated {
+    async fn propose(&self, proposal: Proposal) -> Decision {
+        if self.1.proposals.fetch_add(1, Ordering::SeqCst) == 0 {
+            self.1.opened.notified().await;
+        }
+        self.0.propose(proposal).await
+    }
+    async fn transact(&self, shard: &ShardId, asked: Transaction, within: Option<Duration>) -> Decision<Transacted> {
+        self.0.transact(shard, asked, within).await
+    }
+    fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
+        self.0.subscribe(subscriber);
+    }
+    fn is_durable(&self) -> bool {
+        true
+    }
+    async fn close(&self) {}
+}
+
+/// A node, and its first client, whose `commands` have come to the gate.
+async fn at_the_gate(commands: &str) -> (Node, Arc<Gate>, Client) {
+    let gate = Arc::new(Gate::default());
+    let node = Node::replicated(|store| Arc::new(Gated(local(store), Arc::clone(&gate)))).await;
+    let _open = node.shard("", "default").await;
+    let client = node.sent(commands.as_bytes()).await;
+    until("proposed", async || gate.proposals.load(Ordering::SeqCst) == 1).await;
+    (node, gate, client)
+}
+
+/// Returns once the node has begun the edit.
+async fn edit_behind(node: &Node, client: &mut Client, command: &str) {
+    client.send(format!("{command}\r\nCLIENT SETNAME behind\r\n").as_bytes()).await;
+    until("begun", async || node.typed("CLIENT LIST").await.contains("name=behind")).await;
+}
+
+#[tokio::test]
+async fn an_edit_that_is_overtaken_stays_before_those_behind_it() {
+    let (node, gate, mut client) = at_the_gate("SETRANGE k 0 first\r\n").await;
+    edit_behind(&node, &mut client, "SETRANGE k 0 2").await;
+    assert_eq!(node.typed("SET k overtaken").await, "+OK");
+    gate.opened.notify_one();
+    client.expect(":9\r\n:9\r\n+OK\r\n").await;
+    assert_eq!(node.typed("GET k").await, "$9 2irstaken");
+}
+
+#[tokio::test]
+async fn a_client_that_is_killed_leaves_the_key_to_those_behind_it() {
+    let (node, _gate, _killed) = at_the_gate("SETRANGE k 0 first\r\n").await;
+    let mut other = node.connect().await;
+    edit_behind(&node, &mut other, "SETRANGE k 0 2").await;
+    assert_eq!(node.typed("CLIENT KILL ID 1").await, ":1");
+    other.expect(":1\r\n+OK\r\n").await;
+}
+
+#[tokio::test]
+async fn the_edits_of_a_pipeline_are_one_proposal() {
+    let (_node, gate, mut client) = at_the_gate("RPUSH l a\r\nRPUSH l b\r\nLPOP l\r\n").await;
+    gate.opened.notify_one();
+    client.expect(":1\r\n:2\r\n$1\r\na\r\n").await;
+    assert_eq!(gate.proposals.load(Ordering::SeqCst), 1);
+}
