@@ -19,7 +19,7 @@
 //! compared only where floors are equal. Live rows always are. A deletion that one of two nodes missed shows all the same
 //! where there was something to delete, and is brought as soon as the floors agree where there was not.
 //!
-//! Pure: what keeps it beside the rows is in `writer.rs` and `compare.rs`.
+//! Pure: what keeps it beside the rows is in `sqlite/writer/` and `shard/compare.rs`.
 
 use serde::{Deserialize, Serialize};
 

@@ -110,23 +110,27 @@ impl Shard {
     pub fn deleted(&self, after: Option<&Key>, upto: Option<&Key>, limit: usize) -> Result<Vec<(Key, Ballot)>, Error> {
         // The floor is read as the file is opened.
         self.file()?;
-        let (mut deleted, floor) = (Vec::new(), self.gc_floor());
-        let range = KeyRange::between(after, upto);
-        self.scan(&range, ScanFor::Pairs(&Buckets::all()), usize::MAX, |item| {
-            if item.upd > floor {
-                deleted.push((item.key, item.upd));
+        let (mut deleted, mut after, floor) = (Vec::new(), after.cloned(), self.gc_floor());
+        while deleted.len() < limit {
+            // Pairs do not tell deletions from values, so they are looked up a portion at a time.
+            let (range, mut pairs) = (KeyRange::between(after.as_ref(), upto), Vec::new());
+            self.scan(&range, ScanFor::Pairs(&Buckets::all()), usize::MAX, |item| {
+                if item.upd > floor {
+                    pairs.push((item.key, item.upd));
+                }
+                if pairs.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+            after = pairs.get(limit - 1).map(|(key, _)| key.clone());
+            for (key, upd) in pairs {
+                if deleted.len() < limit && self.stored(&key)?.is_some_and(|row| row.op == Op::Del) {
+                    deleted.push((key, upd));
+                }
             }
-            if deleted.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        let mut live = Ok(());
-        deleted.retain(|(key, _)| match self.stored(key) {
-            Ok(row) => row.is_some_and(|row| row.op == Op::Del),
-            Err(error) => {
-                live = Err(error);
-                false
+            if after.is_none() {
+                break;
             }
-        });
-        live.map(|()| deleted)
+        }
+        Ok(deleted)
     }
 
     /// Sets one row right. False, and nothing changed, where it is not what it was when it was compared. Watchers of the

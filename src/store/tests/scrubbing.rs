@@ -162,3 +162,15 @@ fn when_it_was_scrubbed_outlives_the_process() {
     let manager = Store::new(dir.path()).unwrap();
     assert_eq!(manager.open(&a()).unwrap().scrubbed().unwrap(), 1_700_000_000);
 }
+
+/// Values counted towards the limit, so a scrub was not told of the deletions at the end of a full page.
+#[test]
+fn the_limit_of_deletions_counts_no_values() {
+    let (_dir, manager, shard) = opened();
+    for (n, name) in (1..).zip(["a", "b", "c", "d", "e", "f"]) {
+        let op = if name < "d" { Op::Put("v".into()) } else { Op::Del };
+        commit(&manager, &frame(&a(), name, op, n, n));
+    }
+    assert_eq!(shard.deleted(None, None, 2).unwrap(), [(key("d"), Ballot(4)), (key("e"), Ballot(5))]);
+    assert_eq!(shard.deleted(None, Some(&key("d")), 2).unwrap(), [(key("d"), Ballot(4))]);
+}
