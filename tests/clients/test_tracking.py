@@ -58,6 +58,15 @@ def test_prefixes_are_told_each_time_and_follow_the_database(cluster: Cluster) -
             tracked.ask(f"CLIENT TRACKING ON {options}")
 
 
+def test_select_does_not_count_a_connections_prefixes_twice(cluster: Cluster) -> None:
+    """At the bound of a namespace's prefixes, a SELECT that added none ended the connection."""
+    options = "BCAST" + "".join(f" PREFIX {number}:" for number in range(256))
+    connections = [Tracked(cluster, "tracked-full", options) for _ in range(16)]
+    before = connections[0].client.client_id()
+    connections[0].ask("SELECT 0")
+    assert connections[0].client.client_id() == before
+
+
 def test_an_own_write_an_expiry_and_too_many_keys_are_told(cluster: Cluster) -> None:
     tracked = Tracked(cluster, "tracked-own")
     tracked.ask("GET a", "SET a 1 PX 1500", "GET a")

@@ -176,7 +176,7 @@ fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Repl
         ("maxclients", connections_max.as_str()),
         ("maxmemory", "0"),
         ("maxmemory-policy", "noeviction"),
-        ("notify-keyspace-events", "g$xKE"),
+        ("notify-keyspace-events", "g$lshzxKE"),
         ("port", port.as_str()),
         ("proto-max-bulk-len", bulk_bytes_max.as_str()),
         ("save", ""),

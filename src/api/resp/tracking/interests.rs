@@ -31,8 +31,8 @@ impl Interests {
         self.bytes
     }
 
-    pub(super) fn prefixes(&self) -> usize {
-        self.prefixes.len()
+    pub(super) fn prefixes_beside(&self, id: i64) -> usize {
+        self.prefixes.iter().filter(|(_, of)| *of != id).count()
     }
 
     pub(super) fn add_read(&mut self, key: &Key, id: i64) {

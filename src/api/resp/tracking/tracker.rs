@@ -109,7 +109,7 @@ impl Tracker {
     /// Adds a follower, or takes this in the place of what was known of it.
     pub(super) fn enter(&self, id: i64, follower: Follower, prefixes: Vec<Bytes>) -> Result<(), ApiError> {
         let mut state = self.state.lock();
-        if state.interests.prefixes() + prefixes.len() > PREFIXES_MAX {
+        if state.interests.prefixes_beside(id) + prefixes.len() > PREFIXES_MAX {
             let why = format!("the connections to a namespace may track {PREFIXES_MAX} prefixes together; use fewer");
             return Err(ApiError::Busy(why));
         }
