@@ -65,10 +65,7 @@ EXAMPLES
   outrigger get logo > logo.png
   outrigger get greeting --consistency quorum   never stale; a plain get reads
                                                 this node's copy
-  outrigger get greeting --json                 with its version, in base64
-
-A version is a 64-bit integer. jq before 1.7 and JavaScript round such numbers:
-read it with something else before giving it to `cas`.")]
+  outrigger get greeting --json                 with its version, in base64")]
 pub(super) struct Get {
     /// The key inside the shard
     key: String,

@@ -121,7 +121,9 @@ impl From<InvalidInput> for Failure {
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Self {
         match &error {
-            client::Error::NotReachable { reason, .. } => Self::Unavailable(format!("{error}; {}", what_to_do(reason))),
+            client::Error::NotReachable { reason, socket, .. } => {
+                Self::Unavailable(format!("{error}; {}", what_to_do(socket, reason)))
+            }
             client::Error::Problem(problem) if problem.status == 401 => Self::Other(format!(
                 "{error}; name the file with a token that the node's rules take (--token-file, OUTRIGGER_TOKEN_FILE)"
             )),
@@ -133,10 +135,13 @@ impl From<client::Error> for Failure {
 }
 
 /// Where nobody answers at the socket.
-fn what_to_do(reason: &std::io::Error) -> &'static str {
+fn what_to_do(socket: &Path, reason: &std::io::Error) -> &'static str {
     match reason.kind() {
         std::io::ErrorKind::PermissionDenied => {
             "run as the socket's owner or in its group, or give it another mode (socket.mode, read at the node's start)"
+        }
+        std::io::ErrorKind::InvalidInput if socket.to_string_lossy().contains("://") => {
+            "correct --socket or OUTRIGGER_SOCKET"
         }
         // Rust's own check of the path, which never reaches the system.
         std::io::ErrorKind::InvalidInput => "a socket's path has at most 107 bytes: name it by a shorter, relative one",

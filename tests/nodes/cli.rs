@@ -376,6 +376,7 @@ fn exit_codes_tell_whom_to_blame() {
     fails_with(&alone(&["get", "k", "--log-level", "verbose"]), 2, &["--log-level", "verbose"]);
     let long = "x".repeat(120);
     fails_with(&alone(&["get", "k", "--socket", &long]), 69, &["at most 107 bytes"]);
+    fails_with(&alone(&["get", "k", "--socket", "unix:///a.sock"]), 69, &["want a socket's path", "correct --socket"]);
 }
 
 #[test]
