@@ -114,8 +114,6 @@ class Kubernetes:
         before = self.objects.get(key)
         if method == "POST" and before:
             return refusal(409, "AlreadyExists", path)
-        if method == "PATCH" and "merge-patch" in query.get("content", ""):
-            return None
         if before and before.get("immutable") and before.get("data") != made.get("data"):
             return refusal(422, "Invalid", f"{kind} {key[1]}: data: Forbidden: field is immutable when `immutable` is set")
         self.version += 1

@@ -117,17 +117,20 @@ impl Trial {
         assert!(within(NOTICED_WITHIN, all).await, "{} does not stop", node.name);
     }
 
-    /// Waits for `trouble` to end; these nodes make progress all the while.
+    /// Waits for `trouble` to end; these nodes make progress all the while, and at least once.
     pub(crate) async fn endure(&self, nodes: &[usize], trouble: impl Future<Output = ()>) {
         let progress = async {
             loop {
                 self.work_goes_on(nodes).await;
             }
         };
-        tokio::select! {
-            () = trouble => {}
-            () = progress => {}
-        }
+        let endured = async {
+            tokio::select! {
+                () = trouble => {}
+                () = progress => {}
+            }
+        };
+        tokio::join!(endured, self.work_goes_on(nodes));
     }
 
     /// Waits until each node says that it has what all others have.

@@ -163,7 +163,6 @@ async fn a_shard_moves_to_where_it_is_wanted_and_is_given_up_where_it_was() {
     for n in after {
         cluster.nodes[n].has("late", "w").await;
     }
-    assert!(!cluster.dirs.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]

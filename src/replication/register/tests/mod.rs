@@ -213,7 +213,6 @@ impl World {
             if outcome.verdict == Verdict::Written {
                 self.acknowledged += 1;
             }
-            assert!(number(outcome.after.as_ref()) >= self.acknowledged.min(number(outcome.after.as_ref())));
         }
         assert!(self.decided.insert(id, decision).is_none(), "{id:?} decided twice");
     }
