@@ -33,8 +33,13 @@ pub(super) enum Replaced {
 impl Service {
     /// Carries out a batch; one result per operation, in its order. A write's result is its outcome; a read's has the
     /// row as `after`.
-    pub async fn batch(self: &Arc<Self>, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
-        self.batch_within(batch, &mut self.answers.share(), Replaced::Values).await
+    pub async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
+        match self.this.upgrade() {
+            Some(this) => this.batch_within(batch, &mut self.answers.share(), Replaced::Values).await,
+            None => {
+                vec![Err(ApiError::NotSupported("a batch needs the service in its Arc".to_owned())); batch.ops.len()]
+            }
+        }
     }
 
     /// Carries out a batch, with `share` grown by the values that are read.

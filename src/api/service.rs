@@ -1,7 +1,7 @@
 //! Carries out the commands of both dialects: writes go to the replicator, local reads to the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -65,6 +65,8 @@ pub struct ServiceConfig {
 
 /// Carries out commands. One per node, shared by every connection.
 pub struct Service {
+    /// For work that outlives a borrow of the service.
+    pub(super) this: Weak<Self>,
     config: ServiceConfig,
     pub(super) room: Arc<BufferRoom>,
     pub(super) answers: Arc<BufferRoom>,
@@ -110,7 +112,8 @@ impl Service {
         let room = BufferRoom::new(config.input_bytes_max);
         let clock = OsClock::shared();
         let replicator = store.replicator().unwrap_or_else(|| LocalReplicator::new(&store, store.clock()));
-        Arc::new(Self {
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
             load: Load::new(
                 Arc::clone(&store),
                 Arc::clone(&replicator),

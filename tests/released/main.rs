@@ -11,3 +11,6 @@ mod closing;
 mod items;
 #[path = "a84aa74/store.rs"]
 mod store;
+
+/// `items.rs` has the names of methods, not their signatures. This one had come to need an `Arc`.
+const _: fn(&outrigger::api::Service, outrigger::api::command::Batch) = |service, batch| drop(service.batch(batch));
