@@ -68,12 +68,13 @@ async fn an_edit_that_is_overtaken_stays_before_those_behind_it() {
 }
 
 #[tokio::test]
-async fn a_client_that_is_killed_leaves_the_key_to_those_behind_it() {
-    let (node, _gate, _killed) = at_the_gate("SETRANGE k 0 first\r\n").await;
-    let mut other = node.connect().await;
-    edit_behind(&node, &mut other, "SETRANGE k 0 2").await;
+async fn no_edit_of_a_client_that_is_killed_is_left_out() {
+    let (node, gate, mut killed) = at_the_gate("RPUSH l a\r\n").await;
+    edit_behind(&node, &mut killed, "RPUSH l b").await;
     assert_eq!(node.typed("CLIENT KILL ID 1").await, ":1");
-    other.expect(":1\r\n+OK\r\n").await;
+    assert_eq!(killed.rest().await, b"");
+    gate.opened.notify_one();
+    assert_eq!(node.typed("RPUSH l c; LRANGE l 0 -1").await, ":3 *3 $1 a $1 b $1 c");
 }
 
 #[tokio::test]

@@ -18,6 +18,9 @@ use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
 use crate::api::metrics::Class;
 
+/// The most edits that a connection works out on its own task before other tasks have their turn.
+const LONE_EDITS_MAX: usize = 16;
+
 impl Connection {
     /// Begins a request whose command took so many `bytes`, unless its order has it wait.
     pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
@@ -77,8 +80,8 @@ impl Connection {
                 let found = if *queued == 1 { self.guest.value_bytes(&at) } else { Some(0) };
                 let weight = Weight::of_row(bytes, found, None).at_least(growth.min(self.value_bytes_max));
                 // No job is polled while the connection waits for its peers.
-                let found = found.filter(|_| *queued == 1 && !self.waits_for_peers);
-                let job = self.context().edit(&at, found, growth, single);
+                let may_go_alone = *queued == 1 && !self.waits_for_peers && self.running.len() < LONE_EDITS_MAX;
+                let job = self.context().edit(&at, found.filter(|_| may_go_alone), growth, single);
                 self.start(Some(at), Class::Write, weight, job);
             }
         }

@@ -6,6 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Fuse, FusedFuture};
+
 use super::batch::answer_on;
 use super::entries::{EditKind, QueuedEdit};
 use super::runner::{COMMAND_STEPS_MAX, KeyRunner};
@@ -13,14 +16,35 @@ use crate::api::attempts::is_refused;
 use crate::api::budget::Budget;
 use crate::api::command::{Address, Consistency, Write};
 use crate::api::error::ApiError;
-use crate::api::load::is_heavy;
 use crate::api::pages::PageSupply;
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::Single;
 use crate::store::update::Update;
 
+/// The edit on its way. Another task takes it to its end if its connection is killed: the edits behind it are carried out too.
+pub(super) struct LoneJob(Fuse<BoxFuture<'static, Result<Answered, ApiError>>>);
+
+impl LoneJob {
+    /// For an edit that has [opened](super::KeyQueues::open) its key's queue.
+    pub(super) fn new(context: Context, at: Address, growth: usize, edit: Single) -> Self {
+        Self(LoneEdit { context, at, pause: None }.carry_out(growth, edit).boxed().fuse())
+    }
+
+    pub(super) async fn answer(mut self) -> Result<Answered, ApiError> {
+        (&mut self.0).await
+    }
+}
+
+impl Drop for LoneJob {
+    fn drop(&mut self) {
+        if !self.0.is_terminated() && !std::thread::panicking() {
+            tokio::spawn(std::mem::replace(&mut self.0, Fuse::terminated()));
+        }
+    }
+}
+
 /// Holds the key's place in the table. Dropping it leaves that to a runner, if anything is left to do.
-pub(super) struct LoneEdit {
+struct LoneEdit {
     context: Context,
     at: Address,
     /// Its round has ended a streak.
@@ -28,17 +52,7 @@ pub(super) struct LoneEdit {
 }
 
 impl LoneEdit {
-    /// Takes the key's place for an edit that leaves a value of about `bytes`. Hands the context back where the edit has to queue.
-    pub(super) fn claim(context: Context, at: &Address, bytes: Option<usize>) -> Result<Self, Context> {
-        let is_simple = context.span.is_none() && !bytes.is_none_or(is_heavy);
-        if is_simple && context.shared.queues.open(at) {
-            Ok(Self { context, at: at.clone(), pause: None })
-        } else {
-            Err(context)
-        }
-    }
-
-    pub(super) async fn carry_out(mut self, growth: usize, edit: Single) -> Result<Answered, ApiError> {
+    async fn carry_out(mut self, growth: usize, edit: Single) -> Result<Answered, ApiError> {
         self.context.let_edit_in(&self.at, growth).await?;
         if let Some(answered) = self.try_once(&edit).await? {
             return Ok(answered);
@@ -53,16 +67,19 @@ impl LoneEdit {
     /// None where nothing was written, and a runner has to go on.
     async fn try_once(&mut self, edit: &Single) -> Result<Option<Answered>, ApiError> {
         let (service, queues) = (self.context.guest.service(), &self.context.shared.queues);
+        let began = service.monotonic();
+        let is_row_known =
+            || service.replicator.has_copy(&self.at.shard) && !queues.streaks.lock().of(&self.at, began).is_contended();
         // Edits of one pipeline go into one round.
-        if !queues.is_empty(&self.at) || queues.streaks.of(&self.at).is_contended() {
+        if !queues.is_empty(&self.at) || !is_row_known() {
             return Ok(None);
         }
         let Some(_turn) = service.turns.if_free(&self.at) else { return Ok(None) };
         let Some((update, found, answered)) = self.work_out(edit) else { return Ok(None) };
         let write = Write { at: self.at.clone(), update, consistency: Consistency::Quorum, timeout: None };
-        let began = service.monotonic();
         let outcome = service.write_weighed(write, Some(found)).await?;
-        let (ended, mut streak) = (service.monotonic(), queues.streaks.of(&self.at));
+        let (ended, mut streaks) = (service.monotonic(), queues.streaks.lock());
+        let streak = streaks.of(&self.at, began);
         if is_refused(&outcome) {
             streak.lost(ended);
             return Ok(None);

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use futures_util::future::Either;
 
 use self::entries::{EditKind, PendingAnswer, QueuedEdit};
-use self::lone::LoneEdit;
+use self::lone::LoneJob;
 use self::runner::KeyRunner;
 pub(super) use self::table::KeyQueues;
 use super::context::{Answered, Context};
@@ -34,6 +34,7 @@ use super::operation::{BlockingPop, Single};
 use crate::api::access::Want;
 use crate::api::command::Address;
 use crate::api::error::ApiError;
+use crate::api::load::is_heavy;
 use crate::api::presence::client_hung_up;
 
 /// The most keys that one command waits for. Each takes a round to try, and an alarm of the feed.
@@ -41,7 +42,7 @@ const WAITED_KEYS_MAX: usize = 128;
 
 impl Context {
     /// Queues an `edit` that makes the value longer by `growth` bytes at most. It has its place on return, before the future is polled.
-    /// `found` is the size of the key's value, where that is known and the future is polled at once.
+    /// With `found`, the size of the key's value, it may go alone: the future then holds the key, and has to be polled at once.
     pub(super) fn edit(
         self,
         at: &Address,
@@ -49,17 +50,12 @@ impl Context {
         growth: usize,
         edit: Single,
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
-        let placed =
-            self.check_edit(at).map(|()| match LoneEdit::claim(self, at, found.map(|found| found.max(growth))) {
-                Ok(lone) => Either::Left((lone, edit)),
-                Err(context) => Either::Right(context.enqueue(at, growth, EditKind::Plain(edit))),
-            });
-        async move {
-            match placed? {
-                Either::Left((lone, edit)) => lone.carry_out(growth, edit).await,
-                Either::Right(answer) => answer.of_plain_edit().await,
-            }
-        }
+        let is_simple = self.span.is_none() && found.is_some_and(|found| !is_heavy(found.max(growth)));
+        let placed = self.check_edit(at).map(|()| match is_simple && self.shared.queues.open(at) {
+            true => Either::Left(LoneJob::new(self, at.clone(), growth, edit).answer()),
+            false => Either::Right(self.enqueue(at, growth, EditKind::Plain(edit)).of_plain_edit()),
+        });
+        async move { placed?.await }
     }
 
     fn check_edit(&self, at: &Address) -> Result<(), ApiError> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use parking_lot::MutexGuard;
+use parking_lot::{MappedMutexGuard, MutexGuard};
 use tokio::sync::Notify;
 
 use super::batch::{EditBatch, WorkedBatch};
@@ -94,8 +94,8 @@ impl KeyRunner {
         self.context.guest.monotonic()
     }
 
-    fn streak(&self) -> MutexGuard<'_, Streak> {
-        self.context.shared.queues.streaks.of(&self.at)
+    fn streak(&self, now: Duration) -> MappedMutexGuard<'_, Streak> {
+        MutexGuard::map(self.context.shared.queues.streaks.lock(), |streaks| streaks.of(&self.at, now))
     }
 
     async fn run(&mut self) {
@@ -106,7 +106,7 @@ impl KeyRunner {
                 tokio::task::consume_budget().await;
             } else if self.waiters.is_empty() {
                 if std::mem::take(&mut self.is_hot) {
-                    let pause = self.streak().pause();
+                    let pause = self.streak(self.now()).pause();
                     let _ = tokio::time::timeout(pause, self.bell.notified()).await;
                 } else if self.context.shared.queues.close_unless(&self.at, false).is_none() {
                     return;
@@ -233,7 +233,7 @@ impl KeyRunner {
             match settled {
                 Ok(Settled::Done) => {}
                 Ok(Settled::Again | Settled::Overtaken) => {
-                    self.streak().lost(self.now());
+                    self.streak(began).lost(self.now());
                     has_lost = true;
                     continue;
                 }
@@ -256,7 +256,7 @@ impl KeyRunner {
             self.is_hot = results.len() > 1;
             served.into_iter().for_each(|(waiter, result)| waiter.end(result));
             self.edits.drain(..results.len()).zip(results).for_each(|(edit, result)| edit.end(result));
-            return if scratch.is_written(&self.at.key) { self.streak().won(began, self.now()) } else { None };
+            return if scratch.is_written(&self.at.key) { self.streak(began).won(began, self.now()) } else { None };
         }
     }
 

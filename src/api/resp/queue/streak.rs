@@ -7,10 +7,8 @@
 use std::hash::BuildHasher;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-
 use crate::api::command::Address;
-use crate::types::Seeded;
+use crate::types::{KeyMap, Seeded};
 
 /// The longest streak. Another node gets several chances within the default timeout.
 const STREAK_MAX: Duration = Duration::from_millis(200);
@@ -23,30 +21,34 @@ const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_ALONE_MAX: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// A key that was left alone for so long no longer counts as wanted by other nodes.
-const CONTENDED_FOR: Duration = PAUSE_MAX.saturating_mul(4);
-const STREAKS: usize = 1024;
+/// A streak is forgotten once its key has been left alone for so many pauses.
+const KEPT_PAUSES: u32 = 3;
+/// Fewer streaks are not worth clearing.
+const CLEARED_FROM: usize = 256;
 
-/// The streaks of all keys. Keys whose hashes meet share one, which costs them a pause too many at worst.
+/// Of the keys that were edited in the last moments, by their hashes. Times are those of the monotonic clock.
+#[derive(Default)]
 pub(super) struct Streaks {
     hasher: Seeded,
-    all: Box<[Mutex<Streak>; STREAKS]>,
-}
-
-impl Default for Streaks {
-    fn default() -> Self {
-        Self { hasher: Seeded::default(), all: Box::new(std::array::from_fn(|_| Mutex::default())) }
-    }
+    by_hash: KeyMap<u64, Streak>,
+    /// How many the last clearing has left. The next is due at twice as many.
+    left: usize,
 }
 
 impl Streaks {
-    #[expect(clippy::indexing_slicing, reason = "a remainder of the length")]
-    pub(super) fn of(&self, at: &Address) -> MutexGuard<'_, Streak> {
-        self.all[self.hasher.hash_one(at) as usize % STREAKS].lock()
+    pub(super) fn of(&mut self, at: &Address, now: Duration) -> &mut Streak {
+        if self.by_hash.len() >= CLEARED_FROM.max(2 * self.left) {
+            self.by_hash.retain(|_, streak| streak.is_recent(now));
+            self.left = self.by_hash.len();
+        }
+        let streak = self.by_hash.entry(self.hasher.hash_one(at)).or_default();
+        if !streak.is_recent(now) {
+            *streak = Streak::default();
+        }
+        streak
     }
 }
 
-/// Times are those of the monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Streak {
     began: Duration,
@@ -65,6 +67,10 @@ impl Streak {
             .clamp(PAUSE_MIN, if self.rounds_max.is_some() { PAUSE_MAX } else { PAUSE_ALONE_MAX })
     }
 
+    fn is_recent(&self, now: Duration) -> bool {
+        now < self.ended + self.pause() * KEPT_PAUSES
+    }
+
     pub(super) fn is_contended(&self) -> bool {
         self.rounds_max.is_some()
     }
@@ -75,7 +81,6 @@ impl Streak {
 
     /// Takes note of a round that wrote. Returns the pause to make now, if the streak is over.
     pub(super) fn won(&mut self, began: Duration, ended: Duration) -> Option<Duration> {
-        self.rounds_max.take_if(|_| began >= self.ended + CONTENDED_FOR);
         if self.rounds == 0 || began >= self.ended + self.pause() {
             (self.began, self.rounds) = (began, 0);
         }
@@ -93,6 +98,7 @@ impl Streak {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::{Key, ShardId};
 
     const ROUND: Duration = Duration::from_millis(1);
 
@@ -114,7 +120,20 @@ mod tests {
     fn a_node_that_leaves_gaps_never_pauses() {
         let mut streak = Streak::default();
         streak.lost(streak.ended);
-        assert_eq!((length(&mut streak, 4 * ROUND), streak.is_contended()), (None, true));
-        assert_eq!((length(&mut streak, CONTENDED_FOR), streak.is_contended()), (None, false));
+        assert_eq!(length(&mut streak, 4 * ROUND), None);
+    }
+
+    #[test]
+    fn a_loss_counts_for_its_key_alone_and_is_forgotten() {
+        let shard = ShardId::parse("a", "b").unwrap();
+        let at = |n: u32| Address { shard: shard.clone(), key: Key::parse(&n.to_string()).unwrap() };
+        let mut streaks = Streaks::default();
+        for n in 1..10_000 {
+            streaks.of(&at(n), n * ROUND).lost(n * ROUND);
+            let is_contended =
+                [n, n + 1, n.saturating_sub(10)].map(|key| streaks.of(&at(key), n * ROUND).is_contended());
+            assert_eq!(is_contended, [true, false, false]);
+        }
+        assert!(streaks.by_hash.len() <= CLEARED_FROM);
     }
 }

@@ -30,7 +30,7 @@ pub(in crate::api::resp) struct KeyQueues {
     /// How many of them wait.
     blocked: AtomicUsize,
     tickets: AtomicU64,
-    pub(super) streaks: Streaks,
+    pub(super) streaks: Mutex<Streaks>,
 }
 
 #[derive(Default)]

@@ -117,7 +117,7 @@ impl Members {
 
 /// Clients wait for a list or sorted set that is new, or that their own node has taken from last.
 fn may_wake(op: &Op, ballot: Ballot, before: Option<&StoredRow>) -> bool {
-    let kind_of = |op: &Op| op.value().map(Value::kind);
+    let kind_of = |op: &Op| op.value().filter(|value| !value.has_expired(ballot.nanos())).map(Value::kind);
     matches!(kind_of(op), Some(Kind::List | Kind::SortedSet))
         && before.is_none_or(|row| kind_of(&row.op) != kind_of(op) || row.ballot.slot() != ballot.slot())
 }
@@ -125,17 +125,20 @@ fn may_wake(op: &Op, ballot: Ballot, before: Option<&StoredRow>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::Expiry;
 
     /// Every push was sent to all peers at once, which cost a third of the speed of pushes.
     #[test]
     fn only_what_a_blocked_client_may_wait_for_is_hurried() {
         let [list, hash] = [Kind::List, Kind::Hash].map(|kind| Op::Put(Value::from("v").of_kind(kind)));
+        let expired = Op::Put(Value::from("v").of_kind(Kind::List).expiring(Some(Expiry(1))));
         let own = Ballot(1 << 40);
         let foreign = (1..).map(|less| Ballot(own.0 - less)).find(|other| other.slot() != own.slot()).unwrap();
         let row = |op: &Op, ballot| Some(StoredRow { op: op.clone(), upd: ballot, ballot });
         for (op, before, is_hurried) in [
             (&list, None, true),
             (&list, row(&Op::Del, own), true),
+            (&list, row(&expired, own), true),
             (&list, row(&list, foreign), true),
             (&list, row(&list, own), false),
             (&hash, None, false),
