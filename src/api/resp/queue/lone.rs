@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, Fuse, FusedFuture};
 
 use super::batch::answer_on;
 use super::entries::{EditKind, QueuedEdit};
-use super::runner::{COMMAND_STEPS_MAX, KeyRunner};
+use super::runner::{COMMAND_STEPS_MAX, KeyRunner, spawn_unless_stopped};
 use crate::api::attempts::is_refused;
 use crate::api::budget::Budget;
 use crate::api::command::{Address, Consistency, Write};
@@ -38,7 +38,7 @@ impl LoneJob {
 impl Drop for LoneJob {
     fn drop(&mut self) {
         if !self.0.is_terminated() && !std::thread::panicking() {
-            tokio::spawn(std::mem::replace(&mut self.0, Fuse::terminated()));
+            spawn_unless_stopped(std::mem::replace(&mut self.0, Fuse::terminated()));
         }
     }
 }

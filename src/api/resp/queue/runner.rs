@@ -80,7 +80,7 @@ impl KeyRunner {
             fruitless: 0,
             retry_at: None,
         };
-        tokio::spawn(async move {
+        spawn_unless_stopped(async move {
             stand_back(pause).await;
             // A bug in one command must not leave its key without a runner.
             while AssertUnwindSafe(runner.run()).catch_unwind().await.is_err() {
@@ -317,6 +317,13 @@ impl KeyRunner {
         while let Some(edit) = self.edits.pop_front_if(|edit| now >= edit.since + patience) {
             edit.end(Err(Stop::Waited.error("the command", patience)));
         }
+    }
+}
+
+/// May be called from a `Drop` while the runtime shuts down. `tokio::spawn` would then drop the task with the thread's context borrowed.
+pub(super) fn spawn_unless_stopped(task: impl Future<Output: Send> + Send + 'static) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(task);
     }
 }
 
