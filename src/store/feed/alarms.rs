@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::types::{Key, ShardId};
+use crate::types::{Key, Org, ShardId};
 
 /// Names an alarm among those of its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -11,21 +11,27 @@ pub(super) struct AlarmId(u64);
 #[derive(Debug)]
 pub(super) struct Alarms<B> {
     by_shard: HashMap<ShardId, HashMap<Key, BTreeMap<AlarmId, B>>>,
+    of_orgs: HashMap<Org, usize>,
     len: usize,
     last_id: u64,
 }
 
 impl<B: Clone> Alarms<B> {
     pub(super) fn new() -> Self {
-        Self { by_shard: HashMap::new(), len: 0, last_id: 0 }
+        Self { by_shard: HashMap::new(), of_orgs: HashMap::new(), len: 0, last_id: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
+    pub(super) fn len_of(&self, org: &Org) -> usize {
+        self.of_orgs.get(org).copied().unwrap_or(0)
+    }
+
     pub(super) fn add(&mut self, shard: &ShardId, key: &Key, bell: B) -> AlarmId {
         (self.len, self.last_id) = (self.len + 1, self.last_id + 1);
+        *self.of_orgs.entry(shard.org.clone()).or_default() += 1;
         let id = AlarmId(self.last_id);
         self.by_shard.entry(shard.clone()).or_default().entry(key.clone()).or_default().insert(id, bell);
         id
@@ -34,7 +40,13 @@ impl<B: Clone> Alarms<B> {
     pub(super) fn remove(&mut self, shard: &ShardId, key: &Key, id: AlarmId) {
         let Some(by_key) = self.by_shard.get_mut(shard) else { return };
         let Some(bells) = by_key.get_mut(key) else { return };
-        self.len -= usize::from(bells.remove(&id).is_some());
+        if bells.remove(&id).is_some() {
+            self.len -= 1;
+            match self.of_orgs.get_mut(&shard.org) {
+                Some(count @ 2..) => *count -= 1,
+                _ => drop(self.of_orgs.remove(&shard.org)),
+            }
+        }
         if bells.is_empty() {
             by_key.remove(key);
         }

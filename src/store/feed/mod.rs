@@ -48,8 +48,8 @@ pub const FEED_EVENTS_MAX: usize = 65_536;
 pub const FEED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The most watchers at once. Fewer than the socket has places, so that requests find some.
 pub const WATCHERS_MAX: usize = 1_536;
-/// The most [alarms](Feed::alarm) at once: 16 keys for each place of the socket.
-const ALARMS_MAX: usize = 32_768;
+/// The most [alarms](Feed::alarm) at once: 32 keys for each place of the socket.
+const ALARMS_MAX: usize = 65_536;
 /// The most prefixes that all watchers watch together.
 pub const WATCHED_PREFIXES_MAX: usize = 16_384;
 /// The most shards whose changes are kept.

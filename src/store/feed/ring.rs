@@ -36,6 +36,7 @@ pub(super) struct Bounds {
     /// Shards whose events are kept.
     pub(super) shards_max: usize,
     pub(super) watchers_max: usize,
+    /// One org gets half of them.
     pub(super) alarms_max: usize,
     /// Prefixes of all watchers together.
     pub(super) prefixes_max: usize,
@@ -404,6 +405,9 @@ impl<B: Clone> Ring<B> {
 
     /// Has `bell` handed back with every change of the key.
     pub(super) fn set_alarm(&mut self, shard: &ShardId, key: &Key, bell: B) -> Result<AlarmId, Full> {
+        if self.alarms.len_of(&shard.org) >= self.bounds.alarms_max / 2 {
+            return Err(Full { what: "keys with blocked clients of one org", max: self.bounds.alarms_max / 2 });
+        }
         if self.alarms.len() >= self.bounds.alarms_max {
             return Err(Full { what: "keys with blocked clients", max: self.bounds.alarms_max });
         }

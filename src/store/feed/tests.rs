@@ -37,7 +37,7 @@ fn bounds() -> Bounds {
         bytes_max: 1 << 20,
         shards_max: 2,
         watchers_max: 4,
-        alarms_max: 2,
+        alarms_max: 4,
         prefixes_max: 6,
         kept_for: KEPT_FOR,
     }
@@ -66,6 +66,17 @@ fn alarms_ring_for_their_key_alone_and_have_a_bound_of_their_own() {
     assert_eq!([ring.lose_shard(&shard), ring.close()], [[2], [2]]);
     ring.clear_alarm(&shard, &other, second, Duration::ZERO);
     assert!(!ring.is_watched(&shard) && ring.close().is_empty());
+}
+
+/// One org's blocked clients left no alarm for any other org.
+#[test]
+fn an_org_gets_half_of_the_alarms() {
+    let (mut ring, key) = (Ring::new(bounds(), 100), Key::parse("k").unwrap());
+    let [a, b] = ["a", "b"].map(|org| ShardId::parse(org, "jobs").unwrap());
+    let set = [&a, &a, &a, &b].map(|shard| ring.set_alarm(shard, &key, 1).ok());
+    assert_eq!(set.map(|id| id.is_some()), [true, true, false, true]);
+    ring.clear_alarm(&a, &key, set[0].unwrap(), Duration::ZERO);
+    assert!(ring.set_alarm(&a, &key, 1).is_ok());
 }
 
 #[test]
