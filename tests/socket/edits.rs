@@ -84,3 +84,24 @@ async fn the_edits_of_a_pipeline_are_one_proposal() {
     client.expect(":1\r\n:2\r\n$1\r\na\r\n").await;
     assert_eq!(gate.proposals.load(Ordering::SeqCst), 1);
 }
+
+/// 500 pipelines had 125,000 edits under way, behind which other orgs waited for five seconds.
+#[tokio::test]
+async fn the_pipelines_of_an_org_have_a_bound_together() {
+    const CLIENTS: usize = 20;
+    const EACH: usize = 200;
+    let (node, scripted) = Node::scripted(Decision::Timeout, 0).await;
+    let mut clients = Vec::new();
+    for client in 0..CLIENTS {
+        let commands: String = (0..EACH).map(|key| format!("SETRANGE {client}:{key} 0 v\r\n")).collect();
+        clients.push(node.sent(commands.as_bytes()).await);
+    }
+    let asked = || scripted.asked.lock().len();
+    until("all have begun", async || asked() >= 2_048 + 2 * CLIENTS).await;
+    // Another org's pipeline is not held back, and its turn comes after all that was begun.
+    let others: String = (0..EACH).map(|key| format!("SETRANGE {key} 0 v\r\n")).collect();
+    let _other = node.sent(format!("AUTH other/org none\r\n{others}").as_bytes()).await;
+    let of_other = || scripted.asked.lock().iter().filter(|proposal| proposal.shard.org.as_str() == "other").count();
+    until("the other org has begun all", async || of_other() == EACH).await;
+    assert_eq!(asked() - EACH, 2_048 + 2 * CLIENTS);
+}

@@ -41,6 +41,7 @@ const PURE: &[&str] = &[
     "src/cluster/timekeeping/mod.rs",
     "src/api/resp/commands",
     "src/replication/journal/blocks.rs",
+    "src/api/resp/crowd.rs",
     "src/api/resp/flight.rs",
     "src/api/resp/operation.rs",
     "src/api/resp/queue/deference.rs",

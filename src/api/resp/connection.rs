@@ -139,6 +139,7 @@ impl Connection {
         let share = guest.share();
         Self {
             guest,
+            flight: Flight::new(&shared.crowd),
             shared,
             session: client.session(),
             client,
@@ -151,7 +152,6 @@ impl Connection {
             replies: Replies::default(),
             backlog,
             running: FuturesUnordered::new(),
-            flight: Flight::default(),
             share,
             answer_share: None,
             turned_away: None,
@@ -498,7 +498,7 @@ impl Connection {
     ) {
         let slot = self.replies.reserve();
         let weight = weight.into();
-        self.flight.add(weight, class);
+        self.flight.add(&self.session.keyspace.shard.org, weight, class);
         match &key {
             Some(key) => {
                 self.busy_keys.insert(key.clone());

@@ -2,8 +2,12 @@
 //!
 //! A command that is begun will make its reply whether or not the client reads. So it counts by the row that it names, too.
 
+use std::sync::Arc;
+
+use super::crowd::{Crowd, CrowdShare};
 use crate::api::load::{GUESSED_BYTES, ORG_BYTES_MAX};
 use crate::api::metrics::Class;
+use crate::types::Org;
 
 /// The most commands of one connection that wait for something at once.
 const COMMANDS_MAX: usize = 256;
@@ -40,31 +44,35 @@ impl Weight {
 }
 
 /// The commands under way, together.
-#[derive(Debug, Default)]
 pub(super) struct Flight {
-    commands: usize,
+    commands: CrowdShare,
     pub(super) writes: usize,
     pub(super) input_bytes: usize,
     bytes: usize,
 }
 
 impl Flight {
-    pub(super) fn add(&mut self, weight: Weight, class: Class) {
-        self.commands += 1;
+    pub(super) fn new(crowd: &Arc<Crowd>) -> Self {
+        Self { commands: CrowdShare::new(crowd), writes: 0, input_bytes: 0, bytes: 0 }
+    }
+
+    pub(super) fn add(&mut self, org: &Org, weight: Weight, class: Class) {
+        self.commands.add(org);
         self.writes += usize::from(matches!(class, Class::Write));
         self.input_bytes += weight.input_bytes;
         self.bytes += weight.bytes;
     }
 
     pub(super) fn remove(&mut self, weight: Weight, class: Class) {
-        self.commands -= 1;
+        self.commands.remove();
         self.writes -= usize::from(matches!(class, Class::Write));
         self.input_bytes -= weight.input_bytes;
         self.bytes -= weight.bytes;
     }
 
     pub(super) fn is_full(&self, is_crowded: impl FnOnce() -> bool) -> bool {
-        self.commands >= COMMANDS_MAX
+        self.commands.len() >= COMMANDS_MAX
+            || self.commands.is_full()
             || self.bytes >= ORG_BYTES_MAX
             || (self.bytes >= CROWDED_BYTES_MAX && is_crowded())
     }

@@ -26,6 +26,7 @@ mod clients;
 mod commands;
 mod connection;
 mod context;
+mod crowd;
 mod dispatch;
 mod faulty;
 mod flight;
@@ -59,6 +60,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use self::clients::Clients;
+use self::crowd::Crowd;
 use self::queue::KeyQueues;
 use self::script::Scripts;
 use self::tracking::Trackers;
@@ -82,6 +84,7 @@ pub(super) struct Shared {
     /// Commands that were begun.
     commands: AtomicU64,
     clients: Clients,
+    crowd: Arc<Crowd>,
     scripts: Scripts,
     trackers: Trackers,
     queues: KeyQueues,
@@ -101,6 +104,7 @@ impl Shared {
             port: AtomicU16::new(0),
             started,
             commands: AtomicU64::new(0),
+            crowd: Arc::default(),
             scripts: Scripts::default(),
             trackers: Trackers::new(),
             queues: KeyQueues::default(),
