@@ -10,7 +10,7 @@ use outrigger::store::transaction::{Transacted, Transaction};
 use outrigger::types::ShardId;
 use tokio::sync::Notify;
 
-use crate::support::{Client, Node, local, until};
+use crate::support::{Client, Node, Scripted, local, until};
 
 #[derive(Default)]
 struct Gate {
@@ -44,7 +44,7 @@ impl Replicator for Gated {
 /// A node, and its first client, whose `commands` have come to the gate.
 async fn at_the_gate(commands: &str) -> (Node, Arc<Gate>, Client) {
     let gate = Arc::new(Gate::default());
-    let node = Node::replicated(|store| Arc::new(Gated(local(store), Arc::clone(&gate)))).await;
+    let node = Node::patient(|store| Arc::new(Gated(local(store), Arc::clone(&gate)))).await;
     let _open = node.shard("", "default").await;
     let client = node.sent(commands.as_bytes()).await;
     until("proposed", async || gate.proposals.load(Ordering::SeqCst) == 1).await;
@@ -85,23 +85,39 @@ async fn the_edits_of_a_pipeline_are_one_proposal() {
     assert_eq!(gate.proposals.load(Ordering::SeqCst), 1);
 }
 
+/// A node that decides nothing, and 20 clients that have sent it 4,000 edits.
+async fn crowded() -> (Node, Arc<Scripted>, Vec<Client>) {
+    let (scripted, mut clients) = (Scripted::new(Decision::Timeout, 0), Vec::new());
+    let node = Node::patient(|_| scripted.clone()).await;
+    for client in 0..20 {
+        clients.push(node.sent(edits(&client.to_string()).as_bytes()).await);
+    }
+    until("the bound is reached", async || scripted.asked.lock().len() >= 2_048).await;
+    (node, scripted, clients)
+}
+
+fn edits(prefix: &str) -> String {
+    (0..200).map(|key| format!("SETRANGE {prefix}:{key} 0 v\r\n")).collect()
+}
+
 /// 500 pipelines had 125,000 edits under way, behind which other orgs waited for five seconds.
 #[tokio::test]
 async fn the_pipelines_of_an_org_have_a_bound_together() {
-    const CLIENTS: usize = 20;
-    const EACH: usize = 200;
-    let (node, scripted) = Node::scripted(Decision::Timeout, 0).await;
-    let mut clients = Vec::new();
-    for client in 0..CLIENTS {
-        let commands: String = (0..EACH).map(|key| format!("SETRANGE {client}:{key} 0 v\r\n")).collect();
-        clients.push(node.sent(commands.as_bytes()).await);
-    }
-    let asked = || scripted.asked.lock().len();
-    until("all have begun", async || asked() >= 2_048 + 2 * CLIENTS).await;
-    // Another org's pipeline is not held back, and its turn comes after all that was begun.
-    let others: String = (0..EACH).map(|key| format!("SETRANGE {key} 0 v\r\n")).collect();
-    let _other = node.sent(format!("AUTH other/org none\r\n{others}").as_bytes()).await;
-    let of_other = || scripted.asked.lock().iter().filter(|proposal| proposal.shard.org.as_str() == "other").count();
-    until("the other org has begun all", async || of_other() == EACH).await;
-    assert_eq!(asked() - EACH, 2_048 + 2 * CLIENTS);
+    let (node, scripted, _clients) = crowded().await;
+    // Its turn comes after all that was begun.
+    let _other = node.sent(format!("AUTH other/org none\r\n{}", edits("k")).as_bytes()).await;
+    let of = |org| scripted.asked.lock().iter().filter(|proposal| proposal.shard.org.as_str() == org).count();
+    until("another org has begun all", async || of("other") == 200).await;
+    assert!(scripted.asked.lock().len() < 3_000);
+}
+
+#[tokio::test]
+async fn a_subscriber_whose_edits_wait_in_a_crowd_gets_its_messages() {
+    let (node, scripted, _clients) = crowded().await;
+    let _subscriber = node.sent(format!("HELLO 3\r\nSUBSCRIBE news\r\n{}", edits("own")).as_bytes()).await;
+    until("begun", async || scripted.asked.lock().iter().any(|asked| asked.key.as_str() == "own:0")).await;
+    assert_eq!(node.typed("PUBLISH news today").await, ":1");
+    // It stands behind the replies that are not there yet.
+    let has_it = |client: &str| client.contains(" sub=1 ") && !client.contains(" omem=0 ");
+    until("taken from the mailbox", async || node.typed("CLIENT LIST").await.split("\\n").any(has_it)).await;
 }

@@ -32,6 +32,12 @@ pub(crate) struct Scripted {
     pub(crate) asked: Mutex<Vec<Proposal>>,
 }
 
+impl Scripted {
+    pub(crate) fn new(decision: Decision, turns: usize) -> Arc<Self> {
+        Arc::new(Self { decision, turns: Semaphore::new(turns), asked: Mutex::default() })
+    }
+}
+
 #[async_trait]
 impl Replicator for Scripted {
     async fn propose(&self, proposal: Proposal) -> Decision {
@@ -75,33 +81,39 @@ impl Node {
 
     /// A node that agrees with itself, with other settings of its socket.
     pub(crate) async fn configured(change: impl FnOnce(api::Config) -> api::Config) -> Self {
-        Self::start_as(local, change, api::INPUT_BYTES_MAX, None).await
+        Self::start_as(local, change, |limits| limits, None).await
     }
 
     /// A node that decides so each time, and may do that so often until it is given more turns.
     pub(crate) async fn scripted(decision: Decision, turns: usize) -> (Self, Arc<Scripted>) {
-        let scripted = Arc::new(Scripted { decision, turns: Semaphore::new(turns), asked: Mutex::default() });
+        let scripted = Scripted::new(decision, turns);
         (Self::replicated(|_| scripted.clone()).await, scripted)
     }
 
     /// A node that agrees with itself, and has this one change its cluster.
     pub(crate) async fn governed(govern: Arc<dyn Govern>) -> Self {
-        Self::start_as(local, |config| config, api::INPUT_BYTES_MAX, Some(govern)).await
+        Self::start_as(local, |config| config, |limits| limits, Some(govern)).await
     }
 
     /// A node that agrees with itself, and whose connections may buffer so much input together, in bytes.
     pub(crate) async fn with_room(input_bytes_max: usize) -> Self {
-        Self::start_as(local, |config| config, input_bytes_max, None).await
+        Self::start_as(local, |config| config, |limits| ServiceConfig { input_bytes_max, ..limits }, None).await
     }
 
     pub(crate) async fn replicated(replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>) -> Self {
-        Self::start_as(replicator, |config| config, api::INPUT_BYTES_MAX, None).await
+        Self::start_as(replicator, |config| config, |limits| limits, None).await
+    }
+
+    /// A node whose requests wait a minute for their replicator.
+    pub(crate) async fn patient(replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>) -> Self {
+        let limits = |limits: ServiceConfig| ServiceConfig { timeout_default: limits.timeout_max, ..limits };
+        Self::start_as(replicator, |config| config, limits, None).await
     }
 
     async fn start_as(
         replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>,
         change: impl FnOnce(api::Config) -> api::Config,
-        input_bytes_max: usize,
+        limits: impl FnOnce(ServiceConfig) -> ServiceConfig,
         govern: Option<Arc<dyn Govern>>,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -112,12 +124,12 @@ impl Node {
         let config = ServiceConfig {
             key_bytes_max: 1024,
             value_bytes_max: VALUE_BYTES_MAX,
-            input_bytes_max,
+            input_bytes_max: api::INPUT_BYTES_MAX,
             timeout_default: Duration::from_secs(2),
             timeout_max: Duration::from_secs(60),
             max_skew: Duration::from_secs(10),
         };
-        let service = Service::new(config, Arc::clone(&manager), Arc::clone(&told) as Arc<dyn Observe>, govern);
+        let service = Service::new(limits(config), Arc::clone(&manager), Arc::clone(&told) as Arc<dyn Observe>, govern);
         let socket = change(api::Config::at(dir.path().join("outrigger.sock")));
         let server = api::serve(socket, Arc::clone(&service)).await.unwrap();
         Self { dir, manager, service, told, server }

@@ -214,10 +214,11 @@ impl Connection {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.flight.is_full(|| self.guest.is_crowded(&self.session.keyspace.shard.org))
-            || self.replies.bytes() >= OUTPUT_BYTES_MAX
-            || self.slice.is_overdrawn()
-            || self.backlog.met().is_some()
+        self.flight.is_full(|| self.guest.is_crowded(&self.session.keyspace.shard.org)) || self.is_output_full()
+    }
+
+    fn is_output_full(&self) -> bool {
+        self.replies.bytes() >= OUTPUT_BYTES_MAX || self.slice.is_overdrawn() || self.backlog.met().is_some()
     }
 
     /// Counts the replies that are here among those that wait for the client.
@@ -440,7 +441,10 @@ impl Connection {
                 self.answer(|reply| untold.write(version, reply));
             }
         }
-        while self.subscriptions.as_ref().is_some_and(|some| some.is_rung) && !self.is_full() && !self.session.ended {
+        while self.subscriptions.as_ref().is_some_and(|some| some.is_rung)
+            && !self.is_output_full()
+            && !self.session.ended
+        {
             self.deliver_portion();
         }
     }

@@ -81,7 +81,7 @@ impl LoneEdit {
         let (ended, mut streaks) = (service.monotonic(), queues.streaks.lock());
         let streak = streaks.of(&self.at, began);
         if is_refused(&outcome) {
-            streak.lost(ended);
+            streak.lost(began, ended);
             return Ok(None);
         }
         self.pause = streak.won(began, ended);

@@ -233,7 +233,7 @@ impl KeyRunner {
             match settled {
                 Ok(Settled::Done) => {}
                 Ok(Settled::Again | Settled::Overtaken) => {
-                    self.streak(began).lost(self.now());
+                    self.streak(began).lost(began, self.now());
                     has_lost = true;
                     continue;
                 }

@@ -75,8 +75,10 @@ impl Streak {
         self.rounds_max.is_some()
     }
 
-    pub(super) fn lost(&mut self, now: Duration) {
-        (self.rounds, self.rounds_max, self.ended) = (0, Some(CONTENDED_ROUNDS), now);
+    pub(super) fn lost(&mut self, began: Duration, ended: Duration) {
+        // So that it is not forgotten during the next try.
+        self.round_time = self.round_time.max(ended.saturating_sub(began));
+        (self.rounds, self.rounds_max, self.ended) = (0, Some(CONTENDED_ROUNDS), ended);
     }
 
     /// Takes note of a round that wrote. Returns the pause to make now, if the streak is over.
@@ -111,7 +113,7 @@ mod tests {
     fn streaks_are_short_after_a_loss_and_grow_again() {
         let mut streak = Streak::default();
         assert_eq!((length(&mut streak, Duration::ZERO), streak.pause()), (Some(200), 4 * ROUND));
-        streak.lost(streak.ended);
+        streak.lost(streak.ended, streak.ended);
         let lengths: Vec<_> = (0..9).filter_map(|_| length(&mut streak, Duration::ZERO)).collect();
         assert_eq!(lengths, [2, 4, 8, 16, 32, 64, 128, 200, 200]);
     }
@@ -119,7 +121,7 @@ mod tests {
     #[test]
     fn a_node_that_leaves_gaps_never_pauses() {
         let mut streak = Streak::default();
-        streak.lost(streak.ended);
+        streak.lost(streak.ended, streak.ended);
         assert_eq!(length(&mut streak, 4 * ROUND), None);
     }
 
@@ -129,11 +131,13 @@ mod tests {
         let at = |n: u32| Address { shard: shard.clone(), key: Key::parse(&n.to_string()).unwrap() };
         let mut streaks = Streaks::default();
         for n in 1..10_000 {
-            streaks.of(&at(n), n * ROUND).lost(n * ROUND);
+            streaks.of(&at(n), n * ROUND).lost(n * ROUND, n * ROUND);
             let is_contended =
                 [n, n + 1, n.saturating_sub(10)].map(|key| streaks.of(&at(key), n * ROUND).is_contended());
             assert_eq!(is_contended, [true, false, false]);
         }
         assert!(streaks.by_hash.len() <= CLEARED_FROM);
+        streaks.of(&at(0), Duration::ZERO).lost(Duration::ZERO, 40 * ROUND);
+        assert!(streaks.of(&at(0), 200 * ROUND).is_contended(), "slow rounds are remembered for longer");
     }
 }
