@@ -44,6 +44,8 @@ row() { # title one|all command...: notes its rate, Redis' and that of this roun
   printf '%s\t%s\t%s\t%s\n' "$1" "$figure" "$(rate "$dir/redis.sock" 64 "$requests" "${@:3}")" "$set_rate"
 }
 round() {
+  # Rows reach their files seconds later. So SET too comes after other writes, and runs beside that work.
+  rate "$ours" 64 "$requests" SET before:__rand_int__ value > /dev/null
   row SET one SET k:__rand_int__ value
   row HSET one HSET h:__rand_int__ field value:__rand_int__
   row LPUSH one LPUSH l:__rand_int__ value
