@@ -1,5 +1,6 @@
 //! Transactions on three real nodes that are killed: each is made once and as a whole, or not at all.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -42,15 +43,20 @@ async fn transfers_survive_the_end_of_all_nodes_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_all_nodes_write_the_same_keys_and_nobody_starves() {
     let cluster = Cluster::start(3).await;
-    let until = Instant::now() + Duration::from_secs(5);
+    let (began, so_far) = (Instant::now(), Cell::new(0));
+    // A busy machine makes some fifty in five seconds: too few to tell a node's share.
+    let goes_on = || began.elapsed() < if so_far.get() < 300 { PATIENCE } else { Duration::from_secs(5) };
     let write = async |socket: PathBuf, number: usize| {
         let client = Client::builder(socket).build();
         let mut done = 0;
-        while Instant::now() < until {
+        while goes_on() {
             let keys = ["same".to_owned(), format!("other/{}", (number + done) % 4)];
             let put = |key| Operation::put(key, number.to_string());
             match client.transaction().then(put(&keys[0])).then(put(&keys[1])).send().await {
-                Ok(_) => done += 1,
+                Ok(_) => {
+                    done += 1;
+                    so_far.update(|count| count + 1);
+                }
                 // On a slow machine others may write so much meanwhile that nobody can tell any more.
                 Err(error) => assert!(error.is_unavailable(), "{error}"),
             }
