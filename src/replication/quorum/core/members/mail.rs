@@ -127,7 +127,7 @@ mod tests {
     use super::*;
     use crate::types::Expiry;
 
-    /// Every push was sent to all peers at once, which cost a third of the speed of pushes.
+    /// Every push was sent to all peers at once, so no peer got its questions in larger batches.
     #[test]
     fn only_what_a_blocked_client_may_wait_for_is_hurried() {
         let [list, hash] = [Kind::List, Kind::Hash].map(|kind| Op::Put(Value::from("v").of_kind(kind)));
