@@ -14,7 +14,7 @@ use crate::types::NodeId;
 pub struct ProtocolLevel(pub(crate) u16);
 
 impl ProtocolLevel {
-    /// Where every cluster begins. Versions 2 and 3 need no level: each pair of nodes agrees on them.
+    /// Where every cluster begins. Versions 2, 3 and 7 need no level: each pair of nodes agrees on them.
     pub(crate) const BASE: Self = Self(1);
     /// Transactions of more than 128 keys or 4 MiB.
     pub const LARGE_TRANSACTIONS: Self = Self(4);
@@ -22,7 +22,7 @@ impl ProtocolLevel {
     pub(crate) const TYPED_VALUES: Self = Self(5);
     /// Collections that lie in pages, and the internal keys of these.
     pub(crate) const PAGED_VALUES: Self = Self(6);
-    /// The newest that this build knows.
+    /// The newest that this build knows. The next is above every version that was ever spoken, or builds without it would seem to know it.
     pub(crate) const NEWEST: Self = Self::PAGED_VALUES;
 
     /// None for the base, which is never written down: builds before levels refuse what names one.

@@ -39,8 +39,11 @@ pub struct Batch {
 impl Batch {
     /// What [`encode`] makes of it, in less time. It takes about so many bytes.
     pub(crate) fn encode(&self, bytes: usize) -> Result<Bytes, Malformed> {
-        let mut encoded = Vec::with_capacity(bytes);
-        self.pack(&mut PackedWriter(&mut encoded)).map_err(|error| Malformed(error.to_string()))?;
+        self.encode_behind(Vec::with_capacity(bytes))
+    }
+
+    pub(super) fn encode_behind(&self, mut encoded: Vec<u8>) -> Result<Bytes, Malformed> {
+        self.pack(&mut PackedWriter(&mut encoded)).map_err(Malformed::because)?;
         Ok(encoded.into())
     }
 
@@ -212,9 +215,15 @@ pub const ROWS_BYTES_PER_ANSWER: usize = 1 << 20;
 #[error("malformed message: {0}")]
 pub struct Malformed(String);
 
+impl Malformed {
+    pub(super) fn because(error: impl std::error::Error) -> Self {
+        Self(error.to_string())
+    }
+}
+
 /// Encodes anything of this file.
 pub fn encode(message: &impl Serialize) -> Result<Bytes, Malformed> {
-    rmp_serde::to_vec_named(message).map(Bytes::from).map_err(|error| Malformed(error.to_string()))
+    rmp_serde::to_vec_named(message).map(Bytes::from).map_err(Malformed::because)
 }
 
 /// Puts a node's reading behind a hello or a batch. Older nodes do not look there.
@@ -224,7 +233,7 @@ pub(crate) fn with_reading(first: &[u8], reading: Reading) -> Bytes {
 
 /// Decodes anything of this file. Names and keys are checked as they are read.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
-    messagepack::decode(bytes).map_err(|error| Malformed(error.to_string()))
+    messagepack::decode(bytes).map_err(Malformed::because)
 }
 
 #[cfg(test)]

@@ -503,7 +503,12 @@ fn listen(inbox: Inbox, heard: Arc<Mutex<Heard>>) {
     tokio::spawn(async move {
         while let Some(event) = events.recv().await {
             let Event::Message { message, .. } = event else { continue };
-            let batch = wire::decode::<Batch>(&message).expect("a batch that is none");
+            let mut rest = &message[..];
+            if let Some(patches) = message.strip_prefix(&[0xc1]) {
+                rest = patches;
+                rmpv::decode::read_value(&mut rest).expect("patches that are none");
+            }
+            let batch = wire::decode::<Batch>(rest).expect("a batch that is none");
             for BundleMessage { shard, body } in batch.bundles {
                 if let BundleBody::Prepare { ballot, .. }
                 | BundleBody::Accept(Bundle { ballot, .. })

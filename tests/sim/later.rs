@@ -56,6 +56,16 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
     later
 }
 
+/// The patches that stand before a batch. They are lists, which no later version adds to.
+pub(crate) fn enclosure_of(words: Words, bytes: &[u8]) -> Option<&[u8]> {
+    let mut rest = bytes.strip_prefix(&[0xc1]).filter(|_| words == Words::Message)?;
+    let enclosure = rmpv::decode::read_value(&mut rest).expect("what the program says is MessagePack");
+    let has_any = |place: usize| enclosure[place].as_array().is_some_and(|list| !list.is_empty());
+    sometimes!(has_any(1), "a message went as a patch");
+    sometimes!(has_any(2), "a node lacked the base of a patch");
+    Some(&bytes[..bytes.len() - rest.len()])
+}
+
 /// What this program reads in something, in its own words.
 fn understood<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Bytes, String> {
     let read = wire::decode::<T>(bytes).map_err(|error| error.to_string())?;

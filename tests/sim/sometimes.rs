@@ -8,6 +8,8 @@ use parking_lot::Mutex;
 pub(crate) const DECLARED: &[&str] = &[
     "a message was lost",
     "a message came twice",
+    "a message went as a patch",
+    "a node lacked the base of a patch",
     "a direction was cut",
     "a clock was set back",
     "a host stood still until its peers gave it up",

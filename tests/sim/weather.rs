@@ -110,7 +110,8 @@ impl Weather for SeededWeather {
 
     fn said(&self, by: &NodeId, words: Words, bytes: Bytes) -> Bytes {
         let is_later = self.inner.lock().later.contains(by);
-        if is_later { later::said(words, &bytes).into() } else { bytes }
+        let enclosure = later::enclosure_of(words, &bytes).unwrap_or_default();
+        if is_later { [enclosure, &later::said(words, &bytes[enclosure.len()..])].concat().into() } else { bytes }
     }
 
     fn idle_limit(&self) -> Option<Duration> {

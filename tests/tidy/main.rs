@@ -55,6 +55,7 @@ const PURE: &[&str] = &[
     "src/replication/quorum/garbage/sweep_plan.rs",
     "src/replication/register",
     "src/replication/collection.rs",
+    "src/replication/patch",
     "src/replication/repair.rs",
     "src/replication/scrub.rs",
     "src/replication/outbox.rs",

@@ -80,6 +80,11 @@ impl Serialize for Record {
 }
 
 impl Record {
+    /// Whether it builds directly on the record of this ballot.
+    pub(in crate::replication) fn follows(&self, ballot: Ballot) -> bool {
+        self.lineage.0.first() == Some(&ballot)
+    }
+
     /// True where both are the record of one ballot. A committed row outlives its lineage, so one that is empty is not
     /// known, which contradicts nothing.
     pub(super) fn is_same_vote(&self, other: &Self) -> bool {

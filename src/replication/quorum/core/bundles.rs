@@ -38,9 +38,10 @@ impl Core {
             return;
         }
         let (epoch, by_name) = (self.members.epoch(), self.learn_by_name(message));
+        let patched = self.patch_bundle(by_name.as_ref().unwrap_or(message));
         for &to in &self.rounds.proposer().electors(&message.shard).replicas {
             let message = by_name.as_ref().filter(|_| self.members.me() != Some(to)).unwrap_or(message);
-            let effect = Effect::SendBundle { epoch, to, message: message.clone() };
+            let effect = Effect::SendBundle { epoch, to, message: message.clone(), patched: patched.clone() };
             let sealed = self.rounds.after_ceiling(now, ballot, effect);
             self.take(now, sealed);
         }
@@ -76,12 +77,20 @@ impl Core {
         ended: Option<(OpId, Transacted)>,
     ) {
         self.traced.on_chosen(|id| ended.as_ref().is_some_and(|(chosen, _)| *chosen == id));
+        let (mut for_replicas, mut for_copies) = (None, None);
         for to in self.members.told_of(&bundle.shard, &self.rounds) {
-            let body = match noted.contains(&to) {
-                true => BundleBody::Settled(bundle.id),
-                false => BundleBody::Chosen(bundle.clone()),
+            let shard = bundle.shard.clone();
+            if noted.contains(&to) {
+                self.members.send_bundle(now, to, BundleMessage { shard, body: BundleBody::Settled(bundle.id) });
+                continue;
+            }
+            let message = BundleMessage { shard, body: BundleBody::Chosen(bundle.clone()) };
+            let patched = match self.rounds.is_replica(Some(to), &bundle.shard) {
+                _ if !self.members.takes_patches(to) => &None,
+                true => for_replicas.get_or_insert_with(|| self.patch_bundle(&message)),
+                false => for_copies.get_or_insert_with(|| self.patch_for_copies(&message)),
             };
-            self.members.send_bundle(now, to, BundleMessage { shard: bundle.shard.clone(), body });
+            self.members.send_bundle_as(now, to, message, patched.as_ref());
         }
         self.settle_bundle(now, bundle, ended);
     }
@@ -187,8 +196,15 @@ impl Core {
             // As good as lost, and asked again.
             Err(_) => return,
         };
+        let patched_keys = self.is_patched_for(from, shard).then(|| keys.clone());
         match self.rounds.vote_on_bundle(now, message, keys, &stored) {
-            Ok(answer) => self.take(now, answer.map(|message| Effect::SendBundle { epoch, to: from, message })),
+            Ok(answer) => {
+                let effect = answer.map(|message| {
+                    let patched = patched_keys.and_then(|keys| self.patch_answer(&message, &keys));
+                    Effect::SendBundle { epoch, to: from, message, patched }
+                });
+                self.take(now, effect);
+            }
             Err(broken) => self.broken(&broken),
         }
     }

@@ -58,10 +58,12 @@ impl Core {
                 Ok(()) => self.members.send(now, to, message),
                 Err(broken) => self.broken(&broken),
             },
-            Effect::SendBundle { to, message, .. } => match self.rounds.acceptor().check_bundle_leaving(&message) {
-                Ok(()) => self.members.send_bundle(now, to, message),
-                Err(broken) => self.broken(&broken),
-            },
+            Effect::SendBundle { to, message, patched, .. } => {
+                match self.rounds.acceptor().check_bundle_leaving(&message) {
+                    Ok(()) => self.members.send_bundle_as(now, to, message, patched.as_ref()),
+                    Err(broken) => self.broken(&broken),
+                }
+            }
             Effect::Commit(commit) => {
                 self.publish(&commit);
                 self.committed(now, &commit);

@@ -1,7 +1,10 @@
 //! All that may have to wait for the journal. A part returns it sealed; `Core` carries it out once the seal opens.
 
+use std::sync::Arc;
+
 use tokio::sync::oneshot;
 
+use crate::replication::patch::Patched;
 use crate::replication::register::{Address, BundleMessage, Commit, LocalWrite, Message, OpId};
 use crate::store::transaction::Transacted;
 use crate::store::update::Row;
@@ -12,7 +15,7 @@ pub(super) enum Effect {
     /// Sends a message about one key, made in this epoch.
     Send { epoch: u64, to: usize, message: Message },
     /// Sends a message about several keys, made in this epoch.
-    SendBundle { epoch: u64, to: usize, message: BundleMessage },
+    SendBundle { epoch: u64, to: usize, message: BundleMessage, patched: Option<Arc<Patched>> },
     /// Makes a chosen record visible.
     Commit(Commit),
     /// Makes several visible at one moment.

@@ -4,6 +4,7 @@
 use super::members::IS_FULL;
 use super::{Core, Effect, Task};
 use crate::clock::Now;
+use crate::replication::patch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
 use crate::replication::wire::Batch;
@@ -22,14 +23,19 @@ impl Core {
                 self.requests.home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
             }
-            Event::Message { node, message } => match Batch::decode(&message) {
-                Ok(batch) => {
+            Event::Message { node, message } => match patch::open(&message) {
+                Ok((enclosure, mut batch)) => {
                     let is_empty = batch.messages.is_empty() && batch.bundles.is_empty();
                     match self.members.slot_of(&node) {
-                        Some(from) => self.on_batch(now, from, batch),
+                        Some(from) => {
+                            if let Some(enclosure) = &enclosure {
+                                self.on_enclosure(now, from, enclosure, &mut batch);
+                            }
+                            self.on_batch(now, from, batch);
+                        }
                         None => self.on_guest(now, &node, batch),
                     }
-                    if is_empty {
+                    if is_empty && enclosure.is_none() {
                         self.members.hear_reading(&node, &message, &mut self.rounds);
                     }
                 }
@@ -86,6 +92,7 @@ impl Core {
         if may_leave && let Err(broken) = self.rounds.acceptor().check_leaving(question) {
             return self.broken(&broken);
         }
+        let patched = self.patch_question(question, stored);
         for &to in &electors.replicas {
             let message = question.clone();
             if !may_leave {
@@ -97,7 +104,7 @@ impl Core {
                 }
                 self.vote(now, to, message, stored);
             } else {
-                self.members.send(now, to, message);
+                self.members.send_as(now, to, message, patched.as_ref());
             }
         }
     }

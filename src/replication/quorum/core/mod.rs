@@ -16,7 +16,7 @@
 //! ```
 //!
 //! [`Core`] routes between them: `inputs` what this node asks, `messages` and `bundles` what members say, `tasks` what needs
-//! a row, `commits` what is chosen or has waited for the journal. `traces` only looks on.
+//! a row, `commits` what is chosen or has waited for the journal. `patches` shortens messages, and `traces` only looks on.
 
 mod bundles;
 mod commits;
@@ -25,6 +25,7 @@ mod files;
 mod inputs;
 mod members;
 mod messages;
+mod patches;
 mod requests;
 mod rounds;
 mod tasks;
@@ -48,6 +49,7 @@ use super::{Installed, QuorumConfig, QuorumStatus};
 use crate::clock::{Clock, Now};
 use crate::replication::Decision;
 use crate::replication::journal::WriterEvent;
+use crate::replication::patch::Patcher;
 use crate::replication::register::{Acceptor, Action, Address, BrokenRule, Commit, LocalWrite, OpId, Proposer, Record};
 use crate::store::Rejection;
 use crate::telemetry;
@@ -60,6 +62,7 @@ pub(super) struct Core {
     rounds: Rounds,
     members: Members,
     requests: Requests,
+    patcher: Patcher,
     traced: TracedRounds,
     metrics: CoreMetrics,
 }
@@ -87,6 +90,7 @@ impl Core {
             members: Members::new(config, installed, time, handles.clone()),
             rounds: Rounds::new(acceptor, proposer),
             files: Files::new(disk, &handles),
+            patcher: Patcher::default(),
             traced: TracedRounds::default(),
             metrics: CoreMetrics {
                 malformed: metrics::counter!(telemetry::MESSAGES_MALFORMED),

@@ -9,6 +9,7 @@ mod level;
 mod lost;
 mod outbox;
 mod pages;
+mod patches;
 mod placement;
 mod played;
 mod protocol_level;

@@ -12,7 +12,7 @@ use crate::replication::register::record::Record;
 use crate::replication::register::rules::BrokenRule;
 use crate::replication::register::sealed::{Lsn, Sealed};
 use crate::store::Stored;
-use crate::types::{Ballot, Key, ShardId};
+use crate::types::{Ballot, Key, ShardId, Value};
 
 /// What stands in the way of a bundle: of each, the highest of all its keys.
 #[derive(Debug, Default)]
@@ -180,6 +180,13 @@ impl Acceptor {
     #[must_use]
     pub fn lying(&self, shard: &ShardId, id: Ballot) -> Option<&Bundle> {
         self.bundles.by_id.get(&(shard.clone(), id)).map(|lying| &lying.bundle)
+    }
+
+    /// This version of the key's value, if this node's vote on the key alone or in a bundle is for it.
+    pub(in crate::replication) fn voted_for(&self, address: &Address, upd: Ballot) -> Option<&Value> {
+        let alone = self.keys.get(address).and_then(|state| state.pending.as_ref()).map(|pending| &pending.record);
+        let bundled = self.bundles.lying_on(address).and_then(|lying| lying.bundle.record(&address.key));
+        alone.into_iter().chain(bundled).find(|record| record.upd == upd)?.op.value()
     }
 
     /// What is known to be chosen and lies on the key up to this ballot. A chosen record of that ballot is a part of it, or

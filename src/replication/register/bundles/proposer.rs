@@ -66,6 +66,12 @@ impl Proposer {
         self.transactions.is_busy(&address(shard, key))
     }
 
+    /// Whether the round of this ballot has yet to hear what its keys hold.
+    pub(in crate::replication) fn awaits_votes(&self, ballot: Ballot) -> bool {
+        let phase = self.transactions.running.get(&ballot).map(|round| &round.phase);
+        matches!(phase, Some(BundlePhase::Reading(_) | BundlePhase::Preparing(_)))
+    }
+
     /// Begins what waits and has all of its keys free. What has waited longer goes first where they share one.
     fn begin_waiting(&mut self, now: Now) {
         let mut reserved = Reserved::default();

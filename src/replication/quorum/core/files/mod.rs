@@ -19,7 +19,7 @@ use crate::replication::quorum::handles::{Handles, Subscribers};
 use crate::replication::quorum::input::Input;
 use crate::replication::register::{Address, Commit, LocalWrite, Record};
 use crate::store::transaction::{FOUND_BYTES_MAX, SMALL_KEYS_MAX};
-use crate::store::{self, Frame, Store, Stored, Tear};
+use crate::store::{self, Frame, Store, Stored, StoredRow, Tear};
 use crate::telemetry;
 use crate::types::{Ballot, Key, KeyMap, ShardId};
 
@@ -72,6 +72,12 @@ impl Files {
     /// What is known of the key; `None` where the shard's file has to be opened for it.
     pub(crate) fn stored(&self, address: &Address) -> Result<Option<Stored>, store::Error> {
         self.manager.known(&address.shard, &address.key)
+    }
+
+    /// The key's row, where it can be had without waiting for a file.
+    pub(crate) fn row_at_hand(&self, address: &Address) -> Option<StoredRow> {
+        let has_to_wait = self.manager.has_to_wait(&address.shard, || vec![address.key.clone()]);
+        if has_to_wait { None } else { self.stored(address).ok()??.row }
     }
 
     /// The bytes of the key's row, where they are known without opening a file.

@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 use super::peer::LinkState;
 use super::{Files, Members, Rounds};
 use crate::clock::Now;
-use crate::cluster::hello::Hello;
+use crate::cluster::hello::{Hello, VERSION_WITH_PATCHES};
 use crate::cluster::memory::Standing;
 use crate::replication::wire::Batch;
 use crate::types::{Ballot, NodeId, StorageId};
@@ -23,6 +23,7 @@ impl Members {
         // The transport has decoded it before it said that the peer is there.
         let Ok(hello) = Hello::decode(said) else { return };
         self.connected.insert(node.clone(), hello.storage_id);
+        self.patching.extend((hello.versions.max >= VERSION_WITH_PATCHES).then(|| node.clone()));
         self.handles.greeter.met(node, &hello);
         self.enforce_protocol_level(files);
         rounds.on_peer_up(node, hello.versions);
@@ -66,6 +67,7 @@ impl Members {
         let standing = self.handles.greeter.standing(node);
         let Some(peer) = self.peers.get_mut(&index) else { return };
         peer.storage_id = Some(disk);
+        peer.patches.agree(self.patching.contains(node));
         if let Some(wall) = wall {
             peer.hear_date(self.time.date.at(now.monotonic), wall, 0);
         }
@@ -91,6 +93,7 @@ impl Members {
     pub(crate) fn on_down(&mut self, node: &NodeId) -> Option<usize> {
         let slot = self.slot_of(node);
         self.connected.remove(node);
+        self.patching.remove(node);
         self.handles.greeter.lost(node);
         self.handles.arrivals.forget(node);
         self.time.lose(node);

@@ -1,8 +1,11 @@
 //! Messages on their way to the members, this node included, and which members are told of a chosen record.
 
+use std::sync::Arc;
+
 use super::peer::{PeerState, Stamp};
 use super::{Members, Rounds};
 use crate::clock::Now;
+use crate::replication::patch::{Patched, Said};
 use crate::replication::register::{Address, Body, BundleMessage, Message, Record};
 use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
@@ -10,9 +13,14 @@ use crate::types::{Ballot, Kind, NodeId, ShardId, Value};
 
 impl Members {
     pub(crate) fn send(&mut self, now: Now, to: usize, message: Message) {
+        self.send_as(now, to, message, None);
+    }
+
+    /// Sends the message as its patch, if it has one and the member takes that.
+    pub(crate) fn send_as(&mut self, now: Now, to: usize, message: Message, patched: Option<&Arc<Patched>>) {
         let stamp = self.stamp(now);
         match self.peers.get_mut(&to) {
-            Some(peer) => peer.queue(message, stamp, &*self.handles.transport),
+            Some(peer) => peer.queue(message, patched, stamp, &*self.handles.transport),
             None if self.me == Some(to) => self.local.push_back(message),
             // Struck off the list meanwhile.
             None => {}
@@ -20,12 +28,38 @@ impl Members {
     }
 
     pub(crate) fn send_bundle(&mut self, now: Now, to: usize, message: BundleMessage) {
+        self.send_bundle_as(now, to, message, None);
+    }
+
+    pub(crate) fn send_bundle_as(
+        &mut self,
+        now: Now,
+        to: usize,
+        message: BundleMessage,
+        patched: Option<&Arc<Patched>>,
+    ) {
         let stamp = self.stamp(now);
         match self.peers.get_mut(&to) {
-            Some(peer) => peer.queue_bundle(message, stamp, &self.handles.transport),
+            Some(peer) => peer.queue_bundle(message, patched, stamp, &self.handles.transport),
             None if self.me == Some(to) => self.local_bundles.push_back(message),
             // Struck off the list meanwhile.
             None => {}
+        }
+    }
+
+    pub(crate) fn takes_patches(&self, member: usize) -> bool {
+        self.peers.get(&member).is_some_and(|peer| peer.patches.takes_patches())
+    }
+
+    /// Tells the member of its patches that were lacked `here`, and sends it whole what was lacked `there`.
+    pub(crate) fn on_lacked(&mut self, now: Now, member: usize, here: Vec<u64>, there: &[u64]) {
+        let Some(peer) = self.peers.get_mut(&member) else { return };
+        peer.patches.lack(here);
+        for said in peer.on_lacked(there) {
+            match said {
+                Said::OfKey(message) => self.send(now, member, message),
+                Said::OfBundle(message) => self.send_bundle(now, member, message),
+            }
         }
     }
 

@@ -12,7 +12,7 @@ mod room;
 mod spares;
 mod time;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use metrics::Gauge;
 use tokio::sync::oneshot;
@@ -43,6 +43,8 @@ pub(super) struct Members {
     peers: BTreeMap<usize, PeerState>,
     /// The connected nodes, members or not, and their disks.
     connected: BTreeMap<NodeId, StorageId>,
+    /// Those of them that restore patches.
+    patching: BTreeSet<NodeId>,
     /// Nodes that compare rows with this one before the driver has heard of their connection; bounded by the calls served at once.
     unmet: Vec<(NodeId, oneshot::Sender<()>)>,
     /// Messages of this node to itself.
@@ -65,6 +67,7 @@ impl Members {
             peers: others.map(|member| (member.replica(), PeerState::new(member.node.clone()))).collect(),
             configuration: Configuration::new(membership, row),
             connected: BTreeMap::new(),
+            patching: BTreeSet::new(),
             unmet: Vec::new(),
             local: VecDeque::new(),
             local_bundles: VecDeque::new(),
@@ -129,7 +132,10 @@ impl Members {
     }
 
     pub(crate) fn on_slow_tick(&mut self, now: Now, rounds: &mut Rounds) {
-        self.peers.values_mut().for_each(PeerState::unblock);
+        for peer in self.peers.values_mut() {
+            peer.unblock();
+            peer.patches.on_slow_tick();
+        }
         self.ask_all_promptly();
         self.note_votes();
         self.correct_date(now, rounds);

@@ -7,6 +7,7 @@ use metrics::{Counter, Gauge, Histogram};
 use tokio::task::AbortHandle;
 
 use crate::clock::Now;
+use crate::replication::patch::{PatchLink, Patched, Said};
 use crate::replication::quorum::parcels::{Courier, PARCEL_BYTES_MIN};
 use crate::replication::register::{Body, BundleMessage, Message};
 use crate::replication::repair::Doubt;
@@ -68,6 +69,7 @@ pub(super) struct PeerState {
     pub(super) is_spare: bool,
     outbox: Vec<Message>,
     bundles: Vec<BundleMessage>,
+    pub(super) patches: PatchLink,
     /// From the first large message on, until the connection ends.
     courier: Option<Courier>,
     /// Forwarded updates, by their numbers, that have not left this node and will not.
@@ -82,6 +84,8 @@ pub(super) struct PeerState {
     batch_messages: Histogram,
     skew_seconds: Gauge,
     dropped: Counter,
+    patches_sent: Counter,
+    patches_lacked: Counter,
 }
 
 /// Whether this node has fetched all that a peer had, since the peer last connected.
@@ -126,6 +130,7 @@ impl PeerState {
             is_spare: false,
             outbox: Vec::new(),
             bundles: Vec::new(),
+            patches: PatchLink::default(),
             courier: None,
             unsent: Vec::new(),
             held_since: None,
@@ -135,6 +140,8 @@ impl PeerState {
             batch_messages: metrics::histogram!(telemetry::PEER_BATCH),
             skew_seconds: metrics::gauge!(telemetry::CLOCK_SKEW, "peer" => label.clone()),
             dropped: metrics::counter!(telemetry::MESSAGES_DROPPED, "peer" => label),
+            patches_sent: metrics::counter!(telemetry::PATCHES_SENT),
+            patches_lacked: metrics::counter!(telemetry::PATCHES_LACKED),
             node,
         }
     }
@@ -173,6 +180,7 @@ impl PeerState {
         note_unsent(&self.outbox, &mut self.unsent);
         self.outbox.clear();
         self.bundles.clear();
+        self.patches = PatchLink::default();
         self.courier = None;
         self.held_since = None;
         self.is_blocked = false;
@@ -191,7 +199,13 @@ impl PeerState {
     }
 
     /// Puts a message into the next batch; a full batch leaves at once.
-    pub(super) fn queue(&mut self, message: Message, stamp: Stamp, transport: &dyn Transport) {
+    pub(super) fn queue(
+        &mut self,
+        message: Message,
+        patched: Option<&Arc<Patched>>,
+        stamp: Stamp,
+        transport: &dyn Transport,
+    ) {
         if self.link == LinkState::Down {
             return note_unsent(&[message], &mut self.unsent);
         }
@@ -200,6 +214,7 @@ impl PeerState {
             return self.dropped.increment(1);
         }
         self.outbox_bytes += message.weight();
+        self.patches.offer(self.outbox.len(), patched);
         self.outbox.push(message);
         if self.outbox_bytes >= BATCH_BYTES || self.outbox.len() >= wire::BATCH_MESSAGES_MAX {
             self.flush(stamp, transport);
@@ -207,7 +222,13 @@ impl PeerState {
     }
 
     /// Puts a message about several keys into the next batch; a large one leaves as a parcel.
-    pub(super) fn queue_bundle(&mut self, message: BundleMessage, stamp: Stamp, transport: &Arc<dyn Transport>) {
+    pub(super) fn queue_bundle(
+        &mut self,
+        message: BundleMessage,
+        patched: Option<&Arc<Patched>>,
+        stamp: Stamp,
+        transport: &Arc<dyn Transport>,
+    ) {
         if self.link == LinkState::Down {
             return;
         }
@@ -224,6 +245,7 @@ impl PeerState {
             return self.dropped.increment(1);
         }
         self.outbox_bytes += bytes;
+        self.patches.offer(self.bundles.len(), patched);
         self.bundles.push(message);
         if self.outbox_bytes >= BATCH_BYTES {
             self.flush(stamp, &**transport);
@@ -232,8 +254,18 @@ impl PeerState {
 
     /// Drops what asks for a vote, or is one, and could not leave in its epoch.
     pub(super) fn forget_votes(&mut self) {
+        self.patches.forget_votes();
         self.bundles.retain(|message| !message.is_of_epoch());
         self.outbox.retain(|message| !message.body.is_of_epoch());
+    }
+
+    /// The messages to send again, as it has lacked the bases of these patches.
+    pub(super) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<Said> {
+        if numbers.is_empty() {
+            return Vec::new();
+        }
+        self.patches_lacked.increment(numbers.len() as u64);
+        self.patches.on_lacked(numbers)
     }
 
     /// The numbers of forwarded updates that never left.
@@ -252,7 +284,7 @@ impl PeerState {
             Body::Prepare { .. } | Body::Accept { .. } => self.is_spare,
             _ => is_told_once(message),
         };
-        let is_urgent = std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty();
+        let is_urgent = std::mem::take(&mut self.is_urgent) || !self.bundles.is_empty() || self.patches.has_to_tell();
         if !self.outbox.is_empty() && !is_urgent && self.outbox.iter().rev().all(may_wait) {
             let since = *self.held_since.get_or_insert(now);
             let is_stream = self.is_spare && self.outbox.len() >= STREAM_MESSAGES_MIN;
@@ -270,16 +302,20 @@ impl PeerState {
 
     /// Sends what waits.
     pub(super) fn flush(&mut self, stamp: Stamp, transport: &dyn Transport) {
-        if (self.outbox.is_empty() && self.bundles.is_empty()) || self.is_blocked {
+        if (self.outbox.is_empty() && self.bundles.is_empty() && !self.patches.has_to_tell()) || self.is_blocked {
             return;
         }
         let messages = std::mem::take(&mut self.outbox);
         let bytes = self.outbox_bytes + (messages.len() + 1) * LINEAGE_BYTES;
         (self.outbox_bytes, self.held_since) = (0, None);
         let mut batch = Batch { bundles: std::mem::take(&mut self.bundles), ..stamp.batch(messages) };
-        let sent = batch.encode(bytes).map_err(|malformed| malformed.to_string());
-        match sent.and_then(|bytes| transport.send(&self.node, bytes).map_err(|error| error.to_string())) {
-            Ok(()) => {
+        let encoded = self.patches.encode(&batch, bytes).map_err(|malformed| malformed.to_string());
+        let send =
+            |(bytes, patches)| transport.send(&self.node, bytes).map(|()| patches).map_err(|error| error.to_string());
+        match encoded.and_then(send) {
+            Ok(patches) => {
+                self.patches.on_sent();
+                self.patches_sent.increment(patches as u64);
                 self.batch_messages.record(batch.messages.len() as f64);
                 self.outbox = batch.messages;
                 self.outbox.clear();
@@ -381,7 +417,7 @@ mod tests {
     #[tokio::test]
     async fn a_commit_that_could_not_be_sent_is_kept() {
         let (mut peer, transport) = connected();
-        let queue = |peer: &mut PeerState, body| peer.queue(message(body), STAMP, &*transport);
+        let queue = |peer: &mut PeerState, body| peer.queue(message(body), None, STAMP, &*transport);
         queue(&mut peer, Body::Read { round: Ballot(1), holds: None });
         queue(&mut peer, Body::Commit { ballot: Ballot(1) });
         peer.flush(STAMP, &*transport);
@@ -402,7 +438,7 @@ mod tests {
         let records = vec![(key, Record { ballot, upd: ballot, op, lineage: Lineage::default() })];
         let body = BundleBody::Chosen(Bundle { shard: shard.clone(), id: ballot, ballot, records });
         for _ in 0..20 {
-            peer.queue_bundle(BundleMessage { shard: shard.clone(), body: body.clone() }, STAMP, &transport);
+            peer.queue_bundle(BundleMessage { shard: shard.clone(), body: body.clone() }, None, STAMP, &transport);
             peer.unblock();
         }
         let kept: usize = peer.bundles.iter().map(BundleMessage::weight).sum();
@@ -415,7 +451,7 @@ mod tests {
             let (mut peer, transport) = connected();
             peer.is_spare = is_spare;
             let question = message(Body::Prepare { ballot: Ballot(1), holds: None });
-            (0..questions).for_each(|_| peer.queue(question.clone(), STAMP, &*transport));
+            (0..questions).for_each(|_| peer.queue(question.clone(), None, STAMP, &*transport));
             let left_at = (0..10).find(|at| {
                 peer.flush_due(Duration::from_millis(*at), STAMP, &*transport);
                 peer.outbox.is_empty()
@@ -428,7 +464,7 @@ mod tests {
     async fn what_is_chosen_waits_for_company_but_not_for_long() {
         let (mut peer, transport) = connected();
         let mut leaves = |body: Option<&Body>, millis| {
-            body.into_iter().for_each(|body| peer.queue(message(body.clone()), STAMP, &*transport));
+            body.into_iter().for_each(|body| peer.queue(message(body.clone()), None, STAMP, &*transport));
             peer.flush_due(Duration::from_millis(millis), STAMP, &*transport);
             let held = peer.holds_back();
             // Nobody takes it, which blocks the queue.

@@ -1,0 +1,130 @@
+//! The patches between this node and one peer: those of the next batch, and those that the peer may yet ask for whole.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{Enclosure, MARKER, Patched, Said};
+use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
+
+/// Of the messages that are kept for a peer. A peer that asks for an older one is told to compare rows.
+const KEPT_BYTES_MAX: usize = 8 << 20;
+/// For so many of the driver's slow ticks a message is kept.
+const KEPT_TICKS: u64 = 20;
+/// For so many a peer that has lacked a base gets whole messages. Each patch may build on the one before, so it would lack the next too.
+const WHOLE_TICKS: u64 = 2;
+
+#[derive(Debug, Default)]
+pub(in crate::replication) struct PatchLink {
+    /// The peer's version of the protocol has patches.
+    is_agreed: bool,
+    tick: u64,
+    whole_until: u64,
+    /// Of the next batch, each with its place among the messages of its kind.
+    due: Vec<(usize, Arc<Patched>)>,
+    /// The last ones that were sent, each with its tick.
+    kept: VecDeque<(u64, Arc<Patched>)>,
+    kept_bytes: usize,
+    next_number: u64,
+    /// The peer's patches that this node could not restore, and has yet to tell it of.
+    lacked: Vec<u64>,
+    /// The peer has asked for a message that is not kept, and has yet to be told so.
+    has_missed: bool,
+}
+
+impl PatchLink {
+    pub(in crate::replication) fn agree(&mut self, is_agreed: bool) {
+        self.is_agreed = is_agreed;
+    }
+
+    pub(in crate::replication) fn takes_patches(&self) -> bool {
+        self.is_agreed && self.tick >= self.whole_until
+    }
+
+    /// The message at `place` of the next batch may go as its patch.
+    pub(in crate::replication) fn offer(&mut self, place: usize, patched: Option<&Arc<Patched>>) {
+        let patched = patched.filter(|_| self.takes_patches());
+        self.due.extend(patched.map(|patched| (place, Arc::clone(patched))));
+    }
+
+    /// The next batch tells the peer of these.
+    pub(in crate::replication) fn lack(&mut self, numbers: Vec<u64>) {
+        self.lacked.extend(numbers);
+        self.lacked.truncate(BATCH_MESSAGES_MAX);
+    }
+
+    pub(in crate::replication) fn has_to_tell(&self) -> bool {
+        !self.lacked.is_empty() || self.has_missed
+    }
+
+    /// The messages to send again for the patches that the peer has lacked.
+    pub(in crate::replication) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<Said> {
+        self.whole_until = self.tick + WHOLE_TICKS;
+        let first = self.next_number - self.kept.len() as u64;
+        let kept = |number: &u64| self.kept.get(usize::try_from(number.checked_sub(first)?).ok()?);
+        let numbers: BTreeSet<_> = numbers.iter().collect();
+        let again: Vec<_> = numbers.iter().filter_map(|number| Some(kept(number)?.1.whole.clone())).collect();
+        self.has_missed |= again.len() < numbers.len();
+        again
+    }
+
+    /// The bytes of the next batch, of which `batch` has all messages whole in about so many `bytes`; and how many are patches.
+    pub(in crate::replication) fn encode(&mut self, batch: &Batch, bytes: usize) -> Result<(Bytes, usize), Malformed> {
+        if self.due.is_empty() && !self.has_to_tell() {
+            return Ok((batch.encode(bytes)?, 0));
+        }
+        let Self { next_number: first_number, has_missed, .. } = *self;
+        let mut enclosure = Enclosure { first_number, patches: Vec::new(), lacked: self.lacked.clone(), has_missed };
+        let (mut of_keys, mut of_bundles) = (Vec::new(), Vec::new());
+        for (place, patched) in std::mem::take(&mut self.due) {
+            let places = if matches!(patched.whole, Said::OfKey(_)) { &mut of_keys } else { &mut of_bundles };
+            enclosure.patches.push((place - places.len(), patched.patch.clone()));
+            places.push(place);
+            self.keep(patched);
+        }
+        let (messages, bundles) = (without(&batch.messages, &of_keys), without(&batch.bundles, &of_bundles));
+        let mut encoded = vec![MARKER];
+        rmp_serde::encode::write(&mut encoded, &enclosure).map_err(Malformed::because)?;
+        Ok((Batch { messages, bundles, ..*batch }.encode_behind(encoded)?, enclosure.patches.len()))
+    }
+
+    /// The transport has taken the batch that was encoded last.
+    pub(in crate::replication) fn on_sent(&mut self) {
+        (self.lacked, self.has_missed) = (Vec::new(), false);
+    }
+
+    fn keep(&mut self, patched: Arc<Patched>) {
+        self.next_number += 1;
+        self.kept_bytes += patched.whole.weight();
+        self.kept.push_back((self.tick, patched));
+        self.let_go();
+    }
+
+    fn let_go(&mut self) {
+        while let Some((_, patched)) =
+            self.kept.pop_front_if(|(tick, _)| self.kept_bytes > KEPT_BYTES_MAX || *tick + KEPT_TICKS <= self.tick)
+        {
+            self.kept_bytes -= patched.whole.weight();
+        }
+    }
+
+    pub(in crate::replication) fn on_slow_tick(&mut self) {
+        self.tick += 1;
+        self.let_go();
+        self.kept.shrink_to(2 * self.kept.len());
+    }
+
+    /// A new epoch has begun: what waits goes whole, and no vote of the old one is sent again.
+    pub(in crate::replication) fn forget_votes(&mut self) {
+        self.due.clear();
+        self.kept.clear();
+        self.kept_bytes = 0;
+    }
+}
+
+/// `places` are in order.
+fn without<T: Clone>(all: &[T], places: &[usize]) -> Vec<T> {
+    let others = all.iter().enumerate().filter(|(place, _)| places.binary_search(place).is_err());
+    others.map(|(_, one)| one.clone()).collect()
+}

@@ -1,0 +1,288 @@
+//! A *patch* is a message told by how it differs from values that its receiver has, the *bases*. Pure.
+//!
+//! ```text
+//!   on the wire   0xc1 │ (number of the first patch, patches, the receiver's that were lacked, missed) │ a batch without them
+//!   a patch       place among the whole messages │ shard │ bases: key, version │ round that it answers │ length │ CRC-32C │ a zstd frame
+//! ```
+//!
+//! The frame holds the encoded message, with the bases as its dictionary. A receiver that lacks a base says so, and gets the message
+//! whole (`link.rs`). So to the register a patch is a message that may come late, and nothing else.
+
+mod link;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use zstd::zstd_safe::{CCtx, DCtx};
+
+pub(super) use self::link::PatchLink;
+use super::register::{Address, Body, BundleBody, BundleMessage, Message};
+use super::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
+use crate::messagepack::{self, at_most};
+use crate::store::update::Op;
+use crate::types::{Ballot, Key, ShardId, Value};
+
+/// No MessagePack begins with it, so an older node takes nothing of such a batch for something else.
+const MARKER: u8 = 0xc1;
+/// A smaller message goes whole, and so does one with less to build on.
+pub(super) const PATCHED_BYTES_MIN: usize = 512;
+/// Of a message, and of its bases. The driver takes about a millisecond for so much.
+pub(super) const PATCHED_BYTES_MAX: usize = 512 * 1024;
+/// To name a smaller value takes about as much as it saves.
+const BASE_BYTES_MIN: usize = 64;
+const BASES_MAX: usize = PATCHED_BYTES_MAX / BASE_BYTES_MIN;
+/// Of the messages and bases of one batch's patches together.
+const RESTORED_BYTES_MAX: usize = 16 * PATCHED_BYTES_MAX;
+/// zstd's level for few bases. It builds no table for what is new, which would take longer than the rest.
+const QUICK_LEVEL: i32 = -1;
+/// For bases of so many bytes: the first level that finds short runs in all of them.
+const WIDE_LEVEL: i32 = 3;
+const WIDE_BYTES_MIN: usize = 24 * 1024;
+
+/// A message of either kind.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum Said {
+    OfKey(Message),
+    OfBundle(BundleMessage),
+}
+
+impl Said {
+    fn shard(&self) -> &ShardId {
+        match self {
+            Self::OfKey(message) => &message.address.shard,
+            Self::OfBundle(message) => &message.shard,
+        }
+    }
+
+    fn weight(&self) -> usize {
+        match self {
+            Self::OfKey(message) => message.weight(),
+            Self::OfBundle(message) => message.weight(),
+        }
+    }
+
+    fn answered_round(&self) -> Option<Ballot> {
+        let Self::OfBundle(message) = self else { return None };
+        matches!(message.body, BundleBody::Promised { .. } | BundleBody::Held { .. }).then(|| message.ballot())
+    }
+
+    /// As a batch of it alone.
+    fn encode(&self) -> Option<Bytes> {
+        let mut batch = Batch { epoch: 0, wall: 0, correction: 0, messages: Vec::new(), bundles: Vec::new() };
+        match self.clone() {
+            Self::OfKey(message) => batch.messages.push(message),
+            Self::OfBundle(message) => batch.bundles.push(message),
+        }
+        batch.encode(self.weight() + PATCHED_BYTES_MIN).ok()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let Batch { mut messages, mut bundles, .. } = Batch::decode(bytes).ok()?;
+        messages.pop().map(Self::OfKey).or_else(|| bundles.pop().map(Self::OfBundle))
+    }
+}
+
+/// A version of a key's value.
+#[derive(Debug)]
+pub(super) struct PatchBase<'a> {
+    key: &'a Key,
+    upd: Ballot,
+    value: &'a Value,
+}
+
+impl<'a> PatchBase<'a> {
+    /// None where there is too little to build on.
+    pub(super) fn new(key: &'a Key, upd: Ballot, op: &'a Op) -> Option<Self> {
+        op.value().filter(|value| value.as_bytes().len() >= BASE_BYTES_MIN).map(|value| Self { key, upd, value })
+    }
+}
+
+/// A message with its patch. All peers share it.
+#[derive(Debug)]
+pub(super) struct Patched {
+    pub(super) whole: Said,
+    patch: Patch,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Patch {
+    shard: ShardId,
+    #[serde(deserialize_with = "at_most::<_, _, BASES_MAX>")]
+    bases: Vec<(Key, Ballot)>,
+    /// The round whose question it answers, if it is an answer.
+    answers: Option<Ballot>,
+    /// Of the encoded message.
+    length: usize,
+    checksum: u32,
+    frame: Bytes,
+}
+
+/// What stands before a batch that has patches, or tells of lacked ones.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Enclosure {
+    first_number: u64,
+    /// In the order in which they were queued, each behind so many whole messages of its kind.
+    #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
+    patches: Vec<(usize, Patch)>,
+    /// The numbers of the receiver's patches that the sender could not restore.
+    #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
+    pub(super) lacked: Vec<u64>,
+    /// A message that the receiver has lacked will not come. It may have told of chosen records.
+    pub(super) has_missed: bool,
+}
+
+/// Reads what a peer has sent in its lane.
+pub(super) fn open(bytes: &[u8]) -> Result<(Option<Enclosure>, Batch), Malformed> {
+    let [MARKER, rest @ ..] = bytes else { return Ok((None, Batch::decode(bytes)?)) };
+    let mut rest = rest;
+    Ok((Some(messagepack::decode_next(&mut rest).map_err(Malformed::because)?), Batch::decode(rest)?))
+}
+
+/// Makes patches and restores them. It keeps zstd's tables from one to the next.
+#[derive(Default)]
+pub(super) struct Patcher {
+    compressor: CCtx<'static>,
+    decompressor: DCtx<'static>,
+}
+
+impl Patcher {
+    /// None where a patch would not pay.
+    pub(super) fn patch(&mut self, whole: impl FnOnce() -> Said, bases: &[PatchBase<'_>]) -> Option<Patched> {
+        let sizes = PATCHED_BYTES_MIN..=PATCHED_BYTES_MAX;
+        let base_bytes = bases.iter().map(|base| base.value.as_bytes().len()).sum();
+        let whole = sizes.contains(&base_bytes).then(whole)?;
+        let plain = whole.encode().filter(|plain| sizes.contains(&plain.len()))?;
+        let level = if base_bytes < WIDE_BYTES_MIN { QUICK_LEVEL } else { WIDE_LEVEL };
+        // zstd gives up where it has no more room.
+        let mut frame = Vec::with_capacity(3 * plain.len() / 4);
+        self.compressor.compress_using_dict(&mut frame, &plain, &dictionary(bases), level).ok()?;
+        let patch = Patch {
+            shard: whole.shard().clone(),
+            bases: bases.iter().map(|base| (base.key.clone(), base.upd)).collect(),
+            answers: whole.answered_round(),
+            length: plain.len(),
+            checksum: crc32c::crc32c(&plain),
+            frame: Bytes::copy_from_slice(&frame),
+        };
+        Some(Patched { whole, patch })
+    }
+
+    /// Puts the messages of the enclosed patches into their batch. Returns the numbers of those that could not be restored.
+    /// `held` tells the version of a key's value that this node has, voted for or chosen. A slow peer's answer builds on rows that
+    /// its round has replaced since, so an answer is lacked only where it `is_awaited`.
+    pub(super) fn restore(
+        &mut self,
+        enclosure: &Enclosure,
+        batch: &mut Batch,
+        held: impl Fn(&Address, Ballot) -> Option<Value>,
+        is_awaited: impl Fn(Ballot) -> bool,
+    ) -> Vec<u64> {
+        if enclosure.patches.is_empty() {
+            return Vec::new();
+        }
+        let mut proposed = ProposedValues::default();
+        batch.messages.iter().for_each(|message| proposed.add_message(message));
+        batch.bundles.iter().for_each(|message| proposed.add_bundle(message));
+        let (mut messages, mut bundles, mut lacked, mut room) =
+            (Vec::new(), Vec::new(), Vec::new(), RESTORED_BYTES_MAX);
+        for (count, (place, patch)) in (0..).zip(&enclosure.patches) {
+            let base = |address: Address, upd| held(&address, upd).or_else(|| proposed.0.get(&(address, upd)).cloned());
+            match self.restore_one(patch, &mut room, base) {
+                Some(Said::OfKey(message)) => {
+                    proposed.add_message(&message);
+                    messages.push((*place, message));
+                }
+                Some(Said::OfBundle(message)) => {
+                    proposed.add_bundle(&message);
+                    bundles.push((*place, message));
+                }
+                None if patch.answers.is_some_and(|round| !is_awaited(round)) => {}
+                None => lacked.push(enclosure.first_number.wrapping_add(count)),
+            }
+        }
+        insert_all(&mut batch.messages, messages);
+        insert_all(&mut batch.bundles, bundles);
+        lacked
+    }
+
+    fn restore_one(
+        &mut self,
+        patch: &Patch,
+        room: &mut usize,
+        base: impl Fn(Address, Ballot) -> Option<Value>,
+    ) -> Option<Said> {
+        let mut take = |bytes: usize| room.checked_sub(bytes).map(|left| *room = left);
+        let mut values = Vec::with_capacity(patch.bases.len());
+        for (key, upd) in &patch.bases {
+            let value = base(Address { shard: patch.shard.clone(), key: key.clone() }, *upd)?;
+            take(value.as_bytes().len())?;
+            values.push(value);
+        }
+        (patch.length <= PATCHED_BYTES_MAX).then(|| take(patch.length))??;
+        let bases = patch.bases.iter().zip(&values).map(|((key, upd), value)| PatchBase { key, upd: *upd, value });
+        let mut plain = Vec::with_capacity(patch.length);
+        self.decompressor
+            .decompress_using_dict(&mut plain, &patch.frame, &dictionary(&bases.collect::<Vec<_>>()))
+            .ok()?;
+        // Another program may have changed a base in its file.
+        (crc32c::crc32c(&plain) == patch.checksum).then(|| Said::decode(&plain))?
+    }
+}
+
+fn dictionary(bases: &[PatchBase<'_>]) -> Vec<u8> {
+    // zstd reads tables from a dictionary that begins with its magic number, as a key may.
+    let mut bytes = vec![0];
+    bytes.reserve(
+        bases.iter().map(|base| base.key.as_str().len() + size_of::<Ballot>() + base.value.as_bytes().len()).sum(),
+    );
+    for PatchBase { key, upd, value } in bases {
+        bytes.extend_from_slice(key.as_str().as_bytes());
+        bytes.extend_from_slice(&upd.0.to_be_bytes());
+        bytes.extend_from_slice(value.as_bytes());
+    }
+    bytes
+}
+
+/// The values that a batch brings. A later message of the same batch may build on them.
+#[derive(Default)]
+struct ProposedValues(HashMap<(Address, Ballot), Value>);
+
+impl ProposedValues {
+    fn add_message(&mut self, Message { address, body }: &Message) {
+        if let Body::Accept { record, .. } | Body::Chosen { record } = body {
+            self.add(&address.shard, PatchBase::new(&address.key, record.upd, &record.op));
+        }
+    }
+
+    fn add_bundle(&mut self, BundleMessage { shard, body }: &BundleMessage) {
+        if let BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle) = body {
+            bundle
+                .records
+                .iter()
+                .for_each(|(key, record)| self.add(shard, PatchBase::new(key, record.upd, &record.op)));
+        }
+    }
+
+    fn add(&mut self, shard: &ShardId, base: Option<PatchBase<'_>>) {
+        if let Some(PatchBase { key, upd, value }) = base {
+            self.0.insert((Address { shard: shard.clone(), key: key.clone() }, upd), value.clone());
+        }
+    }
+}
+
+/// Puts each of `restored` behind so many of `whole` as it says.
+fn insert_all<T>(whole: &mut Vec<T>, restored: Vec<(usize, T)>) {
+    if restored.is_empty() {
+        return;
+    }
+    let (mut rest, mut passed) = (std::mem::take(whole).into_iter(), 0);
+    for (place, message) in restored {
+        whole.extend(rest.by_ref().take(place.saturating_sub(passed)));
+        whole.push(message);
+        passed = passed.max(place);
+    }
+    whole.extend(rest);
+}

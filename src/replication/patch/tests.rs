@@ -1,0 +1,179 @@
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+
+use super::*;
+use crate::replication::register::{Bundle, Lineage, Record, Vote};
+
+fn address(key: &str) -> Address {
+    Address { shard: ShardId::parse("", "s").unwrap(), key: Key::parse(key).unwrap() }
+}
+
+/// Bytes that nothing but a base makes shorter.
+fn noise(seed: u64, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
+}
+
+/// Each version has one byte more than the one before.
+fn version(number: usize, length: usize) -> Record {
+    let mut bytes = noise(0, length);
+    bytes.splice(length / 2..length / 2, noise(1, number));
+    let ballot = Ballot(number as i64 + 1);
+    Record { ballot, upd: ballot, op: Op::Put(bytes.into()), lineage: Lineage::default() }
+}
+
+fn accept(record: Record, is_bundle: bool) -> Said {
+    let (address, ballot) = (address("k"), record.ballot);
+    if !is_bundle {
+        return Said::OfKey(Message { address, body: Body::Accept { record, next: None } });
+    }
+    let bundle = Bundle { shard: address.shard.clone(), id: ballot, ballot, records: vec![(address.key, record)] };
+    Said::OfBundle(BundleMessage { shard: address.shard, body: BundleBody::Accept(bundle) })
+}
+
+fn patch_on(base: &Record, said: &Said) -> Option<Arc<Patched>> {
+    let key = address("k").key;
+    Patcher::default().patch(|| said.clone(), &[PatchBase::new(&key, base.upd, &base.op)?]).map(Arc::new)
+}
+
+fn link() -> PatchLink {
+    let mut link = PatchLink::default();
+    link.agree(true);
+    link
+}
+
+/// The whole batch, and its bytes.
+fn send(link: &mut PatchLink, all: &[(Said, Option<Arc<Patched>>)]) -> (Batch, Bytes) {
+    let mut batch = Batch { epoch: 1, wall: 2, correction: 3, messages: Vec::new(), bundles: Vec::new() };
+    for (said, patched) in all {
+        match said.clone() {
+            Said::OfKey(message) => {
+                link.offer(batch.messages.len(), patched.as_ref());
+                batch.messages.push(message);
+            }
+            Said::OfBundle(message) => {
+                link.offer(batch.bundles.len(), patched.as_ref());
+                batch.bundles.push(message);
+            }
+        }
+    }
+    let (bytes, _) = link.encode(&batch, 0).unwrap();
+    link.on_sent();
+    (batch, bytes)
+}
+
+/// What a node makes of it that holds this record of every key, and the numbers that it lacks.
+fn receive(bytes: &[u8], held: &Record) -> Option<(Batch, Vec<u64>)> {
+    let (enclosure, mut batch) = open(bytes).ok()?;
+    let base = |_: &Address, upd| held.op.value().filter(|_| upd == held.upd).cloned();
+    let lacked = enclosure
+        .map(|enclosure| Patcher::default().restore(&enclosure, &mut batch, base, |round| round == held.ballot));
+    Some((batch, lacked.unwrap_or_default()))
+}
+
+/// The second version, on the first.
+fn one_patch(length: usize) -> [(Said, Option<Arc<Patched>>); 1] {
+    let said = accept(version(1, length), false);
+    [(said.clone(), patch_on(&version(0, length), &said))]
+}
+
+proptest! {
+    /// Each message builds on the one before it, whichever way that went.
+    #[test]
+    fn a_batch_arrives_as_it_was_queued(ways in prop::collection::vec(any::<[bool; 3]>(), 0..12)) {
+        let mut all = Vec::new();
+        for (number, [is_bundle, is_patched, has_commit]) in ways.into_iter().enumerate() {
+            let (base, said) = (version(number, 600), accept(version(number + 1, 600), is_bundle));
+            all.push((said.clone(), is_patched.then(|| patch_on(&base, &said).unwrap())));
+            let commit = Message { address: address("k"), body: Body::Commit { ballot: base.ballot } };
+            all.extend(has_commit.then_some((Said::OfKey(commit), None)));
+        }
+        let (sent, bytes) = send(&mut link(), &all);
+        let (got, lacked) = receive(&bytes, &version(0, 600)).unwrap();
+        prop_assert_eq!((got.epoch, got.messages, got.bundles, lacked), (1, sent.messages, sent.bundles, vec![]));
+    }
+
+    #[test]
+    fn a_damaged_patch_is_never_another_message(at in any::<prop::sample::Index>(), bits in 1_u8..) {
+        let (sent, bytes) = send(&mut link(), &one_patch(600));
+        let mut bytes = bytes.to_vec();
+        *at.get_mut(&mut bytes) ^= bits;
+        let got = receive(&bytes, &version(0, 600)).map(|(batch, _)| batch.messages).unwrap_or_default();
+        prop_assert!(got.is_empty() || got == sent.messages);
+    }
+}
+
+#[test]
+fn a_patch_takes_little_at_any_size() {
+    for length in [PATCHED_BYTES_MIN, 16 << 10, 128 << 10, PATCHED_BYTES_MAX - 200] {
+        let (sent, bytes) = send(&mut link(), &one_patch(length));
+        assert!(bytes.len() < 200 + length / 1_000, "{} bytes for one more in {length}", bytes.len());
+        assert_eq!(receive(&bytes, &version(0, length)).unwrap().0.messages, sent.messages);
+        assert!(Batch::decode(&bytes).is_err(), "an older node reads nothing of it");
+    }
+}
+
+#[test]
+fn what_is_small_or_large_or_all_new_goes_whole() {
+    assert!(one_patch(PATCHED_BYTES_MIN - 1)[0].1.is_none() && one_patch(PATCHED_BYTES_MAX + 1)[0].1.is_none());
+    let new = Record { op: Op::Put(noise(7, 600).into()), ..version(1, 600) };
+    assert!(patch_on(&version(0, 600), &accept(new, false)).is_none());
+}
+
+#[test]
+fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
+    let changed = Record { op: Op::Put(noise(7, 600).into()), ..version(0, 600) };
+    for held in [version(5, 600), changed] {
+        let (mut link, all) = (link(), one_patch(600));
+        send(&mut link, &all);
+        let (got, lacked) = receive(&send(&mut link, &all).1, &held).unwrap();
+        assert_eq!((got.messages, &lacked), (vec![], &vec![1]));
+        assert_eq!(link.on_lacked(&[1, 1]), [all[0].0.clone()]);
+        assert!(!link.has_to_tell() && Batch::decode(&send(&mut link, &all).1).is_ok(), "the next goes whole too");
+        (0..10).for_each(|_| link.on_slow_tick());
+        assert!(link.takes_patches());
+    }
+}
+
+#[test]
+fn a_peer_is_told_where_a_lacked_message_is_kept_no_more() {
+    let large = one_patch(400 << 10);
+    let ends: [&dyn Fn(&mut PatchLink); 3] = [
+        &|link| (0..100).for_each(|_| link.on_slow_tick()),
+        &|link| (0..25).for_each(|_| drop(send(link, &large))),
+        &PatchLink::forget_votes,
+    ];
+    for end in ends {
+        let mut link = link();
+        send(&mut link, &one_patch(600));
+        end(&mut link);
+        assert_eq!(link.on_lacked(&[0, u64::MAX]), []);
+        assert!(link.has_to_tell() && open(&send(&mut link, &[]).1).unwrap().0.unwrap().has_missed);
+        assert!(!link.has_to_tell());
+    }
+}
+
+#[test]
+fn a_small_batch_restores_no_more_than_its_bound() {
+    let length = PATCHED_BYTES_MAX - 200;
+    let (_, bytes) = send(&mut link(), &vec![one_patch(length)[0].clone(); 100]);
+    let (got, lacked) = receive(&bytes, &version(0, length)).unwrap();
+    assert_eq!((got.messages.len(), lacked.len()), (8, 92));
+}
+
+/// The slower peer's promise came when its round had written the rows anew. That peer then got everything whole for a while.
+#[test]
+fn an_answer_is_asked_for_only_while_its_round_waits() {
+    let (told, held) = (version(0, 600), version(5, 600));
+    for (round, is_lacked) in [(held.ballot, true), (told.ballot, false)] {
+        let Record { ballot, upd, op, lineage } = told.clone();
+        let votes = vec![Vote::Record { ballot, upd, op: Some(op), lineage, chosen: true }];
+        let said = Said::OfBundle(BundleMessage { shard: address("k").shard, body: BundleBody::Held { round, votes } });
+        let (_, bytes) = send(&mut link(), &[(said.clone(), patch_on(&told, &said))]);
+        assert_eq!(receive(&bytes, &held).unwrap().1.len(), usize::from(is_lacked));
+    }
+}

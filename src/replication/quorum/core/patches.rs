@@ -1,0 +1,101 @@
+//! Which messages go as [patches](crate::replication::patch), on which bases, and where this node finds the bases of its peers' patches.
+
+use std::sync::Arc;
+
+use super::Core;
+use crate::clock::Now;
+use crate::replication::patch::{Enclosure, PATCHED_BYTES_MAX, PATCHED_BYTES_MIN, PatchBase, Patched, Said};
+use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Vote};
+use crate::replication::wire::Batch;
+use crate::store::Stored;
+use crate::types::{Key, ShardId, Value};
+
+impl Core {
+    /// A collection is most often near to the version before it. A string may be anything.
+    pub(super) fn patch_question(&mut self, question: &Message, stored: Option<&Stored>) -> Option<Arc<Patched>> {
+        let Message { address, body: Body::Accept { record, .. } } = question else { return None };
+        let is_worth = |value: &Value| value.is_collection() && value.as_bytes().len() >= PATCHED_BYTES_MIN;
+        if !record.op.value().is_some_and(is_worth) || !self.is_patched_in(&address.shard) {
+            return None;
+        }
+        let row = stored.map_or_else(|| self.files.row_at_hand(address), |stored| stored.row.clone());
+        // The others have a newer row than an older one of this node.
+        let row = row.filter(|row| record.follows(row.ballot))?;
+        let base = PatchBase::new(&address.key, row.upd, &row.op)?;
+        self.patcher.patch(|| Said::OfKey(question.clone()), &[base]).map(Arc::new)
+    }
+
+    /// An `Accept` builds on the rows that it replaces. What follows it builds on its records, which lie with the replicas.
+    pub(super) fn patch_bundle(&mut self, message: &BundleMessage) -> Option<Arc<Patched>> {
+        let (BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle)) = &message.body
+        else {
+            return None;
+        };
+        if message.weight() > PATCHED_BYTES_MAX || !self.is_patched_in(&message.shard) {
+            return None;
+        }
+        if matches!(message.body, BundleBody::Accept(_)) {
+            return self.patch_on_rows(message, bundle, |_| true);
+        }
+        let bases = bundle.records.iter().filter_map(|(key, record)| PatchBase::new(key, record.upd, &record.op));
+        self.patcher.patch(|| Said::OfBundle(message.clone()), &bases.collect::<Vec<_>>()).map(Arc::new)
+    }
+
+    /// For nodes that only hold a copy, and so got no `Accept`. They have all pages, which come in bundles alone. Of other keys they
+    /// may be fetching the row just now.
+    pub(super) fn patch_for_copies(&mut self, message: &BundleMessage) -> Option<Arc<Patched>> {
+        let BundleBody::Chosen(bundle) = &message.body else { return None };
+        (message.weight() <= PATCHED_BYTES_MAX).then(|| self.patch_on_rows(message, bundle, Key::is_internal))?
+    }
+
+    fn patch_on_rows(
+        &mut self,
+        message: &BundleMessage,
+        bundle: &Bundle,
+        is_base: fn(&Key) -> bool,
+    ) -> Option<Arc<Patched>> {
+        let rows = bundle.records.iter().filter(|(key, _)| is_base(key)).filter_map(|(key, record)| {
+            let row = self.files.row_at_hand(&Address { shard: bundle.shard.clone(), key: key.clone() })?;
+            record.follows(row.ballot).then_some((key, row))
+        });
+        let rows: Vec<_> = rows.collect();
+        let bases: Vec<_> = rows.iter().filter_map(|(key, row)| PatchBase::new(key, row.upd, &row.op)).collect();
+        self.patcher.patch(|| Said::OfBundle(message.clone()), &bases).map(Arc::new)
+    }
+
+    /// An answer tells what `keys` hold here, and a replica that asks most often has the same.
+    pub(super) fn patch_answer(&mut self, answer: &BundleMessage, keys: &[Key]) -> Option<Arc<Patched>> {
+        let (BundleBody::Promised { votes, .. } | BundleBody::Held { votes, .. }) = &answer.body else { return None };
+        if answer.weight() > PATCHED_BYTES_MAX {
+            return None;
+        }
+        let bases = keys.iter().zip(votes).filter_map(|(key, vote)| match vote {
+            Vote::Record { upd, op: Some(op), .. } => PatchBase::new(key, *upd, op),
+            _ => None,
+        });
+        self.patcher.patch(|| Said::OfBundle(answer.clone()), &bases.collect::<Vec<_>>()).map(Arc::new)
+    }
+
+    /// Only replicas are sure to have the shard, and get its `Accept`s.
+    pub(super) fn is_patched_for(&self, member: usize, shard: &ShardId) -> bool {
+        self.members.takes_patches(member) && self.rounds.is_replica(Some(member), shard)
+    }
+
+    fn is_patched_in(&self, shard: &ShardId) -> bool {
+        self.rounds.proposer().electors(shard).replicas.iter().any(|replica| self.members.takes_patches(*replica))
+    }
+
+    /// Completes a member's batch, and sends again what it has lacked.
+    pub(super) fn on_enclosure(&mut self, now: Now, from: usize, enclosure: &Enclosure, batch: &mut Batch) {
+        let Self { patcher, rounds, files, members, .. } = self;
+        let held = |address: &Address, upd| {
+            let voted = rounds.acceptor().voted_for(address, upd).cloned();
+            voted.or_else(|| files.row_at_hand(address).filter(|row| row.upd == upd)?.op.value().cloned())
+        };
+        let lacked_here = patcher.restore(enclosure, batch, held, |round| rounds.proposer().awaits_votes(round));
+        members.on_lacked(now, from, lacked_here, &enclosure.lacked);
+        if enclosure.has_missed {
+            files.note_missed();
+        }
+    }
+}
