@@ -19,7 +19,8 @@ use crate::api::error::ApiError;
 use crate::api::pages::PageSupply;
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::Single;
-use crate::store::update::Update;
+use crate::collections::Form;
+use crate::store::update::{Row, Update};
 
 /// The edit on its way. Another task takes it to its end if its connection is killed: the edits behind it are carried out too.
 pub(super) struct LoneJob(Fuse<BoxFuture<'static, Result<Answered, ApiError>>>);
@@ -92,6 +93,13 @@ impl LoneEdit {
     fn work_out(&self, edit: &Single) -> Option<(Update, usize, Answered)> {
         let (Address { shard, key }, guest) = (&self.at, &self.context.guest);
         let row = guest.service().row_at_hand(shard, key);
+        let is_due = |row: &Row| {
+            row.value.is_paged() && Form::without_pages(&row.value).is_ok_and(|form| form.is_due_for_flush())
+        };
+        // That takes a transaction, so the runner would work it out again.
+        if row.as_ref().is_some_and(is_due) {
+            return None;
+        }
         let mut scratch = guest.scratch(row.iter().map(|row| (key, row)));
         let found = scratch.peek(key).len();
         let pages = Arc::new(PageSupply::new(Arc::clone(guest.service()), shard.clone()));
