@@ -3,8 +3,9 @@
 
     cargo build --release && benches/large.py [PROGRAM [ELEMENTS]]
 
-One client. Each change replaces an element, or adds one and takes another, so sizes stay. Bytes are per change: all traffic on the
-loopback interface, and all that the three nodes write to files. Needs Linux.
+One client. Each change replaces an element at random, or adds one and takes another, so sizes stay. Bytes are per change: all traffic on
+the loopback interface, what the three nodes write to their journals, and that with their shard files. The last row is for comparison:
+`SET` among as many keys, a row for each. Needs Linux.
 """
 
 import random
@@ -15,10 +16,12 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 Command = tuple[object, ...]
 CHANGES, ROUNDS, PORTION = 4_000, 3, 10_000
+# The two sizes take so many turns at being timed, with so many commands each: the machine's speed changes within seconds.
+TURNS, TURN_COMMANDS = 40, 100
 VALUE = "v" * 20
 # Frames reach their files within this time.
 APPLIED_SECONDS = 6
@@ -71,39 +74,73 @@ TYPES: dict[str, tuple[str, Callable[[int], Command], Callable[[int], list[Comma
     "list": ("RPUSH", lambda n: (name(n) + VALUE,), lambda n: [("RPUSH", name(n) + VALUE), ("LPOP",)], lambda n: ("LINDEX", n)),
     "set": ("SADD", lambda n: (name(n),), lambda n: [("SREM", name(n)), ("SADD", name(n))], lambda n: ("SISMEMBER", name(n))),
     "zset": ("ZADD", lambda n: (n, name(n)), lambda n: [("ZADD", random.random() * 1e6, name(n))], lambda n: ("ZRANK", name(n))),
+    "keys": ("MSET", lambda n: (name(n), VALUE), lambda n: [("SET", name(n), f"{random.getrandbits(64):020}")], lambda n: ("GET", name(n))),
 }
+COLLECTIONS = [kind for kind in TYPES if kind != "keys"]
 
 
-def counters(dev: int) -> tuple[int, int]:
-    """Bytes on the wire and to files so far."""
-    nodes = [pid for task in Path(f"/proc/{dev}/task").iterdir() for pid in (task / "children").read_text().split()]
-    written = sum(int(Path(f"/proc/{node}/io").read_text().split("wchar:")[1].split()[0]) for node in nodes)
-    return int(Path("/proc/net/dev").read_text().split("lo:")[1].split()[0]), written
+def addressed(kind: str, size: int, command: Command) -> Command:
+    """The command for the collection of this size. Plain keys get its name before theirs."""
+    if kind in COLLECTIONS:
+        return (command[0], f"{kind}:{size}", *command[1:])
+    return tuple(f"{size}:{word}" if place % 2 else word for place, word in enumerate(command))
 
 
-def measure(client: Client, dev: int, kind: str, size: int) -> list[float]:
-    """Of one change: microseconds, bytes on the wire, bytes to files. Then the microseconds of a read."""
-    _, _, change, read = TYPES[kind]
-    changes = [command for _ in range(CHANGES) for command in change(random.randrange(size))][:CHANGES]
+def changes(kind: str, size: int, count: int) -> list[Command]:
+    change = TYPES[kind][2]
+    return [addressed(kind, size, command) for _ in range(count) for command in change(random.randrange(size))][:count]
+
+
+def reads(kind: str, size: int, count: int) -> list[Command]:
+    return [addressed(kind, size, TYPES[kind][3](random.randrange(size))) for _ in range(count)]
+
+
+def written(task: Path) -> int:
+    return int((task / "io").read_text().split("wchar:")[1].split()[0])
+
+
+def is_journal(task: Path) -> bool:
+    try:
+        return (task / "comm").read_text() == "journal\n"
+    except OSError:  # The thread has ended.
+        return False
+
+
+def counters(dev: int) -> list[int]:
+    """Bytes so far: on the wire, to journals, to all files."""
+    nodes = [Path("/proc", pid) for task in Path(f"/proc/{dev}/task").iterdir() for pid in (task / "children").read_text().split()]
+    journals = [task for node in nodes for task in (node / "task").iterdir() if is_journal(task)]
+    wire = int(Path("/proc/net/dev").read_text().split("lo:")[1].split()[0])
+    return [wire, sum(map(written, journals)), sum(map(written, nodes))]
+
+
+def bytes_of_change(client: Client, dev: int, kind: str, size: int) -> list[float]:
     before = counters(dev)
-    took = client.timed((command[0], f"{kind}:{size}", *command[1:]) for command in changes)
+    client.timed(changes(kind, size, CHANGES))
     time.sleep(APPLIED_SECONDS)
-    spent = [(now - then) / CHANGES for now, then in zip(counters(dev), before, strict=True)]
-    reads = (read(random.randrange(size)) for _ in range(CHANGES))
-    return [took, *spent, client.timed((command[0], f"{kind}:{size}", *command[1:]) for command in reads)]
+    return [(now - then) / CHANGES for now, then in zip(counters(dev), before, strict=True)]
+
+
+def times(client: Client, commands: Callable[[str, int, int], list[Command]], kind: str, sizes: tuple[int, int]) -> list[float]:
+    """Microseconds of one command at each size."""
+    turns = [[client.timed(commands(kind, size, TURN_COMMANDS)) for size in sizes] for _ in range(TURNS)]
+    return [median(column) for column in zip(*turns, strict=True)]
 
 
 def compare(client: Client, dev: int, kind: str, large: int) -> None:
-    fill, words, _, _ = TYPES[kind]
+    (fill, words, _, _), sizes = TYPES[kind], (10, large)
     began = time.perf_counter()
-    for size in (10, large):
+    for size in sizes:
         for start in range(0, size, PORTION):
-            client.ask(fill, f"{kind}:{size}", *(word for n in range(start, min(size, start + PORTION)) for word in words(n)))
+            client.ask(*addressed(kind, size, (fill, *(word for n in range(start, min(size, start + PORTION)) for word in words(n)))))
     filled = time.perf_counter() - began
+    changed, read = times(client, changes, kind, sizes), times(client, reads, kind, sizes)
     time.sleep(APPLIED_SECONDS)
-    rounds = [[measure(client, dev, kind, size) for size in (10, large)] for _ in range(ROUNDS)]
-    few, many = ([median(column) for column in zip(*rows, strict=True)] for rows in zip(*rounds, strict=True))
-    cells = "".join(f"{one:9.0f}{other:7.0f}{other / one:6.2f}" for one, other in zip(few, many, strict=True))
+    rounds = [[bytes_of_change(client, dev, kind, size) for size in sizes] for _ in range(ROUNDS)]
+    # Means, as shard files take their logs in only now and then.
+    few, many = ([mean(column) for column in zip(*rows, strict=True)] for rows in zip(*rounds, strict=True))
+    pairs = zip([changed[0], *few, read[0]], [changed[1], *many, read[1]], strict=True)
+    cells = "".join(f"{one:9.0f}{other:7.0f}{other / one:6.2f}" for one, other in pairs)
     print(f"{kind:6}{cells}{filled:10.1f}", flush=True)
 
 
@@ -129,13 +166,14 @@ def main(program: str = "target/release/outrigger", elements: str = "1000000") -
                 if not any("redis://" in line for line in dev.stdout or []):
                     sys.exit("the cluster did not start")
                 client, other, far = (Client(f"{home}/{node}/outrigger.sock") for node in "aab")
-                titles = "".join(f"{title:>22}" for title in ("us a change", "bytes on the wire", "bytes to files", "us a read"))
-                print(f"{'':6}{titles}{'s to fill':>10}\n{'':6}" + f"{10:9}{'many':>7}{'ratio':>6}" * 4)
+                columns = ("us a change", "bytes on the wire", "bytes to journals", "bytes to all files", "us a read")
+                titles = "".join(f"{title:>22}" for title in columns)
+                print(f"{'':6}{titles}{'s to fill':>10}\n{'':6}" + f"{10:9}{'many':>7}{'ratio':>6}" * len(columns))
                 for kind in TYPES:
                     compare(client, dev.pid, kind, int(elements))
                 here, there = blocked_delay(client, other), blocked_delay(client, far)
                 print(f"a blocked client, us after the push's answer: {here:.0f} on its node, {there:.0f} on another")
-                deleted = client.timed(("DEL", f"{kind}:{elements}") for kind in TYPES)
+                deleted = client.timed(("DEL", f"{kind}:{elements}") for kind in COLLECTIONS)
                 slowest = max(other.timed([("SET", "beside", n)]) for n in range(5 * CHANGES))
                 print(f"DEL of a large one: {deleted:.0f} us; the slowest SET while their pages are swept: {slowest:.0f} us")
             finally:
