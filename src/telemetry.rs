@@ -62,8 +62,8 @@ metrics_table! {
     IDENTITY_CHANGES, Counter, "outrigger_identity_changes_total", "Times that changed key or certificate files were taken into use.";
     ACCESS_OUTDATED, Gauge, "outrigger_access_outdated", "1 while the configuration, as it is now, cannot be used and the former rules of access and limits are.";
     MESSAGES_DROPPED, Counter, "outrigger_peer_messages_dropped_total", "Messages dropped because a peer's queue was full.";
-    PATCHES_SENT, Counter, "outrigger_peer_patches_total", "Messages sent as differences to values that the peer has.";
-    PATCHES_LACKED, Counter, "outrigger_peer_patches_lacked_total", "Of these, those that the peer asked for whole, as it lacked such a value.";
+    PATCHES_SENT, Counter, "outrigger_peer_patches_total", "Messages sent as patches: differences to values that the peer has.";
+    PATCHES_LACKED, Counter, "outrigger_peer_patches_lacked_total", "Patches that a peer could not restore, and asked for as whole messages.";
     MESSAGES_MALFORMED, Counter, "outrigger_peer_messages_malformed_total", "Messages from peers that could not be read.";
     SYNCED_ROWS, Counter, "outrigger_synced_rows_total", "Rows fetched from peers because this node had missed them.";
     COMPARISONS, Counter, "outrigger_comparisons_total", "Comparisons of all rows with a peer's, by outcome: same, different, failed.";

@@ -39,6 +39,8 @@ use tokio::runtime::Runtime;
 use crate::engine::{Target, fast_dir, hash};
 use crate::socket::panics;
 
+/// The first byte of a batch that has patches before it.
+const PATCHES: u8 = 0xc1;
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Cases between two looks at how the sound nodes are.
 const CHECK_EVERY: u32 = 256;
@@ -336,7 +338,7 @@ impl World {
                 batch.bundles.iter().map(|several| format!("several {:?}", std::mem::discriminant(&several.body))),
             );
             self.send(batch, rng);
-        } else if rng.random_ratio(1, 16) {
+        } else if input.starts_with(&[PATCHES]) || rng.random_ratio(1, 16) {
             self.tell(Bytes::copy_from_slice(input), rng);
         }
         if roundtrip::<Answer>(input).is_some() {
@@ -504,7 +506,7 @@ fn listen(inbox: Inbox, heard: Arc<Mutex<Heard>>) {
         while let Some(event) = events.recv().await {
             let Event::Message { message, .. } = event else { continue };
             let mut rest = &message[..];
-            if let Some(patches) = message.strip_prefix(&[0xc1]) {
+            if let Some(patches) = message.strip_prefix(&[PATCHES]) {
                 rest = patches;
                 rmpv::decode::read_value(&mut rest).expect("patches that are none");
             }

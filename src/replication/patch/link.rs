@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Enclosure, MARKER, Patched, Said};
+use super::{AnyMessage, Enclosure, MARKER, PatchedMessage};
 use crate::replication::wire::{BATCH_MESSAGES_MAX, Batch, Malformed};
 
-/// Of the messages that are kept for a peer. A peer that asks for an older one is told to compare rows.
+/// Of the messages that are kept for a peer. An older one that it asks for is lost, like one that found a full queue.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 /// For so many of the driver's slow ticks a message is kept.
 const KEPT_TICKS: u64 = 20;
@@ -22,14 +22,16 @@ pub(in crate::replication) struct PatchLink {
     tick: u64,
     whole_until: u64,
     /// Of the next batch, each with its place among the messages of its kind.
-    due: Vec<(usize, Arc<Patched>)>,
+    due: Vec<(usize, Arc<PatchedMessage>)>,
     /// The last ones that were sent, each with its tick.
-    kept: VecDeque<(u64, Arc<Patched>)>,
+    kept: VecDeque<(u64, Arc<PatchedMessage>)>,
     kept_bytes: usize,
     next_number: u64,
     /// The peer's patches that this node could not restore, and has yet to tell it of.
     lacked: Vec<u64>,
-    /// The peer has asked for a message that is not kept, and has yet to be told so.
+    /// Above the number of every settled bundle that is kept no more. Nobody would ask for that again, as for a vote.
+    settled_gone_below: u64,
+    /// The peer may have asked for such a one, and has yet to be told to compare rows.
     has_missed: bool,
 }
 
@@ -43,7 +45,7 @@ impl PatchLink {
     }
 
     /// The message at `place` of the next batch may go as its patch.
-    pub(in crate::replication) fn offer(&mut self, place: usize, patched: Option<&Arc<Patched>>) {
+    pub(in crate::replication) fn offer(&mut self, place: usize, patched: Option<&Arc<PatchedMessage>>) {
         let patched = patched.filter(|_| self.takes_patches());
         self.due.extend(patched.map(|patched| (place, Arc::clone(patched))));
     }
@@ -59,14 +61,13 @@ impl PatchLink {
     }
 
     /// The messages to send again for the patches that the peer has lacked.
-    pub(in crate::replication) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<Said> {
+    pub(in crate::replication) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<AnyMessage> {
         self.whole_until = self.tick + WHOLE_TICKS;
-        let first = self.next_number - self.kept.len() as u64;
+        let first = self.first_kept();
         let kept = |number: &u64| self.kept.get(usize::try_from(number.checked_sub(first)?).ok()?);
+        self.has_missed |= numbers.iter().any(|number| *number < self.settled_gone_below);
         let numbers: BTreeSet<_> = numbers.iter().collect();
-        let again: Vec<_> = numbers.iter().filter_map(|number| Some(kept(number)?.1.whole.clone())).collect();
-        self.has_missed |= again.len() < numbers.len();
-        again
+        numbers.into_iter().filter_map(|number| Some(kept(number)?.1.whole.clone())).collect()
     }
 
     /// The bytes of the next batch, of which `batch` has all messages whole in about so many `bytes`; and how many are patches.
@@ -78,7 +79,7 @@ impl PatchLink {
         let mut enclosure = Enclosure { first_number, patches: Vec::new(), lacked: self.lacked.clone(), has_missed };
         let (mut of_keys, mut of_bundles) = (Vec::new(), Vec::new());
         for (place, patched) in std::mem::take(&mut self.due) {
-            let places = if matches!(patched.whole, Said::OfKey(_)) { &mut of_keys } else { &mut of_bundles };
+            let places = if matches!(patched.whole, AnyMessage::OfKey(_)) { &mut of_keys } else { &mut of_bundles };
             enclosure.patches.push((place - places.len(), patched.patch.clone()));
             places.push(place);
             self.keep(patched);
@@ -94,32 +95,39 @@ impl PatchLink {
         (self.lacked, self.has_missed) = (Vec::new(), false);
     }
 
-    fn keep(&mut self, patched: Arc<Patched>) {
+    fn keep(&mut self, patched: Arc<PatchedMessage>) {
         self.next_number += 1;
         self.kept_bytes += patched.whole.weight();
         self.kept.push_back((self.tick, patched));
-        self.let_go();
+        self.let_go_while(|link, _| link.kept_bytes > KEPT_BYTES_MAX);
     }
 
-    fn let_go(&mut self) {
-        while let Some((_, patched)) =
-            self.kept.pop_front_if(|(tick, _)| self.kept_bytes > KEPT_BYTES_MAX || *tick + KEPT_TICKS <= self.tick)
+    /// Lets go of the oldest messages, as long as one of this tick `is_due`.
+    fn let_go_while(&mut self, is_due: impl Fn(&Self, u64) -> bool) {
+        while self.kept.front().is_some_and(|(tick, _)| is_due(self, *tick))
+            && let Some((_, patched)) = self.kept.pop_front()
         {
             self.kept_bytes -= patched.whole.weight();
+            if matches!(&patched.whole, AnyMessage::OfBundle(message) if !message.is_of_epoch()) {
+                self.settled_gone_below = self.first_kept();
+            }
         }
+    }
+
+    fn first_kept(&self) -> u64 {
+        self.next_number - self.kept.len() as u64
     }
 
     pub(in crate::replication) fn on_slow_tick(&mut self) {
         self.tick += 1;
-        self.let_go();
+        self.let_go_while(|link, tick| tick + KEPT_TICKS <= link.tick);
         self.kept.shrink_to(2 * self.kept.len());
     }
 
     /// A new epoch has begun: what waits goes whole, and no vote of the old one is sent again.
     pub(in crate::replication) fn forget_votes(&mut self) {
         self.due.clear();
-        self.kept.clear();
-        self.kept_bytes = 0;
+        self.let_go_while(|_, _| true);
     }
 }
 

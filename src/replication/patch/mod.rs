@@ -29,8 +29,10 @@ use crate::types::{Ballot, Key, ShardId, Value};
 const MARKER: u8 = 0xc1;
 /// A smaller message goes whole, and so does one with less to build on.
 pub(super) const PATCHED_BYTES_MIN: usize = 512;
-/// Of a message, and of its bases. The driver takes about a millisecond for so much.
+/// Of a message, and of its bases. The driver takes a millisecond for so much, and a few where all of it is new.
 pub(super) const PATCHED_BYTES_MAX: usize = 512 * 1024;
+/// A message of more than so many times its bases has mostly new bytes, which are not worth the time.
+const GROWTH_MAX: usize = 3;
 /// To name a smaller value takes about as much as it saves.
 const BASE_BYTES_MIN: usize = 64;
 const BASES_MAX: usize = PATCHED_BYTES_MAX / BASE_BYTES_MIN;
@@ -39,17 +41,17 @@ const RESTORED_BYTES_MAX: usize = 16 * PATCHED_BYTES_MAX;
 /// zstd's level for few bases. It builds no table for what is new, which would take longer than the rest.
 const QUICK_LEVEL: i32 = -1;
 /// For bases of so many bytes: the first level that finds short runs in all of them.
-const WIDE_LEVEL: i32 = 3;
-const WIDE_BYTES_MIN: usize = 24 * 1024;
+const THOROUGH_LEVEL: i32 = 3;
+const THOROUGH_BYTES_MIN: usize = 24 * 1024;
 
 /// A message of either kind.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Said {
+pub(super) enum AnyMessage {
     OfKey(Message),
     OfBundle(BundleMessage),
 }
 
-impl Said {
+impl AnyMessage {
     fn shard(&self) -> &ShardId {
         match self {
             Self::OfKey(message) => &message.address.shard,
@@ -102,8 +104,8 @@ impl<'a> PatchBase<'a> {
 
 /// A message with its patch. All peers share it.
 #[derive(Debug)]
-pub(super) struct Patched {
-    pub(super) whole: Said,
+pub(super) struct PatchedMessage {
+    pub(super) whole: AnyMessage,
     patch: Patch,
 }
 
@@ -130,7 +132,7 @@ pub(super) struct Enclosure {
     /// The numbers of the receiver's patches that the sender could not restore.
     #[serde(deserialize_with = "at_most::<_, _, BATCH_MESSAGES_MAX>")]
     pub(super) lacked: Vec<u64>,
-    /// A message that the receiver has lacked will not come. It may have told of chosen records.
+    /// The receiver may have lacked a settled bundle that will not come again.
     pub(super) has_missed: bool,
 }
 
@@ -150,12 +152,17 @@ pub(super) struct Patcher {
 
 impl Patcher {
     /// None where a patch would not pay.
-    pub(super) fn patch(&mut self, whole: impl FnOnce() -> Said, bases: &[PatchBase<'_>]) -> Option<Patched> {
+    pub(super) fn patch(
+        &mut self,
+        whole: impl FnOnce() -> AnyMessage,
+        bases: &[PatchBase<'_>],
+    ) -> Option<PatchedMessage> {
         let sizes = PATCHED_BYTES_MIN..=PATCHED_BYTES_MAX;
         let base_bytes = bases.iter().map(|base| base.value.as_bytes().len()).sum();
         let whole = sizes.contains(&base_bytes).then(whole)?;
-        let plain = whole.encode().filter(|plain| sizes.contains(&plain.len()))?;
-        let level = if base_bytes < WIDE_BYTES_MIN { QUICK_LEVEL } else { WIDE_LEVEL };
+        let plain =
+            whole.encode().filter(|plain| sizes.contains(&plain.len()) && plain.len() <= GROWTH_MAX * base_bytes)?;
+        let level = if base_bytes < THOROUGH_BYTES_MIN { QUICK_LEVEL } else { THOROUGH_LEVEL };
         // zstd gives up where it has no more room.
         let mut frame = Vec::with_capacity(3 * plain.len() / 4);
         self.compressor.compress_using_dict(&mut frame, &plain, &dictionary(bases), level).ok()?;
@@ -167,7 +174,7 @@ impl Patcher {
             checksum: crc32c::crc32c(&plain),
             frame: Bytes::copy_from_slice(&frame),
         };
-        Some(Patched { whole, patch })
+        Some(PatchedMessage { whole, patch })
     }
 
     /// Puts the messages of the enclosed patches into their batch. Returns the numbers of those that could not be restored.
@@ -191,11 +198,11 @@ impl Patcher {
         for (count, (place, patch)) in (0..).zip(&enclosure.patches) {
             let base = |address: Address, upd| held(&address, upd).or_else(|| proposed.0.get(&(address, upd)).cloned());
             match self.restore_one(patch, &mut room, base) {
-                Some(Said::OfKey(message)) => {
+                Some(AnyMessage::OfKey(message)) => {
                     proposed.add_message(&message);
                     messages.push((*place, message));
                 }
-                Some(Said::OfBundle(message)) => {
+                Some(AnyMessage::OfBundle(message)) => {
                     proposed.add_bundle(&message);
                     bundles.push((*place, message));
                 }
@@ -213,7 +220,7 @@ impl Patcher {
         patch: &Patch,
         room: &mut usize,
         base: impl Fn(Address, Ballot) -> Option<Value>,
-    ) -> Option<Said> {
+    ) -> Option<AnyMessage> {
         let mut take = |bytes: usize| room.checked_sub(bytes).map(|left| *room = left);
         let mut values = Vec::with_capacity(patch.bases.len());
         for (key, upd) in &patch.bases {
@@ -228,7 +235,7 @@ impl Patcher {
             .decompress_using_dict(&mut plain, &patch.frame, &dictionary(&bases.collect::<Vec<_>>()))
             .ok()?;
         // Another program may have changed a base in its file.
-        (crc32c::crc32c(&plain) == patch.checksum).then(|| Said::decode(&plain))?
+        (crc32c::crc32c(&plain) == patch.checksum).then(|| AnyMessage::decode(&plain))?
     }
 }
 

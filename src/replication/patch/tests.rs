@@ -26,18 +26,18 @@ fn version(number: usize, length: usize) -> Record {
     Record { ballot, upd: ballot, op: Op::Put(bytes.into()), lineage: Lineage::default() }
 }
 
-fn accept(record: Record, is_bundle: bool) -> Said {
+fn accept(record: Record, is_bundle: bool) -> AnyMessage {
     let (address, ballot) = (address("k"), record.ballot);
     if !is_bundle {
-        return Said::OfKey(Message { address, body: Body::Accept { record, next: None } });
+        return AnyMessage::OfKey(Message { address, body: Body::Accept { record, next: None } });
     }
     let bundle = Bundle { shard: address.shard.clone(), id: ballot, ballot, records: vec![(address.key, record)] };
-    Said::OfBundle(BundleMessage { shard: address.shard, body: BundleBody::Accept(bundle) })
+    AnyMessage::OfBundle(BundleMessage { shard: address.shard, body: BundleBody::Accept(bundle) })
 }
 
-fn patch_on(base: &Record, said: &Said) -> Option<Arc<Patched>> {
+fn patch_on(base: &Record, message: &AnyMessage) -> Option<Arc<PatchedMessage>> {
     let key = address("k").key;
-    Patcher::default().patch(|| said.clone(), &[PatchBase::new(&key, base.upd, &base.op)?]).map(Arc::new)
+    Patcher::default().patch(|| message.clone(), &[PatchBase::new(&key, base.upd, &base.op)?]).map(Arc::new)
 }
 
 fn link() -> PatchLink {
@@ -47,15 +47,15 @@ fn link() -> PatchLink {
 }
 
 /// The whole batch, and its bytes.
-fn send(link: &mut PatchLink, all: &[(Said, Option<Arc<Patched>>)]) -> (Batch, Bytes) {
+fn send(link: &mut PatchLink, all: &[(AnyMessage, Option<Arc<PatchedMessage>>)]) -> (Batch, Bytes) {
     let mut batch = Batch { epoch: 1, wall: 2, correction: 3, messages: Vec::new(), bundles: Vec::new() };
-    for (said, patched) in all {
-        match said.clone() {
-            Said::OfKey(message) => {
+    for (message, patched) in all {
+        match message.clone() {
+            AnyMessage::OfKey(message) => {
                 link.offer(batch.messages.len(), patched.as_ref());
                 batch.messages.push(message);
             }
-            Said::OfBundle(message) => {
+            AnyMessage::OfBundle(message) => {
                 link.offer(batch.bundles.len(), patched.as_ref());
                 batch.bundles.push(message);
             }
@@ -76,9 +76,9 @@ fn receive(bytes: &[u8], held: &Record) -> Option<(Batch, Vec<u64>)> {
 }
 
 /// The second version, on the first.
-fn one_patch(length: usize) -> [(Said, Option<Arc<Patched>>); 1] {
-    let said = accept(version(1, length), false);
-    [(said.clone(), patch_on(&version(0, length), &said))]
+fn one_patch(length: usize) -> [(AnyMessage, Option<Arc<PatchedMessage>>); 1] {
+    let message = accept(version(1, length), false);
+    [(message.clone(), patch_on(&version(0, length), &message))]
 }
 
 proptest! {
@@ -87,10 +87,10 @@ proptest! {
     fn a_batch_arrives_as_it_was_queued(ways in prop::collection::vec(any::<[bool; 3]>(), 0..12)) {
         let mut all = Vec::new();
         for (number, [is_bundle, is_patched, has_commit]) in ways.into_iter().enumerate() {
-            let (base, said) = (version(number, 600), accept(version(number + 1, 600), is_bundle));
-            all.push((said.clone(), is_patched.then(|| patch_on(&base, &said).unwrap())));
+            let (base, message) = (version(number, 600), accept(version(number + 1, 600), is_bundle));
+            all.push((message.clone(), is_patched.then(|| patch_on(&base, &message).unwrap())));
             let commit = Message { address: address("k"), body: Body::Commit { ballot: base.ballot } };
-            all.extend(has_commit.then_some((Said::OfKey(commit), None)));
+            all.extend(has_commit.then_some((AnyMessage::OfKey(commit), None)));
         }
         let (sent, bytes) = send(&mut link(), &all);
         let (got, lacked) = receive(&bytes, &version(0, 600)).unwrap();
@@ -122,6 +122,8 @@ fn what_is_small_or_large_or_all_new_goes_whole() {
     assert!(one_patch(PATCHED_BYTES_MIN - 1)[0].1.is_none() && one_patch(PATCHED_BYTES_MAX + 1)[0].1.is_none());
     let new = Record { op: Op::Put(noise(7, 600).into()), ..version(1, 600) };
     assert!(patch_on(&version(0, 600), &accept(new, false)).is_none());
+    let grown = Record { op: Op::Put(vec![0; 6_000].into()), ..version(1, 600) };
+    assert!(patch_on(&version(0, 600), &accept(grown, false)).is_none());
 }
 
 #[test]
@@ -139,21 +141,28 @@ fn a_base_that_is_missing_or_was_changed_brings_the_whole_message() {
     }
 }
 
+/// A comparison of rows makes a node unready, so a vote that is lost must not start one.
 #[test]
-fn a_peer_is_told_where_a_lacked_message_is_kept_no_more() {
+fn a_peer_is_told_to_compare_rows_only_where_a_settled_bundle_is_kept_no_more() {
     let large = one_patch(400 << 10);
     let ends: [&dyn Fn(&mut PatchLink); 3] = [
         &|link| (0..100).for_each(|_| link.on_slow_tick()),
         &|link| (0..25).for_each(|_| drop(send(link, &large))),
         &PatchLink::forget_votes,
     ];
+    let AnyMessage::OfBundle(BundleMessage { shard, body: BundleBody::Accept(bundle) }) = accept(version(1, 600), true)
+    else {
+        panic!("no bundle")
+    };
+    let settled = AnyMessage::OfBundle(BundleMessage { shard, body: BundleBody::Chosen(bundle) });
     for end in ends {
         let mut link = link();
+        send(&mut link, &[(settled.clone(), patch_on(&version(1, 600), &settled))]);
         send(&mut link, &one_patch(600));
         end(&mut link);
-        assert_eq!(link.on_lacked(&[0, u64::MAX]), []);
-        assert!(link.has_to_tell() && open(&send(&mut link, &[]).1).unwrap().0.unwrap().has_missed);
-        assert!(!link.has_to_tell());
+        assert!(link.on_lacked(&[1, u64::MAX]).is_empty() && !link.has_to_tell());
+        assert!(link.on_lacked(&[0]).is_empty() && link.has_to_tell());
+        assert!(open(&send(&mut link, &[]).1).unwrap().0.unwrap().has_missed && !link.has_to_tell());
     }
 }
 
@@ -172,8 +181,18 @@ fn an_answer_is_asked_for_only_while_its_round_waits() {
     for (round, is_lacked) in [(held.ballot, true), (told.ballot, false)] {
         let Record { ballot, upd, op, lineage } = told.clone();
         let votes = vec![Vote::Record { ballot, upd, op: Some(op), lineage, chosen: true }];
-        let said = Said::OfBundle(BundleMessage { shard: address("k").shard, body: BundleBody::Held { round, votes } });
-        let (_, bytes) = send(&mut link(), &[(said.clone(), patch_on(&told, &said))]);
+        let message =
+            AnyMessage::OfBundle(BundleMessage { shard: address("k").shard, body: BundleBody::Held { round, votes } });
+        let (_, bytes) = send(&mut link(), &[(message.clone(), patch_on(&told, &message))]);
         assert_eq!(receive(&bytes, &held).unwrap().1.len(), usize::from(is_lacked));
     }
+}
+
+/// It is written by hand, and so holds the format still: one patch without bases, and one whose base nobody has.
+#[test]
+fn the_sample_of_version_7_is_read() {
+    let sample = include_bytes!("../../../tests/fuzz/corpus/peers/patches");
+    let (batch, lacked) = receive(sample, &version(0, 600)).unwrap();
+    let bodies: Vec<_> = batch.messages.into_iter().map(|message| message.body).collect();
+    assert_eq!((bodies, lacked), (vec![Body::Pull { ballot: Ballot(1) }], vec![6]));
 }

@@ -90,7 +90,7 @@ impl Core {
                 true => for_replicas.get_or_insert_with(|| self.patch_bundle(&message)),
                 false => for_copies.get_or_insert_with(|| self.patch_for_copies(&message)),
             };
-            self.members.send_bundle_as(now, to, message, patched.as_ref());
+            self.members.send_patched_bundle(now, to, message, patched.as_ref());
         }
         self.settle_bundle(now, bundle, ended);
     }
@@ -196,7 +196,7 @@ impl Core {
             // As good as lost, and asked again.
             Err(_) => return,
         };
-        let patched_keys = self.is_patched_for(from, shard).then(|| keys.clone());
+        let patched_keys = self.keys_to_patch(from, &message);
         match self.rounds.vote_on_bundle(now, message, keys, &stored) {
             Ok(answer) => {
                 let effect = answer.map(|message| {

@@ -60,7 +60,7 @@ impl Core {
             },
             Effect::SendBundle { to, message, patched, .. } => {
                 match self.rounds.acceptor().check_bundle_leaving(&message) {
-                    Ok(()) => self.members.send_bundle_as(now, to, message, patched.as_ref()),
+                    Ok(()) => self.members.send_patched_bundle(now, to, message, patched.as_ref()),
                     Err(broken) => self.broken(&broken),
                 }
             }

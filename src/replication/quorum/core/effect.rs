@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::replication::patch::Patched;
+use crate::replication::patch::PatchedMessage;
 use crate::replication::register::{Address, BundleMessage, Commit, LocalWrite, Message, OpId};
 use crate::store::transaction::Transacted;
 use crate::store::update::Row;
@@ -15,7 +15,7 @@ pub(super) enum Effect {
     /// Sends a message about one key, made in this epoch.
     Send { epoch: u64, to: usize, message: Message },
     /// Sends a message about several keys, made in this epoch.
-    SendBundle { epoch: u64, to: usize, message: BundleMessage, patched: Option<Arc<Patched>> },
+    SendBundle { epoch: u64, to: usize, message: BundleMessage, patched: Option<Arc<PatchedMessage>> },
     /// Makes a chosen record visible.
     Commit(Commit),
     /// Makes several visible at one moment.

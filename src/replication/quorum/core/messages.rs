@@ -92,7 +92,7 @@ impl Core {
         if may_leave && let Err(broken) = self.rounds.acceptor().check_leaving(question) {
             return self.broken(&broken);
         }
-        let patched = self.patch_question(question, stored);
+        let patched = may_leave.then(|| self.patch_question(question, stored)).flatten();
         for &to in &electors.replicas {
             let message = question.clone();
             if !may_leave {
@@ -104,7 +104,7 @@ impl Core {
                 }
                 self.vote(now, to, message, stored);
             } else {
-                self.members.send_as(now, to, message, patched.as_ref());
+                self.members.send_patched(now, to, message, patched.as_ref());
             }
         }
     }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::Core;
 use crate::clock::Now;
-use crate::replication::patch::{Enclosure, PATCHED_BYTES_MAX, PATCHED_BYTES_MIN, PatchBase, Patched, Said};
+use crate::replication::patch::{
+    AnyMessage, Enclosure, PATCHED_BYTES_MAX, PATCHED_BYTES_MIN, PatchBase, PatchedMessage,
+};
 use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Vote};
 use crate::replication::wire::Batch;
 use crate::store::Stored;
@@ -12,21 +14,25 @@ use crate::types::{Key, ShardId, Value};
 
 impl Core {
     /// A collection is most often near to the version before it. A string may be anything.
-    pub(super) fn patch_question(&mut self, question: &Message, stored: Option<&Stored>) -> Option<Arc<Patched>> {
+    pub(super) fn patch_question(
+        &mut self,
+        question: &Message,
+        stored: Option<&Stored>,
+    ) -> Option<Arc<PatchedMessage>> {
         let Message { address, body: Body::Accept { record, .. } } = question else { return None };
         let is_worth = |value: &Value| value.is_collection() && value.as_bytes().len() >= PATCHED_BYTES_MIN;
         if !record.op.value().is_some_and(is_worth) || !self.is_patched_in(&address.shard) {
             return None;
         }
         let row = stored.map_or_else(|| self.files.row_at_hand(address), |stored| stored.row.clone());
-        // The others have a newer row than an older one of this node.
+        // This node may be behind, and the others have that row no more.
         let row = row.filter(|row| record.follows(row.ballot))?;
         let base = PatchBase::new(&address.key, row.upd, &row.op)?;
-        self.patcher.patch(|| Said::OfKey(question.clone()), &[base]).map(Arc::new)
+        self.patcher.patch(|| AnyMessage::OfKey(question.clone()), &[base]).map(Arc::new)
     }
 
     /// An `Accept` builds on the rows that it replaces. What follows it builds on its records, which lie with the replicas.
-    pub(super) fn patch_bundle(&mut self, message: &BundleMessage) -> Option<Arc<Patched>> {
+    pub(super) fn patch_bundle(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         let (BundleBody::Accept(bundle) | BundleBody::Learn(bundle) | BundleBody::Chosen(bundle)) = &message.body
         else {
             return None;
@@ -38,33 +44,41 @@ impl Core {
             return self.patch_on_rows(message, bundle, |_| true);
         }
         let bases = bundle.records.iter().filter_map(|(key, record)| PatchBase::new(key, record.upd, &record.op));
-        self.patcher.patch(|| Said::OfBundle(message.clone()), &bases.collect::<Vec<_>>()).map(Arc::new)
+        self.patcher.patch(|| AnyMessage::OfBundle(message.clone()), &bases.collect::<Vec<_>>()).map(Arc::new)
     }
 
     /// For nodes that only hold a copy, and so got no `Accept`. They have all pages, which come in bundles alone. Of other keys they
     /// may be fetching the row just now.
-    pub(super) fn patch_for_copies(&mut self, message: &BundleMessage) -> Option<Arc<Patched>> {
+    pub(super) fn patch_for_copies(&mut self, message: &BundleMessage) -> Option<Arc<PatchedMessage>> {
         let BundleBody::Chosen(bundle) = &message.body else { return None };
         (message.weight() <= PATCHED_BYTES_MAX).then(|| self.patch_on_rows(message, bundle, Key::is_internal))?
     }
 
+    /// On the rows of those keys that `may_be_base`, and whose records are likely to be near to them.
     fn patch_on_rows(
         &mut self,
         message: &BundleMessage,
         bundle: &Bundle,
-        is_base: fn(&Key) -> bool,
-    ) -> Option<Arc<Patched>> {
-        let rows = bundle.records.iter().filter(|(key, _)| is_base(key)).filter_map(|(key, record)| {
-            let row = self.files.row_at_hand(&Address { shard: bundle.shard.clone(), key: key.clone() })?;
-            record.follows(row.ballot).then_some((key, row))
-        });
-        let rows: Vec<_> = rows.collect();
+        may_be_base: fn(&Key) -> bool,
+    ) -> Option<Arc<PatchedMessage>> {
+        let (mut rows, mut room) = (Vec::new(), PATCHED_BYTES_MAX);
+        for (key, record) in bundle.records.iter().filter(|(key, _)| may_be_base(key)) {
+            // A value that was only read keeps its version.
+            let is_near = |value: &Value| key.is_internal() || value.is_collection() || record.upd < record.ballot;
+            if record.op.value().is_some_and(is_near)
+                && let Some(row) = self.files.row_at_hand(&Address { shard: bundle.shard.clone(), key: key.clone() })
+                && record.follows(row.ballot)
+            {
+                room = room.checked_sub(row.op.weight())?;
+                rows.push((key, row));
+            }
+        }
         let bases: Vec<_> = rows.iter().filter_map(|(key, row)| PatchBase::new(key, row.upd, &row.op)).collect();
-        self.patcher.patch(|| Said::OfBundle(message.clone()), &bases).map(Arc::new)
+        self.patcher.patch(|| AnyMessage::OfBundle(message.clone()), &bases).map(Arc::new)
     }
 
     /// An answer tells what `keys` hold here, and a replica that asks most often has the same.
-    pub(super) fn patch_answer(&mut self, answer: &BundleMessage, keys: &[Key]) -> Option<Arc<Patched>> {
+    pub(super) fn patch_answer(&mut self, answer: &BundleMessage, keys: &[Key]) -> Option<Arc<PatchedMessage>> {
         let (BundleBody::Promised { votes, .. } | BundleBody::Held { votes, .. }) = &answer.body else { return None };
         if answer.weight() > PATCHED_BYTES_MAX {
             return None;
@@ -73,12 +87,16 @@ impl Core {
             Vote::Record { upd, op: Some(op), .. } => PatchBase::new(key, *upd, op),
             _ => None,
         });
-        self.patcher.patch(|| Said::OfBundle(answer.clone()), &bases.collect::<Vec<_>>()).map(Arc::new)
+        self.patcher.patch(|| AnyMessage::OfBundle(answer.clone()), &bases.collect::<Vec<_>>()).map(Arc::new)
     }
 
-    /// Only replicas are sure to have the shard, and get its `Accept`s.
-    pub(super) fn is_patched_for(&self, member: usize, shard: &ShardId) -> bool {
-        self.members.takes_patches(member) && self.rounds.is_replica(Some(member), shard)
+    /// The keys of a member's question, if its answer may go as a patch. Only replicas are sure to have the shard.
+    pub(super) fn keys_to_patch(&self, member: usize, question: &BundleMessage) -> Option<Vec<Key>> {
+        let is_patched = matches!(question.body, BundleBody::Prepare { .. } | BundleBody::Read { .. })
+            && question.cost() <= PATCHED_BYTES_MAX
+            && self.members.takes_patches(member)
+            && self.rounds.is_replica(Some(member), &question.shard);
+        is_patched.then(|| question.keys())
     }
 
     fn is_patched_in(&self, shard: &ShardId) -> bool {
@@ -92,8 +110,9 @@ impl Core {
             let voted = rounds.acceptor().voted_for(address, upd).cloned();
             voted.or_else(|| files.row_at_hand(address).filter(|row| row.upd == upd)?.op.value().cloned())
         };
-        let lacked_here = patcher.restore(enclosure, batch, held, |round| rounds.proposer().awaits_votes(round));
-        members.on_lacked(now, from, lacked_here, &enclosure.lacked);
+        let lacked = patcher.restore(enclosure, batch, held, |round| rounds.proposer().awaits_votes(round));
+        members.tell_lacked(from, lacked);
+        members.send_whole(now, from, &enclosure.lacked);
         if enclosure.has_missed {
             files.note_missed();
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::peer::{PeerState, Stamp};
 use super::{Members, Rounds};
 use crate::clock::Now;
-use crate::replication::patch::{Patched, Said};
+use crate::replication::patch::{AnyMessage, PatchedMessage};
 use crate::replication::register::{Address, Body, BundleMessage, Message, Record};
 use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
@@ -13,11 +13,17 @@ use crate::types::{Ballot, Kind, NodeId, ShardId, Value};
 
 impl Members {
     pub(crate) fn send(&mut self, now: Now, to: usize, message: Message) {
-        self.send_as(now, to, message, None);
+        self.send_patched(now, to, message, None);
     }
 
     /// Sends the message as its patch, if it has one and the member takes that.
-    pub(crate) fn send_as(&mut self, now: Now, to: usize, message: Message, patched: Option<&Arc<Patched>>) {
+    pub(crate) fn send_patched(
+        &mut self,
+        now: Now,
+        to: usize,
+        message: Message,
+        patched: Option<&Arc<PatchedMessage>>,
+    ) {
         let stamp = self.stamp(now);
         match self.peers.get_mut(&to) {
             Some(peer) => peer.queue(message, patched, stamp, &*self.handles.transport),
@@ -28,15 +34,15 @@ impl Members {
     }
 
     pub(crate) fn send_bundle(&mut self, now: Now, to: usize, message: BundleMessage) {
-        self.send_bundle_as(now, to, message, None);
+        self.send_patched_bundle(now, to, message, None);
     }
 
-    pub(crate) fn send_bundle_as(
+    pub(crate) fn send_patched_bundle(
         &mut self,
         now: Now,
         to: usize,
         message: BundleMessage,
-        patched: Option<&Arc<Patched>>,
+        patched: Option<&Arc<PatchedMessage>>,
     ) {
         let stamp = self.stamp(now);
         match self.peers.get_mut(&to) {
@@ -51,14 +57,21 @@ impl Members {
         self.peers.get(&member).is_some_and(|peer| peer.patches.takes_patches())
     }
 
-    /// Tells the member of its patches that were lacked `here`, and sends it whole what was lacked `there`.
-    pub(crate) fn on_lacked(&mut self, now: Now, member: usize, here: Vec<u64>, there: &[u64]) {
-        let Some(peer) = self.peers.get_mut(&member) else { return };
-        peer.patches.lack(here);
-        for said in peer.on_lacked(there) {
-            match said {
-                Said::OfKey(message) => self.send(now, member, message),
-                Said::OfBundle(message) => self.send_bundle(now, member, message),
+    /// Tells the member of its patches that could not be restored here.
+    pub(crate) fn tell_lacked(&mut self, member: usize, numbers: Vec<u64>) {
+        if let Some(peer) = self.peers.get_mut(&member) {
+            peer.patches.lack(numbers);
+        }
+    }
+
+    /// Sends the messages of the patches that the member has lacked.
+    pub(crate) fn send_whole(&mut self, now: Now, member: usize, lacked: &[u64]) {
+        let Some(peer) = self.peers.get_mut(&member).filter(|_| !lacked.is_empty()) else { return };
+        peer.patches_lacked.increment(lacked.len() as u64);
+        for message in peer.patches.on_lacked(lacked) {
+            match message {
+                AnyMessage::OfKey(message) => self.send(now, member, message),
+                AnyMessage::OfBundle(message) => self.send_bundle(now, member, message),
             }
         }
     }

@@ -7,7 +7,7 @@ use metrics::{Counter, Gauge, Histogram};
 use tokio::task::AbortHandle;
 
 use crate::clock::Now;
-use crate::replication::patch::{PatchLink, Patched, Said};
+use crate::replication::patch::{PatchLink, PatchedMessage};
 use crate::replication::quorum::parcels::{Courier, PARCEL_BYTES_MIN};
 use crate::replication::register::{Body, BundleMessage, Message};
 use crate::replication::repair::Doubt;
@@ -85,7 +85,7 @@ pub(super) struct PeerState {
     skew_seconds: Gauge,
     dropped: Counter,
     patches_sent: Counter,
-    patches_lacked: Counter,
+    pub(super) patches_lacked: Counter,
 }
 
 /// Whether this node has fetched all that a peer had, since the peer last connected.
@@ -202,7 +202,7 @@ impl PeerState {
     pub(super) fn queue(
         &mut self,
         message: Message,
-        patched: Option<&Arc<Patched>>,
+        patched: Option<&Arc<PatchedMessage>>,
         stamp: Stamp,
         transport: &dyn Transport,
     ) {
@@ -225,7 +225,7 @@ impl PeerState {
     pub(super) fn queue_bundle(
         &mut self,
         message: BundleMessage,
-        patched: Option<&Arc<Patched>>,
+        patched: Option<&Arc<PatchedMessage>>,
         stamp: Stamp,
         transport: &Arc<dyn Transport>,
     ) {
@@ -257,15 +257,6 @@ impl PeerState {
         self.patches.forget_votes();
         self.bundles.retain(|message| !message.is_of_epoch());
         self.outbox.retain(|message| !message.body.is_of_epoch());
-    }
-
-    /// The messages to send again, as it has lacked the bases of these patches.
-    pub(super) fn on_lacked(&mut self, numbers: &[u64]) -> Vec<Said> {
-        if numbers.is_empty() {
-            return Vec::new();
-        }
-        self.patches_lacked.increment(numbers.len() as u64);
-        self.patches.on_lacked(numbers)
     }
 
     /// The numbers of forwarded updates that never left.
