@@ -21,6 +21,17 @@ async fn blocked(node: &Node, command: &str, count: usize) -> Client {
     client
 }
 
+/// Tools find the workers to unblock by this flag.
+#[tokio::test]
+async fn the_list_of_clients_tells_which_are_blocked() {
+    let node = Node::start().await;
+    let mut client = blocked(&node, "BLPOP jobs 0", 1).await;
+    assert_eq!(node.typed("CLIENT LIST").await.matches(" flags=bU ").count(), 1);
+    node.typed("RPUSH jobs a").await;
+    client.expect("*2\r\n$4\r\njobs\r\n$1\r\na\r\n").await;
+    assert!(!node.typed("CLIENT LIST").await.contains("flags=b"));
+}
+
 /// Each key that a client waited for took a watcher's place: twelve clients left none for any org.
 #[tokio::test]
 async fn blocked_clients_leave_the_watchers_their_places() {

@@ -140,9 +140,15 @@ impl Clients {
     }
 
     /// A line for each.
-    pub(super) fn list(&self, which: &ClientFilter, me: &Client, guest: &Guest) -> String {
+    pub(super) fn list(
+        &self,
+        which: &ClientFilter,
+        me: &Client,
+        guest: &Guest,
+        is_blocked: impl Fn(i64) -> bool,
+    ) -> String {
         let found = self.find(which, me, |session| guest.may(Want::Read(&session.keyspace.home())));
-        found.iter().map(|client| self.line(client, guest.monotonic())).collect()
+        found.iter().map(|client| self.line(client, is_blocked(client.id), guest.monotonic())).collect()
     }
 
     /// Ends them at once, whatever they were doing, and returns how many. `me` is left to end by itself: whether it is to.
@@ -154,7 +160,7 @@ impl Clients {
     }
 
     /// What Redis 7.2 tells of a connection. Where nothing is like what a field is about, it has what Redis says for nothing.
-    pub(super) fn line(&self, client: &Client, now: Duration) -> String {
+    pub(super) fn line(&self, client: &Client, is_blocked: bool, now: Duration) -> String {
         let redirect = client.redirect();
         let (session, activity) = &*client.shown.lock();
         let [address, local_address] = self.addresses(client);
@@ -162,6 +168,7 @@ impl Clients {
         [
             (activity.kind() == ClientKind::Pubsub, 'P'),
             (activity.is_in_multi, 'x'),
+            (is_blocked, 'b'),
             (session.is_tracking, 't'),
             (client.addresses.is_none(), 'U'),
         ]

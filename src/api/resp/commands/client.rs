@@ -75,7 +75,7 @@ fn set_name(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn info(caller: &Caller<'_>, reply: &mut Reply<'_>) {
-    reply.verbatim(&caller.shared.clients.line(caller.client, caller.guest.monotonic()));
+    reply.verbatim(&caller.shared.clients.line(caller.client, false, caller.guest.monotonic()));
 }
 
 fn set_info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
@@ -125,7 +125,8 @@ fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         return Err(syntax());
     }
     Ok(Request::question(move |caller, reply| {
-        reply.verbatim(&caller.shared.clients.list(&which, caller.client, caller.guest));
+        let is_blocked = |id| caller.shared.queues.is_blocked(id);
+        reply.verbatim(&caller.shared.clients.list(&which, caller.client, caller.guest, is_blocked));
     }))
 }
 

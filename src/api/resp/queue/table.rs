@@ -114,6 +114,11 @@ impl KeyQueues {
         self.blocked.load(Ordering::Relaxed)
     }
 
+    /// Whether that connection has a blocking pop under way.
+    pub(in crate::api::resp) fn is_blocked(&self, client: i64) -> bool {
+        self.unblockers.lock().contains_key(&client)
+    }
+
     /// `CLIENT UNBLOCK`. False where that connection has no pop under way in a shard that `guest` may write.
     pub(in crate::api::resp) fn unblock(&self, client: i64, is_error: bool, guest: &Guest) -> bool {
         let found = self.unblockers.lock().get(&client).cloned();
