@@ -88,7 +88,7 @@ impl AnyMessage {
 }
 
 /// A version of a key's value.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct PatchBase<'a> {
     key: &'a Key,
     upd: Ballot,
