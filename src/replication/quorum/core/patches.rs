@@ -12,6 +12,10 @@ use crate::replication::wire::Batch;
 use crate::store::Stored;
 use crate::types::{Key, ShardId, Value};
 
+/// While so much waits for the journal, patches count as lacked. A backlog of whole messages is bounded by the peer's lane. One of patches
+/// may stand for a thousand times as much.
+const ENTRIES_BYTES_MAX: usize = 16 << 20;
+
 impl Core {
     /// A collection is most often near to the version before it. A string may be anything.
     pub(super) fn patch_question(
@@ -106,7 +110,11 @@ impl Core {
     /// Completes a member's batch, and sends again what it has lacked.
     pub(super) fn on_enclosure(&mut self, now: Now, from: usize, enclosure: &Enclosure, batch: &mut Batch) {
         let Self { patcher, rounds, files, members, .. } = self;
+        let is_behind = rounds.acceptor().entries_bytes() >= ENTRIES_BYTES_MAX;
         let held = |address: &Address, upd| {
+            if is_behind {
+                return None;
+            }
             let voted = rounds.acceptor().voted_for(address, upd).cloned();
             voted.or_else(|| files.row_at_hand(address).filter(|row| row.upd == upd)?.op.value().cloned())
         };

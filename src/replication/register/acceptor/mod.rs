@@ -157,6 +157,8 @@ pub struct Acceptor {
     appended: Lsn,
     durable: Lsn,
     entries: Vec<Entry>,
+    /// Of the values in them.
+    entries_bytes: usize,
     /// Something waits for the entries, or for a place after them.
     is_waited_for: bool,
 }
@@ -183,6 +185,7 @@ impl Acceptor {
             appended: Lsn(0),
             durable: Lsn(0),
             entries: Vec::new(),
+            entries_bytes: 0,
             is_waited_for: false,
         };
         for (address, record) in restored.pending {
@@ -221,9 +224,14 @@ impl Acceptor {
         self.pending + self.bundles()
     }
 
+    /// Bytes of values that wait for the journal's next batch. Every version of a key counts.
+    pub(in crate::replication) fn entries_bytes(&self) -> usize {
+        self.entries_bytes
+    }
+
     /// Hands over what is to be journalled, with the place after the last entry.
     pub fn take_entries(&mut self) -> (Vec<Entry>, Lsn) {
-        self.is_waited_for = false;
+        (self.is_waited_for, self.entries_bytes) = (false, 0);
         (take_all(&mut self.entries), self.appended)
     }
 
@@ -527,6 +535,11 @@ impl Acceptor {
 
     pub(super) fn append(&mut self, entry: Entry) -> Lsn {
         self.is_waited_for |= !matches!(entry, Entry::Committed(..) | Entry::Settled(..));
+        self.entries_bytes += match &entry {
+            Entry::Accepted(_, record) | Entry::Chosen(_, record) => record.op.weight(),
+            Entry::Bundled(bundle) => bundle.cost(),
+            _ => 0,
+        };
         self.entries.push(entry);
         self.appended = Lsn(self.appended.0 + 1);
         self.appended

@@ -25,6 +25,8 @@ use crate::types::{Ballot, KeyMap, ShardId};
 const PENDING_FRAMES_MAX: usize = 65_536;
 /// Bytes of values in those frames.
 const PENDING_BYTES_MAX: usize = 512 << 20;
+/// Bytes of values that wait for a slow journal. Writes of the same few keys add to these alone.
+const ENTRIES_BYTES_MAX: usize = 256 << 20;
 
 pub(super) struct Rounds {
     acceptor: Acceptor,
@@ -91,6 +93,7 @@ impl Rounds {
     pub(crate) fn is_overloaded(&self, files: &Files) -> bool {
         self.acceptor.pending() >= PENDING_FRAMES_MAX
             || self.acceptor.pending_bytes() >= PENDING_BYTES_MAX
+            || self.acceptor.entries_bytes() >= ENTRIES_BYTES_MAX
             || files.is_overloaded()
     }
 

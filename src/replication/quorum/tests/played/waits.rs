@@ -6,6 +6,8 @@ use parking_lot::Condvar;
 
 use super::*;
 use crate::disk::{Disk, File, Kind, Lock, OsDisk};
+use crate::replication::patch::{self, AnyMessage, PatchBase, PatchLink, Patcher};
+use crate::replication::register::Refusal;
 
 /// The operating system's disk, which syncs nothing while it is held.
 #[derive(Debug, Clone, Default)]
@@ -146,4 +148,48 @@ async fn a_vote_that_waited_for_the_disk_does_not_leave_in_the_next_epoch() {
     // Written down after it, so that it would have been answered first.
     b.says(at("after"), Body::Accept { record: record(b.ballot(), "v"), next: None });
     assert_eq!(b.is_answered().await.0, key("after"));
+}
+
+/// A node whose disk stood still kept every version of the same few keys in memory. One that was paused restored all patches at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_waits_for_the_journal_has_a_bound() {
+    let (real, disk) = start().await;
+    let mut b = Played::join(&real, 1).await;
+    let base = b.has_accepted("k", &"v".repeat(1_000)).await;
+    let (_held, large) = (disk.hold(), Value::from(vec![0; 1 << 20]));
+    let writes_until_refused = async |b: &mut Played, count: usize| {
+        for _ in 0..count {
+            b.says(at("large"), Body::Accept { record: record(b.ballot(), large.clone()), next: None });
+            // A refusal waits for no disk, and tells why.
+            b.says(at("k"), Body::Prepare { ballot: base.ballot, holds: None });
+            if let (_, Body::Refused { why: Refusal::Full, .. }) = b.is_answered().await {
+                return true;
+            }
+        }
+        false
+    };
+    assert!(!writes_until_refused(&mut b, 20).await);
+
+    let accept = Message {
+        address: at("k"),
+        body: Body::Accept { record: record(b.ballot(), "v".repeat(1_001).into_bytes()), next: None },
+    };
+    let (name, mut link) = (key("k"), PatchLink::default());
+    let bases = Vec::from_iter(PatchBase::new(&name, base.upd, &base.op));
+    link.agree(true);
+    link.offer(0, Patcher::default().patch(|| AnyMessage::OfKey(accept.clone()), &bases).map(Arc::new).as_ref());
+    let (bytes, _) = link.encode(&Batch { messages: vec![accept], ..empty_batch(b.epoch, now()) }, 0).unwrap();
+    b.transport.send(&node("a"), bytes).unwrap();
+    let lacked = async {
+        loop {
+            if let Some(Event::Message { message, .. }) = b.events.recv().await
+                && let (Some(enclosure), _) = patch::open(&message).unwrap()
+            {
+                break enclosure.lacked;
+            }
+        }
+    };
+    assert_eq!(tokio::time::timeout(PATIENCE, lacked).await.unwrap(), [0]);
+
+    assert!(writes_until_refused(&mut b, 300).await);
 }
