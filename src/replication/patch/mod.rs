@@ -90,7 +90,7 @@ impl AnyMessage {
 /// A version of a key's value.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PatchBase<'a> {
-    key: &'a Key,
+    pub(super) key: &'a Key,
     upd: Ballot,
     value: &'a Value,
 }
@@ -99,6 +99,10 @@ impl<'a> PatchBase<'a> {
     /// None where there is too little to build on.
     pub(super) fn new(key: &'a Key, upd: Ballot, op: &'a Op) -> Option<Self> {
         op.value().filter(|value| value.as_bytes().len() >= BASE_BYTES_MIN).map(|value| Self { key, upd, value })
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.value.as_bytes().len()
     }
 }
 
@@ -158,7 +162,7 @@ impl Patcher {
         bases: &[PatchBase<'_>],
     ) -> Option<PatchedMessage> {
         let sizes = PATCHED_BYTES_MIN..=PATCHED_BYTES_MAX;
-        let base_bytes = bases.iter().map(|base| base.value.as_bytes().len()).sum();
+        let base_bytes = bases.iter().map(PatchBase::bytes).sum();
         let whole = sizes.contains(&base_bytes).then(whole)?;
         let plain =
             whole.encode().filter(|plain| sizes.contains(&plain.len()) && plain.len() <= GROWTH_MAX * base_bytes)?;
@@ -242,9 +246,7 @@ impl Patcher {
 fn dictionary(bases: &[PatchBase<'_>]) -> Vec<u8> {
     // zstd reads tables from a dictionary that begins with its magic number, as a key may.
     let mut bytes = vec![0];
-    bytes.reserve(
-        bases.iter().map(|base| base.key.as_str().len() + size_of::<Ballot>() + base.value.as_bytes().len()).sum(),
-    );
+    bytes.reserve(bases.iter().map(|base| base.key.as_str().len() + size_of::<Ballot>() + base.bytes()).sum());
     for PatchBase { key, upd, value } in bases {
         bytes.extend_from_slice(key.as_str().as_bytes());
         bytes.extend_from_slice(&upd.0.to_be_bytes());

@@ -15,6 +15,8 @@ use crate::types::{Key, ShardId, Value};
 /// While so much waits for the journal, patches count as lacked. A backlog of whole messages is bounded by the peer's lane. One of patches
 /// may stand for a thousand times as much.
 const ENTRIES_BYTES_MAX: usize = 16 << 20;
+/// Each step of a transaction has a patch of its own, which would slow small ones by a tenth.
+const BUNDLE_BASES_BYTES_MIN: usize = 4 << 10;
 
 impl Core {
     /// A collection is most often near to the version before it. A string may be anything.
@@ -48,7 +50,7 @@ impl Core {
             return self.patch_on_rows(message, bundle, |_| true);
         }
         let bases = bundle.records.iter().filter_map(|(key, record)| PatchBase::new(key, record.upd, &record.op));
-        self.patcher.patch(|| AnyMessage::OfBundle(message.clone()), &bases.collect::<Vec<_>>()).map(Arc::new)
+        self.patch_bundle_on(message, &bases.collect::<Vec<_>>())
     }
 
     /// For nodes that only hold a copy, and so got no `Accept`. They have all pages, which come in bundles alone. Of other keys they
@@ -78,7 +80,7 @@ impl Core {
             }
         }
         let bases: Vec<_> = rows.iter().filter_map(|(key, row)| PatchBase::new(key, row.upd, &row.op)).collect();
-        self.patcher.patch(|| AnyMessage::OfBundle(message.clone()), &bases).map(Arc::new)
+        self.patch_bundle_on(message, &bases)
     }
 
     /// An answer tells what `keys` hold here, and a replica that asks most often has the same.
@@ -91,7 +93,15 @@ impl Core {
             Vote::Record { upd, op: Some(op), .. } => PatchBase::new(key, *upd, op),
             _ => None,
         });
-        self.patcher.patch(|| AnyMessage::OfBundle(answer.clone()), &bases.collect::<Vec<_>>()).map(Arc::new)
+        self.patch_bundle_on(answer, &bases.collect::<Vec<_>>())
+    }
+
+    fn patch_bundle_on(&mut self, message: &BundleMessage, bases: &[PatchBase<'_>]) -> Option<Arc<PatchedMessage>> {
+        let has_pages = bases.iter().any(|base| base.key.is_internal());
+        if !has_pages && bases.iter().map(PatchBase::bytes).sum::<usize>() < BUNDLE_BASES_BYTES_MIN {
+            return None;
+        }
+        self.patcher.patch(|| AnyMessage::OfBundle(message.clone()), bases).map(Arc::new)
     }
 
     /// The keys of a member's question, if its answer may go as a patch. Only replicas are sure to have the shard.
