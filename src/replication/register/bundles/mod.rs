@@ -17,6 +17,7 @@
 
 mod acceptor;
 mod claims;
+mod giving_way;
 mod heavy;
 mod index;
 mod proposer;

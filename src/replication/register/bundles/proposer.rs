@@ -102,6 +102,7 @@ impl Proposer {
             phase: BundlePhase::BackingOff,
             tries: Vec::new(),
             retries: 0,
+            has_given_way: false,
             asked: Arc::default(),
             refused: BTreeSet::new(),
             lost: None,
@@ -347,15 +348,6 @@ impl Proposer {
                     one.ballots.push(ballot);
                     index
                 });
-                if answers.is_none()
-                    && round.tries.is_empty()
-                    && self.until_turn(now, &round.wanted).is_some_and(|turn| !turn.is_zero())
-                {
-                    // The node whose turn it is does that.
-                    self.back_off(now, &mut round);
-                    self.transactions.running.insert(ballot, round);
-                    return;
-                }
                 self.accept_all(now, ballot, round, found.again(ballot), answers);
             }
             Some(Resolved::Ready(ground)) => self.decide_on(now, ballot, round, ground),
@@ -482,7 +474,7 @@ impl Proposer {
     }
 
     /// The round is over: what waits for its keys begins.
-    fn end(&mut self, now: Now, round: &BundleRound, decision: Option<Decision<Transacted>>) {
+    pub(super) fn end(&mut self, now: Now, round: &BundleRound, decision: Option<Decision<Transacted>>) {
         if let (Some(decision), Purpose::Client(id)) = (decision, round.wanted.purpose) {
             self.actions.push(Action::Transacted(id, decision));
         }
@@ -533,7 +525,7 @@ impl Proposer {
                 };
                 self.end_late(now, ballot, round, decision);
             } else {
-                round.retries += 1;
+                round.retries += u32::from(!std::mem::take(&mut round.has_given_way));
                 round.load.timeouts += u32::from(!matches!(round.phase, BundlePhase::BackingOff));
                 self.prepare_all(now, round);
             }

@@ -137,6 +137,8 @@ pub(super) struct BundleRound {
     pub(super) tries: Vec<BundleTry>,
     /// How often it began anew.
     pub(super) retries: u32,
+    /// Its last Prepare was not sent, so the next is no retry.
+    pub(super) has_given_way: bool,
     pub(super) asked: Arc<BTreeSet<usize>>,
     /// Those of them that refused the present step.
     pub(super) refused: BTreeSet<usize>,

@@ -1,50 +1,107 @@
-//! Three nodes whose clients want the same keys all the time, on links with a steady delay.
+//! Three nodes whose clients want the same keys all the time, on links with a delay.
 
-use std::collections::VecDeque;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
+use super::super::giving_way::NEXT_STEP_WITHIN;
 use super::world::Packet;
 use super::*;
 
 const RUN_MILLIS: u64 = 20_000;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many transactions each node gets through, where a message between nodes takes so long.
-fn made_with(delay_millis: u64) -> [u64; VOTERS] {
-    let mut world = World::new(VOTERS, None);
-    let mut on_the_way: VecDeque<(u64, Packet)> = VecDeque::new();
+#[derive(Debug, Default)]
+struct Run {
+    /// How many writes each node got through.
+    made: [u64; VOTERS],
+    /// A write that ends without an answer counts as [`TIMEOUT`].
+    longest_wait: Duration,
+    unknown_fates: u64,
+}
+
+/// A message between nodes takes `delay` ms and up to `jitter` more. One write in `period` is a transaction, the others have one key.
+fn run(delay: u64, jitter: u64, period: u64) -> Run {
+    let (mut world, mut run) = (World { may_give_way: true, ..World::new(VOTERS, None) }, Run::default());
+    let mut chance = StdRng::seed_from_u64(delay);
+    let mut on_the_way: BTreeMap<u64, Vec<Packet>> = BTreeMap::new();
+    let mut last_due = [[0; VOTERS]; VOTERS];
     let mut asked: [Option<(OpId, Duration)>; VOTERS] = [None; VOTERS];
-    let mut made = [0; VOTERS];
     for millis in 0..RUN_MILLIS {
         for (n, asked) in asked.iter_mut().enumerate() {
             let is_answered = asked.is_some_and(|(id, _)| world.answers.iter().any(|(answered, _)| *answered == id));
-            made[n] += u64::from(is_answered);
-            if is_answered || asked.is_none_or(|(_, since)| world.now.monotonic > since + TIMEOUT) {
-                let id = world.transact(n, adds_to(&["a", "b"]), TIMEOUT);
+            let waited = asked.map(|(_, since)| world.now.monotonic - since);
+            run.made[n] += u64::from(is_answered);
+            run.longest_wait = run.longest_wait.max(waited.unwrap_or_default());
+            if is_answered || waited.is_none_or(|waited| waited > TIMEOUT) {
+                let id = match chance.random_range(0..period) {
+                    0 => world.transact(n, adds_to(&["a", "b"]), TIMEOUT),
+                    _ => world.propose(n, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
+                };
                 *asked = Some((id, world.now.monotonic));
             }
         }
         world.answers.clear();
-        while let Some((_, packet)) = on_the_way.pop_front_if(|(due, _)| *due <= millis) {
+        for packet in on_the_way.remove(&millis).unwrap_or_default() {
             world.network.insert(0, packet);
             world.deliver(0, false);
         }
         world.tick(Duration::from_millis(1));
         world.settle();
-        on_the_way.extend(world.network.drain(..).map(|packet| (millis + delay_millis, packet)));
+        for packet in world.network.drain(..) {
+            let due = &mut last_due[packet.from][packet.to];
+            *due = (millis + delay + chance.random_range(0..=jitter)).max(*due);
+            on_the_way.entry(*due).or_default().push(packet);
+        }
     }
-    made
+    Run { unknown_fates: world.unknown_fates, ..run }
 }
 
 /// Where a step took longer than a turn, each node left the bundle in its way to the next, and none got through.
 #[test]
 fn contended_transactions_get_through_however_long_a_step_takes() {
     for delay in [1, 5, 12, 25, 60] {
-        let made = made_with(delay);
+        let Run { made, .. } = run(delay, 0, 1);
         let alone = RUN_MILLIS / (6 * delay);
         let is_shared = made.iter().all(|made| *made >= alone / 20);
         assert!(
             is_shared && made.iter().sum::<u64>() >= alone / 3,
             "{delay} ms: {made:?}, and {alone} without contention"
         );
+    }
+}
+
+/// Where a step took longer than a back-off, nodes completed the same bundle again and again, until no lineage told of earlier tries.
+#[test]
+fn no_write_ends_as_unknown_or_waits_for_seconds_while_all_is_healthy() {
+    for (delay, jitter) in [(1, 0), (1, 2), (2, 0), (2, 4), (3, 0), (5, 0)] {
+        for period in [1, 2, 5] {
+            let run = run(delay, jitter, period);
+            println!("{delay} ms and up to {jitter} more, one transaction in {period}: {run:?}");
+            assert!(run.unknown_fates == 0 && run.longest_wait < Duration::from_millis(1_500));
+        }
+    }
+}
+
+#[test]
+fn a_node_gives_way_to_one_that_has_died_for_a_moment_only() {
+    for is_transaction in [true, false] {
+        let mut world = World { may_give_way: true, ..World::new(VOTERS, None) };
+        world.transact(0, adds_to(&["a", "b"]), TIMEOUT);
+        while world.nodes.iter().any(|node| node.acceptor.bundles() == 0) {
+            world.settle();
+            world.deliver(0, false);
+        }
+        world.crash(0);
+        world.network.clear();
+        match is_transaction {
+            true => world.transact(1, adds_to(&["a"]), TIMEOUT),
+            false => world.propose(1, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
+        };
+        while world.answers.is_empty() && world.now.monotonic < TIMEOUT {
+            world.deliver_among(&[1, 2]);
+            world.tick(Duration::from_millis(1));
+        }
+        let waited = world.now.monotonic;
+        assert!((NEXT_STEP_WITHIN..NEXT_STEP_WITHIN * 11 / 10).contains(&waited), "{is_transaction}: {waited:?}");
     }
 }

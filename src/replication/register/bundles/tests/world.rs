@@ -132,6 +132,8 @@ pub(super) struct World {
     pub(super) apart: i64,
     /// Since the test took them.
     pub(super) answers: Vec<(OpId, Answer)>,
+    /// How often a client was told that nobody knows what became of its write.
+    pub(super) unknown_fates: u64,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) changing: Changing,
@@ -142,6 +144,8 @@ pub(super) struct World {
     /// Local writes that were acknowledged.
     pub(super) accepted: Vec<(Key, Ballot)>,
     pub(super) fault: Option<Fault>,
+    /// Whether nodes give way, as real ones do. Checks of safety want all collisions.
+    pub(super) may_give_way: bool,
 }
 
 impl World {
@@ -167,12 +171,14 @@ impl World {
             now: Now { wall: WALL, monotonic: Duration::ZERO },
             apart: 0,
             answers: Vec::new(),
+            unknown_fates: 0,
             next_op: 0,
             changing: Changing::new(voters, nodes),
             collecting: None,
             latest: BTreeMap::new(),
             accepted: Vec::new(),
             fault,
+            may_give_way: false,
         }
     }
 
@@ -248,7 +254,12 @@ impl World {
                 node.proposer.start(now, &address, &mut node.acceptor, &stored, own);
             }
             Action::Ask { ballot, message } => self.send_to_all(n, ballot, &Said::One(message)),
-            Action::AskAll { ballot, message } => self.send_to_all(n, ballot, &Said::Several(message)),
+            Action::AskAll { ballot, message } => {
+                let (now, node) = (self.now(n), &mut self.nodes[n]);
+                if !(self.may_give_way && node.proposer.gives_way(now, &message, &node.acceptor)) {
+                    self.send_to_all(n, ballot, &Said::Several(message));
+                }
+            }
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
                     let body = Body::Chosen { record: record.clone() };
@@ -276,7 +287,7 @@ impl World {
                 }
             }
             Action::Transacted(id, Decision::Accept(told)) => self.answers.push((id, Answer::Several(told))),
-            Action::Transacted(..) => {}
+            Action::Transacted(_, decision) => self.unknown_fates += u64::from(decision == Decision::Timeout),
         }
     }
 
@@ -325,6 +336,7 @@ impl World {
                     node.table.apply(&address.key, record);
                     node.outbox.on_chosen(address, record.upd);
                     node.acceptor.on_applied(&commit);
+                    node.proposer.on_chosen(address, record);
                     if self.latest.get(&address.key).is_none_or(|latest| latest.ballot < record.ballot) {
                         self.latest.insert(address.key.clone(), record.clone());
                     }
@@ -337,6 +349,7 @@ impl World {
         if id == SETTLING || self.drained(n, id, &decision) {
             return;
         }
+        self.unknown_fates += u64::from(decision == Decision::Timeout);
         if let Decision::Accept(outcome) = decision {
             self.answers.push((id, Answer::One(outcome)));
         }
