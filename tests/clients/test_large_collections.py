@@ -28,7 +28,8 @@ class PatientRedis(redis.Redis):
             try:
                 return super().execute_command(*args, **options)
             except redis.ResponseError as error:
-                if "may take" not in str(error) or "nothing was written" not in str(error):
+                is_late = "may take" in str(error) or "all the time" in str(error)
+                if not is_late or "nothing was written" not in str(error):
                     raise
         return super().execute_command(*args, **options)
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::giving_way::GivingWay;
 use super::heavy::{BUNDLE_BYTES_MAX, handling, journey, longest_journey, too_heavy};
 use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
 use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Transactions, Voting};
@@ -102,7 +103,7 @@ impl Proposer {
             phase: BundlePhase::BackingOff,
             tries: Vec::new(),
             retries: 0,
-            has_given_way: false,
+            giving_way: GivingWay::default(),
             asked: Arc::default(),
             refused: BTreeSet::new(),
             lost: None,
@@ -501,9 +502,7 @@ impl Proposer {
         self.transactions.waiting = waiting;
         for Goal { shard, purpose, .. } in late {
             if let Purpose::Client(id) = purpose {
-                let busy =
-                    || Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned());
-                let why = self.find_quorum(&shard).err().unwrap_or_else(busy);
+                let why = self.find_quorum(&shard).err().unwrap_or_else(crowded_out);
                 self.actions.push(Action::Transacted(id, Decision::Reject(why)));
             }
         }
@@ -518,14 +517,17 @@ impl Proposer {
             let Some(mut round) = self.transactions.running.remove(&ballot) else { continue };
             if is_over(&round) {
                 let decision = if round.tries.is_empty() {
-                    let late = || self.no_majority_answered(&round.wanted.shard);
+                    let late = || match round.giving_way.to {
+                        Some(_) => crowded_out(),
+                        None => self.no_majority_answered(&round.wanted.shard),
+                    };
                     Decision::Reject(round.lost.take().unwrap_or_else(late))
                 } else {
                     Decision::Timeout
                 };
                 self.end_late(now, ballot, round, decision);
             } else {
-                round.retries += u32::from(!std::mem::take(&mut round.has_given_way));
+                round.retries += u32::from(round.giving_way.to.take().is_none());
                 round.load.timeouts += u32::from(!matches!(round.phase, BundlePhase::BackingOff));
                 self.prepare_all(now, round);
             }
@@ -589,6 +591,10 @@ impl Proposer {
             _ => {}
         }
     }
+}
+
+fn crowded_out() -> Rejection {
+    Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
 }
 
 /// Tells the acceptors that the round claims its keys no longer, if it did.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::giving_way::GivingWay;
 use super::heavy::{HEAVY_BYTES, handling, journey};
 use super::resolve::Promise;
 use super::turns::Turns;
@@ -137,8 +138,7 @@ pub(super) struct BundleRound {
     pub(super) tries: Vec<BundleTry>,
     /// How often it began anew.
     pub(super) retries: u32,
-    /// Its last Prepare was not sent, so the next is no retry.
-    pub(super) has_given_way: bool,
+    pub(super) giving_way: GivingWay,
     pub(super) asked: Arc<BTreeSet<usize>>,
     /// Those of them that refused the present step.
     pub(super) refused: BTreeSet<usize>,

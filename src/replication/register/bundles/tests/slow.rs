@@ -1,10 +1,12 @@
 //! Three nodes whose clients want the same keys all the time, on links with a delay.
 
+use std::collections::BTreeSet;
+
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::super::giving_way::NEXT_STEP_WITHIN;
-use super::world::Packet;
+use super::super::giving_way::{IN_A_ROW_MAX, NEXT_STEP_WITHIN};
+use super::world::{Packet, Said};
 use super::*;
 
 const RUN_MILLIS: u64 = 20_000;
@@ -72,36 +74,65 @@ fn contended_transactions_get_through_however_long_a_step_takes() {
 
 /// Where a step took longer than a back-off, nodes completed the same bundle again and again, until no lineage told of earlier tries.
 #[test]
-fn no_write_ends_as_unknown_or_waits_for_seconds_while_all_is_healthy() {
+fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy() {
     for (delay, jitter) in [(1, 0), (1, 2), (2, 0), (2, 4), (3, 0), (5, 0)] {
         for period in [1, 2, 5] {
             let run = run(delay, jitter, period);
             println!("{delay} ms and up to {jitter} more, one transaction in {period}: {run:?}");
-            assert!(run.unknown_fates == 0 && run.longest_wait < Duration::from_millis(1_500));
+            assert!(run.unknown_fates == 0 && run.longest_wait < Duration::from_secs(2));
         }
     }
 }
 
+/// A world in which a transaction of the first node lies on these nodes, and goes no further.
+fn with_bundle_on(nodes: &[usize]) -> World {
+    let mut world = World { may_give_way: true, ..World::new(VOTERS, None) };
+    world.transact(0, adds_to(&["a", "b"]), TIMEOUT);
+    let is_elsewhere = |Packet { to, said, .. }: &Packet| {
+        matches!(said, Said::Several(BundleMessage { body: BundleBody::Accept(_), .. })) && !nodes.contains(to)
+    };
+    while nodes.iter().any(|n| world.nodes[*n].acceptor.bundles() == 0) {
+        (0..VOTERS).for_each(|n| world.sync(n));
+        world.network.retain(|packet| !is_elsewhere(packet));
+        world.deliver(0, false);
+    }
+    world.network.clear();
+    world
+}
+
 #[test]
-fn a_node_gives_way_to_one_that_has_died_for_a_moment_only() {
+fn a_node_gives_way_to_one_that_has_died_for_a_moment_and_spends_no_ballots_meanwhile() {
     for is_transaction in [true, false] {
-        let mut world = World { may_give_way: true, ..World::new(VOTERS, None) };
-        world.transact(0, adds_to(&["a", "b"]), TIMEOUT);
-        while world.nodes.iter().any(|node| node.acceptor.bundles() == 0) {
-            world.settle();
-            world.deliver(0, false);
-        }
-        world.crash(0);
-        world.network.clear();
+        let mut world = with_bundle_on(&[1, 2]);
         match is_transaction {
             true => world.transact(1, adds_to(&["a"]), TIMEOUT),
             false => world.propose(1, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
         };
+        let mut ballots = BTreeSet::new();
         while world.answers.is_empty() && world.now.monotonic < TIMEOUT {
             world.deliver_among(&[1, 2]);
             world.tick(Duration::from_millis(1));
+            ballots.insert(world.nodes[1].proposer.clock.latest());
         }
         let waited = world.now.monotonic;
         assert!((NEXT_STEP_WITHIN..NEXT_STEP_WITHIN * 11 / 10).contains(&waited), "{is_transaction}: {waited:?}");
+        assert!(ballots.len() < 20, "{is_transaction}: {}", ballots.len());
     }
+}
+
+/// The other node asks again and again on a condition that fails, and has its majority without the node on which the bundle lies.
+#[test]
+fn a_node_does_not_give_way_for_ever_to_one_that_never_learns_of_the_bundle() {
+    let mut world = with_bundle_on(&[1]);
+    let id = world.transact(1, adds_to(&["a"]), TIMEOUT);
+    let is_answered = |world: &World| world.answers.iter().any(|(answered, _)| *answered == id);
+    while !is_answered(&world) && world.now.monotonic < TIMEOUT {
+        world.transact(2, Transaction { when: vec![(key("b"), Condition::Present)], ..adds_to(&["a"]) }, TIMEOUT);
+        world.deliver_among(&[0, 2]);
+        world.deliver_among(&[0, 1, 2]);
+        world.tick(Duration::from_millis(10));
+        world.deliver_among(&[0, 1, 2]);
+    }
+    let waited = world.now.monotonic;
+    assert!(NEXT_STEP_WITHIN < waited && waited <= NEXT_STEP_WITHIN * IN_A_ROW_MAX, "{waited:?}");
 }

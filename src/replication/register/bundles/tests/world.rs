@@ -517,8 +517,9 @@ impl World {
         self.now.monotonic += by;
         self.now.wall += i64::try_from(by.as_nanos()).unwrap();
         for n in 0..self.nodes.len() {
-            let now = self.now(n);
-            self.nodes[n].proposer.on_tick(now);
+            let (now, node) = (self.now(n), &mut self.nodes[n]);
+            node.proposer.end_giving_way(now, &node.acceptor);
+            node.proposer.on_tick(now);
             self.pump(n);
         }
     }
