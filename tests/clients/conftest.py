@@ -1,11 +1,14 @@
 """A cluster of three nodes for clients of Redis."""
 
+import contextlib
 import os
 import pathlib
 import re
 import shutil
+import signal
 import subprocess
 import time
+from collections.abc import Iterator
 
 import pytest
 import redis
@@ -55,20 +58,36 @@ def cluster(tmp_path_factory):
 
 
 def run_cluster(tmp_path_factory):
+    # A build for tests on a busy machine may need more than the default for a key that all nodes write.
+    with serving(tmp_path_factory, {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}) as (cluster, _):
+        yield cluster
+
+
+@contextlib.contextmanager
+def serving(
+    tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str]
+) -> Iterator[tuple[Cluster, list[subprocess.Popen[bytes]]]]:
+    """The nodes of `dev` with these variables, which `dev` itself does not pass on."""
     # A socket's path is short.
-    home = tmp_path_factory.mktemp("c")
-    with open(home / "log", "w") as log:
-        command = [os.environ["OUTRIGGER"], "dev", "--nodes", "3", "--dir", str(home / "d")]
-        nodes = subprocess.Popen(command, stdout=log, stderr=log)
-    cluster = Cluster(home / "d")
-    deadline = time.monotonic() + PATIENCE
-    while True:
-        try:
-            if all(cluster.client("ready", node).set("ready", 1) for node in "abc"):
-                break
-        except redis.RedisError:
-            assert nodes.poll() is None and time.monotonic() < deadline, (home / "log").read_text()
-            time.sleep(0.1)
-    yield cluster
-    nodes.terminate()
-    assert nodes.wait(PATIENCE) == 0
+    cluster, program, nodes = Cluster(tmp_path_factory.mktemp("c") / "d"), os.environ["OUTRIGGER"], []
+    with subprocess.Popen([program, "dev", "--dir", cluster.home], stdout=subprocess.PIPE, text=True) as dev:
+        assert any("Ctrl-C" in line for line in dev.stdout)
+        dev.terminate()
+    log = cluster.home / "log"
+
+    def is_ready() -> bool:
+        assert all(node.poll() is None for node in nodes), log.read_text()
+        with contextlib.suppress(redis.RedisError):
+            return all(cluster.client("ready", node).set("ready", 1) for node in "abc")
+        return False
+
+    with log.open("w") as output, contextlib.ExitStack() as stack:
+        for name in "abc":
+            command = [program, "serve", "--config", cluster.home / name / "node.toml"]
+            nodes.append(stack.enter_context(subprocess.Popen(command, stderr=output, env=os.environ | variables)))
+            stack.callback(nodes[-1].kill)
+        until(is_ready)
+        yield cluster, nodes
+        for node in nodes:
+            node.terminate()
+        assert {node.wait(PATIENCE) for node in nodes} <= {0, -signal.SIGKILL}

@@ -20,22 +20,8 @@ Command = tuple[Any, ...]
 SIZE = 6_000
 
 
-class PatientRedis(redis.Redis):
-    """Repeats what ran out of time and wrote nothing: a build for tests computes far longer than a release."""
-
-    def execute_command(self, *args: object, **options: object) -> object:
-        for _ in range(4):
-            try:
-                return super().execute_command(*args, **options)
-            except redis.ResponseError as error:
-                is_late = "may take" in str(error) or "all the time" in str(error)
-                if not is_late or "nothing was written" not in str(error):
-                    raise
-        return super().execute_command(*args, **options)
-
-
 def connect(cluster: Cluster, namespace: str, node: str = "a", **options: object) -> redis.Redis:
-    return cluster.client(namespace, node, PatientRedis, socket_timeout=PATIENCE, **options)
+    return cluster.client(namespace, node, socket_timeout=PATIENCE, **options)
 
 
 def ask(client: redis.Redis, command: Command) -> object:

@@ -2,31 +2,17 @@
 
 import os
 import pathlib
-import re
 import subprocess
-from contextlib import ExitStack
 
 import pytest
 import redis
-from conftest import PATIENCE, Cluster
+from conftest import PATIENCE, serving
 
 PROGRAM = os.environ["OUTRIGGER"]
 
 
 def test_named_shards_are_read_through_a_quorum_and_others_are_not(tmp_path_factory: pytest.TempPathFactory) -> None:
-    cluster = Cluster(tmp_path_factory.mktemp("q") / "d")
-    # For its configuration files.
-    with subprocess.Popen([PROGRAM, "dev", "--dir", cluster.home], stdout=subprocess.PIPE, text=True) as dev:
-        assert any("Ctrl-C" in line for line in dev.stdout)
-        dev.terminate()
-    with ExitStack() as stack:
-        env, nodes = os.environ | {"OUTRIGGER__SOCKET__QUORUM_READS": "acme/limits*"}, []
-        for name in "abc":
-            command = [PROGRAM, "serve", "--config", cluster.home / name / "node.toml"]
-            nodes.append(stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=env)))
-            stack.callback(nodes[-1].kill)
-        assert all(any(re.search(r"\bready\b", line) for line in node.stderr) for node in nodes)
-
+    with serving(tmp_path_factory, {"OUTRIGGER__SOCKET__QUORUM_READS": "acme/limits*"}) as (cluster, nodes):
         limiters = [cluster.client("limits", node, db=3) for node in "abc"]
         for limiter in limiters * 20:
             limiter.set("n", int(limiter.get("n") or 0) + 1)
