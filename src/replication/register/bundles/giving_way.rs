@@ -8,26 +8,18 @@
 use std::time::Duration;
 
 use super::index::Lying;
-use super::round::{BundlePhase, BundleRound, Purpose};
+use super::round::{BundlePhase, BundleRound, GivingWay, Purpose};
 use super::{BundleBody, BundleMessage, address};
 use crate::clock::Now;
 use crate::replication::register::acceptor::Acceptor;
 use crate::replication::register::proposer::Proposer;
-use crate::types::{Ballot, RoundKind};
+use crate::types::RoundKind;
 
 /// How long after a round's last step its next one is waited for.
 pub(super) const NEXT_STEP_WITHIN: Duration = Duration::from_millis(100);
 /// How often a round gives way before it asks all the same. The other node may have one transaction after the other, or not need this
 /// node's vote, and so never learn of the bundle.
 pub(super) const IN_A_ROW_MAX: u32 = 2;
-
-/// How a round has given way since its last Prepare.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct GivingWay {
-    /// The name of the bundle that it waits for now.
-    pub(super) to: Option<Ballot>,
-    in_a_row: u32,
-}
 
 impl Proposer {
     /// Whether this question of its own is not to be sent. Its round then waits until the bundle is gone or its next step is overdue.

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::giving_way::GivingWay;
 use super::heavy::{BUNDLE_BYTES_MAX, handling, journey, longest_journey, too_heavy};
 use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
-use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Transactions, Voting};
+use super::round::{
+    BundleFate, BundlePhase, BundleRound, BundleTry, GivingWay, Goal, Payload, Purpose, Transactions, Voting,
+};
 use super::turns::until_turn;
 use super::waiting::Reserved;
 use super::{Bundle, BundleBody, BundleMessage, NARROW_KEYS_MAX, address};

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::giving_way::GivingWay;
 use super::heavy::{HEAVY_BYTES, handling, journey};
 use super::resolve::Promise;
 use super::turns::Turns;
@@ -147,6 +146,14 @@ pub(super) struct BundleRound {
     pub(super) step_began: Duration,
     pub(super) step_deadline: Duration,
     pub(super) load: Payload,
+}
+
+/// How a round has given way since its last Prepare: see `giving_way.rs`.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct GivingWay {
+    /// The name of the bundle that it waits for now.
+    pub(super) to: Option<Ballot>,
+    pub(super) in_a_row: u32,
 }
 
 /// What a round has to carry.
