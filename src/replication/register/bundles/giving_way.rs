@@ -27,12 +27,12 @@ impl Proposer {
         let BundleMessage { shard, body: BundleBody::Prepare { ballot, keys } } = question else { return false };
         let Some(round) = self.transactions.running.get_mut(ballot) else { return false };
         let GivingWay { in_a_row, .. } = std::mem::take(&mut round.giving_way);
-        // Claims have an order of their own.
+        // Claims have an order of their own, and keep other rounds away by themselves.
         if in_a_row >= IN_A_ROW_MAX || ballot.kind() == RoundKind::Claim {
             return false;
         }
         let is_worked_on = |Lying { last_step: (by, at), .. }: &&Lying| {
-            by.slot() != ballot.slot() && now.monotonic < *at + NEXT_STEP_WITHIN
+            by.kind() != RoundKind::Claim && by.slot() != ballot.slot() && now.monotonic < *at + NEXT_STEP_WITHIN
         };
         let mut lying = keys.iter().filter_map(|key| own.bundles.lying_on(&address(shard, key)));
         let Some(Lying { bundle, last_step: (_, at), .. }) = lying.find(is_worked_on) else { return false };

@@ -85,9 +85,9 @@ fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy
 }
 
 /// A world in which a transaction of the first node lies on these nodes, and goes no further.
-fn with_bundle_on(nodes: &[usize]) -> World {
+fn with_bundle_on(nodes: &[usize], names: &[&str]) -> World {
     let mut world = World { may_give_way: true, ..World::new(VOTERS, None) };
-    world.transact(0, adds_to(&["a", "b"]), TIMEOUT);
+    world.transact(0, adds_to(names), TIMEOUT);
     let is_elsewhere = |Packet { to, said, .. }: &Packet| {
         matches!(said, Said::Several(BundleMessage { body: BundleBody::Accept(_), .. })) && !nodes.contains(to)
     };
@@ -103,7 +103,7 @@ fn with_bundle_on(nodes: &[usize]) -> World {
 #[test]
 fn a_node_gives_way_to_one_that_has_died_for_a_moment_and_spends_no_ballots_meanwhile() {
     for is_transaction in [true, false] {
-        let mut world = with_bundle_on(&[1, 2]);
+        let mut world = with_bundle_on(&[1, 2], &["a", "b"]);
         match is_transaction {
             true => world.transact(1, adds_to(&["a"]), TIMEOUT),
             false => world.propose(1, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
@@ -123,7 +123,7 @@ fn a_node_gives_way_to_one_that_has_died_for_a_moment_and_spends_no_ballots_mean
 /// The other node asks again and again on a condition that fails, and has its majority without the node on which the bundle lies.
 #[test]
 fn a_node_does_not_give_way_for_ever_to_one_that_never_learns_of_the_bundle() {
-    let mut world = with_bundle_on(&[1]);
+    let mut world = with_bundle_on(&[1], &["a", "b"]);
     let id = world.transact(1, adds_to(&["a"]), TIMEOUT);
     let is_answered = |world: &World| world.answers.iter().any(|(answered, _)| *answered == id);
     while !is_answered(&world) && world.now.monotonic < TIMEOUT {
@@ -135,4 +135,14 @@ fn a_node_does_not_give_way_for_ever_to_one_that_never_learns_of_the_bundle() {
     }
     let waited = world.now.monotonic;
     assert!(NEXT_STEP_WITHIN < waited && waited <= NEXT_STEP_WITHIN * IN_A_ROW_MAX, "{waited:?}");
+}
+
+/// Single writes that gave way to one large transaction after the other seldom got between them.
+#[test]
+fn a_node_does_not_give_way_to_a_claim() {
+    let names: Vec<_> = (0..=crate::store::transaction::SMALL_KEYS_MAX).map(|n| n.to_string()).collect();
+    let mut world = with_bundle_on(&[1, 2], &names.iter().map(String::as_str).collect::<Vec<_>>());
+    world.transact(1, adds_to(&["0"]), TIMEOUT);
+    world.deliver_among(&[1, 2]);
+    assert_eq!(world.answers.len(), 1, "no time has to pass");
 }
