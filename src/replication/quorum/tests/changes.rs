@@ -28,6 +28,9 @@ impl Load {
                 if matches!(replicator.propose(proposal).await, Decision::Accept(_)) {
                     written.push(name);
                     count.fetch_add(1, Ordering::Relaxed);
+                } else {
+                    // A refusal takes no time.
+                    tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             }
             written
@@ -100,9 +103,9 @@ pub(super) fn add(name: &str) -> VoterChange {
     VoterChange::Add(node(name))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = Cluster::start_with_latency(3).await;
     let load = Load::on(&cluster.nodes[0]);
     let d = cluster.join("d", &NAMES).await;
     cluster.nodes[d].is_member().await;
@@ -130,7 +133,7 @@ async fn a_node_joins_gets_a_vote_and_is_removed_again_under_load() {
     load.ends_on(&cluster.nodes[d]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_observer_that_knows_nothing_but_the_way_reads_and_writes() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("v")).await;
@@ -147,7 +150,7 @@ async fn an_observer_that_knows_nothing_but_the_way_reads_and_writes() {
 }
 
 /// What one observer had chosen came to another, with which it is not connected, by the next comparison of rows alone.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn observers_that_do_not_meet_are_told_of_each_other_s_writes() {
     let mut cluster = Cluster::start().await;
     let (d, e) = cluster.join_apart().await;
@@ -162,9 +165,9 @@ async fn observers_that_do_not_meet_are_told_of_each_other_s_writes() {
     told.await.expect("told at once");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_lost_disk_is_replaced_without_anybody_asking_again_and_again() {
-    let mut cluster = Cluster::start().await;
+    let mut cluster = Cluster::start_with_latency(3).await;
     let load = Load::on(&cluster.nodes[0]);
     for _ in 0..3 {
         let before = cluster.nodes[0].replicator.membership().borrow().epoch();
@@ -183,10 +186,10 @@ async fn a_lost_disk_is_replaced_without_anybody_asking_again_and_again() {
 }
 
 /// A voter on an empty disk answered local reads from nothing as soon as it was to vote, which is before it has the rows.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     const KEYS: usize = 64;
-    let mut cluster = Cluster::start().await;
+    let mut cluster = Cluster::start_with_latency(3).await;
     let value = "v".repeat(512 * 1024);
     for n in 0..KEYS {
         cluster.nodes[0].accepted(&format!("k{n}"), put(&value)).await;
@@ -207,7 +210,7 @@ async fn a_new_voter_s_local_reads_wait_for_its_rows() {
 }
 
 /// Two processes of one name each had the other's disk replaced, again and again.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("v")).await;
@@ -234,7 +237,7 @@ async fn a_second_process_of_a_name_waits_until_the_first_is_gone() {
 }
 
 /// Two processes of one name that different nodes had met took turns: each had its disk put in the other's place.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_second_process_of_a_name_gets_no_place_from_who_has_not_met_the_first() {
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
@@ -256,7 +259,7 @@ async fn a_second_process_of_a_name_gets_no_place_from_who_has_not_met_the_first
 
 /// A rollout that replaces pods one by one goes on to the next as soon as this one is ready: with its vote still that of the lost disk,
 /// the next one's disk would have been one too many.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("v")).await;
@@ -276,7 +279,7 @@ async fn a_node_is_not_ready_before_its_new_disk_has_its_vote() {
     cluster.nodes[0].has("k", "v").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn nobody_is_removed_whose_place_nobody_in_reach_could_take() {
     let cluster = Cluster::start().await;
     cluster.isolate(1);
@@ -327,7 +330,7 @@ async fn went_back(since: &str) -> Cluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_disk_that_went_back_does_not_vote_and_starts_over_as_another() {
     let mut cluster = went_back("k").await;
     let back = &cluster.nodes[2];
@@ -347,7 +350,7 @@ async fn a_disk_that_went_back_does_not_vote_and_starts_over_as_another() {
     cluster.nodes[2].accepted("k", put("newest")).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told_to() {
     let mut cluster = Cluster::start().await;
     cluster.written("k", "v").await;
@@ -378,7 +381,7 @@ async fn with_two_of_three_disks_lost_the_last_one_decides_alone_when_it_is_told
 
 /// The last disk that is left is one that went back itself. Told to decide alone, it once made itself the only voter of a
 /// cluster, and could not vote.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_disk_that_must_not_vote_decides_alone_only_as_another() {
     let mut cluster = went_back("other").await;
     // It has none before it has met them, either.
@@ -397,7 +400,7 @@ async fn a_disk_that_must_not_vote_decides_alone_only_as_another() {
 }
 
 /// The node that began a change may be gone before it is done: another ends it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_change_whose_driver_is_gone_is_ended_by_another() {
     let mut cluster = Cluster::start().await;
     let d = cluster.join("d", &NAMES).await;
@@ -415,7 +418,7 @@ async fn a_change_whose_driver_is_gone_is_ended_by_another() {
 }
 
 /// Two of three that came back with empty disks took themselves for a new cluster, until they met the third.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_better() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("k", put("v")).await;
@@ -447,7 +450,7 @@ async fn a_majority_with_empty_disks_is_no_new_cluster_while_a_peer_may_know_bet
 }
 
 /// Disks that are lost before a new cluster was founded had promised nothing.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_new_cluster_is_founded_once_all_first_voters_are_there_whatever_became_of_them_before() {
     let (network, dirs) = (Network::new(), [(); 4].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;
@@ -478,7 +481,7 @@ async fn a_new_cluster_is_founded_once_all_first_voters_are_there_whatever_becam
     c.has("k", "w").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_new_cluster_begins_without_a_first_voter_when_it_is_told_to() {
     let (network, dirs) = (Network::new(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
     let start = async |n: usize, name| Node::start(&network, dirs[n].path(), name, &NAMES).await;

@@ -4,9 +4,9 @@ use super::*;
 
 /// What a leaving home refused was told to the other node's client as that node's own refusal; what reached it once its
 /// driver had ended was unknown after two seconds, though nobody had done anything with it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_a_retired_home_refuses_is_proposed_where_its_client_is() {
-    let cluster = Arc::new(Cluster::start().await);
+    let cluster = Arc::new(Cluster::start_with_latency(3).await);
     let voters = Membership::epoch_one(NAMES.iter().map(|name| node(name)).collect()).unwrap();
     let home = voters.home(&shard(), &key("n"), |_| true).unwrap().clone();
     let home = NAMES.iter().position(|name| *name == home.node.as_str()).unwrap();

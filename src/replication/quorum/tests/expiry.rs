@@ -10,7 +10,7 @@ fn put_for(node: &Node, value: &'static str, life: Duration) -> Update {
     Update::put(Value::from(value).expiring(Some(Expiry(expires))))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
     let cluster = Cluster::start().await;
     let watch = cluster.nodes[1].watch("");
@@ -44,7 +44,7 @@ async fn expired_values_are_deleted_everywhere_and_watchers_are_told_why() {
 }
 
 /// Shards were seen to one after the other, each to its end: one value of a quiet org waited for 50 s.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_quiet_shard_waits_for_no_backlog() {
     let cluster = Cluster::start().await;
     let of = |org, namespace| ShardId::parse(org, namespace).unwrap();
@@ -72,7 +72,7 @@ async fn a_quiet_shard_waits_for_no_backlog() {
 }
 
 /// A node comes whose clock is seconds ahead: once it found a value expired, the others do not see it either.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].accepted("lock", put_for(&cluster.nodes[0], "theirs", Duration::from_secs(3))).await;
@@ -88,7 +88,7 @@ async fn an_expired_value_is_not_seen_again_by_a_clock_that_is_behind() {
 }
 
 /// A clock that is an hour ahead, set while its node runs or before it starts, does not take a lock from its holder.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_lock_is_not_free_to_a_clock_that_is_an_hour_ahead() {
     for restarts in [false, true] {
         let mut cluster = Cluster::start().await;

@@ -8,7 +8,7 @@ use super::changes::add;
 use super::placement::{FIVE, how};
 use super::*;
 use crate::replication::wire::Request;
-use crate::transport::memory::{Weather, Words};
+use crate::transport::memory::Words;
 
 /// For how long something must go on being as it is.
 const LOOKS: usize = 30;
@@ -42,7 +42,7 @@ async fn three() -> (Cluster, Arc<Deaf>) {
 }
 
 /// It read "not found": that it was still waiting for its rows was kept in memory alone.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
     let (mut cluster, deaf) = three().await;
     deaf.are(&["c"]);
@@ -61,7 +61,7 @@ async fn a_new_voter_waits_for_its_rows_after_a_restart_too() {
 }
 
 /// An empty disk under a voter's name that was started twice before it heard of the others read "not found".
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
     let (mut cluster, _) = three().await;
     cluster.isolate(2);
@@ -76,7 +76,7 @@ async fn an_empty_disk_waits_for_the_others_however_often_it_is_started() {
 }
 
 /// A node that had everything goes on reading it alone, whatever it was that changed before it was restarted.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
     let (mut cluster, _) = three().await;
     cluster.isolate(2);
@@ -107,7 +107,7 @@ async fn a_level_voter_reads_its_rows_after_a_restart_without_anybody() {
 
 /// A new disk that had compared rows with one of five called itself level, and read "not found" of what its own application had
 /// written before, where that one had missed it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
     let deaf = Arc::<Deaf>::default();
     let mut cluster = Cluster::placed(Network::under(deaf.clone()), How { factor: None, ..how() }).await;
@@ -143,7 +143,7 @@ async fn a_new_disk_is_level_once_it_has_compared_with_a_majority() {
 
 /// It said so from its vote on, as it had compared rows before it got that, and its local reads went on waiting: clients that sent it work
 /// when it was ready were kept waiting too.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
     let (mut cluster, deaf) = three().await;
     // Nobody else can say that the old epoch's rows are known: it stays a joint one.
@@ -166,7 +166,7 @@ async fn a_new_voter_is_ready_when_its_reads_do_not_wait() {
 
 /// A node's copy of a shard that others replicate was read at once after it had started over as another disk, though the old one
 /// had lost what its own application was told.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_copy_is_fetched_anew_on_another_disk() {
     let mut cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();

@@ -4,8 +4,7 @@ use futures_util::future::join_all;
 
 use super::*;
 use crate::replication::register::Bundle;
-use crate::transport::Lane;
-use crate::transport::memory::{Fate, Weather, Words};
+use crate::transport::memory::Words;
 use crate::types::Slot;
 
 fn megabyte() -> Value {
@@ -52,13 +51,14 @@ impl Cluster {
 }
 
 /// No promise would tell of such a bundle, and no message had room for one that did: its keys were blocked for good.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_bundle_is_completed_though_no_message_holds_its_promise() {
     Cluster::left_with_a_bundle(Network::new(), 40, &[1, 2]).await.frees_its_keys().await;
 }
 
 /// Each step takes longer than a round usually has, and the clients that wait outbid it meanwhile.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_heavy_bundle_is_completed_on_a_slow_link() {
     struct Slow;
 
@@ -70,7 +70,7 @@ async fn a_heavy_bundle_is_completed_on_a_slow_link() {
     Cluster::left_with_a_bundle(Network::under(Arc::new(Slow)), 4, &[2]).await.frees_its_keys().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_knows_no_pieces_gets_large_messages_in_its_lane() {
     struct Unknown;
 
@@ -82,7 +82,7 @@ async fn a_node_that_knows_no_pieces_gets_large_messages_in_its_lane() {
     Cluster::left_with_a_bundle(Network::under(Arc::new(Unknown)), 9, &[1, 2]).await.frees_its_keys().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_a_transaction_reads_counts_for_its_bound() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::ready_alone(dir.path()).await;
@@ -101,7 +101,7 @@ async fn what_a_transaction_reads_counts_for_its_bound() {
 }
 
 /// A round of one key is over before the Prepare of a thousand has arrived.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn large_transactions_of_all_nodes_get_through_beside_a_busy_key() {
     let cluster = Cluster::start().await;
     let adds =

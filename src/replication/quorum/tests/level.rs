@@ -3,8 +3,6 @@
 use std::sync::atomic::AtomicI32;
 
 use super::*;
-use crate::transport::Lane;
-use crate::transport::memory::{Fate, Weather};
 
 /// Of what `a` says to the others in the protocol's lane only so much still arrives; all, below zero.
 #[derive(Debug)]
@@ -31,7 +29,7 @@ async fn hoarse() -> (Cluster, Arc<Hoarse>) {
     (cluster, weather)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_others_had_committed_is_fetched() {
     let (cluster, weather) = hoarse().await;
     weather.to_c.store(0, Ordering::Relaxed);
@@ -50,7 +48,7 @@ async fn what_others_had_committed_is_fetched() {
 }
 
 /// The only other node that has it has accepted it, and was never told that it was chosen.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_another_had_only_accepted_is_settled_and_fetched() {
     let (cluster, weather) = hoarse().await;
     weather.to_c.store(0, Ordering::Relaxed);

@@ -21,7 +21,7 @@ fn break_file(node: &Node) {
 }
 
 /// One file that could not be read took the node's vote on all shards, and the same fault on two nodes the cluster's.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
     let mut cluster = Cluster::start().await;
     for n in 0..50 {
@@ -59,7 +59,7 @@ async fn a_broken_file_costs_its_shard_alone_and_comes_back_from_the_others() {
 }
 
 /// A vote that the lost file had taken with it was given again, to another: what had been acknowledged was gone.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
@@ -86,7 +86,7 @@ async fn who_lost_a_file_does_not_vote_on_it_while_the_others_cannot_tell() {
 }
 
 /// Where there is no other node, the other shards go on, also after a restart, and the operator decides.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_alone_goes_on_with_its_other_shards() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::ready_alone(dir.path()).await;
@@ -106,9 +106,7 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
         assert!(matches!(only.update_in(other_shard(), "k", put("w")).await, Decision::Accept(_)));
         // The journal kept all its segments for as long as the shard was lost.
         outlive_segments(&only, &[dir.path()]).await;
-        only.replicator.close().await;
-        only.transport.close().await;
-        let _ = only.manager.close().await;
+        let _ = only.close().await;
     }
     assert_eq!(std::fs::read(&secret).unwrap(), [0x5a; 9_000], "nobody else has it");
     let only = Node::ready_alone(dir.path()).await;
@@ -120,7 +118,7 @@ async fn a_node_alone_goes_on_with_its_other_shards() {
 
 /// A file that was deleted or emptied was taken for a new one: two such nodes agreed that nothing had ever been written. And where a
 /// majority had lost a file, nothing but stopping nodes led out of it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
     let mut cluster = Cluster::start().await;
     cluster.written("k", "v").await;
@@ -147,7 +145,7 @@ async fn files_that_are_gone_are_missed_and_recover_takes_what_is_left() {
 }
 
 /// While another program held the lock of one file, the journal grew with the writes to all shards.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_waits_for_a_locked_file_outlives_its_segment() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::ready_alone(dir.path()).await;
@@ -157,9 +155,7 @@ async fn what_waits_for_a_locked_file_outlives_its_segment() {
     theirs.execute_batch("BEGIN EXCLUSIVE").unwrap();
     only.accepted("k", put("w")).await;
     outlive_segments(&only, &[dir.path()]).await;
-    only.replicator.close().await;
-    only.transport.close().await;
-    only.manager.close().await.unwrap_err();
+    only.close().await.unwrap_err();
     drop(theirs);
     let only = Node::ready_alone(dir.path()).await;
     only.has("k", "w").await;

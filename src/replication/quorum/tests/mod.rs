@@ -1,4 +1,6 @@
-//! Whole drivers over the in-memory network: real journals, real shard files, real time; connections are cut by hand.
+//! Whole drivers over the in-memory network: real journals, real shard files; connections are cut by hand.
+//!
+//! Tests run on a paused clock (`paused.rs`). The few that ask for threads have real time and real syncs, and wait for events alone.
 
 mod changes;
 mod departures;
@@ -10,6 +12,7 @@ mod lost;
 mod outbox;
 mod pages;
 mod patches;
+mod paused;
 mod placement;
 mod played;
 mod protocol_level;
@@ -38,7 +41,8 @@ use crate::replication::register::{Entry, Lineage, Lsn, Record};
 use crate::replication::wire::{self, Batch};
 use crate::store::update::{Change, Condition, Op, Outcome, Row, Update, Verdict};
 use crate::store::{Frame, Shard, StoreConfig, StoredRow, feed};
-use crate::transport::memory::{MemoryTransport, Network};
+use crate::transport::Lane;
+use crate::transport::memory::{Fate, MemoryTransport, Network, Weather};
 use crate::types::{Ballot, Key, Value};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -76,7 +80,7 @@ fn at(name: &str) -> Address {
 }
 
 fn now() -> i64 {
-    OsClock::shared().now().wall
+    paused::clock().now().wall
 }
 
 fn record(ballot: Ballot, value: impl Into<Value>) -> Record {
@@ -92,7 +96,7 @@ fn empty_batch(epoch: u64, wall: i64) -> Batch {
     Batch { epoch, wall, correction: 0, messages: Vec::new(), bundles: Vec::new() }
 }
 
-/// The system's clock, with a wall clock that can be set by hand.
+/// The test's clock, with a wall clock that can be set by hand.
 #[derive(Debug)]
 struct SettableClock {
     os: Arc<dyn Clock>,
@@ -112,6 +116,19 @@ impl Clock for SettableClock {
     }
 }
 
+/// Every message and every packet is on its way for so long.
+struct Latency(Duration);
+
+impl Weather for Latency {
+    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, _: usize) -> Fate {
+        Fate::Arrives(self.0)
+    }
+
+    fn packet(&self, _: &NodeId, _: &NodeId) -> Option<Duration> {
+        Some(self.0)
+    }
+}
+
 /// How a node is started.
 #[derive(Clone, Copy)]
 struct How<'a> {
@@ -124,8 +141,8 @@ struct How<'a> {
     unused_drop_after: Duration,
     /// How far its clock is off.
     seconds: i64,
-    /// Where its journal is; the operating system's where none is given.
-    journal_disk: Option<&'a Arc<dyn Disk>>,
+    /// Where its files are, for a test that holds it up.
+    disk: Option<&'a Arc<dyn Disk>>,
     /// What its hello claims.
     versions: Versions,
 }
@@ -138,7 +155,7 @@ impl Default for How<'_> {
             grace: GRACE,
             unused_drop_after: GRACE,
             seconds: 0,
-            journal_disk: None,
+            disk: None,
             versions: PROTOCOL_VERSIONS,
         }
     }
@@ -179,15 +196,15 @@ impl Node {
         how: How<'_>,
         events: impl FnOnce(mpsc::Receiver<Event>) -> mpsc::Receiver<Event>,
     ) -> Self {
-        let How { voters, factor, grace, unused_drop_after, seconds, journal_disk, versions } = how;
-        let clock = Arc::new(SettableClock { os: OsClock::shared(), off: AtomicI64::new(0) });
+        let How { voters, factor, grace, unused_drop_after, seconds, disk, versions } = how;
+        let clock = Arc::new(SettableClock { os: paused::clock(), off: AtomicI64::new(0) });
         clock.set_off(seconds);
         let segment_bytes = 64 * 1024;
         let may_start_over = voters.len() > 1;
-        let disk = journal_disk.map_or_else(OsDisk::shared, Arc::clone);
-        let config = JournalConfig { segment_bytes, may_start_over, disk, ..JournalConfig::at(dir) };
+        let disk = disk.map_or_else(paused::disk, Arc::clone);
+        let config = JournalConfig { segment_bytes, may_start_over, disk: disk.clone(), ..JournalConfig::at(dir) };
         let (journal, recovered) = Journal::open(config, rand::random()).unwrap();
-        let manager = Store::with_config(StoreConfig::at(dir), clock.clone()).unwrap();
+        let manager = Store::with_config(StoreConfig { disk, ..StoreConfig::at(dir) }, clock.clone()).unwrap();
         let first = match voters {
             [] => Membership::unknown(),
             voters => Membership::epoch_one(voters.iter().map(|name| node(name)).collect()).unwrap(),
@@ -228,9 +245,14 @@ impl Node {
     }
 
     async fn stop(self) {
+        self.close().await.unwrap();
+    }
+
+    async fn close(&self) -> Result<(), crate::store::Error> {
         self.replicator.close().await;
         self.transport.close().await;
-        self.manager.close().await.unwrap();
+        paused::workers_end().await;
+        self.manager.close().await
     }
 
     fn dial<'a>(&self, others: impl IntoIterator<Item = &'a Self>) {
@@ -343,6 +365,11 @@ impl Cluster {
 
     async fn start_on(network: Arc<Network>) -> Self {
         Self::start_apart(network, How::default()).await.connected().await
+    }
+
+    /// One whose steps are far enough apart for a test to come between them.
+    async fn start_with_latency(millis: u64) -> Self {
+        Self::start_on(Network::under(Arc::new(Latency(Duration::from_millis(millis))))).await
     }
 
     async fn start_forgetting(grace: Duration) -> Self {
@@ -460,7 +487,7 @@ fn put(value: &str) -> Update {
     Update::put(Value::from(value.as_bytes().to_vec()))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_here_is_read_there() {
     let cluster = Cluster::start().await;
     let written = cluster.nodes[0].accepted("k", put("v")).await.after.unwrap();
@@ -473,7 +500,7 @@ async fn a_write_here_is_read_there() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn increments_from_everywhere_count_once() {
     const EACH: i64 = 100;
     let cluster = Cluster::start().await;
@@ -508,7 +535,7 @@ async fn count_once(clients: tokio::task::JoinSet<(usize, usize)>, reader: &Node
 
 /// Many clients of every node on one key: sent to the key's home they queue and fold, where back-off alone had some of
 /// them lose so often that the lineage was too short to tell what became of their write.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_contended_key_is_written_at_its_home() {
     const CLIENTS: usize = 16;
     const EACH: usize = 50;
@@ -538,7 +565,7 @@ async fn a_contended_key_is_written_at_its_home() {
     until(&format!("a write goes home; {unknown} unknown of {accepted}"), async || forwarded() > 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn conditions_are_judged_on_what_is_chosen() {
     let cluster = Cluster::start().await;
     let first = cluster.nodes[0].accepted("k", put("1")).await.after.unwrap();
@@ -549,7 +576,7 @@ async fn conditions_are_judged_on_what_is_chosen() {
     assert_eq!((third.verdict, third.before), (Verdict::ConditionFailed, second.after));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn without_a_majority_nothing_is_written_and_it_is_said_at_once() {
     let cluster = Cluster::start().await;
     cluster.isolate(0);
@@ -565,7 +592,7 @@ async fn without_a_majority_nothing_is_written_and_it_is_said_at_once() {
     alone.accepted("k", put("again")).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn who_was_away_fetches_what_was_missed() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].accepted("deleted", put("v")).await;
@@ -584,7 +611,7 @@ async fn who_was_away_fetches_what_was_missed() {
     assert_eq!(late.local("deleted").await, None);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_keeps_everything_and_rejoins() {
     let mut cluster = Cluster::start().await;
     for n in 0..20 {
@@ -599,7 +626,7 @@ async fn a_restart_keeps_everything_and_rejoins() {
     cluster.nodes[0].has("k0", "after").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_full_set_of_segments_is_given_up_and_nothing_with_it() {
     let mut cluster = Cluster::start().await;
     // Segments of 64 KiB: this is several times as many as are kept.
@@ -622,7 +649,7 @@ async fn a_full_set_of_segments_is_given_up_and_nothing_with_it() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn nonsense_from_a_peer_does_no_harm() {
     let cluster = Cluster::start().await;
     let garbage = Bytes::from_static(b"\xc1 this is no batch");
@@ -633,7 +660,7 @@ async fn nonsense_from_a_peer_does_no_harm() {
     cluster.nodes[0].has("k", "v").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn sequence_numbers_rise_across_restarts() {
     #[derive(Default)]
     struct Seen(parking_lot::Mutex<Vec<u64>>);
@@ -654,7 +681,7 @@ async fn sequence_numbers_rise_across_restarts() {
     assert!(seen.len() >= 2 && seen.is_sorted_by(|a, b| a < b), "{seen:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_node_alone_agrees_with_itself() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::ready_alone(dir.path()).await;

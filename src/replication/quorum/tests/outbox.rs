@@ -53,7 +53,7 @@ impl Cluster {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_local_write_needs_nobody_and_is_handed_on_once_there_is_a_quorum() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[0].written("old", "1").await;
@@ -80,7 +80,7 @@ async fn a_local_write_needs_nobody_and_is_handed_on_once_there_is_a_quorum() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
     let mut cluster = Cluster::start().await;
     cluster.leave_alone().await;
@@ -104,7 +104,7 @@ async fn a_local_write_outlives_the_segment_that_it_was_written_to() {
     assert_eq!(cluster.nodes[0].value("small").await, Some(Value::from("stays")));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_is_newer_by_the_clock_wins_on_either_side() {
     let cluster = Cluster::start().await;
     cluster.leave_alone().await;
@@ -128,7 +128,7 @@ async fn what_is_newer_by_the_clock_wins_on_either_side() {
 }
 
 /// A deletion of a key that nobody had would have left nothing behind, and an older write of another node come after it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_local_deletion_is_remembered_against_older_local_writes() {
     let cluster = Cluster::start().await;
     cluster.leave_alone().await;
@@ -141,7 +141,7 @@ async fn a_local_deletion_is_remembered_against_older_local_writes() {
 }
 
 /// A direct round (rule 5) after it was numbered below it, and local reads went on showing what that had replaced.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_write_through_the_quorum_is_newer_than_a_local_one_before_it() {
     let cluster = Cluster::start().await;
     let node = &cluster.nodes[0];
@@ -157,7 +157,7 @@ async fn a_write_through_the_quorum_is_newer_than_a_local_one_before_it() {
     cluster.all_show("k", Some("after")).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
     let cluster = Cluster::start().await;
     cluster.leave_alone().await;
@@ -177,7 +177,7 @@ async fn a_full_outbox_is_busy_and_a_key_in_it_can_be_written_again() {
     cluster.all_show("one-more", Some("v")).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_watcher_is_told_of_a_local_write_once() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].written("k", "before").await;
@@ -198,7 +198,7 @@ async fn a_watcher_is_told_of_a_local_write_once() {
     assert_eq!(told(&here).await, [Value::from("after")], "not the first one again");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_leaves_hands_its_outbox_on() {
     let cluster = Cluster::start().await;
     cluster.leave_alone().await;
@@ -220,7 +220,7 @@ async fn a_node_that_leaves_hands_its_outbox_on() {
 
 /// It was chosen in a round numbered below it. Whatever was written afterwards had an earlier version, and gave way to the same local
 /// write when that was handed on again. Found by a simulated world, where a disk had started over that was ahead of time.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_local_write_numbered_ahead_of_time_waits_until_a_round_can_be_above_it() {
     let mut cluster = Cluster::start().await;
     let upd = Ballot(now() + 3_600_000_000_000);

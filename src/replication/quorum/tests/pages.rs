@@ -30,7 +30,7 @@ async fn count_left(node: &Node, rows: &[(Key, Value)]) -> usize {
     rows.iter().filter(|(key, _)| open.stored(key).unwrap().is_some_and(|row| row.op != Op::Del)).count()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_abandoned_upload_goes_with_its_pages() {
     let cluster = Cluster::start().await;
     let abandoned = rows_of(Life(1), &upload_key(1), Some(Expiry(cluster.nodes[0].manager.time())));
@@ -43,7 +43,7 @@ async fn an_abandoned_upload_goes_with_its_pages() {
 }
 
 /// Each collection took one of a shard's 64 places. A transaction that got and deleted more was not told what they had held.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_reader_has_the_pages_of_many_collections_kept() {
     let (cluster, lives) = (Cluster::start().await, (0..100).map(Life));
     let rows: Vec<_> = lives.clone().flat_map(|life| rows_of(life, &key(&format!("k{}", life.0)), None)).collect();

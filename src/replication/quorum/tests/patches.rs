@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
-use crate::transport::memory::{Weather, Words};
+use crate::transport::memory::Words;
 use crate::types::Kind;
 
 const VALUE_BYTES: usize = 16 << 10;
@@ -63,7 +63,7 @@ async fn times_sent(versions: Versions, is_bundle: bool) -> f64 {
 }
 
 /// Each peer got all of a collection with every change, and the pages of a large one went five times.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn peers_get_what_has_changed_and_older_ones_all_of_it() {
     for is_bundle in [false, true] {
         let times = times_sent(PROTOCOL_VERSIONS, is_bundle).await;
@@ -73,7 +73,7 @@ async fn peers_get_what_has_changed_and_older_ones_all_of_it() {
 }
 
 /// The write needs the vote of a replica whose row has the right version and other bytes, as another program may leave it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_peer_with_another_base_gets_the_whole_value() {
     let cluster = Cluster::start_apart(Network::new(), How { voters: &NAMES[..2], ..How::default() }).await;
     let cluster = cluster.connected().await;

@@ -58,7 +58,7 @@ impl Node {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
@@ -84,7 +84,7 @@ async fn a_shard_is_on_its_replicas_alone_until_others_use_it() {
 }
 
 /// One replica was enough for a copy: what the two others had agreed on was read as absent.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_copy_is_of_a_majority_of_the_replicas() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
@@ -102,7 +102,7 @@ async fn a_copy_is_of_a_majority_of_the_replicas() {
     assert!(reader.replicator.has_copy(&shard()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_majority_of_the_replicas_decides_and_nobody_else() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
@@ -133,7 +133,7 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_shard_moves_to_where_it_is_wanted_and_is_given_up_where_it_was() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
@@ -165,7 +165,7 @@ async fn a_shard_moves_to_where_it_is_wanted_and_is_given_up_where_it_was() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_factor_changes_and_nothing_is_lost() {
     let cluster = Cluster::placed(Network::new(), How { factor: None, ..how() }).await;
     for n in 0..100 {
@@ -187,7 +187,7 @@ async fn the_factor_changes_and_nothing_is_lost() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_is_missed_on_the_way_to_a_follower_is_repaired() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
@@ -203,7 +203,7 @@ async fn what_is_missed_on_the_way_to_a_follower_is_repaired() {
     cluster.all_in_step().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_copy_that_nobody_uses_is_given_up() {
     let cluster = Cluster::placed(Network::new(), How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
     let (replicas, others) = cluster.split();
@@ -217,7 +217,7 @@ async fn a_copy_that_nobody_uses_is_given_up() {
 }
 
 /// What was written between the last use and the moment that the copy would have been given up was missing once it was used again.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
     let cluster = Cluster::placed(Network::new(), how()).await;
     let (replicas, others) = cluster.split();
@@ -235,7 +235,7 @@ async fn a_copy_that_was_unused_for_long_is_compared_before_it_is_read_again() {
 }
 
 /// A watch that went on for longer than a copy is kept unused was told of nothing any more once peers had restarted.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn to_watch_a_shard_is_to_use_it() {
     let cluster = Cluster::placed(Network::new(), How { unused_drop_after: Duration::from_secs(1), ..how() }).await;
     let (replicas, others) = cluster.split();

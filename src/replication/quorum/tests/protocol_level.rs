@@ -39,7 +39,7 @@ impl Node {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_never_met_a_dead_voter_raises_the_level_by_what_restarted_ones_remember() {
     let mut cluster = Cluster::start().await;
     cluster.stop(2).await;
@@ -56,7 +56,7 @@ async fn a_node_that_never_met_a_dead_voter_raises_the_level_by_what_restarted_o
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_older_observer_holds_the_level_back_until_it_is_removed_and_is_refused_then() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
@@ -75,7 +75,7 @@ async fn an_older_observer_holds_the_level_back_until_it_is_removed_and_is_refus
     cluster.start_older(dir.path(), "d").await.refuses_for_the_level().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_rollback_that_only_another_voter_saw_holds_the_level_back() {
     let mut cluster = Cluster::start().await;
     cluster.cut("a", "c");
@@ -87,7 +87,7 @@ async fn a_rollback_that_only_another_voter_saw_holds_the_level_back() {
     cluster.nodes[0].is_held_back_by("c speaks version 3;").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_older_node_that_came_in_just_before_the_level_is_hung_up_on() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
@@ -100,7 +100,7 @@ async fn an_older_node_that_came_in_just_before_the_level_is_hung_up_on() {
     until("its next hello is refused", async || !older.transport.refusals().is_empty()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_lone_node_keeps_its_level_without_a_configuration_and_hands_it_to_its_first_peer() {
     let (network, dirs) = (Network::new(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
     let lone = Node::start(&network, dirs[0].path(), "a", &["a"]).await;

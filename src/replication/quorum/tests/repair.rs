@@ -32,7 +32,7 @@ impl Cluster {
 }
 
 /// A row that no peer told a node of, as when a queue was full: it had the old one until it connected again.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_nobody_told_is_found_by_the_roots() {
     let cluster = Cluster::start().await;
     cluster.written("k", "old").await;
@@ -57,7 +57,7 @@ async fn what_nobody_told_is_found_by_the_roots() {
 }
 
 /// "in step" was said of a peer whose rows had been compared, whatever came out.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     let cluster = Cluster::start().await;
     cluster.all_in_step().await;

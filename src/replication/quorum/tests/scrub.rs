@@ -46,7 +46,7 @@ impl Cluster {
 
 /// A value that was changed in one node's file was answered there for good, by quorum reads too: it has the version that all
 /// have, and nobody compares values.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_value_that_was_changed_is_set_right_by_the_others() {
     let cluster = Cluster::start().await;
     let written = cluster.written("k", "good").await;
@@ -71,7 +71,7 @@ async fn a_value_that_was_changed_is_set_right_by_the_others() {
 }
 
 /// Rows deleted, added and given other versions: the digest that is kept beside them told of none of it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
     let cluster = Cluster::start().await;
     for name in ["deleted", "lowered", "raised", "stuck"] {
@@ -101,7 +101,7 @@ async fn rows_that_were_deleted_added_or_given_other_versions_are_found() {
 
 /// Up to the floor absence means "deleted", so no comparison fetched what one node lacked, or took away what one had more: they
 /// differed for good, and tombstones were never forgotten again.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_differs_below_the_floor_is_set_right_and_tombstones_go_again() {
     let cluster = Cluster::start_forgetting(Duration::from_millis(200)).await;
     let kept = cluster.written("kept", "v").await;
@@ -141,7 +141,7 @@ async fn what_differs_below_the_floor_is_set_right_and_tombstones_go_again() {
 }
 
 /// All rows were the same, and their digests were not: `IN STEP` said no for ever.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_wrong_digest_over_equal_rows_is_corrected_without_a_scrub() {
     let cluster = Cluster::start().await;
     cluster.written("k", "v").await;
@@ -154,7 +154,7 @@ async fn a_wrong_digest_over_equal_rows_is_corrected_without_a_scrub() {
     assert!(cluster.nodes.iter().all(|node| node.scrubbed().done == 0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn without_a_majority_a_row_is_left_and_reported() {
     let cluster = Cluster::start().await;
     cluster.written("k", "v").await;
@@ -176,7 +176,7 @@ async fn without_a_majority_a_row_is_left_and_reported() {
 }
 
 /// The configuration's shard is a shard like any other.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_system_shard_is_scrubbed_too() {
     let cluster = Cluster::start().await;
     cluster.written("k", "v").await;

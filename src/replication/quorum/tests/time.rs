@@ -12,7 +12,7 @@ fn seconds_ahead(upd: Ballot) -> i64 {
 
 /// A clock set by minutes, forward and back: the node goes on by the others' time, and its ceiling stays near theirs,
 /// so that it is of use again at once after a restart.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_clock_that_jumps_does_no_harm() {
     let mut cluster = Cluster::start().await;
     let before = cluster.nodes[0].accepted("k", put("0")).await.after.unwrap().upd;
@@ -32,7 +32,7 @@ async fn a_clock_that_jumps_does_no_harm() {
 }
 
 /// Of two nodes that start there is no telling whose clock is wrong: the one that is ahead is refused, and says so.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_clock_against_one_is_refused() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
@@ -53,7 +53,7 @@ async fn restart_two(cluster: &mut Cluster, seconds: i64) {
     cluster.start_off(1, 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_starts_with_a_wrong_clock_takes_the_time_of_one_that_runs() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
@@ -66,7 +66,7 @@ async fn a_node_that_starts_with_a_wrong_clock_takes_the_time_of_one_that_runs()
 
 /// With one peer in reach nobody contradicted a clock that was set while the node ran. What it issued meanwhile kept it
 /// out for as long as the jump was wide, also once the clock was right again.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
     let cluster = Cluster::start().await;
     cluster.isolate(2);
@@ -79,7 +79,7 @@ async fn a_clock_that_jumps_with_one_peer_in_reach_does_no_harm() {
 
 /// A clock that was set right while the node ran was held back for as long as no majority said so. With the third node
 /// away nobody could, and two nodes with the right time refused each other's numbers until one was restarted.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
     let mut cluster = Cluster::start().await;
     cluster.isolate(2);
@@ -98,7 +98,7 @@ async fn a_clock_set_right_is_believed_once_one_peer_agrees() {
 
 /// Three nodes whose clocks were an hour ahead, all stopped and started with clocks that were right, refused every write until
 /// that hour had passed: each found the others' numbers, and its own, too far ahead of its clock.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
     for seconds in [HOUR, 365 * 24 * HOUR] {
         let mut cluster = Cluster::start().await;
@@ -126,7 +126,7 @@ async fn a_cluster_whose_clocks_were_ahead_goes_on_from_there() {
 
 /// Clocks are set right one after the other: the first to have the right time was told by the others' clocks that it was wrong, and
 /// went on so for ever, as did the next.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn clocks_set_right_one_by_one_are_believed_once_most_are() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all(HOUR).await;
@@ -152,7 +152,7 @@ async fn clocks_set_right_one_by_one_are_believed_once_most_are() {
 
 /// A node whose disk is an hour ahead of the others', because its clock once was, had every write of its clients refused for
 /// that hour. Another replica proposes them, and nobody is dragged along.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_disk_that_is_ahead_is_served_by_the_others() {
     let mut cluster = Cluster::start().await;
     cluster.nodes[1].accepted("k", put("0")).await;
@@ -167,7 +167,7 @@ async fn one_disk_that_is_ahead_is_served_by_the_others() {
 }
 
 /// Nobody took such a node's question what had become of its votes, so it was not ready for as long. Found by a simulated world.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_vote_on_a_disk_that_is_ahead_is_settled_by_the_others() {
     let mut cluster = Cluster::start().await;
     let upd = cluster.nodes[1].accepted("written", put("0")).await.after.unwrap().upd;
@@ -197,7 +197,7 @@ async fn restart_ahead(cluster: &mut Cluster, mut entries: Vec<Entry>) {
 
 /// What a peer's clock showed was known from its last message, and an idle cluster has none. A host that had started with a wrong
 /// clock counted as wrong for hours, and with the next such host made a majority against the third.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_idle_cluster_knows_how_far_its_clocks_are_apart() {
     let cluster = Cluster::start().await;
     let sees = |apart: std::ops::Range<i64>| {
@@ -213,7 +213,7 @@ async fn an_idle_cluster_knows_how_far_its_clocks_are_apart() {
 
 /// A clock that a majority contradicted was corrected once for each message that had come by then. Writes of that moment were
 /// numbered minutes ahead of time, and nobody took them before these were over. Found by a simulated world.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_clock_is_corrected_once_however_many_say_that_it_is_wrong() {
     let dirs: [_; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let network = Network::new();

@@ -36,7 +36,7 @@ fn put_if_absent(value: &str) -> Update {
     Update { condition: Condition::Absent, ..put(value) }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
     let mut cluster = Cluster::start_forgetting(SHORT).await;
     let watch = cluster.nodes[1].watch("");
@@ -73,7 +73,7 @@ async fn deletions_are_forgotten_everywhere_and_what_was_deleted_stays_so() {
 }
 
 /// One node holds the row and hears nothing of the deletion: it must find it when it comes back, however late.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
     let mut cluster = Cluster::start_forgetting(SHORT).await;
     cluster.written("k", "old").await;
@@ -100,7 +100,7 @@ async fn a_deletion_is_remembered_for_as_long_as_a_replica_is_away() {
 }
 
 /// The node that had deletions forgotten died before it came to the last replica.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_replica_that_was_not_come_to_adopts_the_floor() {
     let cluster = Cluster::start().await;
     cluster.nodes[0].accepted("kept", put("v")).await;
@@ -125,7 +125,7 @@ async fn a_replica_that_was_not_come_to_adopts_the_floor() {
 
 /// A copy that was away for longer than any deletion is remembered, as a replica that is new again may hold it: its rows
 /// must not come back, nor stay.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn rows_from_before_a_floor_that_others_have_deleted_go() {
     let cluster = Cluster::start().await;
     cluster.written("kept", "v").await;
@@ -154,7 +154,7 @@ async fn rows_from_before_a_floor_that_others_have_deleted_go() {
 }
 
 /// A late message of an old round finds nothing, and must not make something of it; nor is anybody asked for it for ever.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_alone_forgets_too() {
     let dir = tempfile::tempdir().unwrap();
     let how = How { voters: &["a"], grace: SHORT, ..How::default() };

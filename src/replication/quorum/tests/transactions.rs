@@ -37,7 +37,7 @@ impl Node {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_transaction_is_everywhere_and_survives_a_restart() {
     let mut cluster = Cluster::start().await;
     let put = cluster.nodes[0].puts_both(["k", "l"], "v", PATIENCE).await;
@@ -55,15 +55,15 @@ async fn a_transaction_is_everywhere_and_survives_a_restart() {
 }
 
 /// Its proposer loses the others at any moment: they bring to its end what it left on them, as a whole or not at all.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_a_proposer_leaves_behind_is_whole_or_nothing() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_with_latency(3).await;
     let mut half_way = 0;
     for round in 0..24 {
         let names = [format!("k{round}"), format!("l{round}")];
         let names = names.each_ref().map(String::as_str);
         let (made, ()) = tokio::join!(cluster.nodes[0].puts_both(names, "v", Duration::from_millis(200)), async {
-            tokio::time::sleep(Duration::from_micros(300 * round)).await;
+            tokio::time::sleep(Duration::from_millis(round)).await;
             cluster.isolate(0);
         });
         let is_made = match made {
@@ -79,10 +79,10 @@ async fn what_a_proposer_leaves_behind_is_whole_or_nothing() {
         cluster.nodes[0].reaches(NAMES.len()).await;
         assert_eq!(cluster.nodes[0].reads_both(names).await, found, "round {round}: it came or went afterwards");
     }
-    println!("{half_way} of them were cut half way");
+    assert!((1..24).contains(&half_way), "{half_way} of them were cut half way");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn observers_hear_of_each_other_s_transactions() {
     let mut cluster = Cluster::start().await;
     let (d, e) = cluster.join_apart().await;
@@ -101,7 +101,7 @@ async fn observers_hear_of_each_other_s_transactions() {
 
 /// Where memory knew the first key and only a closed file the second, a replica gave no answer. Told that the bundle was chosen, it
 /// went round in circles until its stack was full.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_closed_file_is_opened_for_any_key_of_a_transaction() {
     let mut cluster = Cluster::start().await;
     cluster.join_apart().await;

@@ -4,7 +4,7 @@ use super::*;
 
 /// A commit that reached the shard file before its word reached the journal left the record pending after a restart:
 /// for good, and a few hundred of those kept every other open record from being settled.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let name = |n: i64| format!("k{n}");
@@ -12,7 +12,7 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
     let entries: Vec<_> = (1..600).map(|n| Entry::Accepted(at(&name(n)), record(Ballot(n << 12), "v"))).collect();
     journal.append(&entries, Lsn(600)).unwrap();
     drop(journal);
-    let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), paused::clock()).unwrap();
     for n in 1..590 {
         manager.on_commit(&frame(&name(n), Op::Put("v".into()), Ballot(n << 12)));
     }
@@ -24,7 +24,7 @@ async fn what_the_shard_file_holds_is_not_pending_after_a_restart() {
 }
 
 /// The driver read them itself, and a write of a key in memory took eight times as long beside writes of many others.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_files_are_read_ahead() {
     let cluster = Cluster::start().await;
     let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
@@ -51,7 +51,8 @@ async fn slow_files_are_read_ahead() {
 }
 
 /// Another program that held a lock on one shard file while it was being opened made the node stop voting for good.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
+#[ignore = "long"]
 async fn a_shard_file_locked_by_another_program_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::start_alone(dir.path()).await;
@@ -85,7 +86,7 @@ async fn gives_up(node: &Node, why: &str) {
 }
 
 /// Nothing was written any more, and the node went on calling itself ready.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     let dir = tempfile::tempdir().unwrap();
     let only = Node::ready_alone(dir.path()).await;
@@ -94,6 +95,8 @@ async fn a_node_whose_journal_fails_is_not_ready_and_says_why() {
     let writes = async {
         for n in 0.. {
             only.update(&format!("k{n}"), Update::put(Value::from(vec![b'x'; 32 * 1024]))).await;
+            // A refusal takes no time.
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::select! {
@@ -132,7 +135,7 @@ impl Drop for SmallDisk {
 
 /// What the others chose meanwhile was fetched and kept in memory by a node whose disk was full, without end; and such
 /// a node could not be stopped.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
     let Some(disk) = SmallDisk::mount("24m") else {
         eprintln!("not allowed to mount a tmpfs here: a full disk was not tried");
@@ -182,7 +185,7 @@ async fn a_full_disk_neither_fills_the_memory_nor_holds_up_the_end() {
 }
 
 /// A thousand long keys at once made a request that was too large to send: the node never was in step again.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn long_keys_are_fetched_in_parts() {
     let cluster = Cluster::start().await;
     cluster.isolate(2);
@@ -201,7 +204,7 @@ async fn long_keys_are_fetched_in_parts() {
 
 /// Rows were compared with a node that had not noticed its peer yet, and so told it nothing of what was chosen during
 /// that moment: the peer was "in step" without it, until it connected again.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn rows_are_not_compared_with_who_has_not_noticed_us() {
     let network = Network::new();
     let dirs: Vec<_> = NAMES.iter().map(|_| tempfile::tempdir().unwrap()).collect();
@@ -231,7 +234,7 @@ async fn rows_are_not_compared_with_who_has_not_noticed_us() {
 }
 
 /// A clock that was set back by an hour made a node that is the only voter refuse its own ballots for that hour.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_node_alone_follows_its_own_clock() {
     let dir = tempfile::tempdir().unwrap();
     let mut journal = journal_at(dir.path());

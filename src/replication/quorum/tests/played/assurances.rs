@@ -5,7 +5,7 @@ use crate::replication::register::Refusal;
 use crate::replication::wire::Collection;
 
 /// What an old voter had voted for was still open when it said that all of that was known: a change of voters ended without it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_old_voter_vouches_once_its_votes_are_settled_and_not_before() {
     for is_restarted in [false, true] {
         let mut open = record(Ballot(2 << 20), "open");
@@ -44,7 +44,7 @@ async fn an_old_voter_vouches_once_its_votes_are_settled_and_not_before() {
 }
 
 /// A vote of the old epoch that nobody else knew of was above what the new voters had chosen since, and undid it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
     let [old, again] = [1, 2].map(|n| Ballot(n << 20));
     let real = Real::start(second(), vec![Entry::Chosen(at("k"), record(old, "v"))]).await;
@@ -75,7 +75,7 @@ async fn a_new_voter_outbids_what_the_old_ones_may_have_voted_for() {
 }
 
 /// The new voters decided alone before they knew what the old ones had chosen.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
     let real = Real::start(second(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;
@@ -93,7 +93,7 @@ async fn a_change_is_not_ended_before_the_new_voters_have_compared() {
 
 /// A deletion that one replica had not heard of was forgotten by the others, or a write of a client that was yet to be handed on was
 /// taken for older than it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_floor_is_refused_up_to_vouched_for_and_raised_in_this_order() {
     let real = Real::start(first(), vec![Entry::Chosen(at("old"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = Played::join(&real, 1).await;
@@ -136,7 +136,7 @@ async fn a_floor_is_refused_up_to_vouched_for_and_raised_in_this_order() {
 }
 
 /// A node took over a peer's floor while it was open what had become of its own votes below that: absence there was no answer yet.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
     let [open, newer] = [(1, "open"), (3, "newer")].map(|(n, value)| record(Ballot(n << 20), value));
     let floor = Ballot(2 << 20).overwritten();
@@ -154,7 +154,7 @@ async fn a_floor_is_adopted_once_the_votes_below_it_are_settled() {
 }
 
 /// A deletion that one replica had not heard of was forgotten by all, and brought back by that one.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewhere() {
     let is_seen_to =
         |of: &ShardId| first().home(of, &key("tombstones"), |_| true).is_some_and(|home| home.replica() == 0);
@@ -173,7 +173,7 @@ async fn deletions_are_forgotten_where_all_replicas_hold_the_same_and_not_elsewh
 }
 
 /// A node that was about to copy a shard got it without what this node had accepted, and another node's client had been told of.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;
@@ -192,7 +192,7 @@ async fn a_copy_is_level_once_what_was_accepted_here_is_settled() {
 }
 
 /// A list of all shards lacked those that no node that was asked replicates.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn all_shards_are_listed_where_a_majority_of_each_is_asked_and_not_where_one_of_the_voters_is() {
     let real = Real::start(first().with_replication_factor(Some(2)).unwrap(), Vec::new()).await;
     let _b = Played::join(&real, 1).await;
@@ -205,7 +205,7 @@ async fn all_shards_are_listed_where_a_majority_of_each_is_asked_and_not_where_o
 }
 
 /// A shard counted as read through though nobody had told what it holds, or while it was open which voters replicate it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_scrub_without_a_majority_is_not_done() {
     let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
     let is_done = async || {
@@ -228,7 +228,7 @@ async fn a_scrub_without_a_majority_is_not_done() {
 
 /// Empty disks made a new cluster of their own while one of them could not be asked whether it had heard of the old one; or was not,
 /// as it had connected while the others were asked.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_cluster_is_founded_once_everybody_has_said_that_he_knows_of_none() {
     let epoch_one = Membership::epoch_one(NAMES.map(node).to_vec()).unwrap();
     let real = Real::start_on(tempfile::tempdir().unwrap(), epoch_one, How::default()).await;

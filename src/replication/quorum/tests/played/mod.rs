@@ -8,11 +8,13 @@ mod torn;
 mod votes;
 mod waits;
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 
+use super::paused::PausedDisk;
 use super::*;
 use crate::cluster::change::VoterChange;
 use crate::cluster::hello::{Hello, Versions};
@@ -66,6 +68,14 @@ impl Real {
     async fn start(membership: Membership, entries: Vec<Entry>) -> Self {
         Self::start_as(membership, entries, PeerMemory::default(), How::default()).await
     }
+
+    /// In the first configuration, on a disk that the test can hold up.
+    async fn start_with_disk(entries: Vec<Entry>) -> (Self, PausedDisk) {
+        let disk = PausedDisk::default();
+        let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+        let how = How { disk: Some(&shared), ..How::default() };
+        (Self::start_as(first(), entries, PeerMemory::default(), how).await, disk)
+    }
 }
 
 /// What a peer says of itself when it connects, and holds where it is asked for it.
@@ -91,6 +101,7 @@ struct Role {
 struct Played {
     slot: Slot,
     epoch: u64,
+    last_ballot: Cell<Ballot>,
     transport: Arc<MemoryTransport>,
     events: mpsc::Receiver<Event>,
     heard: VecDeque<Message>,
@@ -214,14 +225,15 @@ impl Played {
         });
         transport.dial(real.node.transport.local_addr());
         let (events, heard) = (inbox.events, VecDeque::new());
-        let peer = Self { slot, epoch, transport, events, heard, manner, greeted };
+        let peer = Self { slot, epoch, last_ballot: Cell::default(), transport, events, heard, manner, greeted };
         until("it is connected", async || !peer.transport.links().is_empty()).await;
         peer
     }
 
-    /// A ballot of its own, of now.
+    /// A ballot of its own, of now, and above its last one.
     fn ballot(&self) -> Ballot {
-        Ballot::at(now(), self.slot)
+        self.last_ballot.update(|last| Ballot::at(now(), self.slot).max(last.next_of(self.slot)));
+        self.last_ballot.get()
     }
 
     fn says(&self, address: Address, body: Body) {
@@ -286,6 +298,8 @@ impl Played {
 
     /// Is answered, to a question that concerns nothing: whatever was asked before it had its time.
     async fn sees_time_pass(&self) {
+        // Longer than a sync, and over only once all tasks have done what they can.
+        tokio::time::sleep(Duration::from_millis(10)).await;
         for _ in 0..3 {
             self.asks(Request::Settle(other_shard())).await.unwrap();
         }

@@ -49,7 +49,7 @@ impl Real {
 }
 
 /// A node that had been paused took in the later transaction first, and its lists showed half of the earlier one.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on() {
     let (real, [one, two]) = (Real::start(first(), Vec::new()).await, two_transactions());
     let watch = real.node.watch("");
@@ -67,7 +67,7 @@ async fn no_list_backup_or_watch_shows_a_transaction_before_the_one_it_builds_on
     assert_eq!(real.restart().await.listed().await.unwrap(), "klm", "that it is mended is written down");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_copy_stays_torn_over_a_restart_until_a_majority_has_told_its_rows() {
     let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
     let b = Played::join_mute(&real).await;
@@ -81,7 +81,7 @@ async fn a_copy_stays_torn_over_a_restart_until_a_majority_has_told_its_rows() {
 }
 
 /// The part whose key had a later vote here was left out.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_later_vote_hides_no_part_of_a_transaction() {
     let ([one, _], real) = (two_transactions(), Real::start(first(), Vec::new()).await);
     let mut b = Played::join_mute(&real).await;
@@ -91,7 +91,7 @@ async fn a_later_vote_hides_no_part_of_a_transaction() {
     assert_eq!(real.listed().await.unwrap(), "kl");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
     let [one, _] = two_transactions();
     let part = Entry::Chosen(at("k"), one.records[0].1.clone());
@@ -100,7 +100,7 @@ async fn a_part_that_a_crash_left_in_the_file_is_in_no_backup() {
 }
 
 /// Its single writes have ballots of every kind, and its rows no lineages.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn lists_go_on_beside_a_node_of_protocol_version_1() {
     let (real, [one, _]) = (Real::start(first(), Vec::new()).await, two_transactions());
     let b = Played::join_as(&real, 1, Role { is_mute: true, is_older: true, ..Role::default() }).await;

@@ -8,7 +8,7 @@ use crate::replication::register::{Refusal, Vote};
 use crate::store;
 
 /// It voted on, answered and took in what came, and its next process would not have known that it must not.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn who_is_told_that_it_forgot_is_of_no_use_to_anybody_from_then_on() {
     let real = Real::start(second(), Vec::new()).await;
     let more = Remembered { storage_id: StorageId(1), ceiling: Ballot(i64::MAX / 2), position: 0 };
@@ -30,7 +30,7 @@ async fn who_is_told_that_it_forgot_is_of_no_use_to_anybody_from_then_on() {
 }
 
 /// Two of three were enough though one of the two had forgotten what it had promised others.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn votes_of_a_disk_that_forgot_do_not_count() {
     let mut peers = PeerMemory::default();
     let seen = Figures { storage_id: StorageId(3), run: 1, ceiling: Ballot(9), position: 9 };
@@ -64,7 +64,7 @@ async fn votes_of_a_disk_that_forgot_do_not_count() {
 
 /// A disk that had forgotten passed for a new one with the next process of a peer, or with the same one where it went back by no more
 /// than its last vote.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_was_seen_of_a_disk_is_remembered_and_told() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;
@@ -97,7 +97,7 @@ async fn what_was_seen_of_a_disk_is_remembered_and_told() {
 }
 
 /// A vote that was asked for by nodes that count others' votes made a majority that shared nobody with the next.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_vote_is_of_one_epoch_and_outlives_it() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;
@@ -118,14 +118,15 @@ async fn a_vote_is_of_one_epoch_and_outlives_it() {
 }
 
 /// What was asked while a shard's file was being opened was answered as of the epoch that had begun meanwhile.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_question_that_waited_for_a_file_is_of_the_epoch_in_which_it_was_asked() {
-    let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
+    let (real, disk) = Real::start_with_disk(vec![Entry::Chosen(at("k"), record(Ballot(1 << 20), "v"))]).await;
     let mut b = Played::join(&real, 1).await;
     assert!(real.node.stored("k").await.is_some(), "its directory is there");
     let other = other_shard();
-    let file = rusqlite::Connection::open(real.node.manager.shard_path(&other)).unwrap();
-    file.execute_batch("CREATE TABLE t(x); BEGIN EXCLUSIVE").unwrap();
+    let path = real.node.manager.shard_path(&other);
+    rusqlite::Connection::open(&path).unwrap().execute_batch("CREATE TABLE t(x)").unwrap();
+    let held = disk.hold_opening(path);
     let asks = |b: &Played, name| {
         let address = Address { shard: other.clone(), key: key(name) };
         b.says(address, Body::Prepare { ballot: b.ballot(), holds: None });
@@ -133,13 +134,16 @@ async fn a_question_that_waited_for_a_file_is_of_the_epoch_in_which_it_was_asked
     asks(&b, "before");
     b.tells(&real, &second()).await;
     asks(&b, "after");
-    file.execute_batch("COMMIT").unwrap();
+    drop(held);
     assert_eq!(b.is_answered().await.0, key("after"));
+    tokio::time::sleep(2 * paused::HELD_FOR).await;
+    asks(&b, "last");
+    assert_eq!(b.is_answered().await.0, key("last"));
 }
 
 /// Votes of a voter that does not replicate the shard were as good as any, and what it had voted for before the shard left it kept it
 /// from being ready for good.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
     let everywhere = first();
     let joint = everywhere.begin(&VoterChange::Factor(Some(1))).unwrap().unwrap();
@@ -158,7 +162,7 @@ async fn only_replicas_vote_and_their_votes_leave_with_the_shard() {
 }
 
 /// A node that was asked for a record a moment before that was committed never answered: the peer that had asked had to compare all rows.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_record_is_handed_out_once_it_is_chosen_to_who_asked_before() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;
@@ -175,7 +179,7 @@ async fn a_record_is_handed_out_once_it_is_chosen_to_who_asked_before() {
 }
 
 /// After a loss of power the journal alone knew what had been chosen, or accepted, a moment before.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_the_journal_alone_knows_is_shown_or_waited_for_after_a_start() {
     let [older, old, open] = [1, 2, 3].map(|n| Ballot(n << 20));
     let own = LocalWrite { upd: old, op: Op::Put(Value::from("own")) };
@@ -202,7 +206,7 @@ async fn what_the_journal_alone_knows_is_shown_or_waited_for_after_a_start() {
 }
 
 /// A local write that the journal still had was shown in the place of what had been chosen since, which only the file had.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let [old, new] = [1, 2].map(|n| Ballot(n << 20));
@@ -210,7 +214,7 @@ async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
     let own = LocalWrite { upd: old, op: Op::Put(Value::from("own")) };
     journal.append(&[Entry::Local(at("k"), own)], Lsn(1)).unwrap();
     drop(journal);
-    let manager = Store::with_config(StoreConfig::at(dir.path()), OsClock::shared()).unwrap();
+    let manager = Store::with_config(StoreConfig::at(dir.path()), paused::clock()).unwrap();
     manager.on_commit(&frame("k", Op::Put("chosen".into()), new));
     manager.close().await.unwrap();
     let only = Node::start_alone(dir.path()).await;
@@ -219,7 +223,7 @@ async fn a_local_write_is_not_shown_over_what_is_newer_in_the_file() {
 }
 
 /// A clock that was behind numbered a local write below the row that it was to replace, and the row stayed.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_local_write_is_newer_than_what_its_key_shows() {
     let ahead = Ballot(now() + 5_000_000_000);
     let real = Real::start(first(), vec![Entry::Chosen(at("k"), record(ahead, "chosen"))]).await;
@@ -230,7 +234,7 @@ async fn a_local_write_is_newer_than_what_its_key_shows() {
 }
 
 /// A node that was asked to leave went before its own client had heard what became of a write.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_leaves_once_its_clients_are_answered() {
     let real = Real::start(first(), Vec::new()).await;
     let mut b = Played::join(&real, 1).await;

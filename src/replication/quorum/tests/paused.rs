@@ -1,0 +1,185 @@
+//! The clock and the disk of a test whose runtime is paused.
+//!
+//! All work is done on the test's thread (`blocking::run_inline`), so time passes only while every task waits, however slow the
+//! machine is. A loop that waits for no timer and no disk never lets it pass.
+
+use std::io;
+use std::path::PathBuf;
+
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use super::*;
+use crate::blocking;
+use crate::clock::nanos;
+use crate::disk::{File, Kind, Lock};
+
+/// How long a sync takes.
+const SYNC: Duration = Duration::from_millis(2);
+/// How long a step takes that is held up.
+pub(super) const HELD_FOR: Duration = Duration::from_secs(1);
+
+/// True unless the test has asked for threads: then it has the operating system's clock and disk.
+fn is_paused() -> bool {
+    let is_paused = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
+    if is_paused {
+        blocking::run_inline();
+    }
+    is_paused
+}
+
+/// The right time, for all nodes of this test.
+pub(super) fn clock() -> Arc<dyn Clock> {
+    thread_local! {
+        static CLOCK: Arc<dyn Clock> = {
+            let os = OsClock::shared();
+            Arc::new(PausedClock { began: os.now().wall, os })
+        };
+    }
+    if is_paused() { CLOCK.with(Arc::clone) } else { OsClock::shared() }
+}
+
+pub(super) fn disk() -> Arc<dyn Disk> {
+    if is_paused() { Arc::new(PausedDisk::default()) } else { OsDisk::shared() }
+}
+
+/// Lets the journal's writer end and give up its lock: where it is a task, a node that stops does not wait for that.
+pub(super) async fn workers_end() {
+    if is_paused() {
+        tokio::time::sleep(10 * SYNC).await;
+    }
+}
+
+/// A wall clock that moves with tokio's time.
+#[derive(Debug)]
+struct PausedClock {
+    os: Arc<dyn Clock>,
+    began: i64,
+}
+
+impl Clock for PausedClock {
+    fn now(&self) -> Now {
+        let monotonic = self.os.monotonic();
+        Now { wall: self.began + nanos(monotonic), monotonic }
+    }
+}
+
+/// The operating system's files, whose syncs take the paused clock's time and no other.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PausedDisk(Arc<Mutex<Held>>);
+
+#[derive(Debug, Default)]
+struct Held {
+    syncs: bool,
+    opening: Option<PathBuf>,
+}
+
+/// Steps that begin after it is dropped take their usual time again.
+pub(super) struct Hold(PausedDisk);
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        *self.0.0.lock() = Held::default();
+    }
+}
+
+impl PausedDisk {
+    /// Each sync of a file takes [`HELD_FOR`].
+    pub(super) fn hold_syncs(&self) -> Hold {
+        self.0.lock().syncs = true;
+        Hold(self.clone())
+    }
+
+    /// It takes [`HELD_FOR`] to open this shard file.
+    pub(super) fn hold_opening(&self, path: PathBuf) -> Hold {
+        self.0.lock().opening = Some(path);
+        Hold(self.clone())
+    }
+}
+
+#[derive(Debug)]
+struct PausedFile(Box<dyn File>, PausedDisk);
+
+impl File for PausedFile {
+    fn bytes(&self) -> io::Result<u64> {
+        self.0.bytes()
+    }
+
+    fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<()> {
+        self.0.read_at(buffer, at)
+    }
+
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.0.write_at(bytes, at)
+    }
+
+    fn reserve(&self, bytes: u64) -> io::Result<()> {
+        self.0.reserve(bytes)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        blocking::owe(if self.1.0.lock().syncs { HELD_FOR } else { SYNC });
+        Ok(())
+    }
+
+    fn forget_cached(&self) {}
+}
+
+impl Disk for PausedDisk {
+    fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        Ok(Box::new(PausedFile(OsDisk.create(path)?, self.clone())))
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+        Ok(Box::new(PausedFile(OsDisk.open(path)?, self.clone())))
+    }
+
+    fn kind(&self, path: &Path) -> io::Result<Option<Kind>> {
+        OsDisk.kind(path)
+    }
+
+    /// The store asks this before SQLite opens a file.
+    fn is_link(&self, path: &Path) -> io::Result<bool> {
+        if self.0.lock().opening.as_deref() == Some(path) {
+            blocking::owe(HELD_FOR);
+        }
+        OsDisk.is_link(path)
+    }
+
+    fn names(&self, directory: &Path) -> io::Result<Vec<String>> {
+        OsDisk.names(directory)
+    }
+
+    fn create_directories(&self, path: &Path) -> io::Result<()> {
+        OsDisk.create_directories(path)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        blocking::owe(SYNC);
+        std::fs::metadata(path).map(drop)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        OsDisk.remove(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        OsDisk.rename(from, to)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Option<Lock>> {
+        OsDisk.lock(path)
+    }
+
+    fn free_bytes(&self, path: &Path) -> io::Result<u64> {
+        OsDisk.free_bytes(path)
+    }
+
+    fn total_bytes(&self, path: &Path) -> io::Result<u64> {
+        OsDisk.total_bytes(path)
+    }
+
+    fn sqlite_vfs(&self) -> Option<&str> {
+        None
+    }
+}
