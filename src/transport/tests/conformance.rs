@@ -15,18 +15,17 @@ use super::{Harness, OverMemory, OverQuic, Peer, Words, node, soon, until};
 macro_rules! conformance {
     ($($test:ident)*) => {
         mod over_memory {
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[tokio::test(start_paused = true)]
             async fn $test() { super::$test(super::OverMemory::default()).await; })*
         }
         mod over_quic {
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[tokio::test(start_paused = true)]
             async fn $test() { super::$test(super::OverQuic::default()).await; })*
         }
     };
 }
 
 conformance! {
-    both_ends_learn_of_each_other_and_of_the_end
     messages_keep_their_order
     large_messages_pass_and_too_large_ones_do_not
     a_call_streams_its_answers
@@ -43,6 +42,17 @@ conformance! {
     closing_sends_what_was_queued
     twins_refuse_each_other
     dialling_oneself_or_twice_does_no_harm
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_ends_learn_of_each_other_over_memory() {
+    both_ends_learn_of_each_other_and_of_the_end(OverMemory::default()).await;
+}
+
+/// In real time: on a paused clock a round trip takes none.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_ends_learn_of_each_other_over_quic() {
+    both_ends_learn_of_each_other_and_of_the_end(OverQuic::default()).await;
 }
 
 async fn both_ends_learn_of_each_other_and_of_the_end(harness: impl Harness) {

@@ -1,4 +1,4 @@
-//! One suite that every transport passes, and the nodes it is run with.
+//! One suite that every transport passes, and the nodes it is run with. The clock is paused, over real sockets too.
 
 mod conformance;
 mod weather;
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::timeout;
 
 use super::memory::{MemoryTransport, Network};
@@ -169,6 +170,16 @@ impl Harness for OverMemory {
     }
 }
 
+/// Has a paused clock move by a millisecond at a time, with a look at the sockets before each. A packet that the kernel hands over
+/// a moment late would otherwise find that the clock has jumped to a timeout.
+pub(in crate::transport) fn step_the_clock() {
+    tokio::spawn(async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+}
+
 pub(in crate::transport) type QuicPeer = Peer<QuicTransport>;
 
 pub(in crate::transport) struct OverQuic {
@@ -178,6 +189,9 @@ pub(in crate::transport) struct OverQuic {
 
 impl Default for OverQuic {
     fn default() -> Self {
+        if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread) {
+            step_the_clock();
+        }
         let made = Self { dir: tempfile::tempdir().unwrap(), ports: Mutex::default() };
         made.file("key", "the secret of these tests\n");
         made

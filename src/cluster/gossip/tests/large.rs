@@ -36,7 +36,7 @@ fn unhurried(name: &str, port: u16, seeds: &[&str]) -> Config {
 
 /// From some 600 nodes on, all gossip was larger than a datagram and was thrown away, or ended chitchat's server. No node
 /// found a new one any more.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_of_a_large_cluster_find_a_new_one() {
     let net = Arc::new(Net::default());
     let seed = at(1).to_string();
@@ -58,7 +58,7 @@ async fn nodes_of_a_large_cluster_find_a_new_one() {
 
 /// Pods that are replaced leave their names for two minutes. A live one was not shown, nor dialled, where its name came after
 /// those of a thousand others.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nodes_that_are_gone_take_no_place_from_those_that_are_heard() {
     let net = Arc::new(Net::default());
     let a = start(&net, unhurried("a", 1, &[])).await;

@@ -1,4 +1,4 @@
-//! Whole gossips over a network in memory, in real time but fast.
+//! Whole gossips over a network in memory, on a paused clock. The one over QUIC has real time, and waits for events alone.
 
 mod large;
 mod older;
@@ -196,7 +196,7 @@ async fn two_nodes() -> (Arc<Net>, Arc<Gossip>, Arc<Gossip>) {
     (net, a, b)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn three_nodes_find_each_other_from_one_seed() {
     let net = Arc::new(Net::default());
     // The seed of all, its own included: that is what one configuration for every node looks like.
@@ -218,7 +218,7 @@ async fn three_nodes_find_each_other_from_one_seed() {
     until(&c, |peers| peers.iter().any(|peer| peer.card == said)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_believed() {
     let (net, a, b) = two_nodes().await;
     let seed = at(1).to_string();
@@ -235,7 +235,7 @@ async fn a_node_that_leaves_is_known_to_be_gone_and_its_next_incarnation_is_beli
 
 /// A node that came back with an empty disk counted its boots from 1 again, and was taken for the node that it had been: its peers
 /// went by its old card, and did not notice when its new disk went back to an earlier state.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_on_another_disk_is_another_incarnation() {
     let (net, a, b) = two_nodes().await;
     let seed = at(1).to_string();
@@ -250,7 +250,7 @@ async fn a_node_on_another_disk_is_another_incarnation() {
     assert_eq!((back.len(), back[0].card.position), (1, 3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_silent_node_is_dead_and_a_moved_one_is_dialled_where_it_went() {
     let net = Arc::new(Net::default());
     let seed = at(1).to_string();
@@ -272,7 +272,7 @@ async fn a_silent_node_is_dead_and_a_moved_one_is_dialled_where_it_went() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn strangers_are_shown_but_not_dialled() {
     let net = Arc::new(Net::default());
     let a = start(&net, config("a", at(1), 1, &[])).await;
@@ -283,7 +283,7 @@ async fn strangers_are_shown_but_not_dialled() {
     until_true(|| net.dialled(at(1)) == [at(9)]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn gossip_to_an_advertised_address_takes_the_connection_that_its_node_has() {
     let net = Arc::new(Net::default());
     let (a, inbox) = net.join(&node("a"), at(1));
@@ -307,7 +307,7 @@ fn of_many_nodes_a_few_are_told_at_once_and_each_in_its_turn() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn another_cluster_is_ignored() {
     let net = Arc::new(Net::default());
     let seed = at(1).to_string();
@@ -345,7 +345,7 @@ impl Resolve for Names {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn names_are_looked_up_again_as_they_change() {
     let net = Arc::new(Net::default());
     let names = Arc::new(Names::default());
@@ -377,7 +377,7 @@ async fn names_are_looked_up_again_as_they_change() {
     assert_eq!(dialled(), [at(3), at(4)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_address_in_two_forms_is_dialled_once() {
     let net = Arc::new(Net::default());
     let (port, _inbox) = net.join(&node("a"), at(1));
@@ -390,7 +390,7 @@ async fn one_address_in_two_forms_is_dialled_once() {
     assert_eq!(net.dialled(at(1)), [at(2), at(3)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_seed_dials_no_more_addresses_than_its_bound() {
     let net = Arc::new(Net::default());
     let (port, _inbox) = net.join(&node("a"), at(1));
@@ -401,7 +401,7 @@ async fn a_seed_dials_no_more_addresses_than_its_bound() {
     assert_eq!(net.dialled(at(1)).len(), ADDRESSES_PER_SEED_MAX);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unreadable_gossip_does_no_harm() {
     let (net, a, b) = two_nodes().await;
 
@@ -428,7 +428,7 @@ async fn unreadable_gossip_does_no_harm() {
     until(&a, |peers| live(peers) == ["b"] && peers[0].card == said).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_message_that_breaks_an_assertion_of_chitchat_ends_one_session_alone() {
     let (net, a, b) = two_nodes().await;
 
@@ -441,7 +441,7 @@ async fn a_message_that_breaks_an_assertion_of_chitchat_ends_one_session_alone()
     until(&a, |peers| live(peers) == ["b"] && peers[0].card.lag_frames == 3).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn malformed_cards_are_ignored_until_they_are_well_formed() {
     let (net, a, b) = two_nodes().await;
     let before = a.peers();
@@ -543,7 +543,7 @@ async fn nodes_find_each_other_over_quic_and_one_that_moved_is_found_again() {
     until_true(|| [&a_door, &b_door, &c_door].iter().all(|door| door.links().len() == 2)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nodes_that_were_cut_off_are_away_and_come_back_by_themselves() {
     let network = Network::new();
     let names = ["a", "b", "c"].map(node);
@@ -574,7 +574,7 @@ async fn nodes_that_were_cut_off_are_away_and_come_back_by_themselves() {
     until(c, |peers| live(peers) == ["a", "b"]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_configuration_that_cannot_work_is_refused() {
     let net = Arc::new(Net::default());
     let refused = async |change: fn(&mut Config)| {

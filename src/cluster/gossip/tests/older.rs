@@ -29,7 +29,7 @@ impl chitchat::transport::Socket for PlainSocket {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nodes_of_both_versions_tell_each_other_of_all() {
     let net = Arc::new(Net::default());
     let seed = at(1).to_string();

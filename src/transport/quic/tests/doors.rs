@@ -133,7 +133,7 @@ async fn refused_when_dialled(what: &str, ours: &Authority, papers: &Papers) {
     assert!(a.inbox.events.try_recv().is_err(), "{what}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn papers_that_are_not_in_order_are_refused_whichever_side_dialled() {
     let (ours, others) = (Authority::new(), Authority::new());
     let both = [
@@ -159,13 +159,13 @@ async fn papers_that_are_not_in_order_are_refused_whichever_side_dialled() {
     assert!(error.to_string().contains("no hello within"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_peer_without_a_certificate_gets_nowhere() {
     refused_when_dialling("no certificate", OverQuic::default().start("a").await, None).await;
 }
 
 /// Early data could be sent again by any host that saw them. A node gives out no ticket that they need, and uses none.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn nothing_can_be_said_before_the_handshake_is_over() {
     let (harness, ours) = (OverQuic::default(), Authority::new());
     let a = guarded(&harness, &ours).await;
@@ -242,7 +242,7 @@ impl Tap {
 
 /// A host that sees the packets of a node can send them again: while its connection stands, and when it is gone. Neither is
 /// heard: a packet's number counts once, and each connection has keys of its own, to which both ends contribute.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_hello_that_is_said_again_is_not_heard() {
     let harness = OverQuic::default();
     let mut a = harness.start("a").await;
@@ -284,7 +284,7 @@ async fn says(a: &QuicPeer, ours: &Authority, first: &[u8], pace: Duration) -> S
     ended.to_string()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_hello_that_is_too_large_or_takes_too_long_ends_the_connection() {
     let (harness, ours) = (OverQuic::default(), Authority::new());
     let mut a = guarded(&harness, &ours).await;
@@ -305,7 +305,7 @@ async fn a_hello_that_is_too_large_or_takes_too_long_ends_the_connection() {
 
 /// One host kept all places in the door taken, with connections that said nothing, and other nodes got in by luck. That it
 /// cannot is shown by `a_flood_of_connections_is_bounded_and_passes`; this is what it looks like from outside.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_host_that_opens_connections_and_says_nothing_keeps_nobody_else_out() {
     const AT_ONCE: usize = 100;
     let (harness, ours) = (OverQuic::default(), Authority::new());

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rcgen::{BasicConstraints, Certificate, CertificateParams, IsCa, Issuer, KeyPair};
+use tokio::runtime::Runtime;
 
 use super::doorway::HANDSHAKES_PER_HOST_MAX;
 use super::link::QuicLink;
 use super::{Config, Error, QuicTransport};
-use crate::transport::tests::{Harness, OverQuic, QuicPeer, node, polite, soon, until};
+use crate::transport::tests::{Harness, OverQuic, PATIENCE, QuicPeer, node, polite, soon, step_the_clock, until};
 use crate::transport::{Event, INBOX_EVENTS_MAX, PEERS_MAX, Transport as _, tls};
 
 fn with_key(harness: &OverQuic, name: &str, key: &str) -> Config {
@@ -30,7 +31,7 @@ impl QuicPeer {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_peer_with_another_key_is_refused_on_both_ends() {
     let harness = OverQuic::default();
     let mut a = harness.start("a").await;
@@ -44,7 +45,7 @@ async fn a_peer_with_another_key_is_refused_on_both_ends() {
     assert!(b.inbox.events.try_recv().is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn white_space_around_the_secret_does_not_matter_but_its_length_does() {
     let harness = OverQuic::default();
     let mut a = harness.start("a").await;
@@ -61,7 +62,7 @@ async fn white_space_around_the_secret_does_not_matter_but_its_length_does() {
     assert!(matches!(error, Error::Identity(tls::Error::Read { .. })), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn any_node_name_passes_through_a_certificate() {
     let harness = OverQuic::default();
     let longest = format!("Pod_1@x.{}", "Y".repeat(120));
@@ -70,7 +71,7 @@ async fn any_node_name_passes_through_a_certificate() {
     b.tells(&mut a, "y").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn noise_on_the_port_does_nothing() {
     let harness = OverQuic::default();
     let (mut a, mut b) = harness.connected("a", "b").await;
@@ -87,7 +88,7 @@ async fn noise_on_the_port_does_nothing() {
     assert!(a.transport.refusals().is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_message_that_cannot_be_read_closes_the_connection_with_the_reason() {
     for (bytes, reason) in [(&[1_u8, 0xff, 0xff, 0xff, 0xff][..], "a message of 4294967295 bytes"), (&[9], "lane 9")] {
         let harness = OverQuic::default();
@@ -102,7 +103,7 @@ async fn a_message_that_cannot_be_read_closes_the_connection_with_the_reason() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_peer_that_says_nothing_is_closed() {
     let harness = OverQuic::default();
     let a = harness.start("a").await;
@@ -113,25 +114,39 @@ async fn a_peer_that_says_nothing_is_closed() {
     assert!(b.inbox.events.try_recv().is_err());
 }
 
-fn runtime(threads: usize) -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build().unwrap()
+/// One whose clock stands still while it is not run.
+fn runtime() -> Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
+}
+
+/// Runs both in turns of a millisecond until it is so.
+fn run_until(runtimes: [&Runtime; 2], what: &str, is_so: impl Fn() -> bool) {
+    for _ in 0..PATIENCE.as_millis() {
+        if is_so() {
+            return;
+        }
+        for runtime in runtimes {
+            runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
+        }
+    }
+    panic!("waited in vain for {what}");
 }
 
 #[test]
 fn a_killed_peer_that_is_back_is_noticed_before_the_silence_is() {
     let harness = OverQuic::default();
-    let (here, there) = (runtime(2), runtime(1));
+    let (here, there) = (runtime(), runtime());
     let mut a = here.block_on(harness.start("a"));
     let mut b = there.block_on(harness.start("b"));
-    here.block_on(async {
-        a.transport.dial(b.addr);
-        a.up("b").await;
-    });
+    here.block_on(async { a.transport.dial(b.addr) });
+    run_until([&here, &there], "a connection", || !a.inbox.events.is_empty() && !b.inbox.events.is_empty());
+    here.block_on(a.up("b"));
     there.block_on(b.up("a"));
     // With its runtime gone, nothing that it would still have to say is said.
-    there.shutdown_timeout(Duration::from_secs(5));
+    drop(there);
     drop(b);
     here.block_on(async {
+        step_the_clock();
         let mut b = harness.start("b").await;
         assert_eq!(a.down("b").await, "it has restarted");
         a.up("b").await;
@@ -143,21 +158,20 @@ fn a_killed_peer_that_is_back_is_noticed_before_the_silence_is() {
 fn a_killed_peer_that_dials_first_replaces_its_former_connection() {
     for (name, peer) in [("a", "b"), ("b", "a")] {
         let harness = OverQuic::default();
-        let (here, there) = (runtime(1), runtime(1));
+        let (here, there) = (runtime(), runtime());
         let mut stays = here.block_on(harness.start(name));
         let mut dies = there.block_on(harness.start(peer));
-        there.block_on(async {
-            dies.transport.dial(stays.addr);
-            dies.up(name).await;
-        });
+        there.block_on(async { dies.transport.dial(stays.addr) });
+        run_until([&here, &there], "a connection", || !stays.inbox.events.is_empty() && !dies.inbox.events.is_empty());
+        there.block_on(dies.up(name));
         here.block_on(stays.up(peer));
         // More than the inbox holds: what the former connection brought comes before what the new one does.
         (0..2 * INBOX_EVENTS_MAX).for_each(|n| dies.send(&stays, format!("{n}")));
-        let is_full = || (stays.inbox.events.len() == INBOX_EVENTS_MAX).then_some(());
-        here.block_on(until("a full inbox", is_full));
-        there.shutdown_timeout(Duration::from_secs(5));
+        run_until([&here, &there], "a full inbox", || stays.inbox.events.len() == INBOX_EVENTS_MAX);
+        drop(there);
         drop(dies);
         here.block_on(async {
+            step_the_clock();
             let mut back = harness.start(peer).await;
             back.transport.dial(stays.addr);
             back.up(name).await;
@@ -226,7 +240,7 @@ impl Authority {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn pem_files_are_read_again_and_broken_ones_do_no_harm() {
     let harness = OverQuic::default();
     let (old, new) = (Authority::new(), Authority::new());
@@ -250,7 +264,7 @@ async fn pem_files_are_read_again_and_broken_ones_do_no_harm() {
     assert!(!matches!(a.inbox.events.try_recv(), Ok(Event::Down { .. })));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn wrong_certificates_are_found_at_start() {
     let harness = OverQuic::default();
     let (ours, others) = (Authority::new(), Authority::new());
@@ -268,7 +282,7 @@ async fn wrong_certificates_are_found_at_start() {
     assert!(matches!(error(config), tls::Error::Tls(rustls::Error::InconsistentKeys(_))));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_port_that_is_taken_is_named() {
     let harness = OverQuic::default();
     let a = harness.start("a").await;
@@ -278,7 +292,7 @@ async fn a_port_that_is_taken_is_named() {
 }
 
 /// Its connection was closed without a word, and nobody could tell why it had no peers.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_peer_too_many_is_told_the_bound() {
     let harness = OverQuic::default();
     let (b, a) = harness.connected("b", "a").await;
@@ -295,7 +309,7 @@ async fn a_peer_too_many_is_told_the_bound() {
     assert_eq!(c.refusal(&bound).await.node, Some(a.node.clone()));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_flood_of_connections_is_bounded_and_passes() {
     const FLOOD: usize = 150;
     let harness = OverQuic::default();

@@ -32,7 +32,7 @@ impl QuicPeer {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_key_is_rolled_node_by_node_while_connections_stand() {
     let harness = OverQuic::default();
     let mut a = start(&harness, "a", &[OLD]).await;
@@ -87,7 +87,7 @@ async fn a_key_is_rolled_node_by_node_while_connections_stand() {
 }
 
 /// A file that was saved empty, cut short or open to all must not lock a node out, nor let anybody in.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_key_file_that_cannot_be_used_changes_nothing() {
     let harness = OverQuic::default();
     let mut a = start(&harness, "a", &[OLD]).await;

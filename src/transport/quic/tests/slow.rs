@@ -101,7 +101,7 @@ const PASSED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Sixteen answers of a mebibyte filled what quinn keeps for the whole connection. A vote, or a small call, then waited until
 /// a part of them had arrived: for up to 17 seconds, where a write waits for two.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn votes_and_small_calls_do_not_wait_for_bulk_on_a_slow_link() {
     let harness = OverQuic::default();
     let (mut a, mut b) = (harness.start("a").await, harness.start("b").await);
