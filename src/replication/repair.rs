@@ -300,9 +300,19 @@ mod tests {
     /// One key in a million is found in much less than a million keys.
     #[test]
     fn what_it_costs_follows_what_differs() {
+        find_one_key_among(20_000);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn what_it_costs_follows_what_differs_among_many_keys() {
+        find_one_key_among(200_000);
+    }
+
+    fn find_one_key_among(keys: usize) {
         let orders = shard("orders");
         let mut one = Node::default();
-        for n in 0..200_000 {
+        for n in 0..keys {
             one.rows(&orders).insert(Key::parse(&format!("wf/orders/{n:016}")).unwrap(), row(1 << 60, true));
         }
         let mut other = one.clone();
@@ -312,7 +322,7 @@ mod tests {
         one.rows(&orders).insert(Key::parse("wf/orders/0000000000000007").unwrap(), row(1 << 61, true));
         let (next, single) = other.compare(&one);
         assert_eq!((next, one.0 == other.0), (Next::Same, true));
-        assert!(single < 100_000, "{single} bytes for one key of 200,000");
+        assert!(single < 100_000, "{single} bytes for one key of {keys}");
     }
 
     #[test]

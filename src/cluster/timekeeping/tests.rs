@@ -75,17 +75,27 @@ impl Voters {
     }
 }
 
-/// Every sequence of four steps of three clocks and restarts with any clock, with all in reach and with one away.
 #[test]
 fn time_runs_on_however_clocks_are_set() {
+    set_clocks(3);
+}
+
+#[test]
+#[ignore = "long"]
+fn time_runs_on_through_longer_stories() {
+    set_clocks(4);
+}
+
+/// Every sequence of so many steps of three clocks and restarts with any clock, with all in reach and with one away.
+fn set_clocks(length: u32) {
     let mut steps = Vec::new();
     for n in 0..3 {
         steps.extend([0, 5, -40, HOUR].map(|to| (n, to, false)));
     }
     steps.extend([(0, HOUR * 2, true), (1, -HOUR, true)]);
     for away in [None, Some(2)] {
-        for number in 0..steps.len().pow(4) {
-            let story: Vec<_> = (0..4).map(|place| steps[number / steps.len().pow(place) % steps.len()]).collect();
+        for number in 0..steps.len().pow(length) {
+            let story: Vec<_> = (0..length).map(|place| steps[number / steps.len().pow(place) % steps.len()]).collect();
             let mut all = Voters { away, ..Voters::start(&[0, 0, 0]) };
             for &(n, to, restarts) in &story {
                 if restarts {

@@ -370,24 +370,37 @@ impl Model {
     }
 }
 
+fn live_through(steps: Vec<Step>) {
+    let mut model = Model {
+        ring: Ring::new(bounds(), 1_000),
+        shown: BTreeMap::new(),
+        changes: Vec::new(),
+        readers: Vec::new(),
+        given: Vec::new(),
+        clock: 1,
+        now: Duration::ZERO,
+    };
+    for step in steps {
+        model.live(step);
+    }
+    for watcher in 0..model.readers.len() {
+        model.take(watcher, 100);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #[test]
+    fn every_watcher_sees_its_changes_once_and_in_order_or_is_told(steps in prop::collection::vec(step(), 1..120)) {
+        live_through(steps);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
     #[test]
-    fn every_watcher_sees_its_changes_once_and_in_order_or_is_told(steps in prop::collection::vec(step(), 1..120)) {
-        let mut model = Model {
-            ring: Ring::new(bounds(), 1_000),
-            shown: BTreeMap::new(),
-            changes: Vec::new(),
-            readers: Vec::new(),
-            given: Vec::new(),
-            clock: 1,
-            now: Duration::ZERO,
-        };
-        for step in steps {
-            model.live(step);
-        }
-        for watcher in 0..model.readers.len() {
-            model.take(watcher, 100);
-        }
+    #[ignore = "long"]
+    fn so_it_does_in_many_more_cases(steps in prop::collection::vec(step(), 1..120)) {
+        live_through(steps);
     }
 }

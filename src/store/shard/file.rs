@@ -63,6 +63,11 @@ impl ShardFile {
         self.readers.lend().map_err(|error| self.closed_or(error))
     }
 
+    #[cfg(test)]
+    pub(in crate::store) fn waiting_scans(&self) -> usize {
+        self.readers.waiting_scans()
+    }
+
     /// A reader for many rows.
     pub(super) fn scanner(&self) -> Result<LentReader<'_>, Error> {
         self.readers.lend_for_scan().map_err(|error| self.closed_or(error))

@@ -21,7 +21,8 @@ pub const APPLY_BATCH_FRAMES_MAX: usize = 32_768;
 pub const APPLY_BATCH_BYTES_SOFT_MAX: u64 = 16 * 1024 * 1024;
 
 /// How long a write waits for its shard file where the replicator leaves durability to it and the caller names no limit.
-const DURABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+/// Unit tests write like that throughout, and must outlast a disk that stands still.
+const DURABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 5 });
 
 /// How long an applier waits for another program's lock, the first time. Other shards wait for the applier.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);

@@ -97,6 +97,12 @@ impl Readers {
         Ok(reader)
     }
 
+    /// How many scans wait for a place just now. They wake, and go on waiting.
+    #[cfg(test)]
+    pub(crate) fn waiting_scans(&self) -> usize {
+        self.scan_ended.notify_all()
+    }
+
     /// Closes idle connections now and lent ones on their return.
     pub(crate) fn close(&self) {
         let mut pool = self.pool.lock();

@@ -123,9 +123,13 @@ fn a_digest_is_built_while_writes_go_on() {
                 }
             }
         });
-        for _ in 0..50 {
+        // Only those count between which something was written.
+        let (mut built, mut last) = (0, None);
+        while built < 50 {
             shard.with_writer(|writer| *writer.digest() = Default::default()).unwrap();
-            shard.digest().unwrap();
+            let digest = Some(shard.digest().unwrap());
+            built += usize::from(digest != last);
+            last = digest;
         }
         stop.store(true, Ordering::Relaxed);
     });

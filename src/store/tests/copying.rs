@@ -13,6 +13,16 @@ fn connect(copy: &ShardCopy, path: &Path) -> rusqlite::Connection {
 /// A backup of a busy shard held a part of a transaction: many rows at once reach the file in several portions.
 #[test]
 fn a_copy_holds_all_of_a_transaction_or_nothing() {
+    copy_beside_transactions(8);
+}
+
+#[test]
+#[ignore = "long"]
+fn many_copies_hold_all_of_a_transaction_or_nothing() {
+    copy_beside_transactions(50);
+}
+
+fn copy_beside_transactions(copies: usize) {
     let dir = tempfile::tempdir().unwrap();
     let (manager, shard) = (Store::new(dir.path().join("data")).unwrap(), a());
     let is_over = AtomicBool::new(false);
@@ -33,7 +43,7 @@ fn a_copy_holds_all_of_a_transaction_or_nothing() {
         // Keeps the applier at work.
         scope.spawn(|| work(&|_| manager.sync_all().unwrap()));
         let shard = manager.open(&shard).unwrap();
-        let sums: Vec<i64> = (0..50)
+        let sums: Vec<i64> = (0..copies)
             .map(|n| {
                 let copied = connect(&copy(&shard, &|| true).unwrap(), &dir.path().join(format!("{n}.db")));
                 let sum = "SELECT sum(CAST(CAST(value AS TEXT) AS INTEGER)) FROM kv WHERE key IN ('alice', 'zoe')";

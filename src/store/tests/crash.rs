@@ -16,6 +16,8 @@ use crate::clock::OsClock;
 
 const BLOCK: usize = 512;
 const KEYS: i64 = 8;
+/// The short tests open one image in so many, the long ones all.
+const SAMPLE_ONE_IN: usize = 7;
 
 /// A store and the ballot of its last commit. Each commit writes `ballot` under one of a few keys.
 struct Run {
@@ -149,6 +151,16 @@ pub(super) fn integrity(path: &Path) -> String {
 
 #[test]
 fn nothing_synced_is_lost_whatever_becomes_of_what_came_after() {
+    crash_after_syncs(SAMPLE_ONE_IN);
+}
+
+#[test]
+#[ignore = "long"]
+fn nothing_synced_is_lost_in_any_image() {
+    crash_after_syncs(1);
+}
+
+fn crash_after_syncs(one_in: usize) {
     let (mut run, mut rng, mut count) = (Run::start(), StdRng::seed_from_u64(1), 0);
     // Twice through: the second time the log is used anew from its beginning.
     for (synced, more, bytes) in [(10, 3, 40), (6, 2, 9_000), (5, 3, 40)] {
@@ -156,17 +168,27 @@ fn nothing_synced_is_lost_whatever_becomes_of_what_came_after() {
         run.sync();
         let (before, safe) = (run.image(), run.last);
         run.commit(more, bytes);
-        for image in images(&before, &run.image(), &mut rng) {
+        for image in images(&before, &run.image(), &mut rng).into_iter().step_by(one_in) {
             check(&image, safe, run.last);
             count += 1;
         }
     }
-    assert!(count > 200, "only {count} images");
+    assert!(count > 200 / one_in, "only {count} images");
 }
 
 /// A shard that is closed for another leaves its log beside its file, and goes on with it when it is opened again.
 #[test]
 fn a_log_that_a_closed_shard_left_loses_nothing_either() {
+    crash_after_closing(SAMPLE_ONE_IN);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_log_that_a_closed_shard_left_loses_nothing_in_any_image() {
+    crash_after_closing(1);
+}
+
+fn crash_after_closing(one_in: usize) {
     let (mut run, mut rng) = (Run::start(), StdRng::seed_from_u64(3));
     let close = |run: &Run| {
         run.manager.open(&id("other", "b")).unwrap();
@@ -180,7 +202,7 @@ fn a_log_that_a_closed_shard_left_loses_nothing_either() {
         assert!(!before[Path::new("a.db-wal")].is_empty());
         run.commit(2, 40);
         close(&run);
-        for image in images(&before, &run.image(), &mut rng) {
+        for image in images(&before, &run.image(), &mut rng).into_iter().step_by(one_in) {
             check(&image, safe, run.last);
         }
     }
@@ -189,6 +211,16 @@ fn a_log_that_a_closed_shard_left_loses_nothing_either() {
 /// A checkpoint syncs the log before it writes to the file: however little of that writing got there, the log has it.
 #[test]
 fn a_checkpoint_cut_short_loses_nothing() {
+    crash_in_a_checkpoint(SAMPLE_ONE_IN);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_checkpoint_cut_short_loses_nothing_in_any_image() {
+    crash_in_a_checkpoint(1);
+}
+
+fn crash_in_a_checkpoint(one_in: usize) {
     let (mut run, mut rng) = (Run::start(), StdRng::seed_from_u64(2));
     commit_many(&run.manager, &a());
     run.commit(5, 100);
@@ -201,10 +233,10 @@ fn a_checkpoint_cut_short_loses_nothing() {
     let log = Path::new("a.db-wal");
     let mut between = before.clone();
     between.insert(log.to_owned(), after[log].clone());
-    for image in images(&before, &between, &mut rng) {
+    for image in images(&before, &between, &mut rng).into_iter().step_by(one_in) {
         check(&image, run.last - 5, run.last);
     }
-    for image in images(&between, &after, &mut rng) {
+    for image in images(&between, &after, &mut rng).into_iter().step_by(one_in) {
         check(&image, run.last, run.last);
     }
 }

@@ -355,18 +355,27 @@ fn frames_committed_at_every_step_begin_the_next_file() {
 /// after that; and what it took does not come back.
 #[test]
 fn no_frame_is_lost_to_a_discard_beside_it() {
+    discard_beside_frames(12);
+}
+
+#[test]
+#[ignore = "long"]
+fn no_frame_is_lost_to_many_discards_beside_it() {
+    discard_beside_frames(60);
+}
+
+fn discard_beside_frames(wanted: usize) {
     const KEYS: i64 = 4;
-    const ROUNDS: usize = 60;
     let (dir, manager) = fast_store();
     manager.summaries().unwrap();
     let (committed, is_over, clock) = (AtomicI64::new(0), AtomicU64::new(0), OsClock::shared());
-    let deadline = clock.now().monotonic + PATIENCE;
+    let mut deadline = clock.now().monotonic + PATIENCE;
     let number = |shard: &Shard, n: i64| {
         let row = shard.read(&key(&format!("k{n}"))).unwrap();
         row.map_or(0, |row| i64::from_le_bytes(row.value.as_bytes().try_into().unwrap()))
     };
     let mut rounds = 0;
-    while rounds < ROUNDS {
+    while rounds < wanted {
         assert!(clock.now().monotonic < deadline, "only {rounds} rounds with a discard");
         is_over.store(0, Ordering::SeqCst);
         let first = committed.load(Ordering::SeqCst) + 1;
@@ -405,6 +414,7 @@ fn no_frame_is_lost_to_a_discard_beside_it() {
         });
         let Some((before, after)) = discarded else { continue };
         rounds += 1;
+        deadline = clock.now().monotonic + PATIENCE;
         manager.sync_all().unwrap();
         let (last, shard) = (committed.load(Ordering::SeqCst), manager.open(&a()).unwrap());
         // In the order of their commits: those that went, then those that are there.

@@ -48,7 +48,10 @@ fn scans_leave_a_reader_for_single_keys() {
             threads.spawn(|| shard.walk(&ListQuery::default(), stall).unwrap());
         }
         assert_eq!(scanning.iter().take(SCAN_READERS_MAX).count(), SCAN_READERS_MAX);
-        assert!(scanning.recv_timeout(Duration::from_millis(200)).is_err(), "a scan has the last reader");
+        runtime().block_on(eventually("all other scans wait", || {
+            assert!(scanning.try_recv().is_err(), "a scan has the last reader");
+            shard.file().unwrap().waiting_scans() == 2 * READERS_MAX - SCAN_READERS_MAX
+        }));
         assert!(shard.file().unwrap().reader().is_ok());
     });
 }

@@ -1,7 +1,13 @@
 //! Opening, closing, evicting.
 
 use super::*;
+use crate::blocking;
 use crate::store::{Error, IDLE_EVICT_AFTER, PageQuery, Rejection};
+
+/// For appliers that run inline: a paused clock moves only once they have nothing left to do.
+async fn appliers_are_idle() {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_opens_get_one_object() {
@@ -144,8 +150,9 @@ async fn a_shard_whose_frames_gather_gives_up_its_place() {
 }
 
 /// Many small ones reached the number at which clients are refused before they were due.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn frames_do_not_gather_once_there_are_many() {
+    blocking::run_inline();
     // Its clock stands still: nothing is applied because its time has come.
     let (_dir, _clock, manager) = store_at_noon();
     manager.with_replicator(Arc::new(Durable));
@@ -156,7 +163,7 @@ async fn frames_do_not_gather_once_there_are_many() {
         }
     };
     write(0..1, 1);
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    appliers_are_idle().await;
     assert_eq!(manager.apply_backlog(), 1, "little waits");
     for (count, bytes) in [(16, 1024 * 1024), (crate::store::GATHERED_FRAMES_MAX, 1)] {
         write(1..count + 1, bytes);
@@ -180,8 +187,9 @@ async fn the_metrics_count_frames_as_they_come() {
 }
 
 /// Writes to ten thousand closed shards waited for each other's files, which were opened, and closed again, for one row each.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn frames_gather_for_five_seconds() {
+    blocking::run_inline();
     let (_dir, clock, manager) = store_at_noon();
     manager.with_replicator(Arc::new(Durable));
     let (early, late) = (id("", "early"), id("", "late"));
@@ -190,7 +198,7 @@ async fn frames_gather_for_five_seconds() {
     write(&early, 5);
     clock.advance(Duration::from_secs(4));
     write(&late, 5);
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    appliers_are_idle().await;
     assert_eq!(manager.apply_backlog(), 2);
     assert!(manager.cached(&early).is_none(), "nobody opened it");
     clock.advance(Duration::from_secs(1));

@@ -234,13 +234,14 @@ fn a_page_is_of_one_moment_while_frames_arrive_and_are_applied() {
                 }
             }
         });
-        let mut last = 0;
-        for _ in 0..2_000 {
+        // However seldom the writer gets the processor, so many pages are read while it is at work.
+        let (mut last, mut pages, mut changes) = (0, 0, 0);
+        while pages < 2_000 || changes < 100 {
             let page = shard.page(&PageQuery { keys_only: true, ..PageQuery::prefix("") }).unwrap();
             let [behind, ahead] = [0, 1].map(|n| page.items[n].upd.0);
             assert!(ahead - behind == 0 || ahead - behind == 1, "{ahead} and {behind} were never there together");
             assert!(behind >= last, "went back from {last} to {behind}");
-            last = behind;
+            (pages, changes, last) = (pages + 1, changes + usize::from(behind > last), behind);
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });

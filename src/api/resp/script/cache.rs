@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_org_has_scripts_of_its_own_and_the_oldest_go() {
+    fn each_org_has_scripts_of_its_own() {
         let (scripts, a, b) = (Scripts::default(), Org::parse("a").unwrap(), Org::parse("b").unwrap());
         let digest = scripts.keep(&a, Bytes::from_static(b"return 1")).unwrap();
         assert_eq!(digest, "e0e1f9fabfc9d4800c877a703b823ac0578ff8db", "as Redis calls it");
@@ -96,6 +96,12 @@ mod tests {
         scripts.keep(&b, Bytes::from_static(b"return 1")).unwrap();
         scripts.forget(&a);
         assert!(scripts.find(&a, digest.as_bytes()).is_none() && scripts.find(&b, digest.as_bytes()).is_some());
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn the_oldest_go_and_the_largest_is_kept() {
+        let (scripts, a) = (Scripts::default(), Org::parse("a").unwrap());
         for n in 0..40_u8 {
             scripts.keep(&a, Bytes::from(vec![n; 1024 * 1024])).unwrap();
         }
