@@ -1,4 +1,4 @@
-"""The chart with the values and the image of the release before, as tests/released has recorded them."""
+"""The chart with the values and the image of earlier releases, as tests/released has recorded them."""
 
 import json
 import shutil
@@ -12,7 +12,9 @@ import yaml
 from conftest import CHART, ROOT, render
 from test_chart import CASES, case, check, is_upgrade
 
-RELEASE = ROOT / "tests/released/a84aa74"
+of_releases = pytest.mark.parametrize(
+    "release", [ROOT / "tests/released" / commit for commit in ("a84aa74", "2a3430ef")], ids=lambda path: path.name
+)
 
 
 def test_chart_and_program_carry_the_same_version(program: str) -> None:
@@ -22,16 +24,17 @@ def test_chart_and_program_carry_the_same_version(program: str) -> None:
     assert render().sidecar()["image"].endswith(f":{version}")
 
 
-def test_values_of_the_release_before_are_taken(tmp_path: Path) -> None:
+@of_releases
+def test_values_of_a_release_are_taken(release: Path, tmp_path: Path) -> None:
     # `helm upgrade --reuse-values` knows the old chart's defaults alone.
     reused = shutil.copytree(CHART, tmp_path / "chart")
-    shutil.copy(RELEASE / "defaults.yaml", reused / "values.yaml")
+    shutil.copy(release / "defaults.yaml", reused / "values.yaml")
     for chart in (CHART, reused):
-        manifests = render(yaml.safe_load((RELEASE / "values.yaml").read_text()), chart=chart, upgrade=True)
+        manifests = render(yaml.safe_load((release / "values.yaml").read_text()), chart=chart, upgrade=True)
         check(manifests)
         # Kubernetes refuses an upgrade that changes one of these.
         spec = manifests.one("StatefulSet", "shop")["spec"]
-        fixed = yaml.safe_load((RELEASE / "immutable.yaml").read_text())
+        fixed = yaml.safe_load((release / "immutable.yaml").read_text())
         assert {field: spec[field] for field in fixed} == fixed
 
 
@@ -49,15 +52,17 @@ def commands(objects: list[dict[str, Any]], image: str) -> list[list[str]]:
     return found
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_the_image_of_the_release_before_knows_all_that_is_asked_of_it(name: str) -> None:
+@of_releases
+@pytest.mark.parametrize("name", [*CASES, "its own"])
+def test_the_image_of_a_release_knows_all_that_is_asked_of_it(release: Path, name: str) -> None:
     """The liveness probe had a flag that the image before did not know, so its pods were killed every minute."""
-    manifests = render(case(name), upgrade=is_upgrade(case(name)))
+    values = yaml.safe_load((release / "values.yaml").read_text()) if name == "its own" else case(name)
+    manifests = render(values, upgrade=is_upgrade(values))
     sidecar = manifests.sidecar()
     for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
         assert sidecar[probe]["httpGet"]["path"] in ("/livez", "/livez?socket", "/readyz")
 
-    flags = json.loads((RELEASE / "flags.json").read_text())
+    flags = json.loads((release / "flags.json").read_text())
     started = commands(manifests.objects, sidecar["image"])
     assert {"serve", "health"} <= {words[0] for words in started}
     for words in started:
@@ -67,6 +72,6 @@ def test_the_image_of_the_release_before_knows_all_that_is_asked_of_it(name: str
     def keys(toml: str) -> set[str]:
         return {f"{section}__{key}" for section, table in tomllib.loads(toml).items() for key in table}
 
-    known = keys((RELEASE / "outrigger.toml").read_text()) | {"cluster__key_file", "cluster__tls", "peer__advertise"}
+    known = keys((release / "outrigger.toml").read_text()) | {"cluster__key_file", "cluster__tls", "peer__advertise"}
     variables = {variable["name"].partition("OUTRIGGER__")[2].lower() for variable in sidecar["env"]} - {""}
     assert keys(manifests.toml()) | variables <= known

@@ -1,4 +1,4 @@
-"""One node of some build, in a directory of its own."""
+"""One node of some build, in a directory of its own, alone or as a member of a cluster."""
 
 import contextlib
 import json
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
-RELEASE = HERE / "a84aa74"
+RELEASES = [HERE / "a84aa74", HERE / "2a3430ef"]
 PATIENCE_SECONDS = 120
 PATIENT = {"OUTRIGGER__TIMEOUTS__PROPOSE": "60s"}
 ON_LOOPBACK = ("--listen=127.0.0.1:0", "--admin=127.0.0.1:0")
@@ -31,15 +31,26 @@ class Node:
         self.directory = directory
         self.socket = directory / "outrigger.sock"
         self.log = directory / "log"
+        self.started = 0.0
 
     def unpack(self, archive: Path) -> None:
         shutil.unpack_archive(archive, self.directory, filter="data")
 
+    def configure(self, release: Path) -> str:
+        """Lays down the keys that the release's configuration names, and gives the flag for it."""
+        for key in release.glob("*.key"):
+            # Git does not keep a file closed to other users.
+            Path(shutil.copy(key, self.directory)).chmod(0o600)
+        return f"--config={release / 'outrigger.toml'}"
+
     @contextlib.contextmanager
-    def serving(self, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
+    def serving(self, *flags: str, **settings: str) -> Iterator[subprocess.Popen[bytes]]:
+        """`settings` are keys of the configuration, such as `backup__to`."""
+        variables = PATIENT | {f"OUTRIGGER__{key.upper()}": value for key, value in settings.items()}
+        self.started = time.time()
         with self.log.open("w") as log:
             command = [self.program, "serve", *ON_LOOPBACK, *flags]
-            process = subprocess.Popen(command, cwd=self.directory, env=PATIENT, stderr=log)
+            process = subprocess.Popen(command, cwd=self.directory, env=variables, stderr=log)
         try:
             until(lambda: process.poll() is not None or self.attempt("health").returncode == 0)
             assert process.poll() is None, self.log.read_text()
@@ -83,6 +94,34 @@ class Node:
         shards = [(shard["org"], shard["namespace"]) for shard in self.objects("shards")]
         return {f"{org}/{ns}": self.objects("list", "--org", org, "--ns", ns) for org, ns in shards}
 
+    def contents(self) -> dict[str, dict[str, Any]]:
+        """By shard and key: the type, and the string in base64 or all elements. Only a list keeps its order."""
+        found: dict[str, dict[str, Any]] = {}
+        for shard, rows in self.rows().items():
+            org, namespace = shard.split("/")
+            for row in rows:
+                kind, value = row.get("type", "string"), row.get("value")
+                if kind != "string":
+                    value = json.loads(self.run("get", "--org", org, "--ns", namespace, row["key"]))
+                    if kind != "list" and isinstance(value, list):
+                        value.sort(key=json.dumps)
+                found.setdefault(shard, {})[row["key"]] = [kind, value]
+        return found
+
+    def gauge(self, name: str) -> float:
+        """0 until the node tells it."""
+        told = re.search(rf"^{name} (\S+)", self.admin("/metrics"), re.MULTILINE)
+        return float(told[1]) if told else 0
+
+    def await_backup(self) -> None:
+        """Until a scheduled backup has ended since the node started."""
+        until(lambda: self.gauge("outrigger_backup_last_success_timestamp_seconds") > self.started)
+
+    def await_shipping(self) -> None:
+        """Until the repository has all that is written by now."""
+        now = time.time()
+        until(lambda: self.gauge("outrigger_backup_shipped_timestamp_seconds") > now)
+
     def flags(self, *command: str) -> dict[str, list[str]]:
         """The flags of this command and of all below it."""
         text = self.run(*command, "-h").partition("EXAMPLES")[0]
@@ -95,3 +134,25 @@ class Node:
     def metrics(self) -> list[str]:
         """Their names and types."""
         return sorted(re.findall(r"^# TYPE (.*)", self.admin("/metrics"), re.MULTILINE))
+
+
+class Member(Node):
+    """A voter that keeps its address and its log from one program to the next."""
+
+    process: subprocess.Popen[bytes] | None = None
+
+    def start(self, program: str) -> None:
+        self.stop()
+        self.program = program
+        with self.log.open("a") as log:
+            command = [program, "serve", "--config=outrigger.toml", "--admin=127.0.0.1:0"]
+            self.process = subprocess.Popen(command, cwd=self.directory, env=PATIENT, stderr=log)
+
+    def stop(self) -> None:
+        if self.process:
+            self.process.terminate()
+            self.process.wait(PATIENCE_SECONDS)
+
+    def sees_all(self) -> bool:
+        status = json.loads(self.attempt("status", "--json").stdout or "{}")
+        return bool(status) and not status["unready"] and not status["degraded"]

@@ -1,13 +1,15 @@
 """What builds before collections make of files that hold one."""
 
-import os
+from collections.abc import Callable
 
 import pytest
 from node import ON_LOOPBACK, Node
 
 
-def test_the_last_release_refuses_what_holds_a_collection(node: Node, tmp_path_factory: pytest.TempPathFactory) -> None:
-    program = os.environ.get("PROGRAM_A84AA74") or pytest.skip("PROGRAM_A84AA74 names no build of that commit")
+def test_the_first_release_refuses_what_holds_a_collection(
+    node: Node, built: Callable[[str], str], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    program = built("a84aa74")
     with node.serving():
         node.run("txn", stdin=r'{"then":[{"put":{"key":"k","type":"list","text":"[\"a\"]"}}]}')
         node.run("backup", "backup")

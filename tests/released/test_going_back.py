@@ -1,13 +1,13 @@
 """What earlier builds make of this one's files and probes."""
 
 import contextlib
-import os
 import sqlite3
 import urllib.error
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from node import ON_LOOPBACK, RELEASE, Node, until
+from node import HERE, ON_LOOPBACK, Node, until
 
 MARK = b"journal-format-2"
 
@@ -47,8 +47,8 @@ def test_only_values_that_expire_leave_a_mark(node: Node, flags: list[str]) -> N
         assert file.execute("SELECT value FROM outrigger_meta WHERE key = 'format'").fetchall() == [(1,)]
 
 
-def test_a_directory_of_the_last_release_gets_the_mark(node: Node) -> None:
-    node.unpack(RELEASE / "data.tar.xz")
+def test_a_directory_of_the_first_release_gets_the_mark(node: Node) -> None:
+    node.unpack(HERE / "a84aa74/data.tar.xz")
     with node.serving():
         node.rows()
         node.run("put", "k", "v")
@@ -56,12 +56,14 @@ def test_a_directory_of_the_last_release_gets_the_mark(node: Node) -> None:
 
 
 @pytest.mark.parametrize("flags", [[], ["--ttl=1h"]])
-@pytest.mark.parametrize("commit", ["A84AA74", "EC689AB"])
-def test_earlier_builds_read_all_or_refuse(node: Node, commit: str, flags: list[str]) -> None:
-    program = os.environ.get(f"PROGRAM_{commit}") or pytest.skip(f"PROGRAM_{commit} names no build of that commit")
+@pytest.mark.parametrize("commit", ["2a3430ef", "a84aa74", "ec689ab"])
+def test_earlier_builds_read_all_or_refuse(
+    node: Node, built: Callable[[str], str], commit: str, flags: list[str]
+) -> None:
+    program = built(commit)
     fill(node, *flags)
     earlier = Node(program, node.directory)
-    if flags and commit == "EC689AB":
+    if flags and commit == "ec689ab":
         assert "is of a later version" in earlier.attempt("serve", *ON_LOOPBACK).stderr
         assert "is of format 2" in earlier.attempt("restore", "backup", "--yes").stderr
     else:

@@ -3,15 +3,12 @@
 import concurrent.futures
 import contextlib
 import json
-import os
-import socket
-import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 import redis
-from node import ON_LOOPBACK, PATIENCE_SECONDS, PATIENT, Node, until
+from node import ON_LOOPBACK, PATIENCE_SECONDS, Member, Node, until
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
@@ -19,8 +16,8 @@ MANY = {f"k{n}": n for n in range(2_000)}
 
 
 @pytest.fixture
-def earlier() -> str:
-    return os.environ.get("PROGRAM_A84AA74") or pytest.skip("PROGRAM_A84AA74 names no build of that commit")
+def earlier(built: Callable[[str], str]) -> str:
+    return built("a84aa74")
 
 
 def client(node: Node) -> redis.Redis:
@@ -35,53 +32,6 @@ def set_many(node: Node) -> None:
     pipeline = client(node).pipeline()
     pipeline.mset(MANY)
     assert pipeline.execute() == [True]
-
-
-def free_address() -> str:
-    with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
-
-
-class Member(Node):
-    """A voter that keeps its address and its log from one program to the next."""
-
-    process: subprocess.Popen[bytes] | None = None
-
-    def start(self, program: str) -> None:
-        self.stop()
-        self.program = program
-        with self.log.open("a") as log:
-            command = [program, "serve", "--config=outrigger.toml", "--admin=127.0.0.1:0"]
-            self.process = subprocess.Popen(command, cwd=self.directory, env=PATIENT, stderr=log)
-
-    def stop(self) -> None:
-        if self.process:
-            self.process.terminate()
-            self.process.wait(PATIENCE_SECONDS)
-
-    def sees_all(self) -> bool:
-        status = json.loads(self.attempt("status", "--json").stdout or "{}")
-        return bool(status) and not status["unready"] and not status["degraded"]
-
-
-@pytest.fixture
-def members(node: Node) -> Iterator[list[Member]]:
-    key = node.directory / "key"
-    key.touch(0o600)
-    key.write_text(os.urandom(32).hex())
-    addresses = {name: free_address() for name in "abc"}
-    made = [Member(node.program, node.directory / name) for name in addresses]
-    for member, (name, address) in zip(made, addresses.items(), strict=True):
-        member.directory.mkdir()
-        (member.directory / "outrigger.toml").write_text(
-            f"node = {{ name = '{name}' }}\n"
-            f"peer = {{ listen = '{address}', seeds = {list(addresses.values())} }}\n"
-            f"cluster = {{ id = 'test', voters = {list(addresses)}, key_file = '{key}' }}\n"
-        )
-    yield made
-    for member in made:
-        member.stop()
 
 
 class Load:
@@ -174,8 +124,10 @@ def test_a_rolling_upgrade_under_load_sends_nothing_new_early(node: Node, member
     assert not any("a batch was dropped" in member.log.read_text() for member in members)
 
 
-def test_a_collection_stays_one_value_until_every_member_knows_pages(node: Node, members: list[Member]) -> None:
-    before_pages = os.environ.get("PROGRAM_B5A954E") or pytest.skip("PROGRAM_B5A954E names no build of that commit")
+def test_a_collection_stays_one_value_until_every_member_knows_pages(
+    node: Node, members: list[Member], built: Callable[[str], str]
+) -> None:
+    before_pages = built("b5a954e")
     a, b, c = members
     for member, program in zip(members, [node.program, node.program, before_pages], strict=True):
         member.start(program)

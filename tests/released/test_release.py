@@ -1,53 +1,204 @@
-"""What users of the last release have. All of this passes with that release's program too."""
+"""What users of the releases have. All of this passes with a release's own program too."""
 
+import base64
 import json
+import lzma
+import os
+import re
 import subprocess
 import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
-from node import PATIENCE_SECONDS, RELEASE, Node, until
+import redis
+from node import PATIENCE_SECONDS, RELEASES, Node, until
 
-CONFIGURATION = f"--config={RELEASE / 'outrigger.toml'}"
-ROWS = json.loads((RELEASE / "rows.json").read_text())
-
-
-@pytest.mark.parametrize(("interpreter", "program"), [("bash", "script.sh"), (sys.executable, "application.py")])
-def test_programs_run(node: Node, interpreter: str, program: str) -> None:
-    with node.serving(CONFIGURATION):
-        subprocess.run([interpreter, RELEASE / program], cwd=node.directory, timeout=PATIENCE_SECONDS, check=True)
+KEY = "--key-file=backup.key"
+SHOP = ("--org=acme", "--ns=shop")
 
 
-def test_the_data_directory_of_a_killed_node_opens_whole(node: Node) -> None:
-    node.unpack(RELEASE / "data.tar.xz")
-    with node.serving(CONFIGURATION):
-        assert node.rows() == ROWS
-        node.run("scrub")
-        assert int(node.run("put", "greeting", "new")) > max(int(row["upd"]) for row in ROWS["_/default"])
+def of_releases(having: str = "") -> pytest.MarkDecorator:
+    return pytest.mark.parametrize(
+        "release", [one for one in RELEASES if (one / having).exists()], ids=lambda r: r.name
+    )
 
 
-def test_the_backup_is_restored(node: Node) -> None:
-    node.unpack(RELEASE / "backup.tar.xz")
-    with node.serving(CONFIGURATION):
-        node.run("restore", "backup", "--yes")
-        restored = node.rows()
-    assert restored.keys() == ROWS.keys()
-    for shard, rows in ROWS.items():
-        for was, row in zip(rows, restored[shard], strict=True):
-            assert (row["key"], row["value"]) == (was["key"], was["value"])
+def rows(release: Path) -> dict[str, list[dict[str, Any]]]:
+    return json.loads((release / "rows.json").read_text())
+
+
+def recorded(release: Path) -> dict[str, Any]:
+    return json.loads(lzma.decompress((release / "contents.json.xz").read_bytes()))
+
+
+def contents(release: Path) -> dict[str, dict[str, Any]]:
+    """As `Node.contents` gives them."""
+    if (release / "contents.json.xz").exists():
+        return recorded(release)["last"]
+    return {shard: {row["key"]: ["string", row["value"]] for row in of} for shard, of in rows(release).items()}
+
+
+def shop(node: Node) -> redis.Redis:
+    return redis.Redis(
+        unix_socket_path=str(node.socket), username="acme/shop", password="any", socket_timeout=PATIENCE_SECONDS
+    )
+
+
+def raw(element: str | dict[str, str]) -> bytes:
+    return element.encode() if isinstance(element, str) else base64.b64decode(element["base64"])
+
+
+def assert_has_all(node: Node, release: Path) -> None:
+    """Every value, element and time to live. Elements are also looked up one by one, which takes other ways."""
+    assert node.contents() == contents(release)
+    now = node.rows()
+    for shard, of_shard in rows(release).items():
+        for was, row in zip(of_shard, now[shard], strict=True):
             assert abs(int(row.get("expires", 0)) - int(was.get("expires", 0))) < PATIENCE_SECONDS * 10**9
+    client = shop(node)
+    for key, (kind, value) in contents(release).get("acme/shop", {}).items():
+        if kind == "hash":
+            fields = {raw(name): raw(text) for name, text in (value.items() if isinstance(value, dict) else value)}
+            assert client.hmget(key, list(fields)) == list(fields.values()) and client.hlen(key) == len(fields)
+        elif kind == "list":
+            assert [client.lindex(key, at) for at in range(client.llen(key))] == [raw(one) for one in value]
+        elif kind == "set":
+            assert all(client.smismember(key, [raw(one) for one in value])) and client.scard(key) == len(value)
+        elif kind == "zset":
+            scores, members = zip(*sorted((float(one["score"]), raw(one["member"])) for one in value), strict=True)
+            assert client.zmscore(key, [*members]) == [*scores] and client.zrange(key, 0, -1) == [*members]
 
 
-def test_commands_and_flags_are_there(node: Node) -> None:
+def change_collections(node: Node, release: Path) -> dict[str, dict[str, Any]]:
+    """Adds more to each than a head holds. Gives the contents that are due then."""
+    due, client = contents(release), shop(node)
+    new = [f"new {n:0300}" for n in range(60)]
+    for key, (kind, value) in due["acme/shop"].items():
+        if key.startswith("bytes/"):
+            continue
+        if kind == "hash":
+            client.hset(key, mapping=dict.fromkeys(new, "1"))
+            value |= dict.fromkeys(new, "1")
+        elif kind == "list":
+            assert client.lpop(key) == raw(value.pop(0))
+            client.rpush(key, *new)
+            value += new
+        elif kind == "set":
+            client.sadd(key, *new)
+            value[:] = sorted(value + new, key=json.dumps)
+        elif kind == "zset":
+            client.zadd(key, dict.fromkeys(new, 1))
+            value[:] = sorted(value + [{"member": one, "score": "1"} for one in new], key=json.dumps)
+    return due
+
+
+def restored(node: Node, program: str, *arguments: str) -> dict[str, dict[str, Any]]:
+    """What a new node of this program gets out of the node's repository."""
+    new = Node(program, Path(tempfile.mkdtemp(dir=node.directory)))
+    with new.serving():
+        new.run("restore", "../repository", "--key-file=../backup.key", "--yes", *arguments)
+        return new.contents()
+
+
+@of_releases()
+@pytest.mark.parametrize(
+    ("interpreter", "program"), [("bash", "script.sh"), (sys.executable, "application.py")], ids=["shell", "python"]
+)
+def test_programs_run(node: Node, release: Path, interpreter: str, program: str) -> None:
+    with node.serving(node.configure(release)):
+        port = re.search(r"tcp\S*?127\.0\.0\.1:(\d+)", node.log.read_text())
+        variables = os.environ | ({"PORT": port[1]} if port else {})
+        command = [interpreter, release / program]
+        subprocess.run(command, cwd=node.directory, env=variables, timeout=PATIENCE_SECONDS, check=True)
+
+
+@of_releases()
+def test_the_data_directory_of_a_killed_node_opens_whole(node: Node, release: Path) -> None:
+    node.unpack(release / "data.tar.xz")
+    with node.serving(node.configure(release)):
+        assert node.rows() == rows(release)
+        assert_has_all(node, release)
+        node.run("scrub")
+        assert int(node.run("put", "greeting", "new")) > max(int(row["upd"]) for row in rows(release)["_/default"])
+
+
+@of_releases()
+def test_the_backup_is_restored(node: Node, release: Path) -> None:
+    node.unpack(release / "backup.tar.xz")
+    with node.serving(node.configure(release)):
+        node.run("restore", "backup", "--yes")
+        assert node.rows().keys() == rows(release).keys()
+        assert_has_all(node, release)
+
+
+@of_releases(having="repository.tar.xz")
+@pytest.mark.parametrize(("repository", "flags"), [("repository", [KEY]), ("by-hand", [])], ids=["scheduled", "plain"])
+def test_a_repository_is_restored(node: Node, release: Path, repository: str, flags: list[str]) -> None:
+    node.unpack(release / f"{repository}.tar.xz")
+    node.configure(release)
+    with node.serving():
+        node.run("restore", repository, "--yes", *flags)
+        assert_has_all(node, release)
+
+
+@of_releases(having="repository.tar.xz")
+def test_a_new_node_fills_itself_from_the_repository(node: Node, release: Path) -> None:
+    node.unpack(release / "repository.tar.xz")
+    with node.serving(node.configure(release), backup__restore_if_new="true"):
+        assert_has_all(node, release)
+
+
+def go_on(node: Node, release: Path) -> dict[str, dict[str, Any]]:
+    """The release's node under this build: a backup, and changes after it. Gives the contents that are due then."""
+    node.unpack(release / "data.tar.xz")
+    node.unpack(release / "repository.tar.xz")
+    with node.serving(node.configure(release)):
+        node.await_backup()
+        due = change_collections(node, release)
+        assert node.contents() == due
+        node.await_shipping()
+        node.run("backup", "backup")
+    return due
+
+
+@of_releases(having="repository.tar.xz")
+def test_backups_go_on_in_the_repository(node: Node, release: Path) -> None:
+    due = go_on(node, release)
+    (history,) = (node.directory / "repository/backups").iterdir()
+    assert len(list(history.iterdir())) > 1
+    assert restored(node, node.program) == due
+    early = recorded(release)["early"]
+    assert restored(node, node.program, f"--at={early['at']}") == early["contents"]
+
+
+@of_releases(having="repository.tar.xz")
+def test_the_release_reads_what_this_build_has_added(node: Node, release: Path, built: Callable[[str], str]) -> None:
+    earlier = Node(built(release.name), node.directory)
+    due = go_on(node, release)
+    assert restored(node, earlier.program) == due
+    with earlier.serving():
+        assert earlier.contents() == due
+        earlier.run("drop", *SHOP, "--yes")
+        earlier.run("restore", "backup", "--yes")
+        assert earlier.contents() == due
+
+
+@of_releases()
+def test_commands_and_flags_are_there(node: Node, release: Path) -> None:
     today = node.flags()
-    for command, flags in json.loads((RELEASE / "flags.json").read_text()).items():
+    for command, flags in json.loads((release / "flags.json").read_text()).items():
         assert set(flags) <= set(today[command]), command
 
 
-def test_metrics_and_probes_are_there(node: Node) -> None:
-    node.unpack(RELEASE / "data.tar.xz")
-    with node.serving(CONFIGURATION):
+@of_releases()
+def test_metrics_and_probes_are_there(node: Node, release: Path) -> None:
+    node.unpack(release / "data.tar.xz")
+    with node.serving(node.configure(release)):
         node.run("backup", "backup")
-        node.rows()
-        until(lambda: set((RELEASE / "metrics.txt").read_text().splitlines()) <= set(node.metrics()))
+        node.contents()
+        until(lambda: set((release / "metrics.txt").read_text().splitlines()) <= set(node.metrics()))
         assert node.admin("/livez") == node.admin("/livez?socket") == "alive\n"
         assert node.admin("/readyz").startswith("ready\n")
