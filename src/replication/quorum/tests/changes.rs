@@ -189,23 +189,35 @@ async fn a_lost_disk_is_replaced_without_anybody_asking_again_and_again() {
 #[tokio::test(start_paused = true)]
 async fn a_new_voter_s_local_reads_wait_for_its_rows() {
     const KEYS: usize = 64;
-    let mut cluster = Cluster::start_with_latency(3).await;
+    /// Rows travel in calls, and votes in messages.
+    struct SlowCalls;
+
+    impl Weather for SlowCalls {
+        fn packet(&self, _: &NodeId, _: &NodeId) -> Option<Duration> {
+            Some(Duration::from_millis(100))
+        }
+    }
+    let mut cluster = Cluster::start_on(Network::under(Arc::new(SlowCalls))).await;
     let value = "v".repeat(512 * 1024);
     for n in 0..KEYS {
         cluster.nodes[0].accepted(&format!("k{n}"), put(&value)).await;
     }
     cluster.wipe(2).await;
     let node = &cluster.nodes[2];
-    let mut looks = 0;
+    let (mut looks, mut has_waited) = (0, false);
     while node.replicator.status().ready().is_err() {
         if node.replicator.has_copy(&shard()) {
             looks += 1;
             let shard = node.open().await;
             let there = (0..KEYS).filter(|n| shard.read(&key(&format!("k{n}"))).unwrap().is_some()).count();
             assert_eq!(there, KEYS, "look {looks}");
+        } else if !has_waited && node.replicator.membership().borrow().epoch() > 1 {
+            let shard = node.open().await;
+            has_waited = (0..KEYS).any(|n| shard.stored(&key(&format!("k{n}"))).unwrap().is_none());
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+    assert!(has_waited, "it had its rows before it was to vote");
     node.has("k0", &value).await;
 }
 

@@ -6,7 +6,7 @@ use super::*;
 /// driver had ended was unknown after two seconds, though nobody had done anything with it.
 #[tokio::test(start_paused = true)]
 async fn what_a_retired_home_refuses_is_proposed_where_its_client_is() {
-    let cluster = Arc::new(Cluster::start_with_latency(3).await);
+    let cluster = Arc::new(Cluster::start_with_latency(15).await);
     let voters = Membership::epoch_one(NAMES.iter().map(|name| node(name)).collect()).unwrap();
     let home = voters.home(&shard(), &key("n"), |_| true).unwrap().clone();
     let home = NAMES.iter().position(|name| *name == home.node.as_str()).unwrap();
