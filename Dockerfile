@@ -34,23 +34,26 @@ RUN if [ "$(uname -m)" = aarch64 ]; then \
 # there, whatever is in them.
 COPY Cargo.toml Cargo.lock ./
 COPY client/Cargo.toml client/
+COPY tests/features/Cargo.toml tests/features/
 COPY tests/model/Cargo.toml tests/model/
 RUN --mount=type=secret,id=ca --mount=type=secret,id=cargo \
     mkdir -p src client/src benches tests/sim \
  && echo 'fn main() {}' | tee build.rs src/main.rs tests/sim/main.rs > /dev/null \
- && touch src/lib.rs client/src/lib.rs tests/model/lib.rs \
+ && touch src/lib.rs client/src/lib.rs tests/features/lib.rs tests/model/lib.rs \
  && sed -n '/^\[\[bench\]\]/,/^name/s/^name = "\(.*\)"/benches\/\1.rs/p' Cargo.toml | xargs touch \
  && if [ -e /run/secrets/ca ]; then export CARGO_HTTP_CAINFO=/run/secrets/ca SSL_CERT_FILE=/run/secrets/ca; fi \
  && if [ -e /run/secrets/cargo ]; then set -- --config /run/secrets/cargo; fi \
- && cargo build "$@" --locked --profile "$PROFILE" \
+ && cargo build "$@" --locked --profile "$PROFILE" -p outrigger \
  && rm -rf src client/src build.rs
 
+# What `--version` names: --build-arg OUTRIGGER_COMMIT="$(git rev-parse --short=8 HEAD)"
+ARG OUTRIGGER_COMMIT
 COPY build.rs ./
 COPY client/src client/src
 COPY src src
 # Cargo goes by the files' times, and these may be older than the empty ones above.
 RUN find src client build.rs -exec touch {} + \
- && cargo build --offline --locked --profile "$PROFILE" --bin outrigger \
+ && cargo build --offline --locked --profile "$PROFILE" -p outrigger \
  && folder="$(echo "$PROFILE" | sed 's/^dev$/debug/')" \
  && install -D "/target/$folder/outrigger" /root-fs/usr/bin/outrigger
 

@@ -7,8 +7,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -27,8 +27,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -40,8 +40,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -81,8 +81,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -105,8 +105,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -122,8 +122,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -157,8 +157,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -181,8 +181,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -239,8 +239,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -269,8 +269,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -282,8 +282,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -316,7 +316,7 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.1.0
+        image: outrigger:0.2.0
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -356,7 +356,7 @@ spec:
               fieldPath: status.podIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.1.0
+        image: outrigger:0.2.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -422,7 +422,7 @@ spec:
               fieldPath: metadata.name
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.1.0
+        image: outrigger:0.2.0
         imagePullPolicy: IfNotPresent
         name: outrigger-join
         resources:
@@ -518,7 +518,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-0.app-outrigger-peers:9464
-    image: outrigger:0.1.0
+    image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
     name: node-0
     resources:
@@ -536,7 +536,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-1.app-outrigger-peers:9464
-    image: outrigger:0.1.0
+    image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
     name: node-1
     resources:
@@ -554,7 +554,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-2.app-outrigger-peers:9464
-    image: outrigger:0.1.0
+    image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
     name: node-2
     resources:

@@ -7,8 +7,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -22,9 +22,9 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
+    app.kubernetes.io/version: 0.2.0
     grafana_dashboard: '1'
-    helm.sh/chart: outrigger-0.1.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop-dashboard
   namespace: prod
@@ -43,8 +43,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop-founding
   namespace: prod
@@ -56,8 +56,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -108,8 +108,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -128,8 +128,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
     release: prometheus
   name: shop
@@ -152,8 +152,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -421,8 +421,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop-scale-down
   namespace: prod
@@ -438,8 +438,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop-scale-down
   namespace: prod
@@ -473,8 +473,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop-scale-down
   namespace: prod
@@ -497,8 +497,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop-scale-down
   namespace: prod
@@ -562,8 +562,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop-key
   namespace: prod
@@ -576,8 +576,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop-peers
   namespace: prod
@@ -608,8 +608,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop
   namespace: prod
@@ -621,8 +621,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop
   namespace: prod

@@ -7,8 +7,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -25,8 +25,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-key
   namespace: prod
@@ -55,8 +55,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -84,8 +84,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -118,7 +118,7 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.1.0
+        image: outrigger:0.2.0
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -158,7 +158,7 @@ spec:
               fieldPath: status.podIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.1.0
+        image: outrigger:0.2.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -275,7 +275,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-0.app-outrigger-peers:9464
-    image: outrigger:0.1.0
+    image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
     name: node-0
     resources:

@@ -7,8 +7,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -27,8 +27,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-founding
   namespace: prod
@@ -40,8 +40,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -81,8 +81,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -105,8 +105,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -122,8 +122,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -157,8 +157,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -181,8 +181,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-scale-down
   namespace: prod
@@ -244,8 +244,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-key
   namespace: prod
@@ -258,8 +258,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger-peers
   namespace: prod
@@ -288,8 +288,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -301,8 +301,8 @@ metadata:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.1.0
-    helm.sh/chart: outrigger-0.1.0
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
   namespace: prod
@@ -335,7 +335,7 @@ spec:
         env:
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.1.0
+        image: outrigger:0.2.0
         imagePullPolicy: IfNotPresent
         name: application
         securityContext:
@@ -375,7 +375,7 @@ spec:
               fieldPath: status.podIP
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.1.0
+        image: outrigger:0.2.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -441,7 +441,7 @@ spec:
               fieldPath: metadata.name
         - name: OUTRIGGER_SOCKET
           value: /run/outrigger/outrigger.sock
-        image: outrigger:0.1.0
+        image: outrigger:0.2.0
         imagePullPolicy: IfNotPresent
         name: outrigger-join
         resources:
@@ -527,7 +527,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-0.app-outrigger-peers:9464
-    image: outrigger:0.1.0
+    image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
     name: node-0
     resources:
@@ -545,7 +545,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-1.app-outrigger-peers:9464
-    image: outrigger:0.1.0
+    image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
     name: node-1
     resources:
@@ -563,7 +563,7 @@ spec:
   - args:
     - health
     - --admin=app-outrigger-2.app-outrigger-peers:9464
-    image: outrigger:0.1.0
+    image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
     name: node-2
     resources:
