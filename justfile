@@ -17,9 +17,13 @@ lint:
     .ci/lint
     @if cargo deny --version >/dev/null 2>&1; then cargo deny check; else echo "cargo-deny is not installed: licences not checked"; fi
 
-# All tests, or those whose name contains what is given: `just test gossip`.
+# The short tests, or those of them whose name contains what is given: `just test gossip`.
 test *args:
     cargo test --locked "$@"
+
+# The long tests, and earlier releases beside this build. Needs Python.
+long:
+    tests/long
 
 # The Helm chart: rendered, checked against Kubernetes' schemas, alerts and dashboard against a real Prometheus.
 helm *args:

@@ -38,6 +38,12 @@ pub(crate) fn short_dir() -> tempfile::TempDir {
 /// How long anything may take before a test calls it lost.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Waits for something that must not wait for a timeout: requests have [`PATIENCE`] here, and the fetch of a shard has 30 seconds.
+pub(crate) async fn before_any_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
+    let within = Duration::from_secs(25);
+    tokio::time::timeout(within, work).await.unwrap_or_else(|_| panic!("{what} waited for a timeout"))
+}
+
 /// What a client of a load rests after each answer. Without it every load takes all processors, from the nodes and from other tests.
 pub(crate) const REST: Duration = Duration::from_millis(10);
 
@@ -121,7 +127,10 @@ voters = [{names}]
 key_file = "{key}"
 [admin]
 listen = "127.0.0.1:{admin_port}"
+[timeouts]
+propose = "{patience}s"
 "#,
+                patience = PATIENCE.as_secs(),
                 home = home.display(),
                 key = dir.path().join("cluster.key").display(),
             );
@@ -177,6 +186,12 @@ impl Node {
         fs::write(self.config(), config.replace(part, by)).unwrap();
     }
 
+    /// For tests of what happens when a request's time is over.
+    pub(crate) fn time_out_after(&self, timeout: Duration) {
+        let line = |timeout: Duration| format!("propose = \"{}s\"", timeout.as_secs());
+        self.reconfigure(&line(PATIENCE), &line(timeout));
+    }
+
     /// Starts the process; its log goes to `log` in its directory.
     pub(crate) fn start(&mut self) {
         let log = fs::OpenOptions::new().create(true).append(true).open(self.dir.join("log")).unwrap();
@@ -229,6 +244,24 @@ impl Node {
     pub(crate) fn terminate(&mut self) -> std::process::ExitStatus {
         self.signal(Signal::TERM);
         self.wait()
+    }
+
+    /// It has ended, and gave up on nothing on its way out.
+    #[track_caller]
+    pub(crate) fn assert_drained(&self, ended: std::process::ExitStatus) {
+        let log = self.log();
+        let gave_up = ["did not end in time", "not drained within"].iter().any(|words| log.contains(words));
+        assert!(ended.success() && !gave_up, "{} ended with {ended}:\n{log}", self.name);
+    }
+
+    /// SIGSTOP; returns once every thread has stopped.
+    pub(crate) async fn stop(&self) {
+        self.signal(Signal::STOP);
+        let threads = PathBuf::from(format!("/proc/{}/task", self.pid()));
+        let is_stopped =
+            |thread: PathBuf| fs::read_to_string(thread.join("stat")).is_ok_and(|stat| stat.contains(") T "));
+        let all = async || fs::read_dir(&threads).unwrap().all(|thread| is_stopped(thread.unwrap().path()));
+        until(&format!("{} stands still", self.name), all).await;
     }
 
     /// Waits for the process to end.
@@ -289,6 +322,12 @@ impl Drop for Node {
             // It may have ended by itself.
             let _ = child.kill();
             let _ = child.wait();
+        }
+        // Its directory is about to go.
+        if std::thread::panicking() {
+            let log = self.log();
+            let lines: Vec<_> = log.lines().collect();
+            eprintln!("--- the end of {}'s log\n{}", self.name, lines[lines.len().saturating_sub(30)..].join("\n"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What every target shares: a corpus, mutations of it, a budget of time, and a memory for inputs that led somewhere new.
+//! What every target shares: a corpus, mutations of it, a budget, and a memory for inputs that led somewhere new.
 
 use std::collections::HashSet;
 use std::fs;
@@ -20,6 +20,8 @@ const POOL_MAX: usize = 4_096;
 pub(crate) struct Target {
     /// Its name, and its directory in the corpus.
     pub(crate) name: &'static str,
+    /// How many mutations a run tries that names no time.
+    pub(crate) mutations: u64,
     /// Inputs made by the test itself, beside those of the corpus.
     pub(crate) seeds: Vec<Vec<u8>>,
     /// What the mutations like to put in.
@@ -52,13 +54,12 @@ const NUMBERS: &[&[u8]] = &[
 ];
 
 impl Target {
-    /// Replays the corpus, then mutates it until the time is up. `case` panics on a finding, and says by any hash where an
+    /// Replays the corpus, then mutates it. `case` panics on a finding, and says by any hash where an
     /// input led.
     pub(crate) fn run(&self, mut case: impl FnMut(&[u8], &mut StdRng) -> u64) {
         // The short run among the other tests is the same each time; a long one goes where none went before.
         let seconds = number("FUZZ_SECONDS");
         let seed = number("FUZZ_SEED").unwrap_or_else(|| seconds.map_or(1, |_| rand::random()));
-        let budget = Duration::from_secs(seconds.unwrap_or(5));
         let mut rng = StdRng::seed_from_u64(seed);
         let mut pool = self.corpus();
 
@@ -67,7 +68,8 @@ impl Target {
             seen.insert(self.guarded(&input, &mut rng, seed, &mut case));
             cases += 1;
         }
-        while clock.now().monotonic < budget {
+        let last = cases + self.mutations;
+        while seconds.map_or(cases < last, |seconds| clock.monotonic() < Duration::from_secs(seconds)) {
             let input = self.mutated(&pool, &mut rng);
             if seen.insert(self.guarded(&input, &mut rng, seed, &mut case)) && pool.len() < POOL_MAX {
                 pool.push(input);

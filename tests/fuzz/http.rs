@@ -1,8 +1,8 @@
 //! HTTP clients that say anything: every answer is a whole response, and none of them blames this node.
 
-use crate::engine::{Target, hash};
-use crate::resp::shape;
-use crate::socket::{Node, is_watch, pieces};
+use crate::fuzz::engine::{Target, hash};
+use crate::fuzz::resp::shape;
+use crate::fuzz::socket::{Node, is_watch, pieces};
 
 const WORDS: &[&[u8]] = &[
     b"\r\n",
@@ -130,7 +130,7 @@ fn statuses(input: &[u8], answer: &[u8]) -> Vec<u16> {
 fn anything_said_in_http_is_answered_in_http() {
     let node = Node::start();
     let mut cases = 0_u32;
-    Target { name: "http", seeds: Vec::new(), words: WORDS }.run(|input, rng| {
+    Target { name: "http", mutations: 500, seeds: Vec::new(), words: WORDS }.run(|input, rng| {
         // That first byte is the other dialect's.
         let input = if input.first() == Some(&b'*') { &input[1..] } else { input };
         let answer = node.send(&pieces(input, rng));

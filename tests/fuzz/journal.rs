@@ -14,7 +14,7 @@ use outrigger::store::replicator::Op;
 use outrigger::types::{Ballot, Key, ShardId, Value};
 use rand::RngExt;
 
-use crate::engine::{Target, fast_dir, hash};
+use crate::fuzz::engine::{Target, fast_dir, hash};
 
 const WORDS: &[&[u8]] = &[
     b"OUTJ",
@@ -166,7 +166,7 @@ fn number(bytes: &[u8]) -> usize {
 #[test]
 fn any_journal_is_opened_or_refused() {
     let (dir, written) = (fast_dir(), written());
-    Target { name: "journal", seeds: seeds(), words: WORDS }.run(|input, rng| {
+    Target { name: "journal", mutations: 500, seeds: seeds(), words: WORDS }.run(|input, rng| {
         let mend = rng.random_bool(0.5);
         lay(&dir.path().join(DIRECTORY), input, mend);
         match open(dir.path()) {

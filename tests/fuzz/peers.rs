@@ -36,8 +36,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
 
-use crate::engine::{Target, fast_dir, hash};
-use crate::socket::panics;
+use crate::fuzz::engine::{Target, fast_dir, hash};
+use crate::fuzz::socket::panics;
 
 /// The first byte of a batch that has patches before it.
 const PATCHES: u8 = 0xc1;
@@ -215,7 +215,7 @@ impl Sound {
             node: node(name),
             max_skew: Duration::from_secs(10),
             ceiling_lead: Duration::from_millis(100),
-            propose_timeout: Duration::from_secs(5),
+            propose_timeout: PATIENCE,
             value_bytes_max: 1 << 20,
             outbox: OutboxBounds::default(),
             tombstone_grace: Duration::from_secs(3600),
@@ -250,7 +250,7 @@ impl Sound {
     }
 
     async fn update(&self, shard: &ShardId, key: &Key, update: Update) -> Decision {
-        let (shard, key, timeout) = (shard.clone(), key.clone(), Some(Duration::from_secs(5)));
+        let (shard, key, timeout) = (shard.clone(), key.clone(), Some(PATIENCE / 2));
         let proposed = self.replicator.propose(Proposal { shard, key, update, timeout });
         tokio::time::timeout(PATIENCE, proposed).await.expect("a proposal that never ended")
     }
@@ -547,7 +547,7 @@ fn roundtrip<T: Serialize + DeserializeOwned + Debug>(input: &[u8]) -> Option<T>
 #[test]
 fn a_peer_that_says_anything_is_borne() {
     let (mut world, mut cases) = (World::start(), 0_u32);
-    Target { name: "peers", seeds: seeds(), words: WORDS }.run(|input, rng| {
+    Target { name: "peers", mutations: 500, seeds: seeds(), words: WORDS }.run(|input, rng| {
         cases += 1;
         if cases.is_multiple_of(CHECK_EVERY) {
             world.check(rng);

@@ -1,7 +1,7 @@
 //! Redis clients that say anything: every answer is a whole RESP value, however the bytes arrive.
 
-use crate::engine::{Target, hash};
-use crate::socket::{Node, pieces};
+use crate::fuzz::engine::{Target, hash};
+use crate::fuzz::socket::{Node, pieces};
 
 const WORDS: &[&[u8]] = &[
     b"\r\n",
@@ -96,7 +96,7 @@ pub(crate) fn shape(answer: &[u8]) -> Vec<Vec<u8>> {
 fn anything_said_in_resp_is_answered_in_resp() {
     let node = Node::start();
     let mut cases = 0_u32;
-    Target { name: "resp", seeds: Vec::new(), words: WORDS }.run(|input, rng| {
+    Target { name: "resp", mutations: 500, seeds: Vec::new(), words: WORDS }.run(|input, rng| {
         // Another first byte is another dialect's.
         let mut input = input.to_vec();
         if input.first() != Some(&b'*') {
@@ -117,7 +117,7 @@ fn anything_said_in_resp_is_answered_in_resp() {
 fn how_the_bytes_arrive_makes_no_difference() {
     let node = Node::start();
     let mut cases = 0_u32;
-    Target { name: "resp", seeds: Vec::new(), words: WORDS }.run(|input, _| {
+    Target { name: "resp", mutations: 100, seeds: Vec::new(), words: WORDS }.run(|input, _| {
         let told = ["INFO", "CLIENT", "HELLO", "AUTH"];
         let upper = String::from_utf8_lossy(input).to_ascii_uppercase();
         // What counts connections or names a shard itself differs from one to the next.

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
-use crate::engine::fast_dir;
+use crate::fuzz::engine::fast_dir;
 use crate::told::Told;
 
 /// How long a connection may take to end once its client has said all.

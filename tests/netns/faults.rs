@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::common::Signal;
-use crate::network::BURST_BYTES;
-use crate::trial::Trial;
+use crate::netns::network::BURST_BYTES;
+use crate::netns::trial::Trial;
 
 /// How long a flapping link is cut, and then whole, and how often that happens.
 const FLAP: Duration = Duration::from_millis(350);
@@ -43,6 +43,7 @@ async fn a_node_cut_off() {
 
 /// The check itself: had the node that is cut off answered from its own copy, it would be noticed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_stale_read_would_be_noticed() {
     let Some(trial) = Trial::start(3).await else { return };
     trial.network.part(&[0], &[1, 2]);
@@ -54,6 +55,7 @@ async fn a_stale_read_would_be_noticed() {
 /// Between two of three nothing gets through one way, then the other, then either. Each still has a majority: with the
 /// third.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn two_that_see_a_third_but_not_each_other() {
     let Some(trial) = Trial::start(3).await else { return };
     for ways in [&[(0, 1)][..], &[(1, 0)], &[(0, 1), (1, 0)]] {
@@ -73,6 +75,7 @@ async fn two_that_see_a_third_but_not_each_other() {
 
 /// A node that hears everybody and is heard by nobody, and one that is heard and hears nothing.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_mute_node_and_a_deaf_one() {
     let Some(trial) = Trial::start(3).await else { return };
     for (node, others, is_mute) in [(0, [1, 2], true), (1, [0, 2], false)] {
@@ -90,6 +93,7 @@ async fn a_mute_node_and_a_deaf_one() {
 
 /// A link that comes and goes, faster than anybody takes it for broken. The other two go on all the while.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_link_that_flaps() {
     let Some(trial) = Trial::start(3).await else { return };
     let flapping = async {
@@ -106,6 +110,7 @@ async fn a_link_that_flaps() {
 
 /// Every fifth packet is lost everywhere.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn packets_are_lost() {
     let Some(trial) = Trial::start(3).await else { return };
     trial.network.lose(LOSS_PERCENT);
@@ -116,6 +121,7 @@ async fn packets_are_lost() {
 
 /// A node dies while packets are lost, and comes back while they still are.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_node_is_killed_while_packets_are_lost() {
     let Some(mut trial) = Trial::start(3).await else { return };
     trial.network.lose(LOSS_PERCENT);
@@ -131,6 +137,7 @@ async fn a_node_is_killed_while_packets_are_lost() {
 
 /// Links that carry less than they are asked to: what is sent waits, and what waits too long is dropped.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn links_are_slow() {
     let Some(trial) = Trial::start(3).await else { return };
     if !trial.network.limit(SLOW_KILOBITS) {
@@ -145,6 +152,7 @@ async fn links_are_slow() {
 
 /// Five nodes, of which two can do without. With a third gone nobody can.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn two_of_five_cut_off() {
     let Some(trial) = Trial::start(5).await else { return };
     trial.network.part(&[0, 1], &[2, 3, 4]);
@@ -161,11 +169,12 @@ async fn two_of_five_cut_off() {
 /// One is cut off and another stopped, so that the third is alone; then the cut is healed, and only then the stopped
 /// one goes on, with everything that it had in hand.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_node_is_stopped_during_a_cut() {
     let Some(trial) = Trial::start(3).await else { return };
     trial.network.part(&[0], &[1, 2]);
     trial.work_goes_on(&[1, 2]).await;
-    trial.stop(1).await;
+    trial.cluster.nodes[1].stop().await;
     let stopped = Instant::now();
     trial.work_is_refused(&[0, 2]).await;
     trial.nothing_was_done(&[0, 2], stopped);

@@ -12,9 +12,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 
-use crate::common::Node;
-use crate::history::{History, Op, Outcome, When};
-use crate::monotone::Monotone;
+use crate::common::{Node, PATIENCE};
+use crate::netns::history::{History, Op, Outcome, When};
+use crate::netns::monotone::Monotone;
 
 /// What everybody works on.
 pub(crate) const KEYS: [&str; 4] = ["a", "b", "c", "d"];
@@ -30,9 +30,6 @@ const PAUSE: Duration = Duration::from_millis(20);
 const VALUES_APART: u64 = 100_000;
 /// The client number of each node's last reads; those of the load's clients are below.
 const LAST_READS: u32 = 1_000;
-
-/// How long a last read may be tried again.
-const LAST_READ_WITHIN: Duration = Duration::from_secs(20);
 
 /// How an operation ended, as far as progress goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,7 +153,7 @@ impl Load {
         let number = LAST_READS + u32::try_from(node).unwrap();
         for key in KEYS {
             let id = self.shared.history.lock().call(number, key, Op::Get, self.shared.at_ns(Instant::now()));
-            let row = tokio::time::timeout(LAST_READ_WITHIN, async {
+            let row = tokio::time::timeout(PATIENCE, async {
                 loop {
                     // On a busy machine even a whole cluster may be late.
                     match client.get(key).await {

@@ -2,13 +2,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use outrigger::client::{Error, Written};
 
-use crate::common::{Node, within};
-use crate::network::say;
-use crate::trial::Trial;
+use crate::common::{Node, PATIENCE, within};
+use crate::netns::network::say;
+use crate::netns::trial::Trial;
 
 /// The disk's size in megabytes, and how much of it something else uses up: what is left is a few journal segments.
 const DISK_MB: usize = 400;
@@ -16,9 +15,7 @@ const BALLAST_MB: usize = 300;
 /// The most values of [`VALUE_BYTES`] until it has to be full.
 const VALUES_MAX: usize = 400;
 const VALUE_BYTES: usize = 1 << 20;
-/// How long it may take until a clock that was set is noticed.
-const NOTICED_WITHIN: Duration = Duration::from_secs(5);
-/// What the node says then.
+/// What a node says when it notices that its clock was set.
 const NOTICED: &str = "this machine's clock was set";
 /// Where the library that lies about the time may be, below the system's libraries.
 const FAKETIME: [&str; 3] = ["x86_64-linux-gnu/faketime", "aarch64-linux-gnu/faketime", "faketime"];
@@ -32,6 +29,7 @@ fn seen_by(node: &Node, path: &Path) -> PathBuf {
 
 /// One node's disk fills up under load. The others go on, and so does it once there is room.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_disk_is_full() {
     let mount = format!(r#"mount -t tmpfs -o size={DISK_MB}m tmpfs "$0" && exec "$@""#);
     let prepare = |number: usize, node: &mut Node| {
@@ -105,6 +103,7 @@ fn faketime() -> Option<PathBuf> {
 
 /// One node's clock goes five minutes ahead, back, and an hour behind, with a restart there. Writes go on everywhere.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_clock_is_set() {
     let Some(library) = faketime() else { return };
     let prepare = |number: usize, node: &mut Node| {
@@ -117,7 +116,7 @@ async fn a_clock_is_set() {
     for (times, seconds) in (1..).zip([300, 0, -3600]) {
         lie.tell(seconds);
         let node = &trial.cluster.nodes[0];
-        let noticed = within(NOTICED_WITHIN, async || node.log().matches(NOTICED).count() >= times).await;
+        let noticed = within(PATIENCE, async || node.log().matches(NOTICED).count() >= times).await;
         assert!(noticed, "a clock set to {seconds:+} s goes unnoticed:\n{}", node.log());
         trial.everybody_works().await;
         trial.everybody_is_ready().await;
@@ -130,6 +129,7 @@ async fn a_clock_is_set() {
 /// All clocks are a year ahead; all nodes are killed, and started with clocks that are right. Every write on every node was
 /// refused until that time had come.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn all_clocks_were_ahead() {
     let Some(library) = faketime() else { return };
     let year: i64 = 365 * 24 * 3600;

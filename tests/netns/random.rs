@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::common::Signal;
-use crate::trial::Trial;
+use crate::netns::trial::Trial;
 
 /// Faults of one round.
 const STEPS: usize = 8;
@@ -76,7 +76,7 @@ impl Round {
     async fn change(&mut self, node: usize, to: Process) -> String {
         use Process::{Dead, Runs, Stopped};
         match (self.processes[node], to) {
-            (Runs, Stopped) => self.trial.stop(node).await,
+            (Runs, Stopped) => self.trial.cluster.nodes[node].stop().await,
             (Runs | Stopped, Dead) => self.trial.kill(node),
             (Stopped, Runs) => self.trial.cluster.nodes[node].signal(Signal::CONT),
             (Dead, Runs | Stopped) => self.trial.cluster.nodes[node].start(),
@@ -98,6 +98,7 @@ impl Round {
 
 /// Any faults, in any order, that pile up and go away again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn whatever_happens() {
     let began = Instant::now();
     let limit = Duration::from_secs(setting("NETNS_SECONDS").unwrap_or(0));

@@ -7,22 +7,13 @@ use std::time::{Duration, Instant};
 use outrigger::client::Client;
 use parking_lot::Mutex;
 
-use crate::common::{Cluster, Node, Signal, within};
-use crate::linearizable::{Finals, Stats, Violation, check, check_final};
-use crate::load::{End, KEYS, Load};
-use crate::network::Network;
+use crate::common::{Cluster, Node, PATIENCE, within};
+use crate::netns::linearizable::{Finals, Stats, Violation, check, check_final};
+use crate::netns::load::{End, KEYS, Load, TIMEOUT};
+use crate::netns::network::Network;
 
 /// Clients of each node.
 const CLIENTS_PER_NODE: usize = 2;
-/// How long a side with a majority may take to go on with its work, whatever happens to the rest.
-const PROGRESS_WITHIN: Duration = Duration::from_secs(10);
-/// How long a side without a majority may take to notice, and to refuse at once. A node that hears others but is not
-/// heard was seen to need more than twice the idle timeout of 3 seconds.
-const NOTICED_WITHIN: Duration = Duration::from_secs(20);
-/// How long a node may take to have what all others have once nothing keeps it from it.
-const READY_WITHIN: Duration = Duration::from_secs(60);
-/// How long the nodes' own copies may differ once there is nothing more to write.
-const AGREED_WITHIN: Duration = Duration::from_secs(60);
 /// How many operations make progress.
 const PROGRESS_OPERATIONS: usize = 10;
 /// How many refusals in a row tell that a node has noticed.
@@ -49,6 +40,7 @@ impl Trial {
         let mut cluster = Cluster::prepare_at(&network.places(), nodes);
         for (number, node) in cluster.nodes.iter_mut().enumerate() {
             node.launcher = network.launcher(number);
+            node.time_out_after(TIMEOUT);
             prepare(number, node);
             node.start();
         }
@@ -65,10 +57,10 @@ impl Trial {
     pub(crate) async fn work_goes_on(&self, nodes: &[usize]) {
         let since = Instant::now();
         let done = |node: &usize| self.load.count(*node, since, End::Done) >= PROGRESS_OPERATIONS;
-        if !within(PROGRESS_WITHIN, async || nodes.iter().all(done)).await {
+        if !within(PATIENCE, async || nodes.iter().all(done)).await {
             let stuck: Vec<_> = nodes.iter().filter(|node| !done(node)).collect();
             let told = self.told(nodes, since);
-            panic!("no progress on {stuck:?} in {PROGRESS_WITHIN:?}: {told}{}", self.logs());
+            panic!("no progress on {stuck:?} in {PATIENCE:?}: {told}{}", self.logs());
         }
         let mut longest = self.longest.lock();
         *longest = longest.max(since.elapsed());
@@ -82,7 +74,7 @@ impl Trial {
     pub(crate) async fn work_is_refused(&self, nodes: &[usize]) {
         let since = Instant::now();
         let refused = |node: &usize| self.load.count(*node, since, End::Refused) >= REFUSALS;
-        let noticed = within(NOTICED_WITHIN, async || nodes.iter().all(refused)).await;
+        let noticed = within(PATIENCE, async || nodes.iter().all(refused)).await;
         let told = || self.told(nodes, since);
         assert!(noticed, "{nodes:?} do not say that they have no quorum: {}{}", told(), self.logs());
     }
@@ -103,18 +95,7 @@ impl Trial {
             let status = client.cluster().await.unwrap();
             status.nodes.iter().any(|other| other.node.as_str() == name && !other.live)
         };
-        assert!(within(NOTICED_WITHIN, is_gone).await, "n{node} still takes {name} for there{}", self.logs());
-    }
-
-    /// SIGSTOP; returns once every thread has stopped.
-    pub(crate) async fn stop(&self, node: usize) {
-        let node = &self.cluster.nodes[node];
-        node.signal(Signal::STOP);
-        let threads = PathBuf::from("/proc").join(node.pid().to_string()).join("task");
-        let is_stopped =
-            |thread: PathBuf| fs::read_to_string(thread.join("stat")).is_ok_and(|stat| stat.contains(") T "));
-        let all = async || fs::read_dir(&threads).unwrap().all(|thread| is_stopped(thread.unwrap().path()));
-        assert!(within(NOTICED_WITHIN, all).await, "{} does not stop", node.name);
+        assert!(within(PATIENCE, is_gone).await, "n{node} still takes {name} for there{}", self.logs());
     }
 
     /// Waits for `trouble` to end; these nodes make progress all the while, and at least once.
@@ -223,7 +204,7 @@ async fn ready(node: &Node) {
         let status = client.cluster().await;
         status.is_ok_and(|status| status.unready.is_none() && status.nodes.iter().all(|node| node.me || node.in_step))
     };
-    assert!(within(READY_WITHIN, is_ready).await, "{} does not get ready:\n{}", node.name, node.log());
+    assert!(within(PATIENCE, is_ready).await, "{} does not get ready:\n{}", node.name, node.log());
 }
 
 /// Waits until all nodes' own copies are the same; these.
@@ -232,7 +213,7 @@ async fn agreed(nodes: &[Node]) -> Finals {
     let mut finals = Finals::new();
     for key in KEYS {
         let mut copies = Vec::new();
-        let same = within(AGREED_WITHIN, async || {
+        let same = within(PATIENCE, async || {
             copies.clear();
             for client in &clients {
                 copies.push(client.get(key).await.map_err(|why| why.to_string()));

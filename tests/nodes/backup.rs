@@ -99,6 +99,7 @@ async fn write(client: Client, writer: usize, writes: Arc<Writes>) {
 
 /// A backup through one node has what another had acknowledged a moment before it began, while all go on writing.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_backup_under_load_has_every_write_acknowledged_before() {
     let cluster = Cluster::start(3).await;
     let writes = Arc::<Writes>::default();
@@ -138,6 +139,7 @@ async fn a_backup_under_load_has_every_write_acknowledged_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_fresh_cluster_gets_the_same_rows_and_a_second_run_writes_nothing() {
     let (old, dir) = cluster_and_backup().await;
     let new = Cluster::start(3).await;
@@ -157,6 +159,7 @@ async fn a_fresh_cluster_gets_the_same_rows_and_a_second_run_writes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_cluster_with_data_of_its_own_keeps_what_the_backup_has_not() {
     let (cluster, dir) = cluster_and_backup().await;
     let pay = client(&cluster.nodes[0], "acme", "pay");
@@ -276,6 +279,7 @@ async fn spoilt(cluster: &Cluster, backup: &Path, name: &str, spoil: impl FnOnce
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn what_is_no_whole_backup_is_refused_and_changes_nothing() {
     let (cluster, dir) = cluster_and_backup().await;
     let empty = Cluster::start(1).await;
@@ -330,6 +334,7 @@ async fn what_is_no_whole_backup_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn without_a_quorum_only_a_local_copy_is_to_be_had() {
     let (mut cluster, dir) = cluster_and_backup().await;
     cluster.nodes[0].kill();
@@ -356,6 +361,7 @@ async fn without_a_quorum_only_a_local_copy_is_to_be_had() {
 
 /// The node dies, or the disk that is written to is full: the command says so, and what is there is no backup.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_backup_that_breaks_off_is_none() {
     let mut cluster = Cluster::start(1).await;
     let client = client(&cluster.nodes[0], "acme", "big");

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-use crate::common::Cluster;
+use crate::common::{Cluster, until};
 use crate::operator::{err, out, program};
 
 fn bench(socket: &Path, args: &[&str]) -> Command {
@@ -57,16 +57,23 @@ async fn both_dialects_do_what_the_summary_says() {
     for protocol in ["http", "resp"] {
         let args = ["--protocol", protocol, "--clients", "8", "--keys", "50", "--seconds", "1", "--size", "1KiB"];
         let more = ["--json", "--keep", "--org", "acme", "--ns", protocol, "--consistency", "quorum", "--seed", "7"];
-        let before = accepted(&cluster).await;
-        let output = bench(&socket, &args).args(more).output().unwrap();
-        let summary = ended(&output, 0);
-        adds_up(&summary);
-        let (reads, writes) = (number(&summary["reads"]["done"]), number(&summary["writes"]["done"]));
-        assert!(reads > 10 && writes > 10, "{summary}");
-        assert_eq!((number(&summary["failed"]), number(&summary["found_nothing"])), (0, 0), "{summary}");
-        assert_eq!((summary["protocol"].as_str(), summary["seed"].as_u64()), (Some(protocol), Some(7)));
-        let proposed = accepted(&cluster).await - before;
-        assert!(proposed >= writes, "{writes} writes, and the node knows of {proposed}: {summary}");
+        // A run lasts a second, whatever the machine gets done in it. Every run must add up; together they must have done enough.
+        let (mut all_reads, mut all_writes, mut keys) = (0, 0, 0);
+        until("enough was done", async || {
+            let before = accepted(&cluster).await;
+            let output = bench(&socket, &args).args(more).output().unwrap();
+            let summary = ended(&output, 0);
+            adds_up(&summary);
+            let (reads, writes) = (number(&summary["reads"]["done"]), number(&summary["writes"]["done"]));
+            assert_eq!((number(&summary["failed"]), number(&summary["found_nothing"])), (0, 0), "{summary}");
+            assert_eq!((summary["protocol"].as_str(), summary["seed"].as_u64()), (Some(protocol), Some(7)));
+            let proposed = accepted(&cluster).await - before;
+            assert!(proposed >= writes, "{writes} writes, and the node knows of {proposed}: {summary}");
+            (all_reads, all_writes, keys) =
+                (all_reads + reads, all_writes + writes, keys.max(number(&summary["keys"])));
+            all_reads > 10 && all_writes > 10 && keys == 50
+        })
+        .await;
 
         let client = cluster.nodes[0].shard("acme", protocol).build();
         let page = client.page("", None, 1000, false).await.unwrap();

@@ -8,9 +8,9 @@ use outrigger::client::Client;
 use outrigger::token::{self, Token};
 use tempfile::NamedTempFile;
 
-use crate::cli::{exits, fails_with, run};
 use crate::common::{Cluster, Node, secret, until};
-use crate::fake::Fake;
+use crate::nodes::cli::{exits, fails_with, run};
+use crate::nodes::fake::Fake;
 use crate::operator::{err, out, program};
 
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";

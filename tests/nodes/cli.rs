@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 
 use crate::common::{Signal, secret, send};
-use crate::fake::{Answer, CLUSTER, Fake, problem};
+use crate::nodes::fake::{Answer, CLUSTER, Fake, problem};
 use crate::operator::{err, out, program};
 
 fn write_with_mode(path: &Path, text: &str, mode: u32) {

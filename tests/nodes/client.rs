@@ -7,7 +7,7 @@ use outrigger::types::{Ballot, Org};
 use serde_json::json;
 
 use crate::common::items;
-use crate::fake::{Answer, Fake, problem};
+use crate::nodes::fake::{Answer, Fake, problem};
 
 fn client(fake: &Fake) -> Client {
     Client::builder(&fake.socket).build()
@@ -198,7 +198,10 @@ async fn giving_up_does_not_mix_answers_up() {
     let client = Client::builder(&fake.socket).build();
     client.get("k").await.unwrap();
     fake.dictate(Answer::Never);
-    assert!(tokio::time::timeout(Duration::from_millis(50), client.get("wrong")).await.is_err());
+    tokio::select! {
+        answer = client.get("wrong") => panic!("{answer:?}"),
+        () = crate::common::until("it is asked", async || fake.seen().len() == 2) => {}
+    }
     assert_eq!(client.get("k").await.unwrap().unwrap().value, "right");
     assert_eq!(fake.seen().last().unwrap().connection, 1);
 }

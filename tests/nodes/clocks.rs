@@ -10,9 +10,9 @@ use outrigger::types::Expiry;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::ALONE;
 use crate::common::{short_dir, until};
-use crate::in_process::{SettableClock, client, config, ready, seeds};
+use crate::nodes::ALONE;
+use crate::nodes::in_process::{SettableClock, client, config, ready, seeds};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 const HOUR: i64 = 3_600;
@@ -38,8 +38,6 @@ impl Nodes {
     async fn run(&mut self) {
         for (name, clock) in NAMES.iter().zip(&self.clocks) {
             let mut config = config(self.dir.path(), name, &seeds(&self.running));
-            // Fifteen nodes share this process.
-            config.timeouts.propose = Duration::from_secs(20);
             config.cluster.voters.truncate(self.clocks.len());
             let surroundings = Surroundings { clock: clock.clone(), ..Surroundings::default() };
             self.running.push(Node::start_in(config, surroundings).await.unwrap());
@@ -133,6 +131,7 @@ impl Nodes {
 
 /// All at once: they mostly wait, and no other test may have nodes in this process meanwhile.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn lives_and_locks_go_by_the_speed_of_time() {
     let _alone = ALONE.lock().await;
     let set = |count| {

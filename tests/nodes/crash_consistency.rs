@@ -101,7 +101,7 @@ fn what_is_acknowledged_was_synced() {
         .args(["-f", "-y", "-s", "64", "-e", calls, "-o"])
         .arg(&trace)
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "crash_consistency::workload", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "nodes::crash_consistency::workload", "--nocapture", "--test-threads=1"])
         .env(WORKLOAD, &data)
         .output();
     let trace = std::fs::read_to_string(&trace).unwrap_or_default();

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use crate::common::{Signal, send};
-use crate::locks::state;
+use crate::nodes::locks::state;
 use crate::operator::{err, program};
 
 /// Far more than any step takes; only a failing test waits for it.

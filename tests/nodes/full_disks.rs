@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::common::{Cluster, Node, start_all, until};
-use crate::outcomes::{http, problem, resp};
+use crate::nodes::outcomes::{http, problem, resp};
 
 const DISK_BYTES: u64 = 64 << 20;
 const SPARE_BYTES: u64 = DISK_BYTES / 16;
@@ -74,12 +74,6 @@ impl Drop for Mounted {
     }
 }
 
-async fn start(cluster: &mut Cluster) {
-    // Large values take their time on a busy machine.
-    cluster.nodes.iter().for_each(|node| node.configure("[timeouts]\npropose = \"30s\"\n"));
-    start_all(&mut cluster.nodes).await;
-}
-
 /// True where it was written, false where it was refused for want of room. No outcome may be unknown.
 async fn put(node: &Node, namespace: &str, n: usize) -> bool {
     let path = format!("/v1/kv/_/{namespace}/k{n}");
@@ -120,30 +114,33 @@ async fn fill_delete_and_fill(node: &Node) {
 
 /// The first write too many ended as "unknown", deletions were refused, and what they freed stayed in their shard's file for hours.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn what_is_deleted_on_full_disks_is_room_for_other_shards() {
     let mut cluster = Cluster::prepare(3);
     let Some(_disks) = cluster.nodes.iter().map(Mounted::tmpfs).collect::<Option<Vec<_>>>() else { return };
-    start(&mut cluster).await;
+    start_all(&mut cluster.nodes).await;
     fill_delete_and_fill(&cluster.nodes[0]).await;
 }
 
 /// Files of 0.1.0 cannot give back single pages.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn so_it_is_with_an_older_file() {
     let mut cluster = Cluster::prepare(1);
     let Some(disk) = Mounted::tmpfs(&cluster.nodes[0]) else { return };
     fs::create_dir(disk.0.join("_")).unwrap();
     let table = "CREATE TABLE kv(key TEXT PRIMARY KEY, value BLOB NOT NULL, upd INTEGER NOT NULL)";
     rusqlite::Connection::open(disk.0.join("_/default.db")).unwrap().execute_batch(table).unwrap();
-    start(&mut cluster).await;
+    start_all(&mut cluster.nodes).await;
     fill_delete_and_fill(&cluster.nodes[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn every_kind_of_deletion_works_where_another_program_filled_all_disks() {
     let mut cluster = Cluster::prepare(3);
     let Some(disks) = cluster.nodes.iter().map(Mounted::tmpfs).collect::<Option<Vec<_>>>() else { return };
-    start(&mut cluster).await;
+    start_all(&mut cluster.nodes).await;
     let node = &cluster.nodes[0];
     put_all(node, "default", 60).await;
     assert_eq!(resp(node, &["SET", "brief", "v", "EX", "2"]).await, "+OK");
@@ -172,10 +169,11 @@ async fn every_kind_of_deletion_works_where_another_program_filled_all_disks() {
 
 /// Full nodes promise, for it may be a deletion. A value must be refused before it is sent to them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_node_with_room_tells_that_the_majority_has_none() {
     let mut cluster = Cluster::prepare(3);
     let Some(disks) = cluster.nodes[1..].iter().map(Mounted::tmpfs).collect::<Option<Vec<_>>>() else { return };
-    start(&mut cluster).await;
+    start_all(&mut cluster.nodes).await;
     let node = &cluster.nodes[0];
     put_all(node, "default", 1).await;
     until("it knows", async || {
@@ -194,7 +192,7 @@ async fn a_node_with_room_tells_that_the_majority_has_none() {
 async fn a_full_disk_passes_where_nothing_can_be_reserved_and_over_restarts() {
     let mut cluster = Cluster::prepare(1);
     let Some(disk) = Mounted::ext2(&cluster.nodes[0]) else { return };
-    start(&mut cluster).await;
+    start_all(&mut cluster.nodes).await;
     let node = &mut cluster.nodes[0];
     put_all(node, "default", 4).await;
     disk.fill_until_refused(node).await;

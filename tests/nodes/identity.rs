@@ -12,9 +12,9 @@ use outrigger::types::NodeId;
 use outrigger::{clock::OsClock, cluster::hello};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 
-use crate::ALONE;
 use crate::common::{self, PATIENCE, eventually, secret, short_dir};
-use crate::in_process::overrides;
+use crate::nodes::ALONE;
+use crate::nodes::in_process::overrides;
 
 fn file(path: &Path, text: &str) -> String {
     secret(path, text);
@@ -131,6 +131,7 @@ async fn a_stolen_certificate_lets_nobody_in_as_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn metrics_tell_when_the_certificate_ends_and_that_a_new_one_cannot_be_used() {
     let _alone = ALONE.lock().await;
     let authority = Authority::new();

@@ -10,8 +10,8 @@ use outrigger::clock::{Clock, Now, OsClock};
 use outrigger::config::{Config, Environment, Overrides};
 use outrigger::node::{Node, Surroundings};
 
-use crate::ALONE;
 use crate::common::{PATIENCE, admin, secret, short_dir, until};
+use crate::nodes::ALONE;
 
 const VOTERS: [&str; 3] = ["a", "b", "c"];
 
@@ -25,6 +25,7 @@ pub(crate) fn overrides(dir: &Path, name: &str) -> Overrides {
         .text("socket.path", Some(home.join("s").display().to_string()))
         .text("peer.listen", Some("127.0.0.1:0".to_owned()))
         .list("cluster.voters", VOTERS.map(str::to_owned).to_vec())
+        .text("timeouts.propose", Some(format!("{}s", PATIENCE.as_secs())))
         .text("admin.listen", Some("127.0.0.1:0".to_owned()))
 }
 

@@ -61,6 +61,7 @@ fn formats(folder: &Path) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_directory_brings_them_back_over_whatever_is_there() {
     let (cluster, dir) = (Cluster::start(3).await, tempfile::tempdir().unwrap());
     let ([a, b, c], backup) = ([0, 1, 2].map(|n| &cluster.nodes[n]), dir.path().join("backup"));
@@ -88,6 +89,7 @@ async fn a_directory_brings_them_back_over_whatever_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_transaction_answers_with_all_that_it_deletes() {
     let (cluster, keys) = (Cluster::start(1).await, Vec::from_iter((0..100).map(|n| format!("k{n}"))));
     let (node, json) = (&cluster.nodes[0], json_of(Kind::List, 50));
@@ -135,6 +137,7 @@ async fn a_damaged_collection_is_named_and_the_others_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_repository_has_its_new_format_only_with_pages() {
     let (old, dir) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
     let (from, place) = (&old.nodes[0], format!("file://{}", dir.path().display()));
@@ -178,6 +181,7 @@ async fn a_new_cluster_fills_itself_from_a_scheduled_backup_and_the_changes_afte
 
 /// Recovery can leave a tree without a page. The pages below that one are then found by their keys alone.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_collection_that_lost_its_root_says_so_and_leaves_nothing_behind() {
     let mut cluster = Cluster::start(1).await;
     let node = &mut cluster.nodes[0];

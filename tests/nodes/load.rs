@@ -45,8 +45,7 @@ impl Load {
         let (stop, done, told) = (Arc::default(), Arc::default(), Arc::default());
         let tasks = (0..WRITERS).map(|writer| {
             let prefix = format!("{}w{writer}", node.name);
-            // A disk may stand still for seconds where many tests share it; what nobody carries on with takes all of this.
-            let client = node.shard("", namespace).consistency(Consistency::Quorum).timeout(PATIENCE).build();
+            let client = node.shard("", namespace).consistency(Consistency::Quorum).build();
             tokio::spawn(write(client, prefix, Arc::clone(&stop), Arc::clone(&done), Arc::clone(&told)))
         });
         Self { tasks: tasks.collect(), stop, done, told, namespace: namespace.to_owned() }

@@ -2,11 +2,10 @@
 //! back, and overtaken by what is newer.
 
 use std::fs;
-use std::time::Duration;
 
 use outrigger::client::{BatchOp, Change, Client, Consistency, Error, Expect, Watch};
 
-use crate::common::{Cluster, Node, PATIENCE, items, start_all, text, until};
+use crate::common::{Cluster, Node, PATIENCE, before_any_timeout, items, start_all, text, until};
 use crate::operator::{done, out, outrigger};
 
 /// Keys that may have a local write, in the test that fills an outbox.
@@ -26,7 +25,8 @@ async fn outbox(node: &Node) -> u64 {
 }
 
 async fn has_no_quorum(node: &Node) {
-    until("no quorum is in reach", async || node.client().put("probe", "1").await.is_err()).await;
+    until("no quorum is in reach", async || !node.is_ready().await).await;
+    assert!(node.client().put("probe", "1").await.is_err());
 }
 
 async fn next(watch: &mut Watch) -> Change {
@@ -116,6 +116,7 @@ async fn a_node_left_alone_takes_local_writes_and_hands_them_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_full_outbox_is_busy_and_what_is_left_at_the_end_stays() {
     let mut cluster = Cluster::start_with(3, &format!("[store]\noutbox_entries_max = {ENTRIES_MAX}\n")).await;
     cluster.nodes[1].kill();
@@ -141,6 +142,7 @@ async fn a_full_outbox_is_busy_and_what_is_left_at_the_end_stays() {
 
 /// SIGTERM right after local writes: they are with the others before the node has gone.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_node_asked_to_stop_hands_its_outbox_on() {
     let mut cluster = Cluster::start(3).await;
     let lonely = alone(&cluster.nodes[0]);
@@ -152,7 +154,7 @@ async fn a_node_asked_to_stop_hands_its_outbox_on() {
     assert!(!cluster.nodes[0].log().contains("local writes stay"), "{}", cluster.nodes[0].log());
     let reader = cluster.nodes[1].quorum_reader();
     for n in 0..100 {
-        let found = tokio::time::timeout(Duration::from_secs(10), reader.get(&format!("k{n}"))).await.unwrap();
+        let found = before_any_timeout("a read", reader.get(&format!("k{n}"))).await;
         assert_eq!(found.unwrap().unwrap().value, "v");
     }
 }

@@ -14,6 +14,7 @@ const TTL: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn fifty_who_want_one_lock_have_it_one_after_the_other() {
     let cluster = Cluster::start(3).await;
     let (inside, last) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicI64::new(0)));
@@ -36,19 +37,17 @@ async fn fifty_who_want_one_lock_have_it_one_after_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_lock_is_renewed_and_a_watcher_knows_who_leads() {
     let cluster = Cluster::start(3).await;
     let [a, b] = [0, 1].map(|n| cluster.nodes[n].client());
     let mut holders = b.holders("leader").await.unwrap();
     assert_eq!(holders.next().await.unwrap(), None);
-    let short = Duration::from_secs(3);
-    let mut lock = a.lock("leader", "a", short, Duration::ZERO).await.unwrap().unwrap();
+    let mut lock = a.lock("leader", "a", TTL, Duration::ZERO).await.unwrap().unwrap();
     assert_eq!(holders.next().await.unwrap().unwrap().name, "a");
     let first = lock.token();
-    assert!(
-        b.lock("leader", "b", short, short * 2).await.unwrap().is_none(),
-        "it is renewed for as long as it is held"
-    );
+    let longer = TTL + Duration::from_secs(5);
+    assert!(b.lock("leader", "b", TTL, longer).await.unwrap().is_none(), "it is renewed for as long as it is held");
     assert!(lock.is_held() && lock.token() > first);
     drop(lock);
     assert_eq!(holders.next().await.unwrap(), None, "to drop it is to release it");
@@ -99,7 +98,7 @@ struct Worker(Child);
 
 impl Worker {
     fn start(node: &Node, log: &Path) -> Self {
-        let mut command = command(node, &["lock", "work", "--ttl", "4s", "--", "sh", "-c"]);
+        let mut command = command(node, &["lock", "work", "--ttl", "20s", "--", "sh", "-c"]);
         command.arg(format!("while echo $OUTRIGGER_LOCK_TOKEN >> {}; do sleep 0.02; done", log.display()));
         Self(command.spawn().unwrap())
     }
@@ -133,6 +132,7 @@ async fn successor(log: &Path, before: i64) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_command_ends_before_another_has_its_lock() {
     let mut cluster = Cluster::start(3).await;
     let log = cluster.dir.path().join("work");

@@ -2,9 +2,13 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
 
 use crate::common::{Cluster, Node, PATIENCE, Signal, until};
 use crate::operator::raw;
+
+/// After so long a node confirms a subscription without its peers, and promises nothing about them.
+const PEERS_AWAITED_FOR: Duration = Duration::from_millis(500);
 
 struct Listener(BufReader<UnixStream>);
 
@@ -51,16 +55,21 @@ async fn messages_come_once_and_in_order_to_every_node_from_the_confirmation_on(
     for listener in &mut listeners {
         (0..5_000).for_each(|n| assert_eq!(listener.message(), n.to_string()));
     }
-    for n in 0..50 {
-        let began = std::time::Instant::now();
-        let mut listener = Listener::on(&cluster.nodes[n % 3], &[format!("reply-{n}")]);
-        if began.elapsed().as_millis() >= 500 {
-            // A peer stood still for longer than it is waited for.
-            break;
+    let (mut n, mut confirmed) = (0, 0);
+    until("fifty subscriptions were confirmed by the peers", async || {
+        n += 1;
+        let (began, channel, publisher) = (Instant::now(), format!("reply-{n}"), &cluster.nodes[(n + 1) % 3]);
+        let mut listener = Listener::on(&cluster.nodes[n % 3], std::slice::from_ref(&channel));
+        if began.elapsed() < PEERS_AWAITED_FOR {
+            confirmed += 1;
+        } else {
+            counts(publisher, &channel, 1).await;
         }
-        assert_eq!(raw(&cluster.nodes[(n + 1) % 3], &format!("PUBLISH reply-{n} done\r\n")), ":1\r\n");
+        assert_eq!(raw(publisher, &format!("PUBLISH {channel} done\r\n")), ":1\r\n");
         assert_eq!(listener.message(), "done");
-    }
+        confirmed == 50
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,6 +86,7 @@ async fn nodes_that_stand_still_or_die_hold_up_no_other_and_are_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_node_that_starts_learns_of_a_hundred_thousand_subscriptions() {
     let mut cluster = Cluster::start(2).await;
     cluster.nodes[1].terminate();

@@ -1,12 +1,10 @@
 //! Each row of the outcome table, reached for real on real processes, in both dialects.
 
-use std::time::{Duration, Instant};
-
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::common::{Cluster, Node, Signal, until};
-use crate::operator::encoded;
+use crate::common::{Cluster, Node, Signal, before_any_timeout, until};
+use crate::operator::{encoded, sees};
 
 /// One HTTP request on a connection of its own: the status line's code, the head, the body.
 pub(crate) async fn http(node: &Node, method: &str, path: &str, headers: &str, body: &[u8]) -> (u16, String, String) {
@@ -84,40 +82,27 @@ async fn no_quorum_is_known_at_once() {
     cluster.nodes[2].kill();
     let node = &cluster.nodes[0];
     until("it is noticed", async || !node.is_ready().await).await;
-    let started = Instant::now();
-    let (status, head, body) = put(node, "k", "").await;
+    let (status, head, body) = before_any_timeout("PUT", put(node, "k", "")).await;
     assert_eq!((status, problem(&body, "written").as_str()), (503, "no"), "{body}");
     assert!(head.to_lowercase().contains("retry-after: "), "{head}");
-    assert!(resp(node, &["SET", "k", "v"]).await.starts_with("-NOQUORUM "));
-    assert!(started.elapsed() < Duration::from_millis(1500), "after {:?}", started.elapsed());
+    assert!(before_any_timeout("SET", resp(node, &["SET", "k", "v"])).await.starts_with("-NOQUORUM "));
     let (status, _, body) = http(node, "GET", "/v1/cluster/health", "", b"").await;
     assert_eq!(status, 503);
     assert!(body.contains("1 of 3"), "{body}");
 }
 
-/// The accept has left (a token saves the prepare) and nobody answers: it may yet be accepted, and here it is.
+/// The Accept has left (a direct round needs no Prepare) and nobody answers: it may yet be accepted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_timeout_is_unknown() {
     let cluster = Cluster::start(3).await;
     let node = &cluster.nodes[0];
-    let mut answer = (0, String::new(), String::new());
-    // The token lives for a quarter of a second; a slow machine may need several tries to be within it.
-    for attempt in 0..20 {
-        let key = format!("k{attempt}");
-        assert_eq!(put(node, &key, "").await.0, 204);
-        cluster.nodes[1].signal(Signal::STOP);
-        cluster.nodes[2].signal(Signal::STOP);
-        answer = put(node, &key, "timeout=300ms").await;
-        cluster.nodes[1].signal(Signal::CONT);
-        cluster.nodes[2].signal(Signal::CONT);
-        if answer.0 == 504 {
-            break;
-        }
-        // Too late for the token: nothing was stored, and that was known.
-        assert_eq!((answer.0, problem(&answer.2, "written").as_str()), (503, "no"), "{}", answer.2);
-        until("writes go on", async || put(node, "probe", "").await.0 == 204).await;
-    }
-    assert_eq!((answer.0, problem(&answer.2, "written").as_str()), (504, "unknown"), "{}", answer.2);
+    // Rounds begin with a Prepare again after each change of who is in reach.
+    sees(node, "all in step", |now| now.nodes.iter().filter(|node| node.me || node.in_step).count() == 3).await;
+    assert_eq!(put(node, "k", "").await.0, 204);
+    tokio::join!(cluster.nodes[1].stop(), cluster.nodes[2].stop());
+    let (status, _, body) = put(node, "k", "timeout=2s").await;
+    assert_eq!((status, problem(&body, "written").as_str()), (504, "unknown"), "{body}");
+    cluster.nodes[1..].iter().for_each(|node| node.signal(Signal::CONT));
     until("writes go on", async || put(node, "probe", "").await.0 == 204).await;
 }
 
@@ -128,10 +113,8 @@ async fn a_stop_is_clean() {
     for n in 0..20 {
         assert_eq!(put(&cluster.nodes[0], &format!("k{n}"), "").await.0, 204);
     }
-    let started = Instant::now();
-    let status = cluster.nodes[0].terminate();
-    assert!(status.success(), "{status}:\n{}", cluster.nodes[0].log());
-    assert!(started.elapsed() < Duration::from_secs(10), "took {:?}", started.elapsed());
+    let ended = cluster.nodes[0].terminate();
+    cluster.nodes[0].assert_drained(ended);
     assert!(!cluster.nodes[0].socket().exists(), "the socket file is left behind");
     assert_eq!(put(&cluster.nodes[1], "k0", "").await.0, 204);
     let rows = crate::common::rows_of(&cluster.nodes[0].data().join("_/default.db"));

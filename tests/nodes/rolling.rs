@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outrigger::client::{Client, Consistency, Error, Written};
 use parking_lot::Mutex;
@@ -23,8 +23,6 @@ use crate::operator::encoded;
 const CLIENTS: usize = 6;
 /// Commands that a RESP client sends at once.
 const PIPELINE: u64 = 8;
-/// What one SIGTERM may take.
-const DRAIN_WITHIN: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 struct Shared {
@@ -175,6 +173,7 @@ async fn session(number: usize, stream: UnixStream, value: &mut u64, shared: &Sh
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_rolling_restart_is_noticed_by_nobody() {
     let mut cluster = Cluster::start(3).await;
     let shared = Arc::new(Shared::default());
@@ -187,15 +186,11 @@ async fn a_rolling_restart_is_noticed_by_nobody() {
     for n in 0..cluster.nodes.len() {
         let before = shared.done.load(Ordering::Relaxed);
         until("the load goes on", async || shared.done.load(Ordering::Relaxed) > before + 2_000).await;
-        let told = Instant::now();
         cluster.nodes[n].signal(Signal::TERM);
         until("it is not ready any more", async || !cluster.nodes[n].is_ready().await).await;
         let node = &mut cluster.nodes[n];
         let ended = tokio::task::block_in_place(|| node.wait());
-        let took = told.elapsed();
-        assert!(ended.success(), "{} ended with {ended}:\n{}", node.name, node.log());
-        assert!(took < DRAIN_WITHIN, "{} took {took:?} to end:\n{}", node.name, node.log());
-        eprintln!("{} ended after {took:.2?}", node.name);
+        node.assert_drained(ended);
         node.start_ready().await;
     }
     shared.stop.store(true, Ordering::Relaxed);

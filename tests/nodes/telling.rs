@@ -6,9 +6,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 
-use crate::by_hand::alone;
 use crate::common::{Cluster, until};
-use crate::operator::{command, out};
+use crate::nodes::by_hand::alone;
+use crate::operator::{command, out, program};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -21,6 +21,20 @@ async fn the_version_of_each_node_is_shown() {
     assert_eq!(table.lines().filter(|line| line.trim_end().ends_with(VERSION)).count(), 2, "{table}");
     assert!(node.admin("/status.json").await.unwrap().contains(&format!("\"n1\":\"{VERSION}\"")));
     assert_eq!(node.metric(&format!("outrigger_build_info{{version=\"{VERSION}\"}}")).await, Some(1.0));
+}
+
+/// Builds that could not run in one cluster all said 0.1.0.
+#[test]
+fn the_program_names_its_version_and_its_commit() {
+    let said = out(&program(&["--version"]).output().unwrap());
+    let commit = said.trim_end().strip_prefix(&format!("outrigger {VERSION}")).unwrap_or_else(|| panic!("{said}"));
+    let mut git = std::process::Command::new("git");
+    git.current_dir(env!("CARGO_MANIFEST_DIR")).args(["--git-dir=.git", "cat-file", "-t"]);
+    let mut is_commit = |name: &str| git.arg(name).output().is_ok_and(|kind| kind.stdout == b"commit\n");
+    match commit.strip_prefix(" (").and_then(|rest| rest.split([',', ')']).next()) {
+        Some(name) => assert!(option_env!("OUTRIGGER_COMMIT") == Some(name) || is_commit(name), "{said}"),
+        None => assert!(commit.is_empty() && !is_commit("HEAD"), "{said}"),
+    }
 }
 
 /// It showed 10.0.0.1:7117, which no interface had.

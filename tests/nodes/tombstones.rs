@@ -10,9 +10,7 @@ const GRACE: Duration = Duration::from_millis(500);
 const KEYS: usize = 60;
 
 async fn start() -> Cluster {
-    let store = format!("[store]\ntombstone_grace = \"{}ms\"\n", GRACE.as_millis());
-    // Several clusters make their journals at once, which holds up a slow disk for longer than a client waits otherwise.
-    Cluster::start_with(3, &(store + "[timeouts]\npropose = \"20s\"\n")).await
+    Cluster::start_with(3, &format!("[store]\ntombstone_grace = \"{}ms\"\n", GRACE.as_millis())).await
 }
 
 fn remembered(node: &Node) -> i64 {
@@ -30,6 +28,7 @@ async fn all_forgotten(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn deletions_go_from_all_nodes_and_nothing_deleted_comes_back() {
     let mut cluster = start().await;
     let key = |n: usize| format!("k{n}");
@@ -67,6 +66,7 @@ async fn deletions_go_from_all_nodes_and_nothing_deleted_comes_back() {
 
 /// A node that holds rows, and is stopped for longer than a deletion would be remembered without it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_deletion_waits_for_a_node_that_is_stopped() {
     let mut cluster = start().await;
     cluster.nodes[0].client().put("k", "old").await.unwrap();

@@ -91,6 +91,7 @@ async fn rows(client: &Client) -> Option<Rows> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn watchers_everywhere_see_all_that_happens_over_a_nodes_death() {
     let mut cluster = Cluster::start(3).await;
     let stop = Arc::new(AtomicBool::new(false));
@@ -138,9 +139,8 @@ async fn watchers_everywhere_see_all_that_happens_over_a_nodes_death() {
     }
     // They hold no node up that stops.
     for node in &mut cluster.nodes {
-        let began = std::time::Instant::now();
-        assert!(node.terminate().success(), "{}:\n{}", node.name, node.log());
-        assert!(began.elapsed() < Duration::from_secs(10), "it took {:?}", began.elapsed());
+        let ended = node.terminate();
+        node.assert_drained(ended);
     }
 }
 
@@ -177,7 +177,7 @@ async fn load(node: &Node, lasting: Duration) -> (f64, Duration) {
     (f64::from(written) / began.elapsed().as_secs_f64(), (processor_time(node.pid()) - before) / written)
 }
 
-/// What 1,000 watchers of one node cost its writers: `cargo test --release --test nodes watching -- --ignored --nocapture`.
+/// What 1,000 watchers of one node cost its writers: `cargo test --release --test program watching -- --ignored --nocapture`.
 /// Each watches a prefix of its own; ten of them one that is written to.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement, for a quiet machine and a release build"]

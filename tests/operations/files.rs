@@ -4,9 +4,9 @@ use std::fs;
 use std::process::Stdio;
 
 use crate::common::{Node, until};
+use crate::operations::page::Procedure;
+use crate::operations::site::*;
 use crate::operator::{command, done, err, fails_with, outrigger, sees};
-use crate::page::Procedure;
-use crate::site::*;
 
 async fn meddle(node: &Node, sql: &str) {
     rusqlite::Connection::open(file(node).await).unwrap().execute_batch(sql).unwrap();
@@ -14,6 +14,7 @@ async fn meddle(node: &Node, sql: &str) {
 
 /// `scrub` said nothing of a deleted row, and the alert on unclear rows went on for a week after they were written again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn changed_rows_are_found_and_set_right() {
     let cluster = start(3, 3).await;
     let scrub = Procedure::of("Scrub").next("scrub");
@@ -58,6 +59,7 @@ async fn a_damaged_file_heals_once_the_others_are_back() {
 
 /// One replica has lost its file and another its disk: the file waited for a change of voters, and that for the file, without a word.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_lost_file_beside_a_lost_disk_is_recovered() {
     let mut cluster = start(3, 3).await;
     cluster.nodes[2].terminate();

@@ -44,5 +44,5 @@ fn the_documented_metrics_are_those_of_the_code() {
         fs::write(&file, format!("{before}{BEGIN}{table}{END}{after}")).unwrap();
         return;
     }
-    assert_eq!(found, table, "write it anew: OPERATIONS=write cargo test --test operations");
+    assert_eq!(found, table, "write it anew: OPERATIONS=write cargo test --test program operations::metrics");
 }

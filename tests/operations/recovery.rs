@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common::{Cluster, Node, REST, until};
+use crate::operations::page::Procedure;
+use crate::operations::site::*;
 use crate::operator::{done, err, fails_with, outrigger, sees};
-use crate::page::Procedure;
-use crate::site::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_begins_without_a_node_that_cannot_come() {
@@ -24,11 +24,13 @@ async fn a_new_cluster_begins_without_a_node_that_cannot_come() {
 
 /// The backup failed as a whole, and after `recover` no node could be added.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_last_survivor_has_a_damaged_shard() {
     last_survivor(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_last_survivor_has_set_a_damaged_shard_aside() {
     last_survivor(true).await;
 }
@@ -83,6 +85,7 @@ async fn placed(shards: &[(&str, [usize; 3])]) -> Cluster {
 
 /// The chosen node answered that there were no such keys until the other survivor was back.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_node_that_decides_alone_takes_what_other_survivors_have() {
     let mut cluster = placed(&[("elsewhere", [1, 3, 4])]).await;
     cluster.nodes[2..].iter_mut().for_each(lose_disk);
@@ -96,6 +99,7 @@ async fn the_node_that_decides_alone_takes_what_other_survivors_have() {
 
 /// `recover` was refused, as three of five are a majority, and the new disks began a change that could not end.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn two_of_three_replicas_are_lost() {
     let mut cluster = placed(&[("hit", [1, 3, 4]), ("spared", [1, 2, 3])]).await;
     cluster.nodes[3..].iter_mut().for_each(Node::kill);
@@ -172,6 +176,7 @@ async fn a_survivor_that_lost_its_journal_is_backed_up_and_recovers() {
 
 /// Its rows were left out, as its disk had no vote.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn recovery_takes_the_rows_of_a_survivor_that_lost_its_journal() {
     let mut cluster = start(3, 3).await;
     cluster.nodes[0].terminate();
@@ -191,6 +196,7 @@ async fn recovery_takes_the_rows_of_a_survivor_that_lost_its_journal() {
 
 /// Each started over on an empty disk, and together they founded a cluster that was healthy and had no data.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn directories_that_vanish_together_found_no_new_cluster() {
     let mut cluster = start(3, 3).await;
     cluster.nodes.iter().for_each(|node| fs::rename(node.data(), node.dir.join("moved")).unwrap());

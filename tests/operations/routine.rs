@@ -3,11 +3,12 @@
 use std::fs;
 
 use crate::common::{Cluster, secret, until};
+use crate::operations::page::{Procedure, read};
+use crate::operations::site::*;
 use crate::operator::{done, err, fails_with, outrigger, sees, status};
-use crate::page::{Procedure, read};
-use crate::site::*;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn voters_change_and_shards_move() {
     let cluster = start(5, 3).await;
     let first = &cluster.nodes[0];
@@ -43,6 +44,7 @@ async fn voters_change_and_shards_move() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn votes_are_taken_from_pods_that_went_and_given_to_those_without() {
     let mut cluster = start(4, 4).await;
     cluster.nodes[3].terminate();
@@ -66,6 +68,7 @@ async fn votes_are_taken_from_pods_that_went_and_given_to_those_without() {
 /// `health` said yes before the new disk had its vote, and a script that went by it lost the majority. A deleted directory went
 /// unnoticed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn disks_and_nodes_are_replaced_one_after_the_other() {
     let mut cluster = start(4, 3).await;
     let mut page = Procedure::of("Replace a node");
@@ -102,9 +105,9 @@ async fn a_directory_that_was_moved_away_serves_again_once_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_node_is_measured() {
-    // On a busy machine 64 clients wait longer than is allowed by default.
-    let cluster = Cluster::start_with(1, "[timeouts]\npropose = \"30s\"\n").await;
+    let cluster = Cluster::start(1).await;
     says(&Procedure::of("Size").next("bench").done(&cluster), "errors: 0");
     assert_eq!(cluster.nodes[0].client().shards(None).await.unwrap().len(), 0, "it deletes what it wrote");
 }
@@ -129,6 +132,7 @@ async fn a_backup_is_taken_and_restored() {
 
 /// By the last block of docs/guide/backup.md.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_directory_of_a_stopped_node_is_backed_up() {
     let mut cluster = start(3, 3).await;
     let page = read("docs/guide/backup.md");

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use outrigger::client::{Client, Consistency};
 use outrigger::cluster::status::{ClusterStatus, Role};
 
-use crate::common::{Cluster, Node, PATIENCE, eventually, until};
+use crate::common::{Cluster, Node, eventually, until};
 use crate::operator::{raw, sees};
 
 /// Rows of `acme/payments`, the shard of the manual's examples: about ten pages.
@@ -41,7 +41,7 @@ pub(crate) async fn sees_voters(node: &Node, count: usize) {
 }
 
 pub(crate) fn client(node: &Node, namespace: &str) -> Client {
-    node.shard("acme", namespace).consistency(Consistency::Quorum).timeout(PATIENCE / 4).build()
+    node.shard("acme", namespace).consistency(Consistency::Quorum).build()
 }
 
 fn row(n: usize) -> (String, String) {

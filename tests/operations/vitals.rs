@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use crate::common::{Cluster, Node, eventually, until};
+use crate::operations::site::{ROWS, client, fill, says, sees_voters, start};
 use crate::operator::{done, outrigger};
-use crate::site::{ROWS, client, fill, says, sees_voters, start};
 
 async fn metrics_with(node: &Node, part: &str) -> String {
     eventually(part, async || node.admin("/metrics").await.filter(|text| text.contains(part))).await
@@ -22,6 +22,7 @@ fn top(node: &Node, name: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn one_node_shows_the_vitals_of_all_and_tells_degraded_from_no_quorum() {
     let mut cluster = start(3, 3).await;
     let [first, second, third] = &mut cluster.nodes[..] else { panic!("three nodes") };

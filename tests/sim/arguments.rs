@@ -4,14 +4,14 @@ use std::ops::Range;
 
 use crate::children::{CHILD, Until};
 
-/// How many seeds a run without arguments lives through.
-const SEEDS: u64 = 40;
-/// And how many see all that is rare.
+/// How many seeds see all that is rare.
 const SEEDS_FOR_THE_RARE: u64 = 150;
-/// How many of them twice.
-const SEEDS_TWICE: u64 = 6;
+/// What `cargo test` does.
+const SHORT: Tier = Tier { seeds: 6, seeds_twice: 1, checks: &[Check::Determinism, Check::Seeds] };
+/// What `--ignored` and `--include-ignored` do.
+const LONG: Tier = Tier { seeds: 40, seeds_twice: 6, checks: &[Check::Determinism, Check::Bugs, Check::Seeds] };
 /// The harness's flags that mean nothing here, and those of them that take a value.
-const FLAGS: &[&str] = &["--nocapture", "--no-capture", "--show-output", "--include-ignored", "-q", "--quiet"];
+const FLAGS: &[&str] = &["--nocapture", "--no-capture", "--show-output", "-q", "--quiet"];
 const VALUED: &[&str] = &["--test-threads", "--format", "--color", "--logfile", "-Z"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,8 +22,6 @@ pub(crate) enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 3] = [Self::Determinism, Self::Bugs, Self::Seeds];
-
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Seeds => "seeds",
@@ -33,7 +31,16 @@ impl Check {
     }
 }
 
+/// How much a run does unless its arguments name a number.
+struct Tier {
+    seeds: u64,
+    /// How many of them it lives through twice.
+    seeds_twice: u64,
+    checks: &'static [Check],
+}
+
 pub(crate) struct Arguments {
+    tier: Tier,
     pub(crate) checks: Vec<Check>,
     pub(crate) from: u64,
     count: Option<u64>,
@@ -42,7 +49,7 @@ pub(crate) struct Arguments {
 
 impl Arguments {
     pub(crate) fn seeds(&self, check: Check) -> Range<u64> {
-        let usual = if check == Check::Seeds { SEEDS } else { SEEDS_TWICE };
+        let usual = if check == Check::Seeds { self.tier.seeds } else { self.tier.seeds_twice };
         self.from..self.from.saturating_add(self.count.unwrap_or(usual))
     }
 
@@ -70,7 +77,7 @@ pub(crate) fn read() -> Result<Task, String> {
 
 fn parse(arguments: &[String], seed: Option<&str>) -> Result<Task, String> {
     let (mut filters, mut skips) = (Vec::new(), Vec::new());
-    let (mut exact, mut list, mut ignored) = (false, false, false);
+    let (mut exact, mut list, mut only_ignored, mut tier) = (false, false, false, SHORT);
     let (mut from, mut count, mut until) = (0, None, Until::End);
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
@@ -87,7 +94,8 @@ fn parse(arguments: &[String], seed: Option<&str>) -> Result<Task, String> {
             "--skip" => skips.push(value()?.to_owned()),
             "--exact" => exact = true,
             "--list" => list = true,
-            "--ignored" => ignored = true,
+            "--ignored" => (only_ignored, tier) = (true, LONG),
+            "--include-ignored" => tier = LONG,
             _ if FLAGS.contains(&flag) => {}
             _ if VALUED.contains(&flag) => drop(value()?),
             _ if flag.starts_with('-') => {
@@ -102,16 +110,18 @@ fn parse(arguments: &[String], seed: Option<&str>) -> Result<Task, String> {
         (filters.is_empty() || filters.iter().any(|filter| fits(name, filter)))
             && !skips.iter().any(|skip| fits(name, skip))
     };
-    // None of them is an ignored one.
-    let checks: Vec<Check> = if ignored { Vec::new() } else { Check::ALL.into_iter().filter(wanted).collect() };
     if list {
+        // For nextest, a check is ignored or it is not.
+        let is_listed = |check: &Check| wanted(check) && !(only_ignored && SHORT.checks.contains(check));
+        let checks: Vec<Check> = LONG.checks.iter().copied().filter(is_listed).collect();
         checks.iter().for_each(|check| println!("{}: test", check.name()));
         return Ok(Task::Nothing);
     }
+    let checks: Vec<Check> = tier.checks.iter().copied().filter(wanted).collect();
     match seed {
         _ if checks.is_empty() => Ok(Task::Nothing),
         Some(seed) => Ok(Task::Replay(number("SEED", seed)?)),
-        None => Ok(Task::Checks(Arguments { checks, from, count, until })),
+        None => Ok(Task::Checks(Arguments { tier, checks, from, count, until })),
     }
 }
 

@@ -2,7 +2,8 @@
 //! follows from a seed.
 //!
 //! ```sh
-//! cargo test --test sim                                # the seeds of every run, and that they repeat
+//! cargo test --test sim                                # a few seeds, and that one repeats
+//! cargo test --test sim -- --ignored                   # 40 seeds, and that planted bugs are found
 //! cargo test --test sim -- seeds --seeds 5000 --from 1000    # --until-failure: no further than the first that fails
 //! SEED=7 cargo test --test sim                         # one world, with its story
 //! BUG=local-reads SEED=7 cargo test --test sim         # one with something wrong in it (bugs.rs)

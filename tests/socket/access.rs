@@ -10,15 +10,13 @@ use outrigger::api::limits::OrgLimit;
 use outrigger::api::{self, Gate};
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Client, Node, command, pipeline, until};
+use crate::socket::support::{Answer, Client, Node, PATIENCE, Setup, command, local, manual_clock, pipeline, until};
 
 pub(crate) const ACME: &str = "the-token-of-acme";
 pub(crate) const READER: &str = "the-token-of-a-reader";
 pub(crate) const OPERATOR: &str = "the-token-of-an-operator";
 const KEEPER: &str = "the-token-of-a-keeper-of-beta";
 pub(crate) const WRONG: &str = "a-token-that-is-none";
-/// How long a limit may take to be met or lifted, on a busy machine too.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn patterns(texts: &[&str]) -> Vec<Pattern> {
     texts.iter().map(|text| Pattern::of_orgs(text).unwrap()).collect()
@@ -562,9 +560,11 @@ async fn a_node_does_not_start_on_tokens_that_it_cannot_take() {
 #[tokio::test]
 async fn an_org_gets_its_requests_per_second_and_no_more() {
     let limit = OrgLimit { org: Pattern::of_orgs("acme").unwrap(), bytes_max: None, requests_per_second_max: Some(5) };
-    let node = guarded(Vec::new(), vec![limit]).await;
+    let gate = Gate::new(Vec::new(), vec![limit]).unwrap();
+    // The clock stands still, so however slow the machine, all requests are one second's.
+    let setup = Setup { clock: manual_clock(), ..Setup::default() };
+    let node = Node::start_as(local, |config| api::Config { gate, ..config }, setup).await;
     node.shard("acme", "a").await.put("k", "v").await.unwrap();
-    // All at once, so however slow the machine, they are one second's.
     let gets: Vec<u8> = (0..50).flat_map(|_| command(&["GET", "k"])).collect();
     let mut client = node.connect().await;
     client.say(&["AUTH", "acme/a", "-"], "+OK\r\n").await;
@@ -580,15 +580,7 @@ async fn an_org_gets_its_requests_per_second_and_no_more() {
     let statuses: Vec<_> =
         results["results"].as_array().unwrap().iter().map(|r| r["status"].as_u64().unwrap()).collect();
     assert!(statuses.contains(&429) && statuses.iter().all(|status| matches!(status, 200 | 429)), "{statuses:?}");
-    let refused = async {
-        loop {
-            let answer = node.http("GET /v1/kv/acme/a/k", b"").await;
-            if answer.status != 200 {
-                return answer;
-            }
-        }
-    };
-    let refused = tokio::time::timeout(PATIENCE, refused).await.unwrap();
+    let refused = node.http("GET /v1/kv/acme/a/k", b"").await;
     assert_eq!(refused.problem(), (429, "rate-limited".to_owned(), "no".to_owned()));
     assert_eq!(refused.header("retry-after"), Some("1"));
     for _ in 0..20 {

@@ -12,7 +12,7 @@ use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::ShardId;
 use tokio::io::AsyncWriteExt;
 
-use crate::support::{Client, Node, local, until};
+use crate::socket::support::{Client, Node, local, until};
 
 /// Sends a command, and waits until `count` clients are blocked.
 async fn blocked(node: &Node, command: &str, count: usize) -> Client {

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::support::{Answer, Node, VALUE_BYTES_MAX};
+use crate::socket::support::{Answer, Node, VALUE_BYTES_MAX};
 
 /// Where operations are sent, and what their list is called there.
 const LISTS: [(&str, &str); 2] = [("POST /v1/txn/acme/shop", "then"), ("POST /v1/batch/acme/shop", "ops")];

@@ -10,8 +10,8 @@ use outrigger::client::Client;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
 use serde_json::json;
 
-use crate::access::guarded;
-use crate::support::{Node, local};
+use crate::socket::access::guarded;
+use crate::socket::support::{Node, local};
 
 /// More than are deleted at once.
 const KEYS: usize = 2_500;

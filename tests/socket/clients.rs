@@ -1,7 +1,7 @@
 //! What Redis' client libraries ask a server about itself, its commands and its connections.
 
-use crate::access::{ACME, READER, Tenants};
-use crate::support::{Client, Node};
+use crate::socket::access::{ACME, READER, Tenants};
+use crate::socket::support::{Client, Node};
 
 /// The fields of Redis 7.2, in its order. Client libraries raise on a missing one.
 const FIELDS: &str = "id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem rbs rbp obl \

@@ -9,8 +9,8 @@ use outrigger::types::{Namespace, NodeId, Org, ShardId};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::access::{ACME, OPERATOR, READER, Tenants, WRONG};
-use crate::support::Node;
+use crate::socket::access::{ACME, OPERATOR, READER, Tenants, WRONG};
+use crate::socket::support::Node;
 
 /// Takes every order and does nothing about it.
 #[derive(Default)]

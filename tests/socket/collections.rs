@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{Node, VALUE_BYTES_MAX};
+use crate::socket::support::{Node, VALUE_BYTES_MAX};
 
 /// The answers to commands that are parted by `; `, without the lengths of strings and arrays.
 async fn said(node: &Node, commands: &str) -> String {

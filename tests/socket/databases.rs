@@ -1,7 +1,7 @@
 //! `SELECT`: database 3 of `org/ns` is the namespace `ns.3`.
 
-use crate::access::{ACME, Tenants};
-use crate::support::{Node, command};
+use crate::socket::access::{ACME, Tenants};
+use crate::socket::support::{Node, command};
 
 #[tokio::test]
 async fn a_database_is_a_namespace() {

@@ -10,7 +10,7 @@ use outrigger::store::transaction::{Transacted, Transaction};
 use outrigger::types::ShardId;
 use tokio::sync::Notify;
 
-use crate::support::{Client, Node, Scripted, local, until};
+use crate::socket::support::{Client, Node, Scripted, local, until};
 
 #[derive(Default)]
 struct Gate {
@@ -44,7 +44,7 @@ impl Replicator for Gated {
 /// A node, and its first client, whose `commands` have come to the gate.
 async fn at_the_gate(commands: &str) -> (Node, Arc<Gate>, Client) {
     let gate = Arc::new(Gate::default());
-    let node = Node::patient(|store| Arc::new(Gated(local(store), Arc::clone(&gate)))).await;
+    let node = Node::replicated(|store| Arc::new(Gated(local(store), Arc::clone(&gate)))).await;
     let _open = node.shard("", "default").await;
     let client = node.sent(commands.as_bytes()).await;
     until("proposed", async || gate.proposals.load(Ordering::SeqCst) == 1).await;
@@ -88,7 +88,7 @@ async fn the_edits_of_a_pipeline_are_one_proposal() {
 /// A node that decides nothing, and 20 clients that have sent it 4,000 edits.
 async fn crowded() -> (Node, Arc<Scripted>, Vec<Client>) {
     let (scripted, mut clients) = (Scripted::new(Decision::Timeout, 0), Vec::new());
-    let node = Node::patient(|_| scripted.clone()).await;
+    let node = Node::replicated(|_| scripted.clone()).await;
     for client in 0..20 {
         clients.push(node.sent(edits(&client.to_string()).as_bytes()).await);
     }

@@ -4,12 +4,12 @@ use std::time::{Duration, SystemTime};
 
 use outrigger::clock::OsClock;
 
-use crate::support::{Dialogue, Node, until};
+use crate::socket::support::{Dialogue, Node};
 
 /// Answers as redis-server 7.4 gives them, but for what depends on the moment.
 #[tokio::test]
 async fn every_command_about_expiry_answers_as_redis_does() {
-    let node = Node::start().await;
+    let (node, clock) = Node::with_manual_clock().await;
     let mut client = node.connect().await;
     let dialogue: &Dialogue = &[
         (&["SET", "k", "v", "EX", "100"], "+OK\r\n"),
@@ -80,7 +80,9 @@ async fn every_command_about_expiry_answers_as_redis_does() {
     ];
     client.talk(dialogue).await;
     // A client that waits for the lock gets it once it has expired.
-    until("the lock expires", async || node.piped("SET lock you NX EX 100").await == "+OK\r\n").await;
+    assert_eq!(node.piped("SET lock you NX EX 100").await, "$-1\r\n");
+    clock.advance(Duration::from_millis(31));
+    assert_eq!(node.piped("SET lock you NX EX 100").await, "+OK\r\n");
     assert_eq!(node.piped("GET lock").await, "$3\r\nyou\r\n");
 }
 
@@ -88,7 +90,7 @@ async fn every_command_about_expiry_answers_as_redis_does() {
 async fn over_http_a_value_has_a_time_to_live() {
     let node = Node::start().await;
     assert_eq!(node.http("PUT /v1/kv/_/default/k?ttl=1h", b"v").await.status, 204);
-    let expires = |answer: &crate::support::Answer| answer.header("outrigger-expires").map(str::to_owned);
+    let expires = |answer: &crate::socket::support::Answer| answer.header("outrigger-expires").map(str::to_owned);
     let got = node.http("GET /v1/kv/_/default/k", b"").await;
     let time = humantime::parse_rfc3339(&expires(&got).expect("it expires")).unwrap();
     let now = OsClock::shared().now().wall;

@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
-use crate::support::{Answer, Client, command, local};
+use crate::socket::support::{Answer, Client, command, local};
 use crate::told::Told;
 
 const MIB: usize = 1 << 20;

@@ -1,14 +1,12 @@
 //! Transactions over HTTP.
 
-use std::time::Duration;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::bank::Bank;
-use crate::http::{object, packed};
-use crate::support::{Answer, Node, VALUE_BYTES_MAX, version};
+use crate::socket::http::{object, packed};
+use crate::socket::support::{Answer, Node, PATIENCE, VALUE_BYTES_MAX, version};
 
 const TXN: &str = "POST /v1/txn/acme/bank";
 
@@ -103,6 +101,7 @@ async fn messagepack_goes_both_ways() {
 
 /// Each is refused as a whole, with the place of what is wrong.
 #[tokio::test]
+#[ignore = "long"]
 async fn what_cannot_be_is_refused_with_its_place() {
     let node = Node::start().await;
     let ok = put("ok", "1");
@@ -172,7 +171,7 @@ async fn while_the_node_drains_transactions_read_and_do_not_write() {
     let refused = send(&node, &json!({"then": [put("a", "2")]})).await;
     assert_eq!(refused.problem(), (503, "busy".to_owned(), "no".to_owned()));
     assert_eq!(transact(&node, json!({"then": [get("a")]})).await["results"][0]["value"], "MQ==");
-    tokio::time::timeout(Duration::from_secs(60), node.service.drained()).await.unwrap();
+    tokio::time::timeout(PATIENCE, node.service.drained()).await.unwrap();
 }
 
 /// Six clients and three that add up, on one node.

@@ -10,7 +10,7 @@ use outrigger::store::update::Update;
 use outrigger::types::{Key, Kind, ShardId};
 use serde_json::{Value, json};
 
-use crate::support::Node;
+use crate::socket::support::Node;
 
 const LENGTH: usize = 6_000;
 

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use outrigger::types::ShardId;
 use serde_json::Value;
 
-use crate::support::{Answer, Node};
+use crate::socket::support::{Answer, Node, until};
 
 const LOCK: &str = "/v1/locks/acme/web/nightly/report";
 
@@ -23,7 +24,7 @@ async fn refused(node: &Node, request: String, why: &str) -> Value {
 
 #[tokio::test]
 async fn a_lock_is_taken_renewed_and_released_by_its_token() {
-    let node = Node::start().await;
+    let (node, _) = Node::with_manual_clock().await;
     let taken = node.http(&format!("POST {LOCK}?ttl=30s"), b"worker-1").await;
     let first = token(&taken);
     assert_eq!(taken.json()["valid_ms"], 20_000, "another node's clock may be 10 s ahead");
@@ -44,18 +45,27 @@ async fn a_lock_is_taken_renewed_and_released_by_its_token() {
 
 #[tokio::test]
 async fn a_waiter_gets_the_lock_once_it_is_released_or_has_expired() {
-    let node = Node::start().await;
+    let (node, clock) = Node::with_manual_clock().await;
+    let one_waits = async || {
+        until("one waits", async || node.manager.feed().is_watched(&ShardId::parse("acme", "web").unwrap())).await;
+    };
     let first = token(&node.http(&format!("POST {LOCK}?ttl=1h"), b"worker-1").await);
     let waiting = async { node.http(&format!("POST {LOCK}?ttl=300ms&wait=1m"), b"worker-2").await };
     let release = async {
+        one_waits().await;
         // What else happens there is no reason to try.
         assert_eq!(node.http("PUT /v1/kv/acme/web/lock/nightly/report2", b"").await.status, 204);
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        clock.advance(Duration::from_millis(50));
         assert_eq!(node.http(&format!("DELETE {LOCK}?token={first}"), b"").await.status, 204);
     };
     let (second, ()) = tokio::join!(waiting, release);
     assert!(second.json()["valid_ms"].as_u64() > Some(150), "it counts from the request, which waited");
-    let third = token(&node.http(&format!("POST {LOCK}?wait=1m"), b"worker-3").await);
+    let waiting = async { token(&node.http(&format!("POST {LOCK}?wait=1m"), b"worker-3").await) };
+    let expiry = async {
+        one_waits().await;
+        clock.advance(Duration::from_millis(301));
+    };
+    let (third, ()) = tokio::join!(waiting, expiry);
     assert!(third > token(&second), "it had expired");
     refused(&node, format!("POST {LOCK}?wait=50ms"), "lock-held").await;
 }

@@ -5,7 +5,7 @@ use outrigger::store::replicator::{Decision, Frame, Op, Subscriber};
 use outrigger::types::{Ballot, Key, ShardId};
 use tokio::io::AsyncWriteExt;
 
-use crate::support::{Client, Node, VALUE_BYTES_MAX, command, until};
+use crate::socket::support::{Client, Node, Scripted, VALUE_BYTES_MAX, command, local, until};
 
 const OTHER_ORG: &[&str] = &["AUTH", "other/x", "any"];
 
@@ -42,14 +42,14 @@ async fn bitop_goes_through_each_value_once() {
 
 #[tokio::test]
 async fn a_transaction_of_too_much_work_is_stopped_and_told_its_time() {
-    let node = with_value().await;
-    node.resp(&[&["SET", "a", &"a".repeat(11_000)]]).await;
+    let node = Node::hasty(local).await;
+    assert_eq!(node.http("PUT /v1/kv/_/default/a?timeout=1m", &[b'a'; 11_000]).await.status, 204);
     let got = transacted(&node, &["LCS", "a", "a"], 1_000).await;
     assert!(
         got.starts_with("-ERR the transaction took too much time (it may take 2s;") && got.ends_with(":0\r\n"),
         "{got}"
     );
-    let got = transacted(&node, &["BITCOUNT", "v"], 17).await;
+    let got = transacted(&with_value().await, &["BITCOUNT", "v"], 17).await;
     assert_eq!(got, format!("*18\r\n+OK\r\n{}:1\r\n", ":262144\r\n".repeat(17)), "begun here, done elsewhere");
 }
 
@@ -132,7 +132,7 @@ async fn endless_scripts_of_one_org_leave_room_for_those_of_another() {
 #[tokio::test]
 async fn what_lua_does_in_one_instruction_is_stopped_too() {
     let run = async |script| {
-        let got = Node::start().await.resp(&[&["EVAL", script, "1", "k"]]).await;
+        let got = Node::hasty(local).await.resp(&[&["EVAL", script, "1", "k"]]).await;
         assert!(got.starts_with("-ERR the script took too much time (it may take 2s;"), "{script}: {got}");
     };
     let scripts = [
@@ -219,9 +219,10 @@ async fn costly_patterns_are_told_of_a_change_in_their_order() {
 }
 
 /// Where no replica answered, each 64 keys of a `DEL` waited for a request's time of their own.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_of_many_keys_gives_up_where_nobody_answers() {
-    let (node, silent) = Node::scripted(Decision::Timeout, 0).await;
+    let silent = Scripted::new(Decision::Timeout, 0);
+    let node = Node::hasty(|_| silent.clone()).await;
     assert!(node.resp(&[&repeated(&["DEL"], "k", 200)]).await.starts_with("-TIMEOUT"));
     assert!(silent.asked.lock().len() <= 64);
 }
@@ -229,7 +230,12 @@ async fn a_write_of_many_keys_gives_up_where_nobody_answers() {
 /// Each connection could have the node make a reply of 64 MiB, however many others had.
 #[tokio::test]
 async fn large_replies_that_nobody_reads_have_a_bound_together() {
-    let node = with_value().await;
+    // A reply is refused once its time to wait for room is over.
+    let node = Node::hasty(local).await;
+    for shard in ["_/default", "other/x"] {
+        let written = node.http(&format!("PUT /v1/kv/{shard}/v?timeout=1m"), &[b'x'; VALUE_BYTES_MAX]).await;
+        assert_eq!(written.status, 204);
+    }
     let (large, mut unread) = (repeated(&["MGET"], "v", 1_024), Vec::new());
     for _ in 0..4 {
         let mut client = node.sent(&command(&large)).await;
@@ -246,9 +252,8 @@ async fn large_replies_that_nobody_reads_have_a_bound_together() {
     node.manager.on_commit(&Frame { shard, seq: 0, key, op, upd: Ballot(1), ballot: Ballot(1) });
     let (resp, http) = tokio::join!(node.resp(&[&["GET", "large"]]), node.http("GET /v1/kv/_/default/large", b""));
     assert!(resp.starts_with("-BUSY the large answers") && http.status == 503, "{resp:.200}");
-    let set = ["SET", "v", &"x".repeat(VALUE_BYTES_MAX)];
-    let got = node.resp(&[OTHER_ORG, &set, &repeated(&["MGET"], "v", 50)]).await;
-    assert!(got.starts_with("+OK\r\n+OK\r\n*50\r\n"), "other orgs have room still: {got:.200}");
+    let got = node.resp(&[OTHER_ORG, &repeated(&["MGET"], "v", 50)]).await;
+    assert!(got.starts_with("+OK\r\n*50\r\n"), "other orgs have room still: {got:.200}");
     let value = format!("${VALUE_BYTES_MAX}\r\n{}\r\n", "x".repeat(VALUE_BYTES_MAX));
     unread[0].expect(&value.repeat(1_024)).await;
     assert!(node.resp(&[&["GET", "large"]]).await.starts_with("$2097152\r\n"));

@@ -1,7 +1,6 @@
 //! What one client of HTTP sends, asks for or leaves behind costs the others nothing.
 
 use std::io::Write as _;
-use std::time::Duration;
 
 use outrigger::api;
 use outrigger::clock::OsClock;
@@ -13,7 +12,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::support::{Answer, Client, Node, VALUE_BYTES_MAX, until};
+use crate::socket::support::{Answer, Client, Node, PATIENCE, VALUE_BYTES_MAX, until};
 
 const LOCK: &str = "/v1/locks/acme/a/job";
 
@@ -104,7 +103,7 @@ async fn every_client_that_waits_to_be_accepted_at_the_end_is_answered() {
             client
         };
         let clients: Vec<_> = (0..200).map(connect).collect();
-        assert_eq!(node.server.shutdown(Duration::from_secs(60)).await, 0);
+        assert_eq!(node.server.shutdown(PATIENCE).await, 0);
         for client in clients {
             let answer = Client(UnixStream::from_std(client).unwrap()).rest_text().await;
             assert!(answer == "+PONG\r\n" || answer.starts_with("-BUSY") && answer.contains(" 8 "), "{answer}");

@@ -1,6 +1,6 @@
 //! What `GET /v1/openapi.json` says of the HTTP interface.
 
-use crate::support::Node;
+use crate::socket::support::Node;
 
 /// As the router has them; those under which everything is a key or a name are left out.
 fn routes() -> Vec<String> {

@@ -6,7 +6,7 @@ use outrigger::store::replicator::{Decision, Rejection};
 use outrigger::store::update::{Outcome, Row, Verdict};
 use outrigger::types::{Ballot, Value};
 
-use crate::support::{Node, command, until};
+use crate::socket::support::{Node, PATIENCE, Scripted, command, until};
 
 fn outcome(verdict: Verdict, before: Option<&'static str>, after: Option<&'static str>) -> Decision {
     let row = |value: &'static str| Row { value: Value::from(value), upd: Ballot(17) };
@@ -84,7 +84,8 @@ async fn a_failed_condition_is_412_nil_or_0() {
 
 #[tokio::test(start_paused = true)]
 async fn a_replicator_that_never_answers_is_a_timeout_of_unknown_outcome() {
-    let (node, silent) = Node::scripted(Decision::Timeout, 0).await;
+    let silent = Scripted::new(Decision::Timeout, 0);
+    let node = Node::hasty(|_| silent.clone()).await;
     let answer = node.http("PUT /v1/kv/_/default/k?timeout=5s", b"v").await;
     assert_eq!(answer.problem(), (504, "timeout".to_owned(), "unknown".to_owned()));
     assert_eq!(silent.asked.lock()[0].timeout, Some(Duration::from_secs(5)));
@@ -117,7 +118,7 @@ async fn a_shutdown_lets_what_is_under_way_finish() {
     assert_eq!(node.service.in_flight(), 2);
     node.service.drain();
     let path = node.path();
-    let shutdown = tokio::spawn(node.server.shutdown(Duration::from_secs(30)));
+    let shutdown = tokio::spawn(node.server.shutdown(PATIENCE));
     assert_eq!(idle.rest().await, b"", "an idle connection is closed at once");
     assert!(!path.exists());
     slow.turns.add_permits(2);

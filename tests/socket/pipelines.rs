@@ -9,10 +9,7 @@ use std::time::Duration;
 use outrigger::admin;
 use outrigger::api;
 
-use crate::support::{Answer, Node, command};
-
-/// How long any one send or read may take: less than the node's patience.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::socket::support::{Answer, Node, PATIENCE, command};
 
 /// Sends all of `pipeline`, and only then reads: everything until the node closes, or `bytes` of it.
 async fn send_then_read(path: PathBuf, pipeline: Vec<u8>, bytes: Option<usize>) -> Vec<u8> {
@@ -155,7 +152,7 @@ async fn who_reads_while_it_sends_is_served_at_its_own_pace() {
 
 /// The figures of the issue; for a release build, as it takes long.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "minutes without optimization: cargo test --release --test socket -- --ignored pipelines"]
+#[ignore = "minutes without optimization: cargo test --release --test library -- --ignored pipelines"]
 async fn pipelines_as_long_as_redis_takes_them() {
     let node = Node::start().await;
     let kib = "v".repeat(1024);

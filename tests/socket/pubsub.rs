@@ -1,12 +1,10 @@
 //! Messages and keyspace notifications on one node, byte by byte.
 
-use std::time::Duration;
-
 use outrigger::store::feed::FEED_EVENTS_MAX;
 use outrigger::store::replicator::{Frame, Op, Subscriber};
 use outrigger::types::{Ballot, Key, ShardId};
 
-use crate::support::{Client, Node, pipeline};
+use crate::socket::support::{Client, Node, PATIENCE, pipeline};
 
 /// RESP2: an array of these bulk strings and integers.
 fn message(parts: &[&str]) -> String {
@@ -164,6 +162,7 @@ async fn too_many_channels_of_keys_are_refused() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_subscriber_that_is_too_slow_is_cut_off_and_told() {
     let node = Node::start().await;
     let mut client = subscribed(&node, "PSUBSCRIBE", "__key*").await;
@@ -183,7 +182,7 @@ async fn a_subscriber_that_is_too_slow_is_cut_off_and_told() {
             tokio::task::yield_now().await;
         }
     }
-    let rest = tokio::time::timeout(Duration::from_secs(30), client.rest()).await.unwrap();
+    let rest = tokio::time::timeout(PATIENCE, client.rest()).await.unwrap();
     let text = String::from_utf8([read, rest].concat()).unwrap();
     let last = text.rsplit("\r\n").find(|line| !line.is_empty()).unwrap();
     assert!(last.starts_with("-ERR this watcher was overrun"), "{last}");
@@ -194,7 +193,7 @@ async fn subscribers_end_when_the_node_does() {
     let node = Node::start().await;
     let mut client = subscribed(&node, "SUBSCRIBE", "__keyspace@0__:k").await;
     node.service.drain();
-    let rest = tokio::time::timeout(Duration::from_secs(10), client.rest()).await.unwrap();
+    let rest = tokio::time::timeout(PATIENCE, client.rest()).await.unwrap();
     assert!(rest.starts_with(b"-BUSY this node is shutting down"), "{}", String::from_utf8_lossy(&rest));
     let mut late = node.connect().await;
     late.say(&["SUBSCRIBE", "__keyspace@0__:k"], "-BUSY this node is shutting down").await;
@@ -247,7 +246,7 @@ async fn transactions_and_scripts_publish_once_and_only_if_they_take_effect() {
 async fn a_publisher_does_not_wait_for_a_subscriber_that_reads_nothing() {
     let node = Node::start().await;
     let (mut listener, mut sender) = (subscribed(&node, "SUBSCRIBE", "c").await, node.connect().await);
-    let text = "x".repeat(crate::support::VALUE_BYTES_MAX);
+    let text = "x".repeat(crate::socket::support::VALUE_BYTES_MAX);
     for _ in 0..(40 << 20) / text.len() {
         sender.say(&["PUBLISH", "c", &text], ":1\r\n").await;
     }

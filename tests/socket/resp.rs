@@ -7,7 +7,7 @@ use outrigger::store::update::{Outcome, Row, Verdict};
 use outrigger::types::{Ballot, ShardId, Value};
 use tokio::io::AsyncWriteExt;
 
-use crate::support::{Dialogue, Node, VALUE_BYTES_MAX, command, pipeline};
+use crate::socket::support::{Dialogue, Node, VALUE_BYTES_MAX, command, pipeline};
 
 #[tokio::test]
 async fn every_command_answers_as_redis_does() {
@@ -260,6 +260,7 @@ async fn reading_what_was_never_written_creates_no_file() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_pipeline_is_answered_in_order_and_sees_its_own_writes() {
     let node = Node::start().await;
     let mut client = node.connect().await;

@@ -2,8 +2,8 @@
 
 use outrigger::store::transaction::TRANSACTION_KEYS_MAX;
 
-use crate::access::{READER, Tenants};
-use crate::support::{Node, answers};
+use crate::socket::access::{READER, Tenants};
+use crate::socket::support::{Node, answers, local};
 
 /// What scripts without keys return.
 async fn returned(scripts: &[(&str, &str)]) {
@@ -193,26 +193,19 @@ async fn texts_and_json_are_as_in_redis() {
 /// Whatever it tries: a loop, one that catches being stopped, a pattern that takes for ever, and all of the memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_that_does_not_end_is_stopped_and_writes_nothing() {
-    let node = Node::start().await;
-    let run = async |script: &str| {
+    let (hasty, patient) = (Node::hasty(local).await, Node::start().await);
+    let run = async |node: &Node, script: &str| {
         // Each with a key of its own, for which it would wait otherwise.
         let key = script.len().to_string();
         let script = format!("redis.call('set', KEYS[1], 'x') {script}");
         node.resp(&[&["EVAL", &script, "1", &key], &["EXISTS", &key]]).await
     };
     let (endless, catching, pattern) = tokio::join!(
-        run("while true do end"),
-        run("while true do pcall(function() while true do end end) end"),
-        run("return (('a'):rep(10000)):find('.-.-.-.-.-b')"),
+        run(&hasty, "while true do end"),
+        run(&hasty, "while true do pcall(function() while true do end end) end"),
+        run(&hasty, "return (('a'):rep(10000)):find('.-.-.-.-.-b')"),
     );
-    // Where other tests take the processor, its time may be over first.
-    let mut memory = String::new();
-    for _ in 0..10 {
-        memory = run("local t, s = {}, ('x'):rep(100000) while true do t[#t + 1] = s .. #t end").await;
-        if !memory.contains("much time") {
-            break;
-        }
-    }
+    let memory = run(&patient, "local t, s = {}, ('x'):rep(100000) while true do t[#t + 1] = s .. #t end").await;
     for (got, what) in
         [(endless, "much time"), (catching, "much time"), (pattern, "much time"), (memory, "67108864 bytes")]
     {
@@ -299,6 +292,7 @@ async fn bits_structs_and_messagepack_are_there_within_bounds() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_script_uses_keys_that_it_was_not_given_up_to_the_limit() {
     let node = Node::start().await;
     let follow = r#"SET a b; SET b 7; EVAL "return redis.call('incr', redis.call('get', 'a'))" 0; GET b"#;

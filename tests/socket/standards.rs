@@ -1,6 +1,6 @@
 //! What RFC 9110, 9112 and 3986 ask of an origin server, as bytes on the wire.
 
-use crate::support::{Answer, Node, VALUE_BYTES_MAX};
+use crate::socket::support::{Answer, Node, VALUE_BYTES_MAX};
 
 /// Sends `request` on a connection of its own, in which `\n` ends a line, and reads until the node closes it.
 async fn told(node: &Node, request: &str) -> String {

@@ -5,7 +5,7 @@ use outrigger::store::replicator::Decision;
 use outrigger::store::update::{Change, Condition, Outcome, Row, Verdict};
 use outrigger::types::{Ballot, Value};
 
-use crate::support::{Node, VALUE_BYTES_MAX, answers, command, pipeline};
+use crate::socket::support::{Node, Scripted, VALUE_BYTES_MAX, answers, command, pipeline};
 
 /// Answers as redis-server 7.0 gives them, here and below.
 #[tokio::test]
@@ -57,7 +57,7 @@ async fn numbers_with_a_fraction_are_added_to() {
 
 #[tokio::test]
 async fn a_value_is_dumped_and_restored() {
-    let node = Node::start().await;
+    let (node, _) = Node::with_manual_clock().await;
     let mut client = node.connect().await;
     let dumped = b"\x00\x01v\x06\x00\x07\xe5\xa62\xecm\xb6]";
     let restored = |ttl: &'static str, options: &[&'static str]| {
@@ -275,7 +275,8 @@ fn decided(verdict: Verdict, before: Option<Row>) -> Decision {
 #[tokio::test]
 async fn a_change_that_always_comes_too_late_is_given_up() {
     let row = Row { value: Value::from("1.5"), upd: Ballot(9) };
-    let (node, scripted) = Node::scripted(decided(Verdict::ConditionFailed, Some(row)), 1_000_000).await;
+    let scripted = Scripted::new(decided(Verdict::ConditionFailed, Some(row)), 1_000_000);
+    let node = Node::hasty(|_| scripted.clone()).await;
     let got = node.resp(&[&["INCRBYFLOAT", "k", "1"]]).await;
     assert_eq!(got, "-BUSY others change this key all the time; nothing was written, try again\r\n");
     let asked = scripted.asked.lock();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outrigger::api::{self, Server, Service, ServiceConfig};
-use outrigger::clock::OsClock;
+use outrigger::clock::{Clock, ManualClock, OsClock};
 use outrigger::cluster::status::{Govern, Observe};
 use outrigger::replication::local::LocalReplicator;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
@@ -19,6 +19,9 @@ use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 
 use crate::told::Told;
+
+/// How long anything may take before a test calls it lost, and how long requests have.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The largest value of these nodes, in bytes.
 pub(crate) const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -64,6 +67,32 @@ pub(crate) fn local(manager: &Arc<Manager>) -> Arc<dyn Replicator> {
     LocalReplicator::new(manager, OsClock::shared())
 }
 
+/// A clock that shows the present, and stands still.
+pub(crate) fn manual_clock() -> Arc<ManualClock> {
+    ManualClock::new(OsClock::shared().now().wall)
+}
+
+/// What a node is started with.
+pub(crate) struct Setup {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) limits: ServiceConfig,
+    pub(crate) govern: Option<Arc<dyn Govern>>,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        let limits = ServiceConfig {
+            key_bytes_max: 1024,
+            value_bytes_max: VALUE_BYTES_MAX,
+            input_bytes_max: api::INPUT_BYTES_MAX,
+            timeout_default: PATIENCE,
+            timeout_max: PATIENCE,
+            max_skew: Duration::from_secs(10),
+        };
+        Self { clock: OsClock::shared(), limits, govern: None }
+    }
+}
+
 /// One node's socket.
 pub(crate) struct Node {
     pub(crate) dir: tempfile::TempDir,
@@ -81,7 +110,15 @@ impl Node {
 
     /// A node that agrees with itself, with other settings of its socket.
     pub(crate) async fn configured(change: impl FnOnce(api::Config) -> api::Config) -> Self {
-        Self::start_as(local, change, |limits| limits, None).await
+        Self::start_as(local, change, Setup::default()).await
+    }
+
+    /// A node that agrees with itself, and whose clock stands still until the test advances it.
+    pub(crate) async fn with_manual_clock() -> (Self, Arc<ManualClock>) {
+        let clock = manual_clock();
+        let replicator = |manager: &Arc<Manager>| LocalReplicator::new(manager, clock.clone()) as _;
+        let setup = Setup { clock: clock.clone(), ..Setup::default() };
+        (Self::start_as(replicator, |config| config, setup).await, clock)
     }
 
     /// A node that decides so each time, and may do that so often until it is given more turns.
@@ -92,44 +129,38 @@ impl Node {
 
     /// A node that agrees with itself, and has this one change its cluster.
     pub(crate) async fn governed(govern: Arc<dyn Govern>) -> Self {
-        Self::start_as(local, |config| config, |limits| limits, Some(govern)).await
+        Self::start_as(local, |config| config, Setup { govern: Some(govern), ..Setup::default() }).await
     }
 
     /// A node that agrees with itself, and whose connections may buffer so much input together, in bytes.
     pub(crate) async fn with_room(input_bytes_max: usize) -> Self {
-        Self::start_as(local, |config| config, |limits| ServiceConfig { input_bytes_max, ..limits }, None).await
+        let mut setup = Setup::default();
+        setup.limits.input_bytes_max = input_bytes_max;
+        Self::start_as(local, |config| config, setup).await
     }
 
     pub(crate) async fn replicated(replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>) -> Self {
-        Self::start_as(replicator, |config| config, |limits| limits, None).await
+        Self::start_as(replicator, |config| config, Setup::default()).await
     }
 
-    /// A node whose requests wait a minute for their replicator.
-    pub(crate) async fn patient(replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>) -> Self {
-        let limits = |limits: ServiceConfig| ServiceConfig { timeout_default: limits.timeout_max, ..limits };
-        Self::start_as(replicator, |config| config, limits, None).await
+    /// A node whose requests have two seconds, for those that can only end by running out of time.
+    pub(crate) async fn hasty(replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>) -> Self {
+        let mut setup = Setup::default();
+        setup.limits.timeout_default = Duration::from_secs(2);
+        Self::start_as(replicator, |config| config, setup).await
     }
 
-    async fn start_as(
+    pub(crate) async fn start_as(
         replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>,
         change: impl FnOnce(api::Config) -> api::Config,
-        limits: impl FnOnce(ServiceConfig) -> ServiceConfig,
-        govern: Option<Arc<dyn Govern>>,
+        Setup { clock, limits, govern }: Setup,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = StoreConfig { value_bytes_max: VALUE_BYTES_MAX, ..StoreConfig::at(dir.path().join("data")) };
-        let manager = Manager::with_config(store, OsClock::shared()).unwrap();
+        let manager = Manager::with_config(store, clock).unwrap();
         manager.with_replicator(replicator(&manager));
         let told = Arc::new(Told::default());
-        let config = ServiceConfig {
-            key_bytes_max: 1024,
-            value_bytes_max: VALUE_BYTES_MAX,
-            input_bytes_max: api::INPUT_BYTES_MAX,
-            timeout_default: Duration::from_secs(2),
-            timeout_max: Duration::from_secs(60),
-            max_skew: Duration::from_secs(10),
-        };
-        let service = Service::new(limits(config), Arc::clone(&manager), Arc::clone(&told) as Arc<dyn Observe>, govern);
+        let service = Service::new(limits, Arc::clone(&manager), Arc::clone(&told) as Arc<dyn Observe>, govern);
         let socket = change(api::Config::at(dir.path().join("outrigger.sock")));
         let server = api::serve(socket, Arc::clone(&service)).await.unwrap();
         Self { dir, manager, service, told, server }
@@ -198,9 +229,9 @@ pub(crate) async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
 /// Commands, each as its words and with its reply.
 pub(crate) type Dialogue<'a> = [(&'a [&'a str], &'a str)];
 
-/// Has this dialogue with a new node.
+/// Has this dialogue with a new node, in which no time passes.
 pub(crate) async fn answers(dialogue: &Dialogue<'_>) {
-    let node = Node::start().await;
+    let (node, _) = Node::with_manual_clock().await;
     node.connect().await.talk(dialogue).await;
 }
 
@@ -219,9 +250,6 @@ pub(crate) fn command(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
     }
     bytes
 }
-
-/// How long an answer may take before it counts as missing: the longest that any test has to wait for one.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 /// One connection.
 pub(crate) struct Client(pub(crate) UnixStream);
@@ -242,7 +270,7 @@ impl Client {
                 }
             }
         };
-        let _ = tokio::time::timeout(ANSWER_WITHIN, all).await;
+        let _ = tokio::time::timeout(PATIENCE, all).await;
         assert_eq!(String::from_utf8_lossy(&got[..read]), expected);
     }
 
@@ -265,7 +293,7 @@ impl Client {
                 read.push(self.0.read_u8().await.unwrap());
             }
         };
-        let in_time = tokio::time::timeout(ANSWER_WITHIN, reading).await.is_ok();
+        let in_time = tokio::time::timeout(PATIENCE, reading).await.is_ok();
         let read = String::from_utf8(read).unwrap();
         assert!(in_time, "{read:?} and never {end:?}");
         read

@@ -3,11 +3,11 @@
 use futures_util::future::join_all;
 use outrigger::store::replicator::{Decision, Rejection};
 
-use crate::support::{Dialogue, Node, VALUE_BYTES_MAX, command, pipeline};
+use crate::socket::support::{Dialogue, Node, VALUE_BYTES_MAX, command, pipeline};
 
 #[tokio::test]
 async fn what_waits_for_exec_is_carried_out_with_it() {
-    let node = Node::start().await;
+    let (node, _) = Node::with_manual_clock().await;
     let (mut client, mut other) = (node.connect().await, node.connect().await);
     let before: &Dialogue = &[
         (&["SET", "stock", "7"], "+OK\r\n"),
@@ -123,8 +123,9 @@ async fn a_watched_key_that_changes_ends_it() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn commands_of_several_keys_write_all_or_nothing() {
-    let node = Node::start().await;
+    let (node, _) = Node::with_manual_clock().await;
     let mut client = node.connect().await;
     let lines: &Dialogue = &[
         (&["MSETNX", "a", "1", "b", "2"], ":1\r\n"),

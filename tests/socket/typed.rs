@@ -12,7 +12,7 @@ use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::Kind;
 use tokio::sync::Barrier;
 
-use crate::support::{Node, VALUE_BYTES_MAX, local};
+use crate::socket::support::{Node, VALUE_BYTES_MAX, local};
 
 const WRONG: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value";
 const HASH: &str = r#"{"name":"ada","photo":{"base64":"/w=="}}"#;

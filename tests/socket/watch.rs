@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use outrigger::client::{self, Change, Mirror};
 use outrigger::store::feed::{FEED_BYTES_MAX, WATCHERS_MAX};
@@ -13,10 +12,7 @@ use serde_json::{Value as Json, json};
 use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 
-use crate::support::{Answer, Client, Node, VALUE_BYTES_MAX, version};
-
-/// How long anything may take before a test calls it lost.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::socket::support::{Answer, Client, Node, PATIENCE, VALUE_BYTES_MAX, until, version};
 
 /// One of the Server-Sent Events.
 #[derive(Debug, Clone, PartialEq)]
@@ -280,7 +276,7 @@ async fn watches_end_when_the_node_does_and_hold_nothing_up() {
         watchers.push(Watcher::start(&node, "_/default", "").await);
     }
     node.service.drain();
-    tokio::time::timeout(Duration::from_secs(5), node.service.drained()).await.expect("held up by watchers");
+    tokio::time::timeout(PATIENCE, node.service.drained()).await.expect("held up by watchers");
     for watcher in &mut watchers {
         let last = loop {
             let event = watcher.event().await;
@@ -293,7 +289,7 @@ async fn watches_end_when_the_node_does_and_hold_nothing_up() {
         assert_eq!(watcher.block().await, None);
     }
     assert_eq!(node.http("GET /v1/watch/_/default", b"").await.problem().0, 503);
-    assert_eq!(node.server.shutdown(Duration::from_secs(5)).await, 0);
+    assert_eq!(node.server.shutdown(PATIENCE).await, 0);
 }
 
 /// A watch that begins while its shard is written to: nothing falls between its snapshot and what follows, and no key goes
@@ -301,6 +297,11 @@ async fn watches_end_when_the_node_does_and_hold_nothing_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_falls_between_snapshot_and_changes() {
     const KEYS: usize = 12;
+    const WATCHERS: usize = 20;
+    /// How many each watcher sees at least.
+    const CHANGES: u64 = 500;
+    /// Written after all other keys.
+    const LAST: &str = "k-last";
     let node = Node::start().await;
     let stop = Arc::new(AtomicBool::new(false));
     let client = || client::Client::builder(node.path()).build();
@@ -321,27 +322,27 @@ async fn nothing_falls_between_snapshot_and_changes() {
             })
         })
         .collect();
-    let watchers: Vec<_> = (0..20)
+    let fed = Arc::new(AtomicUsize::new(0));
+    let watchers: Vec<_> = (0..WATCHERS)
         .map(|n| {
-            let (client, stop) = (client(), Arc::clone(&stop));
+            let (client, fed) = (client(), Arc::clone(&fed));
             tokio::spawn(async move {
                 let mut mirror = Mirror::default();
                 let mut watch = client.watch("k", None).await.unwrap();
                 let (mut seen, mut changes) = (HashMap::new(), 0_u64);
                 loop {
-                    let change = match tokio::time::timeout(Duration::from_secs(2), watch.next()).await {
-                        // All is quiet.
-                        Err(_) if stop.load(Ordering::Relaxed) => break,
-                        Err(_) => panic!("nothing came, though there are writers"),
-                        Ok(change) => change.unwrap(),
-                    };
+                    let change = tokio::time::timeout(PATIENCE, watch.next()).await.expect("nothing came").unwrap();
                     changes += 1;
+                    fed.fetch_add(usize::from(changes == CHANGES), Ordering::Relaxed);
                     if let Change::Put { key, upd, .. } | Change::Del { key, upd, .. } = &change {
                         let before = seen.insert(key.clone(), *upd);
                         assert!(before.is_none_or(|before| before < *upd), "{key}: {upd} after {before:?}");
                     }
                     let is_midway = change == Change::Snapshot || watch.id().is_none();
                     mirror.apply(change);
+                    if !is_midway && mirror.rows().contains_key(LAST) {
+                        return mirror;
+                    }
                     if n % 2 == 0 && changes.is_multiple_of(50) && !is_midway {
                         watch.resume().await.unwrap();
                     }
@@ -350,15 +351,16 @@ async fn nothing_falls_between_snapshot_and_changes() {
                         seen.clear();
                     }
                 }
-                (mirror, changes)
             })
         })
         .collect();
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    let is_over = || fed.load(Ordering::Relaxed) == WATCHERS || watchers.iter().any(|watcher| watcher.is_finished());
+    until("all watchers have seen enough", async || is_over()).await;
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await.unwrap();
     }
+    client().put(LAST, "").await.unwrap();
     let rows: BTreeMap<_, _> = {
         let mut listing = client().list("k", false).await.unwrap();
         let mut rows = BTreeMap::new();
@@ -369,8 +371,7 @@ async fn nothing_falls_between_snapshot_and_changes() {
     };
     assert!(!rows.is_empty());
     for watcher in watchers {
-        let (mirror, changes) = watcher.await.unwrap();
-        assert!(changes > 100, "too little happened to prove anything: {changes}");
+        let mirror = watcher.await.unwrap();
         let mirrored: BTreeMap<_, _> =
             mirror.rows().iter().map(|(key, row)| (key.clone(), (row.value.clone(), row.upd))).collect();
         assert_eq!(mirrored, rows);

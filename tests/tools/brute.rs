@@ -1,6 +1,6 @@
 //! The definition itself: every order and every choice of the unknown operations, on whole values and versions.
 
-use crate::history::{Entry, History, Op, Outcome, When};
+use crate::tools::history::{Entry, History, Op, Outcome, When};
 
 /// A value, and the number of the write that made it.
 type Row = Option<(Vec<u8>, usize)>;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::queues::{Fate, Step, check};
+use crate::tools::queues::{Fate, Step, check};
 
 /// `steps` has words like `push a`, `pop a`, `pop -` (nothing there) and `move a`, one after the other. `?` is a command of unknown
 /// fate, `!` one that was refused, and `&` one at the same time as the one before.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::serializable::{Access, Answered, check};
-use crate::world::Random;
+use crate::tools::serializable::{Access, Answered, check};
+use crate::tools::world::Random;
 
 /// A transaction: when it was called and answered, and per key what it read and wrote.
 fn answered(called_ns: u64, returned_ns: u64, keys: &[(&str, i64, Option<i64>)]) -> Answered {
@@ -49,6 +49,7 @@ fn is_serializable(history: &[Answered], placed: u32, state: &BTreeMap<&str, i64
 }
 
 #[test]
+#[ignore = "long"]
 fn it_says_what_the_definition_says() {
     let mut random = Random(7);
     let mut verdicts = [0; 2];

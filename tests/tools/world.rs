@@ -1,7 +1,7 @@
 //! Histories of a register that does what it should, with clients side by side and ends that nobody heard of; and
 //! mutations of them, which may be wrong.
 
-use crate::history::{History, Op, Outcome, When};
+use crate::tools::history::{History, Op, Outcome, When};
 
 /// SplitMix64 (Steele, Lea, Flood, 2014).
 pub struct Random(pub u64);

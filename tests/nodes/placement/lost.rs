@@ -1,11 +1,10 @@
 //! A shard whose majority of replicas is away, while the cluster has its own.
 
-use std::time::Instant;
-
 use super::*;
 use outrigger::client::{Error, Written};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn without_a_majority_of_its_replicas_a_shard_refuses_writes_at_once_and_others_go_on() {
     const SHARDS: usize = 20;
     let mut cluster = start(5, 0, 3).await;
@@ -27,10 +26,7 @@ async fn without_a_majority_of_its_replicas_a_shard_refuses_writes_at_once_and_o
     }
     for n in [left, outsider] {
         let node = &cluster.nodes[n];
-        let asked = Instant::now();
-        let error = client(node, "s0").put("k0", "x").await.unwrap_err();
-        eprintln!("{} ({n}) after {:?}: {error}", node.name, asked.elapsed());
-        assert!(asked.elapsed() < PROPOSE_TIMEOUT, "{:?}", asked.elapsed());
+        let error = before_any_timeout("the refusal", client(node, "s0").put("k0", "x")).await.unwrap_err();
         let Error::Problem(problem) = &error else { panic!("{error}") };
         assert_eq!((problem.status, problem.written), (503, Some(Written::No)), "{error}");
         let answer = outrigger(node, &["--org", ORG, "--ns", "s0", "put", "k0", "x"]);
@@ -40,9 +36,7 @@ async fn without_a_majority_of_its_replicas_a_shard_refuses_writes_at_once_and_o
     }
     // What is left of it is read where it is, and where it is not said so.
     assert_eq!(listed(&client(&cluster.nodes[left], "s0")).await.unwrap(), filled(0));
-    let asked = Instant::now();
     let error = client(&cluster.nodes[outsider], "s0").get("k0").await.unwrap_err();
-    eprintln!("a local read by an outsider after {:?}: {error}", asked.elapsed());
     assert!(error.is_unavailable() && error.to_string().contains("no copy of acme/s0"), "{error}");
     let (mut served, mut stuck) = (0, 0);
     for (n, replicas) in placed.iter().enumerate() {

@@ -15,8 +15,10 @@ use outrigger::cluster::status::ShardStatus;
 use outrigger::types::{NodeId, ShardId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::common::{Cluster, Node, PATIENCE, Signal, eventually, read_only, rows_of, start_all, text, until};
-use crate::operator::{PROPOSE_TIMEOUT, done, fails_with, members, outrigger, raw, status};
+use crate::common::{
+    Cluster, Node, PATIENCE, Signal, before_any_timeout, eventually, read_only, rows_of, start_all, text, until,
+};
+use crate::operator::{done, fails_with, members, outrigger, raw, status};
 
 /// The org of all shards here but those of a load.
 const ORG: &str = "acme";
@@ -149,6 +151,7 @@ async fn next(watch: &mut Watch) -> Change {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn each_shard_is_on_its_replicas_alone_and_others_read_and_watch_it() {
     const SHARDS: usize = 30;
     let mut cluster = start(5, 0, 3).await;
@@ -251,18 +254,15 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
         listed(&client(observer, "s1")).await.unwrap() == written
     })
     .await;
-    // While its peers stand still it says so, and does not keep anybody for long.
+    // While its peers stand still it says so, and keeps nobody for longer than was asked for.
     for voter in &cluster.nodes[..3] {
-        voter.signal(Signal::STOP);
+        voter.stop().await;
     }
-    let asked = std::time::Instant::now();
-    let error = listed(&client(observer, "s2")).await.unwrap_err();
-    eprintln!("peers that stand still: {:?}: {error}", asked.elapsed());
+    let hasty = observer.shard(ORG, "s2").timeout(Duration::from_secs(1)).build();
+    let error = before_any_timeout("the list", listed(&hasty)).await.unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("no copy of acme/s2"), "{error}");
-    let error = client(observer, "s2").get("k0").await.unwrap_err();
-    eprintln!("peers that stand still: {:?}: {error}", asked.elapsed());
+    let error = before_any_timeout("the read", hasty.get("k0")).await.unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("no copy of acme/s2"), "{error}");
-    assert!(asked.elapsed() < 2 * PROPOSE_TIMEOUT + Duration::from_secs(2), "{:?}", asked.elapsed());
     assert_eq!(listed(&client(observer, "s0")).await.unwrap(), rows);
     for voter in &cluster.nodes[..3] {
         voter.signal(Signal::CONT);
@@ -274,10 +274,7 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
     until("it reads its copy all alone", async || listed(&client(observer, "s0")).await.is_ok_and(|all| all == rows))
         .await;
     assert_eq!(client(observer, "s1").get("k9").await.unwrap().unwrap().value, "by an observer");
-    let asked = std::time::Instant::now();
-    let error = client(observer, "s2").get("k0").await.unwrap_err();
-    eprintln!("nobody there: {:?}: {error}", asked.elapsed());
-    assert!(asked.elapsed() < Duration::from_secs(5));
+    let error = before_any_timeout("the read", client(observer, "s2").get("k0")).await.unwrap_err();
     // What it takes on its own it shows, of whichever shard, and hands on later.
     let alone = observer.shard(ORG, "s3").consistency(Consistency::Local).build();
     alone.put("own", "x").await.unwrap();
@@ -315,6 +312,7 @@ async fn an_observer_holds_what_its_application_uses_and_reads_that_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_backup_through_a_node_that_replicates_nothing_of_it_has_all_rows() {
     let cluster = start(5, 0, 3).await;
     let placed = fill(&cluster, 12, 5, 3).await;
@@ -334,6 +332,7 @@ async fn a_backup_through_a_node_that_replicates_nothing_of_it_has_all_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn what_cannot_be_placed_so_is_refused_and_changes_nothing() {
     let mut cluster = start(4, 1, 3).await;
     cluster.nodes[4].start_ready().await;

@@ -1,12 +1,11 @@
 //! Shards move under load, and the number of their replicas changes; the node that drives a change dies.
 
 use std::process::Stdio;
-use std::time::Duration;
 
 use super::*;
 
-use crate::load::Load;
-use crate::operator::{command, sees};
+use crate::nodes::load::Load;
+use crate::operator::{Phase, command, sees};
 
 /// The shard that a load writes: in the org that has no name.
 const ITS_ORG: &str = "_";
@@ -29,6 +28,7 @@ fn has(cluster: &Cluster, n: usize) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_shard_moves_there_and_back_under_load() {
     let cluster = start(5, 0, 3).await;
     let before = planned(5, 3, ITS_ORG, LOADED);
@@ -81,6 +81,7 @@ async fn a_shard_moves_there_and_back_under_load() {
 /// The node that drives a move may die at any moment: another voter ends what was begun, or it was not begun and can be asked for
 /// again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_move_outlives_the_node_that_drives_it() {
     let mut cluster = start(5, 0, 3).await;
     let before = planned(5, 3, ITS_ORG, LOADED);
@@ -92,16 +93,12 @@ async fn a_move_outlives_the_node_that_drives_it() {
     let there = ["migrate", "--namespace", LOADED, "--to", &names, "--no-wait"];
     let back = ["migrate", "--namespace", LOADED, "--back", "--no-wait"];
     let mut begun_by_the_dead = 0;
-    // The last one is killed as soon as another sees it begun.
-    for (round, after_ms) in [Some(0), Some(120), Some(350), None].into_iter().enumerate() {
+    for (round, phase) in Phase::ALL.into_iter().enumerate() {
         let args: &[&str] = if round % 2 == 0 { &there } else { &back };
         let epoch = status(&cluster.nodes[witness]).await.epoch;
         let mut asked =
             command(&cluster.nodes[driver], args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        match after_ms {
-            Some(after_ms) => tokio::time::sleep(Duration::from_millis(after_ms)).await,
-            None => drop(sees(&cluster.nodes[witness], "that it is begun", |now| now.epoch > epoch).await),
-        }
+        phase.reached(&cluster.nodes[driver], &cluster.nodes[witness], epoch).await;
         cluster.nodes[driver].kill();
         tokio::task::block_in_place(|| asked.wait().unwrap());
         load.goes_on().await;
@@ -142,6 +139,7 @@ async fn a_move_outlives_the_node_that_drives_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_number_of_replicas_changes_under_load_there_and_back() {
     const SHARDS: usize = 20;
     let cluster = start(5, 0, 0).await;

@@ -6,13 +6,12 @@ mod refused;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use outrigger::cluster::status::{ClusterStatus, Role};
 
 use crate::common::{Cluster, Node, start_all, until};
-use crate::load::Load;
-use crate::operator::{command, done, err, fails_with, members, names, out, outrigger, sees, status};
+use crate::nodes::load::Load;
+use crate::operator::{Phase, command, done, err, fails_with, members, names, out, outrigger, sees, status};
 
 async fn voters_are(node: &Node, expected: &[&str]) {
     sees(node, &format!("{expected:?} voting"), |now| !now.joint && names(&now.voters) == expected).await;
@@ -39,6 +38,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn three_become_five_and_three_again_under_load() {
     let mut cluster = start(5, 3).await;
     let load = Load::on(&cluster.nodes[2], "default");
@@ -74,20 +74,21 @@ async fn three_become_five_and_three_again_under_load() {
 /// The node that drives a change may die at any moment: another voter ends what was begun, or it was not begun and can be asked for
 /// again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_change_outlives_the_node_that_drives_it() {
     let mut cluster = start(4, 3).await;
     let load = Load::on(&cluster.nodes[1], "default");
     cluster.nodes[3].start_ready().await;
     members(&cluster.nodes[1], &["n3"]).await;
     let mut begun_by_the_dead = 0;
-    for (round, after_ms) in [0, 20, 60, 120, 200, 300, 450, 700].into_iter().enumerate() {
+    for (round, phase) in Phase::ALL.into_iter().flat_map(|phase| [phase; 2]).enumerate() {
         let is_added = round % 2 == 0;
         let (change, voters): (_, &[&str]) =
             if is_added { ("add", &["n0", "n1", "n2", "n3"]) } else { ("remove", &["n0", "n1", "n2"]) };
         let before = status(&cluster.nodes[1]).await;
         let args = ["cluster", change, "n3", "--no-wait"];
         let mut asked = command(&cluster.nodes[0], &args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        tokio::time::sleep(Duration::from_millis(after_ms)).await;
+        phase.reached(&cluster.nodes[0], &cluster.nodes[1], before.epoch).await;
         cluster.nodes[0].kill();
         tokio::task::block_in_place(|| asked.wait().unwrap());
         load.goes_on().await;
@@ -121,6 +122,7 @@ async fn is_replaced(cluster: &mut Cluster, n: usize, other: usize, epoch: u64) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_lost_disk_is_replaced_on_its_own_again_and_again() {
     let mut cluster = start(3, 3).await;
     let loads = [Load::on(&cluster.nodes[0], "default"), Load::on(&cluster.nodes[1], "default")];
@@ -146,6 +148,7 @@ async fn a_lost_disk_is_replaced_on_its_own_again_and_again() {
 
 /// Yesterday's copy of a data directory has forgotten what was promised since: it is told so, and starts over by itself.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_copy_of_yesterday_never_votes_and_starts_over_in_the_same_process() {
     let mut cluster = start(3, 3).await;
     let load = Load::on(&cluster.nodes[0], "default");
@@ -185,6 +188,7 @@ async fn a_copy_of_yesterday_never_votes_and_starts_over_in_the_same_process() {
 
 /// A majority is lost for good: what is left says what can be done, does nothing by itself, and decides alone when told to.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn what_is_left_of_a_lost_majority_decides_alone_when_it_is_told_to() {
     let mut cluster = start(3, 3).await;
     let load = Load::on(&cluster.nodes[0], "default");

@@ -6,6 +6,7 @@ use crate::common::Signal;
 use crate::operator::raw;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn changes_that_cannot_be_are_refused_and_change_nothing() {
     let mut cluster = start(4, 3).await;
     let refused = |n: usize, args: &[&str], code, part| {

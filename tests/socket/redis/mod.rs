@@ -14,7 +14,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use self::grammar::{Grammar, bytes};
 use self::servers::{Answer, Servers, shown};
-use crate::support::VALUE_BYTES_MAX;
+use crate::socket::support::VALUE_BYTES_MAX;
 
 type Words = Vec<Vec<u8>>;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
-use crate::support::{Node, command};
+use crate::socket::support::{Node, command};
 
 pub(super) struct Connection(BufReader<UnixStream>);
 

@@ -7,6 +7,7 @@ mod departures;
 mod expiry;
 mod gains;
 mod heavy;
+mod latency;
 mod level;
 mod lost;
 mod outbox;

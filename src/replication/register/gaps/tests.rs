@@ -120,6 +120,7 @@ fn search(fault: Option<Fault>) -> Result<usize, usize> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_copy_without_gaps_holds_no_part_of_a_transaction() {
     println!("{} states", search(None).unwrap());
     for fault in [Fault::LineageIgnored, Fault::ShortLineageTrusted, Fault::FetchClosesItsOwnGaps] {

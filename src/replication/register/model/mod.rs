@@ -15,7 +15,7 @@
 //! What is absent: several keys (registers of different keys share the floor and the ceiling alone),
 //! clocks that are set while a node runs, and disks that lie. A state space is as small as its scenario says, and no smaller: nothing is sampled.
 //!
-//! `cargo test model -- --nocapture` prints the tables; `--ignored` searches the larger worlds. `MODEL_FAULT` in a fault's name picks
+//! `cargo test model:: -- --nocapture` prints the tables; `--ignored` searches further worlds, the large ones too. `MODEL_FAULT` in a fault's name picks
 //! some faults.
 
 mod change;
@@ -82,8 +82,9 @@ fn small_worlds_hold_in_every_state() {
     search_small(0);
 }
 
-/// The other half, so that two cores share them.
+/// The other half.
 #[test]
+#[ignore = "long"]
 fn small_worlds_hold_in_every_state_too() {
     search_small(1);
 }
@@ -123,6 +124,7 @@ fn every_fault_is_caught() {
 
 /// The worlds in which faults are caught are searched with the rules in place too: it is the fault that is caught.
 #[test]
+#[ignore = "long"]
 fn the_same_worlds_hold_with_every_rule_in_place() {
     for (fault, _, title) in picked_faults() {
         must_hold(&explore(worlds::of(fault, title).fault(None), Order::BreadthFirst, FAULT_STATES_MAX / 4));

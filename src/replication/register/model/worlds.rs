@@ -1,4 +1,4 @@
-//! The worlds that are searched: small ones with every `cargo test`, larger ones when asked for, and for every fault the
+//! The worlds that are searched: small ones before every change lands, larger ones when asked for, and for every fault the
 //! smallest one found in which it does harm.
 
 use super::faults::Fault;
@@ -10,7 +10,7 @@ fn two_increments(name: &'static str) -> Scenario {
     Scenario::new(name).client(0, [increment()]).client(1, [increment()])
 }
 
-/// What `cargo test` looks at in full.
+/// What `cargo test` and `tests/long` look at in full.
 pub(super) fn small() -> Vec<Scenario> {
     vec![
         two_increments("two increments"),

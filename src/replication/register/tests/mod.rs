@@ -374,6 +374,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "long"]
     fn five_voters(events in prop::collection::vec(event(5), 1..300)) {
         run(5, &events);
     }

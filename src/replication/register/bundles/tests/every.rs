@@ -303,8 +303,8 @@ fn worlds() -> Vec<Scenario> {
 /// More than any of them has; reaching it is a failure.
 const STATES_MAX: usize = 400_000;
 
-fn hold(part: usize) {
-    for (_, scenario) in worlds().into_iter().enumerate().filter(|(index, _)| index % 2 == part) {
+fn hold(is_wanted: impl Fn(usize) -> bool) {
+    for (_, scenario) in worlds().into_iter().enumerate().filter(|(index, _)| is_wanted(*index)) {
         let name = scenario.name;
         let (states, is_all) = explore(&scenario, STATES_MAX).unwrap_or_else(|why| panic!("{name}: {why}"));
         println!("| {name} | {states} |");
@@ -313,14 +313,21 @@ fn hold(part: usize) {
 }
 
 #[test]
+fn the_first_world_of_transactions_holds_in_every_state() {
+    hold(|index| index == 0);
+}
+
+#[test]
+#[ignore = "long"]
 fn small_worlds_of_transactions_hold_in_every_state() {
-    hold(0);
+    hold(|index| index > 0 && index % 2 == 0);
 }
 
 /// The other half, so that two cores share them.
 #[test]
+#[ignore = "long"]
 fn small_worlds_of_transactions_hold_in_every_state_too() {
-    hold(1);
+    hold(|index| index % 2 == 1);
 }
 
 /// A check that finds nothing wrong has to find what is. The other faults need longer stories: the random world finds them.

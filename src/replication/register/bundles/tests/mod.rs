@@ -516,9 +516,23 @@ fn cases(cases: u32) -> ProptestConfig {
 }
 
 proptest! {
+    #![proptest_config(cases(32))]
+
+    #[test]
+    fn a_few_random_worlds_hold(
+        three in prop::collection::vec(event(VOTERS), 1..500),
+        four in prop::collection::vec(wide_event(), 1..700),
+    ) {
+        run(VOTERS, &three, None);
+        run(NODES, &four, None);
+    }
+}
+
+proptest! {
     #![proptest_config(cases(512))]
 
     #[test]
+    #[ignore = "long"]
     fn transactions_are_whole_and_count_once(events in prop::collection::vec(event(VOTERS), 1..500)) {
         run(VOTERS, &events, None);
     }
@@ -528,6 +542,7 @@ proptest! {
     #![proptest_config(cases(256))]
 
     #[test]
+    #[ignore = "long"]
     fn so_they_do_while_voters_change_and_deletions_are_forgotten(events in prop::collection::vec(wide_event(), 1..700)) {
         run(NODES, &events, None);
     }
@@ -553,6 +568,7 @@ fn must_notice(nodes: usize, event: impl Strategy<Value = Event>, fault: Fault) 
 
 /// A check that finds nothing wrong has to find what is.
 #[test]
+#[ignore = "long"]
 fn what_is_left_out_of_the_rule_is_noticed() {
     for fault in [Fault::OneNotes, Fault::Overlooked, Fault::Halved, Fault::ReadsLeftOut] {
         must_notice(VOTERS, event(VOTERS), fault);
@@ -561,6 +577,7 @@ fn what_is_left_out_of_the_rule_is_noticed() {
 
 /// Faults against the rules of epochs, forgotten deletions and local writes.
 #[test]
+#[ignore = "long"]
 fn what_is_left_out_of_other_rules_is_noticed() {
     for fault in [Fault::NoScan, Fault::FloorWhileIncomplete, Fault::DrainedWithoutCondition] {
         must_notice(NODES, wide_event(), fault);

@@ -117,6 +117,7 @@ proptest! {
     #![proptest_config(cases(256))]
 
     #[test]
+    #[ignore = "long"]
     fn transactions_are_whole_where_rounds_step_aside(events in prop::collection::vec(event(VOTERS), 1..500)) {
         let mut bank = Bank::new(VOTERS, None);
         for event in &events {

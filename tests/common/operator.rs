@@ -2,15 +2,11 @@
 
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 
 use outrigger::cluster::status::ClusterStatus;
 use outrigger::types::NodeId;
 
-use crate::common::{Node, PATIENCE, eventually, text};
-
-/// What a proposal may take: as long may a client wait while a change goes on.
-pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::common::{Node, PATIENCE, REST, eventually, text};
 
 /// The program, without the variables of who runs the tests.
 pub(crate) fn program(args: &[&str]) -> Command {
@@ -64,7 +60,35 @@ pub(crate) async fn sees(node: &Node, what: &str, is: impl Fn(&ClusterStatus) ->
             return status;
         }
         assert!(std::time::Instant::now() < until, "{} never sees {what}: {status:#?}\n{}", node.name, node.log());
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(REST).await;
+    }
+}
+
+/// How far a change of the cluster has come.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Phase {
+    /// The command is started, and may not have reached its node yet.
+    Asked,
+    /// The node that drives it prepares it.
+    Prepared,
+    /// That node has entered the next epoch.
+    Begun,
+    /// Another node has.
+    Spread,
+}
+
+impl Phase {
+    pub(crate) const ALL: [Self; 4] = [Self::Asked, Self::Prepared, Self::Begun, Self::Spread];
+
+    /// Waits until the change that follows `epoch` has come at least so far.
+    pub(crate) async fn reached(self, driver: &Node, other: &Node, epoch: u64) {
+        let is_begun = |now: &ClusterStatus| now.epoch > epoch;
+        match self {
+            Self::Asked => {}
+            Self::Prepared => drop(sees(driver, "the change", |now| now.change.is_some() || is_begun(now)).await),
+            Self::Begun => drop(sees(driver, "that it is begun", is_begun).await),
+            Self::Spread => drop(sees(other, "that it is begun", is_begun).await),
+        }
     }
 }
 

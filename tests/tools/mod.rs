@@ -1,17 +1,6 @@
 //! What other tests rely on, tried by itself: the simulated disk, and the oracle, on histories that are known to be right or
 //! wrong. A check that finds nothing proves little unless it finds what is there.
 
-#![allow(
-    dead_code,
-    unreachable_pub,
-    missing_docs,
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    clippy::disallowed_methods,
-    reason = "a test"
-)]
-
 mod brute;
 #[path = "../sim/disk/mod.rs"]
 mod disk;

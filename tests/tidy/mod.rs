@@ -1,15 +1,9 @@
 //! The rules of the house that no compiler checks: imports run downward, deciding code stays pure, files stay small,
 //! tables are complete, and nothing in the repository knows the machine it was written on.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "what a test's helpers cannot read is a failure of the test"
-)]
-
 mod circles;
 mod names;
+mod versions;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,7 +1,5 @@
 //! Rust programs of earlier releases, built and run with this one. See `README.md`.
 
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
-
 #[path = "a84aa74/client.rs"]
 mod client;
 #[path = "ec689ab/closing.rs"]
@@ -9,6 +7,11 @@ mod closing;
 #[rustfmt::skip]
 #[path = "a84aa74/items.rs"]
 mod items;
+#[path = "2a3430ef/client.rs"]
+mod client_2a3430ef;
+#[rustfmt::skip]
+#[path = "2a3430ef/items.rs"]
+mod items_2a3430ef;
 #[path = "a84aa74/store.rs"]
 mod store;
 

@@ -4,8 +4,6 @@
 //! An example is a block that begins with "```sh run". Comments right below a command are what it prints, with `…` for
 //! whatever differs from run to run. "```sh run without=b,c" runs once these nodes are killed.
 
-#![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
@@ -20,6 +18,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Far more than any page takes; only a failing test waits for it.
 const PATIENCE: Duration = Duration::from_secs(120);
+/// For every node that is started here.
+const PATIENT: (&str, &str) = ("OUTRIGGER__TIMEOUTS__PROPOSE", "60s");
 /// What examples need beside the program and a shell. An example whose tool is not installed is left out, and said so.
 const TOOLS: [&str; 4] = ["curl", "openssl", "redis-cli", "sqlite3"];
 
@@ -149,6 +149,7 @@ fn run(page: &str, examples: &[Example], dir: &Path, nodes: &BTreeMap<String, St
     let errors = fs::File::create(steps.join("errors")).unwrap();
     let mut shell = Command::new("sh");
     shell.args(["-c", &script]).current_dir(dir).env("PATH", path).env("STEPS", &steps).env("BUILT", built_examples());
+    shell.envs([PATIENT]);
     let mut shell = Group::start(shell.stdin(Stdio::null()).stderr(errors));
     let ended = (0..PATIENCE.as_millis() / 20).find_map(|_| {
         std::thread::park_timeout(Duration::from_millis(20));
@@ -173,7 +174,7 @@ fn run(page: &str, examples: &[Example], dir: &Path, nodes: &BTreeMap<String, St
 fn examples_run_as_they_stand() {
     let temp = tempfile::tempdir().unwrap();
     let mut dev = Command::new(env!("CARGO_BIN_EXE_outrigger"));
-    let mut dev = Group::start(dev.arg("dev").current_dir(&temp).stdout(Stdio::piped()));
+    let mut dev = Group::start(dev.arg("dev").envs([PATIENT]).current_dir(&temp).stdout(Stdio::piped()));
     let (send, lines) = mpsc::channel();
     let out = dev.0.stdout.take().unwrap();
     std::thread::spawn(move || BufReader::new(out).lines().map_while(Result::ok).try_for_each(|line| send.send(line)));
