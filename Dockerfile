@@ -46,8 +46,8 @@ RUN --mount=type=secret,id=ca --mount=type=secret,id=cargo \
  && cargo build "$@" --locked --profile "$PROFILE" -p outrigger \
  && rm -rf src client/src build.rs
 
-# What `--version` names: --build-arg OUTRIGGER_COMMIT="$(git rev-parse --short=8 HEAD)"
-ARG OUTRIGGER_COMMIT
+# What `--version` names: --build-arg BUILD_COMMIT="$(git rev-parse --short=8 HEAD)"
+ARG BUILD_COMMIT
 COPY build.rs ./
 COPY client/src client/src
 COPY src src

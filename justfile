@@ -61,15 +61,15 @@ dev *args:
 
 # What many shards and many keys cost. Needs python3 and redis-tools.
 bench-growth:
-    cargo build --release --locked
+    cargo build --release --locked -p outrigger
     benches/growth.sh
 
 # What a hundred thousand values that expire at once cost others. Needs curl and redis-tools.
 bench-expiry:
-    cargo build --release --locked
+    cargo build --release --locked -p outrigger
     benches/expiry.sh
 
 # A three-node cluster next to etcd and redis-server, in turns. Needs redis-server and redis-tools; for etcd's rows, etcd and protoc.
 bench-peers:
-    cargo build --release --locked
+    cargo build --release --locked -p outrigger
     benches/peers.sh

@@ -91,7 +91,7 @@ const WITHOUT_EFFECT: [(&str, &[&str]); 14] = [
 #[derive(Debug, Parser)]
 #[command(
     name = "outrigger",
-    version = env!("OUTRIGGER_VERSION"),
+    version = env!("VERSION_WITH_COMMIT"),
     max_term_width = 110,
     after_help = "\
 EXAMPLES

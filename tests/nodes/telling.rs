@@ -32,7 +32,7 @@ fn the_program_names_its_version_and_its_commit() {
     git.current_dir(env!("CARGO_MANIFEST_DIR")).args(["--git-dir=.git", "cat-file", "-t"]);
     let mut is_commit = |name: &str| git.arg(name).output().is_ok_and(|kind| kind.stdout == b"commit\n");
     match commit.strip_prefix(" (").and_then(|rest| rest.split([',', ')']).next()) {
-        Some(name) => assert!(option_env!("OUTRIGGER_COMMIT") == Some(name) || is_commit(name), "{said}"),
+        Some(name) => assert!(option_env!("BUILD_COMMIT") == Some(name) || is_commit(name), "{said}"),
         None => assert!(commit.is_empty() && !is_commit("HEAD"), "{said}"),
     }
 }
