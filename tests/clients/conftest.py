@@ -67,7 +67,7 @@ def run_cluster(tmp_path_factory):
 def serving(
     tmp_path_factory: pytest.TempPathFactory, variables: dict[str, str]
 ) -> Iterator[tuple[Cluster, list[subprocess.Popen[bytes]]]]:
-    """The nodes of `dev` with these variables, which `dev` itself does not pass on."""
+    """The nodes of `dev`, each a process of this one, with these variables."""
     # A socket's path is short.
     cluster, program, nodes = Cluster(tmp_path_factory.mktemp("c") / "d"), os.environ["OUTRIGGER"], []
     with subprocess.Popen([program, "dev", "--dir", cluster.home], stdout=subprocess.PIPE, text=True) as dev:

@@ -198,7 +198,8 @@ def test_pages_go_with_their_key_however_that_goes_and_stay_with_one_that_is_ren
     assert client.lrange("trimmed", 0, -1) == [b"%0100d" % n for n in range(2_000, 2_200)]
     assert client.dbsize() == 3 and client.flushdb()
     until(lambda: all(internal_rows(cluster, "swept", node) == 0 for node in "abc"))
-    told = {message["channel"].split(b":")[1] for message in iter(lambda: watcher.get_message(timeout=0.1), None)}
+    client.set("last", 1)
+    told = set(iter(lambda: watcher.get_message(timeout=30)["channel"].split(b":")[1], b"last"))
     assert told == {b"deleted", b"replaced", b"expired", b"trimmed", b"renamed", b"kept"}
 
 

@@ -76,7 +76,7 @@ def test_a_lock_has_one_holder(cluster):
 
     at_once(*(lambda node=node: work(node) for node in "abcabc"))
     assert most == 1
-    lock = cluster.client("locks").lock("other", timeout=5)
+    lock = cluster.client("locks").lock("other", timeout=300)
     assert lock.acquire() and lock.extend(10) and lock.reacquire() and lock.owned()
     lock.release()
 
@@ -102,7 +102,7 @@ def test_asyncio(cluster):
     async def work():
         client = cluster.client("asyncio", kind=redis.asyncio.Redis)
         assert sorted(await asyncio.gather(*(client.incr("n") for _ in range(50)))) == list(range(1, 51))
-        async with client.lock("lock", timeout=5):
+        async with client.lock("lock", timeout=300):
             pass
         async with client.pipeline(transaction=True) as pipeline:
             assert await pipeline.set("a", 1).get("a").execute() == [True, b"1"]

@@ -23,7 +23,8 @@ Nodes = list[tuple[str, str]]
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     """The process and URL of each node, as `dev` prints them. A cluster apart, as the last test kills one."""
     command = [os.environ["OUTRIGGER"], "dev", "--dir", str(tmp_path_factory.mktemp("r") / "d")]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dev:
+    patient = os.environ | {"OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=patient) as dev:
         try:
             rows = (line.split() for line in dev.stdout if "redis://" in line)
             yield [(row[1], row[-1]) for row in (next(rows), next(rows), next(rows))]

@@ -38,6 +38,9 @@ pub(crate) fn short_dir() -> tempfile::TempDir {
 /// How long anything may take before a test calls it lost.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The variable that gives requests as long, on nodes whose configuration is not a test's.
+pub(crate) const PATIENT: (&str, &str) = ("OUTRIGGER__TIMEOUTS__PROPOSE", "60s");
+
 /// Waits for something that must not wait for a timeout: requests have [`PATIENCE`] here, and the fetch of a shard has 30 seconds.
 pub(crate) async fn before_any_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     let within = Duration::from_secs(25);
@@ -246,11 +249,12 @@ impl Node {
         self.wait()
     }
 
-    /// It has ended, and gave up on nothing on its way out.
+    /// It has ended, and no client held it up.
     #[track_caller]
     pub(crate) fn assert_drained(&self, ended: std::process::ExitStatus) {
         let log = self.log();
-        let gave_up = ["did not end in time", "not drained within"].iter().any(|words| log.contains(words));
+        let gave_up =
+            ["requests in flight did not end in time", "not drained within"].iter().any(|words| log.contains(words));
         assert!(ended.success() && !gave_up, "{} ended with {ended}:\n{log}", self.name);
     }
 

@@ -6,13 +6,16 @@ use std::process::{Command, Output, Stdio};
 use outrigger::cluster::status::ClusterStatus;
 use outrigger::types::NodeId;
 
-use crate::common::{Node, PATIENCE, REST, eventually, text};
+use crate::common::{Node, PATIENCE, PATIENT, REST, eventually, text};
 
 /// The program, without the variables of who runs the tests.
 pub(crate) fn program(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_outrigger"));
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OUTRIGGER")) {
         command.env_remove(name);
+    }
+    if matches!(args, ["serve" | "dev", ..]) {
+        command.envs([PATIENT]);
     }
     command.args(args).stdin(Stdio::null());
     command

@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use crate::common::PATIENT;
+
 /// Far more than any page takes; only a failing test waits for it.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// For every node that is started here.
-const PATIENT: (&str, &str) = ("OUTRIGGER__TIMEOUTS__PROPOSE", "60s");
 /// What examples need beside the program and a shell. An example whose tool is not installed is left out, and said so.
 const TOOLS: [&str; 4] = ["curl", "openssl", "redis-cli", "sqlite3"];
 

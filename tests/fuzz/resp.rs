@@ -115,7 +115,8 @@ fn anything_said_in_resp_is_answered_in_resp() {
 /// The same bytes, whole and one by one, each time to a shard of its own.
 #[test]
 fn how_the_bytes_arrive_makes_no_difference() {
-    let node = Node::start();
+    // A timeout in one of two runs would be a difference.
+    let node = Node::with_timeout(std::time::Duration::from_secs(30));
     let mut cases = 0_u32;
     Target { name: "resp", mutations: 100, seeds: Vec::new(), words: WORDS }.run(|input, _| {
         let told = ["INFO", "CLIENT", "HELLO", "AUTH"];

@@ -46,7 +46,12 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// One that soon gives up on whatever an input makes it wait for.
     pub(crate) fn start() -> Self {
+        Self::with_timeout(Duration::from_secs(2))
+    }
+
+    pub(crate) fn with_timeout(timeout: Duration) -> Self {
         panics();
         let runtime = Runtime::new().unwrap();
         let dir = fast_dir();
@@ -57,8 +62,8 @@ impl Node {
                 input_bytes_max: outrigger::api::INPUT_BYTES_MAX,
                 key_bytes_max: 1024,
                 value_bytes_max: 64 * 1024,
-                timeout_default: Duration::from_secs(2),
-                timeout_max: Duration::from_secs(3),
+                timeout_default: timeout,
+                timeout_max: timeout + Duration::from_secs(1),
                 max_skew: Duration::from_secs(10),
             };
             let service = Service::new(config, Arc::clone(&manager), Arc::new(Told::default()), None);

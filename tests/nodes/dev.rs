@@ -6,7 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::common::{Signal, send};
+use crate::common::{PATIENT, Signal, send};
 use crate::nodes::locks::state;
 use crate::operator::{err, program};
 
@@ -89,6 +89,9 @@ fn what_dev_prints_works_as_printed() {
     let lines = dev.lines_until("Ctrl-C");
     let nodes = pids(&lines);
     assert_eq!(nodes.len(), 3, "{lines:?}");
+
+    let environment = std::fs::read(format!("/proc/{}/environ", nodes[0])).unwrap();
+    assert!(String::from_utf8_lossy(&environment).contains(PATIENT.0), "timeouts are passed on to the nodes");
 
     let second = program(&["dev", "--dir"]).arg(&dir).output().unwrap();
     assert_eq!(second.status.code(), Some(1));

@@ -11,7 +11,7 @@ const SHORT: Tier = Tier { seeds: 6, seeds_twice: 1, checks: &[Check::Determinis
 /// What `--ignored` and `--include-ignored` do.
 const LONG: Tier = Tier { seeds: 40, seeds_twice: 6, checks: &[Check::Determinism, Check::Bugs, Check::Seeds] };
 /// The harness's flags that mean nothing here, and those of them that take a value.
-const FLAGS: &[&str] = &["--nocapture", "--no-capture", "--show-output", "-q", "--quiet"];
+const FLAGS: &[&str] = &["--nocapture", "--no-capture", "--show-output", "--report-time", "-q", "--quiet"];
 const VALUED: &[&str] = &["--test-threads", "--format", "--color", "--logfile", "-Z"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,7 +96,7 @@ fn parse(arguments: &[String], seed: Option<&str>) -> Result<Task, String> {
             "--list" => list = true,
             "--ignored" => (only_ignored, tier) = (true, LONG),
             "--include-ignored" => tier = LONG,
-            _ if FLAGS.contains(&flag) => {}
+            _ if FLAGS.contains(&flag) || flag == "-Zunstable-options" => {}
             _ if VALUED.contains(&flag) => drop(value()?),
             _ if flag.starts_with('-') => {
                 return Err(format!("{flag} is not known: --seeds N, --from S, --until-failure, or SEED=n"));
@@ -117,7 +117,8 @@ fn parse(arguments: &[String], seed: Option<&str>) -> Result<Task, String> {
         checks.iter().for_each(|check| println!("{}: test", check.name()));
         return Ok(Task::Nothing);
     }
-    let checks: Vec<Check> = tier.checks.iter().copied().filter(wanted).collect();
+    let is_run = |check: &Check| tier.checks.contains(check) || filters.iter().any(|filter| filter == check.name());
+    let checks: Vec<Check> = LONG.checks.iter().copied().filter(wanted).filter(is_run).collect();
     match seed {
         _ if checks.is_empty() => Ok(Task::Nothing),
         Some(seed) => Ok(Task::Replay(number("SEED", seed)?)),

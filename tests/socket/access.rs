@@ -10,7 +10,9 @@ use outrigger::api::limits::OrgLimit;
 use outrigger::api::{self, Gate};
 use serde_json::{Value, json};
 
-use crate::socket::support::{Answer, Client, Node, PATIENCE, Setup, command, local, manual_clock, pipeline, until};
+use crate::socket::support::{
+    Answer, Client, Node, PATIENCE, Setup, command, local, manual_clock, pipeline, put_into, until,
+};
 
 pub(crate) const ACME: &str = "the-token-of-acme";
 pub(crate) const READER: &str = "the-token-of-a-reader";
@@ -63,7 +65,7 @@ impl Tenants {
         for (org, namespace, key) in
             [("acme", "pay", "ns/a"), ("acme", "pay", "k"), ("acme", "mail", "ns/b"), ("beta", "x", "ns/c")]
         {
-            node.shard(org, namespace).await.put(key, "v").await.unwrap();
+            put_into(&*node.shard(org, namespace).await, key, "v").await;
         }
         Self { node, dir }
     }
@@ -485,8 +487,8 @@ async fn a_cursor_leads_nowhere_else() {
     let mut reader = tenants.logged_in("acme/pay", READER).await;
     reader.say(&["AUTH", "acme/mail", READER], "+OK\r\n").await;
     let mail = tenants.node.shard("acme", "mail").await;
-    mail.put("secret", "v").await.unwrap();
-    mail.put("secret 2", "v").await.unwrap();
+    put_into(&mail, "secret", "v").await;
+    put_into(&mail, "secret 2", "v").await;
     // Whatever a cursor of that shard is, and whatever a client makes up.
     let mut acme = tenants.logged_in("acme/pay", ACME).await;
     for cursor in ["0", "1", "2", "3", "4", "18446744073709551615"] {
@@ -522,7 +524,7 @@ async fn a_watch_tells_only_who_may_read_and_ends_with_the_token() {
     assert_eq!(tenants.ask(Some(new), get, b"").await.status, 200);
 
     let pay = tenants.node.shard("acme", "pay").await;
-    pay.put("after", "secret").await.unwrap();
+    put_into(&pay, "after", "secret").await;
     let rest = watcher.read_to("token-unknown").await;
     assert!(rest.contains("event: error") && !rest.contains("after"), "{rest}");
     let rest = subscriber.rest_text().await;
@@ -562,9 +564,12 @@ async fn an_org_gets_its_requests_per_second_and_no_more() {
     let limit = OrgLimit { org: Pattern::of_orgs("acme").unwrap(), bytes_max: None, requests_per_second_max: Some(5) };
     let gate = Gate::new(Vec::new(), vec![limit]).unwrap();
     // The clock stands still, so however slow the machine, all requests are one second's.
-    let setup = Setup { clock: manual_clock(), ..Setup::default() };
+    let clock = manual_clock();
+    let setup = Setup { clock: clock.clone(), ..Setup::default() };
     let node = Node::start_as(local, |config| api::Config { gate, ..config }, setup).await;
-    node.shard("acme", "a").await.put("k", "v").await.unwrap();
+    assert_eq!(node.http("PUT /v1/kv/acme/a/k", b"v").await.status, 204);
+    // That write's second is over.
+    clock.advance(Duration::from_secs(1));
     let gets: Vec<u8> = (0..50).flat_map(|_| command(&["GET", "k"])).collect();
     let mut client = node.connect().await;
     client.say(&["AUTH", "acme/a", "-"], "+OK\r\n").await;

@@ -1,7 +1,7 @@
 //! `SELECT`: database 3 of `org/ns` is the namespace `ns.3`.
 
 use crate::socket::access::{ACME, Tenants};
-use crate::socket::support::{Node, command};
+use crate::socket::support::{Node, command, put_into};
 
 #[tokio::test]
 async fn a_database_is_a_namespace() {
@@ -55,7 +55,7 @@ async fn a_long_namespace_has_the_databases_whose_names_fit() {
 async fn a_rule_for_a_namespace_does_not_open_its_databases() {
     let tenants = Tenants::start().await;
     let other = tenants.node.shard("acme", "pay.3").await;
-    other.put("k", "v").await.unwrap();
+    put_into(&other, "k", "v").await;
     let got =
         tenants.node.typed(&format!("AUTH acme/pay {ACME}; FLUSHALL; INFO keyspace; SELECT 3; GET k; FLUSHALL")).await;
     assert!(got.starts_with("+OK +OK $12 # Keyspace  +OK -NOPERM") && got.matches("-NOPERM").count() == 2, "{got}");

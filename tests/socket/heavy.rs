@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
-use crate::socket::support::{Answer, Client, command, local};
+use crate::socket::support::{Answer, Client, command, local, put_into};
 use crate::told::Told;
 
 const MIB: usize = 1 << 20;
@@ -77,7 +77,7 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let before = Manager::new(dir.path().join("data")).unwrap();
         for n in 0..KEYS {
-            before.get(&busy()).await.unwrap().put(&format!("k{n}"), vec![b'v'; MIB]).await.unwrap();
+            put_into(&before.get(&busy()).await.unwrap(), &format!("k{n}"), vec![b'v'; MIB]).await;
         }
         before.close().await.unwrap();
         let manager = Manager::new(dir.path().join("data")).unwrap();

@@ -11,8 +11,9 @@ use outrigger::cluster::status::{Govern, Observe};
 use outrigger::replication::local::LocalReplicator;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
 use outrigger::store::transaction::{Transacted, Transaction};
+use outrigger::store::update::Update;
 use outrigger::store::{Manager, Shard, StoreConfig};
-use outrigger::types::ShardId;
+use outrigger::types::{Key, ShardId, Value};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -65,6 +66,11 @@ impl Replicator for Scripted {
 /// Agreement of a node with itself.
 pub(crate) fn local(manager: &Arc<Manager>) -> Arc<dyn Replicator> {
     LocalReplicator::new(manager, OsClock::shared())
+}
+
+/// Writes past the socket, and waits longer than the store does by default.
+pub(crate) async fn put_into(shard: &Shard, key: &str, value: impl Into<Value>) {
+    shard.update(&Key::parse(key).unwrap(), Update::put(value.into()), Some(PATIENCE)).await.unwrap();
 }
 
 /// A clock that shows the present, and stands still.

@@ -74,8 +74,9 @@ impl Children {
         let err = out.try_clone().map_err(|error| cannot("open the log", error))?;
         let mut command = Command::new(program);
         command.arg("serve").arg("--config").arg(&place.config).arg("--exit-with-parent").args(log.as_flags());
-        // The file alone says what this node is; a variable that is meant for one node would make them all the same.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("OUTRIGGER__")) {
+        // The file says what this node is; a variable that is meant for one node would make them all the same. Timeouts are for all.
+        let is_for_one = |name: &str| name.starts_with("OUTRIGGER__") && !name.starts_with("OUTRIGGER__TIMEOUTS__");
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_for_one(&name.to_string_lossy())) {
             command.env_remove(name);
         }
         // A process group of its own: Ctrl-C in the terminal is for `dev`, which then stops its nodes in order.

@@ -103,7 +103,7 @@ async fn what_a_transaction_reads_counts_for_its_bound() {
 /// A round of one key is over before the Prepare of a thousand has arrived.
 #[tokio::test(start_paused = true)]
 async fn large_transactions_of_all_nodes_get_through_beside_a_busy_key() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::start_on(Network::under(Arc::new(Bandwidth { bytes_per_second: 1 << 20 }))).await;
     let adds =
         Transaction { then: large_keys(1_100).map(|key| (key, Change::Add(1))).collect(), ..Transaction::default() };
     let keep_busy = async |node: &Node| loop {

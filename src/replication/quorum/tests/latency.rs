@@ -4,14 +4,17 @@ use std::cell::Cell;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 
 use super::*;
 
-/// Many round trips and syncs, and less than any of a node's timeouts.
-const AT_ONCE: Duration = Duration::from_millis(100);
 /// What a request has by default.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a side with a majority may take to go on, whatever happens to the rest.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(10);
 const ONE_WAY: Duration = Duration::from_millis(1);
 
 /// Loses what goes to one node, or comes from it, without a word.
@@ -49,6 +52,32 @@ impl Weather for Partition {
     }
 }
 
+/// Loses this share of the packets to and from `c`, or of all. What is lost is sent again, as QUIC does.
+struct Loss {
+    share: f64,
+    is_everywhere: bool,
+    again_after: Duration,
+    chance: Mutex<StdRng>,
+}
+
+impl Weather for Loss {
+    fn message(&self, from: &NodeId, to: &NodeId, _: Lane, _: usize) -> Fate {
+        let is_hit = self.is_everywhere || [from, to].contains(&&node("c"));
+        let losses = std::iter::repeat(()).take_while(|()| is_hit && self.chance.lock().random_bool(self.share));
+        Fate::Arrives(ONE_WAY + losses.map(|()| self.again_after).sum::<Duration>())
+    }
+}
+
+/// Waits until ten writes of one key are acknowledged.
+async fn ten_writes(node: &Node) {
+    let mut done = 0;
+    while done < 10 {
+        let proposal = Proposal { shard: shard(), key: key("k"), update: put("v"), timeout: Some(TIMEOUT) };
+        done += usize::from(matches!(node.replicator.propose(proposal).await, Decision::Accept(_)));
+        tokio::time::sleep(ONE_WAY).await;
+    }
+}
+
 /// To its peers, a node that was killed or stopped is one that says nothing while it still counts as there.
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_falls_silent_delays_no_write() {
@@ -64,31 +93,62 @@ async fn a_peer_that_falls_silent_delays_no_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_knows_that_it_has_no_majority_refuses_at_once() {
-    let (partition, cluster) = Partition::of("a").await;
+async fn a_node_without_a_majority_notices_within_twenty_seconds_and_then_refuses_at_once() {
+    for (is_deaf, is_mute) in [(true, true), (true, false), (false, true)] {
+        let (partition, cluster) = Partition::of("a").await;
+        partition.begin(is_deaf, is_mute);
+        let noticed = timeout(Duration::from_secs(20), cluster.nodes[0].reaches(1)).await;
+        let refused = timeout(AT_ONCE, cluster.nodes[0].update("k", put("v"))).await;
+        let is_refused = matches!(refused, Ok(Decision::Reject(Rejection::NoQuorum(_))));
+        assert!(noticed.is_ok() && is_refused, "deaf: {is_deaf}, mute: {is_mute}: {refused:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clock_that_is_set_is_noticed_within_five_seconds() {
+    let cluster = Cluster::start().await;
+    cluster.nodes[0].clock.set_off(300);
+    let corrected = cluster.nodes[0].status_is("corrected", |status| status.clock_correction_us != 0);
+    timeout(Duration::from_secs(5), corrected).await.expect("noticed in time");
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_go_on_within_ten_seconds_on_links_that_lose_packets_flap_or_are_slow() {
+    let loss = |share, is_everywhere, millis| -> Arc<dyn Weather> {
+        let (again_after, chance) = (Duration::from_millis(millis), Mutex::new(StdRng::seed_from_u64(1)));
+        Arc::new(Loss { share, is_everywhere, again_after, chance })
+    };
+    for (links, weather, writers) in [
+        ("lossy", loss(0.2, true, 30), 3),
+        ("flapping", loss(0.5, false, 350), 2),
+        ("slow", Arc::new(Bandwidth { bytes_per_second: 32_000 }), 3),
+    ] {
+        let cluster = Cluster::start_on(Network::under(weather)).await;
+        let went_on = timeout(PROGRESS_WITHIN, join_all(cluster.nodes[..writers].iter().map(ten_writes))).await;
+        assert!(went_on.is_ok(), "{links}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn three_of_five_go_on_within_ten_seconds() {
+    let partition = Arc::new(Partition { node: node("a"), is_deaf: false.into(), is_mute: false.into() });
+    let how = How { voters: &["a", "b", "c", "d", "e"], ..How::default() };
+    let cluster = Cluster::start_apart(Network::under(partition.clone()), how).await.connected().await;
+    join_all(cluster.nodes.iter().map(ten_writes)).await;
     partition.begin(true, true);
-    cluster.nodes[0].reaches(1).await;
-    let refused = timeout(AT_ONCE, cluster.nodes[0].update("k", put("v"))).await;
-    assert!(matches!(refused, Ok(Decision::Reject(Rejection::NoQuorum(_)))), "{refused:?}");
+    cluster.isolate(1);
+    timeout(PROGRESS_WITHIN, join_all(cluster.nodes[2..].iter().map(ten_writes))).await.expect("they go on");
 }
 
 /// One of the three is the key's home, whose loss costs the others most.
 #[tokio::test(start_paused = true)]
 async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partition() {
-    let ten_writes = async |node: &Node| {
-        let mut done = 0;
-        while done < 10 {
-            let proposal = Proposal { shard: shard(), key: key("k"), update: put("v"), timeout: Some(TIMEOUT) };
-            done += usize::from(matches!(node.replicator.propose(proposal).await, Decision::Accept(_)));
-            tokio::time::sleep(ONE_WAY).await;
-        }
-    };
     for (n, name) in NAMES.into_iter().enumerate() {
         let (partition, cluster) = Partition::of(name).await;
         for (is_deaf, is_mute) in [(true, true), (true, false), (false, true)] {
             join_all(cluster.nodes.iter().map(ten_writes)).await;
             partition.begin(is_deaf, is_mute);
-            let went_on = timeout(Duration::from_secs(10), join_all(cluster.all_but(n).map(ten_writes))).await;
+            let went_on = timeout(PROGRESS_WITHIN, join_all(cluster.all_but(n).map(ten_writes))).await;
             assert!(went_on.is_ok(), "{name} deaf: {is_deaf}, mute: {is_mute}");
             partition.begin(false, false);
             join_all(cluster.nodes.iter().map(|node| node.reaches(NAMES.len()))).await;

@@ -51,6 +51,8 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const OUTBOX: OutboxBounds = OutboxBounds { entries_max: 100, bytes_max: 1 << 20 };
 /// How long anything may take before a test calls it lost.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// On the paused clock: many round trips and syncs, and less than any of a node's timeouts.
+const AT_ONCE: Duration = Duration::from_millis(100);
 /// For so long deletions are remembered, where a test does not say.
 const GRACE: Duration = Duration::from_secs(60 * 60);
 
@@ -127,6 +129,17 @@ impl Weather for Latency {
 
     fn packet(&self, _: &NodeId, _: &NodeId) -> Option<Duration> {
         Some(self.0)
+    }
+}
+
+/// A message takes the longer the larger it is.
+struct Bandwidth {
+    bytes_per_second: u32,
+}
+
+impl Weather for Bandwidth {
+    fn message(&self, _: &NodeId, _: &NodeId, _: Lane, bytes: usize) -> Fate {
+        Fate::Arrives(Duration::from_secs(bytes as u64) / self.bytes_per_second)
     }
 }
 

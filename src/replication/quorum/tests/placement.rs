@@ -93,7 +93,7 @@ async fn a_copy_is_of_a_majority_of_the_replicas() {
         cluster.cut(FIVE[others[0]], FIVE[*away]);
     }
     reader.reaches(3).await;
-    let refused = reader.replicator.fetch_copy(&shard()).await;
+    let refused = tokio::time::timeout(AT_ONCE, reader.replicator.fetch_copy(&shard())).await.expect("refused at once");
     assert!(matches!(refused, Err(Rejection::NoQuorum(_))), "{refused:?}");
     assert!(!reader.replicator.has_copy(&shard()));
     cluster.heal(FIVE[others[0]], FIVE[replicas[1]]);
@@ -119,7 +119,7 @@ async fn a_majority_of_the_replicas_decides_and_nobody_else() {
     cluster.heal(FIVE[others[0]], FIVE[others[1]]);
     cluster.heal(FIVE[others[1]], FIVE[replicas[2]]);
     writer.reaches(3).await;
-    match writer.update("k", put("x")).await {
+    match tokio::time::timeout(AT_ONCE, writer.update("k", put("x"))).await.expect("refused at once") {
         Decision::Reject(Rejection::NoQuorum(why)) => {
             assert!(why.contains("1 of 3 replicas of acme/orders, 2 needed; away: "), "{why}");
         }
