@@ -16,7 +16,7 @@ use super::messages::Hub;
 use super::metrics::Metrics;
 use super::room::BufferRoom;
 use super::turns::Queues;
-use crate::clock::{Clock, OsClock};
+use crate::clock::Clock;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{Govern, Observe};
 use crate::replication::writes::{self, AckBy};
@@ -110,8 +110,8 @@ impl Service {
         govern: Option<Arc<dyn Govern>>,
     ) -> Arc<Self> {
         let room = BufferRoom::new(config.input_bytes_max);
-        let clock = OsClock::shared();
-        let replicator = store.replicator().unwrap_or_else(|| LocalReplicator::new(&store, store.clock()));
+        let clock = store.clock();
+        let replicator = store.replicator().unwrap_or_else(|| LocalReplicator::new(&store, Arc::clone(&clock)));
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             load: Load::new(
