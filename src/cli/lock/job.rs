@@ -9,6 +9,7 @@ use outrigger::types::Ballot;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, test_kill_process_group, waitpgid};
 use tokio::process::{Child, Command};
 
+use super::watchdog::Watchdog;
 use crate::cli::failure::Failure;
 use crate::cli::output;
 
@@ -26,7 +27,13 @@ pub(super) struct LockedCommand {
 
 impl LockedCommand {
     /// For the main thread: the kernel kills the command when the thread ends that started it.
-    pub(super) fn start(words: &[OsString], token: Ballot) -> Result<Self, Failure> {
+    /// The watchdog lets it run for `time`.
+    pub(super) fn start(
+        words: &[OsString],
+        token: Ballot,
+        watchdog: &Watchdog,
+        time: Duration,
+    ) -> Result<Self, Failure> {
         let Some((program, arguments)) = words.split_first() else {
             return Err(Failure::Usage("want a command after --".to_owned()));
         };
@@ -34,6 +41,7 @@ impl LockedCommand {
         command.args(arguments).env("OUTRIGGER_LOCK_TOKEN", token.to_string()).process_group(0);
         #[cfg(target_os = "linux")]
         die_with_this_process(&mut command);
+        watchdog.watch(command.as_std_mut(), time).map_err(Failure::other)?;
         let child = command.spawn().map_err(|error| {
             output::complain(&format!("cannot run {}: {error}", program.to_string_lossy()));
             Failure::Command(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
@@ -84,7 +92,7 @@ impl LockedCommand {
     }
 }
 
-/// For the moment before the watchdog knows of the command, and for a `kill` that hits the watchdog as well.
+/// For a `kill` that hits the watchdog as well.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "only the child itself can ask for it, between fork and exec")]
 fn die_with_this_process(command: &mut Command) {

@@ -100,10 +100,12 @@ impl Lock {
                 self.name
             )));
         }
-        let (mut job, mut signals) = Signals::around(|| LockedCommand::start(&self.command, held.token()))?;
+        let allowed = |held: &Held| held.time_left().saturating_sub(KILL_BEFORE);
+        let start = || LockedCommand::start(&self.command, held.token(), watchdog, allowed(held));
+        let (mut job, mut signals) = Signals::around(start)?;
         let time_to_stop = held.time_left() / 4;
         loop {
-            watchdog.allow(job.group(), held.time_left().saturating_sub(KILL_BEFORE));
+            watchdog.allow(job.group(), allowed(held));
             tokio::select! {
                 ended = job.wait() => return ended,
                 signal = signals.next() => pass_on(signal, &mut job, held),
@@ -112,7 +114,7 @@ impl Lock {
             }
         }
         output::complain(&format!("the lock {:?} could not be renewed in time: ending the command", self.name));
-        job.end(held.time_left().saturating_sub(KILL_BEFORE)).await
+        job.end(allowed(held)).await
     }
 }
 

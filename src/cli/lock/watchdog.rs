@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, getpid, kill_process_group};
 
 use crate::cli::{output, signals};
 
@@ -42,11 +42,24 @@ impl Watchdog {
         Self(start().map_err(complain).ok())
     }
 
+    /// Has `command`, which leads a group of its own, announce itself before it runs: this process may stand still right after starting it.
+    #[expect(unsafe_code, reason = "only the child knows its id between fork and exec")]
+    pub(super) fn watch(&self, command: &mut Command, time: Duration) -> io::Result<()> {
+        let Some((_, input)) = &self.0 else { return Ok(()) };
+        let mut input = input.try_clone()?;
+        let announce = move || {
+            tell(&mut input, getpid(), time);
+            Ok(())
+        };
+        // SAFETY: it makes two system calls, allocates nothing and takes no lock.
+        unsafe { command.pre_exec(announce) };
+        Ok(())
+    }
+
     /// Lets `group` run for so long from now on.
     pub(super) fn allow(&mut self, group: Pid, time: Duration) {
         if let Some((_, input)) = &mut self.0 {
-            // Without the watchdog this process still ends the command in time.
-            let _ = input.write_all(format!("{} {}\n", group.as_raw_nonzero(), time.as_millis()).as_bytes());
+            tell(input, group, time);
         }
     }
 
@@ -56,6 +69,14 @@ impl Watchdog {
             let _ = child.kill().and_then(|()| child.wait());
         }
     }
+}
+
+/// Sends one line, in one piece and without allocating.
+fn tell(input: &mut UnixStream, group: Pid, time: Duration) {
+    let mut line = io::Cursor::new([0; 64]);
+    let _ = writeln!(line, "{} {}", group.as_raw_nonzero(), time.as_millis());
+    // Without the watchdog this process still ends the command in time.
+    let _ = input.write_all(line.get_ref().split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default());
 }
 
 /// Whether this process was started as a watchdog.
@@ -85,4 +106,27 @@ fn parse(line: &str) -> Option<(Pid, Duration)> {
     // To kill(2), group 1 means every process.
     let group = Pid::from_raw(group.parse().ok().filter(|group| *group > 1)?)?;
     Some((group, Duration::from_millis(millis.parse().ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+
+    use outrigger::types::Ballot;
+
+    use super::*;
+    use crate::cli::lock::job::LockedCommand;
+
+    /// `outrigger lock` stood still before it had told the watchdog of its command, which then ran on without the lock.
+    #[tokio::test]
+    async fn the_watchdog_knows_of_a_command_before_that_runs() {
+        let (input, mut theirs) = UnixStream::pair().unwrap();
+        let watchdog = Watchdog(Some((Command::new("true").spawn().unwrap(), input)));
+        let time = Duration::from_secs(7);
+        let command = LockedCommand::start(&["true".into()], Ballot(1), &watchdog, time).unwrap();
+        watchdog.dismiss();
+        let mut told = String::new();
+        theirs.read_to_string(&mut told).unwrap();
+        assert_eq!(told.strip_suffix('\n').and_then(parse), Some((command.group(), time)));
+    }
 }
