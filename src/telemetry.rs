@@ -37,6 +37,8 @@ metrics_table! {
     ROUNDS, Counter, "outrigger_rounds_total", "Rounds begun, by kind: prepared, direct.";
     ROUNDS_REFUSED, Counter, "outrigger_rounds_refused_total", "Rounds that lost to another and began again.";
     FORWARDED, Counter, "outrigger_forwarded_total", "Updates handed to the home of a contended key.";
+    SHIPPED_COMMANDS, Counter, "outrigger_shipped_commands_total", "Commands on hot keys that the home of their shard has run for this node.";
+    SHIPMENTS_TAKEN_BACK, Counter, "outrigger_shipments_taken_back_total", "Times that this node took commands back from a home that was silent or gone.";
     FOLDED_UPDATES, Histogram, "outrigger_folded_updates", "Updates folded into one round.";
     FSYNC_SECONDS, Histogram, "outrigger_journal_fsync_seconds", "Writing and syncing one batch of the journal.";
     BATCH_ENTRIES, Histogram, "outrigger_journal_batch_entries", "Entries in one batch of the journal.";

@@ -117,7 +117,7 @@ pub(super) enum Stop {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MissingPages {
     pub(super) pages: Vec<WantedPage>,
-    /// The keys of heads that came from this node's copy, and that the next attempt takes from there again.
+    /// The keys of their heads.
     pub(super) heads: Vec<Key>,
 }
 

@@ -196,10 +196,14 @@ impl Gate {
         self.usage.lock().found(org, bytes, now);
     }
 
+    pub(super) fn note_stored(&self, org: &Org, more: u64) {
+        self.usage.lock().add(org, more);
+    }
+
     /// Lets a write of `more` bytes in, or refuses it.
     pub(super) fn let_in(&self, org: &Org, more: u64, stored: u64, max: u64, now: Duration) -> Result<(), ApiError> {
         if stored.saturating_add(more) <= max {
-            self.usage.lock().add(org, more);
+            self.note_stored(org, more);
             return Ok(());
         }
         self.log(now, |untold| tracing::warn!(%org, stored, max, untold, "an org has stored all that [limits] allow"));

@@ -143,7 +143,7 @@ impl Guest {
         &self.service.lock_queues
     }
 
-    /// For what asks the gate itself: `transact.rs` and `attempts.rs`. Dialects go through the methods here and there.
+    /// For what asks the gate itself: `transact.rs` and the executor. Dialects go through the methods here and there.
     pub(super) fn service(&self) -> &Arc<Service> {
         &self.service
     }
@@ -325,19 +325,36 @@ impl Guest {
         Ok(&self.service)
     }
 
+    /// How many bytes more the org may store, if it has a quota.
+    pub(super) async fn bytes_left(&self, shard: &ShardId) -> Result<Option<u64>, ApiError> {
+        let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(None) };
+        Ok(Some(max.saturating_sub(self.stored_bytes(shard).await?)))
+    }
+
+    /// Counts what a command has turned out to use on another node.
+    pub(super) fn note_use(&self, org: &Org, operations: usize, growth: Option<u64>) {
+        if operations > 0 {
+            let _ = self.charge_requests(org, operations);
+        }
+        if let Some(more) = growth {
+            self.gate.note_stored(org, more);
+        }
+    }
+
     /// Refuses `more` bytes where the org has stored all that it may.
     pub(super) async fn reserve_bytes(&self, shard: &ShardId, more: u64) -> Result<(), ApiError> {
         let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(()) };
+        self.gate.let_in(&shard.org, more, self.stored_bytes(shard).await?, max, self.monotonic())
+    }
+
+    async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
         let now = self.monotonic();
-        let stored = match self.gate.stored(&shard.org, now) {
-            Some(stored) => stored,
-            None => {
-                let stored = Box::pin(self.service.stored_bytes(shard)).await?;
-                self.gate.found(&shard.org, stored, now);
-                stored
-            }
-        };
-        self.gate.let_in(&shard.org, more, stored, max, now)
+        if let Some(stored) = self.gate.stored(&shard.org, now) {
+            return Ok(stored);
+        }
+        let stored = Box::pin(self.service.stored_bytes(shard)).await?;
+        self.gate.found(&shard.org, stored, now);
+        Ok(stored)
     }
 
     /// Each operation is asked for by itself: those refused have that as their result, the others are carried out.

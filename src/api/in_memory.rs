@@ -26,7 +26,7 @@ pub struct RespInMemory {
 impl RespInMemory {
     #[must_use]
     pub fn new(service: Arc<Service>) -> Self {
-        let shared = Arc::new(Shared::new(Path::new("memory"), CONNECTIONS_MAX, service.monotonic()));
+        let shared = Shared::new(Path::new("memory"), CONNECTIONS_MAX, &service);
         let replies = WaitingReplies::new(REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX);
         Self { service, gate: Gate::open(), shared, replies }
     }

@@ -17,7 +17,7 @@ const ORGS_MAX: usize = 4096;
 /// How old the figure of what an org has stored may be. What was let in since is added to it.
 const STORED_AGE_MAX: Duration = Duration::from_secs(1);
 /// What an integer takes at most, in bytes.
-const INTEGER_BYTES_MAX: usize = 20;
+pub(super) const INTEGER_BYTES_MAX: usize = 20;
 
 /// The limits of each org that `org` means. Of several that mean it the first counts.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -108,11 +108,11 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
     let (stop, abort, connections) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
     connections.spawn(Arc::clone(&config.gate).follow_files(stop.clone()));
     let (blocked, obstacle) = watch::channel(None);
-    let shared = Shared::new(&config.path, config.connections_max, service.monotonic());
+    let shared = Shared::new(&config.path, config.connections_max, &service);
     let door = Door {
         service,
         gate: config.gate,
-        shared: Arc::new(shared),
+        shared,
         replies: WaitingReplies::new(config.replies_bytes_max, config.replies_total_bytes_max),
         places_max: config.connections_max,
         places: Arc::new(Semaphore::new(config.connections_max)),

@@ -6,8 +6,8 @@
 //! An org's bound shrinks while heavy commands are slow, and grows back while they are quick. On a slow link or disk the full bound
 //! would make rounds send their values again, and so get slower still.
 //!
-//! A command that needs the [turns](super::turns) of keys takes those first, and before them its place among the commands that
-//! change many rows (`attempts.rs`). One that waits here holds no other place here.
+//! A batch of commands takes the latches of its keys first, then its place among the commands that change many rows
+//! (`attempts.rs`). One that waits here holds no other place here.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a script reads beyond the keys that it was given: this node's copy of its shard. Blocking.
+//! What a script reads beyond the keys that it was given: this node's copy of its shard.
 //!
 //! A row from here is a guess, which the script's transaction checks like any other. A list cannot be checked so, as agreement is per
 //! key: it is made of a copy that has caught up with a majority since the attempt's rows were read.
@@ -15,7 +15,8 @@ use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{ListQuery, Shard, Walked};
 use crate::types::{Key, Kind, ShardId};
 
-/// Made by [`attempts`](super::attempts), which has checked the caller's right to read.
+/// For a caller who may read the shard.
+#[derive(Clone)]
 pub(super) struct LocalCopy {
     pub(super) shard: ShardId,
     pub(super) listable: Listable,
@@ -39,6 +40,10 @@ impl LocalCopy {
             return Err(Stop::NeedsTime);
         }
         budget.pay(READ_STEPS)?;
+        // Not on a task that serves.
+        if guest.service().store().has_to_wait(&self.shard, || vec![key.clone()]) && !budget.has_time() {
+            return Err(Stop::Spent);
+        }
         scratch.check_size()?;
         scratch.adopt(key, guest.service().row_at_hand(&self.shard, key));
         Ok(())

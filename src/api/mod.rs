@@ -36,6 +36,7 @@ mod locks;
 pub(crate) mod messages;
 mod metrics;
 mod pages;
+mod peers;
 mod place;
 mod port;
 mod presence;
@@ -58,6 +59,7 @@ pub use in_memory::RespInMemory;
 pub use listener::{CONNECTIONS_MAX, Config, REFUSALS_MAX, SOCKET_MODE, Server, serve};
 pub use locks::is_lock;
 pub(crate) use pages::{Destination, Upload};
+pub(crate) use peers::Peers;
 pub use place::Error;
 pub use port::PortError;
 #[doc(hidden)]

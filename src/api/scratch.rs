@@ -1,7 +1,7 @@
 //! Some keys of a shard as they were at one moment, and what commands have made of them since. Pure.
 //!
 //! Commands run on a [`Scratch`] one after the other, each on what those before it left. It notes which rows made a difference, so
-//! that its [`Transaction`] takes effect where these are still the same, and not otherwise.
+//! that its [`Transaction`] takes effect where these are still the same, and not otherwise. The last command can be undone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -53,12 +53,19 @@ struct Cell {
     /// Only its bytes were written.
     keeps_expiry: bool,
     causes: Causes,
+    /// The numbers of the last commands that used it and that wrote it.
+    used_by: u32,
+    written_by: u32,
 }
 
 impl Cell {
     fn of(row: Option<Row>) -> Self {
         let life = row.as_ref().and_then(|row| life_of(&row.value));
         Self { before: row.as_ref().map(|row| row.upd), life, now: row, ..Self::default() }
+    }
+
+    fn is_used(&self) -> bool {
+        self.is_read || self.is_written
     }
 
     fn condition(&self) -> Option<Condition> {
@@ -74,6 +81,26 @@ impl Cell {
     }
 }
 
+/// What one command has done, as far as its org's limits care.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CommandEffect {
+    /// How many it has read or written.
+    pub(super) keys: usize,
+    pub(super) writes: bool,
+    /// The bytes of the rows that it leaves. None where it only deletes.
+    pub(super) growth: Option<u64>,
+}
+
+/// What it takes to undo a command.
+#[derive(Debug, Clone, Default)]
+struct UndoLog {
+    /// Commands count from 1. Nothing is logged before the first.
+    command: u32,
+    /// As they were before it.
+    cells: Vec<(Key, Cell)>,
+    pages: WrittenPages,
+}
+
 /// See the [module](self).
 #[derive(Debug, Clone)]
 pub(super) struct Scratch {
@@ -84,30 +111,32 @@ pub(super) struct Scratch {
     cells: BTreeMap<Key, Cell>,
     /// Of their values of now.
     held_bytes: usize,
-    /// To be published once the rest has taken effect.
+    /// Of the last command, to be published once the rest has taken effect.
     messages: Vec<Publication>,
     message_bytes: usize,
-    /// How many of them came while commands ran.
+    /// How many rows the last command has taken in that it had not named.
     adopted: usize,
     /// How many random numbers were drawn.
     draws: u64,
     pages: WrittenPages,
+    undo: UndoLog,
 }
 
 impl Scratch {
     /// Of these rows, at about `time`, in Unix nanoseconds. What is not among them has no value.
     pub(super) fn new<'a>(
-        rows: impl IntoIterator<Item = (&'a Key, &'a Row)>,
+        rows: impl IntoIterator<Item = (&'a Key, impl Into<Option<&'a Row>>)>,
         mut time: i64,
         lead: Lead,
         value_bytes_max: usize,
     ) -> Self {
         let (mut cells, mut held_bytes) = (BTreeMap::new(), 0);
         for (key, row) in rows {
+            let row = row.into();
             // The replicas may have judged these rows by another clock.
-            time = row.value.expires().map_or(time, |expires| time.min(expires.0 - 1));
-            held_bytes += bytes_of(Some(row));
-            cells.insert(key.clone(), Cell::of(Some(row.clone())));
+            time = row.and_then(|row| row.value.expires()).map_or(time, |expires| time.min(expires.0 - 1));
+            held_bytes += bytes_of(row);
+            cells.insert(key.clone(), Cell::of(row.cloned()));
         }
         Self {
             held_bytes,
@@ -120,6 +149,7 @@ impl Scratch {
             pages: WrittenPages::default(),
             messages: Vec::new(),
             message_bytes: 0,
+            undo: UndoLog::default(),
         }
     }
 
@@ -135,26 +165,18 @@ impl Scratch {
         self.value_bytes_max
     }
 
-    /// Notes that those of `keys` that were not among its rows have no value.
-    pub(super) fn covering(mut self, keys: &[Key]) -> Self {
-        for key in keys {
-            self.cell(key, false);
-        }
-        self
-    }
-
-    /// Forgets the other keys that have no value, and that commands have looked at them.
-    pub(super) fn retain(&mut self, is_kept: impl Fn(&Key) -> bool) {
-        self.cells.retain(|key, cell| cell.now.is_some() || is_kept(key));
-    }
-
     pub(super) fn covers(&self, key: &Key) -> bool {
         self.cells.contains_key(key)
     }
 
-    /// Takes in a key that it does not cover.
+    /// Takes in a key that it does not cover, and that the command has not named.
     pub(super) fn adopt(&mut self, key: &Key, row: Option<Row>) {
         self.adopted += 1;
+        self.cover(key, row);
+    }
+
+    /// Takes in a key that it does not cover.
+    pub(super) fn cover(&mut self, key: &Key, row: Option<Row>) {
         self.held_bytes += bytes_of(row.as_ref());
         self.cells.insert(key.clone(), Cell::of(row));
     }
@@ -171,8 +193,32 @@ impl Scratch {
         self.cells.get(key).is_some_and(|cell| cell.is_written)
     }
 
-    pub(super) fn writes(&self) -> bool {
-        self.cells.values().any(|cell| cell.is_written)
+    /// Those that its transaction depends on or writes, in order. Pages are not among them.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.cells.iter().filter(|(_, cell)| cell.is_used()).map(|(key, _)| key)
+    }
+
+    /// How many rows its transaction has at most: keys, pages and anchors.
+    pub(super) fn rows(&self) -> usize {
+        let is_head = |cell: &Cell| cell.is_written && cell.now.as_ref().is_some_and(|row| row.value.is_paged());
+        let keys = self.cells.values().map(|cell| usize::from(cell.is_used()) + usize::from(is_head(cell)));
+        keys.sum::<usize>() + self.pages.rows()
+    }
+
+    /// Of all its values and pages.
+    pub(super) fn bytes(&self) -> usize {
+        self.held_bytes + self.pages.bytes()
+    }
+
+    /// The version that the key was taken to have.
+    pub(super) fn version_before(&self, key: &Key) -> RowVersion {
+        self.cells.get(key)?.before
+    }
+
+    /// Whether the key has this version still: no command here has written it either.
+    pub(super) fn has_version(&mut self, key: &Key, version: RowVersion) -> bool {
+        let cell = self.cell(key, true);
+        !cell.is_written && cell.before == version
     }
 
     /// The type of the value that there is now, without making the transaction depend on it.
@@ -188,6 +234,10 @@ impl Scratch {
     /// The cell of a key; what was there before makes a difference from now on if `is_read`.
     fn cell(&mut self, key: &Key, is_read: bool) -> &mut Cell {
         let cell = self.cells.entry(key.clone()).or_default();
+        if cell.used_by != self.undo.command {
+            self.undo.cells.push((key.clone(), cell.clone()));
+            cell.used_by = self.undo.command;
+        }
         cell.is_read |= is_read && !cell.is_written;
         cell
     }
@@ -206,7 +256,7 @@ impl Scratch {
     pub(super) fn put(&mut self, key: &Key, value: Option<Value>) {
         let (time, upd) = (self.time, Ballot(self.time));
         let cell = self.cell(key, false);
-        (cell.is_written, cell.keeps_expiry) = (true, false);
+        (cell.is_written, cell.keeps_expiry, cell.written_by) = (true, false, cell.used_by);
         let replaced = bytes_of(cell.now.as_ref());
         cell.now = value.filter(|value| !value.has_expired(time)).map(|value| Row { value, upd });
         self.held_bytes = bytes_of(cell.now.as_ref()) + self.held_bytes - replaced;
@@ -230,7 +280,7 @@ impl Scratch {
         let upd = Ballot(self.time);
         let cell = self.cell(key, true);
         cell.keeps_expiry |= !cell.is_written;
-        cell.is_written = true;
+        (cell.is_written, cell.written_by) = (true, cell.used_by);
         let replaced = bytes_of(cell.now.as_ref());
         cell.now = Some(Row { value: value.expiring(cell.now.as_ref().and_then(|row| row.value.expires())), upd });
         self.held_bytes = bytes_of(cell.now.as_ref()) + self.held_bytes - replaced;
@@ -259,8 +309,12 @@ impl Scratch {
         Ok(())
     }
 
-    pub(super) fn into_messages(self) -> Vec<Publication> {
-        self.messages
+    pub(super) fn message_bytes(&self) -> usize {
+        self.message_bytes
+    }
+
+    pub(super) fn take_messages(&mut self) -> Vec<Publication> {
+        std::mem::take(&mut self.messages)
     }
 
     /// What puts all of it into effect if the rows that made a difference are unchanged.
@@ -272,11 +326,43 @@ impl Scratch {
         }
         transaction
     }
+}
 
-    /// Its transaction as an update, where that writes its only key and no pages.
-    pub(super) fn sole_write(&self) -> Option<Update> {
-        let cell = self.cells.values().next().filter(|_| self.cells.len() == 1 && self.page_changes().is_empty())?;
-        Some(Update { condition: cell.condition().unwrap_or(Condition::Always), change: cell.change()? })
+/// One command of several.
+impl Scratch {
+    pub(super) fn begin_command(&mut self) {
+        self.undo.command += 1;
+        self.undo.cells.clear();
+        self.undo.pages = self.pages.clone();
+        self.messages.clear();
+        (self.adopted, self.message_bytes) = (0, 0);
+    }
+
+    /// Takes back all since [`Scratch::begin_command`], and begins anew. The rows that were taken in stay.
+    pub(super) fn undo_command(&mut self) {
+        for (key, before) in self.undo.cells.drain(..) {
+            self.held_bytes += bytes_of(before.now.as_ref());
+            self.held_bytes -= bytes_of(self.cells.insert(key, before).and_then(|cell| cell.now).as_ref());
+        }
+        self.pages = std::mem::take(&mut self.undo.pages);
+        self.begin_command();
+    }
+
+    /// The keys that the last command has read or written.
+    pub(super) fn used_keys(&self) -> impl Iterator<Item = &Key> {
+        self.undo.cells.iter().map(|(key, _)| key)
+    }
+
+    pub(super) fn effect(&self) -> CommandEffect {
+        let mut effect = CommandEffect { keys: self.undo.cells.len(), writes: false, growth: None };
+        for (key, cell) in self.used_keys().filter_map(|key| self.cells.get_key_value(key)) {
+            effect.writes |= cell.written_by == self.undo.command;
+            if cell.written_by == self.undo.command && cell.now.is_some() {
+                *effect.growth.get_or_insert(0) += (key.as_str().len() + bytes_of(cell.now.as_ref())) as u64;
+            }
+        }
+        let pages = self.pages.bytes().saturating_sub(self.undo.pages.bytes()) as u64;
+        CommandEffect { growth: effect.growth.map(|growth| growth + pages), ..effect }
     }
 }
 
@@ -291,9 +377,9 @@ impl Scratch {
         all.into_iter().try_for_each(|writes| self.pages.add(writes))
     }
 
-    /// The keys that had one of these lives, if any key was taken from this node's copy.
-    pub(super) fn adopted_heads(&self, is_wanted: impl Fn(Life) -> bool) -> Vec<Key> {
-        let heads = self.cells.iter().filter(|(_, cell)| self.adopted > 0 && cell.life.is_some_and(&is_wanted));
+    /// The keys that had one of these lives.
+    pub(super) fn heads(&self, is_wanted: impl Fn(Life) -> bool) -> Vec<Key> {
+        let heads = self.cells.iter().filter(|(_, cell)| cell.life.is_some_and(&is_wanted));
         heads.map(|(key, _)| key.clone()).collect()
     }
 
@@ -347,6 +433,23 @@ mod tests {
         ];
         assert_eq!(transaction.when, when);
         assert_eq!(transaction.then, [(key("a"), Change::Put("4".into())), (key("new"), Change::Put("5".into()))]);
+    }
+
+    #[test]
+    fn a_command_that_is_undone_leaves_no_write_and_no_condition() {
+        let mut scratch = scratch(&[("a", "1".into()), ("b", "2".into())]);
+        scratch.begin_command();
+        scratch.replace(&key("a"), "34".into());
+        let (before, bytes) = (scratch.transaction(), scratch.bytes());
+        scratch.begin_command();
+        assert!(!scratch.has_version(&key("a"), Some(Ballot(7))) && scratch.has_version(&key("b"), Some(Ballot(7))));
+        assert!(!scratch.effect().writes, "only the command before has written");
+        scratch.put(&key("a"), None);
+        scratch.put(&key("c"), Some("567".into()));
+        let CommandEffect { keys, writes, growth } = scratch.effect();
+        assert_eq!((keys, writes, growth), (3, true, Some(4)));
+        scratch.undo_command();
+        assert_eq!((scratch.transaction(), scratch.bytes()), (before, bytes));
     }
 
     #[test]

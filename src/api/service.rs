@@ -14,6 +14,7 @@ use super::fair::Places;
 use super::load::{Demand, Load, Pass};
 use super::messages::Hub;
 use super::metrics::Metrics;
+use super::peers::Peers;
 use super::room::BufferRoom;
 use super::turns::Queues;
 use crate::clock::Clock;
@@ -82,14 +83,14 @@ pub struct Service {
     pub(super) computations: Places,
     /// For those that may take longer than a script could wait.
     pub(super) long_computations: Places,
-    /// For commands that turn out to change many rows, from then until they have ended. Taken before turns and weight.
+    /// For commands that turn out to change many rows, from then until they have ended. Taken before weight.
     pub(super) wide_commands: Places,
     org_lists: Arc<Semaphore>,
     pub(super) copies: Arc<Semaphore>,
     pub(super) lock_queues: Queues,
     pub(crate) messages: Arc<Hub>,
-    /// Of changes that are worked out here: those of one key would only come too late for each other.
-    pub(super) turns: Queues,
+    /// None without a cluster.
+    pub(super) peers: OnceLock<Arc<Peers>>,
     /// Why collections may not get pages, and when the cluster said so.
     pages_refused: parking_lot::Mutex<Option<(ApiError, Duration)>>,
     has_page: AtomicBool,
@@ -139,7 +140,7 @@ impl Service {
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
             messages: Hub::new(),
-            turns: Queues::default(),
+            peers: OnceLock::new(),
             pages_refused: parking_lot::Mutex::default(),
             has_page: AtomicBool::new(false),
             tracer: OnceLock::new(),
@@ -157,6 +158,11 @@ impl Service {
 
     pub(super) fn has_page(&self) -> bool {
         self.has_page.load(Ordering::Relaxed)
+    }
+
+    /// Lets commands go to other nodes, and come from them. To be called before clients are served.
+    pub(crate) fn set_peers(&self, peers: Arc<Peers>) {
+        let _ = self.peers.set(peers);
     }
 
     /// Has requests traced from now on. The first tracer stays.
@@ -310,6 +316,14 @@ impl Service {
         }
     }
 
+    /// [`Service::row_at_hand`] for a task that serves.
+    pub(super) async fn row_at_hand_elsewhere(&self, shard: &ShardId, key: &Key) -> Option<Row> {
+        match self.open_shard(shard) {
+            Some(open) => open.read_elsewhere(key).await.ok().flatten(),
+            None => self.row_in_memory(shard, key),
+        }
+    }
+
     /// Reads one key. A local read of a shard that is not stored here finds nothing and creates nothing.
     pub async fn get(&self, get: Get) -> Result<Option<Row>, ApiError> {
         if get.consistency == Consistency::Quorum {
@@ -383,6 +397,11 @@ impl Service {
         self.load.grow(pass, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.begin_unless_draining()?;
         self.update(at, update, Consistency::Quorum, timeout, Written::Unknown).await
+    }
+
+    /// A quorum write of a row of the node's own, for a request that is under way. It goes on while the node drains.
+    pub(super) async fn write_own(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
+        self.update(at, update, Consistency::Quorum, self.timeout(None), Written::Unknown).await
     }
 
     async fn update(

@@ -20,13 +20,15 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// What this program speaks.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: VERSION_WITH_PATCHES };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: VERSION_WITH_SHIPMENTS };
 /// From this version on a ballot tells its kind, and a row comes with its lineage: gaps can be told (rule 17).
 pub(crate) const VERSION_WITH_GAPS: u16 = 2;
 /// From this version on a node keeps the cluster's time. Its reading follows its hello, and each batch that tells only the time.
 pub(crate) const VERSION_WITH_STEADY_TIME: u16 = 3;
 /// From this version on a node restores messages from patches.
 pub(crate) const VERSION_WITH_PATCHES: u16 = 7;
+/// From this version on a node ships commands on hot keys to their home, and can be one (rule 18).
+pub(crate) const VERSION_WITH_SHIPMENTS: u16 = 8;
 
 /// The protocol versions that a program speaks, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

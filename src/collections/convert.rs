@@ -39,11 +39,6 @@ impl Form {
         matches!(self, Self::Flat(cells) if cells.bytes().len() > max.min(value_bytes_max))
     }
 
-    /// Whether its next change writes pages, whatever that is, unless other nodes write the key too.
-    pub(crate) fn is_due_for_flush(&self) -> bool {
-        matches!(self, Self::Paged(paged) if paged.is_head_full(1))
-    }
-
     /// The value of its key, and the rows to write with it. `random` is asked only where pages are written.
     pub fn stored(&self, kind: Kind, how: Storing, mut random: impl FnMut() -> u64) -> (Bytes, Option<PageWrites>) {
         let with_pages = |(head, writes)| (head, Some(writes));

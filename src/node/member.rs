@@ -13,7 +13,7 @@ use super::Error;
 use super::directory::{is_marked, mark, reset_key};
 use super::files::{self, Offer};
 use super::view::{NodeView, ReplayProgress};
-use crate::api::{self, Service, ServiceConfig, messages};
+use crate::api::{self, Peers, Service, ServiceConfig, messages};
 use crate::backup::{BackupConfig, Keeper, KeeperParts};
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::{self, Gossip};
@@ -137,6 +137,11 @@ impl Member {
             let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
             (std::mem::replace(&mut calls, others), to_driver)
         });
+        // So do the calls that bring other nodes' commands.
+        let shipped = (!config.is_alone()).then(|| {
+            let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
+            (std::mem::replace(&mut calls, others), to_driver)
+        });
         let since_ms = u64::try_from(clock.now().wall / 1_000_000).unwrap_or(0);
         let foundations = Foundations {
             clock,
@@ -184,6 +189,11 @@ impl Member {
             let hub = &service.messages;
             housekeeping.spawn(messages::serve_peers(hub.clone(), calls, to_driver));
             housekeeping.spawn(messages::follow_peers(hub.clone(), view.transport.clone(), view.replicator.watch()));
+        }
+        if let Some((calls, to_driver)) = shipped {
+            let peers = Peers::new(view.transport.clone(), view.greeter.clone());
+            service.set_peers(Arc::clone(&peers));
+            housekeeping.spawn(peers.serve(calls, to_driver));
         }
         if let Some(gossip) = view.gossip.read().clone() {
             housekeeping.spawn(follow_leavers(gossip.clone(), view.replicator.clone()));

@@ -10,6 +10,7 @@ mod crash_consistency;
 mod dev;
 mod fake;
 mod full_disks;
+mod hot_keys;
 mod identity;
 mod in_process;
 mod large;

@@ -157,3 +157,18 @@ fn a_port_that_is_taken_is_named() {
     assert!(!node.wait().success() && !node.socket().exists());
     assert!(node.log().contains(&format!("cannot listen for clients on {}", node.peer)), "{}", node.log());
 }
+
+/// The end of its input waited behind commands that the node did not read, so the next job was popped for nobody.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_client_that_has_left_behind_many_commands_takes_no_job() {
+    let cluster = start("").await;
+    let node = &cluster.nodes[0];
+    let is_blocked = || ask(node, "INFO clients\r\n").contains("blocked_clients:1");
+    let mut worker = send(node, "BLPOP jobs 0\r\n");
+    until("it is blocked", async || is_blocked()).await;
+    worker.set_write_timeout(Some(PATIENCE)).unwrap();
+    worker.write_all("PING\r\n".repeat(200_000).as_bytes()).unwrap();
+    drop(worker);
+    until("it is gone", async || !is_blocked()).await;
+    assert_eq!(ask(node, "RPUSH jobs a\r\nLLEN jobs\r\n"), ":1\r\n:1\r\n");
+}

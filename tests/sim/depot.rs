@@ -1,6 +1,8 @@
 //! Workers of a job queue, who speak the Redis protocol. They push jobs onto one list, move them to a second and pop them from both,
 //! waiting or not; and they count in the fields of a hash. `queues` judges the lists at the end, [`Tally`] each answer of the hash.
 //!
+//! Some of that they do in scripts and transactions. In a rush they hardly pause, so that the keys get hot and commands go to the home.
+//!
 //! In a bulky depot jobs are padded and the hash has ballast, so that all three lie in pages.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use metrics::{Counter, CounterFn, Gauge, Histogram, KeyName, Metadata, Recorder, SharedString, Unit};
 use outrigger::api::RespInMemory;
 use outrigger::collections::paged::{PageSource, TreeNode, WantedPage};
 use outrigger::collections::{Collection, Form, Hash, List};
@@ -23,7 +26,7 @@ use crate::clients::{Inner, Log};
 use crate::program::Handle;
 use crate::queues::{self, Fate, Step};
 use crate::redis::{Redis, Said};
-use crate::sometimes::sometimes;
+use crate::sometimes::{self, sometimes};
 use crate::story::{self, tell};
 
 /// In so many worlds there is one.
@@ -31,6 +34,9 @@ pub(crate) const ONE_IN: u32 = 3;
 /// Of each node: with two, commands share rounds and pushes serve waiters.
 pub(crate) const WORKERS: usize = 2;
 const THINK_MS_MAX: u64 = 400;
+/// A rush takes the first of so many seconds.
+const RUSH_EVERY_SECONDS: u64 = 4;
+const RUSH_THINK_MS_MAX: u64 = 20;
 const WAITS_SECONDS: f64 = 0.4;
 const TODO: &str = "todo";
 const DOING: &str = "doing";
@@ -45,6 +51,7 @@ const PADDING: char = '~';
 pub(crate) struct Depot {
     pub(crate) is_open: bool,
     pub(crate) is_bulky: bool,
+    pub(crate) has_rushes: bool,
     steps: Vec<Step>,
     tallies: BTreeMap<&'static str, Tally>,
 }
@@ -73,10 +80,16 @@ fn shard() -> ShardId {
 
 /// One worker, for as long as its node runs.
 pub(crate) async fn work(node: RespInMemory, log: Log, mut random: StdRng) {
-    let mut worker = Worker { number: log.with(Inner::next_client), redis: Redis::connect(node), log };
+    let mut worker =
+        Worker { number: log.with(Inner::next_client), redis: Redis::connect(node), log, wrapping: Wrapping::None };
     assert_eq!(worker.ask(&format!("AUTH {}~quorum any", shard())).await, Said::Words(vec!["OK".to_owned()]));
     for made in 1.. {
-        sleep(Duration::from_millis(random.random_range(0..=THINK_MS_MAX))).await;
+        let is_rush =
+            worker.log.with(|log| log.depot.has_rushes) && story::now().as_secs().is_multiple_of(RUSH_EVERY_SECONDS);
+        sleep(Duration::from_millis(random.random_range(0..=if is_rush { RUSH_THINK_MS_MAX } else { THINK_MS_MAX })))
+            .await;
+        worker.wrapping =
+            *[Wrapping::None, Wrapping::None, Wrapping::Script, Wrapping::Multi].choose(&mut random).expect("one");
         if worker.log.with(|log| log.quiet) {
             continue;
         }
@@ -99,11 +112,31 @@ struct Worker {
     number: u32,
     redis: Redis,
     log: Log,
+    wrapping: Wrapping,
+}
+
+/// How a command is sent.
+#[derive(Clone, Copy)]
+enum Wrapping {
+    None,
+    /// By a script that names no key.
+    Script,
+    Multi,
 }
 
 impl Worker {
     async fn ask(&mut self, command: &str) -> Said {
-        let mut said = self.redis.ask(command).await;
+        let mut said = match self.wrapping {
+            Wrapping::Script if !command.starts_with('B') => {
+                self.redis.ask(&format!("EVAL \"return redis.call(unpack(ARGV))\" 0 {command}")).await
+            }
+            Wrapping::Multi if !command.starts_with('B') => {
+                self.redis.ask("MULTI").await;
+                self.redis.ask(command).await;
+                self.redis.ask("EXEC").await
+            }
+            _ => self.redis.ask(command).await,
+        };
         if let Said::Words(words) = &mut said {
             words.iter_mut().for_each(|word| word.truncate(word.trim_end_matches(PADDING).len()));
         }
@@ -194,6 +227,40 @@ impl Worker {
             self.tally(field, |tally| tally.hold(field, before, number));
         }
     }
+}
+
+/// Has the nodes' counters of shipments count as states that were seen.
+pub(crate) fn count_shipments() {
+    struct Seen(&'static str);
+    struct Shipments;
+
+    impl CounterFn for Seen {
+        fn increment(&self, by: u64) {
+            (0..by).for_each(|_| sometimes::seen(self.0));
+        }
+        fn absolute(&self, _: u64) {}
+    }
+
+    impl Recorder for Shipments {
+        fn register_counter(&self, key: &metrics::Key, _: &Metadata<'_>) -> Counter {
+            Counter::from_arc(Arc::new(match key.name() {
+                "outrigger_shipped_commands_total" => Seen("a home ran another node's commands"),
+                "outrigger_shipments_taken_back_total" => Seen("a shipment was taken back"),
+                _ => return Counter::noop(),
+            }))
+        }
+        fn register_gauge(&self, _: &metrics::Key, _: &Metadata<'_>) -> Gauge {
+            Gauge::noop()
+        }
+        fn register_histogram(&self, _: &metrics::Key, _: &Metadata<'_>) -> Histogram {
+            Histogram::noop()
+        }
+        fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    }
+
+    metrics::set_global_recorder(Shipments).expect("each world has a process of its own");
 }
 
 /// At the end every node's own copy follows from what the workers were told.

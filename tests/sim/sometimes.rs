@@ -78,6 +78,8 @@ pub(crate) const DECLARED: &[&str] = &[
     "the fate of a pop was unknown",
     "a field of a hash was counted up",
     "a collection lay in pages",
+    "a home ran another node's commands",
+    "a shipment was taken back",
 ];
 
 static SEEN: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());

@@ -103,7 +103,7 @@ async fn a_blocked_client_waits_on_after_a_round_that_took_nothing() {
     let node = Node::replicated(|store| Arc::new(Flaky(local(store), Arc::clone(&failures)))).await;
     let mut worker = blocked(&node, "BLMOVE jobs begun LEFT LEFT 0", 1).await;
     failures.store(3, Ordering::SeqCst);
-    assert_eq!(node.typed("RPUSH jobs x").await, ":1");
+    assert_eq!(node.http("PUT /v1/kv/_/default/jobs?type=list", br#"["x"]"#).await.status, 204);
     worker.expect("$1\r\nx\r\n").await;
     assert_eq!(failures.load(Ordering::SeqCst), 0);
     assert_eq!(node.typed("LLEN jobs; LLEN begun").await, ":0 :1");

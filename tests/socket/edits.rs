@@ -1,4 +1,4 @@
-//! Edits of one key that meet each other, or another write, on their way.
+//! Edits, transactions and scripts that meet each other, or another write, on their way.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,18 +18,25 @@ struct Gate {
     opened: Notify,
 }
 
+impl Gate {
+    async fn pass(&self) {
+        if self.proposals.fetch_add(1, Ordering::SeqCst) == 0 {
+            self.opened.notified().await;
+        }
+    }
+}
+
 /// Agrees with itself. Its first proposal waits at the gate.
 struct Gated(Arc<dyn Replicator>, Arc<Gate>);
 
 #[async_trait]
 impl Replicator for Gated {
     async fn propose(&self, proposal: Proposal) -> Decision {
-        if self.1.proposals.fetch_add(1, Ordering::SeqCst) == 0 {
-            self.1.opened.notified().await;
-        }
+        self.1.pass().await;
         self.0.propose(proposal).await
     }
     async fn transact(&self, shard: &ShardId, asked: Transaction, within: Option<Duration>) -> Decision<Transacted> {
+        self.1.pass().await;
         self.0.transact(shard, asked, within).await
     }
     fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
@@ -61,7 +68,7 @@ async fn edit_behind(node: &Node, client: &mut Client, command: &str) {
 async fn an_edit_that_is_overtaken_stays_before_those_behind_it() {
     let (node, gate, mut client) = at_the_gate("SETRANGE k 0 first\r\n").await;
     edit_behind(&node, &mut client, "SETRANGE k 0 2").await;
-    assert_eq!(node.typed("SET k overtaken").await, "+OK");
+    assert_eq!(node.http("PUT /v1/kv/_/default/k", b"overtaken").await.status, 204);
     gate.opened.notify_one();
     client.expect(":9\r\n:9\r\n+OK\r\n").await;
     assert_eq!(node.typed("GET k").await, "$9 2irstaken");
@@ -83,6 +90,80 @@ async fn the_edits_of_a_pipeline_are_one_proposal() {
     gate.opened.notify_one();
     client.expect(":1\r\n:2\r\n$1\r\na\r\n").await;
     assert_eq!(gate.proposals.load(Ordering::SeqCst), 1);
+}
+
+/// Sends each line from a client of its own, behind `RPUSH l a`, which is at the gate. Returns the replies, and how many proposals followed.
+async fn behind_a_push(lines: &[&str]) -> (Node, Vec<String>, usize) {
+    let (node, gate, _first) = at_the_gate("RPUSH l a\r\n").await;
+    let mut clients = Vec::new();
+    for line in lines {
+        // All of it is begun before the first reply leaves.
+        let mut client = node.sent(format!("PING\r\n{}\r\n", line.replace("; ", "\r\n")).as_bytes()).await;
+        client.expect("+PONG\r\n").await;
+        clients.push(client);
+    }
+    gate.opened.notify_one();
+    let mut replies = Vec::new();
+    for mut client in clients {
+        replies.push(client.finish().await.replace("\r\n", " ").trim_end().to_owned());
+    }
+    (node, replies, gate.proposals.load(Ordering::SeqCst) - 1)
+}
+
+#[tokio::test]
+async fn commands_of_all_kinds_that_wait_for_a_key_are_one_proposal() {
+    let script = "EVAL \"redis.call('SET', 'job', 'x') return redis.call('RPUSH', KEYS[1], 'c')\" 1 l";
+    let lines = ["MULTI; SADD queues l; RPUSH l b; EXEC", script, "LMOVE l m LEFT LEFT", "BLPOP l 0", "EXPIRE l 1000"];
+    let (node, replies, proposals) = behind_a_push(&lines).await;
+    assert_eq!(replies, ["+OK +QUEUED +QUEUED *2 :1 :2", ":3", "$1 a", "*2 $1 l $1 b", ":1"]);
+    assert_eq!(node.typed("LRANGE l 0 -1; LRANGE m 0 -1; GET job; PERSIST l").await, "*1 $1 c *1 $1 a $1 x :1");
+    // A batch ends after so much time, which a slow machine may take.
+    assert!(proposals < lines.len(), "{proposals}");
+}
+
+#[tokio::test]
+async fn a_script_that_is_stopped_costs_no_other_command_of_its_batch() {
+    let stopped =
+        "EVAL \"redis.call('RPUSH', KEYS[1], 'lost') redis.call('SET', 'k', 'lost') return ('x'):rep(2^30)\" 1 l";
+    let (node, replies, _) = behind_a_push(&["RPUSH l b", stopped, "MULTI; RPUSH l c; INCR l; EXEC"]).await;
+    assert!(replies[1].starts_with("-TOOLARGE") && replies[2].contains("*2 :3 -WRONGTYPE"), "{replies:?}");
+    assert_eq!((&*replies[0], &*node.typed("LRANGE l 0 -1; GET k").await), (":2", "*3 $1 a $1 b $1 c $-1"));
+}
+
+#[tokio::test]
+async fn a_watched_key_that_an_earlier_command_of_the_batch_writes_has_changed() {
+    let (node, gate, _first) = at_the_gate("RPUSH l a\r\n").await;
+    let mut clients = Vec::new();
+    for name in ["one", "other"] {
+        let mut client = node.connect().await;
+        client.say(&["WATCH", "owner"], "+OK\r\n").await;
+        client.send(format!("MULTI\r\nSET owner {name}\r\nRPUSH l {name}\r\nEXEC\r\n").as_bytes()).await;
+        client.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n").await;
+        clients.push(client);
+    }
+    gate.opened.notify_one();
+    clients[0].expect("*2\r\n+OK\r\n:2\r\n").await;
+    clients[1].expect("*-1\r\n").await;
+    assert_eq!(node.typed("GET owner; LLEN l").await, "$3 one :2");
+}
+
+/// A queue's worker sends all its scripts on one connection, where each waited for the one before.
+#[tokio::test]
+async fn the_scripts_and_transactions_of_a_pipeline_keep_their_order_and_share_proposals() {
+    let pair = |n| format!("EVAL \"return redis.call('INCR', 'n')\" 0\r\nMULTI\r\nGET n\r\nSET k{n} v\r\nEXEC\r\n");
+    let (_node, gate, mut client) = at_the_gate(&(1..=200).map(pair).collect::<String>()).await;
+    gate.opened.notify_one();
+    for n in 1..=200 {
+        let length = n.to_string().len();
+        client.expect(&format!(":{n}\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n${length}\r\n{n}\r\n+OK\r\n")).await;
+    }
+    assert!(gate.proposals.load(Ordering::SeqCst) < 400);
+}
+
+#[tokio::test]
+async fn a_script_waits_for_a_key_that_it_has_not_named() {
+    let (node, replies, _) = behind_a_push(&["EVAL \"return redis.call('RPUSH', 'l', 'b')\" 0"]).await;
+    assert_eq!((&*replies[0], &*node.typed("LRANGE l 0 -1").await), (":2", "*2 $1 a $1 b"));
 }
 
 /// A node that decides nothing, and 20 clients that have sent it 4,000 edits.

@@ -212,7 +212,7 @@ async fn an_edit_is_not_answered_from_what_the_replicas_told_before_it_came() {
     assert_eq!(node.http("PUT /v1/kv/_/default/s?type=set", br#"["m"]"#).await.status, 204);
     stop.wait().await;
     stop.wait().await;
-    assert_eq!(node.typed("DEL s").await, ":1");
+    assert_eq!(node.http("DELETE /v1/kv/_/default/s", b"").await.status, 204);
     // Both are begun before the first reply leaves.
     late.send(b"PING\r\nSADD s m\r\n").await;
     late.expect("+PONG\r\n").await;

@@ -23,6 +23,14 @@ pub(in crate::api) struct WrittenPages {
 }
 
 impl WrittenPages {
+    pub(in crate::api) fn rows(&self) -> usize {
+        self.rows
+    }
+
+    pub(in crate::api) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(super) fn get(&self, life: Life, key: &Key) -> Option<&Bytes> {
         self.by_life.as_ref()?.get(&life)?.get(key)?.as_ref()
     }

@@ -48,6 +48,7 @@ impl Queue {
             )));
         }
         self.commands.push(words);
+        self.selects |= spec.name == "select";
         Ok(spec)
     }
 

@@ -20,14 +20,17 @@ use super::args::{Args, Limits, Refusal};
 use super::clients::{Activity, Client};
 use super::commands::parse_steps;
 use super::context::{Answered, Context};
+use super::executor::SHIPPED_BYTES_MAX;
 use super::flight::{Flight, Weight};
 use super::inline::LineWords;
 use super::input::{READ_BYTES, ReadBuffer};
+use super::operation::{Needs, Single};
 use super::parse::{ARGS_MANY, Parser, Step};
 use super::pubsub::{Publish, Pubsub, Subscriptions};
 use super::replies::Replies;
 use super::reply::{Reply, Version};
-use super::request::Request;
+use super::request::{Alone, Request};
+use super::sequence::Sequence;
 use super::session::Session;
 use super::spans;
 use super::tracking::{self, Tracking};
@@ -52,14 +55,28 @@ pub(super) const COMMAND_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A command of so many bytes takes milliseconds to understand: another thread serves the other connections meanwhile.
 const LARGE_COMMAND_BYTES: usize = 4 * 1024 * 1024;
 
+/// How much is read behind a blocking pop. Over TCP the end of the input waits behind what is unread, and only it tells that the client
+/// has left.
+const READ_AHEAD_BYTES_MAX: usize = 8 * 1024 * 1024;
+
 /// What an argument takes up besides its bytes, at least.
 const ARG_BYTES: usize = size_of::<Key>() + size_of::<Range<usize>>();
+
+/// Which later commands of its connection wait for a command.
+pub(super) enum Order {
+    /// Those on this key.
+    Key(Address),
+    /// Those that cannot follow it in the [`Sequence`].
+    Sequence,
+    /// All.
+    Alone,
+}
 
 /// The end of something that waited.
 pub(super) struct Finished {
     /// Its reply's place.
     slot: u64,
-    key: Option<Address>,
+    order: Order,
     weight: Weight,
     class: Class,
     started: Duration,
@@ -110,6 +127,9 @@ pub(super) struct Connection {
     pub(super) watched: SharedWatched,
     /// A command that runs alone is running.
     pub(super) alone: bool,
+    /// It is a blocking pop of a TCP client, and there is room for what comes behind it.
+    pub(super) reads_ahead: bool,
+    pub(super) sequence: Sequence,
     /// A command that must wait for others, and the bytes it took.
     pub(super) held_back: Option<(Request, usize)>,
     /// The input holds no further whole command.
@@ -119,6 +139,8 @@ pub(super) struct Connection {
     garbage: bool,
     /// Of the command that was read last, until it is answered or its job takes it along.
     span: Option<TraceSpan>,
+    /// Of the same command, if it may have to be shipped to another node.
+    words: Option<Arc<LineWords>>,
 }
 
 /// Whether a command could be begun.
@@ -162,11 +184,14 @@ impl Connection {
             admission: Admission::default(),
             watched: SharedWatched::default(),
             alone: false,
+            reads_ahead: false,
+            sequence: Sequence::default(),
             held_back: None,
             starved: false,
             input_ended: false,
             garbage: false,
             span: None,
+            words: None,
         }
     }
 
@@ -225,6 +250,9 @@ impl Connection {
     pub(super) fn count_replies(&mut self) {
         self.answer_share.take_if(|_| self.replies.bytes() + self.backlog.queued() == 0);
         self.backlog.hold(self.replies.bytes());
+        if !self.sequence.unread.is_empty() && !self.is_output_full() {
+            self.sequence.unread.clear();
+        }
     }
 
     /// What it was that ended the connection, once all is done.
@@ -249,10 +277,13 @@ impl Connection {
         } else {
             self.begin_all();
         }
-        self.span.take_if(|_| self.held_back.is_none());
+        if self.held_back.is_none() {
+            (self.span, self.words) = (None, None);
+        }
         let resized = self.take_room();
         if resized.is_err() {
             self.admission.spoil();
+            self.reads_ahead = false;
         }
         if let Err(busy) = resized
             && self.is_midway()
@@ -270,7 +301,7 @@ impl Connection {
 
     /// True where more is to be read of the client.
     pub(super) fn may_read(&self) -> bool {
-        self.starved && !self.input_ended
+        (self.starved || (self.reads_ahead && self.input.len() < READ_AHEAD_BYTES_MAX)) && !self.input_ended
     }
 
     fn input_wanted(&self) -> usize {
@@ -304,7 +335,7 @@ impl Connection {
     /// The next command of the input and the bytes it took. What cannot be carried out is answered on the way.
     pub(super) fn next_request(&mut self) -> Option<(Request, usize)> {
         let is_subscribed = self.is_subscribed();
-        self.span = None;
+        (self.span, self.words) = (None, None);
         while !self.session.ended && !self.garbage && !self.is_full() {
             let typed;
             let (bytes, args) = match self.parser.next(&self.input) {
@@ -351,6 +382,9 @@ impl Connection {
             let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (self.guest.time(), self.guest.lead()) };
             let parsed = self.admission.understand(args, is_subscribed, limits);
             let weight = bytes + args.len() * ARG_BYTES;
+            if weight <= SHIPPED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_shipped(request)) {
+                self.words = Some(Arc::new(LineWords::copy(args)));
+            }
             self.slice.spend(parse_steps(&parsed, bytes));
             self.consume(bytes);
             self.session.commands += 1;
@@ -365,6 +399,18 @@ impl Connection {
             }
         }
         None
+    }
+
+    fn may_be_shipped(&self, request: &Request) -> bool {
+        let service = self.guest.service();
+        service.peers.get().is_some()
+            && match request {
+                Request::OnKey(_, Single::Write(_, answer)) => {
+                    answer.needs == Needs::ValueBefore || self.shared.executor.has_hot_keys(service)
+                }
+                Request::OnKey(_, Single::Edit { .. }) | Request::Alone(Alone::Script(_) | Alone::Keys(_)) => true,
+                _ => false,
+            }
     }
 
     fn too_large(&self) -> ApiError {
@@ -474,6 +520,7 @@ impl Connection {
             version: self.session.version,
             shared: Arc::clone(&self.shared),
             span: self.span.as_ref().map(|span| span.as_parent().clone()),
+            words: self.words.clone(),
         }
     }
 
@@ -492,10 +539,10 @@ impl Connection {
         Ended::Done
     }
 
-    /// Begins what waits, and keeps its reply's place. What names no key runs alone.
+    /// Begins what waits, and keeps its reply's place.
     pub(super) fn start(
         &mut self,
-        key: Option<Address>,
+        order: Order,
         class: Class,
         weight: impl Into<Weight>,
         job: impl Future<Output = Result<Answered, ApiError>> + Send + 'static,
@@ -503,16 +550,15 @@ impl Connection {
         let slot = self.replies.reserve();
         let weight = weight.into();
         self.flight.add(&self.session.keyspace.shard.org, weight, class);
-        match &key {
-            Some(key) => {
-                self.busy_keys.insert(key.clone());
-            }
-            None => self.alone = true,
+        match &order {
+            Order::Key(key) => drop(self.busy_keys.insert(key.clone())),
+            Order::Sequence => self.sequence.add(),
+            Order::Alone => self.alone = true,
         }
         let (started, version) = (self.guest.monotonic(), self.session.version);
         let finished = job.map(move |ended| {
             let answered = ended.unwrap_or_else(|why| Answered::new(version, |reply| reply.failure(&why)));
-            Finished { slot, key, weight, class, started, answered }
+            Finished { slot, order, weight, class, started, answered }
         });
         self.running.push(spans::around(self.span.take(), finished.boxed(), |ended| ended.answered.error));
     }
@@ -533,14 +579,20 @@ impl Connection {
         if finished.answered.is_last {
             (self.held_back, self.session.ended) = (None, true);
         }
-        match finished.key {
-            Some(key) => self.release(&key),
-            None => self.alone = false,
+        match &finished.order {
+            Order::Key(key) => self.release(key),
+            Order::Sequence => self.sequence.remove(finished.answered.out.len()),
+            Order::Alone => (self.alone, self.reads_ahead) = (false, false),
         }
         self.flight.remove(finished.weight, finished.class);
         // It may never have let other tasks run: what it waited for can be there at the first look.
         self.slice.spend(READ_STEPS + copy_steps(finished.answered.out.len().max(finished.weight.bytes)));
-        finished.answered.share.into_iter().for_each(|share| self.keep_room(share));
+        match finished.answered.share {
+            Some(share) if matches!(finished.order, Order::Sequence) && share.taken() > 0 && self.is_output_full() => {
+                self.sequence.unread.push(share);
+            }
+            share => share.into_iter().for_each(|share| self.keep_room(share)),
+        }
         self.replies.fill(finished.slot, finished.answered.out);
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::Shared;
+use super::inline::LineWords;
 use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
 use crate::api::budget::{Budget, Deadline, Stop};
@@ -28,6 +29,8 @@ pub(super) struct Context {
     pub(super) shared: Arc<Shared>,
     /// For work that another task does for a command that is traced.
     pub(super) span: Option<SpanParent>,
+    /// The command as it was sent, if it may have to be shipped to another node.
+    pub(super) words: Option<Arc<LineWords>>,
 }
 
 /// A finished reply.

@@ -5,26 +5,30 @@ use std::sync::Arc;
 use super::admission::Admission;
 use super::args::Refusal;
 use super::atomic::{BatchItem, CommandBatch};
-use super::connection::{Begun, Connection};
+use super::connection::{Begun, Connection, Order};
 use super::context::{Answered, Context};
 use super::flight::Weight;
 use super::keyspace::Keyspace;
 use super::operation::{Needs, Several, Single};
 use super::reply::Reply;
 use super::request::{Alone, AtOnce, Caller, Login, Queue, Request};
+use super::script::ScriptCall;
+use super::sequence::{fits_sequence, passes_sequence};
 use super::watched::Watched;
 use crate::api::budget::LARGE_ITEM_STEPS;
 use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
 use crate::api::metrics::Class;
 
-/// The most edits that a connection works out on its own task before other tasks have their turn.
-const LONE_EDITS_MAX: usize = 16;
+/// A command or transaction of so many bytes is queued while another thread serves the other connections.
+const LONG_COMMAND_BYTES: usize = 256 * 1024;
 
 impl Connection {
     /// Begins a request whose command took so many `bytes`, unless its order has it wait.
     pub(super) fn begin(&mut self, request: Request, bytes: usize) -> Begun {
-        if self.alone {
+        let is_sequenced = fits_sequence(&request, bytes) && self.may_sequence();
+        let follows = is_sequenced && !self.sequence.is_empty() && self.sequence.has_room();
+        if self.alone || !(self.sequence.is_empty() || follows || passes_sequence(&request)) {
             return Begun::NotYet(request);
         }
         if self.session.is_tracking && (self.running.is_empty() || matches!(request, Request::OnKey(..))) {
@@ -41,21 +45,28 @@ impl Connection {
                 Err(error) => self.fail(&error),
             },
             Request::AtOnce(at_once) => self.answer_at_once(at_once),
-            Request::Alone(_) | Request::Pubsub(_) | Request::Publish(_) if !self.running.is_empty() => {
+            Request::Alone(_) | Request::Pubsub(_) | Request::Publish(_) if !self.running.is_empty() && !follows => {
                 return Begun::NotYet(request);
             }
             Request::Pubsub(change) => return self.pubsub(change),
             Request::Publish(publish) => self.publish(publish),
-            Request::Alone(alone) => self.begin_alone(alone, bytes),
+            Request::Alone(alone) => self.begin_alone(alone, bytes, is_sequenced),
         }
         Begun::Yes
+    }
+
+    /// The executor keeps an order within one shard. A connection that tracks notes its keys when all earlier commands have ended.
+    fn may_sequence(&self) -> bool {
+        self.session.keyspace.only().is_some()
+            && !self.session.is_tracking
+            && self.session.writes == Consistency::Quorum
     }
 
     fn is_busy(&self, at: &Address) -> bool {
         !self.busy_keys.is_empty() && self.busy_keys.contains(at)
     }
 
-    /// Edits need not wait for each other here: their key's queue keeps them in order.
+    /// Edits need not wait for each other here: the executor keeps them in order.
     fn may_follow(&self, at: &Address, single: &Single) -> bool {
         matches!(single, Single::Edit { .. }) && self.queued_edits.contains_key(at)
     }
@@ -63,28 +74,33 @@ impl Connection {
     fn begin_on_key(&mut self, at: Address, single: Single, bytes: usize) {
         match single {
             Single::Read(view) => self.begin_read(at, view, bytes),
+            Single::Write(..) if self.has_to_queue(&at) => self.begin_edit(at, single, bytes),
             Single::Write(update, answer) if answer.needs == Needs::ValueBefore => {
                 let weight = self.weigh_with_reply(&at, bytes);
                 let job = self.context().exchange(at.clone(), update, answer);
-                self.start(Some(at), Class::Write, weight, job);
+                self.start(Order::Key(at), Class::Write, weight, job);
             }
             Single::Write(update, answer) => {
                 let found = self.guest.value_bytes(&at);
                 let job = self.context().write(at.clone(), found, update, answer);
-                self.start(Some(at), Class::Write, Weight::of_row(bytes, found, None), job);
+                self.start(Order::Key(at), Class::Write, Weight::of_row(bytes, found, None), job);
             }
-            Single::Edit { growth, .. } => {
-                let queued = self.queued_edits.entry(at.clone()).or_default();
-                *queued += 1;
-                // Edits of one key share its row. A few bytes may ask for a large value.
-                let found = if *queued == 1 { self.guest.value_bytes(&at) } else { Some(0) };
-                let weight = Weight::of_row(bytes, found, None).at_least(growth.min(self.value_bytes_max));
-                // No job is polled while the connection waits for its peers.
-                let may_go_alone = *queued == 1 && !self.waits_for_peers && self.running.len() < LONE_EDITS_MAX;
-                let job = self.context().edit(&at, found.filter(|_| may_go_alone), growth, single);
-                self.start(Some(at), Class::Write, weight, job);
-            }
+            Single::Edit { .. } => self.begin_edit(at, single, bytes),
         }
+    }
+
+    fn has_to_queue(&self, at: &Address) -> bool {
+        self.session.writes == Consistency::Quorum && self.shared.executor.is_in_use(at, self.guest.service())
+    }
+
+    fn begin_edit(&mut self, at: Address, single: Single, bytes: usize) {
+        let queued = self.queued_edits.entry(at.clone()).or_default();
+        *queued += 1;
+        // Edits of one key share its row. A few bytes may ask for a large value.
+        let found = if *queued == 1 { self.guest.value_bytes(&at) } else { Some(0) };
+        let weight = Weight::of_row(bytes, found, None).at_least(single.growth().min(self.value_bytes_max));
+        let job = self.context().edit(at.clone(), single);
+        self.start(Order::Key(at), Class::Write, weight, job);
     }
 
     fn answer_at_once(&mut self, at_once: AtOnce) {
@@ -158,30 +174,22 @@ impl Connection {
         Ok(())
     }
 
-    fn begin_alone(&mut self, alone: Alone, bytes: usize) {
+    fn begin_alone(&mut self, alone: Alone, bytes: usize, is_sequenced: bool) {
         self.slice.spend(LARGE_ITEM_STEPS);
-        let context = self.context();
+        let (context, connection) = (self.context(), is_sequenced.then_some(self.session.id));
         match alone {
-            Alone::Keys(several) => self.begin_on_keys(context, several, bytes),
+            Alone::Keys(several) => self.begin_on_keys(context, several, bytes, connection),
             Alone::Script(call) => match context.find_script(call) {
-                Ok(call) => {
-                    let may_write = call.may_write();
-                    let job = context.atomically(CommandBatch::of(BatchItem::Script(call)));
-                    if may_write {
-                        self.start(None, Class::Write, bytes, job);
-                    } else {
-                        self.start_read(Class::Write, bytes, job);
-                    }
-                }
+                Ok(call) => self.begin_script(context, call, bytes, connection),
                 Err(refusal) => self.refuse(&refusal),
             },
-            Alone::Job(job) if job.may_write => self.start(None, Class::Other, bytes, (job.run)(context)),
+            Alone::Job(job) if job.may_write => self.start(Order::Alone, Class::Other, bytes, (job.run)(context)),
             Alone::Job(job) => self.start_read(Class::Other, bytes, (job.run)(context)),
             Alone::Watch(keys) => {
                 let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
-                self.start(None, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
+                self.start(Order::Alone, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
             }
-            Alone::Exec(queue) => self.begin_exec(context, queue, bytes),
+            Alone::Exec(queue) => self.begin_exec(context, queue, bytes, connection),
             Alone::ExecWithArguments => {
                 *self.watched.lock() = Watched::default();
                 let why = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
@@ -190,25 +198,46 @@ impl Connection {
         }
     }
 
-    fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize) {
+    fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize, connection: Option<i64>) {
         match several {
-            Several::Blocking(pop) => self.start(None, Class::Write, bytes, context.pop(pop, self.session.id)),
-            Several::Atomic(..) => self.start(None, Class::Write, bytes, context.atomically(CommandBatch::of(several))),
+            Several::Blocking(pop) => {
+                self.reads_ahead = self.guest.presence().is_over_tcp();
+                self.start(Order::Alone, Class::Write, bytes, context.pop(pop, self.session.id));
+            }
+            Several::PutEach(pairs) if connection.is_none() => {
+                self.start(Order::Alone, Class::Write, bytes, context.put_each(pairs))
+            }
+            Several::Atomic(..) | Several::PutEach(_) => {
+                let batch = CommandBatch::of(several);
+                let job = at_length(bytes, || context.atomically(batch, Watched::default(), connection));
+                self.start(order_of(connection), Class::Write, bytes, job);
+            }
             Several::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
             Several::ReadEach(keys, tally) => self.start_read(Class::Read, bytes, context.read_each(keys, tally)),
-            Several::DeleteEach(keys) => self.start(None, Class::Write, bytes, context.delete_each(keys)),
-            Several::PutEach(pairs) => self.start(None, Class::Write, bytes, context.put_each(pairs)),
+            Several::DeleteEach(keys) => self.start(Order::Alone, Class::Write, bytes, context.delete_each(keys)),
             Several::Faulty(key, faulty) => self.start_read(Class::Read, bytes, context.faulty(key, faulty)),
         }
     }
 
-    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize) {
+    fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, connection: Option<i64>) {
+        let (may_write, batch) = (call.may_write(), CommandBatch::of(BatchItem::Script(call)));
+        let job = at_length(bytes, || context.atomically(batch, Watched::default(), connection));
+        if may_write {
+            return self.start(order_of(connection), Class::Write, bytes, job);
+        }
+        let presence = self.guest.presence().clone();
+        self.start(order_of(connection), Class::Write, bytes, async move { presence.unless_left(job).await? });
+    }
+
+    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, connection: Option<i64>) {
         let watched = std::mem::take(&mut *self.watched.lock());
         if queue.is_spoilt {
             return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
         }
-        let job = context.exec(queue.commands, watched, self.session.clone(), Arc::clone(&self.client));
-        self.start(None, Class::Write, bytes + queue.bytes, job);
+        let (bytes, session) = (bytes + queue.bytes, self.session.clone());
+        self.slice.spend(queue.bytes);
+        let job = at_length(bytes, || context.exec(queue, watched, session, &self.client, connection));
+        self.start(order_of(connection), Class::Write, bytes, job);
     }
 
     /// Begins a job that ends when its client leaves. One that may write does not: a client need not wait for its answer.
@@ -219,6 +248,15 @@ impl Connection {
         job: impl Future<Output = Result<Answered, ApiError>> + Send + 'static,
     ) {
         let (presence, job) = (self.guest.presence().clone(), Box::pin(job));
-        self.start(None, class, bytes, async move { presence.unless_left(job).await? });
+        self.start(Order::Alone, class, bytes, async move { presence.unless_left(job).await? });
     }
+}
+
+fn order_of(connection: Option<i64>) -> Order {
+    if connection.is_some() { Order::Sequence } else { Order::Alone }
+}
+
+/// Does work that goes with the length of a command.
+fn at_length<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    if bytes >= LONG_COMMAND_BYTES { crate::blocking::in_place(work) } else { work() }
 }

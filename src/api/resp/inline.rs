@@ -5,6 +5,8 @@
 
 use std::ops::Range;
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
 use super::args::Args;
 
 /// The words of a line, or of a command that was sent some other way and is kept.
@@ -30,7 +32,8 @@ impl LineWords {
 
     /// The arguments of a command, to be kept.
     pub(super) fn copy(args: Args<'_>) -> Self {
-        let mut words = Self::default();
+        let text = Vec::with_capacity(args.from(0).map(<[u8]>::len).sum());
+        let mut words = Self { text, places: Vec::with_capacity(args.len()) };
         args.from(0).for_each(|word| words.push(word));
         words
     }
@@ -50,6 +53,29 @@ impl LineWords {
     /// The words as the arguments of a command.
     pub(super) fn args(&self) -> Args<'_> {
         Args::new(&self.text, &self.places)
+    }
+}
+
+/// A list of byte strings.
+impl Serialize for LineWords {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        struct Word<'a>(&'a [u8]);
+
+        impl Serialize for Word<'_> {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_bytes(self.0)
+            }
+        }
+
+        serializer.collect_seq(self.places.iter().map(|place| Word(self.text.get(place.clone()).unwrap_or_default())))
+    }
+}
+
+impl<'de> Deserialize<'de> for LineWords {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut words = Self::default();
+        Vec::<&[u8]>::deserialize(deserializer)?.into_iter().for_each(|word| words.push(word));
+        Ok(words)
     }
 }
 

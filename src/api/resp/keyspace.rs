@@ -7,6 +7,8 @@
 
 use std::borrow::Cow;
 
+use serde::{Deserialize, Serialize};
+
 use super::args::{DATABASES, Refusal};
 use super::spelling::prefix_of;
 use crate::api::command::{Address, named_org};
@@ -18,7 +20,7 @@ use crate::types::{Key, NAME_BYTES_MAX, Namespace, Org, ShardId};
 const ANY_NAMESPACE: &str = "*";
 
 /// What a connection's keys mean.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Keyspace {
     /// Where keys live that name no namespace, in the selected database.
     pub(super) shard: ShardId,

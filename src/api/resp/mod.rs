@@ -2,18 +2,19 @@
 //!
 //! ```text
 //!   bytes ─► parse ─► admission ─► commands ─► request ─► dispatch ─┬─► reads, shortcuts ──┬─► service
-//!                                                                   └─► atomic: operation ─┘
+//!                                                                   └─► executor ──────────┘
 //!   bytes ◄─ replies ◄─ reply
 //! ```
 //!
 //! `commands` has all that is particular to a command. The other files know only kinds of `request`, and shapes of `operation`.
 //!
 //! Order: replies come in the order of commands. Commands of one connection that touch the same key take effect in
-//! their order, reads included; those on different keys run at the same time. A command of several keys or of the
-//! whole keyspace runs alone, and so does one that changes subscriptions; messages come between replies.
+//! their order, reads included; those on different keys run at the same time. Scripts, transactions and moves
+//! follow each other into the executor (`sequence`). Any other command of several keys or of the whole keyspace runs alone, and so does
+//! one that changes subscriptions; messages come between replies.
 //!
 //! At one moment: what comes between `MULTI` and `EXEC` waits in `admission`. It runs on a copy of the rows (`transaction`, `atomic`),
-//! and so do scripts and commands that write several keys. Edits and blocking pops go through their key's `queue`.
+//! and so do scripts and commands that write several keys. Edits and blocking pops go the same way.
 //! `DEL` of several keys is an update of each.
 //!
 //! Long work: each command says what it takes. A connection lets other tasks run after each slice of that. What is too much for one
@@ -28,6 +29,7 @@ mod connection;
 mod context;
 mod crowd;
 mod dispatch;
+mod executor;
 mod faulty;
 mod flight;
 mod inline;
@@ -39,12 +41,12 @@ mod operation;
 mod paging;
 mod parse;
 mod pubsub;
-mod queue;
 mod reads;
 mod replies;
 mod reply;
 mod request;
 mod script;
+mod sequence;
 mod serve;
 mod session;
 mod shortcuts;
@@ -61,10 +63,11 @@ use std::time::Duration;
 
 use self::clients::Clients;
 use self::crowd::Crowd;
-use self::queue::KeyQueues;
+use self::executor::Executor;
 use self::script::Scripts;
 use self::tracking::Trackers;
 use super::room::BufferRoom;
+use super::service::Service;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
 
@@ -87,16 +90,16 @@ pub(super) struct Shared {
     crowd: Arc<Crowd>,
     scripts: Scripts,
     trackers: Trackers,
-    queues: KeyQueues,
+    executor: Executor,
     /// The memory for the channels and patterns of all connections.
     subscriptions: Arc<BufferRoom>,
 }
 
 impl Shared {
-    /// For the socket at `path`, which has been there since `started`, by the monotonic clock.
-    pub(super) fn new(path: &Path, connections_max: usize, started: Duration) -> Self {
-        let path = path.display().to_string();
-        Self {
+    /// For the socket at `path`. From now on the node also runs commands that other nodes ship to it.
+    pub(super) fn new(path: &Path, connections_max: usize, service: &Arc<Service>) -> Arc<Self> {
+        let (path, started) = (path.display().to_string(), service.monotonic());
+        let shared = Arc::new(Self {
             connections: AtomicUsize::new(0),
             connections_max,
             clients: Clients::at(&path),
@@ -107,9 +110,11 @@ impl Shared {
             crowd: Arc::default(),
             scripts: Scripts::default(),
             trackers: Trackers::new(),
-            queues: KeyQueues::default(),
+            executor: Executor::default(),
             subscriptions: BufferRoom::new(pubsub::ROOM_BYTES_MAX),
-        }
+        });
+        executor::serve_origins(&shared, service);
+        shared
     }
 }
 

@@ -17,9 +17,10 @@ use super::reply::{Reply, check_reply_bytes};
 use super::spelling::key_of;
 use crate::api::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
 use crate::api::error::ApiError;
+use crate::api::limits::INTEGER_BYTES_MAX;
 use crate::api::pages::{PageReader, PageSupply};
 use crate::api::scratch::Scratch;
-use crate::store::update::{InvalidChange, Outcome, Update, Verdict};
+use crate::store::update::{Change, InvalidChange, Outcome, Update, Verdict};
 use crate::types::{KEY_BYTES_LIMIT, Key, Kind, ShardId, Value};
 
 pub(super) enum Operation {
@@ -39,7 +40,7 @@ pub(super) enum Single {
     },
 }
 
-/// A command on keys that runs alone.
+/// A command on several keys, or one that may wait.
 pub(super) enum Several {
     /// Reads and writes its keys at one moment.
     Atomic(Vec<Key>, Program),
@@ -201,6 +202,8 @@ pub(super) struct Workspace<'a> {
     /// The shard of the scratch, and the way to its other keys. Edits and queries have none.
     pub(super) unnamed: Option<(&'a ShardId, Fetch<'a>)>,
     pub(super) supply: &'a Arc<PageSupply>,
+    /// The one of its keys that a blocking pop tries, outside a transaction.
+    pub(super) source: Option<&'a Key>,
     /// Of the command under way, once that has met a collection with pages.
     pages: OnceCell<Rc<PageReader>>,
 }
@@ -213,7 +216,7 @@ impl<'a> Workspace<'a> {
         supply: &'a Arc<PageSupply>,
         unnamed: Option<(&'a ShardId, Fetch<'a>)>,
     ) -> Self {
-        Self { scratch, budget, keyspace, supply, unnamed, pages: OnceCell::new() }
+        Self { scratch, budget, keyspace, supply, unnamed, source: None, pages: OnceCell::new() }
     }
 
     /// Runs one command. Whatever that has come to does not count where it has missed a page.
@@ -223,7 +226,7 @@ impl<'a> Workspace<'a> {
             None => ran,
             Some(Ok(written)) => ran.and_then(|ran| Ok(self.scratch.write_pages(written).map(|()| ran)?)),
             Some(Err(Stop::NeedsPages(mut missing))) => {
-                missing.heads = self.scratch.adopted_heads(|life| missing.pages.iter().any(|page| page.life == life));
+                missing.heads = self.scratch.heads(|life| missing.pages.iter().any(|page| page.life == life));
                 Err(Stop::NeedsPages(missing))
             }
             Some(Err(stop)) => Err(stop),
@@ -242,10 +245,6 @@ impl<'a> Workspace<'a> {
         if !self.scratch.covers(&key) {
             let of_key = self.keyspace.shard_of(key.as_str())?;
             let (_, fetch) = self.unnamed.filter(|(shard, _)| **shard == *of_key).ok_or_else(several_shards)?;
-            // It may wait for a file, so not on a task that serves.
-            if !self.budget.has_time() {
-                return Err(Stop::Spent);
-            }
             fetch(&key, self.scratch)?;
         }
         Ok(self.scratch.get(&key))
@@ -314,6 +313,16 @@ impl Operation {
 }
 
 impl Single {
+    /// How many bytes longer it makes the value at most.
+    pub(super) fn growth(&self) -> usize {
+        match self {
+            Self::Read(_) => 0,
+            Self::Write(update, _) if matches!(update.change, Change::Add(_)) => INTEGER_BYTES_MAX,
+            Self::Write(update, _) => update.change.weight(),
+            Self::Edit { growth, .. } => *growth,
+        }
+    }
+
     pub(super) fn apply(&self, key: &Key, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         let length = work.scratch.peek(key).len();
         match self {

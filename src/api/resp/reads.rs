@@ -1,6 +1,6 @@
 //! Reads of this node's copy, answered on the connection's own task: whole runs of them at a time.
 
-use super::connection::Connection;
+use super::connection::{Connection, Order};
 use super::flight::Weight;
 use super::operation::{Single, View, needs_pages};
 use super::request::Request;
@@ -41,7 +41,7 @@ impl Connection {
         if let Some(PendingRead { key, view, bytes }) = next {
             let at = Address { shard, key };
             let (weight, job) = (self.weigh_with_reply(&at, bytes), self.context().read(at.clone(), view));
-            self.start(Some(at), Class::Read, weight, job);
+            self.start(Order::Key(at), Class::Read, weight, job);
         }
     }
 
@@ -111,14 +111,14 @@ impl Connection {
         let context = self.context();
         match deferred {
             Deferred::MuchWork(value) => {
-                self.start(Some(at), Class::Read, value.as_bytes().len(), context.view_large(value, view));
+                self.start(Order::Key(at), Class::Read, value.as_bytes().len(), context.view_large(value, view));
             }
             Deferred::Paged(head) => {
                 let reply_bytes = view.of_pages().map_or(0, |view| view.reply_bytes(&head));
                 let weight = Weight::from(head.as_bytes().len()).at_least(reply_bytes);
-                self.start(Some(at.clone()), Class::Read, weight, context.view_paged(at, head, view));
+                self.start(Order::Key(at.clone()), Class::Read, weight, context.view_paged(at, head, view));
             }
-            Deferred::NoRoom(length) => self.start(Some(at.clone()), Class::Read, length, context.read(at, view)),
+            Deferred::NoRoom(length) => self.start(Order::Key(at.clone()), Class::Read, length, context.read(at, view)),
         }
     }
 

@@ -29,7 +29,7 @@ pub(super) enum Request {
     OnKey(Key, Single),
     /// Waits for nothing but a command that runs alone.
     AtOnce(AtOnce),
-    /// Waits for all earlier commands, and all later ones wait for it.
+    /// Waits for all earlier commands, and all later ones wait for it. Those of a [sequence](super::sequence) follow each other.
     Alone(Alone),
     /// Waits for all earlier commands, and is carried out on the spot.
     Pubsub(Pubsub),
@@ -246,4 +246,6 @@ pub(super) struct Queue {
     pub(super) bytes: usize,
     /// A command was refused, so that none is carried out.
     pub(super) is_spoilt: bool,
+    /// One of them is `SELECT`.
+    pub(super) selects: bool,
 }

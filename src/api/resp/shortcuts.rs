@@ -17,9 +17,11 @@ use super::operation::{
     Answer, Program, Several, Single, Tally, View, Workspace, needs_pages, string_or_nil, value_before,
 };
 use super::reply::{Reply, check_reply_bytes};
+use super::watched::Watched;
 use crate::api::budget::{Budget, ITEM_STEPS, READ_STEPS, SMALL_STEPS_MAX, Slice};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
+use crate::api::scratch::Scratch;
 use crate::api::service::not_blind;
 use crate::store::transaction::SMALL_KEYS_MAX;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -120,7 +122,7 @@ impl Context {
             }
             _ => {}
         }
-        self.edit(&at, None, update.change.weight(), Single::Write(update, answer)).await
+        self.edit(at, Single::Write(update, answer)).await
     }
 
     pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Result<Answered, ApiError> {
@@ -147,6 +149,10 @@ impl Context {
         Ok(keys.iter().zip(rows).filter_map(|(key, row)| Some((key.clone(), row?))).collect())
     }
 
+    fn scratch(&self, rows: &BTreeMap<Key, Row>) -> Scratch {
+        Scratch::new(rows, self.guest.time(), self.guest.lead(), self.guest.config().value_bytes_max)
+    }
+
     /// Runs a read on the `rows` of `keys`, and on later ones where it has missed a page. It has the time of [`Context::compute_read`].
     async fn query_rows(
         mut self,
@@ -158,7 +164,7 @@ impl Context {
         let (program, deadline) = (Arc::new(program), self.guest.deadline(self.guest.config().timeout_max));
         let mut pages = self.guest.service().pages_for_all(&shard);
         loop {
-            let (scratch, program, supply) = (self.guest.scratch(&rows), Arc::clone(&program), Arc::clone(&pages));
+            let (scratch, program, supply) = (self.scratch(&rows), Arc::clone(&program), Arc::clone(&pages));
             let (version, keyspace) = (self.version, self.keyspace.clone());
             let work = move |budget: &Budget| {
                 let mut scratch = scratch.clone();
@@ -236,9 +242,10 @@ impl Context {
         let fits = pairs.len() <= keys_max && bytes <= bytes_max;
         let is_one = self.writes == Consistency::Quorum
             && fits
-            && self.gather(pairs.iter().map(|(key, _)| key).collect(), false).await.is_ok();
+            && self.gather(pairs.iter().map(|(key, _)| key).collect(), false).is_ok();
         if is_one {
-            match self.clone().atomically(CommandBatch::of(Several::PutEach(pairs.clone()))).await {
+            let batch = CommandBatch::of(Several::PutEach(pairs.clone()));
+            match self.clone().atomically(batch, Watched::default(), None).await {
                 // The old values are more than a transaction may find.
                 Err(ApiError::TooLarge(_)) if pairs.len() > SMALL_KEYS_MAX => {}
                 ended => return ended,

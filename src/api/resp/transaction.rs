@@ -5,44 +5,47 @@ use std::sync::Arc;
 use super::args::{Limits, Refusal};
 use super::atomic::{BatchItem, CommandBatch};
 use super::clients::Client;
-use super::commands::{parse, parse_steps};
+use super::commands::parse;
 use super::connection::COMMAND_BYTES_MAX;
 use super::context::{Answered, Context};
+use super::executor::SHIPPED_BYTES_MAX;
 use super::inline::LineWords;
 use super::keyspace::{Keyspace, one_database};
 use super::operation::Operation;
-use super::parse::ARGS_MANY;
 use super::reply::check_reply_bytes;
-use super::request::{Alone, AtOnce, Caller, Request};
+use super::request::{Alone, AtOnce, Caller, Queue, Request};
 use super::session::Session;
 use super::watched::Watched;
-use crate::api::budget::Slice;
 use crate::api::error::ApiError;
-use crate::blocking;
 
 impl Context {
-    /// `session` and `client` are for the questions among the commands.
-    pub(super) async fn exec(
+    /// `session` and `client` are for the questions among the commands. It follows the earlier commands that name `connection`.
+    pub(super) fn exec(
         self,
-        commands: Vec<LineWords>,
+        queue: Queue,
         watched: Watched,
         mut session: Session,
-        client: Arc<Client>,
-    ) -> Result<Answered, ApiError> {
-        let mut caller = Caller { session: &mut session, guest: &self.guest, shared: &self.shared, client: &client };
-        let (items, used) = self.items(commands, &mut caller).await?;
-        let selects = Some(session.keyspace.database()).filter(|last| *last != self.keyspace.database());
-        let context = Self { keyspace: used.unwrap_or(self.keyspace), ..self };
-        context.atomically(CommandBatch { items, watched, is_multi: true, selects }).await
+        client: &Client,
+        connection: Option<i64>,
+    ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
+        let mut caller = Caller { session: &mut session, guest: &self.guest, shared: &self.shared, client };
+        let mut words = (queue.bytes <= SHIPPED_BYTES_MAX).then(Vec::new);
+        let queued = self.items(queue.commands, &mut words, &mut caller).map(|(items, used)| {
+            let selects = Some(session.keyspace.database()).filter(|last| *last != self.keyspace.database());
+            let context = Self { keyspace: used.unwrap_or(self.keyspace), ..self };
+            context.atomically(CommandBatch { items, words, is_multi: true, selects }, watched, connection)
+        });
+        async move { queued?.await }
     }
 
-    /// The commands, and the database of those that are on keys.
-    async fn items(
+    /// The commands, and the database of those that are on keys. Their words are `kept`, if there is a list for them.
+    fn items(
         &self,
         commands: Vec<LineWords>,
+        kept: &mut Option<Vec<Arc<LineWords>>>,
         caller: &mut Caller<'_>,
     ) -> Result<(Vec<BatchItem>, Option<Keyspace>), ApiError> {
-        let (time, config, mut slice) = (self.guest.time(), self.guest.config(), Slice::default());
+        let (time, config) = (self.guest.time(), self.guest.config());
         let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
         let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
         let mut share = self.guest.answer_share(&self.keyspace.shard.org);
@@ -51,16 +54,13 @@ impl Context {
         for words in commands {
             let mut understand = || {
                 let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (time, self.guest.lead()) };
-                let parsed = parse(words.args(), limits);
-                slice.spend(parse_steps(&parsed, words.weight()));
-                let (_, request) = parsed?;
+                let (_, request) = parse(words.args(), limits)?;
                 value_bytes += request.value_bytes();
                 caller.track(&request, multi);
                 self.item(request, caller)
             };
-            let item = if words.args().len() >= ARGS_MANY { blocking::in_place(understand) } else { understand() };
-            let item =
-                item.unwrap_or_else(|refusal| BatchItem::Answered(self.answer(|reply| reply.refusal(&refusal)).out));
+            let item = understand()
+                .unwrap_or_else(|refusal| BatchItem::Answered(self.answer(|reply| reply.refusal(&refusal)).out));
             if let BatchItem::Answered(out) = &item {
                 reply_bytes += out.len();
             } else if *used.get_or_insert_with(|| caller.session.keyspace.clone()) != caller.session.keyspace {
@@ -75,7 +75,9 @@ impl Context {
                 return Err(ApiError::TooLarge(why));
             }
             items.push(item);
-            slice.pause(0).await;
+            if let Some(kept) = kept {
+                kept.push(Arc::new(words));
+            }
         }
         Ok((items, used))
     }

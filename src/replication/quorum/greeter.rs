@@ -182,6 +182,13 @@ impl Greeter {
         outdated.map(|(peer, _)| peer.clone()).collect()
     }
 
+    /// The connected nodes that do not speak this version.
+    pub(crate) fn older_than(&self, version: u16) -> Vec<NodeId> {
+        let state = self.state.lock();
+        let older = state.connected.iter().filter(|(_, (_, spoken))| spoken.version() < version);
+        older.map(|(peer, _)| peer.clone()).collect()
+    }
+
     /// The last hello that this node has seen of each member, and its own.
     pub(super) fn spoken(&self) -> Vec<(NodeId, StorageId, Spoken)> {
         let state = self.state.lock();

@@ -325,6 +325,7 @@ impl Proposer {
         if let Some(round) = self.keys.get_mut(address).and_then(|queue| queue.round.as_mut()) {
             round.look_back(record);
         }
+        self.transactions.on_chosen(address, record);
     }
 
     /// Lets time pass: ends what is late, begins anew what got no answer.

@@ -47,6 +47,11 @@ impl<T> Sealed<T> {
         Self { after: self.after.max(lsn), ..self }
     }
 
+    /// Something that opens together with this.
+    pub(in crate::replication) fn beside<U>(&self, inner: U) -> Sealed<U> {
+        Sealed { after: self.after, inner }
+    }
+
     /// Puts something else under the same seal.
     pub fn map<U>(self, f: impl FnOnce(T) -> U) -> Sealed<U> {
         Sealed { after: self.after, inner: f(self.inner) }

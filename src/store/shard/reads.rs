@@ -54,6 +54,11 @@ impl Shard {
         self.state.overlay.own_version(key).is_some()
     }
 
+    /// Whether that holds of any key.
+    pub(crate) fn has_any_own(&self) -> bool {
+        self.state.overlay.has_own()
+    }
+
     /// Reads `key` from this node's copy, as [`Shard::get`] does, on the caller's thread: microseconds.
     pub fn read(&self, key: &Key) -> Result<Option<Row>, Error> {
         let context = self.check()?;

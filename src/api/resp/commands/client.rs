@@ -125,7 +125,7 @@ fn list(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         return Err(syntax());
     }
     Ok(Request::question(move |caller, reply| {
-        let is_blocked = |id| caller.shared.queues.is_blocked(id);
+        let is_blocked = |id| caller.shared.executor.blocked.is_blocked(id);
         reply.verbatim(&caller.shared.clients.list(&which, caller.client, caller.guest, is_blocked));
     }))
 }
@@ -166,7 +166,7 @@ fn unblock(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }
     let id = integer(args.at(2))?;
     Ok(Request::action(move |caller, reply| {
-        reply.count(caller.shared.queues.unblock(id, is_error, caller.guest).into());
+        reply.count(caller.shared.executor.blocked.unblock(id, is_error, caller.guest).into());
     }))
 }
 

@@ -118,7 +118,7 @@ fn clients(shared: &Shared) -> Vec<String> {
     vec![
         format!("connected_clients:{connected}"),
         format!("maxclients:{max}"),
-        format!("blocked_clients:{}", shared.queues.blocked_clients()),
+        format!("blocked_clients:{}", shared.executor.blocked.count()),
         format!("tracking_clients:{}", shared.clients.tracking()),
     ]
 }

@@ -21,6 +21,20 @@ pub(in super::super) struct ScriptCall {
 }
 
 impl ScriptCall {
+    pub(in super::super) fn of_digest(
+        script: Bytes,
+        keys: Vec<Key>,
+        arguments: Vec<Bytes>,
+        is_read_only: bool,
+    ) -> Self {
+        Self { script, is_digest: true, keys, arguments, is_read_only }
+    }
+
+    pub(in super::super) fn digest_text(&self) -> Bytes {
+        let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, &self.script);
+        digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>().into()
+    }
+
     /// A guess for a script without keys, by its text. It only decides whether the script goes on when its client leaves.
     pub(in super::super) fn may_write(&self) -> bool {
         let may_call = || self.script.len() > SEARCHED_BYTES_MAX || self.script.windows(4).any(|word| word == b"call");

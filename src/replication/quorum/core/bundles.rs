@@ -225,7 +225,10 @@ impl Core {
             // A client waits until it can see its own here.
             Ok(Some(stored)) if ended.is_some() || (fits && self.rounds.has_room(&self.files)) => {
                 if let Some(group) = self.rounds.seal_bundle(now, bundle, &stored, &self.files) {
+                    // Not after its own `Settled` entry: until that is durable, a restart has the keys settled before they are read.
+                    let answer = ended.map(|(id, transacted)| group.beside(Effect::Answer(id, transacted)));
                     self.take(now, group);
+                    return answer.into_iter().for_each(|answer| self.take(now, answer));
                 }
             }
             // What is not taken in now comes when rows are compared.

@@ -285,6 +285,11 @@ impl Core {
             Action::AskAll { .. } if self.members.me().is_none() => {}
             Action::AskAll { ballot, message } => step(message.cost(), || self.ask_all(now, ballot, &message)),
             Action::Settled { bundle, noted, ended } => self.settled_bundle(now, bundle, &noted, ended),
+            Action::Transacted(id, Decision::Accept(transacted)) => {
+                if let Some(answer) = self.rounds.hold_for_reads(Effect::Answer(id, transacted)) {
+                    self.effect(now, answer);
+                }
+            }
             Action::Transacted(id, decision) => self.requests.answer(now, id, decision),
         }
     }

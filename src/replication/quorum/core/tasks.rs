@@ -43,7 +43,9 @@ impl Core {
                     self.rounds.on_stored(&address, ballot, &mut self.files);
                     return decisions.into_iter().for_each(|(id, decision)| self.decide(now, id, decision, ballot));
                 }
-                if !decisions.is_empty() {
+                if decisions.is_empty() {
+                    self.rounds.note_read_ahead();
+                } else {
                     self.requests.withhold(address.clone(), ballot, decisions);
                 }
                 self.learn(now, &address, record, stored);

@@ -447,7 +447,7 @@ impl Proposer {
             let decision = if is_unsent { Decision::Reject(too_heavy(bundle.weight())) } else { Decision::Timeout };
             return self.end(now, &round, Some(decision));
         }
-        round.tries.push(BundleTry { ballots: vec![ballot], transacted });
+        round.tries.push(BundleTry { ballots: vec![ballot], transacted, took_effect: None });
         let answers = round.tries.len() - 1;
         self.accept_all(now, ballot, round, bundle, Some(answers));
     }

@@ -10,7 +10,7 @@ use super::turns::Turns;
 use super::{BUNDLE_KEYS_MAX, Bundle, NARROW_KEYS_MAX, address};
 use crate::cluster::placement::Electors;
 use crate::replication::register::message::Address;
-use crate::replication::register::record::{Descent, Vote};
+use crate::replication::register::record::{Descent, Record, Vote};
 use crate::replication::register::round::{Base, OpId};
 use crate::store::Rejection;
 use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX, Transacted, Transaction};
@@ -49,6 +49,23 @@ impl Transactions {
     /// Whether the key is one of a transaction that runs here. Rounds of it alone would only collide with that.
     pub(in crate::replication::register) fn is_busy(&self, address: &Address) -> bool {
         self.busy.contains(address)
+    }
+
+    /// Notes what a chosen record tells of the tries on its key. A busy node writes more records than a lineage holds while a round
+    /// backs off.
+    pub(in crate::replication::register) fn on_chosen(&mut self, address: &Address, record: &Record) {
+        if self.busy.is_empty() || !self.is_busy(address) {
+            return;
+        }
+        let has_key = |round: &&mut BundleRound| round.wanted.shard == address.shard && round.wanted.has(&address.key);
+        for one in self.running.values_mut().filter(has_key).flat_map(|round| &mut round.tries) {
+            let chosen = Base::chosen(record);
+            if one.descent(&chosen) == Descent::Descends {
+                one.took_effect = Some(true);
+            } else if one.is_passed_by(&chosen) {
+                one.took_effect.get_or_insert(false);
+            }
+        }
     }
 
     /// How many keys a round may prepare that has met a bundle of so many. Only a cluster at protocol level 4 has large ones.
@@ -123,6 +140,8 @@ pub(super) struct BundleTry {
     /// Every ballot under which it was; the first is its name.
     pub(super) ballots: Vec<Ballot>,
     pub(super) transacted: Transacted,
+    /// Whether it took effect, if a chosen record has told that before the lineages went too far.
+    pub(super) took_effect: Option<bool>,
 }
 
 /// A round in flight.
@@ -226,6 +245,11 @@ pub(super) enum BundleFate {
 }
 
 impl BundleTry {
+    /// Whether it can never take effect, as this chosen record is above it and was not built on it.
+    fn is_passed_by(&self, chosen: &Base) -> bool {
+        self.ballots.iter().all(|ballot| *ballot < chosen.ballot) && self.descent(chosen) == Descent::Bypassed
+    }
+
     /// What the record of one of its keys tells of it.
     fn descent(&self, base: &Base) -> Descent {
         let Some((upd, _)) = &base.record else {
@@ -278,8 +302,11 @@ impl BundleRound {
             if told.contains(&Descent::Descends) {
                 return BundleFate::TookEffect(index);
             }
-            if !told.contains(&Descent::Bypassed) {
-                fate = BundleFate::Unknown;
+            match one.took_effect {
+                _ if told.contains(&Descent::Bypassed) => {}
+                Some(true) => return BundleFate::TookEffect(index),
+                Some(false) => {}
+                None => fate = BundleFate::Unknown,
             }
         }
         fate
@@ -295,10 +322,7 @@ impl BundleRound {
         {
             return Some(one.transacted.clone());
         }
-        let is_passed = |one: &BundleTry, base: &Base| {
-            one.ballots.iter().all(|ballot| *ballot < base.ballot) && one.descent(base) == Descent::Bypassed
-        };
-        self.tries.retain(|one| !chosen().any(|base| is_passed(one, base)));
+        self.tries.retain(|one| !chosen().any(|base| one.is_passed_by(base)));
         None
     }
 }

@@ -198,7 +198,9 @@ fn take_first<C: Poppable>(
     work: &mut Workspace<'_>,
     reply: &mut Reply<'_>,
 ) -> Ran<bool> {
-    let Some(key) = keys.iter().find(|key| work.scratch.get(key).is_some()) else {
+    let source = work.source;
+    let mut tried = keys.iter().filter(|key| source.is_none_or(|source| source == *key));
+    let Some(key) = tried.find(|key| work.scratch.get(key).is_some()) else {
         reply.nil_array();
         return Ok(false);
     };

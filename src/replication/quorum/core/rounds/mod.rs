@@ -39,6 +39,8 @@ pub(super) struct Rounds {
     /// What was voted for when the joint epoch was installed and is open still.
     inherited: BTreeMap<Address, Ballot>,
     waiters: Waiters,
+    /// A round has brought a record that this node did not show, and no client of a single key waits for it.
+    has_read_ahead: bool,
     metrics: RoundMetrics,
 }
 
@@ -62,6 +64,7 @@ impl Rounds {
             torn: TornCopies::default(),
             inherited: BTreeMap::new(),
             waiters: Waiters::default(),
+            has_read_ahead: false,
             metrics: RoundMetrics {
                 prepared: metrics::counter!(telemetry::ROUNDS, "kind" => "prepared"),
                 direct: metrics::counter!(telemetry::ROUNDS, "kind" => "direct"),
@@ -111,6 +114,20 @@ impl Rounds {
     /// Seals an effect until all that is on its way to the journal now is durable, and so visible.
     pub(crate) fn after_all(&mut self, effect: Effect) -> Sealed<Effect> {
         self.acceptor.after_all(effect)
+    }
+
+    pub(crate) fn note_read_ahead(&mut self) {
+        self.has_read_ahead = true;
+    }
+
+    /// Keeps the answer to a transaction that wrote nothing until this node shows what it has read. Returns it if it does already.
+    #[must_use]
+    pub(crate) fn hold_for_reads(&mut self, answer: Effect) -> Option<Effect> {
+        if !std::mem::take(&mut self.has_read_ahead) {
+            return Some(answer);
+        }
+        let sealed = self.after_all(answer);
+        self.hold(sealed)
     }
 
     /// Signals `done` [after all](Rounds::after_all).

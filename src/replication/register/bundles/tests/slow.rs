@@ -84,6 +84,23 @@ fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy
     }
 }
 
+/// Another node completed the bundle, and wrote more records than a lineage holds before the first one asked again.
+#[test]
+fn a_transaction_that_was_completed_by_a_busy_node_learns_of_that() {
+    let mut world = with_bundle_on(&[1, 2], &["a", "b"]);
+    world.may_give_way = false;
+    for _ in 0..20 {
+        world.transact(1, adds_to(&["a", "b"]), TIMEOUT);
+        world.deliver_among(&[0, 1, 2]);
+    }
+    assert_eq!(world.answers.len(), 20);
+    while world.answers.len() == 20 && world.now.monotonic < TIMEOUT {
+        world.tick(Duration::from_millis(10));
+        world.deliver_among(&[0, 1, 2]);
+    }
+    assert_eq!((world.answers.len(), world.unknown_fates), (21, 0));
+}
+
 /// A world in which a transaction of the first node lies on these nodes, and goes no further.
 fn with_bundle_on(nodes: &[usize], names: &[&str]) -> World {
     let mut world = World { may_give_way: true, ..World::new(VOTERS, None) };

@@ -1,0 +1,140 @@
+//! Runs a batch on this node: drafts it, has the draft agreed on, and answers. If a row has changed meanwhile, it is drafted again.
+
+use std::sync::Arc;
+
+use super::command::{EntrySource, QueuedCommand, ShipmentError};
+use super::draft::{Draft, Drafter, EntryEnd};
+use super::origin;
+use super::state::RunningBatch;
+use crate::api::attempts::Attempts;
+use crate::api::command::Address;
+use crate::api::error::ApiError;
+use crate::api::scratch::RowVersion;
+use crate::types::Key;
+
+pub(super) enum BatchEnd {
+    /// The entries that are left are for a later batch.
+    Over,
+    /// Nothing was written. Other nodes use these keys too, and the batch can go to the home.
+    Contended(Vec<Key>),
+}
+
+pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
+    let Some(first) = batch.entries().next().and_then(|entry| entry.commands().first()).cloned() else {
+        return BatchEnd::Over;
+    };
+    let service = Arc::clone(&batch.service);
+    let mut attempts = match service.attempts(&first.shard, &first.keys, first.growth().unwrap_or(0)).await {
+        Ok(attempts) => attempts,
+        Err(why) => return fail_first(batch, why),
+    };
+    loop {
+        let draft = match Drafter::new(batch, &attempts).work_out().await {
+            Ok(draft) => draft,
+            Err(stop) => match Box::pin(attempts.provide(first.name(), stop)).await {
+                Ok(()) => continue,
+                Err(why) => return fail_first(batch, why),
+            },
+        };
+        let hot = batch.executor().hot_among(&service, &batch.shard, draft.scratch.keys());
+        if !hot.is_empty() && origin::may_ship(batch) {
+            return BatchEnd::Contended(hot);
+        }
+        note_origins(batch, &draft);
+        if agree(batch, &mut attempts, draft, &first).await {
+            return BatchEnd::Over;
+        }
+    }
+}
+
+/// False where the batch has to be drafted again.
+async fn agree(batch: &mut RunningBatch, attempts: &mut Attempts<'_>, draft: Draft, first: &QueuedCommand) -> bool {
+    let settled = match attempts.settle(&draft.scratch).await {
+        Ok(settled) => settled,
+        Err(why) => {
+            fail(batch, draft, &why);
+            return true;
+        }
+    };
+    if !settled.overtaken.is_empty() {
+        note_losses(batch, settled.overtaken);
+    }
+    if !settled.is_done {
+        return false;
+    }
+    let Draft { ends, served, messages, .. } = draft;
+    if !messages.is_empty() {
+        Box::pin(first.context.guest.messages().publish_all(messages)).await;
+    }
+    for (waiter, result) in served {
+        waiter.end_try(result);
+    }
+    for end in ends {
+        // Who has gone needs no answer.
+        match (batch.take_first().map(|entry| entry.source), end) {
+            (Some(EntrySource::Client(_, answer)), EntryEnd::Client(result)) => drop(answer.send(result)),
+            (Some(EntrySource::Origin(_, answer)), EntryEnd::Origin(result)) => drop(answer.send(result)),
+            _ => {}
+        }
+    }
+    true
+}
+
+fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
+    match batch.take_first().map(|entry| entry.source) {
+        Some(EntrySource::Client(_, answer)) => drop(answer.send(Err(why))),
+        Some(EntrySource::Origin(_, answer)) if is_of_a_command(&why) => {
+            drop(answer.send(Err(ShipmentError::Failed(why))))
+        }
+        Some(EntrySource::Origin(_, answer)) => drop(answer.send(Err(ShipmentError::Batch(why)))),
+        None => {}
+    }
+    BatchEnd::Over
+}
+
+/// Whether nothing was written, for a reason that may hold for one command and not for the next.
+fn is_of_a_command(why: &ApiError) -> bool {
+    matches!(why, ApiError::Rejected(_) | ApiError::TooLarge(_) | ApiError::Invalid(_) | ApiError::DiskFull(_))
+}
+
+/// The draft was not agreed on.
+fn fail(batch: &mut RunningBatch, Draft { ends, served, .. }: Draft, why: &ApiError) {
+    if is_of_a_command(why) && ends.len() + served.len() > 1 {
+        // The tasks that watch the waiters' keys try those by themselves.
+        let entries = batch.latched.entries.iter_mut().take(ends.len());
+        return entries.for_each(|ticketed| ticketed.entry.is_alone = true);
+    }
+    for (waiter, result) in served {
+        waiter.end_try(result.and(Err(why.clone())));
+    }
+    for end in ends {
+        let Some(entry) = batch.take_first() else { return };
+        entry.fail(if let EntryEnd::Client(Err(own)) = end { own } else { why.clone() });
+    }
+}
+
+/// Tells the table of hot keys that this node's own clients use these keys. Shipments have done so when they came.
+fn note_origins(batch: &RunningBatch, draft: &Draft) {
+    let mut hot = batch.executor().hot.lock();
+    if !hot.is_empty() && draft.ends.iter().any(|end| matches!(end, EntryEnd::Client(_))) {
+        let now = batch.service.monotonic();
+        for key in draft.scratch.keys() {
+            hot.on_run(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
+        }
+    }
+}
+
+/// These keys had other versions than this node's copy showed. A node that keeps winning never learns that others lose, so it is told.
+fn note_losses(batch: &RunningBatch, overtaken: Vec<(Key, RowVersion)>) {
+    let RunningBatch { service, shard, .. } = batch;
+    let Some(peers) = service.peers.get().filter(|_| service.replicator.has_copy(shard)) else { return };
+    let (now, mut hot) = (service.monotonic(), Vec::new());
+    for (key, version) in overtaken.into_iter().filter(|(key, _)| !key.is_internal()) {
+        let at = Address { shard: shard.clone(), key };
+        if !version.is_some_and(|version| peers.is_own(version)) && batch.executor().hot.lock().on_lost(at.clone(), now)
+        {
+            hot.extend(version.and_then(|version| peers.writer_of(version)).map(|writer| (writer, at.key)));
+        }
+    }
+    origin::announce(batch, hot);
+}

@@ -1,0 +1,160 @@
+//! Blocking pops. One first tries its keys in order. Then it waits in their lines, and holds nothing else.
+//!
+//! A batch of this node that leaves an element serves the waiters in the same write. For elements that come any other way, a task
+//! watches each key, and queues one try for each element that it sees.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::Notify;
+
+use super::command::{QueuedCommand, ended_early};
+use super::runner::{spawn_unless_stopped, submit};
+use super::waiters::{ReservedWaiter, Waiter};
+use crate::api::command::{Address, Consistency, Get};
+use crate::api::error::ApiError;
+use crate::api::presence::client_hung_up;
+use crate::api::resp::context::{Answered, Context};
+use crate::api::resp::operation::BlockingPop;
+use crate::collections::Form;
+use crate::types::Value;
+
+/// The most keys that one command waits for. Each takes a round to try, and an alarm of the feed.
+const WAITED_KEYS_MAX: usize = 128;
+/// How long waiters are left alone after this node could not serve them.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// So many looks in a row whose tries have found nothing count as a failure.
+const FRUITLESS_LOOKS_MAX: u32 = 8;
+
+impl Context {
+    /// Carries out a blocking pop of the connection numbered `client`.
+    pub(in crate::api::resp) async fn pop(self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
+        let table = &self.shared.executor.blocked;
+        let (began, begun) = (self.guest.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
+        let sources = self.sources(&pop)?;
+        for at in &sources {
+            self.check_edit(at)?;
+            let first_try = QueuedCommand::pop(self.clone(), at.clone(), Arc::clone(&pop), false);
+            if let Some(answered) = submit(first_try, None).await? {
+                return Ok(answered);
+            }
+        }
+        let watch = |at: &Address, bell| spawn_unless_stopped(self.clone().watch_key(at.clone(), bell));
+        let (place, mut answer) = table.block(&self, &pop, sources, begun.ticket, watch)?;
+        let time_over = async {
+            match pop.wait.timeout {
+                Some(timeout) => {
+                    tokio::time::sleep(timeout.saturating_sub(self.guest.monotonic().saturating_sub(began))).await;
+                }
+                None => std::future::pending().await,
+            }
+        };
+        let give_up = async {
+            let ended = tokio::select! {
+                () = time_over => Ok(None),
+                () = self.guest.presence().hung_up() => Err(client_hung_up()),
+                answered = begun.unblocker.unblocked(&self) => Ok(answered),
+            };
+            place.waiter.withdraw(ended).await;
+        };
+        let ended = tokio::select! {
+            ended = &mut answer => ended,
+            () = give_up => answer.await,
+        };
+        let ended = ended.unwrap_or_else(|_| Err(ended_early()));
+        // A pop that was sent behind this one would take an element.
+        let is_last = matches!(&ended, Err(why) if *why == client_hung_up());
+        let answered = match ended {
+            Ok(Some(answered)) => answered,
+            Ok(None) => self.answer(|reply| reply.nil_array()),
+            Err(why) => self.answer(|reply| reply.failure(&why)),
+        };
+        Ok(Answered { has_blocked: true, is_last, ..answered })
+    }
+
+    /// Where a pop looks for elements, each key once.
+    fn sources(&self, pop: &BlockingPop) -> Result<Vec<Address>, ApiError> {
+        let keys = &pop.wait.keys;
+        if keys.len() > WAITED_KEYS_MAX {
+            let why = format!("a command waits for at most {WAITED_KEYS_MAX} keys; this one names {}", keys.len());
+            return Err(ApiError::TooLarge(why));
+        }
+        if let Some(target) = &pop.wait.target {
+            // Refuses a target in another shard.
+            self.gather(keys.iter().chain([target]).collect(), false)?;
+        }
+        let firsts =
+            keys.iter().enumerate().filter(|(place, key)| !keys.iter().take(*place).any(|before| before == *key));
+        firsts.map(|(_, key)| self.keyspace.address(key.clone())).collect()
+    }
+
+    /// Serves a key's waiters for as long as there are any. The context is only the way to the service: rights are those of each.
+    async fn watch_key(self, at: Address, bell: Arc<Notify>) {
+        let mut fruitless = 0;
+        while let Some(waiters) = self.shared.executor.blocked.line_or_close(&at) {
+            if let Err(why) = self.guest.service().check_not_draining() {
+                waiters.iter().filter_map(Waiter::reserve).for_each(|mut waiter| waiter.end(Err(why.clone())));
+            }
+            match self.serve(&at, &waiters).await {
+                Look::Idle => {
+                    fruitless = 0;
+                    drop(waiters);
+                    bell.notified().await;
+                }
+                Look::Served => fruitless = 0,
+                Look::Fruitless if fruitless < FRUITLESS_LOOKS_MAX => fruitless += 1,
+                Look::Fruitless | Look::Failed => tokio::time::sleep(RETRY_AFTER).await,
+            }
+        }
+    }
+
+    async fn serve(&self, at: &Address, waiters: &[Arc<Waiter>]) -> Look {
+        let value = match self.local_value(at).await {
+            Ok(Some(value)) if value.is_collection() => value,
+            Ok(_) => return Look::Idle,
+            Err(_) => return Look::Failed,
+        };
+        let elements = Form::without_pages(&value).map_or(1, |form| form.len(value.kind()));
+        let wanting = waiters.iter().filter(|waiter| waiter.pop.wait.kind == value.kind());
+        let mut tries = Vec::new();
+        for reserved in wanting.filter_map(Waiter::reserve).take(elements) {
+            let result = submit(reserved.try_at(self.first_source(&reserved, at).await), None);
+            tries.push(async move {
+                let result = result.await;
+                (result.is_err(), reserved.end_try(result))
+            });
+        }
+        match join_all(tries).await {
+            ended if ended.is_empty() => Look::Idle,
+            ended if ended.contains(&(true, false)) => Look::Failed,
+            ended if ended.iter().any(|(_, is_answered)| *is_answered) => Look::Served,
+            _ => Look::Fruitless,
+        }
+    }
+
+    /// The first of the waiter's keys that has an element here. `ready` has one.
+    async fn first_source(&self, ReservedWaiter { waiter, .. }: &ReservedWaiter, ready: &Address) -> Address {
+        for at in waiter.sources.iter().take_while(|at| *at != ready) {
+            if matches!(self.local_value(at).await, Ok(Some(value)) if value.kind() == waiter.pop.wait.kind) {
+                return at.clone();
+            }
+        }
+        ready.clone()
+    }
+
+    async fn local_value(&self, at: &Address) -> Result<Option<Value>, ApiError> {
+        let get = Get { at: at.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
+        Ok(self.guest.service().get(get).await?.map(|row| row.value))
+    }
+}
+
+/// What one look at a key came to.
+enum Look {
+    /// It has no element that a waiter could take.
+    Idle,
+    Served,
+    /// The replicas had none, though this node's copy showed one.
+    Fruitless,
+    Failed,
+}

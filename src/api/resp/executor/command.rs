@@ -1,0 +1,249 @@
+//! A command as the executor has it, and the way of its reply.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::api::access::Want;
+use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
+use crate::api::command::Address;
+use crate::api::error::{ApiError, Written};
+use crate::api::local_copy::LocalCopy;
+use crate::api::pages::PageSupply;
+use crate::api::presence::{client_hung_up, client_left};
+use crate::api::resp::atomic::CommandBatch;
+use crate::api::resp::context::{Answered, Context};
+use crate::api::resp::operation::{BlockingPop, Fetch, Single, Workspace};
+use crate::api::scratch::{CommandEffect, RowVersion, Scratch};
+use crate::traces::TraceSpan;
+use crate::types::{Key, ShardId};
+
+/// The most work of a command that is done on a task that serves. There may be many edits side by side.
+const EDIT_STEPS_MAX: usize = SMALL_STEPS_MAX + ITEM_STEPS;
+const ATOMIC_STEPS_MAX: usize = 2 * SLICE_STEPS;
+
+/// How a command has ended. None where a pop has found nothing.
+pub(super) type CommandResult = Result<Option<Answered>, ApiError>;
+
+pub(super) struct QueuedCommand {
+    pub(super) context: Context,
+    pub(super) shard: ShardId,
+    /// Those that it names, each once. The key of an edit, and the one that a pop takes from, come first.
+    pub(super) keys: Vec<Key>,
+    pub(super) work: CommandWork,
+    /// Its org's limits have counted it. That is done once, however often it runs.
+    is_charged: AtomicBool,
+}
+
+pub(super) enum CommandWork {
+    /// It makes the value longer by `growth` bytes at most.
+    Edit { single: Single, growth: usize },
+    /// One try, at one of its keys. The client `has_blocked` if it is not the first.
+    Pop { pop: Arc<BlockingPop>, has_blocked: bool },
+    /// It answers nil unless the `watched` keys have these versions.
+    Atomic { batch: CommandBatch, watched: BTreeMap<Key, RowVersion> },
+}
+
+impl QueuedCommand {
+    pub(super) fn new(context: Context, shard: ShardId, keys: Vec<Key>, work: CommandWork) -> Arc<Self> {
+        let is_charged = AtomicBool::new(matches!(work, CommandWork::Pop { has_blocked: true, .. }));
+        Arc::new(Self { context, shard, keys, work, is_charged })
+    }
+
+    pub(super) fn pop(context: Context, from: Address, pop: Arc<BlockingPop>, has_blocked: bool) -> Arc<Self> {
+        let target = pop.wait.target.clone().filter(|target| *target != from.key);
+        let keys = [from.key].into_iter().chain(target).collect();
+        Self::new(context, from.shard, keys, CommandWork::Pop { pop, has_blocked })
+    }
+
+    /// What errors call it.
+    pub(super) fn name(&self) -> &'static str {
+        if let CommandWork::Atomic { batch, .. } = &self.work { batch.name() } else { "the command" }
+    }
+
+    pub(super) fn steps_max(&self) -> usize {
+        if matches!(self.work, CommandWork::Atomic { .. }) { ATOMIC_STEPS_MAX } else { EDIT_STEPS_MAX }
+    }
+
+    /// The bytes that it is known to add, before it has run.
+    pub(super) fn growth(&self) -> Option<usize> {
+        let CommandWork::Edit { growth: growth @ 1.., .. } = self.work else { return None };
+        Some(self.keys.first()?.as_str().len().saturating_add(growth))
+    }
+
+    /// A script or a transaction is known by what it has done. An edit counts as one write of its growth, however large the value is.
+    pub(super) fn is_charged_by_effect(&self) -> bool {
+        matches!(self.work, CommandWork::Atomic { .. })
+    }
+
+    /// Refuses it before it runs.
+    pub(super) async fn admit(&self) -> Result<(), ApiError> {
+        let guest = &self.context.guest;
+        match self.work {
+            CommandWork::Atomic { .. } => guest.check(Want::Read(&self.shard)),
+            CommandWork::Pop { has_blocked: true, .. } if guest.presence().has_hung_up() => Err(client_hung_up()),
+            CommandWork::Pop { has_blocked: false, .. } if guest.presence().has_left() => Err(client_left()),
+            _ => self.charge(Want::Write(&self.shard), 1, self.growth().map(|bytes| bytes as u64)).await,
+        }
+    }
+
+    /// Refuses it before it runs on another node.
+    pub(super) async fn admit_to_ship(&self) -> Result<(), ApiError> {
+        self.admit().await?;
+        self.charge(Want::Write(&self.shard), self.keys.len(), None).await
+    }
+
+    /// Refuses it after it has run. Each key counts as an operation, as it would alone.
+    pub(super) async fn admit_effect(&self, effect: CommandEffect) -> Result<(), ApiError> {
+        if !self.is_charged_by_effect() || effect.keys == 0 {
+            return Ok(());
+        }
+        let want = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
+        self.charge(want, effect.keys.max(self.keys.len()), None).await?;
+        match effect.growth {
+            Some(more) => self.context.guest.reserve_bytes(&self.shard, more).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn charge(&self, want: Want<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
+        if self.is_charged.load(Ordering::Relaxed) {
+            // A token may have been taken back meanwhile.
+            return self.context.guest.check(want);
+        }
+        self.context.guest.let_through(want, &self.shard, operations, growth).await?;
+        self.is_charged.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Works it out on a scratch that covers its keys. What it leaves there is to be undone if it stops.
+    pub(super) fn run(
+        &self,
+        scratch: &mut Scratch,
+        copy: &LocalCopy,
+        pages: &Arc<PageSupply>,
+        budget: &Budget,
+    ) -> Result<Option<Answered>, Stop> {
+        budget.pay(ITEM_STEPS)?;
+        let Context { guest, keyspace, version, .. } = &self.context;
+        let fetch: Fetch<'_> = &|key, scratch| copy.load(key, guest, scratch, budget);
+        let mut work = Workspace::new(scratch, budget, keyspace, pages, None);
+        let (mut has_answer, mut selects) = (true, None);
+        let mut answered = Answered::unless_stopped(*version, |reply| match (&self.work, self.keys.first()) {
+            (CommandWork::Atomic { batch, watched }, _) => {
+                // Each of them becomes a condition, so a copy that lags tells no wrong nil.
+                if !watched.iter().all(|(key, version)| work.scratch.has_version(key, *version)) {
+                    reply.nil_array();
+                    return Ok(());
+                }
+                (work.unnamed, selects) = (Some((&copy.shard, fetch)), batch.selects);
+                batch.run(&mut work, copy, guest, reply)
+            }
+            (CommandWork::Edit { single, .. }, Some(key)) => work.command(|work| single.apply(key, work, reply)),
+            (CommandWork::Pop { pop, .. }, source) => {
+                work.source = source;
+                work.command(|work| (pop.program)(work, reply)).map(|has_found| has_answer = has_found)
+            }
+            (CommandWork::Edit { .. }, None) => Ok(()),
+        })?;
+        // An error among its answers is none of `EXEC`.
+        answered.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { batch, .. } if batch.is_multi));
+        // Before anything is written.
+        let mut share = guest.answer_share(&self.shard.org);
+        share.resize(answered.out.len())?;
+        Ok(has_answer.then_some(Answered { share: Some(share), selects, ..answered }))
+    }
+}
+
+/// What the schedule orders commands by.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum LatchName {
+    Key(Address),
+    /// For the commands of this connection that follow each other.
+    Connection(i64),
+}
+
+impl LatchName {
+    pub(super) fn of(shard: &ShardId, key: &Key) -> Self {
+        Self::Key(Address { shard: shard.clone(), key: key.clone() })
+    }
+}
+
+/// What stands in the schedule.
+pub(super) struct QueueEntry {
+    pub(super) source: EntrySource,
+    /// By the monotonic clock.
+    pub(super) since: Duration,
+    /// Until a batch takes it up.
+    pub(super) waiting: Option<TraceSpan>,
+    /// A batch with it was refused, maybe for its sake. It is agreed on by itself.
+    pub(super) is_alone: bool,
+    /// It cannot be shipped.
+    pub(super) stays: bool,
+    /// How often it went back to wait for a key that it had not named.
+    pub(super) requeues: u8,
+}
+
+pub(super) enum EntrySource {
+    Client(Arc<QueuedCommand>, oneshot::Sender<CommandResult>),
+    Origin(Box<ArrivedShipment>, oneshot::Sender<Result<(), ShipmentError>>),
+}
+
+/// Commands of another node's clients.
+pub(super) struct ArrivedShipment {
+    pub(super) receipt: Key,
+    pub(super) number: u64,
+    pub(super) hot: Vec<Key>,
+    /// What the org's quota on the origin leaves.
+    pub(super) bytes_left: Option<u64>,
+    pub(super) commands: Vec<Arc<QueuedCommand>>,
+}
+
+/// Why a home has written no receipt, as far as it knows.
+pub(super) enum ShipmentError {
+    /// The first command failed, and none has run.
+    Failed(ApiError),
+    /// The first command is for the origin to run.
+    Returned,
+    /// The row does not let the shipment run.
+    Closed,
+    /// The batch was not agreed on.
+    Batch(ApiError),
+}
+
+impl QueueEntry {
+    pub(super) fn new(source: EntrySource, since: Duration) -> Self {
+        Self { source, since, waiting: None, is_alone: false, stays: false, requeues: 0 }
+    }
+
+    pub(super) fn commands(&self) -> &[Arc<QueuedCommand>] {
+        match &self.source {
+            EntrySource::Client(command, _) => std::slice::from_ref(command),
+            EntrySource::Origin(shipment, _) => &shipment.commands,
+        }
+    }
+
+    /// Ends it with an error that is not a command's own.
+    pub(super) fn fail(self, why: ApiError) {
+        // Who has gone needs no answer.
+        match self.source {
+            EntrySource::Client(_, answer) => drop(answer.send(Err(why))),
+            EntrySource::Origin(_, answer) => drop(answer.send(Err(ShipmentError::Batch(why)))),
+        }
+    }
+
+    /// Waits until nobody waits for its end.
+    pub(super) async fn abandoned(&mut self) {
+        match &mut self.source {
+            EntrySource::Client(_, answer) => answer.closed().await,
+            EntrySource::Origin(_, answer) => answer.closed().await,
+        }
+    }
+}
+
+pub(super) fn ended_early() -> ApiError {
+    ApiError::Internal { detail: "the command's batch ended early".to_owned(), written: Written::Unknown }
+}

@@ -1,0 +1,118 @@
+//! Which keys several nodes write at once. Pure. A hint: it only decides where commands run.
+
+use std::time::Duration;
+
+use crate::api::command::Address;
+use crate::types::{KeyMap, NodeId};
+
+/// A key is hot for so long after the last sign that another node uses it.
+const HOT_FOR: Duration = Duration::from_secs(1);
+const KEYS_MAX: usize = 4_096;
+
+/// Times are those of the monotonic clock.
+#[derive(Debug, Default)]
+pub(super) struct HotKeys {
+    marks: KeyMap<Address, HotMark>,
+    /// No key is hot from then on.
+    until: Duration,
+    /// When a full table may be cleared again.
+    clear_from: Duration,
+}
+
+#[derive(Debug, Default)]
+struct HotMark {
+    hot_until: Duration,
+    kept_until: Duration,
+    has_lost: bool,
+    /// Whose command ran here last. The inner none is this node.
+    origin: Option<Option<NodeId>>,
+}
+
+impl HotKeys {
+    pub(super) fn has_any(&self, now: Duration) -> bool {
+        now < self.until
+    }
+
+    pub(super) fn is_hot(&self, at: &Address, now: Duration) -> bool {
+        self.marks.get(at).is_some_and(|mark| now < mark.hot_until)
+    }
+
+    pub(super) fn heat(&mut self, at: Address, now: Duration) {
+        self.heat_if(at, now, |_| true);
+    }
+
+    /// Another node's write came between a look at the key and this node's write. Once may be a copy that lagged. True if it is hot.
+    pub(super) fn on_lost(&mut self, at: Address, now: Duration) -> bool {
+        self.heat_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true))
+    }
+
+    /// A command of `origin`, or of this node, runs here. True if the key is hot: its origin is to go on shipping.
+    pub(super) fn on_run(&mut self, at: Address, origin: Option<&NodeId>, now: Duration) -> bool {
+        if origin.is_none() && self.marks.get(&at).is_none_or(|mark| mark.kept_until <= now) {
+            return false;
+        }
+        self.heat_if(at, now, |mark| mark.origin.replace(origin.cloned()).is_some_and(|last| last.as_ref() != origin))
+    }
+
+    fn heat_if(&mut self, at: Address, now: Duration, is_shared: impl FnOnce(&mut HotMark) -> bool) -> bool {
+        if self.marks.len() >= KEYS_MAX && self.clear_from <= now {
+            self.marks.retain(|_, mark| now < mark.kept_until);
+            self.clear_from = now + HOT_FOR;
+        }
+        if self.marks.len() >= KEYS_MAX && !self.marks.contains_key(&at) {
+            return false;
+        }
+        let mark = self.marks.entry(at).or_default();
+        if mark.kept_until <= now {
+            *mark = HotMark::default();
+        }
+        mark.kept_until = now + HOT_FOR;
+        if is_shared(mark) {
+            (mark.hot_until, self.until) = (now + HOT_FOR, now + HOT_FOR);
+        }
+        now < mark.hot_until
+    }
+
+    /// Whether any key may have a mark.
+    pub(super) fn is_empty(&self) -> bool {
+        self.marks.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Key, ShardId};
+
+    fn at(n: usize) -> Address {
+        Address { shard: ShardId::parse("a", "b").unwrap(), key: Key::parse(&n.to_string()).unwrap() }
+    }
+
+    #[test]
+    fn a_key_is_hot_after_two_losses_within_a_second() {
+        let (mut keys, ms) = (HotKeys::default(), Duration::from_millis);
+        assert_eq!([0, 1_000, 1_999].map(|now| keys.on_lost(at(0), ms(now))), [false, false, true]);
+        assert_eq!([2_998, 2_999].map(|now| keys.is_hot(&at(0), ms(now))), [true, false]);
+        assert_eq!([2_998, 2_999].map(|now| keys.has_any(ms(now))), [true, false]);
+        assert!(!keys.is_hot(&at(1), ms(2_000)));
+    }
+
+    #[test]
+    fn at_the_home_it_is_hot_while_nodes_take_turns() {
+        let (mut keys, ms) = (HotKeys::default(), Duration::from_millis);
+        let [b, c] = ["b", "c"].map(|name| NodeId::parse(name).unwrap());
+        assert!(!keys.on_run(at(0), None, ms(0)) && keys.is_empty());
+        let runs = [(&b, 0), (&b, 500), (&c, 600), (&c, 1_500), (&c, 1_600)];
+        assert_eq!(runs.map(|(node, now)| keys.on_run(at(0), Some(node), ms(now))), [false, false, true, true, false]);
+        assert!(keys.on_run(at(0), None, ms(1_700)), "its own clients count");
+    }
+
+    #[test]
+    fn old_marks_make_room() {
+        let mut keys = HotKeys::default();
+        (0..2 * KEYS_MAX).for_each(|n| keys.heat(at(n), Duration::ZERO));
+        assert_eq!(keys.marks.len(), KEYS_MAX);
+        keys.heat(at(0), HOT_FOR);
+        assert_eq!(keys.marks.len(), 1);
+    }
+}

@@ -1,0 +1,84 @@
+//! The one way of all commands that are worked out before they are agreed on: edits, pops, moves, transactions and scripts.
+//!
+//! ```text
+//!   command ─► schedule ─► runner ─┬─► batch: draft ─► one conditional write ─► replies
+//!                 ▲                └─► origin ─► shipper ─┐ its keys are hot         ▲
+//!                 └───── home ◄────── another node ◄──────┘             the receipt ─┘
+//! ```
+//!
+//! Commands that wait for the same keys form a *batch*. They run in order on one scratch, and their net effect is one write, on the
+//! condition that all they have read is unchanged. So a busy key takes one round for many commands.
+//!
+//! Keys that other nodes write too become *hot*. A batch with such a key is shipped from its *origin* to the shard's *home*, and
+//! runs there with the commands of all other nodes. That is a hint: two homes at once only collide. A *receipt* tells the origin what
+//! became of its commands, whatever becomes of the home (rule 18).
+
+mod batch;
+mod blocking;
+mod command;
+mod draft;
+mod home;
+mod hot_keys;
+mod older_nodes;
+mod origin;
+mod outbound;
+mod receipt;
+mod runner;
+mod schedule;
+mod shipment;
+mod shipper;
+mod state;
+mod waiters;
+
+use self::command::{CommandWork, QueuedCommand};
+pub(super) use self::home::serve_origins;
+use self::runner::submit;
+pub(super) use self::shipment::SHIPPED_BYTES_MAX;
+pub(super) use self::state::Executor;
+use super::atomic::CommandBatch;
+use super::context::{Answered, Context};
+use super::keyspace::several_shards;
+use super::operation::Single;
+use super::watched::Watched;
+use crate::api::access::Want;
+use crate::api::command::Address;
+use crate::api::error::ApiError;
+
+/// Each command has its place in the schedule on return, before its future is polled.
+impl Context {
+    pub(super) fn edit(self, at: Address, single: Single) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
+        let queued = self.check_edit(&at).map(|()| {
+            let work = CommandWork::Edit { growth: single.growth(), single };
+            submit(QueuedCommand::new(self, at.shard, vec![at.key], work), None)
+        });
+        // Only a pop can find nothing to answer.
+        async move { Ok(queued?.await?.unwrap_or_default()) }
+    }
+
+    /// Carries out commands at one moment, unless a `watched` key has changed. They follow the earlier ones that name `connection`.
+    pub(super) fn atomically(
+        self,
+        batch: CommandBatch,
+        watched: Watched,
+        connection: Option<i64>,
+    ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
+        let queued = self.check_quorum_writes().and_then(|()| {
+            watched.failed.map_or(Ok(()), Err)?;
+            let named = batch.keys().chain(watched.keys.keys().map(|at| &at.key)).collect();
+            let (shard, keys) = self.gather(named, batch.is_multi)?;
+            // The login may have changed since.
+            if watched.keys.keys().any(|at| at.shard != shard) {
+                return Err(several_shards());
+            }
+            self.guest.check(Want::Read(&shard))?;
+            let watched = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();
+            Ok(submit(QueuedCommand::new(self, shard, keys, CommandWork::Atomic { batch, watched }), connection))
+        });
+        async move { Ok(queued?.await?.unwrap_or_default()) }
+    }
+
+    fn check_edit(&self, at: &Address) -> Result<(), ApiError> {
+        self.check_quorum_writes()?;
+        self.guest.check(Want::Write(&at.shard))
+    }
+}

@@ -1,0 +1,85 @@
+//! Decides whether a batch goes to its shard's home, and hands it to the tasks that ship.
+//!
+//! Rights and limits are those of this node. Only commands of clients that may write the shard are shipped, and no token travels.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::command::{EntrySource, QueueEntry, QueuedCommand, ended_early};
+use super::outbound::OutboundBatch;
+use super::shipment::{PeerRequest, SHIPPED_BYTES_MAX};
+use super::shipper::HomeShipper;
+use super::state::RunningBatch;
+use crate::api::access::Want;
+use crate::types::{Key, NodeId};
+
+/// The most keys that a node is told of at once.
+const ANNOUNCED_KEYS_MAX: usize = 128;
+
+/// The entry's command and its size, if it can be shipped. A home never ships on.
+fn shippable(entry: &QueueEntry) -> Option<(&Arc<QueuedCommand>, usize)> {
+    let EntrySource::Client(command, _) = &entry.source else { return None };
+    let (guest, keyspace) = (&command.context.guest, &command.context.keyspace);
+    // Channels belong to database 0.
+    let may_write = guest.may(Want::Write(&command.shard)) && guest.may(Want::Write(&keyspace.home()));
+    (may_write && !entry.stays).then_some(command).zip(command.shipped_bytes())
+}
+
+pub(super) fn may_ship(batch: &RunningBatch) -> bool {
+    batch.entries().next().and_then(shippable).is_some() && shipper(batch).home().is_some()
+}
+
+fn shipper(batch: &RunningBatch) -> HomeShipper {
+    HomeShipper { service: Arc::clone(&batch.service), shared: Arc::clone(&batch.shared), shard: batch.shard.clone() }
+}
+
+/// Has the home run the batch's first entries, for the sake of these `hot` keys. Those that have not ended stay in the batch.
+pub(super) async fn ship(batch: &mut RunningBatch, hot: Vec<Key>) {
+    let (mut commands, mut bytes) = (Vec::new(), 0);
+    loop {
+        let next = batch.entries().nth(commands.len()).and_then(shippable);
+        let Some((command, more)) = next.filter(|(_, more)| bytes + more <= SHIPPED_BYTES_MAX) else { break };
+        let command = Arc::clone(command);
+        match command.admit_to_ship().await {
+            Ok(()) => {
+                commands.push(command);
+                bytes += more;
+            }
+            Err(why) => {
+                batch.latched.entries.remove(commands.len()).into_iter().for_each(|one| one.entry.fail(why.clone()))
+            }
+        }
+    }
+    if commands.is_empty() {
+        return;
+    }
+    let (count, (done, shipped)) = (commands.len(), oneshot::channel());
+    if batch.executor().outbound.push(&batch.shard, OutboundBatch { commands, bytes, hot, done }) {
+        tokio::spawn(shipper(batch).start());
+    }
+    let Ok(shipped) = shipped.await else {
+        return batch.latched.entries.drain(..count).for_each(|one| one.entry.fail(ended_early()));
+    };
+    for result in shipped.results {
+        if let Some(EntrySource::Client(_, answer)) = batch.take_first().map(|entry| entry.source) {
+            // A client that has gone needs no answer.
+            let _ = answer.send(result);
+        }
+    }
+    if let Some(next) = batch.entry_mut(0) {
+        next.stays |= shipped.is_returned;
+    }
+}
+
+/// Tells the nodes whose writes this one loses to that the keys are hot. Nothing depends on whether that arrives.
+pub(super) fn announce(batch: &RunningBatch, losses: Vec<(NodeId, Key)>) {
+    let mut by_node = BTreeMap::<_, Vec<_>>::new();
+    losses.into_iter().take(ANNOUNCED_KEYS_MAX).for_each(|(node, key)| by_node.entry(node).or_default().push(key));
+    for (node, keys) in by_node {
+        let (service, request) = (Arc::clone(&batch.service), PeerRequest::Hot(batch.shard.clone(), keys));
+        let call = async move { service.peers.get()?.call(&node, &request).await.ok()?.recv().await };
+        tokio::spawn(tokio::time::timeout(batch.service.timeout(None), call));
+    }
+}

@@ -1,0 +1,191 @@
+//! What an origin keeps: the batches that wait to be shipped, its receipts, and the homes that it passes over.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use super::command::{CommandResult, QueuedCommand};
+use crate::store::{Frame, Subscriber};
+use crate::types::{Key, KeyMap, NodeId, ShardId};
+
+/// The most shipments of one shard under way. More than one, so that a slow script holds up no other keys.
+const SHIPMENTS_MAX: usize = 3;
+/// A receipt that was not written for so long is left to expire.
+const RECEIPT_IDLE_MAX: Duration = Duration::from_secs(60);
+/// How long a home is passed over after it has failed. It is twice as long each time, until it has served again.
+const PASSED_OVER_MIN: Duration = Duration::from_secs(1);
+const PASSED_OVER_MAX: Duration = Duration::from_secs(16);
+
+/// Times are those of the monotonic clock.
+#[derive(Default)]
+pub(super) struct Outbound {
+    by_shard: Mutex<HashMap<ShardId, ShardOutbound>>,
+    /// Until when, and for how long it was.
+    passed_over: Mutex<HashMap<NodeId, (Duration, Duration)>>,
+    pub(super) bells: Arc<ReceiptBells>,
+}
+
+#[derive(Default)]
+struct ShardOutbound {
+    waiting: VecDeque<OutboundBatch>,
+    /// The tasks that ship them. Each has a receipt to itself.
+    shippers: usize,
+    idle: Vec<OwnReceipt>,
+}
+
+/// Commands whose latches are held while they are away.
+pub(super) struct OutboundBatch {
+    pub(super) commands: Vec<Arc<QueuedCommand>>,
+    pub(super) bytes: usize,
+    pub(super) hot: Vec<Key>,
+    pub(super) done: oneshot::Sender<ShippedBatch>,
+}
+
+/// What became of an [`OutboundBatch`].
+#[derive(Default)]
+pub(super) struct ShippedBatch {
+    /// Of its first so many commands. The others have not run.
+    pub(super) results: Vec<CommandResult>,
+    /// The next one has to run on this node.
+    pub(super) is_returned: bool,
+}
+
+pub(super) struct OwnReceipt {
+    pub(super) key: Key,
+    /// Of its last shipment.
+    pub(super) number: u64,
+    /// When its row was last known to be written.
+    pub(super) written: Duration,
+}
+
+impl OwnReceipt {
+    fn is_fresh(&self, now: Duration) -> bool {
+        now < self.written + RECEIPT_IDLE_MAX
+    }
+}
+
+impl Outbound {
+    /// True if the caller has to start a task that ships.
+    pub(super) fn push(&self, shard: &ShardId, batch: OutboundBatch) -> bool {
+        let mut by_shard = self.by_shard.lock();
+        let outbound = by_shard.entry(shard.clone()).or_default();
+        outbound.waiting.push_back(batch);
+        let is_needed = outbound.waiting.len() == 1 && outbound.shippers < SHIPMENTS_MAX;
+        outbound.shippers += usize::from(is_needed);
+        is_needed
+    }
+
+    /// The batches of the next shipment. A task that has no `receipt` may get one. If there are no batches it has to end.
+    pub(super) fn next(
+        &self,
+        shard: &ShardId,
+        receipt: &mut Option<OwnReceipt>,
+        bytes_max: usize,
+        now: Duration,
+    ) -> Vec<OutboundBatch> {
+        let mut by_shard = self.by_shard.lock();
+        let Some(outbound) = by_shard.get_mut(shard) else { return Vec::new() };
+        let (mut batches, mut bytes) = (Vec::new(), 0);
+        while let Some(batch) = outbound.waiting.pop_front_if(|next| bytes == 0 || bytes + next.bytes <= bytes_max) {
+            bytes += batch.bytes;
+            batches.push(batch);
+        }
+        outbound.idle.extend(receipt.take());
+        outbound.idle.retain(|receipt| receipt.is_fresh(now));
+        if batches.is_empty() {
+            outbound.shippers -= 1;
+        } else {
+            *receipt = outbound.idle.pop();
+        }
+        if receipt.is_none() && !batches.is_empty() {
+            by_shard.retain(|_, other| other.shippers > 0 || other.idle.iter().any(|receipt| receipt.is_fresh(now)));
+        }
+        batches
+    }
+
+    /// A task that ships has ended early. Nothing may wait for it.
+    pub(super) fn on_shipper_lost(&self, shard: &ShardId) {
+        let waiting = self.by_shard.lock().get_mut(shard).map(|outbound| {
+            outbound.shippers -= 1;
+            std::mem::take(&mut outbound.waiting)
+        });
+        drop(waiting);
+    }
+
+    pub(super) fn is_passed_over(&self, home: &NodeId, now: Duration) -> bool {
+        self.passed_over.lock().get(home).is_some_and(|(until, _)| now < *until)
+    }
+
+    pub(super) fn pass_over(&self, home: &NodeId, now: Duration) {
+        let mut passed_over = self.passed_over.lock();
+        passed_over.retain(|_, (until, _)| now < *until + PASSED_OVER_MAX);
+        let period = match passed_over.get(home) {
+            // Shipments that fail together count once.
+            Some((until, _)) if now < *until => return,
+            Some((_, period)) => (*period * 2).min(PASSED_OVER_MAX),
+            None => PASSED_OVER_MIN,
+        };
+        passed_over.insert(home.clone(), (now + period, period));
+    }
+
+    pub(super) fn on_served(&self, home: &NodeId, now: Duration) {
+        self.passed_over.lock().retain(|node, (until, _)| node != home || now < *until);
+    }
+}
+
+/// Rings when this node's copy gets a new version of a receipt that is waited for.
+#[derive(Default)]
+pub(super) struct ReceiptBells(Mutex<KeyMap<Key, Arc<Notify>>>);
+
+pub(super) struct ReceiptBell<'a> {
+    bells: &'a ReceiptBells,
+    key: Key,
+    pub(super) bell: Arc<Notify>,
+}
+
+impl ReceiptBells {
+    pub(super) fn listen(&self, key: &Key) -> ReceiptBell<'_> {
+        let bell = Arc::<Notify>::default();
+        self.0.lock().insert(key.clone(), Arc::clone(&bell));
+        ReceiptBell { bells: self, key: key.clone(), bell }
+    }
+}
+
+impl Subscriber for ReceiptBells {
+    fn on_commit(&self, frame: &Frame) {
+        if frame.key.is_internal()
+            && let Some(bell) = self.0.lock().get(&frame.key)
+        {
+            bell.notify_one();
+        }
+    }
+}
+
+impl Drop for ReceiptBell<'_> {
+    fn drop(&mut self) {
+        self.bells.0.lock().remove(&self.key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_home_that_keeps_failing_is_passed_over_for_longer_and_longer() {
+        let (outbound, home, mut now) = (Outbound::default(), NodeId::parse("b").unwrap(), Duration::ZERO);
+        for (seconds, serves) in [(1, false), (2, false), (4, false), (8, false), (16, false), (16, true), (1, false)] {
+            outbound.pass_over(&home, now);
+            outbound.pass_over(&home, now);
+            now += Duration::from_secs(seconds);
+            assert!(outbound.is_passed_over(&home, now - Duration::from_millis(1)), "{seconds}");
+            assert!(!outbound.is_passed_over(&home, now), "{seconds}");
+            if serves {
+                outbound.on_served(&home, now);
+            }
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Takes commands in, and gives each batch a task that sees it to its end, here or at the shard's home.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::batch::{self, BatchEnd};
+use super::command::{CommandResult, EntrySource, LatchName, QueueEntry, QueuedCommand, ended_early};
+use super::schedule::LatchedBatch;
+use super::state::{Executor, RunningBatch};
+use super::{older_nodes, origin};
+use crate::api::budget::Stop;
+use crate::traces::{self, SpanParent};
+
+/// Queues a command, behind the earlier ones that name the same `connection`. It has its place on return.
+pub(super) fn submit(
+    command: Arc<QueuedCommand>,
+    connection: Option<i64>,
+) -> impl Future<Output = CommandResult> + use<> {
+    let (context, (answer, result)) = (&command.context, oneshot::channel());
+    let keys = command.keys.iter().map(|key| LatchName::of(&command.shard, key));
+    let latches = keys.chain(connection.map(LatchName::Connection)).collect();
+    let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(&command), answer), context.guest.monotonic());
+    entry.waiting = context.span.as_ref().map(|span| span.child("wait for key"));
+    enqueue(&context.shared.executor, latches, entry);
+    async { result.await.unwrap_or_else(|_| Err(ended_early())) }
+}
+
+pub(super) fn enqueue(executor: &Executor, latches: Vec<LatchName>, entry: QueueEntry) {
+    let ready = executor.schedule.lock().push(latches, entry);
+    ready.into_iter().for_each(start);
+}
+
+fn start(latched: LatchedBatch<LatchName, QueueEntry>) {
+    if let Some(batch) = RunningBatch::of(latched) {
+        spawn_unless_stopped(BatchTask { batch, is_over: false }.run());
+    }
+}
+
+/// May be called from a `Drop` while the runtime shuts down. `tokio::spawn` would then drop the task with the thread's context borrowed.
+pub(super) fn spawn_unless_stopped(task: impl Future<Output: Send> + Send + 'static) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(task);
+    }
+}
+
+/// Dropping it frees the batch's latches, and starts the batches that have waited for them.
+struct BatchTask {
+    batch: RunningBatch,
+    /// The entries that are left in the batch have had no effect, and may run in a later one.
+    is_over: bool,
+}
+
+impl BatchTask {
+    async fn run(mut self) {
+        let batch = &mut self.batch;
+        if let Some(round_trip) = batch.service.peers.get().and_then(|peers| peers.round_trip_beside_older())
+            && let pause = older_nodes::pause(batch.service.store().time(), round_trip)
+            && !pause.is_zero()
+        {
+            Box::pin(tokio::time::sleep(pause)).await;
+        }
+        batch.fill();
+        refuse_overdue(batch);
+        match end_waits(batch) {
+            None => carry_out(batch).await,
+            span => Box::pin(async { traces::within(span, std::pin::pin!(carry_out(batch))).await }).await,
+        }
+        self.is_over = true;
+    }
+}
+
+impl Drop for BatchTask {
+    fn drop(&mut self) {
+        let mut latched = std::mem::take(&mut self.batch.latched);
+        if !self.is_over {
+            latched.entries.clear();
+            // Unless a command has a bug, the runtime is shutting down.
+            if !std::thread::panicking() {
+                let waiting = std::mem::take(&mut *self.batch.executor().schedule.lock());
+                return drop(waiting);
+            }
+        }
+        let ready = self.batch.executor().schedule.lock().finish(latched);
+        ready.into_iter().for_each(start);
+    }
+}
+
+async fn carry_out(batch: &mut RunningBatch) {
+    let named = batch.entries().flat_map(QueueEntry::commands).flat_map(|command| &command.keys);
+    let mut hot = batch.executor().hot_among(&batch.service, &batch.shard, named);
+    if hot.is_empty() || !origin::may_ship(batch) {
+        let BatchEnd::Contended(keys) = batch::run(batch).await else { return };
+        hot = keys;
+    }
+    Box::pin(origin::ship(batch, hot)).await;
+}
+
+fn refuse_overdue(batch: &mut RunningBatch) {
+    let (now, patience) = (batch.service.monotonic(), batch.service.config().timeout_max);
+    while let Some(first) = batch.latched.entries.pop_front_if(|first| now >= first.entry.since + patience) {
+        first.entry.fail(Stop::Waited.error("the command", patience));
+    }
+}
+
+/// Ends the spans of the entries that are traced. The batch appears in the trace of each.
+fn end_waits(batch: &mut RunningBatch) -> Option<SpanParent> {
+    batch.service.tracer.get()?;
+    batch.latched.entries.iter_mut().for_each(|ticketed| ticketed.entry.waiting = None);
+    SpanParent::of_all(batch.entries().flat_map(QueueEntry::commands).filter_map(|one| one.context.span.as_ref()))
+}

@@ -1,0 +1,256 @@
+//! Which commands run together, and which wait. Pure.
+//!
+//! A command needs a *latch* for each of its keys. One whose latches are free is a batch at once. Any other waits in the line of each
+//! latch, and holds nothing. When a batch ends, the commands that it held up become the next batches. In each line commands run in the
+//! order of their tickets, so nothing waits in a circle.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+use std::hash::Hash;
+
+use crate::types::KeyMap;
+
+const ENTRIES_MAX: usize = 1_024;
+/// No entry that needs a further latch joins a batch with so many.
+const LATCHES_MAX: usize = 256;
+
+pub(super) struct LatchTable<L, E> {
+    /// Of the latches that are held or waited for.
+    lines: KeyMap<L, LatchLine>,
+    waiting: KeyMap<u64, Ticketed<L, E>>,
+    /// The last number given to an entry or a batch.
+    counter: u64,
+}
+
+#[derive(Default)]
+struct LatchLine {
+    /// The number of a batch.
+    holder: Option<u64>,
+    /// Rising.
+    tickets: VecDeque<u64>,
+}
+
+pub(super) struct Ticketed<L, E> {
+    ticket: u64,
+    /// Each once.
+    pub(super) latches: Vec<L>,
+    pub(super) entry: E,
+}
+
+/// Entries that may run, in this order. It has their latches until it is [finished](LatchTable::finish).
+pub(super) struct LatchedBatch<L, E> {
+    number: u64,
+    held: Vec<L>,
+    pub(super) entries: VecDeque<Ticketed<L, E>>,
+}
+
+impl<L, E> Default for LatchedBatch<L, E> {
+    fn default() -> Self {
+        Self { number: 0, held: Vec::new(), entries: VecDeque::new() }
+    }
+}
+
+impl<L, E> Default for LatchTable<L, E> {
+    fn default() -> Self {
+        Self { lines: KeyMap::default(), waiting: KeyMap::default(), counter: 0 }
+    }
+}
+
+impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
+    pub(super) fn is_in_use(&self, latch: &L) -> bool {
+        !self.lines.is_empty() && self.lines.contains_key(latch)
+    }
+
+    /// Takes an entry in. Returns it as a batch if it need not wait.
+    pub(super) fn push(&mut self, latches: Vec<L>, entry: E) -> Option<LatchedBatch<L, E>> {
+        self.counter += 1;
+        let entry = Ticketed { ticket: self.counter, latches, entry };
+        if entry.latches.iter().any(|latch| self.is_in_use(latch)) {
+            self.line_up(entry);
+            return None;
+        }
+        let mut batch = self.empty_batch();
+        self.latch(&mut batch, entry.latches.iter().cloned());
+        batch.entries.push_back(entry);
+        Some(batch)
+    }
+
+    /// Adds the entries that wait for this batch alone.
+    pub(super) fn fill(&mut self, batch: &mut LatchedBatch<L, E>) {
+        if !self.waiting.is_empty() {
+            let firsts = batch.held.iter().filter_map(|latch| self.first_at(latch)).collect();
+            self.grow(batch, firsts);
+        }
+    }
+
+    /// Gives a batch further latches, ahead of entries that wait for them. Returns those that other batches hold.
+    pub(super) fn latch(&mut self, batch: &mut LatchedBatch<L, E>, latches: impl IntoIterator<Item = L>) -> Vec<L> {
+        let mut taken = Vec::new();
+        for latch in latches {
+            let line = self.lines.entry(latch.clone()).or_default();
+            match line.holder {
+                None => {
+                    line.holder = Some(batch.number);
+                    batch.held.push(latch);
+                }
+                Some(holder) if holder != batch.number => taken.push(latch),
+                Some(_) => {}
+            }
+        }
+        taken
+    }
+
+    /// Frees the latches of a batch. The entries that are still in it get their old places back. Returns the batches that may run now.
+    pub(super) fn finish(&mut self, batch: LatchedBatch<L, E>) -> Vec<LatchedBatch<L, E>> {
+        let mut firsts: Vec<_> = batch.entries.iter().map(|entry| entry.ticket).collect();
+        batch.entries.into_iter().rev().for_each(|entry| self.line_up(entry));
+        for latch in batch.held {
+            match self.lines.get_mut(&latch) {
+                Some(line) if !line.tickets.is_empty() => {
+                    line.holder = None;
+                    firsts.extend(line.tickets.front());
+                }
+                _ => drop(self.lines.remove(&latch)),
+            }
+        }
+        firsts.sort_unstable();
+        firsts.dedup();
+        let mut ready = Vec::new();
+        for first in firsts {
+            let mut batch = self.empty_batch();
+            self.grow(&mut batch, vec![first]);
+            ready.extend((!batch.entries.is_empty()).then_some(batch));
+        }
+        ready
+    }
+
+    fn empty_batch(&mut self) -> LatchedBatch<L, E> {
+        self.counter += 1;
+        LatchedBatch { number: self.counter, ..LatchedBatch::default() }
+    }
+
+    fn first_at(&self, latch: &L) -> Option<u64> {
+        self.lines.get(latch)?.tickets.front().copied()
+    }
+
+    fn line_up(&mut self, entry: Ticketed<L, E>) {
+        for latch in &entry.latches {
+            let tickets = &mut self.lines.entry(latch.clone()).or_default().tickets;
+            tickets.insert(tickets.partition_point(|ticket| *ticket < entry.ticket), entry.ticket);
+        }
+        self.waiting.insert(entry.ticket, entry);
+    }
+
+    /// Adds those of these entries that may run, and all that are linked to them by latches.
+    ///
+    /// An entry that a full batch leaves out waits for one of that batch's latches, or is among the `tickets` of [`LatchTable::finish`].
+    fn grow(&mut self, batch: &mut LatchedBatch<L, E>, tickets: Vec<u64>) {
+        let mut candidates: BinaryHeap<_> = tickets.into_iter().map(Reverse).collect();
+        while batch.entries.len() < ENTRIES_MAX
+            && let Some(Reverse(ticket)) = candidates.pop()
+        {
+            let Some(entry) = self.waiting.get(&ticket) else { continue };
+            let (mut is_held, mut needs_more, mut ahead) = (false, false, None);
+            for line in entry.latches.iter().filter_map(|latch| self.lines.get(latch)) {
+                is_held |= line.holder.is_some_and(|holder| holder != batch.number);
+                needs_more |= line.holder.is_none();
+                ahead = ahead.or(line.tickets.front().copied().filter(|first| *first != ticket));
+            }
+            if is_held || (needs_more && batch.held.len() >= LATCHES_MAX) {
+                continue;
+            }
+            if let Some(ahead) = ahead {
+                // If that one joins, this one is looked at again.
+                candidates.push(Reverse(ahead));
+                continue;
+            }
+            let Some(entry) = self.waiting.remove(&ticket) else { continue };
+            for latch in &entry.latches {
+                let Some(line) = self.lines.get_mut(latch) else { continue };
+                if line.holder.replace(batch.number).is_none() {
+                    batch.held.push(latch.clone());
+                }
+                line.tickets.pop_front();
+                candidates.extend(line.tickets.front().copied().map(Reverse));
+            }
+            batch.entries.push_back(entry);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    fn entries<L, E: Copy>(batch: &LatchedBatch<L, E>) -> Vec<E> {
+        batch.entries.iter().map(|entry| entry.entry).collect()
+    }
+
+    fn done<L: Clone + Eq + Hash, E: Copy>(
+        schedule: &mut LatchTable<L, E>,
+        mut batch: LatchedBatch<L, E>,
+    ) -> Vec<Vec<E>> {
+        batch.entries.clear();
+        schedule.finish(batch).iter().map(entries).collect()
+    }
+
+    #[test]
+    fn entries_that_are_linked_run_as_one_batch_and_others_apart() {
+        let mut schedule = LatchTable::default();
+        let first = schedule.push("abcd".chars().collect(), "abcd").unwrap();
+        for keys in ["a", "b", "c", "ab", "d", "ce"] {
+            assert!(schedule.push(keys.chars().collect(), keys).is_none());
+        }
+        assert!(schedule.push(vec!['e'], "e").is_none(), "it does not overtake");
+        assert!(schedule.push(vec!['f'], "f").is_some());
+        assert_eq!(done(&mut schedule, first), [vec!["a", "b", "ab"], vec!["c", "ce", "e"], vec!["d"]]);
+    }
+
+    #[test]
+    fn a_batch_is_bounded() {
+        let mut schedule = LatchTable::default();
+        let first = schedule.push(vec![0], 0).unwrap();
+        (1..2_000).for_each(|n| assert!(schedule.push(vec![0], n).is_none()));
+        assert_eq!(done(&mut schedule, first), [(1..=ENTRIES_MAX).collect::<Vec<_>>()]);
+        let first = schedule.push(vec![1], 1).unwrap();
+        (2..2_000).for_each(|n| assert!(schedule.push(vec![1, n], n).is_none()));
+        assert_eq!(done(&mut schedule, first), [(2..=LATCHES_MAX).collect::<Vec<_>>()]);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(47), ..ProptestConfig::default() })]
+
+        /// Batches end in any order, give some entries back, and take further latches.
+        #[test]
+        fn every_entry_runs_once_and_in_the_order_of_its_latches(
+            steps in prop::collection::vec((prop::collection::btree_set(0..6_u8, 0..3), 0..8_usize, 0..4_usize), 1..120),
+        ) {
+            let (mut schedule, mut running) = (LatchTable::default(), Vec::new());
+            let (mut last, mut pushed, mut ran) = (BTreeMap::new(), 0, 0);
+            for (latches, pick, count) in steps.into_iter().chain(std::iter::repeat_n((Default::default(), 0, 1), 120)) {
+                if pick >= 4 {
+                    pushed += 1;
+                    running.extend(schedule.push(latches.into_iter().collect(), pushed));
+                } else if !running.is_empty() {
+                    let mut batch = running.swap_remove(pick % running.len());
+                    schedule.latch(&mut batch, latches);
+                    schedule.fill(&mut batch);
+                    prop_assert!(running.iter().all(|other| other.held.iter().all(|latch| !batch.held.contains(latch))));
+                    for entry in batch.entries.drain(..count.min(batch.entries.len())) {
+                        ran += 1;
+                        for latch in entry.latches {
+                            prop_assert!(batch.held.contains(&latch) && last.insert(latch, entry.entry) < Some(entry.entry));
+                        }
+                    }
+                    running.extend(schedule.finish(batch));
+                }
+            }
+            prop_assert_eq!((ran, running.len(), schedule.lines.len()), (pushed, 0, 0));
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! What the executor keeps: the schedule, the hot keys, the blocked clients and the shipments.
+
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::command::{LatchName, QueueEntry};
+use super::hot_keys::HotKeys;
+use super::outbound::Outbound;
+use super::schedule::{LatchTable, LatchedBatch};
+use super::waiters::BlockedClients;
+use crate::api::command::Address;
+use crate::api::resp::Shared;
+use crate::api::service::Service;
+use crate::types::{Key, ShardId};
+
+#[derive(Default)]
+pub(in crate::api::resp) struct Executor {
+    pub(super) schedule: Mutex<LatchTable<LatchName, QueueEntry>>,
+    pub(super) hot: Mutex<HotKeys>,
+    pub(super) outbound: Outbound,
+    pub(in crate::api::resp) blocked: BlockedClients,
+}
+
+impl fmt::Debug for Executor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Executor").finish_non_exhaustive()
+    }
+}
+
+impl Executor {
+    pub(in crate::api::resp) fn has_hot_keys(&self, service: &Service) -> bool {
+        let hot = self.hot.lock();
+        !hot.is_empty() && hot.has_any(service.monotonic())
+    }
+
+    /// Whether a plain write of this key has to queue. It would void the batches that have read the key.
+    pub(in crate::api::resp) fn is_in_use(&self, at: &Address, service: &Service) -> bool {
+        self.schedule.lock().is_in_use(&LatchName::Key(at.clone()))
+            || !self.hot_among(service, &at.shard, [&at.key]).is_empty()
+    }
+
+    pub(super) fn hot_among<'a>(
+        &self,
+        service: &Service,
+        shard: &ShardId,
+        keys: impl IntoIterator<Item = &'a Key>,
+    ) -> Vec<Key> {
+        if !self.has_hot_keys(service) {
+            return Vec::new();
+        }
+        let (now, hot) = (service.monotonic(), self.hot.lock());
+        let is_hot = |key: &&Key| hot.is_hot(&Address { shard: shard.clone(), key: (*key).clone() }, now);
+        let mut found: Vec<_> = keys.into_iter().filter(is_hot).collect();
+        found.sort_unstable();
+        found.dedup();
+        found.into_iter().cloned().collect()
+    }
+}
+
+/// A batch while it runs. Entries are taken out of it as they end.
+pub(super) struct RunningBatch {
+    pub(super) service: Arc<Service>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) shard: ShardId,
+    pub(super) latched: LatchedBatch<LatchName, QueueEntry>,
+}
+
+impl RunningBatch {
+    pub(super) fn of(latched: LatchedBatch<LatchName, QueueEntry>) -> Option<Self> {
+        let first = latched.entries.front()?.entry.commands().first()?;
+        let (service, shared) = (Arc::clone(first.context.guest.service()), Arc::clone(&first.context.shared));
+        Some(Self { service, shared, shard: first.shard.clone(), latched })
+    }
+
+    pub(super) fn executor(&self) -> &Executor {
+        &self.shared.executor
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &QueueEntry> {
+        self.latched.entries.iter().map(|ticketed| &ticketed.entry)
+    }
+
+    pub(super) fn entry_mut(&mut self, place: usize) -> Option<&mut QueueEntry> {
+        self.latched.entries.get_mut(place).map(|ticketed| &mut ticketed.entry)
+    }
+
+    pub(super) fn take_first(&mut self) -> Option<QueueEntry> {
+        self.latched.entries.pop_front().map(|ticketed| ticketed.entry)
+    }
+
+    /// Takes in the entries that have come meanwhile, and wait for this batch alone.
+    pub(super) fn fill(&mut self) {
+        self.shared.executor.schedule.lock().fill(&mut self.latched);
+    }
+}

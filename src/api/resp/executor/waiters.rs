@@ -1,0 +1,240 @@
+//! The clients that are blocked, by the keys that they wait for. Each connection has one at most.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
+
+use super::command::{CommandResult, QueuedCommand};
+use crate::api::access::Want;
+use crate::api::command::Address;
+use crate::api::error::{ApiError, Written};
+use crate::api::guest::Guest;
+use crate::api::resp::context::{Answered, Context};
+use crate::api::resp::operation::BlockingPop;
+use crate::store::feed::KeyAlarm;
+use crate::types::{KeyMap, Kind, ShardId};
+
+type AnswerSender = oneshot::Sender<CommandResult>;
+
+#[derive(Default)]
+pub(in crate::api::resp) struct BlockedClients {
+    /// A key is here exactly while a task watches it.
+    by_key: Mutex<KeyMap<Address, WaiterLine>>,
+    /// Of the pops under way, by the number of their connection.
+    unblockers: Mutex<HashMap<i64, Arc<Unblocker>>>,
+    /// How many of them wait.
+    count: AtomicUsize,
+    tickets: AtomicU64,
+}
+
+struct WaiterLine {
+    /// By ticket.
+    waiters: BTreeMap<u64, Arc<Waiter>>,
+    /// Wakes the task that watches the key.
+    bell: Arc<Notify>,
+    _alarm: KeyAlarm,
+}
+
+/// A blocked client. It stands in the lines of all its keys, and is served from one.
+pub(super) struct Waiter {
+    pub(super) context: Context,
+    pub(super) pop: Arc<BlockingPop>,
+    /// In the order in which it names them.
+    pub(super) sources: Vec<Address>,
+    /// Locked while an element may be being taken for it. None once it is answered.
+    answer: Arc<tokio::sync::Mutex<Option<AnswerSender>>>,
+    bells: Vec<Arc<Notify>>,
+}
+
+impl Waiter {
+    /// None where it has its answer, or is reserved already.
+    pub(super) fn reserve(self: &Arc<Self>) -> Option<ReservedWaiter> {
+        let answer = Arc::clone(&self.answer).try_lock_owned().ok()?;
+        let is_waiting = answer.as_ref().is_some_and(|answer| !answer.is_closed());
+        is_waiting.then(|| ReservedWaiter { answer: Some(answer), waiter: Arc::clone(self) })
+    }
+
+    /// Ends it with `result`, unless a try that is under way serves it: an element that was taken must not be dropped.
+    pub(super) async fn withdraw(&self, result: CommandResult) {
+        if let Some(answer) = self.answer.lock().await.take() {
+            let _ = answer.send(result);
+        }
+    }
+}
+
+/// The sole right to answer a waiter. Dropping it lets the waiter wait on.
+pub(super) struct ReservedWaiter {
+    answer: Option<OwnedMutexGuard<Option<AnswerSender>>>,
+    pub(super) waiter: Arc<Waiter>,
+}
+
+impl ReservedWaiter {
+    pub(super) fn try_at(&self, source: Address) -> Arc<QueuedCommand> {
+        QueuedCommand::pop(self.waiter.context.clone(), source, Arc::clone(&self.waiter.pop), true)
+    }
+
+    /// Answers it, unless its try has taken nothing and the next may succeed: many workers end at an error. True if it did.
+    pub(super) fn end_try(mut self, result: CommandResult) -> bool {
+        use ApiError::{Busy, NoQuorum, RateLimited, Timeout};
+        if matches!(result, Ok(None) | Err(Busy(_) | RateLimited(_) | NoQuorum(_) | Timeout(Written::No))) {
+            return false;
+        }
+        self.end(result);
+        true
+    }
+
+    pub(super) fn end(&mut self, result: CommandResult) {
+        if let Some(answer) = self.answer.take().and_then(|mut answer| answer.take()) {
+            let _ = answer.send(result);
+        }
+    }
+}
+
+impl Drop for ReservedWaiter {
+    fn drop(&mut self) {
+        // Unlocked first. It may have been passed over meanwhile.
+        if self.answer.take().is_some() {
+            self.waiter.bells.iter().for_each(|bell| bell.notify_one());
+        }
+    }
+}
+
+/// What `CLIENT UNBLOCK` ends a pop with. It is kept for a pop that is still trying its keys.
+pub(super) struct Unblocker {
+    shard: ShardId,
+    time_out: Notify,
+    fail: Notify,
+}
+
+impl Unblocker {
+    /// Waits for `CLIENT UNBLOCK`, and returns the error to answer, if one was asked for.
+    pub(super) async fn unblocked(&self, context: &Context) -> Option<Answered> {
+        tokio::select! {
+            () = self.time_out.notified() => None,
+            () = self.fail.notified() => Some(context.answer(|reply| reply.error("UNBLOCKED client unblocked via CLIENT UNBLOCK"))),
+        }
+    }
+}
+
+/// For connections.
+impl BlockedClients {
+    pub(super) fn begin_pop(&self, client: i64, shard: ShardId) -> BegunPop<'_> {
+        let unblocker = Arc::new(Unblocker { shard, time_out: Notify::new(), fail: Notify::new() });
+        self.unblockers.lock().insert(client, Arc::clone(&unblocker));
+        BegunPop { table: self, client, ticket: self.tickets.fetch_add(1, Ordering::Relaxed), unblocker }
+    }
+
+    /// Has a pop wait in the lines of its `sources`. For a key that nobody watches yet, `watch` starts a task with its bell.
+    pub(super) fn block(
+        &self,
+        context: &Context,
+        pop: &Arc<BlockingPop>,
+        sources: Vec<Address>,
+        ticket: u64,
+        watch: impl Fn(&Address, Arc<Notify>),
+    ) -> Result<(WaitingPlace<'_>, oneshot::Receiver<CommandResult>), ApiError> {
+        let mut by_key = self.by_key.lock();
+        let line = |at: &Address| {
+            let bell = Arc::default();
+            Ok((at.clone(), WaiterLine { waiters: BTreeMap::new(), _alarm: context.guest.alarm(at, &bell)?, bell }))
+        };
+        let new: Vec<_> =
+            sources.iter().filter(|at| !by_key.contains_key(*at)).map(line).collect::<Result<_, ApiError>>()?;
+        let unwatched: Vec<_> = new.iter().map(|(at, line)| (at.clone(), Arc::clone(&line.bell))).collect();
+        by_key.extend(new);
+        let bells = sources.iter().filter_map(|at| Some(Arc::clone(&by_key.get(at)?.bell))).collect();
+        let (answer, pending) = oneshot::channel();
+        let answer = Arc::new(tokio::sync::Mutex::new(Some(answer)));
+        let waiter = Arc::new(Waiter { context: context.clone(), pop: Arc::clone(pop), sources, answer, bells });
+        for at in &waiter.sources {
+            by_key.get_mut(at).and_then(|line| line.waiters.insert(ticket, Arc::clone(&waiter)));
+        }
+        self.count.fetch_add(1, Ordering::Relaxed);
+        drop(by_key);
+        unwatched.into_iter().for_each(|(at, bell)| watch(&at, bell));
+        waiter.bells.iter().for_each(|bell| bell.notify_one());
+        Ok((WaitingPlace { table: self, ticket, waiter }, pending))
+    }
+
+    pub(in crate::api::resp) fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Whether that connection has a blocking pop under way.
+    pub(in crate::api::resp) fn is_blocked(&self, client: i64) -> bool {
+        self.unblockers.lock().contains_key(&client)
+    }
+
+    /// `CLIENT UNBLOCK`. False where that connection has no pop under way in a shard that `guest` may write.
+    pub(in crate::api::resp) fn unblock(&self, client: i64, is_error: bool, guest: &Guest) -> bool {
+        let found = self.unblockers.lock().get(&client).cloned();
+        let found = found.filter(|unblocker| guest.may(Want::Write(&unblocker.shard)));
+        found.inspect(|found| if is_error { &found.fail } else { &found.time_out }.notify_one()).is_some()
+    }
+}
+
+/// For who serves them.
+impl BlockedClients {
+    /// Reserves the client that has waited longest for one of these keys, which have values of these kinds. Returns its first such key.
+    pub(super) fn reserve_first(&self, ready: &[(Address, Kind)]) -> Option<(ReservedWaiter, Address)> {
+        let by_key = self.by_key.lock();
+        let first_at = |(at, kind): &(Address, Kind)| {
+            let is_free = |waiter: &Waiter| waiter.answer.try_lock().is_ok_and(|answer| answer.is_some());
+            by_key.get(at)?.waiters.iter().find(|(_, waiter)| waiter.pop.wait.kind == *kind && is_free(waiter))
+        };
+        let (_, waiter) = ready.iter().filter_map(first_at).min_by_key(|(ticket, _)| **ticket)?;
+        let is_ready =
+            |source: &&Address| ready.iter().any(|(at, kind)| at == *source && *kind == waiter.pop.wait.kind);
+        Some((waiter.reserve()?, waiter.sources.iter().find(is_ready)?.clone()))
+    }
+
+    /// Who waits for a key, the first first. None if nobody does: its task has to end then.
+    pub(super) fn line_or_close(&self, at: &Address) -> Option<Vec<Arc<Waiter>>> {
+        let mut by_key = self.by_key.lock();
+        let waiters: Vec<_> = by_key.get(at)?.waiters.values().cloned().collect();
+        if waiters.is_empty() {
+            by_key.remove(at);
+            return None;
+        }
+        Some(waiters)
+    }
+}
+
+/// A blocking pop, from before it tries its keys.
+pub(super) struct BegunPop<'a> {
+    table: &'a BlockedClients,
+    client: i64,
+    /// Waiters are served in the order of their tickets.
+    pub(super) ticket: u64,
+    pub(super) unblocker: Arc<Unblocker>,
+}
+
+impl Drop for BegunPop<'_> {
+    fn drop(&mut self) {
+        self.table.unblockers.lock().remove(&self.client);
+    }
+}
+
+/// A waiter's places in the lines. Dropping it leaves them.
+pub(super) struct WaitingPlace<'a> {
+    table: &'a BlockedClients,
+    ticket: u64,
+    pub(super) waiter: Arc<Waiter>,
+}
+
+impl Drop for WaitingPlace<'_> {
+    fn drop(&mut self) {
+        self.table.count.fetch_sub(1, Ordering::Relaxed);
+        let mut by_key = self.table.by_key.lock();
+        for at in &self.waiter.sources {
+            let Some(line) = by_key.get_mut(at) else { continue };
+            line.waiters.remove(&self.ticket);
+            if line.waiters.is_empty() {
+                line.bell.notify_one();
+            }
+        }
+    }
+}

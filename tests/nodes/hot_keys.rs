@@ -1,0 +1,208 @@
+//! Keys that the clients of all nodes use at once: their commands run at one home, which may die.
+
+use std::cell::{Cell, RefCell};
+use std::path::Path;
+
+use bytes::BytesMut;
+use futures_util::future::join_all;
+use redis_protocol::resp2::decode::decode_bytes_mut;
+use redis_protocol::resp2::types::BytesFrame;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+
+use crate::common::{Cluster, Node, Signal, start_all, until};
+
+const SHIPPED: &str = "outrigger_shipped_commands_total";
+/// It names none of its keys. It answers the job's number.
+const ADD_JOB: &str = "EVAL \"local id = redis.call('INCR', 'id') redis.call('SET', 'job:' .. id, id) \
+                       redis.call('RPUSH', 'wait', id) redis.call('PUBLISH', 'added', id) return id\" 0";
+
+struct Redis(UnixStream, BytesMut);
+
+impl Redis {
+    async fn at(socket: &Path) -> Self {
+        Self(UnixStream::connect(socket).await.unwrap(), BytesMut::new())
+    }
+
+    /// Sends commands that are parted by `; `. Returns the words of the last reply. An error begins with a minus.
+    async fn ask(&mut self, commands: &str) -> Vec<String> {
+        self.0.write_all(format!("{}\r\n", commands.replace("; ", "\r\n")).as_bytes()).await.unwrap();
+        let mut last = Vec::new();
+        for _ in commands.split("; ") {
+            last = self.reply().await;
+        }
+        last
+    }
+
+    async fn reply(&mut self) -> Vec<String> {
+        loop {
+            match decode_bytes_mut(&mut self.1).unwrap() {
+                Some((reply, ..)) => return words(&reply),
+                None => assert!(self.0.read_buf(&mut self.1).await.unwrap() > 0, "the node hung up"),
+            }
+        }
+    }
+
+    async fn number(&mut self, commands: &str) -> usize {
+        let reply = self.ask(commands).await;
+        reply.last().and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{commands}: {reply:?}"))
+    }
+}
+
+fn words(reply: &BytesFrame) -> Vec<String> {
+    match reply {
+        BytesFrame::SimpleString(text) | BytesFrame::BulkString(text) => vec![String::from_utf8_lossy(text).into()],
+        BytesFrame::Integer(number) => vec![number.to_string()],
+        BytesFrame::Array(replies) => replies.iter().flat_map(words).collect(),
+        BytesFrame::Null => Vec::new(),
+        BytesFrame::Error(why) => vec![format!("-{why}")],
+    }
+}
+
+/// Clients that add jobs, move them and pop them. Any error fails the test.
+#[derive(Default)]
+struct Jobs {
+    added: RefCell<Vec<usize>>,
+    done: RefCell<Vec<usize>>,
+    is_over: Cell<bool>,
+}
+
+impl Jobs {
+    async fn work(&self, socket: &Path) {
+        let mut redis = Redis::at(socket).await;
+        while !self.is_over.get() {
+            let id = redis.number(ADD_JOB).await;
+            assert_eq!(redis.number(&format!("GET job:{id}")).await, id, "a client reads what it wrote");
+            self.added.borrow_mut().push(id);
+            redis.number("BLMOVE wait active LEFT RIGHT 0").await;
+            let done = redis.number("MULTI; INCR done; LPOP active; EXEC").await;
+            self.done.borrow_mut().push(done);
+        }
+    }
+
+    /// Four clients at each of these nodes work `while_` this is under way.
+    async fn run(&self, nodes: &[&Node], while_: impl Future<Output = ()>) {
+        self.is_over.set(false);
+        let sockets: Vec<_> = nodes.iter().map(|node| node.socket()).collect();
+        let clients = join_all(sockets.iter().cycle().take(4 * nodes.len()).map(|socket| self.work(socket)));
+        tokio::join!(clients, async {
+            while_.await;
+            self.is_over.set(true);
+        });
+    }
+
+    async fn go_on(&self) {
+        let before = self.done.borrow().len();
+        until("jobs are done", async || self.done.borrow().len() >= before + 50).await;
+    }
+
+    async fn check(self, node: &Node) {
+        let mut lists = [self.added, self.done].map(RefCell::into_inner);
+        lists.iter_mut().for_each(|ids| ids.sort_unstable());
+        let all: Vec<_> = (1..=lists[0].len()).collect();
+        assert_eq!(lists, [all.clone(), all.clone()], "each job is added once and done once");
+        let left = Redis::at(&node.socket()).await.ask("MULTI; MGET id done; EXISTS wait active; EXEC").await;
+        assert_eq!(left, [all.len(), all.len(), 0].map(|number| number.to_string()));
+    }
+}
+
+async fn shipped(node: &Node) -> f64 {
+    node.metric(SHIPPED).await.unwrap_or(0.0)
+}
+
+/// Waits until each of these nodes has had more commands run by a home.
+async fn all_ship(nodes: &[&Node]) {
+    for node in nodes {
+        let before = shipped(node).await;
+        until("commands are shipped", async || shipped(node).await >= before + 20.0).await;
+    }
+}
+
+/// Of three voters of these names, this one is the home of the default shard.
+const HOME: usize = 0;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_of_voters_and_observers_run_once_and_their_messages_are_published_once() {
+    let mut cluster = Cluster::prepare_voters(4, 3);
+    start_all(&mut cluster.nodes).await;
+    let mut subscriber = Redis::at(&cluster.nodes[0].socket()).await;
+    subscriber.ask("SUBSCRIBE added").await;
+    for node in &cluster.nodes {
+        let mut redis = Redis::at(&node.socket()).await;
+        until("the subscriber is known", async || redis.number("PUBSUB NUMSUB added").await == 1).await;
+    }
+    let (jobs, mut nodes) = (Jobs::default(), cluster.nodes.iter().collect::<Vec<_>>());
+    let all = nodes.clone();
+    nodes.remove(HOME);
+    jobs.run(&all, all_ship(&nodes)).await;
+    let (count, mut heard) = (jobs.added.borrow().len(), Vec::new());
+    for _ in 0..count {
+        heard.push(subscriber.reply().await[2].parse::<usize>().unwrap());
+    }
+    heard.sort_unstable();
+    assert_eq!(heard, (1..=count).collect::<Vec<_>>());
+    jobs.check(&cluster.nodes[3]).await;
+}
+
+/// Clients of the two other nodes waited two seconds and got `TIMEOUT`, which could lose the job that they had just popped.
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_of_other_nodes_get_their_true_answers_when_the_home_is_paused_or_killed() {
+    let cluster = Cluster::start(3).await;
+    let (jobs, mut others) = (Jobs::default(), cluster.nodes.iter().collect::<Vec<_>>());
+    let home = others.remove(HOME);
+    let disturb = async {
+        all_ship(&others).await;
+        home.signal(Signal::STOP);
+        jobs.go_on().await;
+        home.signal(Signal::CONT);
+        all_ship(&others).await;
+        home.signal(Signal::KILL);
+        jobs.go_on().await;
+    };
+    jobs.run(&others, disturb).await;
+    assert!(others[0].has_counted("outrigger_shipments_taken_back_total").await);
+    jobs.check(others[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn the_quota_of_the_clients_own_node_holds_at_the_home() {
+    let mut cluster = Cluster::prepare(3);
+    let origin = (HOME + 1) % 3;
+    cluster.nodes[origin].configure("[limits]\norgs = [{ org = \"*\", bytes_max = \"600KiB\" }]\n");
+    start_all(&mut cluster.nodes).await;
+    let is_over = Cell::new(false);
+    let count = async |node: &Node| {
+        let mut redis = Redis::at(&node.socket()).await;
+        while !is_over.get() {
+            redis.ask("HINCRBY hot n 1").await;
+        }
+    };
+    let exceed = async {
+        all_ship(&[&cluster.nodes[origin]]).await;
+        let mut redis = Redis::at(&cluster.nodes[origin].socket()).await;
+        let large =
+            "EVAL \"redis.call('HINCRBY', KEYS[1], 'n', 1) redis.call('SET', 'large', ('x'):rep(700000))\" 1 hot";
+        let refusal = redis.ask(large).await;
+        assert!(refusal[0].contains("may have 614400"), "{refusal:?}");
+        is_over.set(true);
+        assert_eq!(redis.number("MULTI; EXISTS large; EXEC").await, 0);
+    };
+    tokio::join!(join_all(cluster.nodes.iter().chain(&cluster.nodes).map(count)), exceed);
+}
+
+/// Its rows were read from the replicas, and it was answered before they were in this node's copy.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_transaction_that_changes_nothing_is_not_contradicted_by_the_next_local_read() {
+    let mut cluster = Cluster::prepare_voters(4, 3);
+    start_all(&mut cluster.nodes).await;
+    let (mut voter, mut observer) =
+        (Redis::at(&cluster.nodes[0].socket()).await, Redis::at(&cluster.nodes[3].socket()).await);
+    for n in 0..200 {
+        observer.ask(&format!("MSET session{n} valid token{n} valid")).await;
+        assert_eq!(voter.number(&format!("DEL session{n} token{n}")).await, 2);
+        let none = observer.ask(&format!("MULTI; DEL session{n}; DEL token{n}; EXEC; MGET session{n} token{n}")).await;
+        assert_eq!(none, [""; 0]);
+    }
+}
