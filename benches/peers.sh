@@ -27,14 +27,8 @@ pids+=($!)
 dev=$!
 redis-server --port 0 --unixsocket "$dir/redis.sock" --dir "$dir" --save '' >"$dir/redis.log" 2>&1 &
 pids+=($!)
-primary=()
-for n in 0 1 2; do
-  mkdir "$dir/r$n"
-  redis-server --bind 127.0.0.1 --port 2393$n --unixsocket "$dir/r$n.sock" --dir "$dir/r$n" --save '' \
-    --appendonly yes --appendfsync always --repl-diskless-sync-delay 0 "${primary[@]}" >"$dir/r$n.log" 2>&1 &
-  pids+=($!)
-  primary=(--replicaof 127.0.0.1 23930)
-done
+benches/synced-redis.sh "$dir" 23930 &
+pids+=($!)
 
 etcd_load=benches/etcd-load/target/release/examples/etcd-load
 if [ -n "$only" ]; then
