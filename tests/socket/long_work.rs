@@ -124,7 +124,9 @@ async fn endless_scripts_of_one_org_leave_room_for_those_of_another() {
     let endless = command(&["EVAL", "while true do end", "0"]);
     let running = join_all((0..16).map(|_| node.sent(&endless))).await;
     until("all run", async || node.service.in_flight() == 16).await;
-    assert_eq!(node.resp(&[OTHER_ORG, &["EVAL", "return 1", "0"]]).await, "+OK\r\n:1\r\n");
+    assert_eq!(node.resp(&[OTHER_ORG, &["EVAL", "for i = 1, 1e6 do end return 1", "0"]]).await, "+OK\r\n:1\r\n");
+    // A small one needs no thread of its own.
+    assert_eq!(node.resp(&[&["EVAL", "return 1", "0"]]).await, ":1\r\n");
     assert!(running.iter().all(is_unanswered));
 }
 

@@ -24,6 +24,7 @@ mod pipelines;
 mod pubsub;
 mod redis;
 mod resp;
+mod script_runs;
 mod scripts;
 mod standards;
 mod strings;

@@ -56,8 +56,9 @@ fn eval(args: Args<'_>, limits: Limits<'_>, is_digest: bool) -> Result<Request, 
     }
     let keys = limits.keys(args.from(3).take(count))?;
     let arguments = args.from(3 + count).map(copy).collect();
-    let is_read_only = args.at(0).to_ascii_lowercase().ends_with(b"_ro");
-    Ok(Request::Alone(Alone::Script(ScriptCall { script, is_digest, keys, arguments, is_read_only })))
+    let is_read_only = args.is(0, "EVAL_RO") || args.is(0, "EVALSHA_RO");
+    let call = if is_digest { ScriptCall::of_digest } else { ScriptCall::of_text };
+    Ok(Request::Alone(Alone::Script(call(script, keys, arguments, is_read_only))))
 }
 
 fn exist(digests: Vec<Bytes>) -> Request {

@@ -1,37 +1,34 @@
 //! Scripts that were sent before, for `EVALSHA`.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
 use super::call::{ScriptCall, no_script};
+use super::source::{Script, ScriptDigest, digest_of};
 use crate::api::error::ApiError;
 use crate::api::resp::args::Refusal;
 use crate::types::Org;
 
-/// How many bytes of scripts are kept. Those that were not used lately go first.
+/// How many bytes of scripts are kept, with the room for their code. Those that were not used lately go first.
 const CACHE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// What a script costs beside its text, roughly.
+/// What a script costs beside its text and code, roughly.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// The longest script that is kept. The cache takes nothing that would nearly fill it.
 const SCRIPT_BYTES_MAX: usize = 15 * 1024 * 1024;
 
-/// The SHA-1 of a text, as hexadecimal digits: what a script is called.
-pub(super) fn sha1hex(text: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, text);
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Each org has scripts of its own, so that no tenant learns of another's, or has it forget them.
-type Name = (Org, String);
+type Name = (Org, ScriptDigest);
 
 #[derive(Debug, Clone)]
 struct Weigh;
 
-impl Weighter<Name, Bytes> for Weigh {
-    fn weight(&self, _: &Name, text: &Bytes) -> u64 {
-        (text.len() + ENTRY_OVERHEAD_BYTES) as u64
+impl Weighter<Name, Arc<Script>> for Weigh {
+    fn weight(&self, _: &Name, script: &Arc<Script>) -> u64 {
+        (script.text.len() + script.code_bytes_max() + ENTRY_OVERHEAD_BYTES) as u64
     }
 }
 
@@ -39,7 +36,7 @@ impl Weighter<Name, Bytes> for Weigh {
 #[derive(Debug)]
 pub(in super::super) struct Scripts {
     /// In one part. The cache for many threads has four for each core, and takes no script that is larger than one of them.
-    known: Mutex<Cache<Name, Bytes, Weigh>>,
+    known: Mutex<Cache<Name, Arc<Script>, Weigh>>,
 }
 
 impl Default for Scripts {
@@ -55,14 +52,30 @@ impl Scripts {
             let why = format!("a script that is kept has at most {SCRIPT_BYTES_MAX} bytes: send this one with EVAL");
             return Err(ApiError::TooLarge(why).into());
         }
-        let digest = sha1hex(&text);
-        self.known.lock().insert((org.clone(), digest.clone()), text);
-        Ok(digest)
+        Ok(String::from_utf8_lossy(&self.learn(org, text).digest).into_owned())
+    }
+
+    /// The script of a text. One that is known has its code already; one that is too long is not kept.
+    fn learn(&self, org: &Org, text: Bytes) -> Arc<Script> {
+        let name = (org.clone(), digest_of(&text));
+        if let Some(known) = self.known.lock().get(&name) {
+            return Arc::clone(known);
+        }
+        let script = Arc::new(Script::called(name.1, text));
+        if script.text.len() <= SCRIPT_BYTES_MAX {
+            self.known.lock().insert(name, Arc::clone(&script));
+        }
+        script
+    }
+
+    fn script(&self, org: &Org, digest: &[u8]) -> Option<Arc<Script>> {
+        let mut digest = ScriptDigest::try_from(digest).ok()?;
+        digest.make_ascii_lowercase();
+        self.known.lock().get(&(org.clone(), digest)).cloned()
     }
 
     pub(in super::super) fn find(&self, org: &Org, digest: &[u8]) -> Option<Bytes> {
-        let digest = std::str::from_utf8(digest).ok()?.to_ascii_lowercase();
-        self.known.lock().get(&(org.clone(), digest)).cloned()
+        self.script(org, digest).map(|script| script.text.clone())
     }
 
     /// Forgets all scripts of an org.
@@ -72,13 +85,12 @@ impl Scripts {
 
     /// Finds the script of a call, and keeps one that is sent along.
     pub(in super::super) fn resolve(&self, org: &Org, call: ScriptCall) -> Result<ScriptCall, Refusal> {
-        if call.is_digest {
-            let script = self.find(org, &call.script).ok_or_else(no_script)?;
-            return Ok(ScriptCall { script, is_digest: false, ..call });
-        }
-        // One that is too long for that runs all the same.
-        let _ = self.keep(org, call.script.clone());
-        Ok(call)
+        let script = if call.is_digest {
+            self.script(org, &call.script).ok_or_else(no_script)?
+        } else {
+            self.learn(org, call.script)
+        };
+        Ok(ScriptCall { script: script.text.clone(), is_digest: false, found: Some(script), ..call })
     }
 }
 

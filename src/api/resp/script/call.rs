@@ -1,12 +1,12 @@
 //! What `EVAL`, `EVALSHA` and their read-only forms ask for.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
+use super::source::Script;
 use crate::api::resp::args::Refusal;
 use crate::types::Key;
-
-/// A longer script is taken to call commands.
-const SEARCHED_BYTES_MAX: usize = 16 * 1024;
 
 /// One run of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,27 +18,38 @@ pub(in super::super) struct ScriptCall {
     pub(in super::super) keys: Vec<Key>,
     pub(in super::super) arguments: Vec<Bytes>,
     pub(in super::super) is_read_only: bool,
+    /// None until the call is resolved.
+    pub(super) found: Option<Arc<Script>>,
 }
 
 impl ScriptCall {
+    /// What `EVAL` asks for.
+    pub(in super::super) fn of_text(text: Bytes, keys: Vec<Key>, arguments: Vec<Bytes>, is_read_only: bool) -> Self {
+        Self { script: text, is_digest: false, keys, arguments, is_read_only, found: None }
+    }
+
+    /// What `EVALSHA` asks for.
     pub(in super::super) fn of_digest(
-        script: Bytes,
+        digest: Bytes,
         keys: Vec<Key>,
         arguments: Vec<Bytes>,
         is_read_only: bool,
     ) -> Self {
-        Self { script, is_digest: true, keys, arguments, is_read_only }
+        Self { is_digest: true, ..Self::of_text(digest, keys, arguments, is_read_only) }
     }
 
+    /// The 40 hexadecimal digits by which its script is called.
     pub(in super::super) fn digest_text(&self) -> Bytes {
-        let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, &self.script);
-        digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>().into()
+        match &self.found {
+            Some(script) => script.digest_text.clone(),
+            None if self.is_digest => self.script.clone(),
+            None => Script::new(self.script.clone()).digest_text,
+        }
     }
 
     /// A guess for a script without keys, by its text. It only decides whether the script goes on when its client leaves.
     pub(in super::super) fn may_write(&self) -> bool {
-        let may_call = || self.script.len() > SEARCHED_BYTES_MAX || self.script.windows(4).any(|word| word == b"call");
-        !self.is_read_only && (!self.keys.is_empty() || may_call())
+        !self.is_read_only && (!self.keys.is_empty() || self.found.as_ref().is_none_or(|script| script.may_call))
     }
 }
 

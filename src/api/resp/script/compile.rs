@@ -5,13 +5,27 @@ use std::sync::OnceLock;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaString, Table};
 
-use crate::api::budget::Budget;
+use super::meter::Meter;
 
 /// How much of a text the compiler gets between two looks at the time. Its time can go with the square of the length, as in
 /// `a or a or …`.
 const PIECE_BYTES: usize = 2 * 1024;
 /// What Lua takes for compiled code begins with this byte.
 const COMPILED: u8 = 0x1b;
+/// What it counts to compile a byte of a short text.
+const BYTE_INSTRUCTIONS: usize = 16;
+
+/// Compiles a [`text`] within a run. On a budget of steps, one of more than a piece ends the run.
+pub(super) fn metered(
+    lua: &Lua,
+    source: &[u8],
+    name: &str,
+    globals: Table,
+    meter: &Meter,
+) -> mlua::Result<Result<Function, String>> {
+    meter.charge(source.len().min(PIECE_BYTES) * BYTE_INSTRUCTIONS)?;
+    text(lua, source, name, globals, &|| meter.has_time())
+}
 
 /// Compiles what a client sent: text alone, as what claims to be compiled may do anything. The inner error is one of syntax.
 pub(super) fn text(
@@ -19,7 +33,7 @@ pub(super) fn text(
     text: &[u8],
     name: &str,
     globals: Table,
-    budget: &Budget,
+    has_time: &dyn Fn() -> bool,
 ) -> mlua::Result<Result<Function, String>> {
     if text.len() <= PIECE_BYTES || text.first() == Some(&COMPILED) {
         return match lua.load(text).set_name(name).set_mode(ChunkMode::Text).set_environment(globals).into_function() {
@@ -28,13 +42,13 @@ pub(super) fn text(
         };
     }
     let load: Function = lua.globals().raw_get("load")?;
-    let mut pieces = text.chunks(PIECE_BYTES).take_while(|_| budget.has_time());
+    let mut pieces = text.chunks(PIECE_BYTES).take_while(|_| has_time());
     let (function, why): (Option<Function>, Option<LuaString>) = lua.scope(|scope| {
         let read =
             scope.create_function_mut(|lua, ()| pieces.next().map(|piece| lua.create_string(piece)).transpose())?;
         load.call((read, name))
     })?;
-    if !budget.has_time() {
+    if !has_time() {
         return Err(mlua::Error::runtime("the script was stopped"));
     }
     match (function, why.map(|why| why.to_string_lossy()).unwrap_or_default()) {
@@ -44,7 +58,7 @@ pub(super) fn text(
     }
 }
 
-/// `prelude.lua`, which is compiled once for all runs.
+/// `prelude.lua`, which is compiled once for all states.
 pub(super) fn prelude(lua: &Lua) -> mlua::Result<Function> {
     static CODE: OnceLock<Vec<u8>> = OnceLock::new();
     if let Some(code) = CODE.get() {

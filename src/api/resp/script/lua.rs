@@ -1,128 +1,30 @@
-//! Runs a script: in a state of its own, within bounds.
+//! Runs a script, within bounds.
 
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::sync::Arc;
+use std::borrow::Cow;
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bytes::BytesMut;
-use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value, Variadic};
+use mlua::{Lua, MultiValue, Table, Value};
 
-use super::super::inline::LineWords;
-use super::super::operation::{Fetch, Operation, Workspace};
-use super::super::reply::{Reply, Version};
-use super::super::request::{Alone, AtOnce, Job, Request};
-use super::cache::sha1hex;
-use super::call::ScriptCall;
-use super::meter::{INSTRUCTIONS_CHECKED_MIN, Meter, NAME};
-use super::source::{MEMORY_BYTES_MAX, failed, not_compiled, out_of_memory, without_shebang};
-use super::{compile, tools, values};
+use super::super::operation::Workspace;
+use super::super::reply::Reply;
+use super::call::{ScriptCall, no_script};
+use super::desk::Desk;
+use super::meter::NAME;
+use super::source::{Script, failed, not_compiled};
+use super::state::{LuaState, NEW_STATE_STEPS};
+use super::{tools, values};
 use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;
-use crate::api::pages::PageSupply;
-use crate::api::resp::args::{Args, Limits, Refusal, shown};
-use crate::api::resp::commands::{Spec, explained, spec_of};
-use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
-use crate::api::scratch::Scratch;
+use crate::api::resp::spelling::bytes_of;
 
-const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
+/// What it takes to begin and end a run.
+const RUN_STEPS: usize = 8 * ITEM_STEPS;
 
-/// What a script may do with keys.
-struct Desk<'a> {
-    copy: &'a LocalCopy,
-    guest: &'a Guest,
-    is_read_only: bool,
-    scratch: &'a mut Scratch,
-    keyspace: &'a Keyspace,
-    supply: &'a Arc<PageSupply>,
-    key_bytes_max: usize,
-    /// In which the script gets replies: see `redis.setresp`.
-    version: Version,
-}
-
-impl Desk<'_> {
-    /// `redis.call`: the reply, as a client would get it.
-    fn serve(&mut self, arguments: &[Value], budget: &Budget) -> Result<BytesMut, Stop> {
-        // One text may be given many times, and each is copied.
-        let bytes: usize = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
-        if bytes > MEMORY_BYTES_MAX {
-            return Err(out_of_memory());
-        }
-        budget.pay(ITEM_STEPS + bytes)?;
-        let mut out = BytesMut::new();
-        let mut reply = Reply::new(&mut out, self.version);
-        match self.understand(arguments) {
-            Ok(Request::OnKey(key, single)) => self.apply(&Operation::Single(key, single), budget, &mut reply)?,
-            Ok(Request::Alone(Alone::Keys(several))) => self.apply(&Operation::Several(several), budget, &mut reply)?,
-            Ok(Request::Alone(Alone::Job(Job { in_script: Some(search), .. }))) => {
-                search(self.copy, &Workspace::new(self.scratch, budget, self.keyspace, self.supply, None), &mut reply)?;
-            }
-            Ok(Request::Publish(publish)) => {
-                budget.pay(publish.defer(self.scratch, self.keyspace, self.guest, &mut reply)?)?;
-            }
-            Ok(Request::AtOnce(AtOnce::Constant(answer))) => answer(&mut reply),
-            Ok(Request::AtOnce(AtOnce::Ping(text))) => reply.pong(text.as_deref()),
-            Ok(Request::AtOnce(AtOnce::Select(database))) if database == self.keyspace.database() => reply.ok(),
-            Ok(Request::AtOnce(AtOnce::Select(_))) => reply.failure(&one_database("a script")),
-            Ok(_) => reply.error(NOT_ALLOWED),
-            Err(refusal) => reply.error(&refusal.line),
-        }
-        Ok(out)
-    }
-
-    fn understand(&self, arguments: &[Value]) -> Result<Request, Refusal> {
-        if arguments.is_empty() {
-            return Err(Refusal::new("ERR Please specify at least one argument for this redis lib call"));
-        }
-        let mut words = LineWords::default();
-        for argument in arguments {
-            let word = values::argument(argument);
-            let not_text = || Refusal::new("ERR Lua redis lib command arguments must be strings or integers");
-            words.push(&word.ok_or_else(not_text)?);
-        }
-        let spec = self.check(words.args())?;
-        let (time, value_bytes_max) = (self.scratch.time(), self.scratch.value_bytes_max());
-        let limits =
-            Limits { key_bytes_max: self.key_bytes_max, value_bytes_max, clock: &|| (time, self.scratch.lead()) };
-        (spec.parse)(words.args(), limits)
-    }
-
-    fn apply(&mut self, operation: &Operation, budget: &Budget, reply: &mut Reply<'_>) -> Result<(), Stop> {
-        for key in operation.keys() {
-            if self.scratch.covers(key) {
-                continue;
-            }
-            match self.keyspace.shard_of(key.as_str()) {
-                Ok(shard) if *shard == self.copy.shard => self.copy.load(key, self.guest, self.scratch, budget)?,
-                other => {
-                    reply.failure(&other.err().unwrap_or_else(several_shards));
-                    return Ok(());
-                }
-            }
-        }
-        let fetch: Fetch<'_> = &|key, scratch| self.copy.load(key, self.guest, scratch, budget);
-        let unnamed = Some((&self.copy.shard, fetch));
-        operation.apply(&mut Workspace::new(self.scratch, budget, self.keyspace, self.supply, unnamed), reply)
-    }
-
-    fn check(&self, args: Args<'_>) -> Result<&'static Spec, Refusal> {
-        let spec = spec_of(args).map_err(|refusal| {
-            if refusal.line.starts_with("ERR wrong number") {
-                return Refusal::new("ERR Wrong number of args calling Redis command from script");
-            }
-            Refusal::new(explained("ERR Unknown Redis command called from script".to_owned(), &shown(args.at(0))))
-        })?;
-        if !spec.is_for_scripts {
-            return Err(Refusal::new(NOT_ALLOWED));
-        }
-        if self.is_read_only && (spec.flag == "write" || spec.flag == "pubsub") {
-            return Err(Refusal::new("ERR Write commands are not allowed from read-only scripts."));
-        }
-        Ok(spec)
-    }
-}
-
-/// Runs a script on the scratch, and answers. An error where it was stopped: then nothing of it may take effect.
+/// Runs the script of a resolved call on the scratch, and answers. An error where it was stopped: then nothing of it may take effect.
+///
+/// On a budget of steps, a script that is not small in every way ends with [`Stop::Spent`].
 pub(in super::super) fn run(
     call: &ScriptCall,
     Workspace { scratch, budget, keyspace, supply, .. }: &mut Workspace<'_>,
@@ -130,78 +32,86 @@ pub(in super::super) fn run(
     guest: &Guest,
     reply: &mut Reply<'_>,
 ) -> Result<(), Stop> {
-    if !budget.has_time() {
-        return Err(Stop::Spent);
-    }
-    let (text, is_read_only) = match without_shebang(&call.script) {
-        Ok((text, flagged)) => (text, call.is_read_only || flagged),
-        Err(refusal) => {
-            reply.error(&refusal.line);
+    let Some(script) = &call.found else {
+        reply.error(&no_script().line);
+        return Ok(());
+    };
+    let is_read_only = match &script.shebang {
+        Ok(shebang) => call.is_read_only || shebang.only_reads,
+        Err(line) => {
+            reply.error(line);
             return Ok(());
         }
     };
-    let key_bytes_max = guest.config().key_bytes_max;
-    let desk = Desk { copy, guest, is_read_only, scratch, keyspace, supply, key_bytes_max, version: Version::Resp2 };
-    let meter = Meter::new(guest, budget);
-    let ended = perform(call, &text, desk, &meter, reply);
-    if !budget.has_time() {
-        meter.stop(Stop::Spent);
+    budget.pay(RUN_STEPS)?;
+    let org = &keyspace.shard.org;
+    let mut state = match LuaState::take(org) {
+        Some(state) => state,
+        None => budget.pay(NEW_STATE_STEPS).and_then(|()| LuaState::new(org).map_err(|why| failed(&why)))?,
+    };
+    let desk = Desk { copy, guest, is_read_only, scratch, keyspace, supply };
+    let has_panicked = Cell::new(false);
+    let ended = state.meter.begin(&state.lua, guest, budget).and_then(|()| match state.prepare(script)? {
+        Ok(()) => perform(&state, (call, script), desk, budget, &has_panicked, reply),
+        Err(why) => {
+            reply.error(&not_compiled(&why).line);
+            Ok(())
+        }
+    });
+    let is_on_steps = state.meter.is_on_steps();
+    let (ended, is_sound) = match (state.meter.end(budget), ended) {
+        (Some(stop), _) => (Err(stop), true),
+        (None, Ok(())) => (Ok(()), true),
+        (None, Err(why)) => {
+            let is_sound = matches!(why, mlua::Error::MemoryError(_));
+            (Err(if is_on_steps { Stop::Spent } else { failed(&why) }), is_sound)
+        }
+    };
+    if is_sound && !has_panicked.get() {
+        state.put_back(!is_on_steps);
     }
-    match meter.met.get() {
-        Some(stop) => Err(stop.clone()),
-        None => ended.map_err(|why| failed(&why)),
-    }
+    ended
 }
 
 fn perform(
-    call: &ScriptCall,
-    text: &[u8],
-    desk: Desk<'_>,
-    meter: &Rc<Meter>,
+    state: &LuaState,
+    (call, script): (&ScriptCall, &Script),
+    mut desk: Desk<'_>,
+    budget: &Budget,
+    has_panicked: &Cell<bool>,
     reply: &mut Reply<'_>,
 ) -> mlua::Result<()> {
-    let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
-    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-    let desk = RefCell::new(desk);
-    lua.scope(|scope| {
-        let node = tools::all(&lua, call, meter)?;
-        let serve = |arguments: Variadic<Value>| {
-            desk.borrow_mut().serve(&arguments, &meter.budget).map_err(|why| meter.stop(why))
-        };
-        let raising = scope.create_function(move |lua, arguments| match values::of_reply(lua, &serve(arguments)?)? {
-            Value::Table(reply) => match values::line(&reply, "err")? {
-                Some(line) => Err(tools::refused(line)),
-                None => Ok(Value::Table(reply)),
-            },
-            reply => Ok(reply),
-        });
-        node.raw_set("call", raising?)?;
-        node.raw_set("pcall", scope.create_function(move |lua, arguments| values::of_reply(lua, &serve(arguments)?))?)?;
-        let choose = |lua: &Lua, arguments: Variadic<Value>| {
-            tools::version(lua, &arguments).map(|version| desk.borrow_mut().version = version)
-        };
-        node.raw_set("setresp", scope.create_function(choose)?)?;
-        let (globals, guard): (Table, Function) = compile::prelude(&lua)?.call(node)?;
-        let script = match compile::text(&lua, text, NAME, globals, &meter.budget)? {
-            Ok(script) => script,
-            Err(why) => {
-                reply.error(&not_compiled(&why).line);
-                return Ok(());
-            }
-        };
-        meter.watch_over(&lua, INSTRUCTIONS_CHECKED_MIN)?;
-        let (is_done, value): (bool, Value) = guard.call(script)?;
-        lua.remove_hook();
-        match (is_done, &value) {
-            (true, value) => values::write(value, desk.borrow().version, meter, reply),
-            (false, Value::Table(why)) => {
-                reply.error(&told(why, &sha1hex(&call.script))?);
-                Ok(())
-            }
-            // What has no room even to be told.
-            (false, _) => Err(mlua::Error::MemoryError(String::new())),
+    let LuaState { lua, meter, version, .. } = state;
+    let keys = values::list(lua, meter, call.keys.iter().map(bytes_of))?;
+    let arguments = values::list(lua, meter, call.arguments.iter().map(|argument| Cow::from(&**argument)))?;
+    let serve = |lua: &Lua, mut arguments: MultiValue| {
+        let is_quiet = arguments.pop_front_if(|first| *first == tools::QUIET).is_some();
+        let buffers = &mut *state.buffers.borrow_mut();
+        meter.lend(budget, || {
+            // Lua would make an error of a panic, which a script can catch.
+            let served = catch_unwind(AssertUnwindSafe(|| desk.serve(&arguments, version.get(), buffers, budget)));
+            served.unwrap_or_else(|_| {
+                has_panicked.set(true);
+                Err(failed(&mlua::Error::runtime("a command panicked")))
+            })
+        })?;
+        match &*buffers.reply {
+            [b'-', line @ .., b'\r', b'\n'] if !is_quiet => Err(tools::refused(String::from_utf8_lossy(line))),
+            reply => values::of_reply(lua, meter, reply),
         }
-    })
+    };
+    // The one function that is made for each run, as it borrows the scratch.
+    let (is_done, value): (bool, Value) = lua
+        .scope(|scope| state.guard.call((state.loaded(script)?, scope.create_function_mut(serve)?, keys, arguments)))?;
+    match (is_done, &value) {
+        (true, value) => values::write(value, version.get(), meter, reply),
+        (false, Value::Table(why)) => {
+            reply.error(&told(why, &String::from_utf8_lossy(&call.digest_text()))?);
+            Ok(())
+        }
+        // What has no room even to be told.
+        (false, _) => Err(mlua::Error::MemoryError(String::new())),
+    }
 }
 
 /// An error that a script did not catch, in Redis' words.

@@ -1,13 +1,13 @@
 //! Counts what a script does, and tells at which of its lines it is.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
 use mlua::{HookTriggers, Lua};
 
-use crate::api::budget::{Budget, Stop};
+use crate::api::budget::{Budget, Deadline, Stop};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 
@@ -17,7 +17,13 @@ const INSTRUCTIONS_MAX: usize = 500_000_000;
 /// The most instructions between two looks at the time.
 const INSTRUCTIONS_CHECKED: u32 = 512;
 /// The instructions between two looks at first, and where they are slow: on a long text one may take many milliseconds.
-pub(super) const INSTRUCTIONS_CHECKED_MIN: u32 = 8;
+const INSTRUCTIONS_CHECKED_MIN: u32 = 8;
+/// The instructions between two looks on a budget of steps, where no text is long.
+const SMALL_INSTRUCTIONS_CHECKED: u32 = 64;
+/// What an instruction takes of a budget of steps.
+const INSTRUCTION_STEPS: usize = 4;
+/// However few its instructions, a run pays a step for so much time. More than a step takes, as the thread may have been kept waiting.
+const STEP_NANOSECONDS_MAX: u128 = 4;
 /// Instructions are slow where more than this passed between two looks.
 const QUICK_MAX: Duration = Duration::from_millis(1);
 /// How many calls deep the script's line is looked for.
@@ -26,41 +32,78 @@ const LEVELS_MAX: usize = 256;
 /// What a script is called where Lua tells of it.
 pub(super) const NAME: &str = "@user_script";
 
-/// Counts what a script does, and stops it.
+/// Counts what the runs of a state do, one after another, and stops them.
+///
+/// Lua's functions outlive a run, so they cannot borrow its budget. The meter counts steps for them, and pays those before each
+/// command and at the end.
+#[derive(Default)]
 pub(super) struct Meter {
-    guest: Guest,
-    started: Duration,
-    pub(super) budget: Budget,
-    left: Cell<usize>,
-    unchecked: Cell<usize>,
+    /// Which run it is.
+    run: Cell<u64>,
+    /// Tells the time of the run. None between runs.
+    watch: RefCell<Option<Deadline>>,
+    /// None on a budget of steps.
+    timed: RefCell<Option<Budget>>,
+    /// The instructions of this run.
+    counted: Cell<usize>,
+    /// At which count it looks next.
+    checked_at: Cell<usize>,
+    /// The steps of this run that the budget has paid, and the most that it can. Both are without those of commands.
+    paid: Cell<usize>,
+    steps_max: Cell<usize>,
+    /// After how many instructions Lua calls the hook, and when it last did.
+    every: Cell<u32>,
+    hooked_at: Cell<Duration>,
     /// Why it has to stop.
-    pub(super) met: OnceCell<Stop>,
+    met: RefCell<Option<Stop>>,
 }
 
 impl Meter {
-    pub(super) fn new(guest: &Guest, budget: &Budget) -> Rc<Self> {
-        let (guest, budget) = (guest.clone(), budget.clone());
-        let (left, unchecked) = (Cell::new(INSTRUCTIONS_MAX), Cell::new(0));
-        Rc::new(Self { started: guest.monotonic(), guest, budget, left, unchecked, met: OnceCell::new() })
+    pub(super) fn begin(self: &Rc<Self>, lua: &Lua, guest: &Guest, budget: &Budget) -> mlua::Result<()> {
+        self.run.set(self.run.get() + 1);
+        self.watch.replace(Some(guest.deadline(Duration::MAX)));
+        self.timed.replace(budget.has_time().then(|| budget.clone()));
+        self.counted.set(0);
+        self.checked_at.set(INSTRUCTIONS_CHECKED as usize);
+        self.paid.set(0);
+        self.steps_max.set(budget.steps_left());
+        self.hooked_at.take();
+        self.hook(lua, if self.is_on_steps() { SMALL_INSTRUCTIONS_CHECKED } else { INSTRUCTIONS_CHECKED_MIN })
+    }
+
+    /// Pays what is left to pay, and tells why the run was stopped.
+    pub(super) fn end(&self, budget: &Budget) -> Option<Stop> {
+        self.look();
+        self.settle(budget);
+        self.watch.take();
+        self.timed.take();
+        self.met.take()
+    }
+
+    pub(super) fn run(&self) -> u64 {
+        self.run.get()
+    }
+
+    pub(super) fn is_on_steps(&self) -> bool {
+        self.timed.borrow().is_none()
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.met.borrow().is_some()
     }
 
     /// How long the script has been running.
     pub(super) fn time(&self) -> Duration {
-        self.guest.monotonic().saturating_sub(self.started)
+        self.watch.borrow().as_ref().map_or(Duration::ZERO, |watch| watch.within.saturating_sub(watch.left()))
     }
 
     /// Takes note of so many instructions; false where it has to stop.
     pub(super) fn pay(&self, instructions: usize) -> bool {
-        self.unchecked.set(self.unchecked.get() + instructions);
-        if self.unchecked.get() >= INSTRUCTIONS_CHECKED as usize {
-            let left = self.left.get().saturating_sub(self.unchecked.take());
-            self.left.set(left);
-            if left == 0 {
-                self.stop(exceeded(&format!("{INSTRUCTIONS_MAX} instructions")));
-            }
+        self.counted.set(self.counted.get().saturating_add(instructions));
+        if self.counted.get() >= self.checked_at.get() {
             self.look();
         }
-        self.met.get().is_none()
+        !self.is_stopped()
     }
 
     /// Pays for instructions, and fails where the script has to stop.
@@ -68,39 +111,98 @@ impl Meter {
         if self.pay(instructions) { Ok(()) } else { Err(stopped()) }
     }
 
-    fn look(&self) {
-        if !self.budget.has_time() {
+    /// Does work that pays from the budget by itself, unless the script has to stop.
+    pub(super) fn lend(&self, budget: &Budget, work: impl FnOnce() -> Result<(), Stop>) -> mlua::Result<()> {
+        self.settle(budget);
+        if self.is_stopped() {
+            return Err(stopped());
+        }
+        let done = work();
+        self.steps_max.set(self.paid.get().saturating_add(budget.steps_left()));
+        done.map_err(|why| self.stop(why))
+    }
+
+    /// Whether work of unknown cost may go on. If not, the script has to stop.
+    pub(super) fn has_time(&self) -> bool {
+        if !self.timed.borrow().as_ref().is_some_and(Budget::has_time) {
+            self.stop(Stop::Spent);
+        }
+        !self.is_stopped()
+    }
+
+    /// A run on steps has less memory than a script may use. So it must not go on after an error that may come from that.
+    pub(super) fn ran_short(&self) {
+        if self.is_on_steps() {
             self.stop(Stop::Spent);
         }
     }
 
     /// Ends the script, whether or not it catches the error that this returns.
     pub(super) fn stop(&self, why: Stop) -> mlua::Error {
-        self.met.get_or_init(|| why);
+        self.met.borrow_mut().get_or_insert(why);
         stopped()
     }
 
-    /// Looks at the script after so many instructions, and from then on as often as their speed asks for.
-    pub(super) fn watch_over(self: &Rc<Self>, lua: &Lua, every: u32) -> mlua::Result<()> {
-        let (meter, last) = (Rc::clone(self), Cell::new(self.time()));
-        lua.set_hook(HookTriggers::new().every_nth_instruction(every), move |lua, _| {
-            let now = meter.time();
-            let is_slow = now.saturating_sub(last.replace(now)) > QUICK_MAX;
-            if is_slow {
-                meter.look();
+    fn steps(&self) -> usize {
+        self.counted.get().saturating_mul(INSTRUCTION_STEPS)
+    }
+
+    fn settle(&self, budget: &Budget) {
+        if self.is_on_steps() {
+            let owed = self.steps().saturating_sub(self.paid.replace(self.steps()));
+            let left = budget.steps_left();
+            if budget.pay(owed.min(left)).is_err() || owed > left {
+                self.stop(Stop::Spent);
             }
-            let paid = meter.charge(every as usize);
-            let next = match paid {
-                // A script may catch an error, but not one at every step.
-                Err(_) => 1,
-                Ok(()) if is_slow => INSTRUCTIONS_CHECKED_MIN,
-                Ok(()) => INSTRUCTIONS_CHECKED.min(2 * every),
-            };
-            if next != every {
-                meter.watch_over(lua, next)?;
+        }
+    }
+
+    fn look(&self) {
+        if self.is_on_steps() {
+            let by_time = usize::try_from(self.time().as_nanos() / STEP_NANOSECONDS_MAX).unwrap_or(usize::MAX);
+            self.counted.set(self.counted.get().max(by_time / INSTRUCTION_STEPS));
+            if self.steps() > self.steps_max.get() {
+                self.stop(Stop::Spent);
             }
-            paid.map(|()| mlua::VmState::Continue)
+        } else {
+            if self.counted.get() >= INSTRUCTIONS_MAX {
+                self.stop(exceeded(&format!("{INSTRUCTIONS_MAX} instructions")));
+            }
+            self.has_time();
+        }
+        self.checked_at.set(self.counted.get().saturating_add(INSTRUCTIONS_CHECKED as usize));
+    }
+
+    /// Has Lua call the hook after every so many instructions. The hook stays from one run to the next.
+    fn hook(self: &Rc<Self>, lua: &Lua, every: u32) -> mlua::Result<()> {
+        if self.every.replace(every) == every {
+            return Ok(());
+        }
+        let meter = Rc::clone(self);
+        lua.set_global_hook(HookTriggers::new().every_nth_instruction(every), move |lua, _| {
+            meter.hooked(lua).map(|()| mlua::VmState::Continue)
         })
+    }
+
+    /// Counts instructions, and chooses the next look by their speed.
+    fn hooked(self: &Rc<Self>, lua: &Lua) -> mlua::Result<()> {
+        if self.watch.borrow().is_none() {
+            return Ok(());
+        }
+        let (every, now) = (self.every.get(), self.time());
+        let is_slow = now.saturating_sub(self.hooked_at.replace(now)) > QUICK_MAX;
+        if is_slow {
+            self.look();
+        }
+        let paid = self.charge(every as usize);
+        let next = match paid {
+            // A script may catch an error, but not one at every step.
+            Err(_) => 1,
+            Ok(()) if is_slow => INSTRUCTIONS_CHECKED_MIN,
+            Ok(()) if self.is_on_steps() => every,
+            Ok(()) => INSTRUCTIONS_CHECKED.min(2 * every),
+        };
+        self.hook(lua, next).and(paid)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Functions for scripts that are written in Rust: they take arguments and refuse them as Lua's own do, and their work is counted.
 
+use std::cell::Cell;
 use std::fmt::Display;
 use std::rc::Rc;
 
@@ -39,6 +40,24 @@ impl<'a> Library<'a> {
             function(Given { lua, meter: &meter, values: &values })
         });
         self.table.raw_set(name, function?)
+    }
+}
+
+/// What a library remembers, for one run alone.
+pub(super) struct PerRun<T>(Cell<Option<(u64, T)>>);
+
+impl<T: Copy> PerRun<T> {
+    pub(super) fn new() -> Rc<Self> {
+        Rc::new(Self(Cell::new(None)))
+    }
+
+    /// None unless this run has set it.
+    pub(super) fn get(&self, given: Given<'_>) -> Option<T> {
+        self.0.get().filter(|(run, _)| *run == given.meter.run()).map(|(_, value)| value)
+    }
+
+    pub(super) fn set(&self, given: Given<'_>, value: T) {
+        self.0.set(Some((given.meter.run(), value)));
     }
 }
 

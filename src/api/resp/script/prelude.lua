@@ -1,4 +1,5 @@
--- What a script sees. `node` is what the node gives; returned is where the script's globals are, and what runs it.
+-- What a script sees. `node` is what the node gives; returned is where the script's globals are, what runs it, and what
+-- cleans up after it. No script may get hold of a table that outlives its run, but for its globals, which it cannot change.
 local node = ...
 local error, type, tostring, pcall, xpcall, rawset, unpack = error, type, tostring, pcall, xpcall, rawset, unpack
 local select, tonumber, sub = select, tonumber, string.sub
@@ -16,6 +17,7 @@ end
 
 -- An error of the node's as one of Lua's: a text, or a table if it is a reply.
 local function plain(why)
+  if why == "not enough memory" then node.ran_short() end
   -- Lua's functions blame their caller, which may be one of those here.
   if type(why) == "string" then
     local _, last = node.search(why, "^prelude:%d+:", 1, "anchored")
@@ -67,9 +69,11 @@ end
 
 -- What may fail is the node's own, not a function here that calls it: where one ends with such a call, Lua forgets its caller, and
 -- so the line to blame.
+local call
+local quiet = node.quiet
 local redis = {
-  call = node.call,
-  pcall = node.pcall,
+  call = false,
+  pcall = function(...) return call(quiet, ...) end,
   error_reply = error_reply,
   status_reply = status_reply,
   sha1hex = node.sha1hex,
@@ -233,27 +237,70 @@ function table.foreachi(list, each) return foreachi(list, counted(each)) end
 math.random, math.randomseed = node.random, node.seed
 
 local globals = {
-  assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next, pairs = pairs,
+  assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs,
   pcall = function(...) return caught(pcall(...)) end,
   rawequal = rawequal, rawget = rawget, select = select, setmetatable = setmetatable, tonumber = tonumber,
   tostring = tostring, type = type, unpack = unpack_some, _VERSION = _VERSION,
   xpcall = function(run, explain) return explained_by(explain, pcall(run)) end,
-  math = math, string = string, table = table, os = { clock = node.clock },
-  redis = redis, server = redis, KEYS = node.keys, ARGV = node.arguments,
 }
 
-local script = setmetatable({}, {
+-- A function that makes copies of a library. It is compiled, as a table's constructor is several times faster than a loop.
+local function copier(library)
+  local values, fields = {}, {}
+  for name in pairs(library) do
+    local place = #values + 1
+    values[place], fields[place] = format("local v%d = (...).%s", place, name), format("%s = v%d", name, place)
+  end
+  local text = table.concat(values, " ") .. " return function() return {" .. table.concat(fields, ",") .. "} end"
+  return loadstring(text, "=prelude")(library)
+end
+
+-- These globals are made for a run when it first names them. So it may change a library, and no other run sees that.
+local copy_redis, copy_string = copier(redis), copier(string)
+local string_metatable, has_own_metatable = getmetatable(""), false
+local makers = {
+  math = copier(math), table = copier(table), os = copier({ clock = node.clock }),
+  cjson = copier(node.cjson), cmsgpack = copier(node.cmsgpack), struct = copier(node.struct), bit = copier(node.bit),
+}
+
+function makers.redis()
+  local copy = copy_redis()
+  copy.call = call
+  return copy
+end
+
+function makers.server() return globals.redis end
+
+function makers.string()
+  local copy = copy_string()
+  string_metatable.__index = copy
+  return copy
+end
+
+-- The only way to the metatable of strings.
+function makers.getmetatable()
+  has_own_metatable = true
+  node.set_string_metatable({ __index = globals.string })
+  return getmetatable
+end
+
+local made, made_count = {}, 0
+setmetatable(globals, {
   __index = function(_, name)
-    local value = globals[name]
-    if value == nil and type(name) == "string" then
-      value = node.library(name)
-      globals[name] = value
-    end
-    if value == nil then
+    local make = makers[name]
+    if not make then
       error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
     end
+    local value = make()
+    made[made_count + 1] = name
+    made_count = made_count + 1
+    globals[name] = value
     return value
   end,
+})
+
+local script = setmetatable({}, {
+  __index = globals,
   __newindex = function() error("Attempt to modify a readonly table", 2) end,
   __metatable = false,
 })
@@ -274,4 +321,23 @@ local function explained(why)
   return why
 end
 
-return script, function(run) return xpcall(run, explained) end
+local function guard(run, serve, keys, arguments)
+  call, globals.KEYS, globals.ARGV = serve, keys, arguments
+  return xpcall(run, explained)
+end
+
+-- False where the state cannot serve another run.
+local next, pristine_string = next, string
+local function clean()
+  for place = 1, made_count do globals[made[place]] = nil end
+  made_count, call, globals.KEYS, globals.ARGV = 0, nil, false, false
+  string_metatable.__index = pristine_string
+  if has_own_metatable then
+    node.set_string_metatable(string_metatable)
+    has_own_metatable = false
+  end
+  -- `table.insert` writes past `__newindex`.
+  return next(script) == nil
+end
+
+return script, guard, clean

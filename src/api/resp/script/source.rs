@@ -1,6 +1,9 @@
-//! A script's text before it runs: its first line, and whether it compiles within the memory that it may use.
+//! A script before it runs: its digest, its first line and its compiled code.
 
-use mlua::{Lua, LuaOptions, StdLib};
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use mlua::{Function, Lua, LuaOptions, StdLib};
 
 use super::compile;
 use super::meter::{NAME, exceeded};
@@ -13,6 +16,83 @@ pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// What a script may say of itself. All but the first ask for what is so anyway, or cannot be.
 const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+
+/// The most compiled code that is kept with a script, in bytes.
+const CODE_BYTES_MAX: usize = 256 * 1024;
+
+/// The SHA-1 of a text, as hexadecimal digits in lower case: what a script is called.
+pub(super) type ScriptDigest = [u8; 40];
+
+pub(super) fn digest_of(text: &[u8]) -> ScriptDigest {
+    let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, text);
+    let halves = hash.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    let mut digest = [0; 40];
+    for (digit, half) in digest.iter_mut().zip(halves) {
+        *digit = if half < 10 { b'0' + half } else { b'a' + half - 10 };
+    }
+    digest
+}
+
+/// A script, and all that is worked out once for its runs.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Script {
+    pub(super) digest: ScriptDigest,
+    pub(super) digest_text: Bytes,
+    pub(super) text: Bytes,
+    /// The error is the line of a reply.
+    pub(super) shebang: Result<Shebang, String>,
+    /// Whether its text looks as if it calls commands.
+    pub(super) may_call: bool,
+    /// Compiled by this process, for the states of all threads.
+    code: OnceLock<Box<[u8]>>,
+}
+
+/// What `#!lua flags=…` in the first line says.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Shebang {
+    /// Without the end of its line, so that Lua counts that line.
+    bytes: usize,
+    pub(super) only_reads: bool,
+}
+
+impl Script {
+    pub(super) fn new(text: Bytes) -> Self {
+        Self::called(digest_of(&text), text)
+    }
+
+    pub(super) fn called(digest: ScriptDigest, text: Bytes) -> Self {
+        Self {
+            digest,
+            digest_text: Bytes::copy_from_slice(&digest),
+            shebang: shebang(&text).map_err(|refusal| refusal.line.to_string()),
+            may_call: memchr::memmem::find(&text, b"call").is_some(),
+            text,
+            code: OnceLock::new(),
+        }
+    }
+
+    /// What Lua is given.
+    pub(super) fn body(&self) -> &[u8] {
+        self.text.get(self.shebang.as_ref().map_or(0, |shebang| shebang.bytes)..).unwrap_or_default()
+    }
+
+    /// The room for its compiled code. Usual code is about as long as its text.
+    pub(super) fn code_bytes_max(&self) -> usize {
+        (4 * self.text.len() + 512).min(CODE_BYTES_MAX)
+    }
+
+    pub(super) fn code(&self) -> Option<&[u8]> {
+        self.code.get().map(|code| &**code)
+    }
+
+    /// Keeps the code of what its [body](Self::body) was compiled to, if there is room.
+    pub(super) fn keep_code(&self, compiled: &Function) {
+        let code = (self.text.len() <= 4 * CODE_BYTES_MAX).then(|| compiled.dump(false));
+        if let Some(code) = code.filter(|code| code.len() <= self.code_bytes_max()) {
+            self.code.get_or_init(|| code.into());
+        }
+    }
+}
 
 pub(super) fn out_of_memory() -> Stop {
     exceeded(&format!("{MEMORY_BYTES_MAX} bytes of memory"))
@@ -31,12 +111,10 @@ pub(super) fn not_compiled(why: &str) -> Refusal {
     Refusal::new(format!("ERR Error compiling script (new function): {why}"))
 }
 
-/// What `#!lua flags=…` in the first line says: whether the script only reads. Lua is given an empty line there.
-pub(super) fn without_shebang(text: &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
-    let Some(rest) = text.strip_prefix(b"#!") else { return Ok((text.to_vec(), false)) };
+fn shebang(text: &[u8]) -> Result<Shebang, Refusal> {
+    let Some(rest) = text.strip_prefix(b"#!") else { return Ok(Shebang::default()) };
     let end = rest.iter().position(|byte| *byte == b'\n').ok_or_else(|| Refusal::new("ERR Invalid script shebang"))?;
-    let (line, behind) = rest.split_at(end);
-    let line = String::from_utf8_lossy(line);
+    let line = String::from_utf8_lossy(rest.split_at(end).0);
     let mut words = line.split_whitespace();
     let engine = words.next().unwrap_or_default();
     if engine != "lua" {
@@ -52,18 +130,19 @@ pub(super) fn without_shebang(text: &[u8]) -> Result<(Vec<u8>, bool), Refusal> {
         }
         only_reads |= flags.split(',').any(|flag| flag == "no-writes");
     }
-    Ok((behind.to_vec(), only_reads))
+    Ok(Shebang { bytes: 2 + end, only_reads })
 }
 
 /// Whether a script can be compiled; the error otherwise.
 pub(in super::super) fn check(text: &[u8], budget: &Budget) -> Result<Result<(), Refusal>, Stop> {
-    let text = match without_shebang(text) {
-        Ok((text, _)) => text,
+    let text = match shebang(text) {
+        Ok(shebang) => text.split_at(shebang.bytes).1,
         Err(refusal) => return Ok(Err(refusal)),
     };
     let compiled = Lua::new_with(StdLib::NONE, LuaOptions::new()).and_then(|lua| {
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        Ok(compile::text(&lua, &text, NAME, lua.create_table()?, budget)?.map(drop).map_err(|why| not_compiled(&why)))
+        let compiled = compile::text(&lua, text, NAME, lua.create_table()?, &|| budget.has_time())?;
+        Ok(compiled.map(drop).map_err(|why| not_compiled(&why)))
     });
     compiled.map_err(|why| if budget.has_time() { failed(&why) } else { Stop::Spent })
 }

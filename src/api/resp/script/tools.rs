@@ -3,22 +3,27 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mlua::{Function, Lua, LuaString, MultiValue, Table, Value, Variadic};
+use mlua::{Function, LightUserData, Lua, LuaString, MultiValue, Table, Value};
 
-use super::cache::sha1hex;
-use super::call::ScriptCall;
 use super::meter::{Meter, NAME, line};
-use super::native::{Given, Library};
+use super::native::{Given, Library, PerRun};
 use super::patterns::{Capture, Found, find, find_plain};
+use super::source::digest_of;
 use super::{bit, cjson, cmsgpack, compile, structs, values};
 use crate::api::resp::REDIS_VERSION;
 use crate::api::resp::reply::Version;
-use crate::api::resp::spelling::bytes_of;
 
 /// Where a line of `redis.log` is cut.
 const LOG_BYTES_MAX: usize = 16 * 1024;
 /// Stands for a capture that was never closed. That is an error only where the capture is used.
 const UNFINISHED: Value = Value::Boolean(false);
+/// As the first argument of `redis.call`, it makes that `redis.pcall`. No script can get hold of it.
+pub(super) const QUIET: Value = Value::LightUserData(LightUserData(std::ptr::dangling_mut()));
+
+type Fill = fn(&Library<'_>) -> mlua::Result<()>;
+
+const LIBRARIES: [(&str, Fill); 4] =
+    [("cjson", cjson::fill), ("cmsgpack", cmsgpack::fill), ("struct", structs::fill), ("bit", bit::fill)];
 
 /// An error in the words of a reply.
 #[derive(Debug, thiserror::Error)]
@@ -30,28 +35,37 @@ pub(super) fn refused(line: impl Into<String>) -> mlua::Error {
 }
 
 /// Everything but what the keys are needed for.
-pub(super) fn all(lua: &Lua, call: &ScriptCall, meter: &Rc<Meter>) -> mlua::Result<Table> {
+pub(super) fn all(lua: &Lua, meter: &Rc<Meter>, chosen: &Rc<Cell<Version>>) -> mlua::Result<Table> {
     let library = Library::new(lua, meter)?;
     let node = &library.table;
-    let texts = |texts: &mut dyn Iterator<Item = &[u8]>| {
-        let table = lua.create_table()?;
-        texts.zip(1..).try_for_each(|(text, place)| table.raw_set(place, lua.create_string(text)?))?;
-        Ok::<_, mlua::Error>(table)
-    };
-    let keys: Vec<_> = call.keys.iter().map(bytes_of).collect();
-    node.raw_set("keys", texts(&mut keys.iter().map(|key| &**key))?)?;
-    node.raw_set("arguments", texts(&mut call.arguments.iter().map(|argument| &**argument))?)?;
+    node.raw_set("quiet", QUIET)?;
     node.raw_set("version", REDIS_VERSION)?;
     node.raw_set("version_number", 0x0007_0200)?;
     node.raw_set("line", lua.create_function(|lua, ()| Ok(line(lua)))?)?;
-    node.raw_set("reason", lua.create_function(|_, why: Value| Ok(reason(&why)))?)?;
+    let (explainer, starved, chosen) = (Rc::clone(meter), Rc::clone(meter), Rc::clone(chosen));
+    node.raw_set("reason", lua.create_function(move |_, why: Value| Ok(reason(&why, &explainer)))?)?;
+    let ran_short = move |_: &Lua, ()| {
+        starved.ran_short();
+        Ok(())
+    };
+    node.raw_set("ran_short", lua.create_function(ran_short)?)?;
+    library.add("setresp", move |given| version(given.lua, given.values).map(|version| chosen.set(version)))?;
+    let set_metatable = |lua: &Lua, metatable: Table| {
+        lua.set_type_metatable::<LuaString>(Some(metatable));
+        Ok(())
+    };
+    node.raw_set("set_string_metatable", lua.create_function(set_metatable)?)?;
     let stopper = Rc::clone(meter);
-    node.raw_set("is_stopped", lua.create_function(move |_, ()| Ok(stopper.met.get().is_some()))?)?;
+    node.raw_set("is_stopped", lua.create_function(move |_, ()| Ok(stopper.is_stopped()))?)?;
     let compiler = Rc::clone(meter);
     node.raw_set("compile", lua.create_function(move |lua, arguments| load(lua, &compiler, arguments))?)?;
     node.raw_set("is_native", lua.create_function(|_, function: Function| Ok(function.info().what == "C"))?)?;
-    node.raw_set("log", lua.create_function(log)?)?;
-    library.add("library", library_named)?;
+    library.add("log", log)?;
+    for (name, fill) in LIBRARIES {
+        let named = Library::new(lua, meter)?;
+        fill(&named)?;
+        node.raw_set(name, named.table)?;
+    }
     library.add("sha1hex", hash)?;
     let clock = Rc::clone(meter);
     node.raw_set("clock", lua.create_function(move |_, ()| Ok(clock.time().as_secs_f64()))?)?;
@@ -62,28 +76,16 @@ pub(super) fn all(lua: &Lua, call: &ScriptCall, meter: &Rc<Meter>) -> mlua::Resu
     Ok(library.table)
 }
 
-/// A library is made when a script first names it: most scripts need none.
-fn library_named(given: Given<'_>) -> mlua::Result<Option<Table>> {
-    let fill = match &*given.text(1)?.as_bytes() {
-        b"cjson" => cjson::fill,
-        b"cmsgpack" => cmsgpack::fill,
-        b"struct" => structs::fill,
-        b"bit" => bit::fill,
-        _ => return Ok(None),
-    };
-    given.library(fill).map(Some)
-}
-
 /// `redis.sha1hex`
-fn hash(given: Given<'_>) -> mlua::Result<String> {
+fn hash(given: Given<'_>) -> mlua::Result<LuaString> {
     let [value] = given.values else { return Err(refused("ERR wrong number of arguments")) };
-    let Some(text) = given.lua.coerce_string(value.clone())? else { return Ok(sha1hex(b"")) };
+    let Some(text) = given.lua.coerce_string(value.clone())? else { return given.lua.create_string(digest_of(b"")) };
     given.meter.charge(text.as_bytes().len())?;
-    Ok(sha1hex(&text.as_bytes()))
+    given.lua.create_string(digest_of(&text.as_bytes()))
 }
 
 /// The text of an error that one of these functions raised, and whether it is in the words of a reply.
-fn reason(why: &Value) -> (String, bool) {
+fn reason(why: &Value, meter: &Meter) -> (String, bool) {
     let Value::Error(why) = why else { return ("an error of an unknown kind".to_owned(), false) };
     let mut why = &**why;
     while let mlua::Error::CallbackError { cause, .. } = why {
@@ -92,7 +94,10 @@ fn reason(why: &Value) -> (String, bool) {
     match why {
         mlua::Error::RuntimeError(why) => (why.clone(), false),
         mlua::Error::ExternalError(why) if why.is::<ErrorReply>() => (why.to_string(), true),
-        why => (why.to_string(), false),
+        why => {
+            meter.ran_short();
+            (why.to_string(), false)
+        }
     }
 }
 
@@ -103,22 +108,28 @@ fn load(
     (text, name, globals): (LuaString, Option<String>, Table),
 ) -> mlua::Result<Result<Function, String>> {
     let name = name.map_or_else(|| NAME.to_owned(), |name| format!("={name}"));
-    compile::text(lua, &text.as_bytes(), &name, globals, &meter.budget)
+    compile::metered(lua, &text.as_bytes(), &name, globals, meter)
 }
 
 /// `redis.log`: writes to the node's own log.
-fn log(_: &Lua, words: Variadic<Value>) -> mlua::Result<()> {
-    if words.len() < 2 {
+fn log(given: Given<'_>) -> mlua::Result<()> {
+    if given.values.len() < 2 {
         return Err(refused("ERR redis.log() requires two arguments or more."));
     }
-    let words = words.into_iter().skip(1).filter_map(|word| values::argument(&word));
-    let text: Vec<u8> = words.flat_map(|word| std::iter::once(b' ').chain(word)).skip(1).take(LOG_BYTES_MAX).collect();
+    let mut text = Vec::new();
+    for word in given.values.iter().skip(1) {
+        if text.len() <= LOG_BYTES_MAX && values::add_argument(word, &mut text) {
+            text.push(b' ');
+        }
+    }
+    given.meter.charge(text.len() / 8)?;
+    text.truncate(text.len().saturating_sub(1).min(LOG_BYTES_MAX));
     tracing::debug!(text = %String::from_utf8_lossy(&text), "a script says");
     Ok(())
 }
 
 /// What `redis.setresp` asks for.
-pub(super) fn version(lua: &Lua, arguments: &[Value]) -> mlua::Result<Version> {
+fn version(lua: &Lua, arguments: &[Value]) -> mlua::Result<Version> {
     let [version] = arguments else { return Err(refused("ERR redis.setresp() requires one argument.")) };
     match lua.coerce_number(version.clone())? {
         Some(2.0..3.0) => Ok(Version::Resp2),
@@ -213,11 +224,12 @@ fn captured(lua: &Lua, text: &[u8], found: &Found) -> mlua::Result<MultiValue> {
 
 /// `math.random` and its seed: the numbers that Redis draws from the same seed. Without one they are others each time.
 fn chance(library: &Library<'_>) -> mlua::Result<()> {
-    let state = Rc::new(Cell::new(seeded(i64::from(rand::random::<u32>()))));
+    let state = PerRun::new();
     let seeding = Rc::clone(&state);
-    library.add("seed", move |given| given.integer(1).map(|seed| seeding.set(seeded(seed))))?;
+    library.add("seed", move |given| given.integer(1).map(|seed| seeding.set(given, seeded(seed))))?;
     library.add("random", move |given| {
-        let drawn = next_random(&state);
+        let (next, drawn) = next_random(state.get(given).unwrap_or_else(|| seeded(i64::from(rand::random::<u32>()))));
+        state.set(given, next);
         let (first, last) = match (given.at(1), given.at(2)) {
             (None, _) => return Ok(drawn),
             (_, None) => (1.0, given.number(1)?.trunc()),
@@ -236,10 +248,9 @@ fn seeded(seed: i64) -> u64 {
     ((seed as u64) << 16 | 0x330e) & ((1 << 48) - 1)
 }
 
-/// From 0 to 1, which it never is.
-fn next_random(state: &Cell<u64>) -> f64 {
-    let next = state.get().wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & ((1 << 48) - 1);
-    state.set(next);
+/// The next state, and a number from 0 to 1, which it never is.
+fn next_random(state: u64) -> (u64, f64) {
+    let next = state.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & ((1 << 48) - 1);
     let drawn = u32::try_from(next >> 17).unwrap_or_default() % 0x7fff_ffff;
-    f64::from(drawn) / f64::from(0x7fff_ffff_u32)
+    (next, f64::from(drawn) / f64::from(0x7fff_ffff_u32))
 }

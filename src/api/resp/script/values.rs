@@ -1,5 +1,7 @@
 //! Replies as a script sees them, and what a script returns as a reply. Both ways as Redis has it.
 
+use std::borrow::Cow;
+
 use mlua::{Lua, LuaString, Table, Value};
 
 use super::super::args::until_nul;
@@ -10,13 +12,33 @@ use crate::api::resp::numbers::{leading, shortest};
 
 /// How deep a list of lists may be that a script returns.
 const DEPTH_MAX: usize = 64;
+/// What it counts to hand a value to Lua, beside its bytes.
+const VALUE_INSTRUCTIONS: usize = 32;
 
-/// What a script gets of a reply, which is whole. Of the types of RESP3, it knows those that commands on keys answer.
-pub(super) fn of_reply(lua: &Lua, reply: &[u8]) -> mlua::Result<Value> {
-    read(lua, &mut &*reply)
+/// `KEYS` or `ARGV`.
+pub(super) fn list<'a>(
+    lua: &Lua,
+    meter: &Meter,
+    texts: impl ExactSizeIterator<Item = Cow<'a, [u8]>>,
+) -> mlua::Result<Table> {
+    // The size to which it would grow: what `#` says of a list with gaps depends on it.
+    let room = if texts.len() == 0 { 0 } else { texts.len().next_power_of_two() };
+    let table = lua.create_table_with_capacity(room, 0)?;
+    for (text, place) in texts.zip(1..) {
+        meter.charge(VALUE_INSTRUCTIONS + text.len() / 8)?;
+        table.raw_set(place, lua.create_string(text)?)?;
+    }
+    Ok(table)
 }
 
-fn read(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
+/// What a script gets of a reply, which is whole. Of the types of RESP3, it knows those that commands on keys answer.
+pub(super) fn of_reply(lua: &Lua, meter: &Meter, reply: &[u8]) -> mlua::Result<Value> {
+    meter.charge(reply.len() / 8)?;
+    read(lua, meter, &mut &*reply)
+}
+
+fn read(lua: &Lua, meter: &Meter, rest: &mut &[u8]) -> mlua::Result<Value> {
+    meter.charge(VALUE_INSTRUCTIONS)?;
     let cut = || mlua::Error::runtime("a reply was cut off");
     let end = rest.windows(2).position(|two| two == b"\r\n").ok_or_else(cut)?;
     let (line, behind) = (rest.get(..end).unwrap_or_default(), rest.get(end + 2..).unwrap_or_default());
@@ -40,21 +62,21 @@ fn read(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
         (b'*', Some(length)) => {
             let table = lua.create_table()?;
             for place in 1..=length {
-                table.raw_set(place, read(lua, rest)?)?;
+                table.raw_set(place, read(lua, meter, rest)?)?;
             }
             Ok(Value::Table(table))
         }
         (b'%', Some(pairs)) => {
             let map = lua.create_table()?;
             for _ in 0..pairs {
-                map.raw_set(read(lua, rest)?, read(lua, rest)?)?;
+                map.raw_set(read(lua, meter, rest)?, read(lua, meter, rest)?)?;
             }
             lua.create_table_from([("map", map)]).map(Value::Table)
         }
         (b'~', Some(members)) => {
             let set = lua.create_table()?;
             for _ in 0..members {
-                set.raw_set(read(lua, rest)?, true)?;
+                set.raw_set(read(lua, meter, rest)?, true)?;
             }
             lua.create_table_from([("set", set)]).map(Value::Table)
         }
@@ -63,13 +85,15 @@ fn read(lua: &Lua, rest: &mut &[u8]) -> mlua::Result<Value> {
     }
 }
 
-/// An argument of `redis.call`; none where it is no text and no number.
-pub(super) fn argument(value: &Value) -> Option<Vec<u8>> {
-    match value {
-        Value::String(text) => Some(text.as_bytes().to_vec()),
+/// Adds an argument of `redis.call` to `words`; false where it is no text and no number.
+pub(super) fn add_argument(value: &Value, words: &mut Vec<u8>) -> bool {
+    match (value, number_of(value)) {
+        (Value::String(text), _) => words.extend_from_slice(&text.as_bytes()),
         // Adding zero takes the sign from -0.
-        other => number_of(other).map(|number| shortest(number + 0.0).into_bytes()),
+        (_, Some(number)) => words.extend_from_slice(shortest(number + 0.0).as_bytes()),
+        _ => return false,
     }
+    true
 }
 
 /// Writes what a script returned. `chosen` is the version that the script has asked for, whichever its client speaks.

@@ -6,22 +6,23 @@ mod decode;
 mod encode;
 mod settings;
 
-use std::cell::Cell;
 use std::rc::Rc;
 
 use mlua::Value;
 
 use self::settings::{SETTERS, Settings};
-use super::native::{Given, Library};
+use super::native::{Given, Library, PerRun};
 
-/// Each library has settings of its own.
+/// Each library has settings of its own, which each run begins anew.
 pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
-    let settings = Rc::new(Cell::new(Settings::DEFAULT));
+    let settings = PerRun::new();
     let (writing, reading) = (Rc::clone(&settings), Rc::clone(&settings));
-    library.add("encode", move |given| encode::text(given, writing.get(), only(given)?))?;
+    library.add("encode", move |given| {
+        encode::text(given, writing.get(given).unwrap_or(Settings::DEFAULT), only(given)?)
+    })?;
     library.add("decode", move |given| {
         only(given)?;
-        decode::value(given, reading.get(), &given.text(1)?.as_bytes())
+        decode::value(given, reading.get(given).unwrap_or(Settings::DEFAULT), &given.text(1)?.as_bytes())
     })?;
     for (name, arguments_max, setter) in SETTERS {
         let settings = Rc::clone(&settings);
@@ -29,9 +30,9 @@ pub(super) fn fill(library: &Library<'_>) -> mlua::Result<()> {
             if given.values.len() > arguments_max {
                 return Err(given.bad(arguments_max + 1, "found too many arguments"));
             }
-            let mut changed = settings.get();
+            let mut changed = settings.get(given).unwrap_or(Settings::DEFAULT);
             let answer = setter(given, &mut changed);
-            settings.set(changed);
+            settings.set(given, changed);
             answer
         })?;
     }

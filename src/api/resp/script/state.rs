@@ -1,0 +1,163 @@
+//! Lua states that serve one run after another, and the scripts that are loaded in them.
+//!
+//! A state belongs to one thread and one org. It is taken out of the thread's list for a run, so a panic drops it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use mlua::chunk::ChunkMode;
+use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table};
+
+use super::desk::CallBuffers;
+use super::meter::{Meter, NAME};
+use super::source::{MEMORY_BYTES_MAX, Script, ScriptDigest};
+use super::{compile, tools};
+use crate::api::resp::reply::Version;
+use crate::types::Org;
+
+/// What it takes to make a state.
+pub(super) const NEW_STATE_STEPS: usize = 1 << 18;
+/// The most states that a thread keeps.
+const STATES_MAX: usize = 64;
+/// The most memory of all states that a thread keeps, their garbage included.
+const THREAD_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// A state that is larger after a run is dropped.
+const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The most scripts that are loaded in a state.
+const LOADED_MAX: usize = 512;
+/// The most memory of those, about.
+const LOADED_BYTES_MAX: usize = 3 * 1024 * 1024;
+/// How much a state may grow in a run on a budget of steps. What one instruction can do in so little memory is short.
+const SMALL_GROWTH_BYTES_MAX: usize = 512 * 1024;
+
+thread_local! {
+    /// The one that was used last comes last.
+    static IDLE: RefCell<Vec<IdleState>> = const { RefCell::new(Vec::new()) };
+}
+
+struct IdleState {
+    state: Box<LuaState>,
+    bytes: usize,
+}
+
+pub(super) struct LuaState {
+    org: Org,
+    /// Runs a script. It takes the script, `redis.call`, `KEYS` and `ARGV`.
+    pub(super) guard: Function,
+    /// Undoes what a run did; false where it cannot.
+    clean: Function,
+    globals: Table,
+    loaded: HashMap<ScriptDigest, RegistryKey>,
+    loaded_bytes: usize,
+    pub(super) meter: Rc<Meter>,
+    /// In which the script gets replies: see `redis.setresp`.
+    pub(super) version: Rc<Cell<Version>>,
+    pub(super) buffers: RefCell<CallBuffers>,
+    pub(super) lua: Lua,
+}
+
+impl LuaState {
+    pub(super) fn new(org: &Org) -> mlua::Result<Box<Self>> {
+        let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
+        let (meter, version) = (Rc::new(Meter::default()), Rc::new(Cell::new(Version::Resp2)));
+        let (globals, guard, clean) = compile::prelude(&lua)?.call(tools::all(&lua, &meter, &version)?)?;
+        let (org, loaded, buffers) = (org.clone(), HashMap::new(), RefCell::default());
+        Ok(Box::new(Self { org, guard, clean, globals, loaded, loaded_bytes: 0, meter, version, buffers, lua }))
+    }
+
+    /// The state that this thread has kept for an org.
+    pub(super) fn take(org: &Org) -> Option<Box<Self>> {
+        IDLE.with_borrow_mut(|idle| {
+            let place = idle.iter().rposition(|idle| idle.state.org == *org)?;
+            Some(idle.remove(place).state)
+        })
+    }
+
+    /// Keeps it for the next run, if it is small and can be cleaned. The threads for long work are many, so each keeps one state.
+    pub(super) fn put_back(mut self: Box<Self>, was_long_work: bool) {
+        let bytes = self.lua.used_memory();
+        if bytes > STATE_BYTES_MAX || self.allow(MEMORY_BYTES_MAX).is_err() || !matches!(self.clean.call(()), Ok(true))
+        {
+            return;
+        }
+        self.version.set(Version::Resp2);
+        self.buffers.get_mut().shrink();
+        let states_max = if was_long_work { 1 } else { STATES_MAX };
+        IDLE.with_borrow_mut(|idle| {
+            idle.push(IdleState { state: self, bytes });
+            while idle.len() > states_max || idle.iter().map(|idle| idle.bytes).sum::<usize>() > THREAD_BYTES_MAX {
+                idle.remove(0);
+            }
+        });
+    }
+
+    /// Lets it grow by so much from here, so that what earlier runs left does not count.
+    fn allow(&self, bytes: usize) -> mlua::Result<()> {
+        self.lua.set_memory_limit(self.lua.used_memory() + bytes).map(drop)
+    }
+
+    /// Loads a script unless it is loaded, and bounds the memory of its run. The inner error is one of syntax.
+    pub(super) fn prepare(&mut self, script: &Script) -> mlua::Result<Result<(), String>> {
+        self.allow(MEMORY_BYTES_MAX)?;
+        if !self.loaded.contains_key(&script.digest) {
+            let before = self.lua.used_memory();
+            let function = match self.function_of(script)? {
+                Ok(function) => function,
+                Err(why) => return Ok(Err(why)),
+            };
+            // The collector may have freed more meanwhile.
+            let bytes = self.lua.used_memory().saturating_sub(before).max(script.text.len());
+            if self.loaded.len() >= LOADED_MAX || self.loaded_bytes + bytes > LOADED_BYTES_MAX {
+                self.loaded.clear();
+                self.loaded_bytes = 0;
+                self.lua.expire_registry_values();
+            }
+            self.loaded.insert(script.digest, self.lua.create_registry_value(function)?);
+            self.loaded_bytes += bytes;
+        }
+        if self.meter.is_on_steps() {
+            self.allow(SMALL_GROWTH_BYTES_MAX)?;
+        }
+        Ok(Ok(()))
+    }
+
+    /// A script that was [prepared](Self::prepare).
+    pub(super) fn loaded(&self, script: &Script) -> mlua::Result<&RegistryKey> {
+        self.loaded.get(&script.digest).ok_or_else(|| mlua::Error::runtime("the script is not loaded"))
+    }
+
+    fn function_of(&self, script: &Script) -> mlua::Result<Result<Function, String>> {
+        if let Some(code) = script.code() {
+            self.meter.charge(code.len())?;
+            let chunk = self.lua.load(code).set_name(NAME).set_mode(ChunkMode::Binary);
+            // Lua checks compiled code more strictly than it compiles. What it refuses is compiled anew.
+            if let Ok(function) = chunk.set_environment(self.globals.clone()).into_function() {
+                return Ok(Ok(function));
+            }
+        }
+        let compiled = compile::metered(&self.lua, script.body(), NAME, self.globals.clone(), &self.meter)?;
+        Ok(compiled.inspect(|function| script.keep_code(function)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_keeps_few_and_small_states_each_for_its_org() {
+        let orgs: Vec<_> = (0..=STATES_MAX).map(|n| Org::parse(&format!("o{n}")).unwrap()).collect();
+        for org in &orgs {
+            assert!(LuaState::take(org).is_none());
+            LuaState::new(org).unwrap().put_back(false);
+        }
+        assert!(LuaState::take(&orgs[0]).is_none(), "the oldest went");
+        let grown = LuaState::take(&orgs[1]).unwrap();
+        grown.lua.create_string(vec![0; STATE_BYTES_MAX]).unwrap();
+        grown.put_back(false);
+        assert!(LuaState::take(&orgs[1]).is_none());
+        LuaState::take(&orgs[2]).unwrap().put_back(true);
+        assert_eq!(IDLE.with_borrow(Vec::len), 1);
+    }
+}
