@@ -27,6 +27,7 @@ use super::pages::PageSupply;
 use super::scratch::{RowVersion, Scratch};
 use super::service::Service;
 use super::transact;
+use crate::replication::register::Turn;
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
 use crate::types::{Key, ShardId};
@@ -64,14 +65,16 @@ pub(super) struct Attempts<'a> {
 }
 
 impl Service {
-    /// Begins work whose first command names `keys`, each once, and adds about `growth` bytes.
+    /// Begins work whose first command names `keys`, each once, and adds about `growth` bytes. Its caller may have `found`
+    /// how many they hold.
     pub(super) async fn attempts<'a>(
         self: &'a Arc<Self>,
         shard: &ShardId,
         keys: &'a [Key],
         growth: usize,
+        found: Option<usize>,
     ) -> Result<Attempts<'a>, ApiError> {
-        let (pass, deadline) = self.begin_work(shard, keys, growth.min(self.config().value_bytes_max)).await?;
+        let (pass, deadline) = self.begin_work(shard, keys, growth.min(self.config().value_bytes_max), found).await?;
         Ok(Attempts {
             service: self,
             keys,
@@ -88,10 +91,16 @@ impl Service {
 
     /// Waits until work on `keys` that leaves about `bytes` may begin, before any value is read or made for it. The time that it
     /// waits for its weight is not taken from its deadline.
-    async fn begin_work(&self, shard: &ShardId, keys: &[Key], bytes: usize) -> Result<(Pass, Deadline), ApiError> {
+    async fn begin_work(
+        &self,
+        shard: &ShardId,
+        keys: &[Key],
+        bytes: usize,
+        found: Option<usize>,
+    ) -> Result<(Pass, Deadline), ApiError> {
         let demand =
             Demand { shard, keys, bytes, writes: Writes::Values, consistency: Consistency::Quorum, timeout: None };
-        let pass = self.load.enter(demand).await?.untimed();
+        let pass = self.load.enter_weighed(demand, found).await?.untimed();
         Ok((pass, self.deadline(self.time_to_transact(keys.len(), 0))))
     }
 }
@@ -115,6 +124,16 @@ impl Attempts<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether it has the usual time, and holds little.
+    pub(super) fn is_light(&self) -> bool {
+        !self.pass.is_heavy() && self.wide_place.is_none()
+    }
+
+    /// How many writes were refused.
+    pub(super) fn refusals(&self) -> usize {
+        self.made
     }
 
     pub(super) fn pages(&self) -> &Arc<PageSupply> {
@@ -167,7 +186,7 @@ impl Attempts<'_> {
         let patience = service.config().timeout_max;
         let place = tokio::time::timeout(patience, place).await;
         self.wide_place = Some(place.map_err(|_| Stop::Waited.error("the command", patience))?);
-        (self.pass, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0).await?;
+        (self.pass, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
         (self.rows, self.proved, self.copy.listable) = (RowsByKey::new(), Vec::new(), Listable::NotYet);
         Arc::make_mut(&mut self.pages).expect_older_heads();
         Ok(())
@@ -241,7 +260,7 @@ impl Attempts<'_> {
         if let Some((key, update)) = single(&mut transaction, keys) {
             let (at, condition) = (Address { shard: shard.clone(), key: key.clone() }, update.condition.clone());
             let (is_done, row) = if update.is_read() {
-                let row = service.read_with(&self.pass, at, left).await?;
+                let row = Box::pin(service.read_with(&self.pass, at, left)).await?;
                 (condition == super::scratch::unchanged_since(row.as_ref().map(|row| row.upd)), row)
             } else {
                 let outcome = service.write_with(&mut self.pass, at, update, left).await?;
@@ -257,7 +276,8 @@ impl Attempts<'_> {
         let is_only_read = transaction.when.is_empty() && transaction.then.is_empty();
         *(if is_only_read { &mut transaction.then } else { &mut transaction.otherwise }) = reads;
         transact::check(&transaction)?;
-        let transacted = service.transact_with(&mut self.pass, shard, transaction, left).await?;
+        let transacted = service.transact_with(&mut self.pass, shard, transaction, left, Turn::Ignored);
+        let transacted = Box::pin(transacted).await?;
         let rows = transacted.outcomes.into_iter().map(|outcome| outcome.before);
         Ok(if transacted.succeeded && !is_only_read {
             (true, blind.into_iter().zip(rows).filter_map(|(key, row)| Some((key?, row))).collect())

@@ -181,6 +181,14 @@ impl Gate {
         Err(ApiError::RateLimited(format!("org {org} may ask for {max} operations per second on this node; try again")))
     }
 
+    /// Takes note of operations that cannot be refused any more. Later ones wait for the debt.
+    pub(super) fn note_spent(&self, org: &Org, operations: usize, now: impl FnOnce() -> Duration) {
+        let max = limit_of(&self.policy.read().limits, org).and_then(|limit| limit.requests_per_second_max);
+        if let Some(max) = max {
+            self.buckets.lock().owe(org, u32::try_from(operations).unwrap_or(u32::MAX), max, now());
+        }
+    }
+
     /// How many bytes `org` may store.
     pub(super) fn bytes_max(&self, org: &Org) -> Option<u64> {
         limit_of(&self.policy.read().limits, org).and_then(|limit| limit.bytes_max)

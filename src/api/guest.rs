@@ -334,7 +334,7 @@ impl Guest {
     /// Counts what a command has turned out to use on another node.
     pub(super) fn note_use(&self, org: &Org, operations: usize, growth: Option<u64>) {
         if operations > 0 {
-            let _ = self.charge_requests(org, operations);
+            self.gate.note_spent(org, operations, || self.monotonic());
         }
         if let Some(more) = growth {
             self.gate.note_stored(org, more);

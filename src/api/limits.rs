@@ -74,6 +74,15 @@ impl Buckets {
 
     /// Takes so many, all or none. More than the bucket holds are taken out of a full one, and owed.
     pub(super) fn take_many(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) -> bool {
+        self.debit(org, count, per_second, now, false)
+    }
+
+    /// Takes so many that were used already, however few there are.
+    pub(super) fn owe(&mut self, org: &Org, count: u32, per_second: u32, now: Duration) {
+        self.debit(org, count.min(per_second.saturating_mul(DEBT_SECONDS_MAX)), per_second, now, true);
+    }
+
+    fn debit(&mut self, org: &Org, count: u32, per_second: u32, now: Duration, is_used: bool) -> bool {
         if !self.0.contains_key(org) && self.0.len() >= ORGS_MAX {
             // A full bucket says what no bucket says.
             self.0.retain(|_, bucket| bucket.level_at(now) < f64::from(bucket.per_second));
@@ -84,7 +93,7 @@ impl Buckets {
         let full = || Bucket { level: f64::from(per_second), at: now, per_second };
         let bucket = self.0.entry(org.clone()).or_insert_with(full);
         let level = bucket.level_at(now);
-        let is_let_in = level >= f64::from(count.min(per_second).max(1));
+        let is_let_in = is_used || level >= f64::from(count.min(per_second).max(1));
         let level = if is_let_in { level - f64::from(count) } else { level };
         *bucket = Bucket { level, at: now.max(bucket.at), per_second };
         is_let_in

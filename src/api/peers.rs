@@ -78,6 +78,11 @@ impl Peers {
         link(&home.node).map(|link| Home { node: link.node.clone(), round_trip: link.round_trip })
     }
 
+    /// Whether this node votes on the shard, as far as it knows. Only such a node is a home, so shipments never wait in a circle.
+    pub(super) fn is_replica(&self, shard: &ShardId) -> bool {
+        self.greeter.slot().is_some_and(|slot| self.greeter.membership().is_replica(shard, slot.replica()))
+    }
+
     /// The longest round trip to any peer, while one is connected that ships no commands.
     pub(super) fn round_trip_beside_older(&self) -> Option<Duration> {
         if self.greeter.older_than(VERSION_WITH_SHIPMENTS).is_empty() {

@@ -226,9 +226,12 @@ impl Scratch {
         self.cells.get(key)?.now.as_ref().map(|row| row.value.kind())
     }
 
-    /// The keys that were written, and have a value now.
+    /// The clients' keys that were written, and have a value now.
     pub(super) fn written_keys(&self) -> impl Iterator<Item = &Key> {
-        self.cells.iter().filter(|(_, cell)| cell.is_written && cell.now.is_some()).map(|(key, _)| key)
+        self.cells
+            .iter()
+            .filter(|(key, cell)| cell.is_written && cell.now.is_some() && !key.is_internal())
+            .map(|(key, _)| key)
     }
 
     /// The cell of a key; what was there before makes a difference from now on if `is_read`.

@@ -55,6 +55,17 @@ pub trait Replicator: Send + Sync + 'static {
         Decision::Reject(Rejection::Refused("transactions over several keys are not supported here".to_owned()))
     }
 
+    /// [`Replicator::transact`] for a caller that sends contended work to one node by itself. It waits for no turn of this node.
+    #[doc(hidden)]
+    async fn transact_out_of_turn(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+    ) -> Decision<Transacted> {
+        self.transact(shard, transaction, timeout).await
+    }
+
     /// Accepts an update that needs not know what is there ([`Update::blind`]) on this node alone: it is durable and visible
     /// here when this says so, and proposed as soon as there is a quorum, where what has a higher version wins. Where there
     /// is no other node this is [`Replicator::propose`].

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use super::replicator::{Decision, Proposal, Replicator};
+use crate::replication::register::Turn;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Outcome, Verdict, Writes};
 use crate::store::{Error, Rejection, Shard};
@@ -55,13 +56,17 @@ pub(crate) async fn transact(
     shard: &Shard,
     transaction: Transaction,
     timeout: Option<Duration>,
+    turn: Turn,
 ) -> Result<Transacted, Error> {
     let _room = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver weighs what the keys hold before it takes the transaction, and opens no file for that.
     let _held_open = shard.opened().await?;
     let is_read = transaction.is_read();
-    let transacted = result(replicator.transact(shard.id(), transaction, timeout).await)?;
+    let transacted = result(match turn {
+        Turn::Awaited => replicator.transact(shard.id(), transaction, timeout).await,
+        Turn::Ignored => replicator.transact_out_of_turn(shard.id(), transaction, timeout).await,
+    })?;
     if !replicator.is_durable() && !is_read {
         shard.applied(timeout).await?;
     }

@@ -166,6 +166,16 @@ async fn a_script_waits_for_a_key_that_it_has_not_named() {
     assert_eq!((&*replies[0], &*node.typed("LRANGE l 0 -1").await), (":2", "*2 $1 a $1 b"));
 }
 
+/// The latch of the connection put both into one batch, which wrote to the shard of the first.
+#[tokio::test]
+async fn a_command_behind_a_read_that_was_given_up_writes_its_own_database() {
+    let (node, gate, _first) = at_the_gate("RPUSH l a\r\n").await;
+    drop(node.sent(b"EVAL_RO \"return 1\" 1 l\r\nSELECT 1\r\nMSET x 1\r\n").await);
+    until("the client is gone", async || node.typed("INFO clients").await.contains("connected_clients:2 ")).await;
+    gate.opened.notify_one();
+    assert_eq!(node.typed("RPUSH l b; GET x").await, ":2 $-1");
+}
+
 /// A node that decides nothing, and 20 clients that have sent it 4,000 edits.
 async fn crowded() -> (Node, Arc<Scripted>, Vec<Client>) {
     let (scripted, mut clients) = (Scripted::new(Decision::Timeout, 0), Vec::new());

@@ -581,7 +581,7 @@ impl Connection {
         }
         match &finished.order {
             Order::Key(key) => self.release(key),
-            Order::Sequence => self.sequence.remove(finished.answered.out.len()),
+            Order::Sequence => self.sequence.remove(finished.answered.out.len(), finished.started + took),
             Order::Alone => (self.alone, self.reads_ahead) = (false, false),
         }
         self.flight.remove(finished.weight, finished.class);

@@ -13,7 +13,7 @@ use super::operation::{Needs, Several, Single};
 use super::reply::Reply;
 use super::request::{Alone, AtOnce, Caller, Login, Queue, Request};
 use super::script::ScriptCall;
-use super::sequence::{fits_sequence, passes_sequence};
+use super::sequence::{SequenceTag, fits_sequence, passes_sequence};
 use super::watched::Watched;
 use crate::api::budget::LARGE_ITEM_STEPS;
 use crate::api::command::{Address, Consistency};
@@ -97,9 +97,10 @@ impl Connection {
         let queued = self.queued_edits.entry(at.clone()).or_default();
         *queued += 1;
         // Edits of one key share its row. A few bytes may ask for a large value.
-        let found = if *queued == 1 { self.guest.value_bytes(&at) } else { Some(0) };
+        let is_first = *queued == 1;
+        let found = if is_first { self.guest.value_bytes(&at) } else { Some(0) };
         let weight = Weight::of_row(bytes, found, None).at_least(single.growth().min(self.value_bytes_max));
-        let job = self.context().edit(at.clone(), single);
+        let job = self.context().edit(at.clone(), found.filter(|_| is_first), single);
         self.start(Order::Key(at), Class::Write, weight, job);
     }
 
@@ -176,11 +177,11 @@ impl Connection {
 
     fn begin_alone(&mut self, alone: Alone, bytes: usize, is_sequenced: bool) {
         self.slice.spend(LARGE_ITEM_STEPS);
-        let (context, connection) = (self.context(), is_sequenced.then_some(self.session.id));
+        let (context, sequence) = (self.context(), is_sequenced.then(|| self.sequence.tag(self.session.id)));
         match alone {
-            Alone::Keys(several) => self.begin_on_keys(context, several, bytes, connection),
+            Alone::Keys(several) => self.begin_on_keys(context, several, bytes, sequence),
             Alone::Script(call) => match context.find_script(call) {
-                Ok(call) => self.begin_script(context, call, bytes, connection),
+                Ok(call) => self.begin_script(context, call, bytes, sequence),
                 Err(refusal) => self.refuse(&refusal),
             },
             Alone::Job(job) if job.may_write => self.start(Order::Alone, Class::Other, bytes, (job.run)(context)),
@@ -189,7 +190,7 @@ impl Connection {
                 let (watched, is_pipelined) = (Arc::clone(&self.watched), !self.input.is_empty());
                 self.start(Order::Alone, Class::Read, bytes, context.watch(keys, watched, is_pipelined));
             }
-            Alone::Exec(queue) => self.begin_exec(context, queue, bytes, connection),
+            Alone::Exec(queue) => self.begin_exec(context, queue, bytes, sequence),
             Alone::ExecWithArguments => {
                 *self.watched.lock() = Watched::default();
                 let why = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
@@ -198,19 +199,19 @@ impl Connection {
         }
     }
 
-    fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize, connection: Option<i64>) {
+    fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
         match several {
             Several::Blocking(pop) => {
                 self.reads_ahead = self.guest.presence().is_over_tcp();
                 self.start(Order::Alone, Class::Write, bytes, context.pop(pop, self.session.id));
             }
-            Several::PutEach(pairs) if connection.is_none() => {
+            Several::PutEach(pairs) if sequence.is_none() => {
                 self.start(Order::Alone, Class::Write, bytes, context.put_each(pairs))
             }
             Several::Atomic(..) | Several::PutEach(_) => {
-                let batch = CommandBatch::of(several);
-                let job = at_length(bytes, || context.atomically(batch, Watched::default(), connection));
-                self.start(order_of(connection), Class::Write, bytes, job);
+                let (order, batch) = (order_of(sequence.as_deref()), CommandBatch::of(several));
+                let job = at_length(bytes, || context.atomically(batch, Watched::default(), sequence));
+                self.start(order, Class::Write, bytes, job);
             }
             Several::Query(keys, program) => self.start_read(Class::Read, bytes, context.query(keys, program)),
             Several::ReadEach(keys, tally) => self.start_read(Class::Read, bytes, context.read_each(keys, tally)),
@@ -219,25 +220,26 @@ impl Connection {
         }
     }
 
-    fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, connection: Option<i64>) {
+    fn begin_script(&mut self, context: Context, call: ScriptCall, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
+        let order = order_of(sequence.as_deref());
         let (may_write, batch) = (call.may_write(), CommandBatch::of(BatchItem::Script(call)));
-        let job = at_length(bytes, || context.atomically(batch, Watched::default(), connection));
+        let job = at_length(bytes, || context.atomically(batch, Watched::default(), sequence));
         if may_write {
-            return self.start(order_of(connection), Class::Write, bytes, job);
+            return self.start(order, Class::Write, bytes, job);
         }
         let presence = self.guest.presence().clone();
-        self.start(order_of(connection), Class::Write, bytes, async move { presence.unless_left(job).await? });
+        self.start(order, Class::Write, bytes, async move { presence.unless_left(job).await? });
     }
 
-    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, connection: Option<i64>) {
+    fn begin_exec(&mut self, context: Context, queue: Queue, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
         let watched = std::mem::take(&mut *self.watched.lock());
         if queue.is_spoilt {
             return self.refuse(&Refusal::new("EXECABORT Transaction discarded because of previous errors."));
         }
-        let (bytes, session) = (bytes + queue.bytes, self.session.clone());
+        let (order, bytes, session) = (order_of(sequence.as_deref()), bytes + queue.bytes, self.session.clone());
         self.slice.spend(queue.bytes);
-        let job = at_length(bytes, || context.exec(queue, watched, session, &self.client, connection));
-        self.start(order_of(connection), Class::Write, bytes, job);
+        let job = at_length(bytes, || context.exec(queue, watched, session, &self.client, sequence));
+        self.start(order, Class::Write, bytes, job);
     }
 
     /// Begins a job that ends when its client leaves. One that may write does not: a client need not wait for its answer.
@@ -252,8 +254,8 @@ impl Connection {
     }
 }
 
-fn order_of(connection: Option<i64>) -> Order {
-    if connection.is_some() { Order::Sequence } else { Order::Alone }
+fn order_of(sequence: Option<&SequenceTag>) -> Order {
+    if sequence.is_some() { Order::Sequence } else { Order::Alone }
 }
 
 /// Does work that goes with the length of a command.

@@ -2,6 +2,11 @@
 //!
 //! Nothing tells beforehand how long their replies get. So a connection goes by the replies that it has had, and begins with one.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
 use super::operation::Several;
 use super::request::{Alone, AtOnce, Request};
 use crate::api::load::ORG_BYTES_MAX;
@@ -14,11 +19,25 @@ pub(super) struct Sequence {
     reply_bytes: usize,
     /// The room of the replies that came while the client did not read. It bounds what a wrong guess costs.
     pub(super) unread: Vec<Share>,
+    tag: Option<Arc<SequenceTag>>,
+}
+
+/// What the executor knows of a sequence.
+pub(super) struct SequenceTag {
+    pub(super) connection: i64,
+    /// By the monotonic clock.
+    last_reply: Mutex<Duration>,
+}
+
+impl SequenceTag {
+    pub(super) fn last_reply(&self) -> Duration {
+        *self.last_reply.lock()
+    }
 }
 
 impl Default for Sequence {
     fn default() -> Self {
-        Self { len: 0, reply_bytes: ORG_BYTES_MAX, unread: Vec::new() }
+        Self { len: 0, reply_bytes: ORG_BYTES_MAX, unread: Vec::new(), tag: None }
     }
 }
 
@@ -31,11 +50,16 @@ impl Sequence {
         self.len.saturating_mul(self.reply_bytes) < ORG_BYTES_MAX
     }
 
+    pub(super) fn tag(&mut self, connection: i64) -> Arc<SequenceTag> {
+        Arc::clone(self.tag.get_or_insert_with(|| Arc::new(SequenceTag { connection, last_reply: Mutex::default() })))
+    }
+
     pub(super) fn add(&mut self) {
         self.len += 1;
     }
 
-    pub(super) fn remove(&mut self, reply_bytes: usize) {
+    pub(super) fn remove(&mut self, reply_bytes: usize, now: Duration) {
+        self.tag.iter().for_each(|tag| *tag.last_reply.lock() = now);
         self.len -= 1;
         self.reply_bytes = reply_bytes.max(self.reply_bytes / 4);
     }

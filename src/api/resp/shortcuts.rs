@@ -122,7 +122,7 @@ impl Context {
             }
             _ => {}
         }
-        self.edit(at, Single::Write(update, answer)).await
+        self.edit(at, None, Single::Write(update, answer)).await
     }
 
     pub(super) async fn faulty(self, key: Key, faulty: Faulty) -> Result<Answered, ApiError> {

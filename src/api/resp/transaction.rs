@@ -14,26 +14,27 @@ use super::keyspace::{Keyspace, one_database};
 use super::operation::Operation;
 use super::reply::check_reply_bytes;
 use super::request::{Alone, AtOnce, Caller, Queue, Request};
+use super::sequence::SequenceTag;
 use super::session::Session;
 use super::watched::Watched;
 use crate::api::error::ApiError;
 
 impl Context {
-    /// `session` and `client` are for the questions among the commands. It follows the earlier commands that name `connection`.
+    /// `session` and `client` are for the questions among the commands. It follows the earlier commands of its `sequence`.
     pub(super) fn exec(
         self,
         queue: Queue,
         watched: Watched,
         mut session: Session,
         client: &Client,
-        connection: Option<i64>,
+        sequence: Option<Arc<SequenceTag>>,
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
         let mut caller = Caller { session: &mut session, guest: &self.guest, shared: &self.shared, client };
         let mut words = (queue.bytes <= SHIPPED_BYTES_MAX).then(Vec::new);
         let queued = self.items(queue.commands, &mut words, &mut caller).map(|(items, used)| {
             let selects = Some(session.keyspace.database()).filter(|last| *last != self.keyspace.database());
             let context = Self { keyspace: used.unwrap_or(self.keyspace), ..self };
-            context.atomically(CommandBatch { items, words, is_multi: true, selects }, watched, connection)
+            context.atomically(CommandBatch { items, words, is_multi: true, selects }, watched, sequence)
         });
         async move { queued?.await }
     }

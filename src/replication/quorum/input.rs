@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use super::traced::TracedUpdate;
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
+use crate::replication::register::Turn;
 use crate::replication::register::{Address, Record};
 use crate::replication::wire::Batch;
 use crate::replication::{Decision, Proposal};
@@ -28,6 +29,7 @@ pub(super) enum Input {
         shard: ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
+        turn: Turn,
         reply: oneshot::Sender<Decision<Transacted>>,
     },
     Accept {

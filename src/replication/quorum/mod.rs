@@ -71,6 +71,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
+use crate::replication::register::Turn;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transacted, Transaction};
@@ -281,6 +282,24 @@ impl QuorumReplicator {
         }
     }
 
+    async fn hand_in_transaction(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+        turn: Turn,
+    ) -> Decision<Transacted> {
+        if self.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS
+            && transaction.is_large()
+            && let Err(why) = self.raise_protocol(ProtocolLevel::LARGE_TRANSACTIONS).await
+        {
+            return Decision::Reject(why);
+        }
+        self.note_use(shard);
+        let (reply, decision) = oneshot::channel();
+        self.hand_in(Input::Transact { shard: shard.clone(), transaction, timeout, turn, reply }, decision).await
+    }
+
     /// Hands it to the driver, and waits for its end.
     async fn hand_in<T>(&self, input: Input, decision: oneshot::Receiver<Decision<T>>) -> Decision<T> {
         let (input, span) = input.traced();
@@ -399,15 +418,16 @@ impl Replicator for QuorumReplicator {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<Transacted> {
-        if self.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS
-            && transaction.is_large()
-            && let Err(why) = self.raise_protocol(ProtocolLevel::LARGE_TRANSACTIONS).await
-        {
-            return Decision::Reject(why);
-        }
-        self.note_use(shard);
-        let (reply, decision) = oneshot::channel();
-        self.hand_in(Input::Transact { shard: shard.clone(), transaction, timeout, reply }, decision).await
+        self.hand_in_transaction(shard, transaction, timeout, Turn::Awaited).await
+    }
+
+    async fn transact_out_of_turn(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+    ) -> Decision<Transacted> {
+        self.hand_in_transaction(shard, transaction, timeout, Turn::Ignored).await
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {

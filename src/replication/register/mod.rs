@@ -42,9 +42,9 @@ mod versions;
 
 pub use acceptor::{Acceptor, AcceptorConfig, Commit, Entry, Learned, Restored};
 pub use action::Action;
-pub(crate) use bundles::NARROW_KEYS_MAX;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
 pub(super) use bundles::{Claims, weigh};
+pub(crate) use bundles::{NARROW_KEYS_MAX, Turn};
 pub(super) use gaps::{Gap, Gaps};
 pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};

@@ -1,8 +1,9 @@
 //! Runs a batch on this node: drafts it, has the draft agreed on, and answers. If a row has changed meanwhile, it is drafted again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::command::{EntrySource, QueuedCommand, ShipmentError};
+use super::command::{EntrySource, QueueEntry, QueuedCommand, ShipmentError};
 use super::draft::{Draft, Drafter, EntryEnd};
 use super::origin;
 use super::state::RunningBatch;
@@ -11,6 +12,8 @@ use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::scratch::RowVersion;
 use crate::types::Key;
+
+const SPLIT_AFTER_REFUSALS: usize = 2;
 
 pub(super) enum BatchEnd {
     /// The entries that are left are for a later batch.
@@ -23,8 +26,8 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
     let Some(first) = batch.entries().next().and_then(|entry| entry.commands().first()).cloned() else {
         return BatchEnd::Over;
     };
-    let service = Arc::clone(&batch.service);
-    let mut attempts = match service.attempts(&first.shard, &first.keys, first.growth().unwrap_or(0)).await {
+    let (service, found) = (Arc::clone(&batch.service), batch.entry_mut(0).and_then(|entry| entry.found.take()));
+    let mut attempts = match service.attempts(&first.shard, &first.keys, first.growth().unwrap_or(0), found).await {
         Ok(attempts) => attempts,
         Err(why) => return fail_first(batch, why),
     };
@@ -56,6 +59,9 @@ async fn agree(batch: &mut RunningBatch, attempts: &mut Attempts<'_>, draft: Dra
             return true;
         }
     };
+    if !settled.is_done && attempts.refusals() >= SPLIT_AFTER_REFUSALS {
+        split_off(batch, &settled.overtaken);
+    }
     if !settled.overtaken.is_empty() {
         note_losses(batch, settled.overtaken);
     }
@@ -78,6 +84,16 @@ async fn agree(batch: &mut RunningBatch, attempts: &mut Attempts<'_>, draft: Dra
         }
     }
     true
+}
+
+/// Has the few entries that name one of these keys go alone, so that who keeps writing those does not hold up all the others.
+fn split_off(batch: &mut RunningBatch, overtaken: &[(Key, RowVersion)]) {
+    let overtaken: BTreeSet<_> = overtaken.iter().map(|(key, _)| key).collect();
+    let names_one =
+        |entry: &QueueEntry| entry.commands().iter().flat_map(|one| &one.keys).any(|key| overtaken.contains(key));
+    if 2 * batch.entries().filter(|entry| names_one(entry)).count() <= batch.latched.entries.len() {
+        batch.latched.entries.iter_mut().for_each(|ticketed| ticketed.entry.is_alone |= names_one(&ticketed.entry));
+    }
 }
 
 fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
@@ -130,10 +146,10 @@ fn note_losses(batch: &RunningBatch, overtaken: Vec<(Key, RowVersion)>) {
     let Some(peers) = service.peers.get().filter(|_| service.replicator.has_copy(shard)) else { return };
     let (now, mut hot) = (service.monotonic(), Vec::new());
     for (key, version) in overtaken.into_iter().filter(|(key, _)| !key.is_internal()) {
-        let at = Address { shard: shard.clone(), key };
-        if !version.is_some_and(|version| peers.is_own(version)) && batch.executor().hot.lock().on_lost(at.clone(), now)
-        {
-            hot.extend(version.and_then(|version| peers.writer_of(version)).map(|writer| (writer, at.key)));
+        // A row that is gone may have expired.
+        let Some(version) = version.filter(|version| !peers.is_own(*version)) else { continue };
+        if batch.executor().hot.lock().on_lost(Address { shard: shard.clone(), key: key.clone() }, now) {
+            hot.extend(peers.writer_of(version).map(|writer| (writer, key)));
         }
     }
     origin::announce(batch, hot);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -14,9 +14,11 @@ use crate::api::error::{ApiError, Written};
 use crate::api::local_copy::LocalCopy;
 use crate::api::pages::PageSupply;
 use crate::api::presence::{client_hung_up, client_left};
-use crate::api::resp::atomic::CommandBatch;
+use crate::api::resp::atomic::{BatchItem, CommandBatch};
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::{BlockingPop, Fetch, Single, Workspace};
+use crate::api::resp::script::ScriptCall;
+use crate::api::resp::sequence::SequenceTag;
 use crate::api::scratch::{CommandEffect, RowVersion, Scratch};
 use crate::traces::TraceSpan;
 use crate::types::{Key, ShardId};
@@ -34,8 +36,10 @@ pub(super) struct QueuedCommand {
     /// Those that it names, each once. The key of an edit, and the one that a pop takes from, come first.
     pub(super) keys: Vec<Key>,
     pub(super) work: CommandWork,
-    /// Its org's limits have counted it. That is done once, however often it runs.
-    is_charged: AtomicBool,
+    /// How many operations its org's limits have counted for it. Each counts once, however often it runs.
+    charged: AtomicUsize,
+    /// False for a shipped command whose client may only read. Its origin refuses it if it turns out to write.
+    pub(super) may_write: bool,
 }
 
 pub(super) enum CommandWork {
@@ -49,8 +53,27 @@ pub(super) enum CommandWork {
 
 impl QueuedCommand {
     pub(super) fn new(context: Context, shard: ShardId, keys: Vec<Key>, work: CommandWork) -> Arc<Self> {
-        let is_charged = AtomicBool::new(matches!(work, CommandWork::Pop { has_blocked: true, .. }));
-        Arc::new(Self { context, shard, keys, work, is_charged })
+        Self::with_rights(context, shard, keys, work, true)
+    }
+
+    pub(super) fn with_rights(
+        context: Context,
+        shard: ShardId,
+        keys: Vec<Key>,
+        work: CommandWork,
+        may_write: bool,
+    ) -> Arc<Self> {
+        let charged = AtomicUsize::new(matches!(work, CommandWork::Pop { has_blocked: true, .. }).into());
+        Arc::new(Self { context, shard, keys, work, charged, may_write })
+    }
+
+    pub(super) fn has_script(&self) -> bool {
+        self.scripts().next().is_some()
+    }
+
+    pub(super) fn scripts(&self) -> impl Iterator<Item = &ScriptCall> {
+        let items = if let CommandWork::Atomic { batch, .. } = &self.work { &*batch.items } else { &[] };
+        items.iter().filter_map(|item| if let BatchItem::Script(call) = item { Some(call) } else { None })
     }
 
     pub(super) fn pop(context: Context, from: Address, pop: Arc<BlockingPop>, has_blocked: bool) -> Arc<Self> {
@@ -93,7 +116,11 @@ impl QueuedCommand {
     /// Refuses it before it runs on another node.
     pub(super) async fn admit_to_ship(&self) -> Result<(), ApiError> {
         self.admit().await?;
-        self.charge(Want::Write(&self.shard), self.keys.len(), None).await
+        if self.is_charged_by_effect() {
+            self.charge(Want::Read(&self.shard), self.keys.len(), None).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Refuses it after it has run. Each key counts as an operation, as it would alone.
@@ -110,12 +137,13 @@ impl QueuedCommand {
     }
 
     async fn charge(&self, want: Want<'_>, operations: usize, growth: Option<u64>) -> Result<(), ApiError> {
-        if self.is_charged.load(Ordering::Relaxed) {
+        let unpaid = operations.saturating_sub(self.charged.load(Ordering::Relaxed));
+        if unpaid == 0 {
             // A token may have been taken back meanwhile.
             return self.context.guest.check(want);
         }
-        self.context.guest.let_through(want, &self.shard, operations, growth).await?;
-        self.is_charged.store(true, Ordering::Relaxed);
+        self.context.guest.let_through(want, &self.shard, unpaid, growth).await?;
+        self.charged.store(operations, Ordering::Relaxed);
         Ok(())
     }
 
@@ -162,8 +190,8 @@ impl QueuedCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum LatchName {
     Key(Address),
-    /// For the commands of this connection that follow each other.
-    Connection(i64),
+    /// For the commands of this connection that follow each other. Each latch is of one shard, and so each batch is.
+    Connection(ShardId, i64),
 }
 
 impl LatchName {
@@ -176,7 +204,10 @@ impl LatchName {
 pub(super) struct QueueEntry {
     pub(super) source: EntrySource,
     /// By the monotonic clock.
-    pub(super) since: Duration,
+    since: Duration,
+    pub(super) sequence: Option<Arc<SequenceTag>>,
+    /// The bytes of an edit's value, if its connection has just looked.
+    pub(super) found: Option<usize>,
     /// Until a batch takes it up.
     pub(super) waiting: Option<TraceSpan>,
     /// A batch with it was refused, maybe for its sake. It is agreed on by itself.
@@ -216,7 +247,7 @@ pub(super) enum ShipmentError {
 
 impl QueueEntry {
     pub(super) fn new(source: EntrySource, since: Duration) -> Self {
-        Self { source, since, waiting: None, is_alone: false, stays: false, requeues: 0 }
+        Self { source, since, sequence: None, found: None, waiting: None, is_alone: false, stays: false, requeues: 0 }
     }
 
     pub(super) fn commands(&self) -> &[Arc<QueuedCommand>] {
@@ -224,6 +255,16 @@ impl QueueEntry {
             EntrySource::Client(command, _) => std::slice::from_ref(command),
             EntrySource::Origin(shipment, _) => &shipment.commands,
         }
+    }
+
+    /// Since when it waits for others than the earlier commands of its own connection.
+    pub(super) fn waits_since(&self) -> Duration {
+        self.sequence.as_ref().map_or(self.since, |sequence| sequence.last_reply().max(self.since))
+    }
+
+    /// Whether it is a script or a transaction whose connection was killed. Edits are carried out all the same.
+    pub(super) fn is_abandoned(&self) -> bool {
+        matches!(&self.source, EntrySource::Client(command, answer) if command.is_charged_by_effect() && answer.is_closed())
     }
 
     /// Ends it with an error that is not a command's own.
@@ -235,10 +276,11 @@ impl QueueEntry {
         }
     }
 
-    /// Waits until nobody waits for its end.
+    /// Waits until it is abandoned, or its origin has taken it back.
     pub(super) async fn abandoned(&mut self) {
         match &mut self.source {
-            EntrySource::Client(_, answer) => answer.closed().await,
+            EntrySource::Client(command, answer) if command.is_charged_by_effect() => answer.closed().await,
+            EntrySource::Client(..) => std::future::pending().await,
             EntrySource::Origin(_, answer) => answer.closed().await,
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::command::{CommandResult, EntrySource, LatchName, QueuedCommand, ShipmentError};
+use super::command::{CommandResult, EntrySource, LatchName, QueueEntry, QueuedCommand, ShipmentError};
 use super::receipt::{Receipt, RecordedReply, ShipmentFate};
 use super::state::RunningBatch;
 use super::waiters::ReservedWaiter;
@@ -16,6 +16,7 @@ use crate::api::budget::{Budget, ITEM_STEPS, Slice, Stop};
 use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::messages::Publication;
+use crate::api::presence::client_left;
 use crate::api::resp::context::Answered;
 use crate::api::scratch::{CommandEffect, Scratch};
 use crate::store::transaction::SMALL_KEYS_MAX;
@@ -87,6 +88,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         {
             let is_alone = entry.is_alone;
             let end = match &entry.source {
+                _ if entry.is_abandoned() => Some(EntryEnd::Client(Err(client_left()))),
                 EntrySource::Client(command, _) => self.of_client(&Arc::clone(command)).await?,
                 EntrySource::Origin(..) => Box::pin(self.of_origin()).await?,
             };
@@ -98,6 +100,13 @@ impl<'a, 'b> Drafter<'a, 'b> {
     }
 
     async fn of_client(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryEnd>, Stop> {
+        // Blocked clients came first. The element may be one that another node has pushed.
+        if self.has_waiters()
+            && !command.is_charged_by_effect()
+            && self.attempts.load(&command.keys, &mut self.draft.scratch).await.is_ok()
+        {
+            Box::pin(self.serve_waiters(command.keys.clone())).await;
+        }
         let result = match self.run(command).await {
             CommandRun::Done(answered, _) => Ok(answered),
             CommandRun::Failed(why) => Err(why),
@@ -122,7 +131,9 @@ impl<'a, 'b> Drafter<'a, 'b> {
         if self.has_done_any && self.draft.scratch.rows() >= SMALL_KEYS_MAX {
             return Ok(None);
         }
-        self.attempts.load(std::slice::from_ref(&key), &mut self.draft.scratch).await?;
+        if let Err(why) = self.attempts.load(std::slice::from_ref(&key), &mut self.draft.scratch).await {
+            return if self.place == 0 { Err(why.into()) } else { Ok(None) };
+        }
         self.draft.scratch.begin_command();
         if Receipt::fate(self.draft.scratch.get(&key).as_ref(), number) != ShipmentFate::Open {
             return Ok(Some(EntryEnd::Origin(Err(ShipmentError::Closed))));
@@ -140,7 +151,8 @@ impl<'a, 'b> Drafter<'a, 'b> {
             };
             let reply = recorded(command, answered, effect, self.draft.scratch.take_messages());
             let left = bytes_left.map(|left| left.checked_sub(reply.growth.unwrap_or(0)));
-            if left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
+            let is_forbidden = !command.may_write && (effect.writes || !reply.messages.is_empty());
+            if is_forbidden || left == Some(None) || weight_of(&reply) > RECORDED_BYTES_MAX {
                 self.draft.scratch.undo_command();
                 refusal = Some(ShipmentError::Returned);
                 break;
@@ -166,8 +178,9 @@ impl<'a, 'b> Drafter<'a, 'b> {
         Ok(Some(EntryEnd::Origin(Ok(()))))
     }
 
+    /// Whether there may be some to serve in this write.
     fn has_waiters(&self) -> bool {
-        self.batch.executor().blocked.count() > 0
+        self.batch.executor().blocked.count() > 0 && !self.batch.entries().next().is_some_and(|first| first.is_alone)
     }
 
     /// Gives the elements of these keys to the blocked clients of this node, before a later command can take them.
@@ -214,6 +227,8 @@ impl<'a, 'b> Drafter<'a, 'b> {
         let rows_before = if leads { 0 } else { self.draft.scratch.rows() };
         self.draft.scratch.begin_command();
         let ran = match self.compute(command, leads).await {
+            // The bound may be one on all that the scratch holds.
+            Err(Stop::Failed(ApiError::TooLarge(_))) if !leads => CommandRun::Deferred,
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if leads => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
@@ -254,13 +269,24 @@ impl<'a, 'b> Drafter<'a, 'b> {
     async fn compute_beside(&mut self, command: &Arc<QueuedCommand>, leads: bool) -> Result<Option<Answered>, Stop> {
         let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
         let deadline = if leads { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
+        let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
+        // Otherwise a line of endless scripts would hold the key for the time of each.
+        if leads
+            && command.has_script()
+            && self.attempts.is_light()
+            && self.attempts.refusals() == 0
+            && service.monotonic() >= since + deadline.within
+        {
+            return Err(Stop::Waited);
+        }
+        let _long = leads.then(|| Arc::clone(&self.batch.executor().long_commands));
         let (command, mut scratch) = (Arc::clone(command), self.draft.scratch.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
         let work = move |budget: &Budget| Ok((command.run(&mut scratch, &copy, &pages, budget)?, scratch));
         let Some(entry) = self.batch.entry_mut(self.place) else { return Err(Stop::Waited) };
         let (answered, scratch) = tokio::select! {
             biased;
-            () = entry.abandoned(), if leads => return Err(crate::api::presence::client_left().into()),
+            () = entry.abandoned(), if leads => return Err(client_left().into()),
             computed = service.compute(&org, &deadline, work) => computed?,
         };
         self.draft.scratch = scratch;

@@ -11,7 +11,7 @@ use super::receipt::RecordedReply;
 use super::runner::enqueue;
 use super::shipment::{HomeAnswer, PeerRequest, Shipment, UnpackError};
 use crate::api::command::{Address, Consistency};
-use crate::api::error::Written;
+use crate::api::error::{ApiError, Written};
 use crate::api::gate::Gate;
 use crate::api::guest::Guest;
 use crate::api::presence::Presence;
@@ -71,7 +71,8 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     let answer = match ended {
         Ok(()) => HomeAnswer::SeeReceipt,
         Err(ShipmentError::Closed) => HomeAnswer::Closed,
-        Err(ShipmentError::Returned) => HomeAnswer::Returned,
+        // That is how things are here, and need not be at the origin.
+        Err(ShipmentError::Returned | ShipmentError::Failed(ApiError::Busy(_))) => HomeAnswer::Returned,
         Err(ShipmentError::Failed(why)) => {
             let answered = context.answer(|reply| reply.failure(&why));
             let (out, error) = (Some(answered.out.freeze()), answered.error.map(str::to_owned));
@@ -90,7 +91,8 @@ fn take_in(
     Shipment { shard, receipt, number, hot, bytes_left, scripts, commands }: Shipment,
 ) -> Result<oneshot::Receiver<Result<(), ShipmentError>>, HomeAnswer> {
     let (service, executor) = (context.guest.service(), &context.shared.executor);
-    if service.is_draining() || service.is_filling() || !service.replicator.has_copy(&shard) {
+    let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(&shard));
+    if !is_replica || service.is_draining() || service.is_filling() || !service.replicator.has_copy(&shard) {
         return Err(HomeAnswer::Unfit);
     }
     for text in scripts {

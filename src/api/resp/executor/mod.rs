@@ -30,15 +30,18 @@ mod shipper;
 mod state;
 mod waiters;
 
+use std::sync::Arc;
+
 use self::command::{CommandWork, QueuedCommand};
 pub(super) use self::home::serve_origins;
-use self::runner::submit;
+use self::runner::{submit, submit_weighed};
 pub(super) use self::shipment::SHIPPED_BYTES_MAX;
 pub(super) use self::state::Executor;
 use super::atomic::CommandBatch;
 use super::context::{Answered, Context};
 use super::keyspace::several_shards;
 use super::operation::Single;
+use super::sequence::SequenceTag;
 use super::watched::Watched;
 use crate::api::access::Want;
 use crate::api::command::Address;
@@ -46,21 +49,27 @@ use crate::api::error::ApiError;
 
 /// Each command has its place in the schedule on return, before its future is polled.
 impl Context {
-    pub(super) fn edit(self, at: Address, single: Single) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
+    /// `found` is the size of the key's value, where that is known.
+    pub(super) fn edit(
+        self,
+        at: Address,
+        found: Option<usize>,
+        single: Single,
+    ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
         let queued = self.check_edit(&at).map(|()| {
             let work = CommandWork::Edit { growth: single.growth(), single };
-            submit(QueuedCommand::new(self, at.shard, vec![at.key], work), None)
+            submit_weighed(QueuedCommand::new(self, at.shard, vec![at.key], work), None, found)
         });
         // Only a pop can find nothing to answer.
         async move { Ok(queued?.await?.unwrap_or_default()) }
     }
 
-    /// Carries out commands at one moment, unless a `watched` key has changed. They follow the earlier ones that name `connection`.
+    /// Carries out commands at one moment, unless a `watched` key has changed. They follow the earlier ones of their `sequence`.
     pub(super) fn atomically(
         self,
         batch: CommandBatch,
         watched: Watched,
-        connection: Option<i64>,
+        sequence: Option<Arc<SequenceTag>>,
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
         let queued = self.check_quorum_writes().and_then(|()| {
             watched.failed.map_or(Ok(()), Err)?;
@@ -72,7 +81,7 @@ impl Context {
             }
             self.guest.check(Want::Read(&shard))?;
             let watched = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();
-            Ok(submit(QueuedCommand::new(self, shard, keys, CommandWork::Atomic { batch, watched }), connection))
+            Ok(submit(QueuedCommand::new(self, shard, keys, CommandWork::Atomic { batch, watched }), sequence))
         });
         async move { Ok(queued?.await?.unwrap_or_default()) }
     }

@@ -1,6 +1,6 @@
 //! Decides whether a batch goes to its shard's home, and hands it to the tasks that ship.
 //!
-//! Rights and limits are those of this node. Only commands of clients that may write the shard are shipped, and no token travels.
+//! Rights and limits are those of this node. The home is told whether a client may write, and what its quota leaves. No token travels.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,6 @@ use super::outbound::OutboundBatch;
 use super::shipment::{PeerRequest, SHIPPED_BYTES_MAX};
 use super::shipper::HomeShipper;
 use super::state::RunningBatch;
-use crate::api::access::Want;
 use crate::types::{Key, NodeId};
 
 /// The most keys that a node is told of at once.
@@ -21,10 +20,7 @@ const ANNOUNCED_KEYS_MAX: usize = 128;
 /// The entry's command and its size, if it can be shipped. A home never ships on.
 fn shippable(entry: &QueueEntry) -> Option<(&Arc<QueuedCommand>, usize)> {
     let EntrySource::Client(command, _) = &entry.source else { return None };
-    let (guest, keyspace) = (&command.context.guest, &command.context.keyspace);
-    // Channels belong to database 0.
-    let may_write = guest.may(Want::Write(&command.shard)) && guest.may(Want::Write(&keyspace.home()));
-    (may_write && !entry.stays).then_some(command).zip(command.shipped_bytes())
+    (!entry.stays && !entry.is_abandoned()).then_some(command).zip(command.shipped_bytes())
 }
 
 pub(super) fn may_ship(batch: &RunningBatch) -> bool {

@@ -10,19 +10,37 @@ use super::schedule::LatchedBatch;
 use super::state::{Executor, RunningBatch};
 use super::{older_nodes, origin};
 use crate::api::budget::Stop;
+use crate::api::resp::sequence::SequenceTag;
 use crate::traces::{self, SpanParent};
 
-/// Queues a command, behind the earlier ones that name the same `connection`. It has its place on return.
+/// Queues a command, behind the earlier ones of its `sequence`. It has its place on return.
 pub(super) fn submit(
     command: Arc<QueuedCommand>,
-    connection: Option<i64>,
+    sequence: Option<Arc<SequenceTag>>,
+) -> impl Future<Output = CommandResult> + use<> {
+    submit_weighed(command, sequence, None)
+}
+
+/// [`submit`] for a caller that may have `found` how many bytes the command's keys hold.
+pub(super) fn submit_weighed(
+    command: Arc<QueuedCommand>,
+    sequence: Option<Arc<SequenceTag>>,
+    found: Option<usize>,
 ) -> impl Future<Output = CommandResult> + use<> {
     let (context, (answer, result)) = (&command.context, oneshot::channel());
     let keys = command.keys.iter().map(|key| LatchName::of(&command.shard, key));
-    let latches = keys.chain(connection.map(LatchName::Connection)).collect();
+    let connection =
+        sequence.as_ref().map(|sequence| LatchName::Connection(command.shard.clone(), sequence.connection));
+    let latches = keys.chain(connection).collect();
     let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(&command), answer), context.guest.monotonic());
+    entry.sequence = sequence;
     entry.waiting = context.span.as_ref().map(|span| span.child("wait for key"));
-    enqueue(&context.shared.executor, latches, entry);
+    let ready = context.shared.executor.schedule.lock().push(latches, entry);
+    if let Some(mut latched) = ready {
+        // It holds only for a command that does not wait.
+        latched.entries.iter_mut().for_each(|ticketed| ticketed.entry.found = found);
+        start(latched);
+    }
     async { result.await.unwrap_or_else(|_| Err(ended_early())) }
 }
 
@@ -98,7 +116,7 @@ async fn carry_out(batch: &mut RunningBatch) {
 
 fn refuse_overdue(batch: &mut RunningBatch) {
     let (now, patience) = (batch.service.monotonic(), batch.service.config().timeout_max);
-    while let Some(first) = batch.latched.entries.pop_front_if(|first| now >= first.entry.since + patience) {
+    while let Some(first) = batch.latched.entries.pop_front_if(|first| now >= first.entry.waits_since() + patience) {
         first.entry.fail(Stop::Waited.error("the command", patience));
     }
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{CommandWork, QueuedCommand};
 use super::receipt::RecordedReply;
+use crate::api::access::Want;
 use crate::api::command::Address;
 use crate::api::resp::args::Limits;
 use crate::api::resp::atomic::{BatchItem, CommandBatch};
@@ -69,6 +70,7 @@ pub(super) enum HomeAnswer {
 pub(super) struct ShippedCommand {
     keyspace: Keyspace,
     is_resp3: bool,
+    may_write: bool,
     keys: Vec<Key>,
     work: ShippedWork,
 }
@@ -101,9 +103,10 @@ pub(super) enum UnpackError {
 }
 
 impl QueuedCommand {
-    pub(super) fn scripts(&self) -> impl Iterator<Item = &ScriptCall> {
-        let items = if let CommandWork::Atomic { batch, .. } = &self.work { &*batch.items } else { &[] };
-        items.iter().filter_map(|item| if let BatchItem::Script(call) = item { Some(call) } else { None })
+    /// Whether its client may write the shard, and publish. Channels belong to database 0.
+    fn has_all_rights(&self) -> bool {
+        let Context { guest, keyspace, .. } = &self.context;
+        guest.may(Want::Write(&self.shard)) && guest.may(Want::Write(&keyspace.home()))
     }
 
     /// About what it adds to a shipment, the texts of scripts included. None where its words were not kept.
@@ -141,12 +144,13 @@ impl ShippedCommand {
         Some(Self {
             keyspace: keyspace.clone(),
             is_resp3: *version == Version::Resp3,
+            may_write: !command.is_charged_by_effect() || command.has_all_rights(),
             keys: command.keys.clone(),
             work,
         })
     }
 
-    /// The command as the home runs it. `context` has all rights: the origin has checked its client's.
+    /// The command as the home runs it. `context` has all rights: the origin has checked that its client may read.
     pub(super) fn unpack(self, shard: &ShardId, context: &Context) -> Result<Arc<QueuedCommand>, UnpackError> {
         let version = if self.is_resp3 { Version::Resp3 } else { Version::Resp2 };
         let context = Context { keyspace: self.keyspace, version, ..context.clone() };
@@ -167,7 +171,7 @@ impl ShippedCommand {
                 CommandWork::Atomic { batch, watched: watched.into_iter().collect() }
             }
         };
-        Ok(QueuedCommand::new(context, shard.clone(), self.keys, work))
+        Ok(QueuedCommand::with_rights(context, shard.clone(), self.keys, work, self.may_write))
     }
 }
 

@@ -122,7 +122,11 @@ impl HomeShipper {
         let _token = self.service.begin_unless_draining()?;
         let returned = || Ok(ShippedBatch { results: Vec::new(), is_returned: true });
         if own.is_none() {
-            *own = self.create_receipt().await?;
+            *own = match self.create_receipt().await {
+                // A full disk may take the commands, and no receipt.
+                Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return returned(),
+                created => created?,
+            };
         }
         let (Some(home), Some(receipt), Some(first)) = (self.home(), own.as_mut(), commands.first()) else {
             return Ok(ShippedBatch::default());
@@ -172,7 +176,7 @@ impl HomeShipper {
             }
         };
         receipt.written = now;
-        self.receive(commands, ended, version).await
+        Ok(self.receive(commands, ended, version).await)
     }
 
     /// None where the cluster may have no internal rows yet.
@@ -248,22 +252,23 @@ impl HomeShipper {
         commands: &[&Arc<QueuedCommand>],
         Receipt { replies, keys, shared, .. }: Receipt,
         version: Ballot,
-    ) -> Result<ShippedBatch, ApiError> {
+    ) -> ShippedBatch {
         let copy = self.service.store().resident(&self.shard);
         let is_behind =
             |key: &&Key| copy.as_ref().and_then(|copy| copy.recall(key)).is_none_or(|row| row.ballot() < version);
         let read =
             |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
         let reads: Vec<_> = keys.iter().filter(is_behind).map(read).collect();
-        try_join_all(reads).await.map_err(|_| ApiError::Timeout(Written::Unknown))?;
+        let is_shown = try_join_all(reads).await.is_ok();
         let now = self.service.monotonic();
         shared.iter().for_each(|key| self.shared.executor.hot.lock().heat(self.address(key), now));
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
         let mut results = Vec::with_capacity(replies.len());
         for (command, reply) in commands.iter().zip(replies) {
-            results.push(self.deliver(command, reply).await);
+            let result = self.deliver(command, reply).await;
+            results.push(if is_shown { result } else { Err(ApiError::Timeout(Written::Unknown)) });
         }
-        Ok(ShippedBatch { results, is_returned: false })
+        ShippedBatch { results, is_returned: false }
     }
 
     /// What has taken effect cannot be refused any more. The org's limits only take note of it.

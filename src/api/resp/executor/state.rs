@@ -20,6 +20,8 @@ pub(in crate::api::resp) struct Executor {
     pub(super) schedule: Mutex<LatchTable<LatchName, QueueEntry>>,
     pub(super) hot: Mutex<HotKeys>,
     pub(super) outbound: Outbound,
+    /// Each command that leads its batch and computes on another thread holds a clone.
+    pub(super) long_commands: Arc<()>,
     pub(in crate::api::resp) blocked: BlockedClients,
 }
 
@@ -35,10 +37,12 @@ impl Executor {
         !hot.is_empty() && hot.has_any(service.monotonic())
     }
 
-    /// Whether a plain write of this key has to queue. It would void the batches that have read the key.
+    /// Whether a plain write of this key has to queue. It would void the batches that have read the key. It does not wait for a
+    /// command that may be endless, though.
     pub(in crate::api::resp) fn is_in_use(&self, at: &Address, service: &Service) -> bool {
-        self.schedule.lock().is_in_use(&LatchName::Key(at.clone()))
-            || !self.hot_among(service, &at.shard, [&at.key]).is_empty()
+        let is_latched = self.schedule.lock().is_in_use(&LatchName::Key(at.clone()));
+        (is_latched || !self.hot_among(service, &at.shard, [&at.key]).is_empty())
+            && Arc::strong_count(&self.long_commands) == 1
     }
 
     pub(super) fn hot_among<'a>(

@@ -16,11 +16,11 @@ impl Core {
         let Self { files, rounds, members, requests, handles, .. } = self;
         match input {
             Input::Propose { proposal, reply } => requests.propose(now, proposal, reply, members, rounds, files),
-            Input::Transact { shard, transaction, timeout, reply } => {
+            Input::Transact { shard, transaction, timeout, turn, reply } => {
                 step(transaction.cost(), || {
                     match requests.unfit_to_transact(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.tell(reply, Decision::Reject(rejection)),
-                        None => requests.transact(now, shard, transaction, timeout, reply, rounds),
+                        None => requests.transact(now, shard, (transaction, turn), timeout, reply, rounds),
                     }
                 });
             }

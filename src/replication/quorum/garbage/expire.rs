@@ -26,6 +26,7 @@ use crate::clock::Clock as _;
 use crate::replication::Decision;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
+use crate::replication::register::Turn;
 use crate::store::Room;
 use crate::store::expiry::Expired;
 use crate::store::transaction::Transaction;
@@ -168,7 +169,8 @@ async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<Expire
 async fn delete(handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<Option<Duration>, HelperError> {
     let (began, count) = (handles.clock.monotonic(), keys.len());
     let (shard, transaction) = (shard.clone(), nothing_on(keys));
-    let deletion = |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), reply };
+    let deletion =
+        |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), turn: Turn::Awaited, reply };
     let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
     counter!(telemetry::EXPIRED).increment(count as u64);
     Ok(Some(handles.clock.monotonic().saturating_sub(began)))

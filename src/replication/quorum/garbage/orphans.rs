@@ -15,6 +15,7 @@ use crate::clock::Clock as _;
 use crate::collections::paged::{Life, ROOT_PAGES, children_of, life_of};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
+use crate::replication::register::Turn;
 use crate::replication::{Decision, Proposal};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Row, Update, Verdict};
@@ -203,7 +204,11 @@ impl Sweep<'_> {
         let transaction =
             Transaction { when: vec![(anchor, Condition::UpdIs(version))], then, ..Transaction::default() };
         let (shard, timeout) = (self.open.id().clone(), Some(STEP_WITHIN));
-        let outcomes = match self.handles.ask(|reply| Input::Transact { shard, transaction, timeout, reply }).await? {
+        let outcomes = match self
+            .handles
+            .ask(|reply| Input::Transact { shard, transaction, timeout, turn: Turn::Awaited, reply })
+            .await?
+        {
             Some(Decision::Accept(Transacted { succeeded: true, outcomes })) => outcomes,
             _ => return Err(SweepError::Undecided),
         };

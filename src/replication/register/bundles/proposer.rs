@@ -9,7 +9,7 @@ use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
 use super::round::{
     BundleFate, BundlePhase, BundleRound, BundleTry, GivingWay, Goal, Payload, Purpose, Transactions, Voting,
 };
-use super::turns::until_turn;
+use super::turns::{Turn, until_turn};
 use super::waiting::Reserved;
 use super::{Bundle, BundleBody, BundleMessage, NARROW_KEYS_MAX, address};
 use crate::clock::Now;
@@ -39,6 +39,18 @@ const WIDE_BACK_OFF_PART: u32 = 8;
 impl Proposer {
     /// Takes in a client's transaction over keys of `shard`; its end comes as an action.
     pub fn transact(&mut self, now: Now, shard: ShardId, id: OpId, transaction: Transaction, deadline: Duration) {
+        self.transact_in(now, shard, id, transaction, deadline, Turn::Awaited);
+    }
+
+    pub(in crate::replication) fn transact_in(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        id: OpId,
+        transaction: Transaction,
+        deadline: Duration,
+        turn: Turn,
+    ) {
         if let Err(why) = self.find_quorum(&shard) {
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
         }
@@ -47,7 +59,7 @@ impl Proposer {
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
         }
         let purpose = Purpose::Client(id);
-        self.transactions.waiting.push_back(Goal::new(shard, transaction, purpose, deadline));
+        self.transactions.waiting.push_back(Goal { turn, ..Goal::new(shard, transaction, purpose, deadline) });
         self.begin_waiting(now);
     }
 
@@ -297,6 +309,7 @@ impl Proposer {
         let is_fought_over = || self.transactions.turns.are_fought_over(now.monotonic, wanted.addresses());
         // A large one fits into no turn. It claims its keys.
         if wanted.is_large
+            || wanted.turn == Turn::Ignored
             || wanted.transaction.is_read()
             || self.transactions.turns.too_slow().is_some()
             || !is_fought_over()
@@ -310,7 +323,7 @@ impl Proposer {
     fn back_off(&mut self, now: Now, round: &mut BundleRound) {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(round);
-        if !round.wanted.is_large {
+        if !round.wanted.is_large && round.wanted.turn == Turn::Awaited {
             round.wanted.addresses().for_each(|address| self.transactions.turns.lost(now.monotonic, address));
         }
         let (turn, longest) = match (self.transactions.turns.too_slow(), self.until_turn(now, &round.wanted)) {

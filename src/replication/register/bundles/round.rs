@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::heavy::{HEAVY_BYTES, handling, journey};
 use super::resolve::Promise;
-use super::turns::Turns;
+use super::turns::{Turn, Turns};
 use super::{BUNDLE_KEYS_MAX, Bundle, NARROW_KEYS_MAX, address};
 use crate::cluster::placement::Electors;
 use crate::replication::register::message::Address;
@@ -98,6 +98,7 @@ pub(super) struct Goal {
     /// Of the transaction, in order.
     pub(super) keys: Arc<[Key]>,
     pub(super) is_large: bool,
+    pub(super) turn: Turn,
     /// The round of a bundle that it is to clear away. A majority may know nothing of that one, so keys below it are written again.
     pub(super) clears: Option<Ballot>,
     /// While it waits: the place of the key that held it up last.
@@ -107,7 +108,7 @@ pub(super) struct Goal {
 impl Goal {
     pub(super) fn new(shard: ShardId, transaction: Transaction, purpose: Purpose, deadline: Duration) -> Self {
         let (keys, is_large) = (transaction.keys().into_iter().cloned().collect(), transaction.is_large());
-        Self { shard, transaction, purpose, deadline, keys, is_large, clears: None, held_at: 0 }
+        Self { shard, transaction, purpose, deadline, keys, is_large, turn: Turn::Awaited, clears: None, held_at: 0 }
     }
 
     pub(super) fn settling(shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) -> Self {

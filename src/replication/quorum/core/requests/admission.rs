@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 use super::clients::{CLIENTS_MAX, ReplyTo};
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
+use crate::replication::register::Turn;
 use crate::replication::register::{Address, OpId, weigh};
 use crate::replication::{Decision, Proposal};
 use crate::store::Rejection;
@@ -44,14 +45,14 @@ impl Requests {
         &mut self,
         now: Now,
         shard: ShardId,
-        transaction: Transaction,
+        (transaction, turn): (Transaction, Turn),
         timeout: Option<Duration>,
         reply: oneshot::Sender<Decision<Transacted>>,
         rounds: &mut Rounds,
     ) {
         let within = timeout.unwrap_or(self.propose_timeout);
         let (id, deadline) = self.admit(now, ReplyTo::Several(reply), within, transaction.is_read());
-        rounds.transact(now, shard, id, transaction, deadline);
+        rounds.transact(now, shard, id, transaction, deadline, turn);
     }
 
     /// Names an update, and remembers its client and its deadline.

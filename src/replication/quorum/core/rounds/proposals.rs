@@ -7,6 +7,7 @@ use super::Rounds;
 use crate::clock::{Now, TooFarAhead};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
+use crate::replication::register::Turn;
 use crate::replication::register::{Action, Address, BundleMessage, Message, OpId};
 use crate::store::transaction::Transaction;
 use crate::store::update::Update;
@@ -32,8 +33,9 @@ impl Rounds {
         id: OpId,
         transaction: Transaction,
         deadline: Duration,
+        turn: Turn,
     ) {
-        self.proposer.transact(now, shard, id, transaction, deadline);
+        self.proposer.transact_in(now, shard, id, transaction, deadline, turn);
     }
 
     /// Completes this node's open vote on a key (rule 7).
