@@ -126,7 +126,7 @@ async fn a_script_that_is_stopped_costs_no_other_command_of_its_batch() {
     let stopped =
         "EVAL \"redis.call('RPUSH', KEYS[1], 'lost') redis.call('SET', 'k', 'lost') return ('x'):rep(2^30)\" 1 l";
     let (node, replies, _) = behind_a_push(&["RPUSH l b", stopped, "MULTI; RPUSH l c; INCR l; EXEC"]).await;
-    assert!(replies[1].starts_with("-TOOLARGE") && replies[2].contains("*2 :3 -WRONGTYPE"), "{replies:?}");
+    assert!(replies[1].contains("bytes of memory") && replies[2].contains("*2 :3 -WRONGTYPE"), "{replies:?}");
     assert_eq!((&*replies[0], &*node.typed("LRANGE l 0 -1; GET k").await), (":2", "*3 $1 a $1 b $1 c $-1"));
 }
 

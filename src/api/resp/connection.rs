@@ -26,14 +26,13 @@ use super::inline::LineWords;
 use super::input::{READ_BYTES, ReadBuffer};
 use super::operation::{Needs, Single};
 use super::parse::{ARGS_MANY, Parser, Step};
-use super::pubsub::{Publish, Pubsub, Subscriptions};
+use super::pubsub::Subscriptions;
 use super::replies::Replies;
-use super::reply::{Reply, Version};
+use super::reply::Reply;
 use super::request::{Alone, Request};
 use super::sequence::Sequence;
 use super::session::Session;
 use super::spans;
-use super::tracking::{self, Tracking};
 use super::watched::SharedWatched;
 use crate::api::backlog::Backlog;
 use crate::api::budget::{ITEM_STEPS, READ_STEPS, Slice, copy_steps};
@@ -47,7 +46,7 @@ use crate::traces::TraceSpan;
 use crate::types::{Key, KeyMap, Seeded};
 
 /// No further command is begun while this many bytes of replies wait for one before them, or to be handed to the stream.
-const OUTPUT_BYTES_MAX: usize = 1024 * 1024;
+pub(super) const OUTPUT_BYTES_MAX: usize = 1024 * 1024;
 /// An idle connection keeps no larger buffer for replies.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// The most bytes of one command's arguments together, where values are small enough for it.
@@ -108,7 +107,7 @@ pub(super) struct Connection {
     /// What was done since other tasks last had their turn.
     pub(super) slice: Slice,
     pub(super) replies: Replies,
-    backlog: Arc<Backlog>,
+    pub(super) backlog: Arc<Backlog>,
     pub(super) running: FuturesUnordered<BoxFuture<'static, Finished>>,
     flight: Flight,
     /// The room that `input` and what is in flight take up.
@@ -242,7 +241,7 @@ impl Connection {
         self.flight.is_full(|| self.guest.is_crowded(&self.session.keyspace.shard.org)) || self.is_output_full()
     }
 
-    fn is_output_full(&self) -> bool {
+    pub(super) fn is_output_full(&self) -> bool {
         self.replies.bytes() >= OUTPUT_BYTES_MAX || self.slice.is_overdrawn() || self.backlog.met().is_some()
     }
 
@@ -430,85 +429,6 @@ impl Connection {
     fn consume(&mut self, bytes: usize) {
         self.input.advance(bytes);
         self.parser.reset();
-    }
-
-    /// True where RESP2 has no way to tell a reply from a message.
-    pub(super) fn is_subscribed(&self) -> bool {
-        self.session.version == Version::Resp2 && self.subscriptions.is_some()
-    }
-
-    pub(super) fn pubsub(&mut self, mut change: Pubsub) -> Begun {
-        while self.subscriptions.as_mut().is_some_and(|subscriptions| subscriptions.owes_before(&mut change)) {
-            if self.is_full() {
-                return Begun::NotYet(Request::Pubsub(change));
-            }
-            self.deliver_portion();
-        }
-        let Self { guest, shared, session, slice, .. } = self;
-        let first =
-            || Subscriptions::new(guest.messages(), shared.subscriptions.share_for(&session.keyspace.shard.org));
-        let (subscriptions, mut outcome) = (self.subscriptions.get_or_insert_with(|| Box::new(first())), Ok(()));
-        self.replies.write(session.version, |reply| {
-            outcome = subscriptions.change(&mut change, &session.keyspace, guest, slice, reply);
-        });
-        self.subscriptions.take_if(|subscriptions| subscriptions.len() == 0);
-        self.waits_for_peers = true;
-        match outcome {
-            Err(refusal) => self.refuse(&refusal),
-            Ok(()) if change.is_done() => {}
-            Ok(()) => return Begun::NotYet(Request::Pubsub(change)),
-        }
-        Begun::Yes
-    }
-
-    pub(super) fn publish(&mut self, publish: Publish) {
-        let message = publish.allowed(&self.session.keyspace, &self.guest);
-        match message.and_then(|message| self.guest.messages().publish(message, &mut self.slice)) {
-            Ok(published) => {
-                self.waits_for_peers |= published.is_crowded;
-                self.answer(|reply| reply.count(published.subscribers));
-            }
-            Err(why) => self.fail(&why),
-        }
-    }
-
-    /// Puts the messages that there are behind the replies that there are, as far as there is room.
-    pub(super) fn deliver(&mut self) {
-        if self.session.is_tracking {
-            self.client.tracking.lock().iter().for_each(Tracking::catch_up);
-        }
-        if self.takes_invalidations()
-            && let Some(untold) = self.client.invalidations.take()
-        {
-            let version = self.session.version;
-            if version == Version::Resp3
-                || self.subscriptions.as_ref().is_some_and(|some| some.has_channel(tracking::CHANNEL))
-            {
-                self.answer(|reply| untold.write(version, reply));
-            }
-        }
-        while self.subscriptions.as_ref().is_some_and(|some| some.is_rung)
-            && !self.is_output_full()
-            && !self.session.ended
-        {
-            self.deliver_portion();
-        }
-    }
-
-    pub(super) fn takes_invalidations(&self) -> bool {
-        self.replies.bytes() < 2 * OUTPUT_BYTES_MAX && self.backlog.met().is_none() && !self.session.ended
-    }
-
-    fn deliver_portion(&mut self) {
-        let Some(subscriptions) = &mut self.subscriptions else { return };
-        let mut cut = Ok(());
-        self.replies
-            .write(self.session.version, |reply| cut = subscriptions.deliver(&self.guest, &mut self.slice, reply));
-        if let Err(cut) = cut {
-            // What Redis does to a subscriber that it has no room for, with a word more.
-            self.give_up(&cut);
-            self.subscriptions = None;
-        }
     }
 
     pub(super) fn context(&self) -> Context {

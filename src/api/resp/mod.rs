@@ -28,6 +28,7 @@ mod commands;
 mod connection;
 mod context;
 mod crowd;
+mod delivery;
 mod dispatch;
 mod executor;
 mod faulty;
