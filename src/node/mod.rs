@@ -14,6 +14,8 @@ mod member;
 mod readings;
 mod rules;
 mod sampler;
+#[cfg(test)]
+mod tests;
 mod view;
 
 use std::net::SocketAddr;

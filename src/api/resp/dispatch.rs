@@ -206,7 +206,7 @@ impl Connection {
                 self.start(Order::Alone, Class::Write, bytes, context.pop(pop, self.session.id));
             }
             Several::PutEach(pairs) if sequence.is_none() => {
-                self.start(Order::Alone, Class::Write, bytes, context.put_each(pairs))
+                self.start(Order::Alone, Class::Write, bytes, context.put_each(pairs));
             }
             Several::Atomic(..) | Several::PutEach(_) => {
                 let (order, batch) = (order_of(sequence.as_deref()), CommandBatch::of(several));

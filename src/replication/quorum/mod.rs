@@ -40,7 +40,7 @@ mod scrub;
 mod serve;
 mod status;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod traced;
 mod voters;
 

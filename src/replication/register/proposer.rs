@@ -10,6 +10,7 @@ use super::action::{Action, take_all};
 use super::bundles::Transactions;
 use super::message::{Address, Body, Message, Refusal};
 use super::record::Record;
+use super::round::crowded_out;
 use super::round::{
     Attempt, AttemptFate, Ballotting, Base, Carried, KeyQueue, OpId, Pending, Phase, Round, Try, VoteTally,
     WithoutWrite, decisions, fold,
@@ -261,6 +262,7 @@ impl Proposer {
             attempt: None,
             held,
             tries: 0,
+            has_lost: false,
             asked: Arc::clone(&self.reachable),
             step_deadline: Duration::ZERO,
         });
@@ -338,6 +340,7 @@ impl Proposer {
             let Some(queue) = self.keys.get_mut(&address) else { continue };
             let Some(mut round) = queue.round.take_if(|round| round.step_deadline <= now.monotonic) else { continue };
             round.tries += 1;
+            round.has_lost &= matches!(round.phase, Phase::BackingOff);
             if round.is_waiting_for_promises() {
                 // The same question: a replica that answers the first one late has answered this one, too.
                 self.ask_to_promise(now, &address, &mut round);
@@ -516,6 +519,7 @@ impl Proposer {
             return true;
         }
         self.counts.refused += 1;
+        round.has_lost = refused.values().all(|why| matches!(why, Refusal::Outbid | Refusal::Bundled));
         let is_ahead = refused.values().all(|why| *why == Refusal::ClockAhead);
         if refused.values().any(|why| *why == Refusal::Bundled) {
             // It ends by itself in a moment, unless its proposer has gone.
@@ -554,7 +558,9 @@ impl Proposer {
     }
 
     fn expire(&mut self, now: Now, address: &Address) {
-        let why = Decision::Reject(self.no_majority_answered(&address.shard));
+        let has_lost =
+            self.keys.get(address).and_then(|queue| queue.round.as_ref()).is_some_and(|round| round.has_lost);
+        let why = Decision::Reject(if has_lost { crowded_out() } else { self.no_majority_answered(&address.shard) });
         let Some(queue) = self.keys.get_mut(address) else { return };
         let late = queue.waiting.iter().filter(|pending| pending.deadline <= now.monotonic).map(|pending| pending.id);
         let mut nothing: Vec<OpId> = late.collect();

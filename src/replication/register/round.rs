@@ -9,6 +9,7 @@ use super::record::{Descent, Lineage, Record, Vote};
 use crate::cluster::membership::Quorums;
 use crate::cluster::placement::Electors;
 use crate::replication::Decision;
+use crate::store::Rejection;
 use crate::store::update::{Op, Outcome, Row, Update, Verdict};
 use crate::types::Ballot;
 
@@ -344,6 +345,11 @@ pub(super) enum Phase {
     Accepting(Ballotting),
 }
 
+/// Why a request ends that has lost to other rounds until its time was over.
+pub(super) fn crowded_out() -> Rejection {
+    Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
+}
+
 /// A round in flight.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
@@ -360,6 +366,8 @@ pub(super) struct Round {
     pub(super) held: Option<Record>,
     /// How often it began anew.
     pub(super) tries: u32,
+    /// The last time that was as it lost to another round, and not for want of answers.
+    pub(super) has_lost: bool,
     /// The replicas that can still answer: in reach when the last question went out, and ever since.
     pub(super) asked: Arc<BTreeSet<usize>>,
     /// When it begins anew unless it got on.

@@ -360,7 +360,7 @@ impl Transport for MemoryTransport {
         let describe = |link: &Arc<MemoryLink>| Link {
             node: link.node.clone(),
             addr: link.addr,
-            round_trip: Duration::from_micros(1),
+            round_trip: self.shared.weather().round_trip(),
         };
         links.iter().map(describe).collect()
     }

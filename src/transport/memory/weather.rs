@@ -53,6 +53,11 @@ pub trait Weather: Send + Sync + 'static {
         Some(Duration::ZERO)
     }
 
+    /// The round trip that links report.
+    fn round_trip(&self) -> Duration {
+        Duration::from_micros(1)
+    }
+
     /// What `by` says as it leaves: its own bytes, unless it is to pass for another program than the one that runs.
     fn said(&self, by: &NodeId, words: Words, bytes: Bytes) -> Bytes {
         let _ = (by, words);

@@ -100,7 +100,7 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
     match batch.take_first().map(|entry| entry.source) {
         Some(EntrySource::Client(_, answer)) => drop(answer.send(Err(why))),
         Some(EntrySource::Origin(_, answer)) if is_of_a_command(&why) => {
-            drop(answer.send(Err(ShipmentError::Failed(why))))
+            drop(answer.send(Err(ShipmentError::Failed(why))));
         }
         Some(EntrySource::Origin(_, answer)) => drop(answer.send(Err(ShipmentError::Batch(why)))),
         None => {}

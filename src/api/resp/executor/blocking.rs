@@ -36,7 +36,7 @@ impl Context {
         for at in &sources {
             self.check_edit(at)?;
             let first_try = QueuedCommand::pop(self.clone(), at.clone(), Arc::clone(&pop), false);
-            if let Some(answered) = submit(first_try, None).await? {
+            if let Some(answered) = submit(&first_try, None).await? {
                 return Ok(answered);
             }
         }
@@ -119,7 +119,7 @@ impl Context {
         let wanting = waiters.iter().filter(|waiter| waiter.pop.wait.kind == value.kind());
         let mut tries = Vec::new();
         for reserved in wanting.filter_map(Waiter::reserve).take(elements) {
-            let result = submit(reserved.try_at(self.first_source(&reserved, at).await), None);
+            let result = submit(&reserved.try_at(self.first_source(&reserved, at).await), None);
             tries.push(async move {
                 let result = result.await;
                 (result.is_err(), reserved.end_try(result))

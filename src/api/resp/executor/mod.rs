@@ -58,7 +58,7 @@ impl Context {
     ) -> impl Future<Output = Result<Answered, ApiError>> + use<> {
         let queued = self.check_edit(&at).map(|()| {
             let work = CommandWork::Edit { growth: single.growth(), single };
-            submit_weighed(QueuedCommand::new(self, at.shard, vec![at.key], work), None, found)
+            submit_weighed(&QueuedCommand::new(self, at.shard, vec![at.key], work), None, found)
         });
         // Only a pop can find nothing to answer.
         async move { Ok(queued?.await?.unwrap_or_default()) }
@@ -81,7 +81,7 @@ impl Context {
             }
             self.guest.check(Want::Read(&shard))?;
             let watched = watched.keys.into_iter().map(|(at, version)| (at.key, version)).collect();
-            Ok(submit(QueuedCommand::new(self, shard, keys, CommandWork::Atomic { batch, watched }), sequence))
+            Ok(submit(&QueuedCommand::new(self, shard, keys, CommandWork::Atomic { batch, watched }), sequence))
         });
         async move { Ok(queued?.await?.unwrap_or_default()) }
     }

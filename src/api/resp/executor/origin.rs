@@ -44,7 +44,7 @@ pub(super) async fn ship(batch: &mut RunningBatch, hot: Vec<Key>) {
                 bytes += more;
             }
             Err(why) => {
-                batch.latched.entries.remove(commands.len()).into_iter().for_each(|one| one.entry.fail(why.clone()))
+                batch.latched.entries.remove(commands.len()).into_iter().for_each(|one| one.entry.fail(why.clone()));
             }
         }
     }

@@ -206,9 +206,9 @@ mod tests {
             for actor in 0..=world.homes.len() {
                 let mut next = world.clone();
                 if actor < world.homes.len() {
-                    next.step_of_home(actor, omitted)
+                    next.step_of_home(actor, omitted);
                 } else {
-                    next.step_of_origin(omitted)
+                    next.step_of_origin(omitted);
                 }
                 open.push(next);
             }

@@ -15,7 +15,7 @@ use crate::traces::{self, SpanParent};
 
 /// Queues a command, behind the earlier ones of its `sequence`. It has its place on return.
 pub(super) fn submit(
-    command: Arc<QueuedCommand>,
+    command: &Arc<QueuedCommand>,
     sequence: Option<Arc<SequenceTag>>,
 ) -> impl Future<Output = CommandResult> + use<> {
     submit_weighed(command, sequence, None)
@@ -23,7 +23,7 @@ pub(super) fn submit(
 
 /// [`submit`] for a caller that may have `found` how many bytes the command's keys hold.
 pub(super) fn submit_weighed(
-    command: Arc<QueuedCommand>,
+    command: &Arc<QueuedCommand>,
     sequence: Option<Arc<SequenceTag>>,
     found: Option<usize>,
 ) -> impl Future<Output = CommandResult> + use<> {
@@ -32,7 +32,7 @@ pub(super) fn submit_weighed(
     let connection =
         sequence.as_ref().map(|sequence| LatchName::Connection(command.shard.clone(), sequence.connection));
     let latches = keys.chain(connection).collect();
-    let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(&command), answer), context.guest.monotonic());
+    let mut entry = QueueEntry::new(EntrySource::Client(Arc::clone(command), answer), context.guest.monotonic());
     entry.sequence = sequence;
     entry.waiting = context.span.as_ref().map(|span| span.child("wait for key"));
     let ready = context.shared.executor.schedule.lock().push(latches, entry);

@@ -155,7 +155,7 @@ impl HomeShipper {
         let (outbound, now) = (&self.shared.executor.outbound, self.service.monotonic());
         match end {
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::Unfit | HomeAnswer::Closed) => {
-                outbound.pass_over(&home.node, now)
+                outbound.pass_over(&home.node, now);
             }
             _ => outbound.on_served(&home.node, now),
         }

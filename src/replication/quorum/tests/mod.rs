@@ -13,7 +13,7 @@ mod lost;
 mod outbox;
 mod pages;
 mod patches;
-mod paused;
+pub(crate) mod paused;
 mod placement;
 mod played;
 mod protocol_level;

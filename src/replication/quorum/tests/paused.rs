@@ -29,7 +29,7 @@ fn is_paused() -> bool {
 }
 
 /// The right time, for all nodes of this test.
-pub(super) fn clock() -> Arc<dyn Clock> {
+pub(crate) fn clock() -> Arc<dyn Clock> {
     thread_local! {
         static CLOCK: Arc<dyn Clock> = {
             let os = OsClock::shared();
@@ -39,7 +39,7 @@ pub(super) fn clock() -> Arc<dyn Clock> {
     if is_paused() { CLOCK.with(Arc::clone) } else { OsClock::shared() }
 }
 
-pub(super) fn disk() -> Arc<dyn Disk> {
+pub(crate) fn disk() -> Arc<dyn Disk> {
     if is_paused() { Arc::new(PausedDisk::default()) } else { OsDisk::shared() }
 }
 

@@ -18,6 +18,7 @@ use crate::replication::register::action::Action;
 use crate::replication::register::message::{Address, Refusal};
 use crate::replication::register::proposer::{Proposer, find_quorum};
 use crate::replication::register::record::Record;
+use crate::replication::register::round::crowded_out;
 use crate::replication::register::round::{Base, KeyQueue, OpId, Phase as OneKey};
 use crate::store::Rejection;
 use crate::store::transaction::{Transacted, Transaction};
@@ -116,6 +117,7 @@ impl Proposer {
             phase: BundlePhase::BackingOff,
             tries: Vec::new(),
             retries: 0,
+            has_lost: false,
             giving_way: GivingWay::default(),
             asked: Arc::default(),
             refused: BTreeSet::new(),
@@ -260,7 +262,8 @@ impl Proposer {
             round.load.outbid_claim = round.load.claim.take();
             return self.send_prepare(now, round);
         }
-        if !matches!(why, Refusal::Outbid | Refusal::Bundled) {
+        round.has_lost = matches!(why, Refusal::Outbid | Refusal::Bundled);
+        if !round.has_lost {
             // No claim helps against that, and another node may do better.
             round.load.bytes = 0;
         }
@@ -531,9 +534,9 @@ impl Proposer {
             let Some(mut round) = self.transactions.running.remove(&ballot) else { continue };
             if is_over(&round) {
                 let decision = if round.tries.is_empty() {
-                    let late = || match round.giving_way.to {
-                        Some(_) => crowded_out(),
-                        None => self.no_majority_answered(&round.wanted.shard),
+                    let late = || match round.has_lost || round.giving_way.to.is_some() {
+                        true => crowded_out(),
+                        false => self.no_majority_answered(&round.wanted.shard),
                     };
                     Decision::Reject(round.lost.take().unwrap_or_else(late))
                 } else {
@@ -542,6 +545,7 @@ impl Proposer {
                 self.end_late(now, ballot, round, decision);
             } else {
                 round.retries += u32::from(round.giving_way.to.take().is_none());
+                round.has_lost &= matches!(round.phase, BundlePhase::BackingOff);
                 round.load.timeouts += u32::from(!matches!(round.phase, BundlePhase::BackingOff));
                 self.prepare_all(now, round);
             }
@@ -605,10 +609,6 @@ impl Proposer {
             _ => {}
         }
     }
-}
-
-fn crowded_out() -> Rejection {
-    Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
 }
 
 /// Tells the acceptors that the round claims its keys no longer, if it did.

@@ -157,6 +157,8 @@ pub(super) struct BundleRound {
     pub(super) tries: Vec<BundleTry>,
     /// How often it began anew.
     pub(super) retries: u32,
+    /// The last time that was as it lost to another round, and not for want of answers.
+    pub(super) has_lost: bool,
     pub(super) giving_way: GivingWay,
     pub(super) asked: Arc<BTreeSet<usize>>,
     /// Those of them that refused the present step.

@@ -101,6 +101,27 @@ fn a_transaction_that_was_completed_by_a_busy_node_learns_of_that() {
     assert_eq!((world.answers.len(), world.unknown_fates), (21, 0));
 }
 
+/// It was told `NOQUORUM`, with "3 of 3 in reach" as the reason.
+#[test]
+fn a_write_that_has_lost_until_its_time_is_over_is_told_that_its_keys_are_busy() {
+    for is_transaction in [true, false] {
+        let (mut world, within) = (World::new(VOTERS, None), Duration::from_millis(50));
+        match is_transaction {
+            true => world.transact(0, adds_to(&["a", "b"]), within),
+            false => world.propose(0, &key("a"), Update::always(Change::Add(1)), within),
+        };
+        world.settle();
+        let late = std::mem::take(&mut world.network);
+        world.tick(Duration::from_millis(1));
+        world.transact(1, adds_to(&["a", "b"]), TIMEOUT);
+        world.deliver_among(&[1, 2]);
+        world.network = late;
+        world.deliver_among(&[0, 1, 2]);
+        world.tick(within);
+        assert_eq!((world.answers.len(), world.told_busy), (1, 1), "{is_transaction}");
+    }
+}
+
 /// A world in which a transaction of the first node lies on these nodes, and goes no further.
 fn with_bundle_on(nodes: &[usize], names: &[&str]) -> World {
     let mut world = World { may_give_way: true, ..World::new(VOTERS, None) };

@@ -134,6 +134,7 @@ pub(super) struct World {
     pub(super) answers: Vec<(OpId, Answer)>,
     /// How often a client was told that nobody knows what became of its write.
     pub(super) unknown_fates: u64,
+    pub(super) told_busy: u64,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) changing: Changing,
@@ -172,6 +173,7 @@ impl World {
             apart: 0,
             answers: Vec::new(),
             unknown_fates: 0,
+            told_busy: 0,
             next_op: 0,
             changing: Changing::new(voters, nodes),
             collecting: None,
@@ -287,8 +289,13 @@ impl World {
                 }
             }
             Action::Transacted(id, Decision::Accept(told)) => self.answers.push((id, Answer::Several(told))),
-            Action::Transacted(_, decision) => self.unknown_fates += u64::from(decision == Decision::Timeout),
+            Action::Transacted(_, decision) => self.count_failure(&decision),
         }
+    }
+
+    fn count_failure<T>(&mut self, decision: &Decision<T>) {
+        self.unknown_fates += u64::from(matches!(decision, Decision::Timeout));
+        self.told_busy += u64::from(matches!(decision, Decision::Reject(crate::store::Rejection::Busy(_))));
     }
 
     fn settle_beneath(&mut self, n: usize, chosen: &Bundle) {
@@ -349,7 +356,7 @@ impl World {
         if id == SETTLING || self.drained(n, id, &decision) {
             return;
         }
-        self.unknown_fates += u64::from(decision == Decision::Timeout);
+        self.count_failure(&decision);
         if let Decision::Accept(outcome) = decision {
             self.answers.push((id, Answer::One(outcome)));
         }
