@@ -10,10 +10,9 @@ use super::action::{Action, take_all};
 use super::bundles::Transactions;
 use super::message::{Address, Body, Message, Refusal};
 use super::record::Record;
-use super::round::crowded_out;
 use super::round::{
     Attempt, AttemptFate, Ballotting, Base, Carried, KeyQueue, OpId, Pending, Phase, Round, Try, VoteTally,
-    WithoutWrite, decisions, fold,
+    WithoutWrite, crowded_out, decisions, fold, wait_after,
 };
 use crate::clock::{HybridClock, Now};
 use crate::cluster::placement::{Electorate, Electors};
@@ -516,6 +515,8 @@ impl Proposer {
         // As long as those asked that have not refused can still make a majority, the round goes on.
         let may_agree = |voter| round.asked.contains(&voter) && !refused.contains_key(&voter);
         if round.electors.quorums.is_met(may_agree) {
+            round.step_deadline =
+                round.step_deadline.min(now.monotonic + wait_after(why, self.config.step_timeout, round.tries));
             return true;
         }
         self.counts.refused += 1;

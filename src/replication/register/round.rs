@@ -345,6 +345,17 @@ pub(super) enum Phase {
     Accepting(Ballotting),
 }
 
+/// How long a step that one replica has refused waits for the others. If it has lost to another round and one of those is dead, only a
+/// new ballot helps.
+pub(super) fn wait_after(why: Refusal, step_timeout: Duration, tries: u32) -> Duration {
+    const PART: u32 = 8;
+    if matches!(why, Refusal::Outbid | Refusal::Bundled) {
+        step_timeout / PART * (1 << tries.min(8))
+    } else {
+        Duration::MAX / 2
+    }
+}
+
 /// Why a request ends that has lost to other rounds until its time was over.
 pub(super) fn crowded_out() -> Rejection {
     Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())

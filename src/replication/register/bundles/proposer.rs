@@ -18,8 +18,7 @@ use crate::replication::register::action::Action;
 use crate::replication::register::message::{Address, Refusal};
 use crate::replication::register::proposer::{Proposer, find_quorum};
 use crate::replication::register::record::Record;
-use crate::replication::register::round::crowded_out;
-use crate::replication::register::round::{Base, KeyQueue, OpId, Phase as OneKey};
+use crate::replication::register::round::{Base, KeyQueue, OpId, Phase as OneKey, crowded_out, wait_after};
 use crate::store::Rejection;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::Op;
@@ -248,6 +247,11 @@ impl Proposer {
                 let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
                 if !round.may_succeed() || holds_up_others {
                     return self.on_step_refused(now, ballot, round, why);
+                }
+                if !round.load.is_heavy() && !round.may_claim() {
+                    round.step_deadline = round
+                        .step_deadline
+                        .min(now.monotonic + wait_after(why, self.config.step_timeout, round.retries));
                 }
             }
             _ => {}

@@ -17,7 +17,7 @@ use std::time::Duration;
 use crate::replication::register::message::Address;
 use crate::types::KeyMap;
 
-/// Whether a transaction on keys that are fought over waits for its node's slice of time.
+/// Whether a transaction on keys that are fought over waits for its node's slice of time, and gives way to other nodes' bundles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Turn {
     Awaited,

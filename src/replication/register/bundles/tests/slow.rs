@@ -122,6 +122,29 @@ fn a_write_that_has_lost_until_its_time_is_over_is_told_that_its_keys_are_busy()
     }
 }
 
+/// Two nodes took their commands back from a dead home. The one that lost at the other waited a whole step for the dead one.
+#[test]
+fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
+    for is_transaction in [true, false] {
+        let mut world = World::new(VOTERS, None);
+        match is_transaction {
+            true => world.transact(0, adds_to(&["a", "b"]), TIMEOUT),
+            false => world.propose(0, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
+        };
+        world.settle();
+        let late = std::mem::take(&mut world.network);
+        world.tick(Duration::from_millis(1));
+        world.transact(1, adds_to(&["a", "b"]), TIMEOUT);
+        world.settle();
+        world.network = late;
+        while world.answers.is_empty() && world.now.monotonic < TIMEOUT {
+            world.deliver_among(&[0, 1]);
+            world.tick(Duration::from_millis(1));
+        }
+        assert!(world.now.monotonic < Duration::from_millis(100), "{is_transaction}: {:?}", world.now.monotonic);
+    }
+}
+
 /// A world in which a transaction of the first node lies on these nodes, and goes no further.
 fn with_bundle_on(nodes: &[usize], names: &[&str]) -> World {
     let mut world = World { may_give_way: true, ..World::new(VOTERS, None) };
