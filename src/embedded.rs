@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::replication::local::Unreplicated;
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::replication::writes::{self, AckBy};
 use crate::replication::{Proposal, Replicator};
 use crate::store::transaction::{Transacted, Transaction};
@@ -42,7 +42,7 @@ impl Shard {
 
     /// Has a transaction over keys of this shard agreed on: all that it writes, or nothing. See [`Shard::update`].
     pub async fn transact(&self, transaction: Transaction, timeout: Option<Duration>) -> Result<Transacted, Error> {
-        writes::transact(&*self.decider(), self, transaction, timeout, Turn::Awaited).await
+        writes::transact(&*self.decider(), self, transaction, timeout, OnLoss::Retry).await
     }
 
     /// Makes a [blind](Update::blind) update of `key` on this node alone: on return it is on this disk and shown to this node's clients, and it is

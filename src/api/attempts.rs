@@ -27,13 +27,15 @@ use super::pages::PageSupply;
 use super::scratch::{RowVersion, Scratch};
 use super::service::Service;
 use super::transact;
-use crate::replication::register::Turn;
+use crate::replication::register::{OnLoss, crowded_out};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
 use crate::types::{Key, ShardId};
 
 /// How often a change is worked out because others wrote meanwhile.
 const ATTEMPTS_MAX: usize = 1_000;
+/// How often a write that keeps losing comes back, so that it can go to a home. After that it waits for its turn.
+const RETURNS_MAX: usize = 4;
 
 /// What one attempt came to.
 #[derive(Debug)]
@@ -42,6 +44,8 @@ pub(super) struct Settled {
     pub(super) is_done: bool,
     /// The keys that had other versions than the scratch took them to have, and which.
     pub(super) overtaken: Vec<(Key, RowVersion)>,
+    /// All its keys, if its round has lost to those of other nodes before it could tell.
+    pub(super) fought_over: Vec<Key>,
 }
 
 type RowsByKey = BTreeMap<Key, Option<Row>>;
@@ -58,6 +62,7 @@ pub(super) struct Attempts<'a> {
     /// The keys whose rows are those of one moment, in order.
     proved: Vec<Key>,
     made: usize,
+    returns: usize,
     pub(super) deadline: Deadline,
     pass: Pass,
     /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
@@ -83,6 +88,7 @@ impl Service {
             rows: RowsByKey::new(),
             proved: Vec::new(),
             made: 0,
+            returns: 0,
             deadline,
             pass,
             wide_place: None,
@@ -161,7 +167,9 @@ impl Attempts<'_> {
                 keys.dedup();
                 Arc::make_mut(&mut self.pages).refill(*missing, &self.deadline).await?;
                 if !keys.is_empty() {
-                    let (_, rows) = self.propose(Transaction::default(), &keys, self.deadline.for_replicas()).await?;
+                    let (_, rows) = self
+                        .propose(Transaction::default(), &keys, self.deadline.for_replicas(), OnLoss::Retry)
+                        .await?;
                     self.learn(rows);
                 }
             }
@@ -187,9 +195,14 @@ impl Attempts<'_> {
         let place = tokio::time::timeout(patience, place).await;
         self.wide_place = Some(place.map_err(|_| Stop::Waited.error("the command", patience))?);
         (self.pass, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
+        self.forget_rows();
+        Ok(())
+    }
+
+    /// The next attempt is made with this node's copy again.
+    fn forget_rows(&mut self) {
         (self.rows, self.proved, self.copy.listable) = (RowsByKey::new(), Vec::new(), Listable::NotYet);
         Arc::make_mut(&mut self.pages).expect_older_heads();
-        Ok(())
     }
 
     fn allow_time(&mut self, keys: usize, bytes: usize) {
@@ -223,7 +236,7 @@ impl Attempts<'_> {
         let mut transaction = scratch.transaction();
         let is_proved = |(key, _): &(Key, Condition)| self.proved.binary_search(key).is_ok();
         if transaction.then.is_empty() && transaction.when.iter().all(is_proved) {
-            return Ok(Settled { is_done: true, overtaken: Vec::new() });
+            return Ok(Settled { is_done: true, overtaken: Vec::new(), fought_over: Vec::new() });
         }
         let keys: Vec<_> = scratch.keys().cloned().collect();
         if keys.len() > TRANSACTION_KEYS_MAX {
@@ -238,7 +251,15 @@ impl Attempts<'_> {
             return Err(given_up(self.made, &self.deadline));
         }
         self.made += 1;
-        let (is_done, found) = self.propose(transaction, &keys, self.deadline.for_replicas()).await?;
+        let on_loss = if self.returns < RETURNS_MAX { OnLoss::Return } else { OnLoss::Retry };
+        let (is_done, found) = match self.propose(transaction, &keys, self.deadline.for_replicas(), on_loss).await {
+            Err(why) if on_loss == OnLoss::Return && why == crowded_out().into() => {
+                self.returns += 1;
+                self.forget_rows();
+                return Ok(Settled { is_done: false, overtaken: Vec::new(), fought_over: keys });
+            }
+            proposed => proposed?,
+        };
         let versions = found.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
         let overtaken = versions.filter(|(key, version)| scratch.version_before(key) != *version);
         let overtaken = overtaken.map(|(key, version)| (key.clone(), version)).collect();
@@ -246,7 +267,7 @@ impl Attempts<'_> {
             self.learn(found);
             Arc::make_mut(&mut self.pages).is_contended = true;
         }
-        Ok(Settled { is_done, overtaken })
+        Ok(Settled { is_done, overtaken, fought_over: Vec::new() })
     }
 
     /// Whether a transaction on these `keys` took effect, and what they held. Where it did, that is of the keys that it wrote blindly.
@@ -255,6 +276,7 @@ impl Attempts<'_> {
         mut transaction: Transaction,
         keys: &[Key],
         left: Duration,
+        on_loss: OnLoss,
     ) -> Result<(bool, RowsByKey), ApiError> {
         let (service, shard) = (self.service, &self.copy.shard);
         if let Some((key, update)) = single(&mut transaction, keys) {
@@ -263,7 +285,7 @@ impl Attempts<'_> {
                 let row = Box::pin(service.read_with(&self.pass, at, left)).await?;
                 (condition == super::scratch::unchanged_since(row.as_ref().map(|row| row.upd)), row)
             } else {
-                let outcome = service.write_with(&mut self.pass, at, update, left).await?;
+                let outcome = service.write_with(&mut self.pass, at, update, left, on_loss).await?;
                 (!is_refused(&outcome), outcome.before)
             };
             let is_news = !is_done || condition == Condition::Always;
@@ -276,7 +298,7 @@ impl Attempts<'_> {
         let is_only_read = transaction.when.is_empty() && transaction.then.is_empty();
         *(if is_only_read { &mut transaction.then } else { &mut transaction.otherwise }) = reads;
         transact::check(&transaction)?;
-        let transacted = service.transact_with(&mut self.pass, shard, transaction, left, Turn::Ignored);
+        let transacted = service.transact_with(&mut self.pass, shard, transaction, left, on_loss);
         let transacted = Box::pin(transacted).await?;
         let rows = transacted.outcomes.into_iter().map(|outcome| outcome.before);
         Ok(if transacted.succeeded && !is_only_read {

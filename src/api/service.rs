@@ -20,6 +20,7 @@ use super::turns::Queues;
 use crate::clock::Clock;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{Govern, Observe};
+use crate::replication::register::OnLoss;
 use crate::replication::writes::{self, AckBy};
 use crate::replication::{LocalReplicator, Proposal, Replicator};
 use crate::store::error::Error as StoreError;
@@ -359,7 +360,7 @@ impl Service {
 
     /// A quorum read that is part of a command which was let in.
     pub(super) async fn read_with(&self, _: &Pass, at: Address, timeout: Duration) -> Result<Option<Row>, ApiError> {
-        Ok(self.update(at, Update::read(), Consistency::Quorum, timeout, Written::No).await?.after)
+        Ok(self.update(at, Update::read(), AckBy::Quorum, timeout, Written::No).await?.after)
     }
 
     /// Carries out one update. That its condition does not hold is an outcome, not an error.
@@ -380,7 +381,8 @@ impl Service {
         let pass = self.load.enter_weighed(demand(&at, &update, consistency, timeout), found).await?;
         // After the wait, so that a drain refuses what has not begun.
         let _token = self.begin_unless_draining()?;
-        self.update(at, update, consistency, pass.timeout, Written::Unknown).await
+        let by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
+        self.update(at, update, by, pass.timeout, Written::Unknown).await
     }
 
     /// A quorum write that is part of a command which was let in.
@@ -390,29 +392,30 @@ impl Service {
         at: Address,
         update: Update,
         timeout: Duration,
+        on_loss: OnLoss,
     ) -> Result<Outcome, ApiError> {
         if update.change.brings_collection() {
             self.allow_collections(Consistency::Quorum).await?;
         }
         self.load.grow(pass, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.begin_unless_draining()?;
-        self.update(at, update, Consistency::Quorum, timeout, Written::Unknown).await
+        let by = if on_loss == OnLoss::Return { AckBy::QuorumOrReturn } else { AckBy::Quorum };
+        self.update(at, update, by, timeout, Written::Unknown).await
     }
 
     /// A quorum write of a row of the node's own, for a request that is under way. It goes on while the node drains.
     pub(super) async fn write_own(&self, at: Address, update: Update) -> Result<Outcome, ApiError> {
-        self.update(at, update, Consistency::Quorum, self.timeout(None), Written::Unknown).await
+        self.update(at, update, AckBy::Quorum, self.timeout(None), Written::Unknown).await
     }
 
     async fn update(
         &self,
         at: Address,
         update: Update,
-        consistency: Consistency,
+        by: AckBy,
         timeout: Duration,
         on_failure: Written,
     ) -> Result<Outcome, ApiError> {
-        let by = if consistency == Consistency::Local { AckBy::ThisNode } else { AckBy::Quorum };
         let shard = self.store.shard(&at.shard);
         let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
         let run = writes::update(&*self.replicator, &shard, proposal, by);

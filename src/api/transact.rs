@@ -10,7 +10,7 @@ use super::limits::growth;
 use super::load::{Demand, Pass};
 use super::service::{REPLICATOR_SLACK, Service};
 use crate::cluster::protocol::ProtocolLevel;
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::replication::writes;
 use crate::store::transaction::{
     InvalidTransaction, SMALL_BYTES_MAX, SMALL_KEYS_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX,
@@ -48,7 +48,7 @@ impl Service {
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         let mut pass = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
         let timeout = timeout.map_or_else(|| self.time_to_transact(keys.len(), pass.bytes()), |_| pass.timeout);
-        self.transact_with(&mut pass, shard, transaction, timeout, Turn::Awaited).await
+        self.transact_with(&mut pass, shard, transaction, timeout, OnLoss::Retry).await
     }
 
     /// A transaction as part of a command that was let in with what these keys hold.
@@ -58,7 +58,7 @@ impl Service {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Duration,
-        turn: Turn,
+        on_loss: OnLoss,
     ) -> Result<Transacted, ApiError> {
         if transaction.is_large() {
             self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
@@ -73,7 +73,7 @@ impl Service {
         let _token = if is_read { None } else { Some(self.begin_unless_draining()?) };
         let on_failure = if is_read { Written::No } else { Written::Unknown };
         let shard = self.store().shard(shard);
-        let run = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), turn);
+        let run = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_loss);
         match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
             Ok(ended) => ended.map_err(|error| ApiError::from_store(error, on_failure)),
             Err(_) => Err(ApiError::Timeout(on_failure)),

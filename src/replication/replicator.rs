@@ -45,6 +45,12 @@ pub trait Replicator: Send + Sync + 'static {
     /// Proposes one update and waits for its end. Dropping the future does not take the proposal back.
     async fn propose(&self, proposal: Proposal) -> Decision;
 
+    /// [`Replicator::propose`] for the caller of [`Replicator::transact_or_return`].
+    #[doc(hidden)]
+    async fn propose_or_return(&self, proposal: Proposal) -> Decision {
+        self.propose(proposal).await
+    }
+
     /// Has a transaction over keys of one shard agreed on, and waits for its end, as [`Replicator::propose`] does.
     async fn transact(
         &self,
@@ -55,9 +61,10 @@ pub trait Replicator: Send + Sync + 'static {
         Decision::Reject(Rejection::Refused("transactions over several keys are not supported here".to_owned()))
     }
 
-    /// [`Replicator::transact`] for a caller that sends contended work to one node by itself. It waits for no turn of this node.
+    /// [`Replicator::transact`] for a caller that sends contended work to one node by itself. It is rejected as busy once it
+    /// keeps losing to other nodes.
     #[doc(hidden)]
-    async fn transact_out_of_turn(
+    async fn transact_or_return(
         &self,
         shard: &ShardId,
         transaction: Transaction,

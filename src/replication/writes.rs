@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::replicator::{Decision, Proposal, Replicator};
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Outcome, Verdict, Writes};
 use crate::store::{Error, Rejection, Shard};
@@ -16,6 +16,8 @@ use crate::store::{Error, Rejection, Shard};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AckBy {
     Quorum,
+    /// The same, unless it [keeps losing](OnLoss::Return).
+    QuorumOrReturn,
     /// See [`Replicator::accept`].
     ThisNode,
 }
@@ -43,7 +45,10 @@ pub(crate) async fn update(
         return result(replicator.accept(proposal).await);
     }
     let timeout = proposal.timeout;
-    let outcome = result(replicator.propose(proposal).await)?;
+    let outcome = result(match by {
+        AckBy::QuorumOrReturn => replicator.propose_or_return(proposal).await,
+        AckBy::Quorum | AckBy::ThisNode => replicator.propose(proposal).await,
+    })?;
     if !replicator.is_durable() && outcome.verdict == Verdict::Written {
         Box::pin(shard.applied(timeout)).await?;
     }
@@ -56,16 +61,16 @@ pub(crate) async fn transact(
     shard: &Shard,
     transaction: Transaction,
     timeout: Option<Duration>,
-    turn: Turn,
+    on_loss: OnLoss,
 ) -> Result<Transacted, Error> {
     let _room = shard.admit_transaction(&transaction)?;
     check_overload(replicator, shard, transaction.may_write())?;
     // The driver weighs what the keys hold before it takes the transaction, and opens no file for that.
     let _held_open = shard.opened().await?;
     let is_read = transaction.is_read();
-    let transacted = result(match turn {
-        Turn::Awaited => replicator.transact(shard.id(), transaction, timeout).await,
-        Turn::Ignored => replicator.transact_out_of_turn(shard.id(), transaction, timeout).await,
+    let transacted = result(match on_loss {
+        OnLoss::Retry => replicator.transact(shard.id(), transaction, timeout).await,
+        OnLoss::Return => replicator.transact_or_return(shard.id(), transaction, timeout).await,
     })?;
     if !replicator.is_durable() && !is_read {
         shard.applied(timeout).await?;

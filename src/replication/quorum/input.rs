@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::traced::TracedUpdate;
 use crate::cluster::membership::Membership;
 use crate::cluster::protocol::ProtocolLevel;
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::replication::register::{Address, Record};
 use crate::replication::wire::Batch;
 use crate::replication::{Decision, Proposal};
@@ -23,13 +23,14 @@ use crate::types::{Ballot, Key, NodeId, ShardId};
 pub(super) enum Input {
     Propose {
         proposal: Proposal,
+        on_loss: OnLoss,
         reply: oneshot::Sender<Decision>,
     },
     Transact {
         shard: ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-        turn: Turn,
+        on_loss: OnLoss,
         reply: oneshot::Sender<Decision<Transacted>>,
     },
     Accept {

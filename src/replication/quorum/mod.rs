@@ -71,7 +71,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{ChangeStatus, ScrubStatus};
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::replication::{Decision, Proposal, Replicator};
 use crate::store::digest::Root;
 use crate::store::transaction::{Transacted, Transaction};
@@ -287,7 +287,7 @@ impl QuorumReplicator {
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
-        turn: Turn,
+        on_loss: OnLoss,
     ) -> Decision<Transacted> {
         if self.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS
             && transaction.is_large()
@@ -297,7 +297,7 @@ impl QuorumReplicator {
         }
         self.note_use(shard);
         let (reply, decision) = oneshot::channel();
-        self.hand_in(Input::Transact { shard: shard.clone(), transaction, timeout, turn, reply }, decision).await
+        self.hand_in(Input::Transact { shard: shard.clone(), transaction, timeout, on_loss, reply }, decision).await
     }
 
     /// Hands it to the driver, and waits for its end.
@@ -409,7 +409,13 @@ impl Replicator for QuorumReplicator {
     async fn propose(&self, proposal: Proposal) -> Decision {
         self.note_use(&proposal.shard);
         let (reply, decision) = oneshot::channel();
-        self.hand_in(Input::Propose { proposal, reply }, decision).await
+        self.hand_in(Input::Propose { proposal, on_loss: OnLoss::Retry, reply }, decision).await
+    }
+
+    async fn propose_or_return(&self, proposal: Proposal) -> Decision {
+        self.note_use(&proposal.shard);
+        let (reply, decision) = oneshot::channel();
+        self.hand_in(Input::Propose { proposal, on_loss: OnLoss::Return, reply }, decision).await
     }
 
     async fn transact(
@@ -418,16 +424,16 @@ impl Replicator for QuorumReplicator {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<Transacted> {
-        self.hand_in_transaction(shard, transaction, timeout, Turn::Awaited).await
+        self.hand_in_transaction(shard, transaction, timeout, OnLoss::Retry).await
     }
 
-    async fn transact_out_of_turn(
+    async fn transact_or_return(
         &self,
         shard: &ShardId,
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Decision<Transacted> {
-        self.hand_in_transaction(shard, transaction, timeout, Turn::Ignored).await
+        self.hand_in_transaction(shard, transaction, timeout, OnLoss::Return).await
     }
 
     async fn accept(&self, proposal: Proposal) -> Decision {

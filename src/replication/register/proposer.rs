@@ -8,11 +8,13 @@ use std::time::Duration;
 use super::acceptor::Acceptor;
 use super::action::{Action, take_all};
 use super::bundles::Transactions;
+use super::contention::{OnLoss, crowded_out, wait_after};
 use super::message::{Address, Body, Message, Refusal};
+use super::proposer_config::ProposerConfig;
 use super::record::Record;
 use super::round::{
     Attempt, AttemptFate, Ballotting, Base, Carried, KeyQueue, OpId, Pending, Phase, Round, Try, VoteTally,
-    WithoutWrite, crowded_out, decisions, fold, wait_after,
+    WithoutWrite, decisions, fold,
 };
 use crate::clock::{HybridClock, Now};
 use crate::cluster::placement::{Electorate, Electors};
@@ -31,50 +33,6 @@ const AHEAD_AFTER_TRIES: u32 = 10;
 /// What clients are told whose update the other replicas refuse for its number.
 const REFUSED_AS_AHEAD: &str = "the other replicas refuse this node's numbers as more than max_skew ahead of their clocks: set \
     the clock that is wrong; `outrigger status` shows how far they are apart";
-
-/// How a proposer behaves.
-#[derive(Debug, Clone)]
-pub struct ProposerConfig {
-    /// This node's own slot, which names it among the replicas.
-    pub me: usize,
-    /// Which replicas decide.
-    pub electorate: Electorate,
-    /// The largest value, in bytes.
-    pub value_bytes_max: usize,
-    /// A step unanswered for this long is begun anew with a fresh ballot; doubles with every try.
-    pub step_timeout: Duration,
-    /// How old the ballot of a direct round may be (rule 5).
-    pub direct_age_max: Duration,
-    /// The limit where a replica is away. It may take local writes, and of these the later wins by its version (rule 9).
-    pub direct_age_max_apart: Duration,
-    /// The longest first back-off after losing a round; doubles with every try up to 100 times this.
-    pub back_off: Duration,
-    /// Updates folded into one round.
-    pub fold_max: usize,
-    /// Updates waiting for one key.
-    pub queue_max: usize,
-    /// Seeds the back-off's randomness.
-    pub seed: u64,
-}
-
-impl ProposerConfig {
-    /// Defaults for the replica `me`.
-    #[must_use]
-    pub fn new(me: usize, electorate: impl Into<Electorate>, seed: u64) -> Self {
-        Self {
-            me,
-            electorate: electorate.into(),
-            value_bytes_max: 1 << 20,
-            step_timeout: Duration::from_millis(400),
-            direct_age_max: Duration::from_secs(30 * 60),
-            direct_age_max_apart: Duration::from_millis(250),
-            back_off: Duration::from_millis(3),
-            fold_max: 256,
-            queue_max: 4096,
-            seed,
-        }
-    }
-}
 
 /// Counts since the start, for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -203,6 +161,17 @@ impl Proposer {
 
     /// Takes in a client's update; its decision comes as an action, at the latest a tick after `deadline`.
     pub fn propose(&mut self, address: Address, id: OpId, update: Update, deadline: Duration) {
+        self.propose_with(address, id, update, deadline, OnLoss::Retry);
+    }
+
+    pub(in crate::replication) fn propose_with(
+        &mut self,
+        address: Address,
+        id: OpId,
+        update: Update,
+        deadline: Duration,
+        on_loss: OnLoss,
+    ) {
         if let Err(why) = self.find_quorum(&address.shard) {
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
@@ -211,7 +180,7 @@ impl Proposer {
             let why = Rejection::Busy(format!("{} updates wait for this key already", queue.waiting.len()));
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
-        queue.waiting.push_back(Pending { id, update, deadline, settles: false });
+        queue.waiting.push_back(Pending { id, update, deadline, settles: false, on_loss });
         if queue.round.is_none() && queue.waiting.len() == 1 && !self.transactions.is_busy(&address) {
             self.actions.push(Action::Start(address));
         }
@@ -224,7 +193,13 @@ impl Proposer {
             return;
         }
         let queue = self.keys.entry(address.clone()).or_default();
-        queue.waiting.push_back(Pending { id, update: Update::read(), deadline, settles: true });
+        queue.waiting.push_back(Pending {
+            id,
+            update: Update::read(),
+            deadline,
+            settles: true,
+            on_loss: OnLoss::Retry,
+        });
         self.actions.push(Action::Start(address));
     }
 
@@ -532,6 +507,16 @@ impl Proposer {
             self.actions.push(Action::Contended(address.clone()));
         }
         round.recall();
+        if round.has_lost
+            && round.tries > 0
+            && let returned = round.take_returned()
+            && !returned.is_empty()
+        {
+            self.actions.extend(returned.into_iter().map(|id| Action::Decide(id, Decision::Reject(crowded_out()))));
+            if round.is_idle() {
+                return false;
+            }
+        }
         if is_ahead && round.tries + 1 >= AHEAD_AFTER_TRIES {
             let why = Rejection::Refused(REFUSED_AS_AHEAD.to_owned());
             let ids: Vec<OpId> = round.updates.drain(..).map(|pending| pending.id).collect();

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::contention::OnLoss;
 use super::message::Refusal;
 use super::record::{Descent, Lineage, Record, Vote};
 use crate::cluster::membership::Quorums;
 use crate::cluster::placement::Electors;
 use crate::replication::Decision;
-use crate::store::Rejection;
 use crate::store::update::{Op, Outcome, Row, Update, Verdict};
 use crate::types::Ballot;
 
@@ -26,6 +26,7 @@ pub(super) struct Pending {
     pub(super) deadline: Duration,
     /// There is no client: the node settles a record of its own, and must hear itself.
     pub(super) settles: bool,
+    pub(super) on_loss: OnLoss,
 }
 
 /// The highest vote of a majority, with what it takes to build on it.
@@ -345,22 +346,6 @@ pub(super) enum Phase {
     Accepting(Ballotting),
 }
 
-/// How long a step that one replica has refused waits for the others. If it has lost to another round and one of those is dead, only a
-/// new ballot helps.
-pub(super) fn wait_after(why: Refusal, step_timeout: Duration, tries: u32) -> Duration {
-    const PART: u32 = 8;
-    if matches!(why, Refusal::Outbid | Refusal::Bundled) {
-        step_timeout / PART * (1 << tries.min(8))
-    } else {
-        Duration::MAX / 2
-    }
-}
-
-/// Why a request ends that has lost to other rounds until its time was over.
-pub(super) fn crowded_out() -> Rejection {
-    Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
-}
-
 /// A round in flight.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
@@ -408,6 +393,16 @@ impl Round {
             Carried::Write(attempt, _) => self.attempt = Some(attempt),
             Carried::Answers(outcomes) => self.updates.extend(outcomes.into_iter().map(|(pending, _)| pending)),
         }
+    }
+
+    /// Takes out the updates that are [returned](OnLoss::Return), and of which no try can take effect.
+    pub(super) fn take_returned(&mut self) -> Vec<OpId> {
+        let is_returned = |pending: &Pending| pending.on_loss == OnLoss::Return;
+        let is_over = |attempt: &&mut Attempt| attempt.took_effect.is_none() && !attempt.is_open();
+        let mut ids =
+            self.attempt.as_mut().filter(is_over).map_or_else(Vec::new, |attempt| attempt.expire(is_returned));
+        ids.extend(self.updates.extract_if(.., |pending| is_returned(pending)).map(|pending| pending.id));
+        ids
     }
 
     /// See [`Attempt::look_back`].

@@ -59,11 +59,14 @@ async fn agree(batch: &mut RunningBatch, attempts: &mut Attempts<'_>, draft: Dra
             return true;
         }
     };
-    if !settled.is_done && attempts.refusals() >= SPLIT_AFTER_REFUSALS {
+    if !settled.is_done && !settled.overtaken.is_empty() && attempts.refusals() >= SPLIT_AFTER_REFUSALS {
         split_off(batch, &settled.overtaken);
     }
     if !settled.overtaken.is_empty() {
         note_losses(batch, settled.overtaken);
+    }
+    if !settled.fought_over.is_empty() {
+        Box::pin(note_fight(batch, settled.fought_over)).await;
     }
     if !settled.is_done {
         return false;
@@ -138,6 +141,19 @@ fn note_origins(batch: &RunningBatch, draft: &Draft) {
             hot.on_run(Address { shard: batch.shard.clone(), key: key.clone() }, None, now);
         }
     }
+}
+
+/// Other nodes' rounds keep this one from some of these keys. Those that they have written last are told.
+async fn note_fight(batch: &mut RunningBatch, keys: Vec<Key>) {
+    let RunningBatch { service, shard, shared, .. } = &*batch;
+    let (Some(peers), mut hot) = (service.peers.get(), Vec::new()) else { return };
+    for key in keys.into_iter().filter(|key| !key.is_internal()) {
+        shared.executor.hot.lock().heat(Address { shard: shard.clone(), key: key.clone() }, service.monotonic());
+        let version = service.row_at_hand_elsewhere(shard, &key).await.map(|row| row.upd);
+        let writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
+        hot.extend(writer.map(|writer| (writer, key)));
+    }
+    origin::announce(batch, hot);
 }
 
 /// These keys had other versions than this node's copy showed. A node that keeps winning never learns that others lose, so it is told.

@@ -15,12 +15,14 @@ impl Core {
     pub(crate) fn on_input(&mut self, now: Now, input: Input) {
         let Self { files, rounds, members, requests, handles, .. } = self;
         match input {
-            Input::Propose { proposal, reply } => requests.propose(now, proposal, reply, members, rounds, files),
-            Input::Transact { shard, transaction, timeout, turn, reply } => {
+            Input::Propose { proposal, on_loss, reply } => {
+                requests.propose(now, (proposal, on_loss), reply, members, rounds, files)
+            }
+            Input::Transact { shard, transaction, timeout, on_loss, reply } => {
                 step(transaction.cost(), || {
                     match requests.unfit_to_transact(&shard, &transaction, members, rounds, files) {
                         Some(rejection) => requests.tell(reply, Decision::Reject(rejection)),
-                        None => requests.transact(now, shard, (transaction, turn), timeout, reply, rounds),
+                        None => requests.transact(now, shard, (transaction, on_loss), timeout, reply, rounds),
                     }
                 });
             }

@@ -26,7 +26,7 @@ use crate::clock::Clock as _;
 use crate::replication::Decision;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::store::Room;
 use crate::store::expiry::Expired;
 use crate::store::transaction::Transaction;
@@ -170,7 +170,7 @@ async fn delete(handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<Op
     let (began, count) = (handles.clock.monotonic(), keys.len());
     let (shard, transaction) = (shard.clone(), nothing_on(keys));
     let deletion =
-        |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), turn: Turn::Awaited, reply };
+        |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), on_loss: OnLoss::Retry, reply };
     let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
     counter!(telemetry::EXPIRED).increment(count as u64);
     Ok(Some(handles.clock.monotonic().saturating_sub(began)))

@@ -15,7 +15,7 @@ use crate::clock::Clock as _;
 use crate::collections::paged::{Life, ROOT_PAGES, children_of, life_of};
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking, connected};
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::replication::{Decision, Proposal};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Row, Update, Verdict};
@@ -206,7 +206,7 @@ impl Sweep<'_> {
         let (shard, timeout) = (self.open.id().clone(), Some(STEP_WITHIN));
         let outcomes = match self
             .handles
-            .ask(|reply| Input::Transact { shard, transaction, timeout, turn: Turn::Awaited, reply })
+            .ask(|reply| Input::Transact { shard, transaction, timeout, on_loss: OnLoss::Retry, reply })
             .await?
         {
             Some(Decision::Accept(Transacted { succeeded: true, outcomes })) => outcomes,
@@ -224,7 +224,7 @@ impl Sweep<'_> {
     async fn read(&self, key: Key) -> Result<Option<Row>, SweepError> {
         let proposal =
             Proposal { shard: self.open.id().clone(), key, update: Update::read(), timeout: Some(STEP_WITHIN) };
-        match self.handles.ask(|reply| Input::Propose { proposal, reply }).await? {
+        match self.handles.ask(|reply| Input::Propose { proposal, on_loss: OnLoss::Retry, reply }).await? {
             Some(Decision::Accept(outcome)) => Ok(outcome.before),
             _ => Err(SweepError::Undecided),
         }

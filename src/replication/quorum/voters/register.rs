@@ -8,6 +8,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::status::ChangeStatus;
 use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError};
+use crate::replication::register::OnLoss;
 use crate::replication::register::{Address, Lineage, Record};
 use crate::replication::{Decision, Proposal};
 use crate::store::update::{self, Condition, Op, Update, Verdict};
@@ -84,7 +85,8 @@ pub(super) fn unavailable(why: impl std::fmt::Display) -> ChangeError {
 async fn propose(handles: &Handles, update: Update) -> Result<update::Outcome, ChangeError> {
     let Address { shard, key } = configuration_address();
     let proposal = Proposal { shard, key, update, timeout: Some(REGISTER_TIMEOUT) };
-    let decision = handles.ask(|reply| Input::Propose { proposal, reply }).await.map_err(unavailable)?;
+    let decision =
+        handles.ask(|reply| Input::Propose { proposal, on_loss: OnLoss::Retry, reply }).await.map_err(unavailable)?;
     match decision.ok_or_else(|| unavailable(HelperError::Stopping))? {
         Decision::Accept(outcome) => Ok(outcome),
         Decision::Reject(why) => Err(unavailable(why)),

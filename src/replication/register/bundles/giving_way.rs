@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use super::index::Lying;
 use super::round::{BundlePhase, BundleRound, GivingWay, Purpose};
-use super::turns::Turn;
 use super::{BundleBody, BundleMessage, address};
 use crate::clock::Now;
 use crate::replication::register::acceptor::Acceptor;
+use crate::replication::register::contention::OnLoss;
 use crate::replication::register::proposer::Proposer;
 use crate::types::RoundKind;
 
@@ -29,7 +29,7 @@ impl Proposer {
         let Some(round) = self.transactions.running.get_mut(ballot) else { return false };
         let GivingWay { in_a_row, .. } = std::mem::take(&mut round.giving_way);
         // Claims have an order of their own, and keep other rounds away by themselves.
-        if in_a_row >= IN_A_ROW_MAX || ballot.kind() == RoundKind::Claim || round.wanted.turn == Turn::Ignored {
+        if in_a_row >= IN_A_ROW_MAX || ballot.kind() == RoundKind::Claim || round.wanted.on_loss == OnLoss::Return {
             return false;
         }
         let is_worked_on = |Lying { last_step: (by, at), .. }: &&Lying| {

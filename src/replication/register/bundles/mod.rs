@@ -32,7 +32,6 @@ pub(in crate::replication) use claims::Claims;
 pub(in crate::replication) use heavy::weigh;
 pub(super) use index::Bundles;
 pub(super) use round::Transactions;
-pub(crate) use turns::Turn;
 
 use serde::{Deserialize, Serialize};
 

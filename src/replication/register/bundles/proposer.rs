@@ -9,16 +9,17 @@ use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
 use super::round::{
     BundleFate, BundlePhase, BundleRound, BundleTry, GivingWay, Goal, Payload, Purpose, Transactions, Voting,
 };
-use super::turns::{Turn, until_turn};
+use super::turns::until_turn;
 use super::waiting::Reserved;
 use super::{Bundle, BundleBody, BundleMessage, NARROW_KEYS_MAX, address};
 use crate::clock::Now;
 use crate::replication::Decision;
 use crate::replication::register::action::Action;
+use crate::replication::register::contention::{OnLoss, crowded_out, wait_after};
 use crate::replication::register::message::{Address, Refusal};
 use crate::replication::register::proposer::{Proposer, find_quorum};
 use crate::replication::register::record::Record;
-use crate::replication::register::round::{Base, KeyQueue, OpId, Phase as OneKey, crowded_out, wait_after};
+use crate::replication::register::round::{Base, KeyQueue, OpId, Phase as OneKey};
 use crate::store::Rejection;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::Op;
@@ -39,17 +40,17 @@ const WIDE_BACK_OFF_PART: u32 = 8;
 impl Proposer {
     /// Takes in a client's transaction over keys of `shard`; its end comes as an action.
     pub fn transact(&mut self, now: Now, shard: ShardId, id: OpId, transaction: Transaction, deadline: Duration) {
-        self.transact_in(now, shard, id, transaction, deadline, Turn::Awaited);
+        self.transact_with(now, shard, id, transaction, deadline, OnLoss::Retry);
     }
 
-    pub(in crate::replication) fn transact_in(
+    pub(in crate::replication) fn transact_with(
         &mut self,
         now: Now,
         shard: ShardId,
         id: OpId,
         transaction: Transaction,
         deadline: Duration,
-        turn: Turn,
+        on_loss: OnLoss,
     ) {
         if let Err(why) = self.find_quorum(&shard) {
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
@@ -58,8 +59,9 @@ impl Proposer {
             let why = Rejection::Busy(format!("{WAITING_MAX} transactions wait for others on the same keys"));
             return self.actions.push(Action::Transacted(id, Decision::Reject(why)));
         }
-        let purpose = Purpose::Client(id);
-        self.transactions.waiting.push_back(Goal { turn, ..Goal::new(shard, transaction, purpose, deadline) });
+        // A large one claims its keys, and has lost nothing if its first Prepare is outbid.
+        let (purpose, on_loss) = (Purpose::Client(id), if transaction.is_large() { OnLoss::Retry } else { on_loss });
+        self.transactions.waiting.push_back(Goal { on_loss, ..Goal::new(shard, transaction, purpose, deadline) });
         self.begin_waiting(now);
     }
 
@@ -267,6 +269,10 @@ impl Proposer {
             return self.send_prepare(now, round);
         }
         round.has_lost = matches!(why, Refusal::Outbid | Refusal::Bundled);
+        let is_open = round.tries.iter().any(|one| one.took_effect != Some(false));
+        if round.has_lost && round.retries > 0 && round.wanted.on_loss == OnLoss::Return && !is_open {
+            return self.end(now, &round, Some(Decision::Reject(crowded_out())));
+        }
         if !round.has_lost {
             // No claim helps against that, and another node may do better.
             round.load.bytes = 0;
@@ -316,7 +322,7 @@ impl Proposer {
         let is_fought_over = || self.transactions.turns.are_fought_over(now.monotonic, wanted.addresses());
         // A large one fits into no turn. It claims its keys.
         if wanted.is_large
-            || wanted.turn == Turn::Ignored
+            || wanted.on_loss == OnLoss::Return
             || wanted.transaction.is_read()
             || self.transactions.turns.too_slow().is_some()
             || !is_fought_over()
@@ -330,7 +336,7 @@ impl Proposer {
     fn back_off(&mut self, now: Now, round: &mut BundleRound) {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(round);
-        if !round.wanted.is_large && round.wanted.turn == Turn::Awaited {
+        if !round.wanted.is_large && round.wanted.on_loss == OnLoss::Retry {
             round.wanted.addresses().for_each(|address| self.transactions.turns.lost(now.monotonic, address));
         }
         let (turn, longest) = match (self.transactions.turns.too_slow(), self.until_turn(now, &round.wanted)) {

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use super::heavy::{HEAVY_BYTES, handling, journey};
 use super::resolve::Promise;
-use super::turns::{Turn, Turns};
+use super::turns::Turns;
 use super::{BUNDLE_KEYS_MAX, Bundle, NARROW_KEYS_MAX, address};
 use crate::cluster::placement::Electors;
+use crate::replication::register::contention::OnLoss;
 use crate::replication::register::message::Address;
 use crate::replication::register::record::{Descent, Record, Vote};
 use crate::replication::register::round::{Base, OpId};
@@ -98,7 +99,7 @@ pub(super) struct Goal {
     /// Of the transaction, in order.
     pub(super) keys: Arc<[Key]>,
     pub(super) is_large: bool,
-    pub(super) turn: Turn,
+    pub(super) on_loss: OnLoss,
     /// The round of a bundle that it is to clear away. A majority may know nothing of that one, so keys below it are written again.
     pub(super) clears: Option<Ballot>,
     /// While it waits: the place of the key that held it up last.
@@ -108,7 +109,7 @@ pub(super) struct Goal {
 impl Goal {
     pub(super) fn new(shard: ShardId, transaction: Transaction, purpose: Purpose, deadline: Duration) -> Self {
         let (keys, is_large) = (transaction.keys().into_iter().cloned().collect(), transaction.is_large());
-        Self { shard, transaction, purpose, deadline, keys, is_large, turn: Turn::Awaited, clears: None, held_at: 0 }
+        Self { shard, transaction, purpose, deadline, keys, is_large, on_loss: OnLoss::Retry, clears: None, held_at: 0 }
     }
 
     pub(super) fn settling(shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) -> Self {

@@ -17,14 +17,6 @@ use std::time::Duration;
 use crate::replication::register::message::Address;
 use crate::types::KeyMap;
 
-/// Whether a transaction on keys that are fought over waits for its node's slice of time, and gives way to other nodes' bundles.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
-    Awaited,
-    /// Its caller goes to the keys' home once it has lost, which a wait would only delay.
-    Ignored,
-}
-
 /// How long a slice is: some transactions' time, and not long for the others.
 const SLICE: Duration = Duration::from_millis(50);
 /// The part of it in which transactions begin.

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use super::clients::{CLIENTS_MAX, ReplyTo};
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::replication::register::{Address, OpId, weigh};
 use crate::replication::{Decision, Proposal};
 use crate::store::Rejection;
@@ -19,7 +19,7 @@ impl Requests {
     pub(crate) fn propose(
         &mut self,
         now: Now,
-        proposal: Proposal,
+        (proposal, on_loss): (Proposal, OnLoss),
         reply: oneshot::Sender<Decision>,
         members: &mut Members,
         rounds: &mut Rounds,
@@ -34,9 +34,10 @@ impl Requests {
         let address = Address { shard, key };
         // A home does not know what was accepted here alone, and might number this below it.
         let is_free = self.outbox.get(&address).is_none();
-        match self.better_home(now, &address, update.is_read(), members, rounds).filter(|_| is_free) {
+        let stays = update.is_read() || on_loss == OnLoss::Return;
+        match self.better_home(now, &address, stays, members, rounds).filter(|_| is_free) {
             Some(home) => members.send(now, home, self.forward(home, address, id, update, within)),
-            None => rounds.propose(address, id, update, deadline),
+            None => rounds.propose_with(address, id, update, deadline, on_loss),
         }
     }
 
@@ -45,14 +46,14 @@ impl Requests {
         &mut self,
         now: Now,
         shard: ShardId,
-        (transaction, turn): (Transaction, Turn),
+        (transaction, on_loss): (Transaction, OnLoss),
         timeout: Option<Duration>,
         reply: oneshot::Sender<Decision<Transacted>>,
         rounds: &mut Rounds,
     ) {
         let within = timeout.unwrap_or(self.propose_timeout);
         let (id, deadline) = self.admit(now, ReplyTo::Several(reply), within, transaction.is_read());
-        rounds.transact(now, shard, id, transaction, deadline, turn);
+        rounds.transact(now, shard, id, transaction, deadline, on_loss);
     }
 
     /// Names an update, and remembers its client and its deadline.

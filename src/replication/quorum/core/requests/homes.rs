@@ -94,12 +94,12 @@ impl Requests {
         &self,
         now: Now,
         address: &Address,
-        is_read: bool,
+        stays_if_contended: bool,
         members: &Members,
         rounds: &Rounds,
     ) -> Option<usize> {
         let is_ahead = rounds.proposer().overshoot(now).is_some();
-        let is_contended = !is_read && self.contended.is_marked(now.monotonic, address);
+        let is_contended = !stays_if_contended && self.contended.is_marked(now.monotonic, address);
         if !is_ahead && !is_contended {
             return None;
         }

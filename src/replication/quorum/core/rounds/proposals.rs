@@ -7,7 +7,7 @@ use super::Rounds;
 use crate::clock::{Now, TooFarAhead};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
-use crate::replication::register::Turn;
+use crate::replication::register::OnLoss;
 use crate::replication::register::{Action, Address, BundleMessage, Message, OpId};
 use crate::store::transaction::Transaction;
 use crate::store::update::Update;
@@ -26,6 +26,17 @@ impl Rounds {
         self.proposer.propose(address, id, update, deadline);
     }
 
+    pub(crate) fn propose_with(
+        &mut self,
+        address: Address,
+        id: OpId,
+        update: Update,
+        deadline: Duration,
+        on_loss: OnLoss,
+    ) {
+        self.proposer.propose_with(address, id, update, deadline, on_loss);
+    }
+
     pub(crate) fn transact(
         &mut self,
         now: Now,
@@ -33,9 +44,9 @@ impl Rounds {
         id: OpId,
         transaction: Transaction,
         deadline: Duration,
-        turn: Turn,
+        on_loss: OnLoss,
     ) {
-        self.proposer.transact_in(now, shard, id, transaction, deadline, turn);
+        self.proposer.transact_with(now, shard, id, transaction, deadline, on_loss);
     }
 
     /// Completes this node's open vote on a key (rule 7).

@@ -1,0 +1,49 @@
+//! The settings of a proposer.
+
+use std::time::Duration;
+
+use crate::cluster::placement::Electorate;
+
+/// How a proposer behaves.
+#[derive(Debug, Clone)]
+pub struct ProposerConfig {
+    /// This node's own slot, which names it among the replicas.
+    pub me: usize,
+    /// Which replicas decide.
+    pub electorate: Electorate,
+    /// The largest value, in bytes.
+    pub value_bytes_max: usize,
+    /// A step unanswered for this long is begun anew with a fresh ballot; doubles with every try.
+    pub step_timeout: Duration,
+    /// How old the ballot of a direct round may be (rule 5).
+    pub direct_age_max: Duration,
+    /// The limit where a replica is away. It may take local writes, and of these the later wins by its version (rule 9).
+    pub direct_age_max_apart: Duration,
+    /// The longest first back-off after losing a round; doubles with every try up to 100 times this.
+    pub back_off: Duration,
+    /// Updates folded into one round.
+    pub fold_max: usize,
+    /// Updates waiting for one key.
+    pub queue_max: usize,
+    /// Seeds the back-off's randomness.
+    pub seed: u64,
+}
+
+impl ProposerConfig {
+    /// Defaults for the replica `me`.
+    #[must_use]
+    pub fn new(me: usize, electorate: impl Into<Electorate>, seed: u64) -> Self {
+        Self {
+            me,
+            electorate: electorate.into(),
+            value_bytes_max: 1 << 20,
+            step_timeout: Duration::from_millis(400),
+            direct_age_max: Duration::from_secs(30 * 60),
+            direct_age_max_apart: Duration::from_millis(250),
+            back_off: Duration::from_millis(3),
+            fold_max: 256,
+            queue_max: 4096,
+            seed,
+        }
+    }
+}
