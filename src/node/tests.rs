@@ -104,14 +104,6 @@ impl HotCluster {
                 stream.write_all(format!("{command}\r\n").as_bytes()).await.unwrap();
                 stream.read_line(&mut reply).await.unwrap();
                 numbers.borrow_mut().push(reply[1..].trim().parse::<usize>().unwrap_or_else(|_| panic!("{reply}")));
-                if clock.monotonic() - began > 20 * self.weather.one_way + Duration::from_millis(80) {
-                    println!(
-                        "DBG {node} {} at {:?} {:?}",
-                        &command[6..30],
-                        time.saturating_sub(until - began),
-                        clock.monotonic() - began
-                    );
-                }
                 waits.done.update(|done| done + 1);
                 waits.longest.update(|longest| longest.max(clock.monotonic() - began));
             }

@@ -40,7 +40,7 @@ async fn transfers_survive_the_end_of_all_nodes_at_once() {
     bank.close().await;
 }
 
-/// Random pauses alone let one node win all the time: clients of the two others ended without an answer.
+/// One node won all the time: clients of the two others ended without an answer.
 /// `src/replication/quorum/tests/latency.rs` checks each node's share.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]

@@ -8,10 +8,31 @@ use crate::store::Rejection;
 /// What becomes of a write whose round keeps losing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLoss {
-    /// It is tried until its time is over. It may go to its key's home, give way, or wait for its node's turn.
+    /// It is tried until its time is over. An update may go to its key's home.
     Retry,
     /// It ends as [`crowded_out`] at its second loss, unless a try may still take effect. Its caller has a home to go to.
     Return,
+}
+
+/// How long a majority took to promise lately.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct StepTime(Duration);
+
+impl StepTime {
+    pub(super) fn note(&mut self, took: Duration) {
+        const PARTS: u32 = 8;
+        // One stall does not lengthen the back-off by much.
+        let took = took.min(2 * self.0 + Duration::from_millis(50));
+        self.0 = (self.0 * (PARTS - 1) + took) / PARTS;
+    }
+
+    /// The longest back-off of a round over several keys: the time of three transactions. It grows late, for a crowd of nodes. Among
+    /// few, one that has lost often would otherwise leave the keys to the one that won last.
+    pub(super) fn back_off(self, least: Duration, retries: u32) -> Duration {
+        const STEPS: u32 = 9;
+        const DOUBLES_AFTER: u32 = 8;
+        (STEPS * self.0).max(least) * (1 << (retries / DOUBLES_AFTER).min(6))
+    }
 }
 
 /// How long a step that one replica has refused waits for the others. If it has lost to another round and one of those is dead, only a

@@ -26,9 +26,6 @@ pub(super) fn step<T>(cost: usize, work: impl FnOnce() -> T) -> T {
 impl Core {
     /// Asks every replica of the shard, this node's own included.
     pub(super) fn ask_all(&mut self, now: Now, ballot: Ballot, message: &BundleMessage) {
-        if self.rounds.gives_way(now, message) {
-            return;
-        }
         self.trace_question(now, &message.shard, || RoundMessage::of_bundle(message));
         // A question promises nothing: it need not wait for the disk.
         if matches!(message.body, BundleBody::Read { .. }) {

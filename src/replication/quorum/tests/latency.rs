@@ -156,7 +156,7 @@ async fn a_majority_goes_on_with_a_contended_key_within_ten_seconds_of_a_partiti
     }
 }
 
-/// Random pauses alone let one node win all the time: clients of the two others ended without an answer.
+/// With a back-off that is shorter than a transaction, one node wins all the time, and clients of the two others get no answer.
 #[tokio::test(start_paused = true)]
 async fn every_node_gets_its_share_of_contended_transactions() {
     const ALL: usize = 300;

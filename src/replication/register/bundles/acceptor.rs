@@ -112,9 +112,6 @@ impl Acceptor {
                 }
             }
         }
-        for id in told {
-            self.bundles.by_id.entry((shard.clone(), id)).and_modify(|lying| lying.last_step = (ballot, now.monotonic));
-        }
         Ok(Sealed::new(after, BundleBody::Promised { ballot, votes, bundles }))
     }
 
@@ -165,7 +162,7 @@ impl Acceptor {
         }
         let noted = noted.unwrap_or_else(|| self.append(Entry::Noted(shard.clone(), id)));
         if let Some(lying) = self.bundles.by_id.get_mut(&(shard, id)) {
-            (lying.noted, lying.last_step) = (Some(noted), (ballot, now.monotonic));
+            lying.noted = Some(noted);
         }
         Ok(Sealed::new(after.max(noted), BundleBody::Noted(ballot)))
     }

@@ -20,8 +20,6 @@ pub(super) struct Lying {
     pub(super) since: Duration,
     /// How much longer than a light one it is left to its proposer.
     pub(super) grace: Duration,
-    /// The round that this node last promised on its keys, voted for or noted, and when.
-    pub(super) last_step: (Ballot, Duration),
     /// On how many of its keys it still lies.
     covers: usize,
 }
@@ -29,7 +27,7 @@ pub(super) struct Lying {
 impl Lying {
     pub(super) fn new(bundle: Bundle, lsn: Lsn, noted: Option<Lsn>, since: Duration) -> Self {
         let grace = journey(bundle.cost()) + handling(bundle.records.len(), 0) / 2;
-        Self { last_step: (bundle.ballot, since), bundle, lsn, noted, since, grace, covers: 0 }
+        Self { bundle, lsn, noted, since, grace, covers: 0 }
     }
 }
 

@@ -17,7 +17,6 @@
 
 mod acceptor;
 mod claims;
-mod giving_way;
 mod heavy;
 mod index;
 mod proposer;
@@ -25,7 +24,6 @@ mod resolve;
 mod round;
 #[cfg(all(test, feature = "model"))]
 mod tests;
-mod turns;
 mod waiting;
 
 pub(in crate::replication) use claims::Claims;

@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use super::heavy::{BUNDLE_BYTES_MAX, handling, journey, longest_journey, too_heavy};
 use super::resolve::{Ground, Promise, Resolved, resolve, snapshot};
-use super::round::{
-    BundleFate, BundlePhase, BundleRound, BundleTry, GivingWay, Goal, Payload, Purpose, Transactions, Voting,
-};
-use super::turns::until_turn;
+use super::round::{BundleFate, BundlePhase, BundleRound, BundleTry, Goal, Payload, Purpose, Transactions, Voting};
 use super::waiting::Reserved;
 use super::{Bundle, BundleBody, BundleMessage, NARROW_KEYS_MAX, address};
 use crate::clock::Now;
@@ -92,13 +89,10 @@ impl Proposer {
     fn begin_waiting(&mut self, now: Now) {
         let mut reserved = Reserved::default();
         let mut place = 0;
-        self.transactions.next_turn = None;
-        while let Some(wanted) = self.transactions.waiting.get(place) {
-            let turn = self.until_turn(now, wanted).filter(|turn| !turn.is_zero()).map(|turn| now.monotonic + turn);
-            self.transactions.next_turn = self.transactions.next_turn.into_iter().chain(turn).min();
+        loop {
             let Transactions { waiting, busy, .. } = &mut self.transactions;
             let Some(wanted) = waiting.get_mut(place) else { break };
-            if turn.is_some() || reserved.holds_up(wanted, busy) {
+            if reserved.holds_up(wanted, busy) {
                 reserved.add(wanted);
                 place += 1;
             } else if let Some(wanted) = self.transactions.waiting.remove(place) {
@@ -119,7 +113,6 @@ impl Proposer {
             tries: Vec::new(),
             retries: 0,
             has_lost: false,
-            giving_way: GivingWay::default(),
             asked: Arc::default(),
             refused: BTreeSet::new(),
             lost: None,
@@ -219,7 +212,7 @@ impl Proposer {
                 let has = |voter| promises.contains_key(&voter);
                 if round.electors.quorums.is_met(has) && must_hear.is_none_or(has) {
                     if !round.load.is_heavy() {
-                        self.transactions.turns.note_step(now.monotonic.saturating_sub(round.step_began));
+                        self.transactions.step_time.note(now.monotonic.saturating_sub(round.step_began));
                     }
                     return self.go_on(now, ballot, round);
                 }
@@ -317,34 +310,13 @@ impl Proposer {
         self.end(now, round, Some(Decision::Accept(transacted)));
     }
 
-    /// How long it has to wait for this node's turn; none where nobody fights for its keys.
-    fn until_turn(&self, now: Now, wanted: &Goal) -> Option<Duration> {
-        let is_fought_over = || self.transactions.turns.are_fought_over(now.monotonic, wanted.addresses());
-        // A large one fits into no turn. It claims its keys.
-        if wanted.is_large
-            || wanted.on_loss == OnLoss::Return
-            || wanted.transaction.is_read()
-            || self.transactions.turns.too_slow().is_some()
-            || !is_fought_over()
-        {
-            return None;
-        }
-        let electors = self.config.electorate.on(&wanted.shard);
-        Some(until_turn(self.clock.time(now.wall), self.config.me, &electors.replicas))
-    }
-
     fn back_off(&mut self, now: Now, round: &mut BundleRound) {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(round);
-        if !round.wanted.is_large && round.wanted.on_loss == OnLoss::Retry {
-            round.wanted.addresses().for_each(|address| self.transactions.turns.lost(now.monotonic, address));
-        }
-        let (turn, longest) = match (self.transactions.turns.too_slow(), self.until_turn(now, &round.wanted)) {
-            (Some(slow), _) => (Duration::ZERO, slow * (1 << round.retries.min(2))),
-            // What became of a try can be told only until many others have written.
-            _ if !round.tries.is_empty() => (Duration::ZERO, self.config.back_off),
-            (_, Some(turn)) => (turn, self.config.back_off),
-            (_, None) => (Duration::ZERO, self.config.back_off * (1 << round.retries.min(6))),
+        let longest = match round.wanted.on_loss {
+            // The sooner it loses again, the sooner it goes to the home.
+            OnLoss::Return if round.retries == 0 => self.config.back_off,
+            _ => self.transactions.step_time.back_off(self.config.back_off, round.retries),
         };
         let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
         if round.keys.len() > NARROW_KEYS_MAX {
@@ -352,7 +324,7 @@ impl Proposer {
             round.keys = round.wanted.keys.to_vec();
         }
         round.retries += 1;
-        round.step_deadline = now.monotonic + turn + longest.mul_f64(self.next_random());
+        round.step_deadline = now.monotonic + longest.mul_f64(self.next_random());
     }
 
     /// A majority has promised.
@@ -533,9 +505,6 @@ impl Proposer {
                 self.actions.push(Action::Transacted(id, Decision::Reject(why)));
             }
         }
-        if self.transactions.next_turn.is_some_and(|at| at <= now.monotonic) {
-            self.begin_waiting(now);
-        }
         let is_over = |round: &BundleRound| is_late(&round.wanted) || round.tries.is_empty() && round.lost.is_some();
         let is_due = |round: &BundleRound| round.step_deadline <= now.monotonic || is_over(round);
         let due: Vec<Ballot> =
@@ -544,7 +513,7 @@ impl Proposer {
             let Some(mut round) = self.transactions.running.remove(&ballot) else { continue };
             if is_over(&round) {
                 let decision = if round.tries.is_empty() {
-                    let late = || match round.has_lost || round.giving_way.to.is_some() {
+                    let late = || match round.has_lost {
                         true => crowded_out(),
                         false => self.no_majority_answered(&round.wanted.shard),
                     };
@@ -554,7 +523,7 @@ impl Proposer {
                 };
                 self.end_late(now, ballot, round, decision);
             } else {
-                round.retries += u32::from(round.giving_way.to.take().is_none());
+                round.retries += 1;
                 round.has_lost &= matches!(round.phase, BundlePhase::BackingOff);
                 round.load.timeouts += u32::from(!matches!(round.phase, BundlePhase::BackingOff));
                 self.prepare_all(now, round);

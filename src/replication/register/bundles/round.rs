@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use super::heavy::{HEAVY_BYTES, handling, journey};
 use super::resolve::Promise;
-use super::turns::Turns;
 use super::{BUNDLE_KEYS_MAX, Bundle, NARROW_KEYS_MAX, address};
 use crate::cluster::placement::Electors;
-use crate::replication::register::contention::OnLoss;
+use crate::replication::register::contention::{OnLoss, StepTime};
 use crate::replication::register::message::Address;
 use crate::replication::register::record::{Descent, Record, Vote};
 use crate::replication::register::round::{Base, OpId};
@@ -26,9 +25,7 @@ pub(in crate::replication::register) struct Transactions {
     pub(super) waiting: VecDeque<Goal>,
     /// The keys of those that run.
     pub(super) busy: HashSet<Address>,
-    pub(super) turns: Turns,
-    /// When some of those that wait may begin, as it is this node's turn.
-    pub(super) next_turn: Option<Duration>,
+    pub(super) step_time: StepTime,
     /// For small worlds: no round widens beyond so many keys.
     #[cfg(test)]
     pub(super) width_max: Option<usize>,
@@ -160,7 +157,6 @@ pub(super) struct BundleRound {
     pub(super) retries: u32,
     /// The last time that was as it lost to another round, and not for want of answers.
     pub(super) has_lost: bool,
-    pub(super) giving_way: GivingWay,
     pub(super) asked: Arc<BTreeSet<usize>>,
     /// Those of them that refused the present step.
     pub(super) refused: BTreeSet<usize>,
@@ -169,14 +165,6 @@ pub(super) struct BundleRound {
     pub(super) step_began: Duration,
     pub(super) step_deadline: Duration,
     pub(super) load: Payload,
-}
-
-/// How a round has given way since its last Prepare: see `giving_way.rs`.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct GivingWay {
-    /// The name of the bundle that it waits for now.
-    pub(super) to: Option<Ballot>,
-    pub(super) in_a_row: u32,
 }
 
 /// What a round has to carry.

@@ -102,7 +102,6 @@ impl Rounds {
     }
 
     pub(crate) fn on_tick(&mut self, now: Now) {
-        self.proposer.end_giving_way(now, &self.acceptor);
         self.proposer.on_tick(now);
     }
 

@@ -92,11 +92,6 @@ impl Rounds {
         defers
     }
 
-    /// Has this node's round wait, and says so, where it would stop another node's that is about to free its keys.
-    pub(crate) fn gives_way(&mut self, now: Now, question: &BundleMessage) -> bool {
-        self.proposer.gives_way(now, question, &self.acceptor)
-    }
-
     pub(crate) fn release_claim(&mut self, ballot: Ballot) {
         self.claims.release(ballot);
     }

@@ -1,11 +1,8 @@
 //! Three nodes whose clients want the same keys all the time, on links with a delay.
 
-use std::collections::BTreeSet;
-
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::super::giving_way::{IN_A_ROW_MAX, NEXT_STEP_WITHIN};
 use super::world::{Packet, Said};
 use super::*;
 
@@ -23,7 +20,7 @@ struct Run {
 
 /// A message between nodes takes `delay` ms and up to `jitter` more. One write in `period` is a transaction, the others have one key.
 fn run(delay: u64, jitter: u64, period: u64) -> Run {
-    let (mut world, mut run) = (World { may_give_way: true, ..World::new(VOTERS, None) }, Run::default());
+    let (mut world, mut run) = (World::new(VOTERS, None), Run::default());
     let mut chance = StdRng::seed_from_u64(delay);
     let mut on_the_way: BTreeMap<u64, Vec<Packet>> = BTreeMap::new();
     let mut last_due = [[0; VOTERS]; VOTERS];
@@ -58,7 +55,6 @@ fn run(delay: u64, jitter: u64, period: u64) -> Run {
     Run { unknown_fates: world.unknown_fates, ..run }
 }
 
-/// Where a step took longer than a turn, each node left the bundle in its way to the next, and none got through.
 #[test]
 fn contended_transactions_get_through_however_long_a_step_takes() {
     for delay in [1, 5, 12, 25, 60] {
@@ -88,7 +84,6 @@ fn no_write_ends_as_unknown_or_outlasts_the_default_timeout_while_all_is_healthy
 #[test]
 fn a_transaction_that_was_completed_by_a_busy_node_learns_of_that() {
     let mut world = with_bundle_on(&[1, 2], &["a", "b"]);
-    world.may_give_way = false;
     for _ in 0..20 {
         world.transact(1, adds_to(&["a", "b"]), TIMEOUT);
         world.deliver_among(&[0, 1, 2]);
@@ -147,7 +142,7 @@ fn a_round_that_has_lost_at_one_replica_does_not_wait_long_for_a_dead_one() {
 
 /// A world in which a transaction of the first node lies on these nodes, and goes no further.
 fn with_bundle_on(nodes: &[usize], names: &[&str]) -> World {
-    let mut world = World { may_give_way: true, ..World::new(VOTERS, None) };
+    let mut world = World::new(VOTERS, None);
     world.transact(0, adds_to(names), TIMEOUT);
     let is_elsewhere = |Packet { to, said, .. }: &Packet| {
         matches!(said, Said::Several(BundleMessage { body: BundleBody::Accept(_), .. })) && !nodes.contains(to)
@@ -159,51 +154,4 @@ fn with_bundle_on(nodes: &[usize], names: &[&str]) -> World {
     }
     world.network.clear();
     world
-}
-
-#[test]
-fn a_node_gives_way_to_one_that_has_died_for_a_moment_and_spends_no_ballots_meanwhile() {
-    for is_transaction in [true, false] {
-        let mut world = with_bundle_on(&[1, 2], &["a", "b"]);
-        match is_transaction {
-            true => world.transact(1, adds_to(&["a"]), TIMEOUT),
-            false => world.propose(1, &key("a"), Update::always(Change::Add(1)), TIMEOUT),
-        };
-        let mut ballots = BTreeSet::new();
-        while world.answers.is_empty() && world.now.monotonic < TIMEOUT {
-            world.deliver_among(&[1, 2]);
-            world.tick(Duration::from_millis(1));
-            ballots.insert(world.nodes[1].proposer.clock.latest());
-        }
-        let waited = world.now.monotonic;
-        assert!((NEXT_STEP_WITHIN..NEXT_STEP_WITHIN * 11 / 10).contains(&waited), "{is_transaction}: {waited:?}");
-        assert!(ballots.len() < 20, "{is_transaction}: {}", ballots.len());
-    }
-}
-
-/// The other node asks again and again on a condition that fails, and has its majority without the node on which the bundle lies.
-#[test]
-fn a_node_does_not_give_way_for_ever_to_one_that_never_learns_of_the_bundle() {
-    let mut world = with_bundle_on(&[1], &["a", "b"]);
-    let id = world.transact(1, adds_to(&["a"]), TIMEOUT);
-    let is_answered = |world: &World| world.answers.iter().any(|(answered, _)| *answered == id);
-    while !is_answered(&world) && world.now.monotonic < TIMEOUT {
-        world.transact(2, Transaction { when: vec![(key("b"), Condition::Present)], ..adds_to(&["a"]) }, TIMEOUT);
-        world.deliver_among(&[0, 2]);
-        world.deliver_among(&[0, 1, 2]);
-        world.tick(Duration::from_millis(10));
-        world.deliver_among(&[0, 1, 2]);
-    }
-    let waited = world.now.monotonic;
-    assert!(NEXT_STEP_WITHIN < waited && waited <= NEXT_STEP_WITHIN * IN_A_ROW_MAX, "{waited:?}");
-}
-
-/// Single writes that gave way to one large transaction after the other seldom got between them.
-#[test]
-fn a_node_does_not_give_way_to_a_claim() {
-    let names: Vec<_> = (0..=crate::store::transaction::SMALL_KEYS_MAX).map(|n| n.to_string()).collect();
-    let mut world = with_bundle_on(&[1, 2], &names.iter().map(String::as_str).collect::<Vec<_>>());
-    world.transact(1, adds_to(&["0"]), TIMEOUT);
-    world.deliver_among(&[1, 2]);
-    assert_eq!(world.answers.len(), 1, "no time has to pass");
 }

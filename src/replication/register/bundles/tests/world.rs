@@ -145,8 +145,6 @@ pub(super) struct World {
     /// Local writes that were acknowledged.
     pub(super) accepted: Vec<(Key, Ballot)>,
     pub(super) fault: Option<Fault>,
-    /// Whether nodes give way, as real ones do. Checks of safety want all collisions.
-    pub(super) may_give_way: bool,
 }
 
 impl World {
@@ -180,7 +178,6 @@ impl World {
             latest: BTreeMap::new(),
             accepted: Vec::new(),
             fault,
-            may_give_way: false,
         }
     }
 
@@ -256,12 +253,7 @@ impl World {
                 node.proposer.start(now, &address, &mut node.acceptor, &stored, own);
             }
             Action::Ask { ballot, message } => self.send_to_all(n, ballot, &Said::One(message)),
-            Action::AskAll { ballot, message } => {
-                let (now, node) = (self.now(n), &mut self.nodes[n]);
-                if !(self.may_give_way && node.proposer.gives_way(now, &message, &node.acceptor)) {
-                    self.send_to_all(n, ballot, &Said::Several(message));
-                }
-            }
+            Action::AskAll { ballot, message } => self.send_to_all(n, ballot, &Said::Several(message)),
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
                     let body = Body::Chosen { record: record.clone() };
@@ -525,7 +517,6 @@ impl World {
         self.now.wall += i64::try_from(by.as_nanos()).unwrap();
         for n in 0..self.nodes.len() {
             let (now, node) = (self.now(n), &mut self.nodes[n]);
-            node.proposer.end_giving_way(now, &node.acceptor);
             node.proposer.on_tick(now);
             self.pump(n);
         }
