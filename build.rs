@@ -1,8 +1,8 @@
-//! Names the commit for `--version`, and exports the simulation's `getrandom`.
+//! Names the commit for `--version`, builds Lua's string table, and exports the simulation's `getrandom`.
 
-use std::env;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 /// What the program is made of. A commit that changes none of these builds nothing anew, and the program keeps the name of the one before.
 const SOURCES: [&str; 6] = ["build.rs", "Cargo.lock", "Cargo.toml", "client/Cargo.toml", "client/src", "src"];
@@ -17,11 +17,40 @@ fn main() {
     // `cargo run` sets it for the program too, which warns of unknown variables that begin with its name.
     println!("cargo::rustc-env=VERSION_WITH_COMMIT={}{commit}", env!("CARGO_PKG_VERSION"));
 
+    // Linked as a whole, it comes before the same symbols in Lua's library.
+    cc::Build::new()
+        .file("src/api/resp/script/string_hash.c")
+        .include(lua_sources())
+        .link_lib_modifier("+whole-archive")
+        .compile("string_hash");
+
     // The simulation brings its own `getrandom` (tests/sim/random.rs). Those who look the symbol up while the program runs
     // find it only if it is exported.
     if env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os == "linux") {
         println!("cargo::rustc-link-arg-tests=-rdynamic");
     }
+}
+
+/// The folder of the sources that mlua builds. Their crate does not tell it, but the C compiler does when it lists what it has read.
+fn lua_sources() -> PathBuf {
+    let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it")).join("lua");
+    let listed = || {
+        let mut files = fs::read_dir(out.join("lib")).ok()?.flatten().map(|entry| entry.path());
+        let rule = fs::read_to_string(files.find(|file| file.to_string_lossy().ends_with("lstring.d"))?).ok()?;
+        let rule = rule.replace("\\ ", "\0");
+        let folder = rule.split_whitespace().find_map(|word| word.strip_suffix("lstring.c"))?.replace('\0', " ");
+        Some(PathBuf::from(folder)).filter(|folder| folder.exists())
+    };
+    listed().unwrap_or_else(|| {
+        let flags = env::var("CFLAGS").unwrap_or_default();
+        // SAFETY: no other thread runs.
+        #[expect(unsafe_code)]
+        unsafe {
+            env::set_var("CFLAGS", format!("{flags} -MD"));
+        }
+        lua_src::Build::new().out_dir(&out).opt_level("0").debug(false).build(lua_src::Lua51);
+        listed().expect("the C compiler has to know -MD, as gcc and clang do")
+    })
 }
 
 /// The commit of this checkout, and whether the sources differ from it.

@@ -214,6 +214,14 @@ async fn a_script_that_does_not_end_is_stopped_and_writes_nothing() {
     }
 }
 
+/// Lua's own hash skips the bytes in which they differ. This took quadratic time, and was stopped.
+#[tokio::test]
+async fn many_long_strings_that_hardly_differ_are_made_in_time() {
+    let script = "local all, front, back = {}, ('x'):rep(202), ('x'):rep(48) \
+                  for i = 100000, 159999 do all[front .. i .. back] = i end return all[front .. 123456 .. back]";
+    returned(&[(script, ":123456")]).await;
+}
+
 /// Each of these tables was answered as an empty array.
 #[tokio::test]
 async fn tables_stand_for_the_types_of_resp3() {
