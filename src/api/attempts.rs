@@ -30,22 +30,25 @@ use super::transact;
 use crate::replication::register::{OnLoss, crowded_out};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
-use crate::types::{Key, ShardId};
+use crate::types::{Ballot, Key, ShardId};
 
 /// How often a change is worked out because others wrote meanwhile.
 const ATTEMPTS_MAX: usize = 1_000;
-/// How often a write that keeps losing comes back, so that it can go to a home. After that it waits for its turn.
+/// How often a write that keeps losing comes back, so that it can go to a home. After that it backs off and tries again.
 const RETURNS_MAX: usize = 4;
+
+/// The keys that had other versions than the scratch took them to have, and which.
+type OvertakenKeys = Vec<(Key, RowVersion)>;
 
 /// What one attempt came to.
 #[derive(Debug)]
-pub(super) struct Settled {
-    /// All of it has taken effect. Otherwise nothing has, as a row that made a difference has changed: do it again.
-    pub(super) is_done: bool,
-    /// The keys that had other versions than the scratch took them to have, and which.
-    pub(super) overtaken: Vec<(Key, RowVersion)>,
-    /// All its keys, if its round has lost to those of other nodes before it could tell.
-    pub(super) fought_over: Vec<Key>,
+pub(super) enum Settled {
+    /// All of it has taken effect. The values that it has written have this `version`.
+    Done { version: Ballot, overtaken: OvertakenKeys },
+    /// Nothing has, as a row that made a difference has changed: do it again.
+    Refused { overtaken: OvertakenKeys },
+    /// Nothing has, as its round has lost to those of other nodes before it could tell.
+    Outbid,
 }
 
 type RowsByKey = BTreeMap<Key, Option<Row>>;
@@ -64,6 +67,8 @@ pub(super) struct Attempts<'a> {
     made: usize,
     returns: usize,
     pub(super) deadline: Deadline,
+    /// Its client has named its time, so that does not grow with the work.
+    has_timeout: bool,
     pass: Pass,
     /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
     wide_place: Option<FairPlace>,
@@ -90,6 +95,7 @@ impl Service {
             made: 0,
             returns: 0,
             deadline,
+            has_timeout: false,
             pass,
             wide_place: None,
         })
@@ -205,8 +211,14 @@ impl Attempts<'_> {
         Arc::make_mut(&mut self.pages).expect_older_heads();
     }
 
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        (self.deadline.within, self.has_timeout) = (timeout, true);
+    }
+
     fn allow_time(&mut self, keys: usize, bytes: usize) {
-        self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
+        if !self.has_timeout {
+            self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
+        }
     }
 
     /// Fetches what a majority has of the shard, so that the next attempt can list its keys.
@@ -236,7 +248,7 @@ impl Attempts<'_> {
         let mut transaction = scratch.transaction();
         let is_proved = |(key, _): &(Key, Condition)| self.proved.binary_search(key).is_ok();
         if transaction.then.is_empty() && transaction.when.iter().all(is_proved) {
-            return Ok(Settled { is_done: true, overtaken: Vec::new(), fought_over: Vec::new() });
+            return Ok(Settled::Done { version: Ballot::ZERO, overtaken: Vec::new() });
         }
         let keys: Vec<_> = scratch.keys().cloned().collect();
         if keys.len() > TRANSACTION_KEYS_MAX {
@@ -252,44 +264,47 @@ impl Attempts<'_> {
         }
         self.made += 1;
         let on_loss = if self.returns < RETURNS_MAX { OnLoss::Return } else { OnLoss::Retry };
-        let (is_done, found) = match self.propose(transaction, &keys, self.deadline.for_replicas(), on_loss).await {
+        let (written, found) = match self.propose(transaction, &keys, self.deadline.for_replicas(), on_loss).await {
             Err(why) if on_loss == OnLoss::Return && why == crowded_out().into() => {
                 self.returns += 1;
                 self.forget_rows();
-                return Ok(Settled { is_done: false, overtaken: Vec::new(), fought_over: keys });
+                return Ok(Settled::Outbid);
             }
             proposed => proposed?,
         };
         let versions = found.iter().map(|(key, row)| (key, row.as_ref().map(|row| row.upd)));
         let overtaken = versions.filter(|(key, version)| scratch.version_before(key) != *version);
         let overtaken = overtaken.map(|(key, version)| (key.clone(), version)).collect();
-        if !is_done {
-            self.learn(found);
-            Arc::make_mut(&mut self.pages).is_contended = true;
+        if let Some(version) = written {
+            return Ok(Settled::Done { version, overtaken });
         }
-        Ok(Settled { is_done, overtaken, fought_over: Vec::new() })
+        self.learn(found);
+        Arc::make_mut(&mut self.pages).is_contended = true;
+        Ok(Settled::Refused { overtaken })
     }
 
-    /// Whether a transaction on these `keys` took effect, and what they held. Where it did, that is of the keys that it wrote blindly.
+    /// The version of a transaction on these `keys` if it took effect, and what they held. If it did, that is of the keys that it wrote
+    /// blindly.
     async fn propose(
         &mut self,
         mut transaction: Transaction,
         keys: &[Key],
         left: Duration,
         on_loss: OnLoss,
-    ) -> Result<(bool, RowsByKey), ApiError> {
+    ) -> Result<(Option<Ballot>, RowsByKey), ApiError> {
         let (service, shard) = (self.service, &self.copy.shard);
         if let Some((key, update)) = single(&mut transaction, keys) {
             let (at, condition) = (Address { shard: shard.clone(), key: key.clone() }, update.condition.clone());
-            let (is_done, row) = if update.is_read() {
+            let (version, row) = if update.is_read() {
                 let row = Box::pin(service.read_with(&self.pass, at, left)).await?;
-                (condition == super::scratch::unchanged_since(row.as_ref().map(|row| row.upd)), row)
+                let holds = condition == super::scratch::unchanged_since(row.as_ref().map(|row| row.upd));
+                (holds.then_some(Ballot::ZERO), row)
             } else {
                 let outcome = service.write_with(&mut self.pass, at, update, left, on_loss).await?;
-                (!is_refused(&outcome), outcome.before)
+                ((!is_refused(&outcome)).then(|| version_of([&outcome])), outcome.before)
             };
-            let is_news = !is_done || condition == Condition::Always;
-            return Ok((is_done, is_news.then_some((key, row)).into_iter().collect()));
+            let is_news = version.is_none() || condition == Condition::Always;
+            return Ok((version, is_news.then_some((key, row)).into_iter().collect()));
         }
         let reads = keys.iter().map(|key| (key.clone(), Change::Read)).collect();
         let is_blind =
@@ -300,11 +315,12 @@ impl Attempts<'_> {
         transact::check(&transaction)?;
         let transacted = service.transact_with(&mut self.pass, shard, transaction, left, on_loss);
         let transacted = Box::pin(transacted).await?;
+        let version = version_of(&transacted.outcomes);
         let rows = transacted.outcomes.into_iter().map(|outcome| outcome.before);
         Ok(if transacted.succeeded && !is_only_read {
-            (true, blind.into_iter().zip(rows).filter_map(|(key, row)| Some((key?, row))).collect())
+            (Some(version), blind.into_iter().zip(rows).filter_map(|(key, row)| Some((key?, row))).collect())
         } else {
-            (false, keys.iter().cloned().zip(rows).collect())
+            (None, keys.iter().cloned().zip(rows).collect())
         })
     }
 }
@@ -312,6 +328,12 @@ impl Attempts<'_> {
 /// Whether the write that a scratch came to has met another row. Deleting a key without a value writes nothing, and is done all the same.
 pub(super) fn is_refused(Outcome { verdict, before, .. }: &Outcome) -> bool {
     *verdict != Verdict::Written && (*verdict != Verdict::Unchanged || before.is_some())
+}
+
+/// That of the values that were written; zero if there are none.
+fn version_of<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Ballot {
+    let written = outcomes.into_iter().filter(|outcome| outcome.verdict == Verdict::Written);
+    written.filter_map(|outcome| outcome.after.as_ref()).map(|row| row.upd).next().unwrap_or_default()
 }
 
 /// Takes the transaction as an update of one key, where there is no other: that costs no more than any write.

@@ -324,7 +324,7 @@ impl Door {
                 ended => ended == resp::Ended::Unread,
             }
         } else {
-            http::serve(&mut guarded, guest, backlog).await == http::HttpEnd::Unread
+            http::serve(&mut guarded, guest, self.shared, backlog).await == http::HttpEnd::Unread
         };
         // What waits for the client goes out first.
         if guarded.shutdown().await.is_ok() && has_unread {

@@ -52,6 +52,8 @@ struct Cell {
     is_written: bool,
     /// Only its bytes were written.
     keeps_expiry: bool,
+    /// Somebody was told of the row that is there now, and will be told of its version.
+    is_sealed: bool,
     causes: Causes,
     /// The numbers of the last commands that used it and that wrote it.
     used_by: u32,
@@ -99,6 +101,8 @@ struct UndoLog {
     /// As they were before it.
     cells: Vec<(Key, Cell)>,
     pages: WrittenPages,
+    /// It has written a sealed key.
+    breaks_seal: bool,
 }
 
 /// See the [module](self).
@@ -260,9 +264,11 @@ impl Scratch {
         let (time, upd) = (self.time, Ballot(self.time));
         let cell = self.cell(key, false);
         (cell.is_written, cell.keeps_expiry, cell.written_by) = (true, false, cell.used_by);
+        let is_sealed = cell.is_sealed;
         let replaced = bytes_of(cell.now.as_ref());
         cell.now = value.filter(|value| !value.has_expired(time)).map(|value| Row { value, upd });
         self.held_bytes = bytes_of(cell.now.as_ref()) + self.held_bytes - replaced;
+        self.undo.breaks_seal |= is_sealed;
     }
 
     /// Carries out an update. Where it is [blind](Update::blind) and only its being done is `asked`, nothing has to be known.
@@ -284,9 +290,11 @@ impl Scratch {
         let cell = self.cell(key, true);
         cell.keeps_expiry |= !cell.is_written;
         (cell.is_written, cell.written_by) = (true, cell.used_by);
+        let is_sealed = cell.is_sealed;
         let replaced = bytes_of(cell.now.as_ref());
         cell.now = Some(Row { value: value.expiring(cell.now.as_ref().and_then(|row| row.value.expires())), upd });
         self.held_bytes = bytes_of(cell.now.as_ref()) + self.held_bytes - replaced;
+        self.undo.breaks_seal |= is_sealed;
     }
 
     /// Names the keyspace event of what a command has done to a collection: one of [`Causes::NAMES`].
@@ -336,6 +344,7 @@ impl Scratch {
     pub(super) fn begin_command(&mut self) {
         self.undo.command += 1;
         self.undo.cells.clear();
+        self.undo.breaks_seal = false;
         self.undo.pages = self.pages.clone();
         self.messages.clear();
         (self.adopted, self.message_bytes) = (0, 0);
@@ -349,6 +358,16 @@ impl Scratch {
         }
         self.pages = std::mem::take(&mut self.undo.pages);
         self.begin_command();
+    }
+
+    /// The key's row is to be stored as it is now.
+    pub(super) fn seal(&mut self, key: &Key) {
+        self.cell(key, false).is_sealed = true;
+    }
+
+    /// Whether the last command has written a key after it was sealed. It has to be undone then.
+    pub(super) fn breaks_seal(&self) -> bool {
+        self.undo.breaks_seal
     }
 
     /// The keys that the last command has read or written.

@@ -82,17 +82,7 @@ impl Service {
 }
 
 impl Guest {
-    /// A transaction of this caller. Each key counts as an operation, as it would alone.
-    pub(super) async fn transact(
-        &self,
-        shard: &ShardId,
-        transaction: Transaction,
-        timeout: Option<Duration>,
-    ) -> Result<Transacted, ApiError> {
-        self.admit_transaction(shard, &transaction).await?.transact(shard, transaction, timeout).await
-    }
-
-    /// The service, once the gate has let the transaction through.
+    /// The service, once the gate has let the transaction through. Each key counts as an operation, as it would alone.
     pub(super) async fn admit_transaction(
         &self,
         shard: &ShardId,

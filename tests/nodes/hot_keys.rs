@@ -5,6 +5,7 @@ use std::path::Path;
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
+use outrigger::client::{Condition, Operation};
 use redis_protocol::resp2::decode::decode_bytes_mut;
 use redis_protocol::resp2::types::BytesFrame;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -162,6 +163,85 @@ async fn clients_of_other_nodes_get_their_true_answers_when_the_home_is_paused_o
     jobs.run(&others, disturb).await;
     assert!(others[0].has_counted("outrigger_shipments_taken_back_total").await);
     jobs.check(others[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transactions_over_http_run_at_the_home_and_tell_the_versions_that_were_stored() {
+    let cluster = Cluster::start(3).await;
+    let (mut others, is_over) = (cluster.nodes.iter().collect::<Vec<_>>(), Cell::new(false));
+    others.remove(HOME);
+    let written = RefCell::new(Vec::new());
+    let count = async |node: &Node| {
+        let client = node.client();
+        while !is_over.get() {
+            let found = client.get("count").await.unwrap();
+            let count = found.as_ref().map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap()) + 1;
+            let swap = client.transaction().when("count", Condition::still(found.as_ref()));
+            let swap = swap.then(Operation::put("count", count.to_string())).then(Operation::put("copy", "x"));
+            let swapped = swap.send().await.unwrap();
+            if swapped.succeeded {
+                written.borrow_mut().push((count, swapped.upd.unwrap(), found.map(|found| found.upd)));
+            }
+        }
+    };
+    tokio::join!(join_all(cluster.nodes.iter().cycle().take(12).map(count)), async {
+        all_ship(&others).await;
+        until("swaps succeed", async || written.borrow().len() >= 50).await;
+        is_over.set(true);
+    });
+    let (mut written, mut last) = (written.into_inner(), None);
+    written.sort_unstable();
+    for (expected, (count, version, replaced)) in (1_usize..).zip(written) {
+        assert_eq!((count, replaced), (expected, last), "each swap replaces what the one before was told");
+        last = Some(version);
+    }
+}
+
+/// Runs `command` on a node that is not the home, while clients of the other two send `write` without a pause. Returns its reply.
+async fn beside_writers(cluster: &Cluster, write: &str, command: &[u8]) -> Vec<String> {
+    let (is_over, writes) = (Cell::new(false), Cell::new(0));
+    let writer = async |node: usize| {
+        let mut redis = Redis::at(&cluster.nodes[node].socket()).await;
+        while !is_over.get() {
+            redis.number(write).await;
+            writes.update(|writes| writes + 1);
+        }
+    };
+    let asker = async {
+        all_ship(&[&cluster.nodes[(HOME + 1) % 3]]).await;
+        let mut redis = Redis::at(&cluster.nodes[(HOME + 2) % 3].socket()).await;
+        redis.0.write_all(command).await.unwrap();
+        let (reply, before) = (redis.reply().await, writes.get());
+        until("the writers go on", async || writes.get() >= before + 20).await;
+        is_over.set(true);
+        reply
+    };
+    tokio::join!(join_all([HOME, (HOME + 1) % 3].repeat(4).into_iter().map(writer)), asker).1
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_is_too_large_to_be_shipped_gets_between_the_batches_of_the_home() {
+    let cluster = Cluster::start(3).await;
+    let job = "j".repeat(900_000);
+    let push = format!("*3\r\n$5\r\nRPUSH\r\n$5\r\nqueue\r\n${}\r\n{job}\r\n", job.len());
+    let length = beside_writers(&cluster, "RPUSH queue small", push.as_bytes()).await;
+    let place = length[0].parse::<usize>().unwrap_or_else(|_| panic!("{length:?}")) - 1;
+    let found = Redis::at(&cluster.nodes[HOME].socket()).await.ask(&format!("LINDEX queue {place}")).await;
+    assert!(found == [job]);
+}
+
+/// It ended with `BUSY` after half a minute.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_long_command_that_only_reads_a_busy_key_gets_its_turn() {
+    let cluster = Cluster::start(3).await;
+    let mut redis = Redis::at(&cluster.nodes[HOME].socket()).await;
+    for from in (0..20_000).step_by(1_000) {
+        let members: Vec<_> = (from..from + 1_000).map(|n| format!("{n} {n}")).collect();
+        redis.number(&format!("ZADD board {}", members.join(" "))).await;
+    }
+    assert_eq!(beside_writers(&cluster, "ZINCRBY board 1 7", b"COPY board snapshot\r\n").await, ["1"]);
+    assert_eq!(redis.number("MULTI; ZCARD snapshot; EXEC").await, 20_000);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,6 +47,7 @@ use super::backlog::Backlog;
 use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
 use super::guest::Guest;
 use super::metrics::Class;
+use super::resp::Shared;
 use crate::token::TokenDigest;
 use crate::traces;
 
@@ -77,14 +78,19 @@ pub(super) enum HttpEnd {
 }
 
 /// Serves one connection until either side ends it.
-pub(super) async fn serve<S>(stream: &mut S, guest: Guest, backlog: Arc<Backlog>) -> HttpEnd
+pub(super) async fn serve<S>(stream: &mut S, guest: Guest, shared: Arc<Shared>, backlog: Arc<Backlog>) -> HttpEnd
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let traffic = Arc::new(Traffic::default());
     let mut tap = Tap::new(stream, Arc::clone(&traffic), guest.share());
-    let service =
-        service_fn(|request| counted(Arc::clone(&traffic), measure(guest.clone(), Arc::clone(&backlog), request)));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        // For transactions, which go to the executor.
+        if request.method() == Method::POST {
+            request.extensions_mut().insert(Arc::clone(&shared));
+        }
+        counted(Arc::clone(&traffic), measure(guest.clone(), Arc::clone(&backlog), request))
+    });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)

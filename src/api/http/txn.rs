@@ -20,7 +20,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 
+use axum::Extension;
 use axum::extract::Request;
 use axum::response::Response;
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -36,6 +38,7 @@ use crate::api::command::Consistency;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::pages::VersionAssembler;
+use crate::api::resp::Shared;
 use crate::api::room::Share;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
@@ -148,7 +151,11 @@ struct TransactedBody {
     results: Placeholder,
 }
 
-pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn handle(
+    guest: Guest,
+    Extension(shared): Extension<Arc<Shared>>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let options: Options = request::query(request.uri())?;
     if options.write_consistency()? == Consistency::Local {
         let why = "a transaction needs a quorum: leave consistency=local out";
@@ -167,7 +174,7 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
         branch.iter().map(|(key, change)| (*change == Change::Read).then(|| key.clone())).collect::<Vec<_>>()
     });
     let assembler = Box::pin(guest.assembler(&shard, &transaction)).await?;
-    let transacted = guest.transact(&shard, transaction, timeout).await?;
+    let transacted = Box::pin(shared.transact(&guest, &shard, transaction, timeout)).await?;
     let gets = if transacted.succeeded { then } else { otherwise };
     let is_get: Vec<_> = gets.iter().map(Option::is_some).collect();
     let (frame, mut results) = told(transacted, &is_get);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 
 use super::Shared;
+use super::executor::DraftedTransaction;
 use super::inline::LineWords;
 use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
@@ -47,6 +48,8 @@ pub(super) struct Answered {
     pub(super) has_blocked: bool,
     /// No later command of its connection is carried out.
     pub(super) is_last: bool,
+    /// In place of `out`, for a transaction of another dialect.
+    pub(super) transaction: Option<Box<DraftedTransaction>>,
 }
 
 impl Answered {
@@ -68,6 +71,20 @@ impl Answered {
 }
 
 impl Context {
+    /// For what comes from another node, or in another dialect.
+    pub(super) fn without_connection(guest: Guest, shared: Arc<Shared>) -> Self {
+        Self {
+            guest,
+            keyspace: Keyspace::before_login(),
+            consistency: Consistency::Quorum,
+            writes: Consistency::Quorum,
+            version: Version::Resp2,
+            shared,
+            span: None,
+            words: None,
+        }
+    }
+
     pub(super) fn answer(&self, write: impl FnOnce(&mut Reply<'_>)) -> Answered {
         Answered::new(self.version, write)
     }

@@ -75,7 +75,7 @@ pub(super) use serve::serve;
 /// The Redis version whose commands these are; clients look at it to decide what they may send.
 const REDIS_VERSION: &str = "7.2.0";
 
-/// What all RESP connections of a node share.
+/// What all RESP connections of a node share. Transactions over HTTP use its executor too.
 #[derive(Debug)]
 pub(super) struct Shared {
     /// Connections of both dialects, as `INFO` tells.

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::command::{EntrySource, QueueEntry, QueuedCommand, ShipmentError};
+use super::command::{CommandWork, EntrySource, QueueEntry, QueuedCommand, ShipmentError};
 use super::draft::{Draft, Drafter, EntryEnd};
+use super::lease::HomeLease;
 use super::origin;
 use super::state::RunningBatch;
-use crate::api::attempts::Attempts;
+use crate::api::attempts::{Attempts, Settled};
 use crate::api::command::Address;
 use crate::api::error::ApiError;
+use crate::api::resp::context::Answered;
 use crate::api::scratch::RowVersion;
 use crate::types::Key;
 
@@ -31,7 +33,12 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         Ok(attempts) => attempts,
         Err(why) => return fail_first(batch, why),
     };
+    if let (CommandWork::Transaction { timeout: Some(timeout), .. }, 1) = (&first.work, batch.latched.entries.len()) {
+        attempts.set_timeout(*timeout);
+    }
+    let mut lease: Option<HomeLease> = None;
     loop {
+        let began = service.monotonic();
         let draft = match Drafter::new(batch, &attempts).work_out().await {
             Ok(draft) => draft,
             Err(stop) => match Box::pin(attempts.provide(first.name(), stop)).await {
@@ -44,33 +51,47 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
             return BatchEnd::Contended(hot);
         }
         note_origins(batch, &draft);
-        if agree(batch, &mut attempts, draft, &first).await {
-            return BatchEnd::Over;
+        let Some(lost) = agree(batch, &mut attempts, draft, &first).await else { return BatchEnd::Over };
+        let hot = batch.executor().hot_among(&service, &batch.shard, lost.iter().chain(&hot));
+        if !hot.is_empty() && origin::may_ship(batch) {
+            return BatchEnd::Contended(hot);
+        }
+        if !hot.is_empty() && lease.as_ref().is_none_or(HomeLease::is_over) {
+            let taken = Box::pin(HomeLease::take(batch, hot, service.monotonic() - began));
+            lease = tokio::time::timeout(attempts.deadline.left(), taken).await.ok().flatten();
         }
     }
 }
 
-/// False where the batch has to be drafted again.
-async fn agree(batch: &mut RunningBatch, attempts: &mut Attempts<'_>, draft: Draft, first: &QueuedCommand) -> bool {
-    let settled = match attempts.settle(&draft.scratch).await {
-        Ok(settled) => settled,
+/// If the batch has to be drafted again, returns the keys that it has lost on.
+async fn agree(
+    batch: &mut RunningBatch,
+    attempts: &mut Attempts<'_>,
+    draft: Draft,
+    first: &QueuedCommand,
+) -> Option<Vec<Key>> {
+    let version = match attempts.settle(&draft.scratch).await {
+        Ok(Settled::Done { version, overtaken }) => {
+            note_losses(batch, &overtaken, 1);
+            version
+        }
+        Ok(Settled::Refused { overtaken }) => {
+            if attempts.refusals() >= SPLIT_AFTER_REFUSALS && !overtaken.is_empty() {
+                split_off(batch, &overtaken);
+            }
+            note_losses(batch, &overtaken, attempts.refusals());
+            return Some(overtaken.into_iter().map(|(key, _)| key).collect());
+        }
+        Ok(Settled::Outbid) => {
+            let keys: Vec<_> = draft.scratch.keys().filter(|key| !key.is_internal()).cloned().collect();
+            Box::pin(note_fight(batch, &keys)).await;
+            return Some(keys);
+        }
         Err(why) => {
             fail(batch, draft, &why);
-            return true;
+            return None;
         }
     };
-    if !settled.is_done && !settled.overtaken.is_empty() && attempts.refusals() >= SPLIT_AFTER_REFUSALS {
-        split_off(batch, &settled.overtaken);
-    }
-    if !settled.overtaken.is_empty() {
-        note_losses(batch, settled.overtaken);
-    }
-    if !settled.fought_over.is_empty() {
-        Box::pin(note_fight(batch, settled.fought_over)).await;
-    }
-    if !settled.is_done {
-        return false;
-    }
     let Draft { ends, served, messages, .. } = draft;
     if !messages.is_empty() {
         Box::pin(first.context.guest.messages().publish_all(messages)).await;
@@ -81,12 +102,17 @@ async fn agree(batch: &mut RunningBatch, attempts: &mut Attempts<'_>, draft: Dra
     for end in ends {
         // Who has gone needs no answer.
         match (batch.take_first().map(|entry| entry.source), end) {
-            (Some(EntrySource::Client(_, answer)), EntryEnd::Client(result)) => drop(answer.send(result)),
+            (Some(EntrySource::Client(_, answer)), EntryEnd::Client(mut result)) => {
+                if let Ok(Some(Answered { transaction: Some(drafted), .. })) = &mut result {
+                    drafted.set_version(version);
+                }
+                drop(answer.send(result));
+            }
             (Some(EntrySource::Origin(_, answer)), EntryEnd::Origin(result)) => drop(answer.send(result)),
             _ => {}
         }
     }
-    true
+    None
 }
 
 /// Has the few entries that name one of these keys go alone, so that who keeps writing those does not hold up all the others.
@@ -143,29 +169,32 @@ fn note_origins(batch: &RunningBatch, draft: &Draft) {
     }
 }
 
-/// Other nodes' rounds keep this one from some of these keys. Those that they have written last are told.
-async fn note_fight(batch: &mut RunningBatch, keys: Vec<Key>) {
+/// Other nodes' rounds keep this one from some of these keys. Those that have written them last are told.
+async fn note_fight(batch: &mut RunningBatch, keys: &[Key]) {
     let RunningBatch { service, shard, shared, .. } = &*batch;
     let (Some(peers), mut hot) = (service.peers.get(), Vec::new()) else { return };
-    for key in keys.into_iter().filter(|key| !key.is_internal()) {
+    for key in keys {
         shared.executor.hot.lock().heat(Address { shard: shard.clone(), key: key.clone() }, service.monotonic());
-        let version = service.row_at_hand_elsewhere(shard, &key).await.map(|row| row.upd);
+        let version = service.row_at_hand_elsewhere(shard, key).await.map(|row| row.upd);
         let writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
-        hot.extend(writer.map(|writer| (writer, key)));
+        hot.extend(writer.map(|writer| (writer, key.clone())));
     }
     origin::announce(batch, hot);
 }
 
-/// These keys had other versions than this node's copy showed. A node that keeps winning never learns that others lose, so it is told.
-fn note_losses(batch: &RunningBatch, overtaken: Vec<(Key, RowVersion)>) {
+/// These keys had other versions than the batch took them to have, and it has been refused so often. A node that keeps winning never
+/// learns that others lose, so it is told.
+fn note_losses(batch: &RunningBatch, overtaken: &[(Key, RowVersion)], refusals: usize) {
     let RunningBatch { service, shard, .. } = batch;
-    let Some(peers) = service.peers.get().filter(|_| service.replicator.has_copy(shard)) else { return };
+    let Some(peers) = service.peers.get().filter(|_| !overtaken.is_empty()) else { return };
+    // Without a copy, the first attempt is only a question.
+    let losses = refusals.saturating_sub(usize::from(!service.replicator.has_copy(shard)));
     let (now, mut hot) = (service.monotonic(), Vec::new());
-    for (key, version) in overtaken.into_iter().filter(|(key, _)| !key.is_internal()) {
+    for (key, version) in overtaken.iter().filter(|(key, _)| losses > 0 && !key.is_internal()) {
         // A row that is gone may have expired.
         let Some(version) = version.filter(|version| !peers.is_own(*version)) else { continue };
-        if batch.executor().hot.lock().on_lost(Address { shard: shard.clone(), key: key.clone() }, now) {
-            hot.extend(peers.writer_of(version).map(|writer| (writer, key)));
+        if batch.executor().hot.lock().on_lost(Address { shard: shard.clone(), key: key.clone() }, losses, now) {
+            hot.extend(peers.writer_of(version).map(|writer| (writer, key.clone())));
         }
     }
     origin::announce(batch, hot);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
+use super::transactions::DraftedTransaction;
 use crate::api::access::Want;
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
 use crate::api::command::Address;
@@ -20,6 +21,7 @@ use crate::api::resp::operation::{BlockingPop, Fetch, Single, Workspace};
 use crate::api::resp::script::ScriptCall;
 use crate::api::resp::sequence::SequenceTag;
 use crate::api::scratch::{CommandEffect, RowVersion, Scratch};
+use crate::store::transaction::Transaction;
 use crate::traces::TraceSpan;
 use crate::types::{Key, ShardId};
 
@@ -49,6 +51,10 @@ pub(super) enum CommandWork {
     Pop { pop: Arc<BlockingPop>, has_blocked: bool },
     /// It answers nil unless the `watched` keys have these versions.
     Atomic { batch: CommandBatch, watched: BTreeMap<Key, RowVersion> },
+    /// Its org's limits have counted it. Its client may have named a `timeout`.
+    Transaction { transaction: Transaction, timeout: Option<Duration> },
+    /// Nothing but its latches, for a batch on another node. It keeps them until its answer is no longer waited for.
+    Lease { granted: Arc<Notify> },
 }
 
 impl QueuedCommand {
@@ -63,7 +69,9 @@ impl QueuedCommand {
         work: CommandWork,
         may_write: bool,
     ) -> Arc<Self> {
-        let charged = AtomicUsize::new(matches!(work, CommandWork::Pop { has_blocked: true, .. }).into());
+        let charged = AtomicUsize::new(
+            matches!(work, CommandWork::Pop { has_blocked: true, .. } | CommandWork::Transaction { .. }).into(),
+        );
         Arc::new(Self { context, shard, keys, work, charged, may_write })
     }
 
@@ -84,7 +92,11 @@ impl QueuedCommand {
 
     /// What errors call it.
     pub(super) fn name(&self) -> &'static str {
-        if let CommandWork::Atomic { batch, .. } = &self.work { batch.name() } else { "the command" }
+        match &self.work {
+            CommandWork::Atomic { batch, .. } => batch.name(),
+            CommandWork::Transaction { .. } => "the transaction",
+            _ => "the command",
+        }
     }
 
     pub(super) fn steps_max(&self) -> usize {
@@ -100,6 +112,11 @@ impl QueuedCommand {
     /// A script or a transaction is known by what it has done. An edit counts as one write of its growth, however large the value is.
     pub(super) fn is_charged_by_effect(&self) -> bool {
         matches!(self.work, CommandWork::Atomic { .. })
+    }
+
+    /// Whether it is left out once nobody waits for its answer. Edits are carried out all the same.
+    fn ends_with_its_client(&self) -> bool {
+        !matches!(self.work, CommandWork::Edit { .. } | CommandWork::Pop { .. })
     }
 
     /// Refuses it before it runs.
@@ -159,7 +176,7 @@ impl QueuedCommand {
         let Context { guest, keyspace, version, .. } = &self.context;
         let fetch: Fetch<'_> = &|key, scratch| copy.load(key, guest, scratch, budget);
         let mut work = Workspace::new(scratch, budget, keyspace, pages, None);
-        let (mut has_answer, mut selects) = (true, None);
+        let (mut has_answer, mut selects, mut transaction) = (true, None, None);
         let mut answered = Answered::unless_stopped(*version, |reply| match (&self.work, self.keys.first()) {
             (CommandWork::Atomic { batch, watched }, _) => {
                 // Each of them becomes a condition, so a copy that lags tells no wrong nil.
@@ -175,14 +192,18 @@ impl QueuedCommand {
                 work.source = source;
                 work.command(|work| (pop.program)(work, reply)).map(|has_found| has_answer = has_found)
             }
-            (CommandWork::Edit { .. }, None) => Ok(()),
+            (CommandWork::Transaction { transaction: asked, .. }, _) => {
+                DraftedTransaction::run(asked, work.scratch, budget)
+                    .map(|drafted| transaction = Some(Box::new(drafted)))
+            }
+            (CommandWork::Edit { .. }, None) | (CommandWork::Lease { .. }, _) => Ok(()),
         })?;
         // An error among its answers is none of `EXEC`.
         answered.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { batch, .. } if batch.is_multi));
         // Before anything is written.
         let mut share = guest.answer_share(&self.shard.org);
         share.resize(answered.out.len())?;
-        Ok(has_answer.then_some(Answered { share: Some(share), selects, ..answered }))
+        Ok(has_answer.then_some(Answered { share: Some(share), selects, transaction, ..answered }))
     }
 }
 
@@ -262,9 +283,9 @@ impl QueueEntry {
         self.sequence.as_ref().map_or(self.since, |sequence| sequence.last_reply().max(self.since))
     }
 
-    /// Whether it is a script or a transaction whose connection was killed. Edits are carried out all the same.
+    /// Whether it is a script or a transaction whose connection was killed, or whose client has given up.
     pub(super) fn is_abandoned(&self) -> bool {
-        matches!(&self.source, EntrySource::Client(command, answer) if command.is_charged_by_effect() && answer.is_closed())
+        matches!(&self.source, EntrySource::Client(command, answer) if command.ends_with_its_client() && answer.is_closed())
     }
 
     /// Ends it with an error that is not a command's own.
@@ -279,7 +300,7 @@ impl QueueEntry {
     /// Waits until it is abandoned, or its origin has taken it back.
     pub(super) async fn abandoned(&mut self) {
         match &mut self.source {
-            EntrySource::Client(command, answer) if command.is_charged_by_effect() => answer.closed().await,
+            EntrySource::Client(command, answer) if command.ends_with_its_client() => answer.closed().await,
             EntrySource::Client(..) => std::future::pending().await,
             EntrySource::Origin(_, answer) => answer.closed().await,
         }

@@ -211,7 +211,9 @@ impl<'a, 'b> Drafter<'a, 'b> {
         match &ran {
             CommandRun::Done(answered, _) => {
                 self.has_done_any = true;
-                self.reply_bytes += answered.as_ref().map_or(0, |answered| answered.out.len());
+                self.reply_bytes += answered.as_ref().map_or(0, |answered| {
+                    answered.out.len() + answered.transaction.as_ref().map_or(0, |drafted| drafted.weight())
+                });
                 self.reply_bytes += self.draft.scratch.message_bytes();
             }
             CommandRun::Deferred => self.is_closed = true,
@@ -232,6 +234,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
             Err(Stop::Failed(why)) => CommandRun::Failed(why),
             Err(stop) if leads => CommandRun::Needs(stop),
             Err(_) => CommandRun::Deferred,
+            Ok(_) if self.draft.scratch.breaks_seal() => CommandRun::Deferred,
             Ok(_) if !leads && self.has_outgrown(rows_before) => CommandRun::Deferred,
             Ok(_) if !self.latch_used_keys(if is_extra { None } else { Some(&command.keys) }) => CommandRun::Deferred,
             Ok(answered) => {
@@ -320,16 +323,19 @@ impl<'a, 'b> Drafter<'a, 'b> {
 
 fn recorded(
     command: &QueuedCommand,
-    answered: Option<Answered>,
+    mut answered: Option<Answered>,
     effect: CommandEffect,
     messages: Vec<Publication>,
 ) -> RecordedReply {
+    let transaction = answered.as_mut().and_then(|answered| answered.transaction.take());
     let (error, out) = answered.map(|answered| (answered.error.map(str::to_owned), answered.out.freeze())).unzip();
     let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
     let growth = effect.growth.filter(|_| command.is_charged_by_effect());
-    RecordedReply { out, error: error.flatten(), messages, operations, growth }
+    RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction }
 }
 
 fn weight_of(reply: &RecordedReply) -> usize {
-    reply.out.as_ref().map_or(0, bytes::Bytes::len) + reply.messages.iter().map(Publication::weight).sum::<usize>()
+    reply.out.as_ref().map_or(0, bytes::Bytes::len)
+        + reply.transaction.as_ref().map_or(0, |drafted| drafted.weight())
+        + reply.messages.iter().map(Publication::weight).sum::<usize>()
 }

@@ -4,25 +4,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot};
 
 use super::command::{ArrivedShipment, EntrySource, LatchName, QueueEntry, ShipmentError};
+use super::lease;
 use super::receipt::RecordedReply;
 use super::runner::enqueue;
-use super::shipment::{HomeAnswer, PeerRequest, Shipment, UnpackError};
-use crate::api::command::{Address, Consistency};
+use super::shipment::{HomeAnswer, PeerRequest, Shipment, ShippedCommand, UnpackError};
+use crate::api::command::Address;
 use crate::api::error::{ApiError, Written};
 use crate::api::gate::Gate;
 use crate::api::guest::Guest;
 use crate::api::presence::Presence;
 use crate::api::resp::Shared;
 use crate::api::resp::context::Context;
-use crate::api::resp::keyspace::Keyspace;
-use crate::api::resp::reply::Version;
 use crate::api::service::Service;
 use crate::messagepack;
 use crate::transport::Call;
-use crate::types::NodeId;
+use crate::types::{NodeId, ShardId};
 
 /// How often an origin is told that its shipment is being worked on.
 const HEARTBEAT: Duration = Duration::from_millis(25);
@@ -34,45 +34,36 @@ pub(in crate::api::resp) fn serve_origins(shared: &Arc<Shared>, service: &Arc<Se
     let (shared, service, gate) = (Arc::downgrade(shared), Arc::downgrade(service), Gate::open());
     peers.answer_with(move |call| {
         let Some((shared, service)) = shared.upgrade().zip(service.upgrade()) else { return };
-        let context = Context {
-            guest: Guest::new(service, Arc::clone(&gate), None, Presence::InMemory),
-            keyspace: Keyspace::before_login(),
-            consistency: Consistency::Quorum,
-            writes: Consistency::Quorum,
-            version: Version::Resp2,
-            shared,
-            span: None,
-            words: None,
-        };
-        tokio::spawn(answer(context, call));
+        let guest = Guest::new(service, Arc::clone(&gate), None, Presence::InMemory);
+        tokio::spawn(answer(Context::without_connection(guest, shared), call));
     });
 }
 
 async fn answer(context: Context, Call { node, request, answers }: Call) -> Option<()> {
     let shipment = match messagepack::decode(&request).ok()? {
         PeerRequest::Run(shipment) => shipment,
+        PeerRequest::Lease(shard, keys, period) if is_fit(context.guest.service(), &shard) => {
+            return lease::grant(context, shard, keys, period, &answers).await;
+        }
+        PeerRequest::Lease(..) => return tell(&answers, HomeAnswer::Unfit).await,
         PeerRequest::Hot(shard, keys) => {
             let (now, mut hot) = (context.guest.monotonic(), context.shared.executor.hot.lock());
             keys.into_iter().for_each(|key| hot.heat(Address { shard: shard.clone(), key }, now));
             return Some(());
         }
     };
-    let tell = async |answer: HomeAnswer| answers.send(rmp_serde::to_vec(&answer).ok()?.into()).await.ok();
-    let mut ended = match take_in(&context, &node, shipment) {
-        Ok(ended) => ended,
-        Err(answer) => return tell(answer).await,
-    };
-    let ended = loop {
-        match tokio::time::timeout(HEARTBEAT, &mut ended).await {
-            Ok(ended) => break ended.ok()?,
-            Err(_) => tell(HomeAnswer::Working).await?,
-        }
+    // Only the replies of Redis can be written here.
+    let is_of_redis = shipment.commands.first().is_some_and(ShippedCommand::is_of_redis);
+    let ended = match take_in(&context, &node, shipment) {
+        Ok(ended) => with_heartbeat(&answers, ended).await?.ok()?,
+        Err(answer) => return tell(&answers, answer).await,
     };
     let answer = match ended {
         Ok(()) => HomeAnswer::SeeReceipt,
         Err(ShipmentError::Closed) => HomeAnswer::Closed,
         // That is how things are here, and need not be at the origin.
         Err(ShipmentError::Returned | ShipmentError::Failed(ApiError::Busy(_))) => HomeAnswer::Returned,
+        Err(ShipmentError::Failed(_)) if !is_of_redis => HomeAnswer::Returned,
         Err(ShipmentError::Failed(why)) => {
             let answered = context.answer(|reply| reply.failure(&why));
             let (out, error) = (Some(answered.out.freeze()), answered.error.map(str::to_owned));
@@ -82,7 +73,28 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         // Without an answer the origin takes the shipment back, and goes to another home.
         Err(ShipmentError::Batch(_)) => return None,
     };
-    tell(answer).await
+    tell(&answers, answer).await
+}
+
+/// None if the origin has ended the call.
+pub(super) async fn tell(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Option<()> {
+    answers.send(rmp_serde::to_vec(&answer).ok()?.into()).await.ok()
+}
+
+/// Waits for `work`, and lets the origin know meanwhile that this node is alive.
+pub(super) async fn with_heartbeat<T>(answers: &mpsc::Sender<Bytes>, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        match tokio::time::timeout(HEARTBEAT, &mut work).await {
+            Ok(ended) => return Some(ended),
+            Err(_) => tell(answers, HomeAnswer::Working).await?,
+        }
+    }
+}
+
+fn is_fit(service: &Service, shard: &ShardId) -> bool {
+    let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(shard));
+    is_replica && !service.is_draining() && !service.is_filling() && service.replicator.has_copy(shard)
 }
 
 fn take_in(
@@ -91,8 +103,7 @@ fn take_in(
     Shipment { shard, receipt, number, hot, bytes_left, scripts, commands }: Shipment,
 ) -> Result<oneshot::Receiver<Result<(), ShipmentError>>, HomeAnswer> {
     let (service, executor) = (context.guest.service(), &context.shared.executor);
-    let is_replica = service.peers.get().is_some_and(|peers| peers.is_replica(&shard));
-    if !is_replica || service.is_draining() || service.is_filling() || !service.replicator.has_copy(&shard) {
+    if !is_fit(service, &shard) {
         return Err(HomeAnswer::Unfit);
     }
     for text in scripts {

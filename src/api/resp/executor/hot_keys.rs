@@ -41,9 +41,10 @@ impl HotKeys {
         self.heat_if(at, now, |_| true);
     }
 
-    /// Another node's write came between a look at the key and this node's write. Once may be a copy that lagged. True if it is hot.
-    pub(super) fn on_lost(&mut self, at: Address, now: Duration) -> bool {
-        self.heat_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true))
+    /// Another node's write came between a look at the key and this node's write. Once may be a copy that lagged. One batch's
+    /// `losses` count together however long its attempts take. True if it is hot.
+    pub(super) fn on_lost(&mut self, at: Address, losses: usize, now: Duration) -> bool {
+        self.heat_if(at, now, |mark| std::mem::replace(&mut mark.has_lost, true) || losses > 1)
     }
 
     /// A command of `origin`, or of this node, runs here. True if the key is hot: its origin is to go on shipping.
@@ -91,10 +92,11 @@ mod tests {
     #[test]
     fn a_key_is_hot_after_two_losses_within_a_second() {
         let (mut keys, ms) = (HotKeys::default(), Duration::from_millis);
-        assert_eq!([0, 1_000, 1_999].map(|now| keys.on_lost(at(0), ms(now))), [false, false, true]);
+        assert_eq!([0, 1_000, 1_999].map(|now| keys.on_lost(at(0), 1, ms(now))), [false, false, true]);
         assert_eq!([2_998, 2_999].map(|now| keys.is_hot(&at(0), ms(now))), [true, false]);
         assert_eq!([2_998, 2_999].map(|now| keys.has_any(ms(now))), [true, false]);
         assert!(!keys.is_hot(&at(1), ms(2_000)));
+        assert!(keys.on_lost(at(1), 2, ms(9_000)), "or of one batch");
     }
 
     #[test]

@@ -11,7 +11,8 @@
 //!
 //! Keys that other nodes write too become *hot*. A batch with such a key is shipped from its *origin* to the shard's *home*, and
 //! runs there with the commands of all other nodes. That is a hint: two homes at once only collide. A *receipt* tells the origin what
-//! became of its commands, whatever becomes of the home (rule 18).
+//! became of its commands, whatever becomes of the home (rule 18). What cannot be shipped runs at its origin, with a *lease* on the
+//! home's latches.
 
 mod batch;
 mod blocking;
@@ -19,6 +20,7 @@ mod command;
 mod draft;
 mod home;
 mod hot_keys;
+mod lease;
 mod older_nodes;
 mod origin;
 mod outbound;
@@ -28,6 +30,7 @@ mod schedule;
 mod shipment;
 mod shipper;
 mod state;
+mod transactions;
 mod waiters;
 
 use std::sync::Arc;
@@ -37,6 +40,7 @@ pub(super) use self::home::serve_origins;
 use self::runner::{submit, submit_weighed};
 pub(super) use self::shipment::SHIPPED_BYTES_MAX;
 pub(super) use self::state::Executor;
+pub(super) use self::transactions::DraftedTransaction;
 use super::atomic::CommandBatch;
 use super::context::{Answered, Context};
 use super::keyspace::several_shards;

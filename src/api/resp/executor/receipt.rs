@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::transactions::DraftedTransaction;
 use crate::api::messages::Publication;
 use crate::messagepack;
 use crate::types::{Expiry, Key, Value};
@@ -36,6 +37,8 @@ pub(super) struct RecordedReply {
     /// For the origin to count against the org's limits: the keys that were used without being named, and the bytes added.
     pub(super) operations: usize,
     pub(super) growth: Option<u64>,
+    /// The rows that it has sealed have the version of the receipt.
+    pub(super) transaction: Option<Box<DraftedTransaction>>,
 }
 
 /// Where a shipment stands, by its receipt.

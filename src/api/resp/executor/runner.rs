@@ -8,7 +8,7 @@ use super::batch::{self, BatchEnd};
 use super::command::{CommandResult, EntrySource, LatchName, QueueEntry, QueuedCommand, ended_early};
 use super::schedule::LatchedBatch;
 use super::state::{Executor, RunningBatch};
-use super::{older_nodes, origin};
+use super::{lease, older_nodes, origin};
 use crate::api::budget::Stop;
 use crate::api::resp::sequence::SequenceTag;
 use crate::traces::{self, SpanParent};
@@ -105,6 +105,9 @@ impl Drop for BatchTask {
 }
 
 async fn carry_out(batch: &mut RunningBatch) {
+    if lease::serve(batch).await {
+        return;
+    }
     let named = batch.entries().flat_map(QueueEntry::commands).flat_map(|command| &command.keys);
     let mut hot = batch.executor().hot_among(&batch.service, &batch.shard, named);
     if hot.is_empty() || !origin::may_ship(batch) {

@@ -1,6 +1,7 @@
 //! What an origin and a home say to each other. Commands travel as the words that their clients sent, and the home parses them again.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ use crate::api::resp::reply::Version;
 use crate::api::resp::request::{Alone, Request};
 use crate::api::resp::script::ScriptCall;
 use crate::api::scratch::RowVersion;
+use crate::store::transaction::Transaction;
 use crate::types::{Key, ShardId};
 
 /// The most bytes of commands in one shipment, and so of one command that can be shipped. A call's request has 1 MiB.
@@ -31,6 +33,8 @@ pub(super) enum PeerRequest {
     Run(Shipment),
     /// The caller loses to the callee's writes of these keys. It has no answer.
     Hot(ShardId, Vec<Key>),
+    /// The caller wants the home's latches of these keys until it ends the call, and for so long at most.
+    Lease(ShardId, Vec<Key>, Duration),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -52,6 +56,8 @@ pub(super) struct Shipment {
 pub(super) enum HomeAnswer {
     /// It is alive, and has the shipment. Any other answer is the last.
     Working,
+    /// The lease has begun.
+    Granted,
     /// The receipt tells what became of the shipment.
     SeeReceipt,
     /// It does not know a script. After this answer and the ones below, nothing of the shipment has run, and nothing will.
@@ -80,6 +86,7 @@ enum ShippedWork {
     Edit(Arc<LineWords>),
     Pop(Arc<LineWords>),
     Atomic { items: Vec<ShippedItem>, is_multi: bool, watched: Vec<(Key, RowVersion)> },
+    Transaction(Transaction),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -120,6 +127,9 @@ impl QueuedCommand {
                     batch.items.iter().map(|item| if let BatchItem::Answered(out) = item { out.len() } else { 0 });
                 batch.words.as_ref()?.iter().map(|words| words.weight()).chain(answers).sum()
             }
+            CommandWork::Transaction { transaction: transaction @ Transaction { when, then, otherwise }, .. } => {
+                transaction.weight() + 64 * (when.len() + then.len() + otherwise.len())
+            }
             _ => self.context.words.as_ref()?.weight(),
         };
         Some(512 + keys + scripts + words).filter(|bytes| *bytes <= SHIPPED_BYTES_MAX)
@@ -132,6 +142,8 @@ impl ShippedCommand {
         let work = match &command.work {
             CommandWork::Edit { .. } => ShippedWork::Edit(words.clone()?),
             CommandWork::Pop { .. } => ShippedWork::Pop(words.clone()?),
+            CommandWork::Transaction { transaction, .. } => ShippedWork::Transaction(transaction.clone()),
+            CommandWork::Lease { .. } => return None,
             CommandWork::Atomic { batch, watched } => {
                 let words = if batch.is_multi { batch.words.as_deref()? } else { words.as_slice() };
                 ShippedWork::Atomic {
@@ -150,6 +162,10 @@ impl ShippedCommand {
         })
     }
 
+    pub(super) fn is_of_redis(&self) -> bool {
+        !matches!(self.work, ShippedWork::Transaction(_))
+    }
+
     /// The command as the home runs it. `context` has all rights: the origin has checked that its client may read.
     pub(super) fn unpack(self, shard: &ShardId, context: &Context) -> Result<Arc<QueuedCommand>, UnpackError> {
         let version = if self.is_resp3 { Version::Resp3 } else { Version::Resp2 };
@@ -165,6 +181,7 @@ impl ShippedCommand {
                 }
                 _ => return Err(UnpackError::Refused),
             },
+            ShippedWork::Transaction(transaction) => CommandWork::Transaction { transaction, timeout: None },
             ShippedWork::Atomic { items, is_multi, watched } => {
                 let items = items.into_iter().map(|item| item.unpack(&context)).collect::<Result<_, _>>()?;
                 let batch = CommandBatch { items, is_multi, ..CommandBatch::default() };

@@ -27,7 +27,7 @@ use crate::types::{Ballot, Key, ShardId};
 use crate::{messagepack, telemetry};
 
 /// A home that has said nothing for so long, and two round trips, has its shipment taken back.
-const SILENCE_MAX: Duration = Duration::from_millis(100);
+pub(super) const SILENCE_MAX: Duration = Duration::from_millis(100);
 
 pub(super) struct HomeShipper {
     pub(super) service: Arc<Service>,
@@ -161,7 +161,7 @@ impl HomeShipper {
         }
         let (ended, version) = match end {
             CallEnd::Received(receipt, version) => (receipt, version),
-            CallEnd::Lost | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working) => {
+            CallEnd::Lost | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
                 self.take_back(key, number).await.map_err(|_| ApiError::Timeout(Written::Unknown))?
             }
@@ -264,7 +264,8 @@ impl HomeShipper {
         shared.iter().for_each(|key| self.shared.executor.hot.lock().heat(self.address(key), now));
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
         let mut results = Vec::with_capacity(replies.len());
-        for (command, reply) in commands.iter().zip(replies) {
+        for (command, mut reply) in commands.iter().zip(replies) {
+            reply.transaction.iter_mut().for_each(|drafted| drafted.set_version(version));
             let result = self.deliver(command, reply).await;
             results.push(if is_shown { result } else { Err(ApiError::Timeout(Written::Unknown)) });
         }
@@ -282,7 +283,8 @@ impl HomeShipper {
             let mut share = guest.answer_share(org);
             let _ = share.resize(out.len());
             let error = reply.error.and_then(|label| LABELS.iter().copied().find(|known| *known == label));
-            Answered { out: BytesMut::from(out), error, share: Some(share), ..Answered::default() }
+            let transaction = reply.transaction;
+            Answered { out: BytesMut::from(out), error, share: Some(share), transaction, ..Answered::default() }
         }))
     }
 

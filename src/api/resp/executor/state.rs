@@ -41,8 +41,11 @@ impl Executor {
     /// command that may be endless, though.
     pub(in crate::api::resp) fn is_in_use(&self, at: &Address, service: &Service) -> bool {
         let is_latched = self.schedule.lock().is_in_use(&LatchName::Key(at.clone()));
-        (is_latched || !self.hot_among(service, &at.shard, [&at.key]).is_empty())
-            && Arc::strong_count(&self.long_commands) == 1
+        (is_latched || !self.hot_among(service, &at.shard, [&at.key]).is_empty()) && !self.has_long_commands()
+    }
+
+    pub(super) fn has_long_commands(&self) -> bool {
+        Arc::strong_count(&self.long_commands) > 1
     }
 
     pub(super) fn hot_among<'a>(
