@@ -32,6 +32,7 @@ fn main() {
 }
 
 /// The folder of the sources that mlua builds. Their crate does not tell it, but the C compiler does when it lists what it has read.
+#[expect(clippy::expect_used, reason = "a build script fails by a panic")]
 fn lua_sources() -> PathBuf {
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it")).join("lua");
     let listed = || {

@@ -67,8 +67,6 @@ pub(super) struct Attempts<'a> {
     made: usize,
     returns: usize,
     pub(super) deadline: Deadline,
-    /// Its client has named its time, so that does not grow with the work.
-    has_timeout: bool,
     pass: Pass,
     /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
     wide_place: Option<FairPlace>,
@@ -95,7 +93,6 @@ impl Service {
             made: 0,
             returns: 0,
             deadline,
-            has_timeout: false,
             pass,
             wide_place: None,
         })
@@ -211,14 +208,8 @@ impl Attempts<'_> {
         Arc::make_mut(&mut self.pages).expect_older_heads();
     }
 
-    pub(super) fn set_timeout(&mut self, timeout: Duration) {
-        (self.deadline.within, self.has_timeout) = (timeout, true);
-    }
-
     fn allow_time(&mut self, keys: usize, bytes: usize) {
-        if !self.has_timeout {
-            self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
-        }
+        self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
     }
 
     /// Fetches what a majority has of the shard, so that the next attempt can list its keys.

@@ -78,9 +78,19 @@ impl Peers {
         link(&home.node).map(|link| Home { node: link.node.clone(), round_trip: link.round_trip })
     }
 
+    pub(super) fn round_trip(&self, node: &NodeId) -> Option<Duration> {
+        self.transport.links().iter().find(|link| link.node == *node).map(|link| link.round_trip)
+    }
+
     /// Whether this node votes on the shard, as far as it knows. Only such a node is a home, so shipments never wait in a circle.
     pub(super) fn is_replica(&self, shard: &ShardId) -> bool {
         self.greeter.slot().is_some_and(|slot| self.greeter.membership().is_replica(shard, slot.replica()))
+    }
+
+    pub(super) fn other_replicas(&self, shard: &ShardId) -> Vec<NodeId> {
+        let (membership, me) = (self.greeter.membership(), self.greeter.node());
+        let members = membership.members().iter().filter(|member| membership.is_replica(shard, member.replica()));
+        members.map(|member| member.node.clone()).filter(|node| *node != me).collect()
     }
 
     /// The longest round trip to any peer, while one is connected that ships no commands.

@@ -44,11 +44,21 @@ impl Service {
         transaction: Transaction,
         timeout: Option<Duration>,
     ) -> Result<Transacted, ApiError> {
+        self.transact_on_loss(shard, transaction, timeout, OnLoss::Retry).await
+    }
+
+    pub(super) async fn transact_on_loss(
+        &self,
+        shard: &ShardId,
+        transaction: Transaction,
+        timeout: Option<Duration>,
+        on_loss: OnLoss,
+    ) -> Result<Transacted, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
         let mut pass = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
         let timeout = timeout.map_or_else(|| self.time_to_transact(keys.len(), pass.bytes()), |_| pass.timeout);
-        self.transact_with(&mut pass, shard, transaction, timeout, OnLoss::Retry).await
+        self.transact_with(&mut pass, shard, transaction, timeout, on_loss).await
     }
 
     /// A transaction as part of a command that was let in with what these keys hold.

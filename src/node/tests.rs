@@ -139,7 +139,7 @@ async fn clients_of_hot_keys_hardly_notice_that_another_node_is_killed_or_paused
         let disturb = async {
             sleep(Duration::from_millis(500)).await;
             match is_killed {
-                true => cluster.network.kill(&node, Ending::Silent),
+                true => cluster.network.kill(&node, Ending::Reset),
                 false => *cluster.weather.silent.lock() = Some(node),
             }
         };

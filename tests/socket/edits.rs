@@ -85,6 +85,17 @@ async fn no_edit_of_a_client_that_is_killed_is_left_out() {
 }
 
 #[tokio::test]
+async fn a_transaction_whose_time_ends_in_the_queue_is_refused_and_never_runs() {
+    let (node, gate, mut client) = at_the_gate("SETRANGE k 0 first\r\n").await;
+    let put = br#"{"then": [{"put": {"key": "k", "text": "late"}}]}"#;
+    let answer = node.http("POST /v1/txn/_/default?timeout=20ms", put).await;
+    assert_eq!(answer.problem(), (503, "busy".to_owned(), "no".to_owned()));
+    gate.opened.notify_one();
+    client.expect(":5\r\n").await;
+    assert_eq!(node.typed("SETRANGE k 0 F; GET k").await, ":5 $5 First");
+}
+
+#[tokio::test]
 async fn the_edits_of_a_pipeline_are_one_proposal() {
     let (_node, gate, mut client) = at_the_gate("RPUSH l a\r\nRPUSH l b\r\nLPOP l\r\n").await;
     gate.opened.notify_one();

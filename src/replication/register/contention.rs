@@ -23,7 +23,7 @@ impl StepTime {
         const PARTS: u32 = 8;
         // One stall does not lengthen the back-off by much.
         let took = took.min(2 * self.0 + Duration::from_millis(50));
-        self.0 = (self.0 * (PARTS - 1) + took) / PARTS;
+        self.0 = if self.0.is_zero() { took } else { (self.0 * (PARTS - 1) + took) / PARTS };
     }
 
     /// The longest back-off of a round over several keys: the time of three transactions. It grows late, for a crowd of nodes. Among

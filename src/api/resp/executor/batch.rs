@@ -13,6 +13,7 @@ use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::resp::context::Answered;
 use crate::api::scratch::RowVersion;
+use crate::replication::register::crowded_out;
 use crate::types::Key;
 
 const SPLIT_AFTER_REFUSALS: usize = 2;
@@ -33,9 +34,6 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         Ok(attempts) => attempts,
         Err(why) => return fail_first(batch, why),
     };
-    if let (CommandWork::Transaction { timeout: Some(timeout), .. }, 1) = (&first.work, batch.latched.entries.len()) {
-        attempts.set_timeout(*timeout);
-    }
     let mut lease: Option<HomeLease> = None;
     loop {
         let began = service.monotonic();
@@ -55,6 +53,10 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         let hot = batch.executor().hot_among(&service, &batch.shard, lost.iter().chain(&hot));
         if !hot.is_empty() && origin::may_ship(batch) {
             return BatchEnd::Contended(hot);
+        }
+        // A round sees the rows of its own moment, so it is not overtaken as a draft is.
+        if attempts.refusals() >= SPLIT_AFTER_REFUSALS && matches!(first.work, CommandWork::Transaction { .. }) {
+            return fail_first(batch, crowded_out().into());
         }
         if !hot.is_empty() && lease.as_ref().is_none_or(HomeLease::is_over) {
             let taken = Box::pin(HomeLease::take(batch, hot, service.monotonic() - began));
@@ -85,6 +87,7 @@ async fn agree(
         Ok(Settled::Outbid) => {
             let keys: Vec<_> = draft.scratch.keys().filter(|key| !key.is_internal()).cloned().collect();
             Box::pin(note_fight(batch, &keys)).await;
+            batch.fill();
             return Some(keys);
         }
         Err(why) => {
@@ -169,15 +172,17 @@ fn note_origins(batch: &RunningBatch, draft: &Draft) {
     }
 }
 
-/// Other nodes' rounds keep this one from some of these keys. Those that have written them last are told.
+/// Other nodes' rounds keep this one from some of these keys. The replicas are told, and those that have written them last.
 async fn note_fight(batch: &mut RunningBatch, keys: &[Key]) {
     let RunningBatch { service, shard, shared, .. } = &*batch;
     let (Some(peers), mut hot) = (service.peers.get(), Vec::new()) else { return };
+    let replicas = peers.other_replicas(shard);
     for key in keys {
         shared.executor.hot.lock().heat(Address { shard: shard.clone(), key: key.clone() }, service.monotonic());
         let version = service.row_at_hand_elsewhere(shard, key).await.map(|row| row.upd);
         let writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
-        hot.extend(writer.map(|writer| (writer, key.clone())));
+        let writer = writer.filter(|writer| !replicas.contains(writer));
+        hot.extend(replicas.iter().cloned().chain(writer).map(|node| (node, key.clone())));
     }
     origin::announce(batch, hot);
 }

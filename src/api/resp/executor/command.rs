@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::transactions::DraftedTransaction;
+use super::drafted::DraftedTransaction;
 use crate::api::access::Want;
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
 use crate::api::command::Address;
@@ -51,10 +51,29 @@ pub(super) enum CommandWork {
     Pop { pop: Arc<BlockingPop>, has_blocked: bool },
     /// It answers nil unless the `watched` keys have these versions.
     Atomic { batch: CommandBatch, watched: BTreeMap<Key, RowVersion> },
-    /// Its org's limits have counted it. Its client may have named a `timeout`.
-    Transaction { transaction: Transaction, timeout: Option<Duration> },
+    /// Its org's limits have counted it. If it ends as crowded out, its proposer works it out.
+    Transaction { transaction: Transaction, permit: Arc<StartPermit> },
     /// Nothing but its latches, for a batch on another node. It keeps them until its answer is no longer waited for.
     Lease { granted: Arc<Notify> },
+}
+
+/// Decides between a command's first run and its client's timeout.
+#[derive(Debug, Default)]
+pub(super) struct StartPermit(AtomicU8);
+
+impl StartPermit {
+    const TAKEN: u8 = 1;
+    const REVOKED: u8 = 2;
+
+    /// Before each run. False if it must not run any more.
+    fn take(&self) -> bool {
+        self.0.fetch_or(Self::TAKEN, Ordering::Relaxed) & Self::REVOKED == 0
+    }
+
+    /// True if it has never run.
+    pub(super) fn revoke(&self) -> bool {
+        self.0.fetch_or(Self::REVOKED, Ordering::Relaxed) & Self::TAKEN == 0
+    }
 }
 
 impl QueuedCommand {
@@ -122,7 +141,8 @@ impl QueuedCommand {
     /// Refuses it before it runs.
     pub(super) async fn admit(&self) -> Result<(), ApiError> {
         let guest = &self.context.guest;
-        match self.work {
+        match &self.work {
+            CommandWork::Transaction { permit, .. } if !permit.take() => Err(waited_too_long()),
             CommandWork::Atomic { .. } => guest.check(Want::Read(&self.shard)),
             CommandWork::Pop { has_blocked: true, .. } if guest.presence().has_hung_up() => Err(client_hung_up()),
             CommandWork::Pop { has_blocked: false, .. } if guest.presence().has_left() => Err(client_left()),
@@ -278,6 +298,10 @@ impl QueueEntry {
         }
     }
 
+    pub(super) fn is_lease(&self) -> bool {
+        self.commands().first().is_some_and(|command| matches!(command.work, CommandWork::Lease { .. }))
+    }
+
     /// Since when it waits for others than the earlier commands of its own connection.
     pub(super) fn waits_since(&self) -> Duration {
         self.sequence.as_ref().map_or(self.since, |sequence| sequence.last_reply().max(self.since))
@@ -305,6 +329,12 @@ impl QueueEntry {
             EntrySource::Origin(_, answer) => answer.closed().await,
         }
     }
+}
+
+pub(super) fn waited_too_long() -> ApiError {
+    ApiError::Busy(
+        "the transaction waited for others on the same keys until its time was over; nothing was written".to_owned(),
+    )
 }
 
 pub(super) fn ended_early() -> ApiError {

@@ -1,17 +1,17 @@
-//! Takes in the shipments of other nodes. Each is one entry of the schedule, beside the commands of this node's clients.
+//! Takes in the shipments and leases of other nodes. Each is one entry of the schedule, beside the commands of this node's clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::command::{ArrivedShipment, EntrySource, LatchName, QueueEntry, ShipmentError};
-use super::lease;
+use super::command::{ArrivedShipment, CommandWork, EntrySource, LatchName, QueueEntry, QueuedCommand, ShipmentError};
 use super::receipt::RecordedReply;
 use super::runner::enqueue;
 use super::shipment::{HomeAnswer, PeerRequest, Shipment, ShippedCommand, UnpackError};
+use super::shipper::SILENCE_MAX;
 use crate::api::command::Address;
 use crate::api::error::{ApiError, Written};
 use crate::api::gate::Gate;
@@ -22,7 +22,7 @@ use crate::api::resp::context::Context;
 use crate::api::service::Service;
 use crate::messagepack;
 use crate::transport::Call;
-use crate::types::{NodeId, ShardId};
+use crate::types::{Key, NodeId, ShardId};
 
 /// How often an origin is told that its shipment is being worked on.
 const HEARTBEAT: Duration = Duration::from_millis(25);
@@ -43,9 +43,10 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     let shipment = match messagepack::decode(&request).ok()? {
         PeerRequest::Run(shipment) => shipment,
         PeerRequest::Lease(shard, keys, period) if is_fit(context.guest.service(), &shard) => {
-            return lease::grant(context, shard, keys, period, &answers).await;
+            return grant_lease(context, &node, shard, keys, period, &answers).await;
         }
         PeerRequest::Lease(..) => return tell(&answers, HomeAnswer::Unfit).await,
+        PeerRequest::Ping => return tell(&answers, HomeAnswer::Working).await,
         PeerRequest::Hot(shard, keys) => {
             let (now, mut hot) = (context.guest.monotonic(), context.shared.executor.hot.lock());
             keys.into_iter().for_each(|key| hot.heat(Address { shard: shard.clone(), key }, now));
@@ -76,13 +77,55 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     tell(&answers, answer).await
 }
 
+/// Holds the latches of these keys for the origin.
+async fn grant_lease(
+    context: Context,
+    origin: &NodeId,
+    shard: ShardId,
+    mut keys: Vec<Key>,
+    period: Duration,
+    answers: &mpsc::Sender<Bytes>,
+) -> Option<()> {
+    keys.sort_unstable();
+    keys.dedup();
+    let (service, shared) = (Arc::clone(context.guest.service()), Arc::clone(&context.shared));
+    let latches = keys.iter().map(|key| LatchName::of(&shard, key)).collect();
+    let (granted, (answer, mut refused)) = (Arc::<Notify>::default(), oneshot::channel());
+    let command = QueuedCommand::new(context, shard, keys, CommandWork::Lease { granted: Arc::clone(&granted) });
+    let mut entry = QueueEntry::new(EntrySource::Client(command, answer), service.monotonic());
+    (entry.is_alone, entry.stays) = (true, true);
+    enqueue(&shared.executor, latches, entry);
+    tokio::select! {
+        biased;
+        _ = &mut refused => return None,
+        waited = with_heartbeat(answers, granted.notified()) => waited?,
+    }
+    tell(answers, HomeAnswer::Granted).await?;
+    tokio::select! {
+        () = answers.closed() => {}
+        () = tokio::time::sleep(service.timeout(Some(period))) => {}
+        _ = until_silent(&service, origin) => {}
+    }
+    Some(())
+}
+
+/// Ends when the origin is dead or paused. Its link would tell that only after seconds.
+async fn until_silent(service: &Service, origin: &NodeId) -> Option<()> {
+    let peers = service.peers.get()?;
+    loop {
+        tokio::time::sleep(HEARTBEAT).await;
+        let ping = async { peers.call(origin, &PeerRequest::Ping).await.ok()?.recv().await?.ok() };
+        tokio::time::timeout(2 * (SILENCE_MAX + peers.round_trip(origin)?), ping).await.ok()??;
+    }
+}
+
 /// None if the origin has ended the call.
-pub(super) async fn tell(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Option<()> {
+async fn tell(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Option<()> {
     answers.send(rmp_serde::to_vec(&answer).ok()?.into()).await.ok()
 }
 
 /// Waits for `work`, and lets the origin know meanwhile that this node is alive.
-pub(super) async fn with_heartbeat<T>(answers: &mpsc::Sender<Bytes>, work: impl Future<Output = T>) -> Option<T> {
+async fn with_heartbeat<T>(answers: &mpsc::Sender<Bytes>, work: impl Future<Output = T>) -> Option<T> {
     let mut work = std::pin::pin!(work);
     loop {
         match tokio::time::timeout(HEARTBEAT, &mut work).await {

@@ -2,22 +2,17 @@
 //!
 //! A hint: the batch's conditions decide, also if its lease is over.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::mpsc;
 
-use super::command::{CommandWork, EntrySource, LatchName, QueueEntry, QueuedCommand};
-use super::home::{tell, with_heartbeat};
-use super::runner::enqueue;
 use super::shipment::{HomeAnswer, PeerRequest};
 use super::shipper::SILENCE_MAX;
 use super::state::RunningBatch;
-use crate::api::resp::context::Context;
 use crate::messagepack;
 use crate::transport::CallError;
-use crate::types::{Key, ShardId};
+use crate::types::Key;
 
 const KEYS_MAX: usize = 128;
 /// The first attempt under a lease may be made with a copy that lags.
@@ -58,41 +53,4 @@ impl HomeLease {
     pub(super) fn is_over(&self) -> bool {
         self.call.is_closed()
     }
-}
-
-/// The home's part.
-pub(super) async fn grant(
-    context: Context,
-    shard: ShardId,
-    mut keys: Vec<Key>,
-    period: Duration,
-    answers: &mpsc::Sender<Bytes>,
-) -> Option<()> {
-    keys.sort_unstable();
-    keys.dedup();
-    let (service, shared) = (Arc::clone(context.guest.service()), Arc::clone(&context.shared));
-    let latches = keys.iter().map(|key| LatchName::of(&shard, key)).collect();
-    let (granted, (answer, mut refused)) = (Arc::<Notify>::default(), oneshot::channel());
-    let command = QueuedCommand::new(context, shard, keys, CommandWork::Lease { granted: Arc::clone(&granted) });
-    let mut entry = QueueEntry::new(EntrySource::Client(command, answer), service.monotonic());
-    (entry.is_alone, entry.stays) = (true, true);
-    enqueue(&shared.executor, latches, entry);
-    tokio::select! {
-        biased;
-        _ = &mut refused => return None,
-        waited = with_heartbeat(answers, granted.notified()) => waited?,
-    }
-    tell(answers, HomeAnswer::Granted).await?;
-    tokio::time::timeout(service.timeout(Some(period)), answers.closed()).await.ok()
-}
-
-/// If the batch's first entry is a lease, waits for its end, and is true.
-pub(super) async fn serve(batch: &mut RunningBatch) -> bool {
-    let Some(EntrySource::Client(command, answer)) = batch.entry_mut(0).map(|entry| &mut entry.source) else {
-        return false;
-    };
-    let CommandWork::Lease { granted } = &command.work else { return false };
-    granted.notify_one();
-    answer.closed().await;
-    batch.take_first().is_some()
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::batch::{self, BatchEnd};
-use super::command::{CommandResult, EntrySource, LatchName, QueueEntry, QueuedCommand, ended_early};
+use super::command::{CommandResult, CommandWork, EntrySource, LatchName, QueueEntry, QueuedCommand, ended_early};
 use super::schedule::LatchedBatch;
 use super::state::{Executor, RunningBatch};
-use super::{lease, older_nodes, origin};
+use super::{older_nodes, origin};
 use crate::api::budget::Stop;
 use crate::api::resp::sequence::SequenceTag;
 use crate::traces::{self, SpanParent};
@@ -105,7 +105,7 @@ impl Drop for BatchTask {
 }
 
 async fn carry_out(batch: &mut RunningBatch) {
-    if lease::serve(batch).await {
+    if serve_lease(batch).await {
         return;
     }
     let named = batch.entries().flat_map(QueueEntry::commands).flat_map(|command| &command.keys);
@@ -113,8 +113,26 @@ async fn carry_out(batch: &mut RunningBatch) {
     if hot.is_empty() || !origin::may_ship(batch) {
         let BatchEnd::Contended(keys) = batch::run(batch).await else { return };
         hot = keys;
+        batch.fill();
     }
     Box::pin(origin::ship(batch, hot)).await;
+}
+
+/// If the batch's first entry is a lease, waits for its end, and is true.
+async fn serve_lease(batch: &mut RunningBatch) -> bool {
+    if !batch.entries().next().is_some_and(QueueEntry::is_lease) {
+        return false;
+    }
+    // Those behind it wait for its keys, and would keep their other keys meanwhile.
+    let ready = batch.shared.executor.schedule.lock().keep_first(&mut batch.latched);
+    ready.into_iter().for_each(start);
+    let Some(EntrySource::Client(command, answer)) = batch.entry_mut(0).map(|entry| &mut entry.source) else {
+        return false;
+    };
+    let CommandWork::Lease { granted } = &command.work else { return false };
+    granted.notify_one();
+    answer.closed().await;
+    batch.take_first().is_some()
 }
 
 fn refuse_overdue(batch: &mut RunningBatch) {

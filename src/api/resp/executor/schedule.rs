@@ -124,6 +124,13 @@ impl<L: Clone + Eq + Hash, E> LatchTable<L, E> {
         ready
     }
 
+    /// [Finishes](Self::finish) all of a batch but its first entry, which keeps its own latches.
+    pub(super) fn keep_first(&mut self, batch: &mut LatchedBatch<L, E>) -> Vec<LatchedBatch<L, E>> {
+        let Some(first) = batch.entries.front() else { return Vec::new() };
+        let held = batch.held.extract_if(.., |latch| !first.latches.contains(latch)).collect();
+        self.finish(LatchedBatch { number: batch.number, held, entries: batch.entries.split_off(1) })
+    }
+
     fn empty_batch(&mut self) -> LatchedBatch<L, E> {
         self.counter += 1;
         LatchedBatch { number: self.counter, ..LatchedBatch::default() }
@@ -209,6 +216,19 @@ mod tests {
         assert!(schedule.push(vec!['e'], "e").is_none(), "it does not overtake");
         assert!(schedule.push(vec!['f'], "f").is_some());
         assert_eq!(done(&mut schedule, first), [vec!["a", "b", "ab"], vec!["c", "ce", "e"], vec!["d"]]);
+    }
+
+    #[test]
+    fn a_batch_that_keeps_its_first_entry_alone_frees_the_keys_of_the_others() {
+        let mut schedule = LatchTable::default();
+        let mut batch = schedule.push(vec!['a'], "a").unwrap();
+        for keys in ["ab", "bc", "c"] {
+            assert!(schedule.push(keys.chars().collect(), keys).is_none());
+        }
+        schedule.fill(&mut batch);
+        assert!(schedule.keep_first(&mut batch).is_empty(), "they do not overtake");
+        assert_eq!((entries(&batch), &batch.held[..]), (vec!["a"], &['a'][..]));
+        assert_eq!(done(&mut schedule, batch), [["ab", "bc", "c"]]);
     }
 
     #[test]

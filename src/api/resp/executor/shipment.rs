@@ -35,6 +35,8 @@ pub(super) enum PeerRequest {
     Hot(ShardId, Vec<Key>),
     /// The caller wants the home's latches of these keys until it ends the call, and for so long at most.
     Lease(ShardId, Vec<Key>, Duration),
+    /// A home asks whether the holder of a lease is alive.
+    Ping,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -181,7 +183,7 @@ impl ShippedCommand {
                 }
                 _ => return Err(UnpackError::Refused),
             },
-            ShippedWork::Transaction(transaction) => CommandWork::Transaction { transaction, timeout: None },
+            ShippedWork::Transaction(transaction) => CommandWork::Transaction { transaction, permit: Arc::default() },
             ShippedWork::Atomic { items, is_multi, watched } => {
                 let items = items.into_iter().map(|item| item.unpack(&context)).collect::<Result<_, _>>()?;
                 let batch = CommandBatch { items, is_multi, ..CommandBatch::default() };

@@ -16,7 +16,7 @@ impl Core {
         let Self { files, rounds, members, requests, handles, .. } = self;
         match input {
             Input::Propose { proposal, on_loss, reply } => {
-                requests.propose(now, (proposal, on_loss), reply, members, rounds, files)
+                requests.propose(now, (proposal, on_loss), reply, members, rounds, files);
             }
             Input::Transact { shard, transaction, timeout, on_loss, reply } => {
                 step(transaction.cost(), || {

@@ -523,9 +523,11 @@ impl Proposer {
                 };
                 self.end_late(now, ballot, round, decision);
             } else {
-                round.retries += 1;
-                round.has_lost &= matches!(round.phase, BundlePhase::BackingOff);
-                round.load.timeouts += u32::from(!matches!(round.phase, BundlePhase::BackingOff));
+                if !matches!(round.phase, BundlePhase::BackingOff) {
+                    round.retries += 1;
+                    round.has_lost = false;
+                    round.load.timeouts += 1;
+                }
                 self.prepare_all(now, round);
             }
         }
