@@ -10,7 +10,7 @@ use crate::store::Rejection;
 pub(crate) enum OnLoss {
     /// It is tried until its time is over. An update may go to its key's home.
     Retry,
-    /// It ends as [`crowded_out`] at its second loss, unless a try may still take effect. Its caller has a home to go to.
+    /// It ends as [`crowded_out`] once it has lost to a rival, unless a try may still take effect. Its caller has a home to go to.
     Return,
 }
 
@@ -26,21 +26,24 @@ impl StepTime {
         self.0 = if self.0.is_zero() { took } else { (self.0 * (PARTS - 1) + took) / PARTS };
     }
 
+    pub(super) fn transaction(self) -> Duration {
+        3 * self.0
+    }
+
     /// The longest back-off of a round over several keys: the time of three transactions. It grows late, for a crowd of nodes. Among
     /// few, one that has lost often would otherwise leave the keys to the one that won last.
     pub(super) fn back_off(self, least: Duration, retries: u32) -> Duration {
-        const STEPS: u32 = 9;
         const DOUBLES_AFTER: u32 = 8;
-        (STEPS * self.0).max(least) * (1 << (retries / DOUBLES_AFTER).min(6))
+        (3 * self.transaction()).max(least) * (1 << (retries / DOUBLES_AFTER).min(6))
     }
 }
 
 /// How long a step that one replica has refused waits for the others. If it has lost to another round and one of those is dead, only a
-/// new ballot helps.
-pub(super) fn wait_after(why: Refusal, step_timeout: Duration, tries: u32) -> Duration {
+/// new ballot helps. It grows for the sake of long links, so only with the steps that got no answer in time.
+pub(super) fn wait_after(why: Refusal, step_timeout: Duration, timeouts: u32) -> Duration {
     const PART: u32 = 8;
     if matches!(why, Refusal::Outbid | Refusal::Bundled) {
-        step_timeout / PART * (1 << tries.min(8))
+        step_timeout / PART * (1 << timeouts.min(8))
     } else {
         Duration::MAX / 2
     }

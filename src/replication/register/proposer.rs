@@ -236,6 +236,7 @@ impl Proposer {
             attempt: None,
             held,
             tries: 0,
+            timeouts: 0,
             has_lost: false,
             asked: Arc::clone(&self.reachable),
             step_deadline: Duration::ZERO,
@@ -314,7 +315,10 @@ impl Proposer {
             let Some(queue) = self.keys.get_mut(&address) else { continue };
             let Some(mut round) = queue.round.take_if(|round| round.step_deadline <= now.monotonic) else { continue };
             round.tries += 1;
-            round.has_lost &= matches!(round.phase, Phase::BackingOff);
+            if !matches!(round.phase, Phase::BackingOff) {
+                round.has_lost = false;
+                round.timeouts += 1;
+            }
             if round.is_waiting_for_promises() {
                 // The same question: a replica that answers the first one late has answered this one, too.
                 self.ask_to_promise(now, &address, &mut round);
@@ -491,7 +495,7 @@ impl Proposer {
         let may_agree = |voter| round.asked.contains(&voter) && !refused.contains_key(&voter);
         if round.electors.quorums.is_met(may_agree) {
             round.step_deadline =
-                round.step_deadline.min(now.monotonic + wait_after(why, self.config.step_timeout, round.tries));
+                round.step_deadline.min(now.monotonic + wait_after(why, self.config.step_timeout, round.timeouts));
             return true;
         }
         self.counts.refused += 1;

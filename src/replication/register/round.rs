@@ -362,6 +362,8 @@ pub(super) struct Round {
     pub(super) held: Option<Record>,
     /// How often it began anew.
     pub(super) tries: u32,
+    /// How often that was for want of answers.
+    pub(super) timeouts: u32,
     /// The last time that was as it lost to another round, and not for want of answers.
     pub(super) has_lost: bool,
     /// The replicas that can still answer: in reach when the last question went out, and ever since.

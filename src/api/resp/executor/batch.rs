@@ -50,6 +50,10 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         }
         note_origins(batch, &draft);
         let Some(lost) = agree(batch, &mut attempts, draft, &first).await else { return BatchEnd::Over };
+        // Those who join have the batch's deadline.
+        if attempts.deadline.left() > attempts.deadline.within / 2 {
+            batch.fill();
+        }
         let hot = batch.executor().hot_among(&service, &batch.shard, lost.iter().chain(&hot));
         if !hot.is_empty() && origin::may_ship(batch) {
             return BatchEnd::Contended(hot);
@@ -87,7 +91,6 @@ async fn agree(
         Ok(Settled::Outbid) => {
             let keys: Vec<_> = draft.scratch.keys().filter(|key| !key.is_internal()).cloned().collect();
             Box::pin(note_fight(batch, &keys)).await;
-            batch.fill();
             return Some(keys);
         }
         Err(why) => {

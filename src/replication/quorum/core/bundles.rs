@@ -161,7 +161,9 @@ impl Core {
             let body = BundleBody::Chosen(bundle.clone());
             self.members.send_bundle(now, to, BundleMessage { shard: bundle.shard.clone(), body });
         }
-        self.settle_bundle(now, bundle, None);
+        let ended = self.rounds.on_settled_elsewhere(now, &bundle);
+        self.traced.on_chosen(|id| ended.as_ref().is_some_and(|(chosen, _)| *chosen == id));
+        self.settle_bundle(now, bundle, ended);
     }
 
     /// Has the acceptor answer, unless a part has a reason to refuse.

@@ -232,7 +232,7 @@ impl Proposer {
                     return self.settled(now, round);
                 }
             }
-            (BundleBody::Refused { why, .. }, phase)
+            (BundleBody::Refused { why, above, .. }, phase)
                 if !matches!(phase, BundlePhase::BackingOff) && !phase.has(voter) =>
             {
                 round.refused.insert(voter);
@@ -241,12 +241,12 @@ impl Proposer {
                 }
                 let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
                 if !round.may_succeed() || holds_up_others {
-                    return self.on_step_refused(now, ballot, round, why);
+                    return self.on_step_refused(now, ballot, round, why, above);
                 }
                 if !round.load.is_heavy() && !round.may_claim() {
                     round.step_deadline = round
                         .step_deadline
-                        .min(now.monotonic + wait_after(why, self.config.step_timeout, round.retries));
+                        .min(now.monotonic + wait_after(why, self.config.step_timeout, round.load.timeouts));
                 }
             }
             _ => {}
@@ -254,7 +254,7 @@ impl Proposer {
         self.transactions.running.insert(ballot, round);
     }
 
-    fn on_step_refused(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal) {
+    fn on_step_refused(&mut self, now: Now, ballot: Ballot, mut round: BundleRound, why: Refusal, above: Ballot) {
         let is_first_claim = round.load.claim.is_some() && round.load.outbid_claim.is_none();
         if why == Refusal::Outbid && is_first_claim && matches!(round.phase, BundlePhase::Preparing(_)) {
             // On a busy key a long Prepare is always outbid by the time it arrives.
@@ -263,7 +263,9 @@ impl Proposer {
         }
         round.has_lost = matches!(why, Refusal::Outbid | Refusal::Bundled);
         let is_open = round.tries.iter().any(|one| one.took_effect != Some(false));
-        if round.has_lost && round.retries > 0 && round.wanted.on_loss == OnLoss::Return && !is_open {
+        // A first loss may also be to the floor of a replica that has restarted, which lies ahead.
+        let has_rival = round.retries > 0 || (above.kind() == RoundKind::Bundle && above.nanos() <= now.wall);
+        if round.has_lost && has_rival && round.wanted.on_loss == OnLoss::Return && !is_open {
             return self.end(now, &round, Some(Decision::Reject(crowded_out())));
         }
         if !round.has_lost {
@@ -313,10 +315,12 @@ impl Proposer {
     fn back_off(&mut self, now: Now, round: &mut BundleRound) {
         round.phase = BundlePhase::BackingOff;
         self.release_claim(round);
-        let longest = match round.wanted.on_loss {
-            // The sooner it loses again, the sooner it goes to the home.
-            OnLoss::Return if round.retries == 0 => self.config.back_off,
-            _ => self.transactions.step_time.back_off(self.config.back_off, round.retries),
+        let (step_time, least) = (self.transactions.step_time, self.config.back_off);
+        let (shortest, longest) = match round.wanted.on_loss {
+            OnLoss::Return if round.tries.is_empty() => (Duration::ZERO, least),
+            // The winner completes or passes its try, and their keys are about to get a home.
+            OnLoss::Return => (step_time.transaction(), step_time.transaction().max(least)),
+            OnLoss::Retry => (Duration::ZERO, step_time.back_off(least, round.retries)),
         };
         let longest = longest + journey(round.key_cost()) / WIDE_BACK_OFF_PART;
         if round.keys.len() > NARROW_KEYS_MAX {
@@ -324,7 +328,7 @@ impl Proposer {
             round.keys = round.wanted.keys.to_vec();
         }
         round.retries += 1;
-        round.step_deadline = now.monotonic + longest.mul_f64(self.next_random());
+        round.step_deadline = now.monotonic + shortest + longest.mul_f64(self.next_random());
     }
 
     /// A majority has promised.
@@ -471,6 +475,20 @@ impl Proposer {
             round.load.bytes = 0;
             self.prepare_all(now, round);
         }
+    }
+
+    /// Another node has settled this bundle. If it is the try of a round that backs off, that ends without another Prepare, which would
+    /// stop the other node's next round. Returns what its client is to be told once the bundle is visible here.
+    pub(in crate::replication) fn on_settled_elsewhere(
+        &mut self,
+        now: Now,
+        bundle: &Bundle,
+    ) -> Option<(OpId, Transacted)> {
+        let running = &mut self.transactions.running;
+        let (ballot, ended) = running.iter().find_map(|(ballot, round)| Some((*ballot, round.ended_by(bundle)?)))?;
+        let round = running.remove(&ballot)?;
+        self.end(now, &round, None);
+        Some(ended)
     }
 
     /// The round is over: what waits for its keys begins.

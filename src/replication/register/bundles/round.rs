@@ -286,6 +286,13 @@ impl BundleRound {
         self.electors.quorums.is_met(may_agree)
     }
 
+    /// Its client and the answer, if it backs off and this bundle is one of its tries.
+    pub(super) fn ended_by(&self, settled: &Bundle) -> Option<(OpId, Transacted)> {
+        let (BundlePhase::BackingOff, Purpose::Client(id)) = (&self.phase, self.wanted.purpose) else { return None };
+        let own = self.tries.iter().find(|one| one.ballots.first() == Some(&settled.id))?;
+        Some((id, own.transacted.clone()))
+    }
+
     /// Looks at every key that a try had: all of them tell the same, unless too much has happened since.
     pub(super) fn fate(&self, bases: &BTreeMap<Key, Base>) -> BundleFate {
         let mut fate = BundleFate::Passed;

@@ -8,8 +8,8 @@ use crate::clock::{Now, TooFarAhead};
 use crate::cluster::membership::Membership;
 use crate::cluster::placement::Electorate;
 use crate::replication::register::OnLoss;
-use crate::replication::register::{Action, Address, BundleMessage, Message, OpId};
-use crate::store::transaction::Transaction;
+use crate::replication::register::{Action, Address, Bundle, BundleMessage, Message, OpId};
+use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::Update;
 use crate::store::{Rejection, Stored};
 use crate::types::{Ballot, Key, ShardId, Slot};
@@ -99,6 +99,10 @@ impl Rounds {
 
     pub(crate) fn on_bundle_answer(&mut self, now: Now, from: usize, message: BundleMessage) {
         self.proposer.on_bundle_message(now, from, message);
+    }
+
+    pub(crate) fn on_settled_elsewhere(&mut self, now: Now, bundle: &Bundle) -> Option<(OpId, Transacted)> {
+        self.proposer.on_settled_elsewhere(now, bundle)
     }
 
     pub(crate) fn on_tick(&mut self, now: Now) {

@@ -274,11 +274,7 @@ impl World {
                         if is_there { BundleBody::Settled(bundle.id) } else { BundleBody::Chosen(bundle.clone()) };
                     Said::Several(BundleMessage { shard: shard(), body })
                 });
-                self.settle_bundle(n, bundle);
-                if let Some((id, transacted)) = ended {
-                    let sealed = self.nodes[n].acceptor.after_all(Effect::Answer(id, transacted));
-                    self.seal(n, sealed);
-                }
+                self.settle_and_answer(n, bundle, ended);
             }
             Action::Transacted(id, Decision::Accept(told)) => self.answers.push((id, Answer::Several(told))),
             Action::Transacted(_, decision) => self.count_failure(&decision),
@@ -288,6 +284,20 @@ impl World {
     fn count_failure<T>(&mut self, decision: &Decision<T>) {
         self.unknown_fates += u64::from(matches!(decision, Decision::Timeout));
         self.told_busy += u64::from(matches!(decision, Decision::Reject(crate::store::Rejection::Busy(_))));
+    }
+
+    fn told_of_bundle(&mut self, n: usize, bundle: Bundle) {
+        let now = self.now(n);
+        let ended = self.nodes[n].proposer.on_settled_elsewhere(now, &bundle);
+        self.settle_and_answer(n, bundle, ended);
+    }
+
+    fn settle_and_answer(&mut self, n: usize, bundle: Bundle, ended: Option<(OpId, Transacted)>) {
+        self.settle_bundle(n, bundle);
+        if let Some((id, transacted)) = ended {
+            let sealed = self.nodes[n].acceptor.after_all(Effect::Answer(id, transacted));
+            self.seal(n, sealed);
+        }
     }
 
     fn settle_beneath(&mut self, n: usize, chosen: &Bundle) {
@@ -480,10 +490,10 @@ impl World {
                 let stored = all(&mut bundle.keys());
                 self.nodes[to].acceptor.on_learn(now, &bundle, &stored)
             }
-            BundleBody::Chosen(bundle) => return self.settle_bundle(to, bundle),
+            BundleBody::Chosen(bundle) => return self.told_of_bundle(to, bundle),
             BundleBody::Settled(id) => {
                 if let Some(bundle) = self.nodes[to].acceptor.lying(&shard(), id).cloned() {
-                    self.settle_bundle(to, bundle);
+                    self.told_of_bundle(to, bundle);
                 }
                 return;
             }
