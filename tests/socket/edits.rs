@@ -95,6 +95,17 @@ async fn a_transaction_whose_time_ends_in_the_queue_is_refused_and_never_runs() 
     assert_eq!(node.typed("SETRANGE k 0 F; GET k").await, ":5 $5 First");
 }
 
+/// The counter had expired when it was set, and `INCR` made one that never would.
+#[tokio::test]
+async fn a_time_to_live_in_a_transaction_counts_from_when_that_runs() {
+    let (node, gate, _first) = at_the_gate("SREM k none\r\n").await;
+    let mut client = node.sent(b"MULTI\r\nSET k 0 PX 5 NX\r\nINCR k\r\nPTTL k\r\nEXEC\r\n").await;
+    client.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n").await;
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    gate.opened.notify_one();
+    client.expect("*3\r\n+OK\r\n:1\r\n:5\r\n").await;
+}
+
 #[tokio::test]
 async fn the_edits_of_a_pipeline_are_one_proposal() {
     let (_node, gate, mut client) = at_the_gate("RPUSH l a\r\nRPUSH l b\r\nLPOP l\r\n").await;

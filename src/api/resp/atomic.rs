@@ -24,8 +24,13 @@ use crate::api::service::not_blind;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ShardId};
 
+/// The operation for the time of a workspace. None if it cannot be had for that.
+type Reparse = Box<dyn Fn(&Workspace<'_>) -> Result<Option<Operation>, Stop> + Send + Sync>;
+
 pub(super) enum BatchItem {
     Operation(Operation),
+    /// One whose arguments depend on the time.
+    Timed(Operation, Reparse),
     Script(ScriptCall),
     Publish(Publish),
     /// It asks for nothing that has to do with keys, or its arguments are wrong.
@@ -41,7 +46,7 @@ impl From<Several> for BatchItem {
 impl BatchItem {
     fn keys(&self) -> Vec<&Key> {
         match self {
-            Self::Operation(operation) => operation.keys(),
+            Self::Operation(operation) | Self::Timed(operation, _) => operation.keys(),
             Self::Script(call) => call.keys.iter().collect(),
             Self::Publish(_) | Self::Answered(_) => Vec::new(),
         }
@@ -83,6 +88,7 @@ impl CommandBatch {
         for item in &self.items {
             match item {
                 BatchItem::Operation(operation) => operation.apply(work, reply)?,
+                BatchItem::Timed(first, again) => again(work)?.as_ref().unwrap_or(first).apply(work, reply)?,
                 BatchItem::Script(call) => script::run(call, work, copy, guest, reply)?,
                 BatchItem::Publish(publish) => {
                     work.budget.pay(publish.clone().defer(work.scratch, work.keyspace, guest, reply)?)?;

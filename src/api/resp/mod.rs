@@ -53,6 +53,7 @@ mod session;
 mod shortcuts;
 mod spans;
 mod spelling;
+mod timed;
 mod tracking;
 mod transaction;
 mod watched;

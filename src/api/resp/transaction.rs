@@ -1,11 +1,10 @@
-//! `EXEC`: the commands that waited since `MULTI` are parsed for the time of now, and become one batch.
+//! `EXEC`: the commands that waited since `MULTI` are parsed, and become one batch.
 
 use std::sync::Arc;
 
-use super::args::{Limits, Refusal};
+use super::args::Refusal;
 use super::atomic::{BatchItem, CommandBatch};
 use super::clients::Client;
-use super::commands::parse;
 use super::connection::COMMAND_BYTES_MAX;
 use super::context::{Answered, Context};
 use super::executor::SHIPPED_BYTES_MAX;
@@ -16,6 +15,7 @@ use super::reply::check_reply_bytes;
 use super::request::{Alone, AtOnce, Caller, Queue, Request};
 use super::sequence::SequenceTag;
 use super::session::Session;
+use super::timed::parse_item;
 use super::watched::Watched;
 use crate::api::error::ApiError;
 
@@ -46,21 +46,17 @@ impl Context {
         kept: &mut Option<Vec<Arc<LineWords>>>,
         caller: &mut Caller<'_>,
     ) -> Result<(Vec<BatchItem>, Option<Keyspace>), ApiError> {
-        let (time, config) = (self.guest.time(), self.guest.config());
-        let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
         let (mut items, mut reply_bytes, mut value_bytes) = (Vec::with_capacity(commands.len()), 0, 0);
         let mut share = self.guest.answer_share(&self.keyspace.shard.org);
         let mut used = None;
         let multi = caller.session.commands.saturating_sub(commands.len() as u64 + 1);
-        for words in commands {
-            let mut understand = || {
-                let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (time, self.guest.lead()) };
-                let (_, request) = parse(words.args(), limits)?;
+        for words in commands.into_iter().map(Arc::new) {
+            let into_item = |request: Request| {
                 value_bytes += request.value_bytes();
                 caller.track(&request, multi);
                 self.item(request, caller)
             };
-            let item = understand()
+            let item = parse_item(&words, &self.guest, into_item)
                 .unwrap_or_else(|refusal| BatchItem::Answered(self.answer(|reply| reply.refusal(&refusal)).out));
             if let BatchItem::Answered(out) = &item {
                 reply_bytes += out.len();
@@ -77,7 +73,7 @@ impl Context {
             }
             items.push(item);
             if let Some(kept) = kept {
-                kept.push(Arc::new(words));
+                kept.push(words);
             }
         }
         Ok((items, used))

@@ -10,7 +10,7 @@ use super::command::{CommandWork, QueuedCommand};
 use super::receipt::RecordedReply;
 use crate::api::access::Want;
 use crate::api::command::Address;
-use crate::api::resp::args::Limits;
+use crate::api::resp::args::{Limits, Refusal};
 use crate::api::resp::atomic::{BatchItem, CommandBatch};
 use crate::api::resp::commands::parse;
 use crate::api::resp::context::Context;
@@ -20,6 +20,7 @@ use crate::api::resp::operation::{Operation, Several};
 use crate::api::resp::reply::Version;
 use crate::api::resp::request::{Alone, Request};
 use crate::api::resp::script::ScriptCall;
+use crate::api::resp::timed::parse_item;
 use crate::api::scratch::RowVersion;
 use crate::store::transaction::Transaction;
 use crate::types::{Key, ShardId};
@@ -111,6 +112,12 @@ pub(super) enum UnpackError {
     Refused,
 }
 
+impl From<Refusal> for UnpackError {
+    fn from(_: Refusal) -> Self {
+        Self::Refused
+    }
+}
+
 impl QueuedCommand {
     /// Whether its client may write the shard, and publish. Channels belong to database 0.
     fn has_all_rights(&self) -> bool {
@@ -197,7 +204,7 @@ impl ShippedCommand {
 impl ShippedItem {
     fn of(item: &BatchItem, words: &Arc<LineWords>) -> Self {
         match item {
-            BatchItem::Operation(_) | BatchItem::Publish(_) => Self::Words(Arc::clone(words)),
+            BatchItem::Operation(_) | BatchItem::Timed(..) | BatchItem::Publish(_) => Self::Words(Arc::clone(words)),
             BatchItem::Answered(out) => Self::Answered(out.clone().freeze()),
             BatchItem::Script(call) => Self::Script {
                 digest: call.digest_text(),
@@ -215,12 +222,12 @@ impl ShippedItem {
                 let call = ScriptCall::of_digest(digest, keys, arguments, is_read_only);
                 BatchItem::Script(context.find_script(call).map_err(|_| UnpackError::UnknownScript)?)
             }
-            Self::Words(words) => match parsed(&words, context)? {
-                Request::OnKey(key, single) => BatchItem::Operation(Operation::Single(key, single)),
-                Request::Alone(Alone::Keys(several)) => several.into(),
-                Request::Publish(publish) => BatchItem::Publish(publish),
-                _ => return Err(UnpackError::Refused),
-            },
+            Self::Words(words) => parse_item(&words, &context.guest, |request| match request {
+                Request::OnKey(key, single) => Ok(BatchItem::Operation(Operation::Single(key, single))),
+                Request::Alone(Alone::Keys(several)) => Ok(several.into()),
+                Request::Publish(publish) => Ok(BatchItem::Publish(publish)),
+                _ => Err(UnpackError::Refused),
+            })?,
         })
     }
 }
@@ -228,5 +235,5 @@ impl ShippedItem {
 fn parsed(words: &LineWords, Context { guest, .. }: &Context) -> Result<Request, UnpackError> {
     let (key_bytes_max, value_bytes_max) = (guest.config().key_bytes_max, guest.config().value_bytes_max);
     let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (guest.time(), guest.lead()) };
-    parse(words.args(), limits).map(|(_, request)| request).map_err(|_| UnpackError::Refused)
+    Ok(parse(words.args(), limits)?.1)
 }

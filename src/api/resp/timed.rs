@@ -1,0 +1,45 @@
+//! Commands of a transaction that name a time to live. It counts from when the transaction runs, so they are parsed again for that moment.
+//!
+//! Otherwise `SET k 0 PX 100 NX; INCR k` would leave a counter that never expires if it had waited for 100 ms.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use super::args::{Limits, Refusal};
+use super::atomic::BatchItem;
+use super::commands::{parse, parse_steps};
+use super::inline::LineWords;
+use super::operation::{Operation, Workspace};
+use super::request::{Alone, Request};
+use crate::api::guest::Guest;
+
+/// Parses a command for the time of now, and makes it an item with `into_item`.
+pub(super) fn parse_item<E: From<Refusal>>(
+    words: &Arc<LineWords>,
+    guest: &Guest,
+    into_item: impl FnOnce(Request) -> Result<BatchItem, E>,
+) -> Result<BatchItem, E> {
+    let (key_bytes_max, value_bytes_max) = (guest.config().key_bytes_max, guest.config().value_bytes_max);
+    let is_timed = Cell::new(false);
+    let clock = || {
+        is_timed.set(true);
+        (guest.time(), guest.lead())
+    };
+    let parsed = parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock });
+    let steps = parse_steps(&parsed, words.weight());
+    let operation = match into_item(parsed?.1)? {
+        BatchItem::Operation(operation) if is_timed.get() => operation,
+        item => return Ok(item),
+    };
+    let words = Arc::clone(words);
+    let again = move |work: &Workspace<'_>| {
+        work.budget.pay(steps)?;
+        let clock = || (work.scratch.time(), work.scratch.lead());
+        Ok(match parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &clock }) {
+            Ok((_, Request::OnKey(key, single))) => Some(Operation::Single(key, single)),
+            Ok((_, Request::Alone(Alone::Keys(several)))) => Some(Operation::Several(several)),
+            _ => None,
+        })
+    };
+    Ok(BatchItem::Timed(operation, Box::new(again)))
+}
