@@ -208,6 +208,11 @@ impl Attempts<'_> {
         Arc::make_mut(&mut self.pages).expect_older_heads();
     }
 
+    /// The next attempt asks the replicas, even if it writes nothing.
+    pub(super) fn forget_proof(&mut self) {
+        self.proved.clear();
+    }
+
     fn allow_time(&mut self, keys: usize, bytes: usize) {
         self.deadline.within = self.deadline.within.max(self.service.time_to_transact(keys, bytes));
     }

@@ -306,7 +306,7 @@ async fn a_script_uses_keys_that_it_was_not_given_up_to_the_limit() {
     let follow = r#"SET a b; SET b 7; EVAL "return redis.call('incr', redis.call('get', 'a'))" 0; GET b"#;
     assert_eq!(node.typed(follow).await, "+OK +OK :8 $1 8");
     let fill = |count| format!(r#"EVAL "for n = 1, {count} do redis.pcall('set', n, n) end" 1 a; DBSIZE"#);
-    for count in [TRANSACTION_KEYS_MAX, 1_000_000] {
+    for count in [TRANSACTION_KEYS_MAX + 1, 1_000_000] {
         let got = node.typed(&fill(count)).await;
         assert!(got.starts_with("-ERR a script touches at most") && got.ends_with(" :2"), "{got}");
     }

@@ -50,9 +50,9 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         }
         note_origins(batch, &draft);
         let Some(lost) = agree(batch, &mut attempts, draft, &first).await else { return BatchEnd::Over };
-        // Those who join have the batch's deadline.
-        if attempts.deadline.left() > attempts.deadline.within / 2 {
-            batch.fill();
+        // Those who join have the batch's deadline. Rows that were told before they came prove nothing to them.
+        if attempts.refusals() == 1 && attempts.deadline.left() > attempts.deadline.within / 2 && batch.fill() {
+            attempts.forget_proof();
         }
         let hot = batch.executor().hot_among(&service, &batch.shard, lost.iter().chain(&hot));
         if !hot.is_empty() && origin::may_ship(batch) {

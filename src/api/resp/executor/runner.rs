@@ -113,6 +113,7 @@ async fn carry_out(batch: &mut RunningBatch) {
     if hot.is_empty() || !origin::may_ship(batch) {
         let BatchEnd::Contended(keys) = batch::run(batch).await else { return };
         hot = keys;
+        batch.fill();
     }
     Box::pin(origin::ship(batch, hot)).await;
 }

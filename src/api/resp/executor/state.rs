@@ -97,8 +97,10 @@ impl RunningBatch {
         self.latched.entries.pop_front().map(|ticketed| ticketed.entry)
     }
 
-    /// Takes in the entries that have come meanwhile, and wait for this batch alone.
-    pub(super) fn fill(&mut self) {
+    /// Takes in the entries that have come meanwhile, and wait for this batch alone. True if there were some.
+    pub(super) fn fill(&mut self) -> bool {
+        let before = self.latched.entries.len();
         self.shared.executor.schedule.lock().fill(&mut self.latched);
+        self.latched.entries.len() > before
     }
 }

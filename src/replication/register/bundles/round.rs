@@ -286,9 +286,13 @@ impl BundleRound {
         self.electors.quorums.is_met(may_agree)
     }
 
-    /// Its client and the answer, if it backs off and this bundle is one of its tries.
+    /// Its client and the answer, if it backs off and this bundle is one of its tries. Not for a round that has no home to go to: its
+    /// node's next one would begin at once, and stop the node that has just done its work.
     pub(super) fn ended_by(&self, settled: &Bundle) -> Option<(OpId, Transacted)> {
-        let (BundlePhase::BackingOff, Purpose::Client(id)) = (&self.phase, self.wanted.purpose) else { return None };
+        let Goal { purpose: Purpose::Client(id), on_loss: OnLoss::Return, .. } = self.wanted else { return None };
+        if !matches!(self.phase, BundlePhase::BackingOff) {
+            return None;
+        }
         let own = self.tries.iter().find(|one| one.ballots.first() == Some(&settled.id))?;
         Some((id, own.transacted.clone()))
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::world::{Answer, Fault, Packet, Said, VOTERS, World, key};
 use crate::replication::register::model::fingerprint::{self, Fingerprint};
-use crate::replication::register::{BundleBody, OpId};
+use crate::replication::register::{BundleBody, OnLoss, OpId};
 use crate::store::StoredRow;
 use crate::store::transaction::{Before, Transaction};
 use crate::store::update::{Change, Op, Outcome, Row, Update};
@@ -46,6 +46,7 @@ struct Scenario {
     fault: Option<Fault>,
     /// Where rounds may not, the third node hears nothing: there are more rounds, and too many orders of them otherwise.
     may_widen: bool,
+    on_loss: OnLoss,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -75,7 +76,7 @@ struct State {
 impl State {
     fn new(scenario: &Scenario) -> Self {
         let calls = vec![None; scenario.clients.len()];
-        let mut world = World::new(VOTERS, scenario.fault);
+        let mut world = World { on_loss: scenario.on_loss, ..World::new(VOTERS, scenario.fault) };
         if !scenario.may_widen {
             world.forbid_widening();
         }
@@ -174,7 +175,8 @@ impl State {
     /// Whether the calls that are not among those `placed` can follow upon `rows`.
     fn is_explained(&self, scenario: &Scenario, placed: u8, rows: &BTreeMap<Key, Before>) -> bool {
         let calls = || self.calls.iter().enumerate().filter_map(|(n, call)| Some((n, call.as_ref()?)));
-        let open = || calls().filter(|(n, _)| placed & 1 << n == 0);
+        let is_refused = |n: usize| self.world.told_busy.contains(&OpId(n as u64 + 1));
+        let open = || calls().filter(|(n, _)| placed & 1 << n == 0 && !is_refused(*n));
         open().all(|(_, call)| call.answer.is_none())
             || open().filter(|(_, call)| call.after & !placed == 0).any(|(n, call)| {
                 let ballot = Ballot(i64::from(placed) + 1);
@@ -224,7 +226,8 @@ impl State {
         let packets =
             self.world.network.iter().enumerate().map(|(at, packet)| Fingerprint::of(&(self.place(at), packet)));
         let network = packets.fold(0_u128, u128::wrapping_add);
-        (network, self.left).hash(&mut into);
+        let refused = self.world.told_busy.iter().fold(0_u8, |bits, OpId(id)| bits | 1 << id);
+        (network, self.left, refused).hash(&mut into);
         for call in &self.calls {
             call.as_ref().map(|call| call.after).hash(&mut into);
             match call.as_ref().and_then(|call| call.answer.as_ref()) {
@@ -280,6 +283,7 @@ fn worlds() -> Vec<Scenario> {
         budget,
         fault: None,
         may_widen: true,
+        on_loss: OnLoss::Retry,
     };
     let (both, quiet) = (["x", "y"], Budget::default());
     let overtaking = Budget { overtaking: 1, ..quiet };
@@ -296,6 +300,10 @@ fn worlds() -> Vec<Scenario> {
         Scenario {
             may_widen: false,
             ..world("one that steps aside", &[(0, adds(&both)), (1, adds(&["y", "z"]))], overtaking)
+        },
+        Scenario {
+            on_loss: OnLoss::Return,
+            ..world("two batches on the same keys", &[(0, adds(&both)), (1, adds(&both))], quiet)
         },
     ]
 }

@@ -113,7 +113,7 @@ fn a_write_that_has_lost_until_its_time_is_over_is_told_that_its_keys_are_busy()
         world.network = late;
         world.deliver_among(&[0, 1, 2]);
         world.tick(within);
-        assert_eq!((world.answers.len(), world.told_busy), (1, 1), "{is_transaction}");
+        assert_eq!((world.answers.len(), world.told_busy.len()), (1, 1), "{is_transaction}");
     }
 }
 

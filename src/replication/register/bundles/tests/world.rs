@@ -10,6 +10,7 @@ use crate::clock::{HybridClock, Now};
 use crate::replication::Decision;
 use crate::replication::journal::Recovered;
 use crate::replication::outbox::Outbox;
+use crate::replication::register::OnLoss;
 use crate::replication::register::tests::{Disk, Voters};
 use crate::replication::register::*;
 use crate::store::Stored;
@@ -134,7 +135,9 @@ pub(super) struct World {
     pub(super) answers: Vec<(OpId, Answer)>,
     /// How often a client was told that nobody knows what became of its write.
     pub(super) unknown_fates: u64,
-    pub(super) told_busy: u64,
+    /// The requests that were told that nothing was written, as they had lost to others.
+    pub(super) told_busy: Vec<OpId>,
+    pub(super) on_loss: OnLoss,
     pub(super) next_op: u64,
     /// The latest voters, and how far a change of them is.
     pub(super) changing: Changing,
@@ -171,7 +174,8 @@ impl World {
             apart: 0,
             answers: Vec::new(),
             unknown_fates: 0,
-            told_busy: 0,
+            told_busy: Vec::new(),
+            on_loss: OnLoss::Retry,
             next_op: 0,
             changing: Changing::new(voters, nodes),
             collecting: None,
@@ -194,7 +198,7 @@ impl World {
     pub(super) fn transact(&mut self, n: usize, transaction: Transaction, patience: Duration) -> OpId {
         let (id, deadline) = self.ask(patience);
         let now = self.now(n);
-        self.nodes[n].proposer.transact(now, shard(), id, transaction, deadline);
+        self.nodes[n].proposer.transact_with(now, shard(), id, transaction, deadline, self.on_loss);
         self.pump(n);
         id
     }
@@ -277,13 +281,13 @@ impl World {
                 self.settle_and_answer(n, bundle, ended);
             }
             Action::Transacted(id, Decision::Accept(told)) => self.answers.push((id, Answer::Several(told))),
-            Action::Transacted(_, decision) => self.count_failure(&decision),
+            Action::Transacted(id, decision) => self.count_failure(id, &decision),
         }
     }
 
-    fn count_failure<T>(&mut self, decision: &Decision<T>) {
+    fn count_failure<T>(&mut self, id: OpId, decision: &Decision<T>) {
         self.unknown_fates += u64::from(matches!(decision, Decision::Timeout));
-        self.told_busy += u64::from(matches!(decision, Decision::Reject(crate::store::Rejection::Busy(_))));
+        self.told_busy.extend(matches!(decision, Decision::Reject(crate::store::Rejection::Busy(_))).then_some(id));
     }
 
     fn told_of_bundle(&mut self, n: usize, bundle: Bundle) {
@@ -358,7 +362,7 @@ impl World {
         if id == SETTLING || self.drained(n, id, &decision) {
             return;
         }
-        self.count_failure(&decision);
+        self.count_failure(id, &decision);
         if let Decision::Accept(outcome) = decision {
             self.answers.push((id, Answer::One(outcome)));
         }
