@@ -119,6 +119,11 @@ def test_bytes_are_kept(page: Page, node: Node, tmp_path: Path) -> None:
         press(page, "Download")
     assert download.value.path().read_bytes() == client.get("large") == large
     (tmp_path / "file").write_bytes(large[::-1])
+    # The file is still being read when Save is pressed.
+    page.evaluate("""() => {
+        const read = Blob.prototype.arrayBuffer, pressed = new Promise((go) => addEventListener("click", go));
+        File.prototype.arrayBuffer = function () { return pressed.then(() => read.call(this)); };
+    }""")
     page.locator("input[type=file]").set_input_files(tmp_path / "file")
     save(page)
     assert client.get("large") == large[::-1]

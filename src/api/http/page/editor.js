@@ -108,7 +108,7 @@ async function write(make, done) {
   banner("outcome", "");
   showState();
   try {
-    const operation = make();
+    const operation = await make();
     await carryOut(mine.shard, operation);
     Object.assign(mine, { key: (operation.put ?? operation.del).key, isEdited: false });
     isWritten = true;
@@ -136,10 +136,12 @@ function failure(problem, { key }) {
 
 /* Writes the inputs over the version `seen`, or where that is null over no value. */
 function saveOver(seen) {
-  return write(() => {
-    const put = { key: opened.key ?? at("name").value, type: opened.type, value: toBase64(opened.input.bytes()) };
+  return write(async () => {
+    const { input } = opened, put = { key: opened.key ?? at("name").value, type: opened.type };
     const lifetime = { keep: { keep_ttl: true }, after: { ttl: at("ttl").value.trim() }, never: {} }[at("expiry").value];
     if (!seen && lifetime.keep_ttl) throw new Error("the key is gone, so there is no expiry to keep; choose another.");
+    await input.fileRead?.();
+    put.value = toBase64(input.bytes());
     return { put: { ...put, ...lifetime, ...(seen ? { if_upd: seen.upd } : { if_absent: true }) } };
   }, "Saved.");
 }

@@ -62,7 +62,7 @@ function download(bytes) {
 }
 
 function stringInput(stored, onEdit) {
-  let cell;
+  let cell, reading;
   const node = element("div"), bytes = () => bytesOf(cellDatum(cell));
   const file = element("input", { type: "file", hidden: true });
   const failing = (work) => () => Promise.resolve().then(work).catch((error) => banner("outcome", error.message, "bad"));
@@ -72,15 +72,16 @@ function stringInput(stored, onEdit) {
     field.tools.append(button("Download", failing(() => download(bytes()))), button("From a file", () => file.click()), file);
     node.replaceChildren(field.node);
   }
-  file.onchange = failing(async () => {
+  const read = failing(async () => {
     const [chosen] = file.files;
     if (chosen.size > FILE_BYTES_MAX) throw new Error(`This page saves ${size(FILE_BYTES_MAX)} at most: use outrigger put.`);
+    onEdit();
     show(new Uint8Array(await chosen.arrayBuffer()));
     file.value = "";
-    onEdit();
   });
+  file.onchange = () => (reading = read());
   show(stored ?? new Uint8Array());
-  return { node, bytes };
+  return { node, bytes, fileRead: () => reading };
 }
 
 /* The fields of a JSON object in their order. JSON.parse would put those first that look like numbers. */
