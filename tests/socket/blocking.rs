@@ -108,3 +108,17 @@ async fn a_blocked_client_waits_on_after_a_round_that_took_nothing() {
     assert_eq!(failures.load(Ordering::SeqCst), 0);
     assert_eq!(node.typed("LLEN jobs; LLEN begun").await, ":0 :1");
 }
+
+/// The third overtook the two whose tries were queued.
+#[tokio::test]
+async fn elements_that_no_batch_has_pushed_go_to_those_who_waited_longest() {
+    let (node, mut workers) = (Node::start().await, Vec::new());
+    for count in 1..=3 {
+        workers.push(blocked(&node, "BLPOP l 0", count).await);
+    }
+    assert_eq!(node.http("PUT /v1/kv/_/default/l?type=list", br#"["1","2"]"#).await.status, 204);
+    workers[0].expect("*2\r\n$1\r\nl\r\n$1\r\n1\r\n").await;
+    workers[1].expect("*2\r\n$1\r\nl\r\n$1\r\n2\r\n").await;
+    assert_eq!(node.typed("RPUSH l 3").await, ":1");
+    workers[2].expect("*2\r\n$1\r\nl\r\n$1\r\n3\r\n").await;
+}

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::command::{QueuedCommand, ended_early};
 use super::runner::{spawn_unless_stopped, submit};
-use super::waiters::{ReservedWaiter, Waiter};
+use super::waiters::Waiter;
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::ApiError;
 use crate::api::presence::client_hung_up;
@@ -116,10 +116,15 @@ impl Context {
             Err(_) => return Look::Failed,
         };
         let elements = Form::without_pages(&value).map_or(1, |form| form.len(value.kind()));
-        let wanting = waiters.iter().filter(|waiter| waiter.pop.wait.kind == value.kind());
+        let table = &self.shared.executor.blocked;
+        let mut wanting = waiters.iter().filter(|waiter| waiter.pop.wait.kind == value.kind() && table.is_free(waiter));
         let mut tries = Vec::new();
-        for reserved in wanting.filter_map(Waiter::reserve).take(elements) {
-            let result = submit(&reserved.try_at(self.first_source(&reserved, at).await), None);
+        while tries.len() < elements
+            && let Some(waiter) = wanting.next()
+        {
+            let source = self.first_source(waiter, at).await;
+            let queued = table.reserve_and(waiter, |reserved| submit(&reserved.try_at(source), None));
+            let Some((reserved, result)) = queued else { continue };
             tries.push(async move {
                 let result = result.await;
                 (result.is_err(), reserved.end_try(result))
@@ -134,7 +139,7 @@ impl Context {
     }
 
     /// The first of the waiter's keys that has an element here. `ready` has one.
-    async fn first_source(&self, ReservedWaiter { waiter, .. }: &ReservedWaiter, ready: &Address) -> Address {
+    async fn first_source(&self, waiter: &Waiter, ready: &Address) -> Address {
         for at in waiter.sources.iter().take_while(|at| *at != ready) {
             if matches!(self.local_value(at).await, Ok(Some(value)) if value.kind() == waiter.pop.wait.kind) {
                 return at.clone();

@@ -109,6 +109,11 @@ impl QueuedCommand {
         Self::new(context, from.shard, keys, CommandWork::Pop { pop, has_blocked })
     }
 
+    /// Whether it is a try for a client that is blocked.
+    pub(super) fn is_of_waiter(&self) -> bool {
+        matches!(self.work, CommandWork::Pop { has_blocked: true, .. })
+    }
+
     /// What errors call it.
     pub(super) fn name(&self) -> &'static str {
         match &self.work {

@@ -100,8 +100,11 @@ impl<'a, 'b> Drafter<'a, 'b> {
     }
 
     async fn of_client(&mut self, command: &Arc<QueuedCommand>) -> Result<Option<EntryEnd>, Stop> {
-        // Blocked clients came first. The element may be one that another node has pushed.
+        // Blocked clients came first. The element may be one that another node has pushed. A blocked client's own try, though, is
+        // ahead of all who still wait for its key, and so are the tries behind it.
+        let source = command.keys.first().filter(|_| command.is_of_waiter());
         if self.has_waiters()
+            && source.is_none()
             && !command.is_charged_by_effect()
             && self.attempts.load(&command.keys, &mut self.draft.scratch).await.is_ok()
         {
@@ -115,7 +118,8 @@ impl<'a, 'b> Drafter<'a, 'b> {
         };
         self.draft.messages.extend(self.draft.scratch.take_messages());
         if result.is_ok() && self.has_waiters() {
-            Box::pin(self.serve_waiters(self.draft.scratch.used_keys().cloned().collect())).await;
+            let used = self.draft.scratch.used_keys().filter(|key| Some(*key) != source).cloned().collect();
+            Box::pin(self.serve_waiters(used)).await;
         }
         Ok(Some(EntryEnd::Client(result)))
     }

@@ -50,6 +50,11 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
+    /// Called with the table locked, as it would make a reservation at the same moment fail.
+    fn is_free(&self) -> bool {
+        self.answer.try_lock().is_ok_and(|answer| answer.is_some())
+    }
+
     /// None where it has its answer, or is reserved already.
     pub(super) fn reserve(self: &Arc<Self>) -> Option<ReservedWaiter> {
         let answer = Arc::clone(&self.answer).try_lock_owned().ok()?;
@@ -68,7 +73,7 @@ impl Waiter {
 /// The sole right to answer a waiter. Dropping it lets the waiter wait on.
 pub(super) struct ReservedWaiter {
     answer: Option<OwnedMutexGuard<Option<AnswerSender>>>,
-    pub(super) waiter: Arc<Waiter>,
+    waiter: Arc<Waiter>,
 }
 
 impl ReservedWaiter {
@@ -182,13 +187,30 @@ impl BlockedClients {
     pub(super) fn reserve_first(&self, ready: &[(Address, Kind)]) -> Option<(ReservedWaiter, Address)> {
         let by_key = self.by_key.lock();
         let first_at = |(at, kind): &(Address, Kind)| {
-            let is_free = |waiter: &Waiter| waiter.answer.try_lock().is_ok_and(|answer| answer.is_some());
-            by_key.get(at)?.waiters.iter().find(|(_, waiter)| waiter.pop.wait.kind == *kind && is_free(waiter))
+            by_key.get(at)?.waiters.iter().find(|(_, waiter)| waiter.pop.wait.kind == *kind && waiter.is_free())
         };
         let (_, waiter) = ready.iter().filter_map(first_at).min_by_key(|(ticket, _)| **ticket)?;
         let is_ready =
             |source: &&Address| ready.iter().any(|(at, kind)| at == *source && *kind == waiter.pop.wait.kind);
         Some((waiter.reserve()?, waiter.sources.iter().find(is_ready)?.clone()))
+    }
+
+    /// Whether it waits, and is not reserved.
+    pub(super) fn is_free(&self, waiter: &Waiter) -> bool {
+        let _table = self.by_key.lock();
+        waiter.is_free()
+    }
+
+    /// Reserves a waiter and has its try queued, as one step. The tasks of its keys would reorder the tries otherwise.
+    pub(super) fn reserve_and<T>(
+        &self,
+        waiter: &Arc<Waiter>,
+        queue: impl FnOnce(&ReservedWaiter) -> T,
+    ) -> Option<(ReservedWaiter, T)> {
+        let _table = self.by_key.lock();
+        let reserved = waiter.reserve()?;
+        let queued = queue(&reserved);
+        Some((reserved, queued))
     }
 
     /// Who waits for a key, the first first. None if nobody does: its task has to end then.
