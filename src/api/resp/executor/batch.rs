@@ -180,8 +180,8 @@ async fn note_fight(batch: &mut RunningBatch, keys: &[Key]) {
     let RunningBatch { service, shard, shared, .. } = &*batch;
     let (Some(peers), mut hot) = (service.peers.get(), Vec::new()) else { return };
     let replicas = peers.other_replicas(shard);
+    shared.executor.heat(service, shard, keys);
     for key in keys {
-        shared.executor.hot.lock().heat(Address { shard: shard.clone(), key: key.clone() }, service.monotonic());
         let version = service.row_at_hand_elsewhere(shard, key).await.map(|row| row.upd);
         let writer = version.filter(|version| !peers.is_own(*version)).and_then(|version| peers.writer_of(version));
         let writer = writer.filter(|writer| !replicas.contains(writer));

@@ -48,8 +48,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         PeerRequest::Lease(..) => return tell(&answers, HomeAnswer::Unfit).await,
         PeerRequest::Ping => return tell(&answers, HomeAnswer::Working).await,
         PeerRequest::Hot(shard, keys) => {
-            let (now, mut hot) = (context.guest.monotonic(), context.shared.executor.hot.lock());
-            keys.into_iter().for_each(|key| hot.heat(Address { shard: shard.clone(), key }, now));
+            context.shared.executor.heat(context.guest.service(), &shard, &keys);
             return Some(());
         }
     };

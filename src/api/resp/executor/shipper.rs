@@ -260,8 +260,7 @@ impl HomeShipper {
             |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
         let reads: Vec<_> = keys.iter().filter(is_behind).map(read).collect();
         let is_shown = try_join_all(reads).await.is_ok();
-        let now = self.service.monotonic();
-        shared.iter().for_each(|key| self.shared.executor.hot.lock().heat(self.address(key), now));
+        self.shared.executor.heat(&self.service, &self.shard, &shared);
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
         let mut results = Vec::with_capacity(replies.len());
         for (command, mut reply) in commands.iter().zip(replies) {

@@ -48,6 +48,12 @@ impl Executor {
         Arc::strong_count(&self.long_commands) > 1
     }
 
+    /// Marks keys that other nodes are known to write too.
+    pub(super) fn heat<'a>(&self, service: &Service, shard: &ShardId, keys: impl IntoIterator<Item = &'a Key>) {
+        let (now, mut hot) = (service.monotonic(), self.hot.lock());
+        keys.into_iter().for_each(|key| hot.heat(Address { shard: shard.clone(), key: key.clone() }, now));
+    }
+
     pub(super) fn hot_among<'a>(
         &self,
         service: &Service,

@@ -45,7 +45,7 @@ impl Shared {
             if !is_lost(&ended) {
                 return ended;
             }
-            keys.iter().for_each(|key| self.executor.hot.lock().heat(at(key), service.monotonic()));
+            self.executor.heat(service, shard, &keys);
         }
         if !self.executor.has_long_commands() {
             let ended = self.queue(guest, shard, keys, transaction.clone(), left()).await;
