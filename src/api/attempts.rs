@@ -12,7 +12,7 @@
 //! A write that is not answered in time is not tried again: it may have been made. Rights and limits are for the caller to check.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -70,6 +70,14 @@ pub(super) struct Attempts<'a> {
     pass: Pass,
     /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
     wide_place: Option<FairPlace>,
+    pub(super) overtime: Option<Overtime>,
+}
+
+/// Lets a write wait for its majority beyond the usual time, so that its outcome is known after an outage.
+pub(super) struct Overtime {
+    pub(super) deadline: Deadline,
+    /// A write holds it while it does.
+    pub(super) users: Weak<()>,
 }
 
 impl Service {
@@ -95,6 +103,7 @@ impl Service {
             deadline,
             pass,
             wide_place: None,
+            overtime: None,
         })
     }
 
@@ -260,7 +269,7 @@ impl Attempts<'_> {
         }
         self.made += 1;
         let on_loss = if self.returns < RETURNS_MAX { OnLoss::Return } else { OnLoss::Retry };
-        let (written, found) = match self.propose(transaction, &keys, self.deadline.for_replicas(), on_loss).await {
+        let (written, found) = match self.propose_in_time(transaction, &keys, on_loss).await {
             Err(why) if on_loss == OnLoss::Return && why == crowded_out().into() => {
                 self.returns += 1;
                 self.forget_rows();
@@ -277,6 +286,28 @@ impl Attempts<'_> {
         self.learn(found);
         Arc::make_mut(&mut self.pages).is_contended = true;
         Ok(Settled::Refused { overtaken })
+    }
+
+    /// [`Self::propose`] with the usual time and any overtime. After overtime, the usual time begins anew.
+    async fn propose_in_time(
+        &mut self,
+        transaction: Transaction,
+        keys: &[Key],
+        on_loss: OnLoss,
+    ) -> Result<(Option<Ballot>, RowsByKey), ApiError> {
+        let usual = self.deadline.for_replicas();
+        let overtime = self.overtime.as_ref().map(|over| (over.deadline.left(), Weak::clone(&over.users)));
+        let Some((longest, users)) = overtime.filter(|(longest, _)| *longest > usual) else {
+            return self.propose(transaction, keys, usual, on_loss).await;
+        };
+        let mut proposed = Box::pin(self.propose(transaction, keys, longest, on_loss));
+        if let Ok(ended) = tokio::time::timeout(usual, &mut proposed).await {
+            return ended;
+        }
+        let _user = users.upgrade();
+        let ended = proposed.await;
+        self.deadline = self.service.deadline(self.deadline.within);
+        ended
     }
 
     /// The version of a transaction on these `keys` if it took effect, and what they held. If it did, that is of the keys that it wrote

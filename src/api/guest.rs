@@ -178,6 +178,10 @@ impl Guest {
     }
 }
 
+/// What clients are told while [`Service::is_filling`].
+pub(super) const FILLING: &str =
+    "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
+
 /// Rights and rates.
 impl Guest {
     /// Refuses what this caller may not do. Every command asks by itself; this is for a dialect that wants to know before it takes more
@@ -185,8 +189,7 @@ impl Guest {
     pub(super) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
         self.gate.check(&self.who, want, || self.monotonic())?;
         if self.service.is_filling() && !matches!(want, Want::Anything | Want::Govern) {
-            let why = "this cluster is new, and serves once it has filled itself from its backups; `outrigger status` says more";
-            return Err(ApiError::Busy(why.to_owned()));
+            return Err(ApiError::Busy(FILLING.to_owned()));
         }
         Ok(())
     }

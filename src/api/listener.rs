@@ -119,6 +119,8 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         strangers: Arc::new(Semaphore::new(config.connections_max.div_ceil(STRANGERS_ONE_IN))),
         refusals: Arc::new(Semaphore::new(config.refusals_max)),
         stop,
+        stop_http: CancellationToken::new(),
+        not_http: TaskTracker::new(),
         abort,
         connections,
     };
@@ -148,12 +150,27 @@ impl Server {
         self.obstacle.clone()
     }
 
+    /// Stops listening, and ends the connections of Redis clients while their commands still succeed: they know a closed connection,
+    /// and no error of a node that stops. Workers first get no more jobs, and `lame_duck` for those that they hold.
+    pub(crate) async fn dismiss_redis_clients(&self, lame_duck: Duration, deadline: Duration) {
+        let Door { shared, stop, not_http, .. } = &self.door;
+        if shared.withhold_jobs() {
+            tokio::time::sleep(lame_duck).await;
+        }
+        stop.cancel();
+        shared.dismiss_blocked();
+        not_http.close();
+        let _ = tokio::time::timeout(deadline, not_http.wait()).await;
+    }
+
     /// Removes the socket file, lets every connection finish the requests that clients have sent, and closes those that
     /// are not done by the deadline. Nothing that was sent is left without an answer: what a client sends later fails
     /// at once, as a broken pipe. Returns how many had to be closed.
     pub async fn shutdown(self, deadline: Duration) -> usize {
-        let Door { stop, abort, connections, .. } = self.door;
+        let Door { stop, stop_http, abort, connections, shared, .. } = self.door;
         stop.cancel();
+        stop_http.cancel();
+        shared.dismiss_blocked();
         let _ = self.accepting.await;
         connections.close();
         if tokio::time::timeout(deadline, connections.wait()).await.is_ok() {
@@ -177,7 +194,11 @@ struct Door {
     places: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
     refusals: Arc<Semaphore>,
+    /// Ends the listeners, and the input of all connections but those of HTTP.
     stop: CancellationToken,
+    stop_http: CancellationToken,
+    /// The connections that `stop` ends.
+    not_http: TaskTracker,
     abort: CancellationToken,
     connections: TaskTracker,
 }
@@ -310,11 +331,17 @@ impl Door {
     }
 
     async fn serve(self, mut stream: GracefulStream, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
-        let _counted = Counted::new(&self);
+        let (_counted, not_http) = (Counted::new(&self), self.not_http.token());
         let mut first = BytesMut::with_capacity(4 * 1024);
         let within = if guest.is_stranger() { STRANGER_TIMEOUT } else { Duration::MAX };
         let Ok(Ok(dialect)) = tokio::time::timeout(within, listen(&mut stream, &mut first)).await else { return };
         let is_resp = dialect == Dialect::Resp;
+        if is_resp {
+            self.stop.run_until_cancelled(self.service.warmed_up()).await;
+        } else {
+            stream.stop_with(self.stop_http.clone());
+            drop(not_http);
+        }
         let (input, again) = if is_resp { (first, Bytes::new()) } else { (BytesMut::new(), first.freeze()) };
         let backlog = self.replies.backlog();
         let mut guarded = Guarded::new(stream, again, Arc::clone(&backlog), PATIENCE);

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -98,6 +99,8 @@ pub struct Service {
     pub(super) tracer: OnceLock<Arc<Tracer>>,
     draining: AtomicBool,
     is_filling: AtomicBool,
+    /// Cancelled once Redis clients are served. Without one they are from the start.
+    warm_up: OnceLock<CancellationToken>,
     in_flight: TaskTracker,
     pub(super) metrics: Metrics,
 }
@@ -147,6 +150,7 @@ impl Service {
             tracer: OnceLock::new(),
             draining: AtomicBool::new(false),
             is_filling: AtomicBool::new(false),
+            warm_up: OnceLock::new(),
             in_flight: TaskTracker::new(),
             metrics: Metrics::new(),
         })
@@ -185,6 +189,17 @@ impl Service {
 
     pub(super) fn is_filling(&self) -> bool {
         self.is_filling.load(Ordering::Relaxed)
+    }
+
+    /// Has Redis clients wait until the guard is dropped. They ask no probe, and do not try again after an error.
+    pub(crate) fn begin_warm_up(&self) -> DropGuard {
+        self.warm_up.get_or_init(CancellationToken::new).clone().drop_guard()
+    }
+
+    pub(super) async fn warmed_up(&self) {
+        if let Some(warm_up) = self.warm_up.get() {
+            warm_up.cancelled().await;
+        }
     }
 
     /// Requests under way that wait for something: every write, every page, every copy that is made.

@@ -47,6 +47,11 @@ impl GracefulStream {
         Self { reader, socket: Arc::new(socket), stop: Cancellation::of(stop) }
     }
 
+    /// Has another token stop it, unless it has stopped already.
+    pub(super) fn stop_with(&mut self, stop: CancellationToken) {
+        self.stop = Cancellation::of(stop);
+    }
+
     pub(super) fn presence(&self) -> Presence {
         Presence::of(&self.socket)
     }

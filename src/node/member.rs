@@ -268,6 +268,7 @@ impl Member {
         let mut status = self.view.replicator.watch();
         // An error means that the driver has ended, which `failed` tells.
         let _ = status.wait_for(|status| status.ready().is_ok()).await;
+        self.view.replayed().await;
         // The sender lives as long as the view.
         let _ = self.view.backups.obstacle.subscribe().wait_for(Option::is_none).await;
     }
@@ -290,8 +291,25 @@ impl Member {
         "the replication driver ended; its panic is in the log above".to_owned()
     }
 
-    pub(super) fn refuse_writes(&self) {
+    /// Has Redis clients wait from now until the future ends: once this node takes writes, or has looked for a majority as long as a
+    /// write would.
+    pub(super) fn warm_up(&self) -> impl Future<Output = ()> + use<> {
+        let (guard, view, config) =
+            (self.service.begin_warm_up(), Arc::clone(&self.view), self.service.config().clone());
+        async move {
+            let _guard = guard;
+            let mut status = view.replicator.watch();
+            drop(tokio::time::timeout(config.timeout_default, status.wait_for(|status| status.health().is_ok())).await);
+            let _ = tokio::time::timeout(config.timeout_max, view.replayed()).await;
+        }
+    }
+
+    pub(super) fn become_unready(&self) {
         self.view.draining.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn refuse_writes(&self) {
+        self.become_unready();
         self.service.drain();
     }
 

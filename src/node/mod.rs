@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   start:  journal ─► shards ─► hello ─► peers' connections ─► driver ─► gossip ─► socket, admin port
-//!   drain:  not ready ─► writes refused ─► requests end, gossip leaves ─► updates end ─► socket ─► connections ─► driver ─► shards
+//!   drain:  not ready ─► socket, Redis clients ─► writes refused ─► requests end, gossip leaves ─► updates end ─► HTTP clients ─► driver ─► shards
 //! ```
 //!
 //! A [`Node`] is a [`Member`] with doors: the socket and the admin port.
@@ -51,7 +51,9 @@ use files::Offer;
 use member::Start;
 use sampler::Sampler;
 
-/// How long connections on the socket may take to end once nothing is in flight.
+/// How long workers have for the jobs that they hold, when their node stops.
+const LAME_DUCK: Duration = Duration::from_secs(2);
+/// How long the connections of each dialect may take to end.
 const DRAIN_CONNECTIONS: Duration = Duration::from_secs(2);
 
 /// Why a node did not start.
@@ -216,12 +218,14 @@ impl Node {
             member.service().set_tracer(tracer);
             exporter
         });
+        let warm_up = member.warm_up();
         let server = api::serve(socket, member.service()).await?;
         member.mind(server.obstacle());
         let socket = Some(config.socket.path.clone());
         let admin =
             Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics.clone()).await?;
         let mut following = JoinSet::new();
+        following.spawn(warm_up);
         member.view.readings.lock().orgs_max = org_metrics_max;
         let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
         following.spawn(sampler.run());
@@ -252,8 +256,10 @@ impl Node {
         self.admin.local_addr()
     }
 
-    /// Stops: refuses new writes, finishes what is in flight (bounded), leaves, and closes every file.
+    /// Stops: ends the connections of Redis clients, refuses new writes, finishes what is in flight (bounded), leaves, and closes every file.
     pub async fn drain(self) {
+        self.member.become_unready();
+        self.server.dismiss_redis_clients(LAME_DUCK, DRAIN_CONNECTIONS).await;
         if let Some(keeper) = self.keeper {
             self.member.refuse_writes();
             keeper.stop().await;

@@ -56,6 +56,15 @@ impl ReplayProgress {
 }
 
 impl NodeView {
+    /// Waits until the changes from before the restart no longer keep writes out.
+    pub(super) async fn replayed(&self) {
+        // The writers of the files have no event for it.
+        const LOOK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(20);
+        while self.replay.check(self.manager.is_overloaded()).is_err() {
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+    }
+
     pub(super) fn card(&self) -> Card {
         let figures = self.greeter.figures();
         Card {

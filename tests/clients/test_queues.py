@@ -23,7 +23,7 @@ JOBS = range(12)
 
 
 def double(number: int) -> int:
-    with redis.from_url(os.environ["REDIS_URL"]) as client:
+    with redis.from_url(os.environ["REDIS_URL"], socket_timeout=None) as client:
         client.rpush("done", number)
     return 2 * number
 
@@ -39,7 +39,7 @@ def assert_each_done_once(cluster: Cluster, namespace: str) -> None:
 
 
 @contextlib.contextmanager
-def workers(cluster: Cluster, namespace: str, *command: str) -> Iterator[None]:
+def workers(cluster: Cluster, namespace: str, *command: str, nodes: str = "abc") -> Iterator[None]:
     """Runs the command beside each node. `{}` in it stands for the node's name."""
     started = [
         subprocess.Popen(
@@ -48,11 +48,11 @@ def workers(cluster: Cluster, namespace: str, *command: str) -> Iterator[None]:
             env=os.environ | {"REDIS_URL": cluster.tcp_url(namespace, node), "PYTHONDONTWRITEBYTECODE": "1"},
             start_new_session=True,
         )
-        for node in "abc"
+        for node in nodes
     ]
     try:
         yield
-        assert [worker.poll() for worker in started] == [None] * 3
+        assert [worker.poll() for worker in started] == [None] * len(nodes), namespace
     finally:
         for worker in started:
             with contextlib.suppress(ProcessLookupError):
@@ -83,7 +83,8 @@ def test_rq(cluster: Cluster) -> None:
 def rq_worker() -> None:
     import rq
 
-    rq.Worker(["default"], connection=redis.from_url(os.environ["REDIS_URL"])).work()
+    # The default of redis-py 8 ends this version of RQ after 5 s without a job, on Redis too.
+    rq.Worker(["default"], connection=redis.from_url(os.environ["REDIS_URL"], socket_timeout=None)).work()
 
 
 def test_arq(cluster: Cluster) -> None:

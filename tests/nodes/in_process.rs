@@ -181,6 +181,7 @@ async fn rejected_and_busy_over_the_socket() {
     assert!(unsure.to_string().contains("agreed on the time"), "{unsure}");
 
     let writer = client(dir, "b");
+    writer.put("other", "2").await.unwrap();
     let draining = tokio::spawn(b.drain());
     let refused = loop {
         if let Err(error) = writer.put("other", "3").await {

@@ -32,6 +32,7 @@ use super::reply::Reply;
 use super::request::{Alone, Request};
 use super::sequence::Sequence;
 use super::session::Session;
+use super::shard_counts::CountGuard;
 use super::spans;
 use super::watched::SharedWatched;
 use crate::api::backlog::Backlog;
@@ -129,6 +130,10 @@ pub(super) struct Connection {
     /// It is a blocking pop of a TCP client, and there is room for what comes behind it.
     pub(super) reads_ahead: bool,
     pub(super) sequence: Sequence,
+    /// Since its first blocking pop.
+    pub(super) worker: Option<CountGuard>,
+    /// A command was told `LOADING`. So is the rest of its pipeline, as clients send all of that again.
+    pub(super) is_loading: bool,
     /// A command that must wait for others, and the bytes it took.
     pub(super) held_back: Option<(Request, usize)>,
     /// The input holds no further whole command.
@@ -185,6 +190,8 @@ impl Connection {
             alone: false,
             reads_ahead: false,
             sequence: Sequence::default(),
+            worker: None,
+            is_loading: false,
             held_back: None,
             starved: false,
             input_ended: false,
@@ -339,6 +346,7 @@ impl Connection {
             let typed;
             let (bytes, args) = match self.parser.next(&self.input) {
                 Ok(Step::Incomplete) => {
+                    self.is_loading &= !self.input.is_empty() || self.admission.is_in_multi();
                     self.starved = true;
                     return None;
                 }

@@ -10,7 +10,7 @@ use super::inline::LineWords;
 use super::keyspace::Keyspace;
 use super::reply::{Reply, Version};
 use crate::api::budget::{Budget, Deadline, Stop};
-use crate::api::command::{Consistency, Get};
+use crate::api::command::Consistency;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::room::Share;
@@ -90,7 +90,7 @@ impl Context {
     }
 
     pub(super) async fn get(&self, key: Key) -> Result<Option<Row>, ApiError> {
-        self.guest.get(Get { at: self.keyspace.address(key)?, consistency: self.consistency, timeout: None }).await
+        self.get_at(self.keyspace.address(key)?).await
     }
 
     /// Tries `work` on this task. Where it takes more than `steps_max`, it is begun anew beside the threads that serve.

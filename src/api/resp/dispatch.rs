@@ -9,15 +9,17 @@ use super::connection::{Begun, Connection, Order};
 use super::context::{Answered, Context};
 use super::flight::Weight;
 use super::keyspace::Keyspace;
-use super::operation::{Needs, Several, Single};
+use super::operation::{BlockingPop, Needs, Several, Single};
 use super::reply::Reply;
 use super::request::{Alone, AtOnce, Caller, Login, Queue, Request};
 use super::script::ScriptCall;
 use super::sequence::{SequenceTag, fits_sequence, passes_sequence};
 use super::watched::Watched;
+use crate::api::access::Want;
 use crate::api::budget::LARGE_ITEM_STEPS;
 use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
+use crate::api::guest::FILLING;
 use crate::api::metrics::Class;
 
 /// A command or transaction of so many bytes is queued while another thread serves the other connections.
@@ -30,6 +32,13 @@ impl Connection {
         let follows = is_sequenced && !self.sequence.is_empty() && self.sequence.has_room();
         if self.alone || !(self.sequence.is_empty() || follows || passes_sequence(&request)) {
             return Begun::NotYet(request);
+        }
+        if !matches!(request, Request::AtOnce(_)) && self.refuses_as_loading() {
+            if matches!(request, Request::Alone(Alone::Exec(_) | Alone::ExecWithArguments)) {
+                *self.watched.lock() = Watched::default();
+            }
+            self.refuse(&Refusal { line: format!("LOADING {FILLING}"), label: "busy" });
+            return Begun::Yes;
         }
         if self.session.is_tracking && (self.running.is_empty() || matches!(request, Request::OnKey(..))) {
             let Self { session, guest, shared, client, .. } = self;
@@ -53,6 +62,12 @@ impl Connection {
             Request::Alone(alone) => self.begin_alone(alone, bytes, is_sequenced),
         }
         Begun::Yes
+    }
+
+    /// Clients know that word, and wait. One that has yet to show a token is told that first.
+    fn refuses_as_loading(&mut self) -> bool {
+        self.is_loading |= self.guest.service().is_filling() && !self.guest.is_stranger();
+        self.is_loading
     }
 
     /// The executor keeps an order within one shard. A connection that tracks notes its keys when all earlier commands have ended.
@@ -202,6 +217,7 @@ impl Connection {
     fn begin_on_keys(&mut self, context: Context, several: Several, bytes: usize, sequence: Option<Arc<SequenceTag>>) {
         match several {
             Several::Blocking(pop) => {
+                self.count_as_worker(&pop);
                 self.reads_ahead = self.guest.presence().is_over_tcp();
                 self.start(Order::Alone, Class::Write, bytes, context.pop(pop, self.session.id));
             }
@@ -217,6 +233,15 @@ impl Connection {
             Several::ReadEach(keys, tally) => self.start_read(Class::Read, bytes, context.read_each(keys, tally)),
             Several::DeleteEach(keys) => self.start(Order::Alone, Class::Write, bytes, context.delete_each(keys)),
             Several::Faulty(key, faulty) => self.start_read(Class::Read, bytes, context.faulty(key, faulty)),
+        }
+    }
+
+    fn count_as_worker(&mut self, pop: &BlockingPop) {
+        let Some(Ok(shard)) = pop.wait.keys.first().map(|key| self.session.keyspace.shard_of(key.as_str())) else {
+            return;
+        };
+        if self.worker.as_ref().is_none_or(|worker| worker.shard != *shard) && self.guest.may(Want::Write(&shard)) {
+            self.worker = Some(self.shared.workers.add(shard.into_owned()));
         }
     }
 

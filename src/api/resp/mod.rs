@@ -50,6 +50,7 @@ mod script;
 mod sequence;
 mod serve;
 mod session;
+mod shard_counts;
 mod shortcuts;
 mod spans;
 mod spelling;
@@ -57,6 +58,7 @@ mod timed;
 mod tracking;
 mod transaction;
 mod watched;
+mod workers;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -67,6 +69,7 @@ use self::clients::Clients;
 use self::crowd::Crowd;
 use self::executor::Executor;
 use self::script::Scripts;
+use self::shard_counts::ShardCounts;
 use self::tracking::Trackers;
 use super::room::BufferRoom;
 use super::service::Service;
@@ -93,6 +96,8 @@ pub(super) struct Shared {
     scripts: Scripts,
     trackers: Trackers,
     executor: Executor,
+    /// The connections that are [`workers`].
+    workers: Arc<ShardCounts>,
     /// The memory for the channels and patterns of all connections.
     subscriptions: Arc<BufferRoom>,
 }
@@ -113,10 +118,22 @@ impl Shared {
             scripts: Scripts::default(),
             trackers: Trackers::new(),
             executor: Executor::default(),
+            workers: Arc::default(),
             subscriptions: BufferRoom::new(pubsub::ROOM_BYTES_MAX),
         });
         executor::serve_origins(&shared, service);
         shared
+    }
+
+    /// From now on blocking pops take nothing. True if there are workers, which may hold what they have taken.
+    pub(super) fn withhold_jobs(&self) -> bool {
+        self.executor.blocked.withhold();
+        self.workers.has_any()
+    }
+
+    /// Ends the connections of clients that are blocked, or block later, without an answer.
+    pub(super) fn dismiss_blocked(&self) {
+        self.executor.blocked.dismiss();
     }
 }
 

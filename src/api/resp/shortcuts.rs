@@ -19,7 +19,7 @@ use super::operation::{
 use super::reply::{Reply, check_reply_bytes};
 use super::watched::Watched;
 use crate::api::budget::{Budget, ITEM_STEPS, READ_STEPS, SMALL_STEPS_MAX, Slice};
-use crate::api::command::{Address, Consistency, Get, Write};
+use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
 use crate::api::scratch::Scratch;
 use crate::api::service::not_blind;
@@ -36,10 +36,9 @@ const KEY_STEPS: usize = 8 * ITEM_STEPS;
 /// One key.
 impl Context {
     pub(super) async fn read(self, at: Address, view: Box<dyn View>) -> Result<Answered, ApiError> {
-        let get = Get { at: at.clone(), consistency: self.consistency, timeout: None };
         let (row, share) = match view.sends_value() {
-            true => self.guest.get_to_send(get).await.map(|(row, share)| (row, Some(share)))?,
-            false => (self.guest.get(get).await?, None),
+            true => self.get_to_send(at.clone()).await.map(|(row, share)| (row, Some(share)))?,
+            false => (self.get_at(at.clone()).await?, None),
         };
         match row.map(|row| row.value) {
             Some(head) if needs_pages(&*view, Some(&head)) => {
@@ -87,8 +86,7 @@ impl Context {
         update: Update,
         answer: &Answer,
     ) -> Result<Answered, ApiError> {
-        let write = Write { at, update, consistency: self.writes, timeout: None };
-        let outcome = self.guest.write_weighed(write, found).await?;
+        let outcome = self.update(at, update, found).await?;
         Ok(self.answer(|reply| answer.write(&outcome, reply)))
     }
 
@@ -289,9 +287,7 @@ impl Context {
     }
 
     async fn write_to(&self, key: Key, update: Update) -> Result<Outcome, ApiError> {
-        self.guest
-            .write(Write { at: self.keyspace.address(key)?, update, consistency: self.writes, timeout: None })
-            .await
+        self.update(self.keyspace.address(key)?, update, None).await
     }
 }
 

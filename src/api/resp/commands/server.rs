@@ -69,7 +69,7 @@ fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
         ("Server", server(&status, guest, shared)),
         ("Clients", clients(shared)),
         ("Memory", memory(used)),
-        ("Persistence", PERSISTENCE.map(str::to_owned).to_vec()),
+        ("Persistence", persistence(guest)),
         ("Stats", stats(shared)),
         ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
         ("Cluster", cluster(&status)),
@@ -135,8 +135,11 @@ fn memory(used_bytes: Option<u64>) -> Vec<String> {
     used.chain(["maxmemory:0", "maxmemory_policy:noeviction"].map(str::to_owned)).collect()
 }
 
-/// Clients that see it loading wait: by the time it answers at all, it is not.
-const PERSISTENCE: [&str; 4] = ["loading:0", "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"];
+/// Clients that see it loading hold their commands back.
+fn persistence(guest: &Guest) -> Vec<String> {
+    let loading = if guest.service().is_filling() { "loading:1" } else { "loading:0" };
+    [loading, "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"].map(str::to_owned).to_vec()
+}
 
 fn stats(shared: &Shared) -> Vec<String> {
     vec![

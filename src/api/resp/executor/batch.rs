@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::command::{CommandWork, EntrySource, QueueEntry, QueuedCommand, ShipmentError};
 use super::draft::{Draft, Drafter, EntryEnd};
 use super::lease::HomeLease;
-use super::origin;
 use super::state::RunningBatch;
+use super::{origin, outage};
 use crate::api::attempts::{Attempts, Settled};
 use crate::api::command::Address;
 use crate::api::error::ApiError;
@@ -34,6 +34,7 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         Ok(attempts) => attempts,
         Err(why) => return fail_first(batch, why),
     };
+    attempts.overtime = outage::overtime(batch);
     let mut lease: Option<HomeLease> = None;
     loop {
         let began = service.monotonic();
@@ -41,6 +42,10 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
             Ok(draft) => draft,
             Err(stop) => match Box::pin(attempts.provide(first.name(), stop)).await {
                 Ok(()) => continue,
+                Err(why) if outage::holds(batch, &why) => {
+                    outage::hold(batch, &why).await;
+                    return BatchEnd::Over;
+                }
                 Err(why) => return fail_first(batch, why),
             },
         };
@@ -93,6 +98,11 @@ async fn agree(
             Box::pin(note_fight(batch, &keys)).await;
             return Some(keys);
         }
+        Err(why) if outage::holds(batch, &why) => {
+            drop(draft);
+            outage::hold(batch, &why).await;
+            return None;
+        }
         Err(why) => {
             fail(batch, draft, &why);
             return None;
@@ -136,6 +146,10 @@ fn fail_first(batch: &mut RunningBatch, why: ApiError) -> BatchEnd {
         Some(EntrySource::Client(_, answer)) => drop(answer.send(Err(why))),
         Some(EntrySource::Origin(_, answer)) if is_of_a_command(&why) => {
             drop(answer.send(Err(ShipmentError::Failed(why))));
+        }
+        // That is no fault of this home, which the origin would pass over.
+        Some(EntrySource::Origin(_, answer)) if why == crowded_out().into() => {
+            drop(answer.send(Err(ShipmentError::Returned)));
         }
         Some(EntrySource::Origin(_, answer)) => drop(answer.send(Err(ShipmentError::Batch(why)))),
         None => {}

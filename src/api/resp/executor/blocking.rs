@@ -3,13 +3,14 @@
 //! A batch of this node that leaves an element serves the waiters in the same write. For elements that come any other way, a task
 //! watches each key, and queues one try for each element that it sees.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 
-use super::command::{QueuedCommand, ended_early};
+use super::command::{CommandResult, QueuedCommand, ended_early};
 use super::runner::{spawn_unless_stopped, submit};
 use super::waiters::Waiter;
 use crate::api::command::{Address, Consistency, Get};
@@ -17,11 +18,16 @@ use crate::api::error::ApiError;
 use crate::api::presence::client_hung_up;
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::BlockingPop;
+use crate::api::resp::workers::is_outage;
 use crate::collections::Form;
-use crate::types::Value;
+use crate::replication::register::OnLoss;
+use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
+use crate::types::{ShardId, Value};
 
-/// The most keys that one command waits for. Each takes a round to try, and an alarm of the feed.
-const WAITED_KEYS_MAX: usize = 128;
+/// The most keys that one command waits for. Each takes an alarm of the feed. Celery names four for each queue.
+const WAITED_KEYS_MAX: usize = 1_024;
+/// Up to so many keys are tried one by one. Of more, those that seem empty are read together first.
+const TRIED_KEYS_MAX: usize = 4;
 /// How long waiters are left alone after this node could not serve them.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// So many looks in a row whose tries have found nothing count as a failure.
@@ -33,12 +39,11 @@ impl Context {
         let table = &self.shared.executor.blocked;
         let (began, begun) = (self.guest.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
         let sources = self.sources(&pop)?;
-        for at in &sources {
-            self.check_edit(at)?;
-            let first_try = QueuedCommand::pop(self.clone(), at.clone(), Arc::clone(&pop), false);
-            if let Some(answered) = submit(&first_try, None).await? {
-                return Ok(answered);
-            }
+        sources.iter().try_for_each(|at| self.check_edit(at))?;
+        match self.try_in_order(&pop, &sources).await {
+            Ok(Some(answered)) => return Ok(answered),
+            Err(why) if !is_outage(&why) => return Err(why),
+            _ => {}
         }
         let watch = |at: &Address, bell| spawn_unless_stopped(self.clone().watch_key(at.clone(), bell));
         let (place, mut answer) = table.block(&self, &pop, sources, begun.ticket, watch)?;
@@ -54,6 +59,7 @@ impl Context {
             let ended = tokio::select! {
                 () = time_over => Ok(None),
                 () = self.guest.presence().hung_up() => Err(client_hung_up()),
+                () = table.dismissed() => Ok(Some(no_answer())),
                 answered = begun.unblocker.unblocked(&self) => Ok(answered),
             };
             place.waiter.withdraw(ended).await;
@@ -70,7 +76,42 @@ impl Context {
             Ok(None) => self.answer(|reply| reply.nil_array()),
             Err(why) => self.answer(|reply| reply.failure(&why)),
         };
-        Ok(Answered { has_blocked: true, is_last, ..answered })
+        Ok(Answered { has_blocked: true, is_last: is_last || answered.is_last, ..answered })
+    }
+
+    /// Tries each key once, until one has an element.
+    async fn try_in_order(&self, pop: &Arc<BlockingPop>, sources: &[Address]) -> CommandResult {
+        let (executor, service) = (&self.shared.executor, self.guest.service());
+        let is_quiet = |at: &Address| self.guest.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
+        let mut rest = sources;
+        while let Some(first) = rest.first().filter(|_| !executor.blocked.is_withheld()) {
+            let many = rest.iter().take(if sources.len() > TRIED_KEYS_MAX { SMALL_KEYS_MAX } else { 0 });
+            let quiet = many.take_while(|at| at.shard == first.shard && is_quiet(at)).count();
+            let (run, behind) = rest.split_at(quiet.max(1));
+            rest = behind;
+            if quiet > 1 && self.has_no_values(&first.shard, run).await? {
+                continue;
+            }
+            for at in run {
+                let first_try = QueuedCommand::pop(self.clone(), at.clone(), Arc::clone(pop), false);
+                if let Some(answered) = submit(&first_try, None).await? {
+                    return Ok(Some(answered));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Asks a majority about all these keys in one round.
+    async fn has_no_values(&self, shard: &ShardId, keys: &[Address]) -> Result<bool, ApiError> {
+        let read = Transaction::read(keys.iter().map(|at| at.key.clone()));
+        let service = self.guest.admit_transaction(shard, &read).await?;
+        match Box::pin(service.transact_on_loss(shard, read, None, OnLoss::Return)).await {
+            Ok(found) => Ok(found.outcomes.iter().all(|outcome| outcome.before.is_none())),
+            Err(why) if is_outage(&why) => Err(why),
+            // Others write them, or they hold much.
+            Err(_) => Ok(false),
+        }
     }
 
     /// Where a pop looks for elements, each key once.
@@ -84,17 +125,16 @@ impl Context {
             // Refuses a target in another shard.
             self.gather(keys.iter().chain([target]).collect(), false)?;
         }
-        let firsts =
-            keys.iter().enumerate().filter(|(place, key)| !keys.iter().take(*place).any(|before| before == *key));
-        firsts.map(|(_, key)| self.keyspace.address(key.clone())).collect()
+        let mut seen = BTreeSet::new();
+        keys.iter().filter(|key| seen.insert(*key)).map(|key| self.keyspace.address(key.clone())).collect()
     }
 
     /// Serves a key's waiters for as long as there are any. The context is only the way to the service: rights are those of each.
     async fn watch_key(self, at: Address, bell: Arc<Notify>) {
         let mut fruitless = 0;
         while let Some(waiters) = self.shared.executor.blocked.line_or_close(&at) {
-            if let Err(why) = self.guest.service().check_not_draining() {
-                waiters.iter().filter_map(Waiter::reserve).for_each(|mut waiter| waiter.end(Err(why.clone())));
+            if self.guest.is_draining() {
+                self.shared.executor.blocked.dismiss();
             }
             match self.serve(&at, &waiters).await {
                 Look::Idle => {
@@ -152,6 +192,11 @@ impl Context {
         let get = Get { at: at.clone(), consistency: Consistency::Local, timeout: Some(RETRY_AFTER) };
         Ok(self.guest.service().get(get).await?.map(|row| row.value))
     }
+}
+
+/// Ends a connection as a Redis does that stops. Workers connect again then, and end at an error.
+fn no_answer() -> Answered {
+    Answered { is_last: true, ..Answered::default() }
 }
 
 /// What one look at a key came to.

@@ -149,9 +149,20 @@ impl QueuedCommand {
         match &self.work {
             CommandWork::Transaction { permit, .. } if !permit.take() => Err(waited_too_long()),
             CommandWork::Atomic { .. } => guest.check(Want::Read(&self.shard)),
-            CommandWork::Pop { has_blocked: true, .. } if guest.presence().has_hung_up() => Err(client_hung_up()),
-            CommandWork::Pop { has_blocked: false, .. } if guest.presence().has_left() => Err(client_left()),
-            _ => self.charge(Want::Write(&self.shard), 1, self.growth().map(|bytes| bytes as u64)).await,
+            _ => {
+                self.check_taker()?;
+                self.charge(Want::Write(&self.shard), 1, self.growth().map(|bytes| bytes as u64)).await
+            }
+        }
+    }
+
+    /// Refuses a blocking pop whose element nobody would get.
+    pub(super) fn check_taker(&self) -> Result<(), ApiError> {
+        let presence = self.context.guest.presence();
+        match &self.work {
+            CommandWork::Pop { has_blocked: true, .. } if presence.has_hung_up() => Err(client_hung_up()),
+            CommandWork::Pop { has_blocked: false, .. } if presence.has_left() => Err(client_left()),
+            _ => Ok(()),
         }
     }
 
@@ -250,7 +261,7 @@ impl LatchName {
 pub(super) struct QueueEntry {
     pub(super) source: EntrySource,
     /// By the monotonic clock.
-    since: Duration,
+    pub(super) since: Duration,
     pub(super) sequence: Option<Arc<SequenceTag>>,
     /// The bytes of an edit's value, if its connection has just looked.
     pub(super) found: Option<usize>,

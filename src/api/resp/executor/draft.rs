@@ -286,7 +286,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         {
             return Err(Stop::Waited);
         }
-        let _long = leads.then(|| Arc::clone(&self.batch.executor().long_commands));
+        let _long = leads.then(|| self.batch.executor().long_commands.add(self.batch.shard.clone()));
         let (command, mut scratch) = (Arc::clone(command), self.draft.scratch.clone());
         let (copy, pages) = (self.attempts.local_copy().clone(), Arc::clone(self.attempts.pages()));
         let work = move |budget: &Budget| Ok((command.run(&mut scratch, &copy, &pages, budget)?, scratch));

@@ -12,6 +12,7 @@ use super::receipt::RecordedReply;
 use super::runner::enqueue;
 use super::shipment::{HomeAnswer, PeerRequest, Shipment, ShippedCommand, UnpackError};
 use super::shipper::SILENCE_MAX;
+use super::state::Executor;
 use crate::api::command::Address;
 use crate::api::error::{ApiError, Written};
 use crate::api::gate::Gate;
@@ -55,7 +56,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
     // Only the replies of Redis can be written here.
     let is_of_redis = shipment.commands.first().is_some_and(ShippedCommand::is_of_redis);
     let ended = match take_in(&context, &node, shipment) {
-        Ok(ended) => with_heartbeat(&answers, ended).await?.ok()?,
+        Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
         Err(answer) => return tell(&answers, answer).await,
     };
     let answer = match ended {
@@ -97,7 +98,7 @@ async fn grant_lease(
     tokio::select! {
         biased;
         _ = &mut refused => return None,
-        waited = with_heartbeat(answers, granted.notified()) => waited?,
+        waited = with_heartbeat(&shared.executor, answers, granted.notified()) => waited?,
     }
     tell(answers, HomeAnswer::Granted).await?;
     tokio::select! {
@@ -123,12 +124,18 @@ async fn tell(answers: &mpsc::Sender<Bytes>, answer: HomeAnswer) -> Option<()> {
     answers.send(rmp_serde::to_vec(&answer).ok()?.into()).await.ok()
 }
 
-/// Waits for `work`, and lets the origin know meanwhile that this node is alive.
-async fn with_heartbeat<T>(answers: &mpsc::Sender<Bytes>, work: impl Future<Output = T>) -> Option<T> {
+/// Waits for `work`, and lets the origin know meanwhile that this node is alive. While it gets nothing agreed, the origin had
+/// better go on without it.
+async fn with_heartbeat<T>(
+    executor: &Executor,
+    answers: &mpsc::Sender<Bytes>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
     let mut work = std::pin::pin!(work);
     loop {
         match tokio::time::timeout(HEARTBEAT, &mut work).await {
             Ok(ended) => return Some(ended),
+            Err(_) if executor.has_overdue_batches() => return None,
             Err(_) => tell(answers, HomeAnswer::Working).await?,
         }
     }

@@ -24,6 +24,7 @@ mod hot_keys;
 mod lease;
 mod older_nodes;
 mod origin;
+mod outage;
 mod outbound;
 mod receipt;
 mod runner;

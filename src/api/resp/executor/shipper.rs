@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::TryFutureExt;
 use futures_util::future::try_join_all;
 use metrics::counter;
 
@@ -17,8 +18,10 @@ use crate::api::attempts::is_refused;
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::{ApiError, LABELS, Written};
 use crate::api::peers::Home;
+use crate::api::presence::Presence;
 use crate::api::resp::Shared;
 use crate::api::resp::context::Answered;
+use crate::api::resp::workers::{is_outage, retry_in_outage};
 use crate::api::scratch::unchanged_since;
 use crate::api::service::Service;
 use crate::cluster::protocol::ProtocolLevel;
@@ -58,6 +61,7 @@ impl Drop for ShipperTask {
 enum CallEnd {
     /// This node's copy has the shipment's receipt, in this version.
     Received(Receipt, Ballot),
+    /// `Working` where a client has left whose pop still waits at the home.
     Answered(HomeAnswer),
     /// The home is silent or gone, or knows no shipments.
     Lost,
@@ -125,6 +129,8 @@ impl HomeShipper {
             *own = match self.create_receipt().await {
                 // A full disk may take the commands, and no receipt.
                 Err(ApiError::DiskFull(_) | ApiError::Rejected(_)) => return returned(),
+                // They wait for a majority here.
+                Err(why) if is_outage(&why) && self.outage_wait().is_some() => return returned(),
                 created => created?,
             };
         }
@@ -147,10 +153,10 @@ impl HomeShipper {
             scripts,
             commands: shipped,
         });
-        let mut end = self.call(&home, &request, key, number).await;
+        let mut end = self.call(&home, &request, commands, key, number).await;
         if let (CallEnd::Answered(HomeAnswer::NeedsScripts), PeerRequest::Run(shipment)) = (&end, &mut request) {
             shipment.scripts = texts_of(commands);
-            end = self.call(&home, &request, key, number).await;
+            end = self.call(&home, &request, commands, key, number).await;
         }
         let (outbound, now) = (&self.shared.executor.outbound, self.service.monotonic());
         match end {
@@ -163,7 +169,7 @@ impl HomeShipper {
             CallEnd::Received(receipt, version) => (receipt, version),
             CallEnd::Lost | CallEnd::Answered(HomeAnswer::SeeReceipt | HomeAnswer::Working | HomeAnswer::Granted) => {
                 counter!(telemetry::SHIPMENTS_TAKEN_BACK).increment(1);
-                self.take_back(key, number).await.map_err(|_| ApiError::Timeout(Written::Unknown))?
+                self.outlast(|| self.take_back(key, number)).await.map_err(|_| ApiError::Timeout(Written::Unknown))?
             }
             CallEnd::Answered(HomeAnswer::Failed(reply)) => {
                 return Ok(ShippedBatch { results: vec![self.deliver(first, reply).await], is_returned: false });
@@ -177,6 +183,20 @@ impl HomeShipper {
         };
         receipt.written = now;
         Ok(self.receive(commands, ended, version).await)
+    }
+
+    fn outage_wait(&self) -> Option<Duration> {
+        self.shared.outage_wait(&self.shard, &self.service)
+    }
+
+    /// For what finds out the fate of commands, and may be done twice.
+    async fn outlast<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ApiError> {
+        let Some(wait) = self.outage_wait() else { return attempt().await };
+        let again = |_| attempt().map_err(ApiError::timeout_as_no_quorum);
+        Box::pin(retry_in_outage(&self.service, &Presence::InMemory, wait, again)).await
     }
 
     /// None where the cluster may have no internal rows yet.
@@ -194,7 +214,14 @@ impl HomeShipper {
         }
     }
 
-    async fn call(&self, home: &Home, request: &PeerRequest, key: &Key, number: u64) -> CallEnd {
+    async fn call(
+        &self,
+        home: &Home,
+        request: &PeerRequest,
+        commands: &[&Arc<QueuedCommand>],
+        key: &Key,
+        number: u64,
+    ) -> CallEnd {
         let (listening, patience) =
             (self.shared.executor.outbound.bells.listen(key), SILENCE_MAX + 2 * home.round_trip);
         let Some(peers) = self.service.peers.get() else { return CallEnd::Lost };
@@ -215,7 +242,7 @@ impl HomeShipper {
                 }
                 answer = answers.recv(), if !is_ended => {
                     match answer.and_then(|answer| messagepack::decode(&answer.ok()?).ok()) {
-                        Some(HomeAnswer::Working) => {}
+                        Some(HomeAnswer::Working) if commands.iter().all(|one| one.check_taker().is_ok()) => {}
                         // The receipt is on its way to this node's copy.
                         Some(HomeAnswer::SeeReceipt) => is_ended = true,
                         Some(answer) => return CallEnd::Answered(answer),
@@ -258,8 +285,8 @@ impl HomeShipper {
             |key: &&Key| copy.as_ref().and_then(|copy| copy.recall(key)).is_none_or(|row| row.ballot() < version);
         let read =
             |key| self.service.get(Get { at: self.address(key), consistency: Consistency::Quorum, timeout: None });
-        let reads: Vec<_> = keys.iter().filter(is_behind).map(read).collect();
-        let is_shown = try_join_all(reads).await.is_ok();
+        let reads = || try_join_all(keys.iter().filter(is_behind).map(read).collect::<Vec<_>>());
+        let is_shown = self.outlast(reads).await.is_ok();
         self.shared.executor.heat(&self.service, &self.shard, &shared);
         counter!(telemetry::SHIPPED_COMMANDS).increment(replies.len() as u64);
         let mut results = Vec::with_capacity(replies.len());

@@ -12,6 +12,7 @@ use super::schedule::{LatchTable, LatchedBatch};
 use super::waiters::BlockedClients;
 use crate::api::command::Address;
 use crate::api::resp::Shared;
+use crate::api::resp::shard_counts::ShardCounts;
 use crate::api::service::Service;
 use crate::types::{Key, ShardId};
 
@@ -20,8 +21,10 @@ pub(in crate::api::resp) struct Executor {
     pub(super) schedule: Mutex<LatchTable<LatchName, QueueEntry>>,
     pub(super) hot: Mutex<HotKeys>,
     pub(super) outbound: Outbound,
-    /// Each command that leads its batch and computes on another thread holds a clone.
-    pub(super) long_commands: Arc<()>,
+    /// The commands that lead their batch and compute on another thread.
+    pub(super) long_commands: Arc<ShardCounts>,
+    /// Each batch that waits for a majority beyond the usual time holds a clone.
+    pub(super) overdue: Arc<()>,
     pub(in crate::api::resp) blocked: BlockedClients,
 }
 
@@ -41,11 +44,12 @@ impl Executor {
     /// command that may be endless, though.
     pub(in crate::api::resp) fn is_in_use(&self, at: &Address, service: &Service) -> bool {
         let is_latched = self.schedule.lock().is_in_use(&LatchName::Key(at.clone()));
-        (is_latched || !self.hot_among(service, &at.shard, [&at.key]).is_empty()) && !self.has_long_commands()
+        (is_latched || !self.hot_among(service, &at.shard, [&at.key]).is_empty())
+            && !self.long_commands.has_any_in(&at.shard)
     }
 
-    pub(super) fn has_long_commands(&self) -> bool {
-        Arc::strong_count(&self.long_commands) > 1
+    pub(super) fn has_overdue_batches(&self) -> bool {
+        Arc::strong_count(&self.overdue) > 1
     }
 
     /// Marks keys that other nodes are known to write too.

@@ -47,7 +47,7 @@ impl Shared {
             }
             self.executor.heat(service, shard, &keys);
         }
-        if !self.executor.has_long_commands() {
+        if !self.executor.long_commands.has_any_in(shard) {
             let ended = self.queue(guest, shard, keys, transaction.clone(), left()).await;
             if !is_lost(&ended) {
                 return ended;

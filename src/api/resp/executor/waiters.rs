@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use super::command::{CommandResult, QueuedCommand};
 use crate::api::access::Want;
@@ -28,6 +29,9 @@ pub(in crate::api::resp) struct BlockedClients {
     /// How many of them wait.
     count: AtomicUsize,
     tickets: AtomicU64,
+    /// The node is about to stop, and a worker could not finish another job.
+    is_withheld: AtomicBool,
+    dismissed: CancellationToken,
 }
 
 struct WaiterLine {
@@ -47,6 +51,8 @@ pub(super) struct Waiter {
     /// Locked while an element may be being taken for it. None once it is answered.
     answer: Arc<tokio::sync::Mutex<Option<AnswerSender>>>,
     bells: Vec<Arc<Notify>>,
+    /// It is reserved for a try that stands in the schedule. No batch serves a later waiter ahead of that.
+    has_queued_try: AtomicBool,
 }
 
 impl Waiter {
@@ -56,7 +62,7 @@ impl Waiter {
     }
 
     /// None where it has its answer, or is reserved already.
-    pub(super) fn reserve(self: &Arc<Self>) -> Option<ReservedWaiter> {
+    fn reserve(self: &Arc<Self>) -> Option<ReservedWaiter> {
         let answer = Arc::clone(&self.answer).try_lock_owned().ok()?;
         let is_waiting = answer.as_ref().is_some_and(|answer| !answer.is_closed());
         is_waiting.then(|| ReservedWaiter { answer: Some(answer), waiter: Arc::clone(self) })
@@ -87,19 +93,16 @@ impl ReservedWaiter {
         if matches!(result, Ok(None) | Err(Busy(_) | RateLimited(_) | NoQuorum(_) | Timeout(Written::No))) {
             return false;
         }
-        self.end(result);
-        true
-    }
-
-    pub(super) fn end(&mut self, result: CommandResult) {
         if let Some(answer) = self.answer.take().and_then(|mut answer| answer.take()) {
             let _ = answer.send(result);
         }
+        true
     }
 }
 
 impl Drop for ReservedWaiter {
     fn drop(&mut self) {
+        self.waiter.has_queued_try.store(false, Ordering::Relaxed);
         // Unlocked first. It may have been passed over meanwhile.
         if self.answer.take().is_some() {
             self.waiter.bells.iter().for_each(|bell| bell.notify_one());
@@ -153,7 +156,14 @@ impl BlockedClients {
         let bells = sources.iter().filter_map(|at| Some(Arc::clone(&by_key.get(at)?.bell))).collect();
         let (answer, pending) = oneshot::channel();
         let answer = Arc::new(tokio::sync::Mutex::new(Some(answer)));
-        let waiter = Arc::new(Waiter { context: context.clone(), pop: Arc::clone(pop), sources, answer, bells });
+        let waiter = Arc::new(Waiter {
+            context: context.clone(),
+            pop: Arc::clone(pop),
+            sources,
+            answer,
+            bells,
+            has_queued_try: AtomicBool::new(false),
+        });
         for at in &waiter.sources {
             by_key.get_mut(at).and_then(|line| line.waiters.insert(ticket, Arc::clone(&waiter)));
         }
@@ -166,6 +176,23 @@ impl BlockedClients {
 
     pub(in crate::api::resp) fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::api::resp) fn withhold(&self) {
+        self.is_withheld.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_withheld(&self) -> bool {
+        self.is_withheld.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::api::resp) fn dismiss(&self) {
+        self.withhold();
+        self.dismissed.cancel();
+    }
+
+    pub(super) async fn dismissed(&self) {
+        self.dismissed.cancelled().await;
     }
 
     /// Whether that connection has a blocking pop under way.
@@ -187,18 +214,22 @@ impl BlockedClients {
     pub(super) fn reserve_first(&self, ready: &[(Address, Kind)]) -> Option<(ReservedWaiter, Address)> {
         let by_key = self.by_key.lock();
         let first_at = |(at, kind): &(Address, Kind)| {
-            by_key.get(at)?.waiters.iter().find(|(_, waiter)| waiter.pop.wait.kind == *kind && waiter.is_free())
+            let wanting = by_key.get(at)?.waiters.iter().filter(|(_, waiter)| waiter.pop.wait.kind == *kind);
+            wanting
+                .take_while(|(_, waiter)| !waiter.has_queued_try.load(Ordering::Relaxed))
+                .find(|(_, waiter)| waiter.is_free())
         };
-        let (_, waiter) = ready.iter().filter_map(first_at).min_by_key(|(ticket, _)| **ticket)?;
+        let first = ready.iter().filter_map(first_at).min_by_key(|(ticket, _)| **ticket);
+        let (_, waiter) = first.filter(|_| !self.is_withheld())?;
         let is_ready =
             |source: &&Address| ready.iter().any(|(at, kind)| at == *source && *kind == waiter.pop.wait.kind);
         Some((waiter.reserve()?, waiter.sources.iter().find(is_ready)?.clone()))
     }
 
-    /// Whether it waits, and is not reserved.
+    /// Whether it may be served, and is not reserved.
     pub(super) fn is_free(&self, waiter: &Waiter) -> bool {
         let _table = self.by_key.lock();
-        waiter.is_free()
+        waiter.is_free() && !self.is_withheld()
     }
 
     /// Reserves a waiter and has its try queued, as one step. The tasks of its keys would reorder the tries otherwise.
@@ -209,6 +240,7 @@ impl BlockedClients {
     ) -> Option<(ReservedWaiter, T)> {
         let _table = self.by_key.lock();
         let reserved = waiter.reserve()?;
+        waiter.has_queued_try.store(true, Ordering::Relaxed);
         let queued = queue(&reserved);
         Some((reserved, queued))
     }

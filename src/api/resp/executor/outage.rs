@@ -1,0 +1,53 @@
+//! A batch without a majority, in a shard with [workers](crate::api::resp::workers). Its commands keep their places, and run again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::command::{CommandWork, EntrySource, QueueEntry};
+use super::state::RunningBatch;
+use crate::api::attempts::Overtime;
+use crate::api::error::ApiError;
+use crate::api::presence::client_left;
+use crate::api::resp::workers::{OUTAGE_BACK_OFF, is_outage};
+
+fn wait_of(batch: &RunningBatch) -> Option<Duration> {
+    batch.shared.outage_wait(&batch.shard, &batch.service)
+}
+
+pub(super) fn overtime(batch: &RunningBatch) -> Option<Overtime> {
+    let users = || Arc::downgrade(&batch.executor().overdue);
+    wait_of(batch).map(|wait| Overtime { deadline: batch.service.deadline(wait), users: users() })
+}
+
+/// Whether a batch that has failed so is to be [held](hold).
+pub(super) fn holds(batch: &RunningBatch, why: &ApiError) -> bool {
+    is_outage(why) && wait_of(batch).is_some()
+}
+
+/// Ends the entries that wait no longer, and backs off. The others stay in the batch.
+pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
+    let (now, wait) = (batch.service.monotonic(), wait_of(batch).unwrap_or_default());
+    end_if(batch, why, |entry| !may_wait(entry) || now >= entry.since + wait);
+    if !batch.latched.entries.is_empty() {
+        tokio::time::sleep(OUTAGE_BACK_OFF).await;
+        // It may have sent the command again.
+        end_if(batch, &client_left(), |entry| {
+            entry.commands().iter().any(|one| one.context.guest.presence().has_left())
+        });
+    }
+}
+
+/// A blocking pop waits in its own way, and another node's commands wait there.
+fn may_wait(entry: &QueueEntry) -> bool {
+    matches!(&entry.source, EntrySource::Client(command, _) if matches!(command.work, CommandWork::Edit { .. } | CommandWork::Atomic { .. }))
+}
+
+fn end_if(batch: &mut RunningBatch, why: &ApiError, is_ended: impl Fn(&QueueEntry) -> bool) {
+    for ticketed in std::mem::take(&mut batch.latched.entries) {
+        if is_ended(&ticketed.entry) {
+            ticketed.entry.fail(why.clone());
+        } else {
+            batch.latched.entries.push_back(ticketed);
+        }
+    }
+}
