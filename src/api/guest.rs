@@ -122,6 +122,11 @@ impl Guest {
         self.service.compute(org, deadline, work).await
     }
 
+    /// The same caller, for work that goes on after it has left.
+    pub(super) fn with_presence(&self, presence: Presence) -> Self {
+        Self { presence, ..self.clone() }
+    }
+
     pub(super) fn is_draining(&self) -> bool {
         self.service.is_draining()
     }
@@ -252,8 +257,13 @@ fn unknown_token() -> ApiError {
 
 /// Keys.
 impl Guest {
-    fn admit_get(&self, get: &mut Get) -> Result<(), ApiError> {
-        get.consistency = self.gate.reads(&get.at.shard, get.consistency);
+    /// The settings may ask for more than the caller does.
+    pub(super) fn consistency_of(&self, get: &Get) -> Consistency {
+        self.gate.reads(&get.at.shard, get.consistency)
+    }
+
+    pub(super) fn admit_get(&self, get: &mut Get) -> Result<(), ApiError> {
+        get.consistency = self.consistency_of(get);
         self.admit(Want::Read(&get.at.shard), &get.at.shard.org)
     }
 

@@ -373,6 +373,12 @@ impl Service {
         self.read_with(&pass, at, pass.timeout).await
     }
 
+    /// A quorum read that ends as crowded out if it keeps losing to other nodes.
+    pub(super) async fn read_or_return(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
+        let pass = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
+        Ok(self.update(at, Update::read(), AckBy::QuorumOrReturn, pass.timeout, Written::No).await?.after)
+    }
+
     /// A quorum read that is part of a command which was let in.
     pub(super) async fn read_with(&self, _: &Pass, at: Address, timeout: Duration) -> Result<Option<Row>, ApiError> {
         Ok(self.update(at, Update::read(), AckBy::Quorum, timeout, Written::No).await?.after)

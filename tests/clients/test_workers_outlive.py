@@ -218,3 +218,11 @@ def is_loading(client: redis.Redis) -> bool:
     with contextlib.suppress(redis.ConnectionError):
         return client.info()["loading"] == 1
     return False
+
+
+def test_celery_with_a_hundred_queues(cluster: Cluster) -> None:
+    queues = ",".join(f"q{number}" for number in range(100))
+    with workers(cluster, "queues", sys.executable, "-c", CELERY + f"('worker -c 1 -Q {queues}'.split())", nodes="a"):
+        app = celery_app(cluster.tcp_url("queues", "b"))
+        results = [app.send_task("double", [number], queue=f"q{number}") for number in (0, 50, 99)]
+        assert [result.get(PATIENCE) for result in results] == [0, 100, 198]

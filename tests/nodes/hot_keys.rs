@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
-use outrigger::client::{Condition, Operation};
+use outrigger::client::{Cas, Condition, Expect, Operation};
 use redis_protocol::resp2::decode::decode_bytes_mut;
 use redis_protocol::resp2::types::BytesFrame;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -195,6 +195,37 @@ async fn transactions_over_http_run_at_the_home_and_tell_the_versions_that_were_
         assert_eq!((count, replaced), (expected, last), "each swap replaces what the one before was told");
         last = Some(version);
     }
+}
+
+/// With a node gone they lost round after round to the home, and ended with `TIMEOUT`, `BUSY` or `NOQUORUM`.
+#[tokio::test(flavor = "multi_thread")]
+async fn quorum_reads_puts_and_deletions_of_a_hot_key_get_their_turn() {
+    const COUNT: &str = "EVAL \"redis.call('APPEND', KEYS[2], '') return redis.call('INCR', KEYS[1])\" 2 count text";
+    let cluster = Cluster::start(3).await;
+    let (origin, acknowledged, is_over) = (&cluster.nodes[(HOME + 1) % 3], Cell::new(0), Cell::new(false));
+    cluster.nodes[(HOME + 2) % 3].signal(Signal::KILL);
+    let writer = async |node: &Node| {
+        let mut redis = Redis::at(&node.socket()).await;
+        while !is_over.get() {
+            let count = redis.number(COUNT).await;
+            acknowledged.update(|most| most.max(count));
+        }
+    };
+    let watcher = async {
+        all_ship(&[origin]).await;
+        let (mut redis, http) = (Redis::at(&origin.socket()).await, origin.client());
+        for round in 0..20 {
+            let least = acknowledged.get();
+            assert!(redis.number("READWRITE; GET count").await >= least);
+            let version = http.put("text", round.to_string()).await.unwrap();
+            assert_eq!(redis.number("GET text").await, round);
+            let refused = http.cas("text", Expect::Absent, "other").await.unwrap();
+            assert_eq!(refused, Cas::Mismatch(Some(version)));
+            assert_eq!(redis.number("DEL text absent").await, 1);
+        }
+        is_over.set(true);
+    };
+    tokio::join!(join_all([&cluster.nodes[HOME], origin].repeat(8).into_iter().map(writer)), watcher);
 }
 
 /// Runs `command` on a node that is not the home, while clients of the other two send `write` without a pause. Returns its reply.

@@ -73,19 +73,29 @@ async fn a_pop_can_be_unblocked_before_it_waits() {
     assert_eq!(node.typed("CLIENT UNBLOCK 1").await, ":0");
 }
 
-/// Agrees with itself, but finds no quorum for the next so many transactions.
+/// Agrees with itself, but finds no quorum for the next so many transactions, and for updates of the key `k`.
 struct Flaky(Arc<dyn Replicator>, Arc<AtomicUsize>);
+
+impl Flaky {
+    fn fails(&self) -> bool {
+        self.1.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
+    }
+}
+
+fn no_quorum<T>() -> Decision<T> {
+    Decision::Reject(Rejection::NoQuorum("too few replicas answered in time".to_owned()))
+}
 
 #[async_trait]
 impl Replicator for Flaky {
     async fn propose(&self, proposal: Proposal) -> Decision {
-        self.0.propose(proposal).await
+        match proposal.key.as_str() == "k" && self.fails() {
+            true => no_quorum(),
+            false => self.0.propose(proposal).await,
+        }
     }
     async fn transact(&self, shard: &ShardId, asked: Transaction, within: Option<Duration>) -> Decision<Transacted> {
-        match self.1.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
-            Ok(_) => Decision::Reject(Rejection::NoQuorum("too few replicas answered in time".to_owned())),
-            Err(_) => self.0.transact(shard, asked, within).await,
-        }
+        if self.fails() { no_quorum() } else { self.0.transact(shard, asked, within).await }
     }
     fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
         self.0.subscribe(subscriber);
@@ -99,8 +109,7 @@ impl Replicator for Flaky {
 /// Workers of RQ ended with NOQUORUM when their nodes' rounds for one job had stopped each other.
 #[tokio::test]
 async fn a_blocked_client_waits_on_after_a_round_that_took_nothing() {
-    let failures = Arc::new(AtomicUsize::new(0));
-    let node = Node::replicated(|store| Arc::new(Flaky(local(store), Arc::clone(&failures)))).await;
+    let (node, failures) = flaky().await;
     let mut worker = blocked(&node, "BLMOVE jobs begun LEFT LEFT 0", 1).await;
     failures.store(3, Ordering::SeqCst);
     assert_eq!(node.http("PUT /v1/kv/_/default/jobs?type=list", br#"["x"]"#).await.status, 204);
@@ -121,4 +130,70 @@ async fn elements_that_no_batch_has_pushed_go_to_those_who_waited_longest() {
     workers[1].expect("*2\r\n$1\r\nl\r\n$1\r\n2\r\n").await;
     assert_eq!(node.typed("RPUSH l 3").await, ":1");
     workers[2].expect("*2\r\n$1\r\nl\r\n$1\r\n3\r\n").await;
+}
+
+async fn flaky() -> (Node, Arc<AtomicUsize>) {
+    let failures = Arc::new(AtomicUsize::new(0));
+    (Node::replicated(|store| Arc::new(Flaky(local(store), Arc::clone(&failures)))).await, failures)
+}
+
+/// Celery and RQ ended at the first NOQUORUM.
+#[tokio::test]
+async fn commands_wait_for_a_majority_while_their_shard_has_a_worker() {
+    let (node, failures) = flaky().await;
+    failures.store(1, Ordering::SeqCst);
+    let mut worker = node.sent(b"BLPOP k 0.01\r\n").await;
+    worker.expect("*-1\r\n").await;
+    for (commands, replies) in [
+        ("RPUSH k a; RPUSH k b; LRANGE k 0 -1", ":1 :2 *2 $1 a $1 b"),
+        ("SET k 1", "+OK"),
+        ("READWRITE; GET k", "+OK $1 1"),
+        ("MULTI; INCR k; INCR l; EXEC", "+OK +QUEUED +QUEUED *2 :2 :1"),
+        ("DEL k l", ":2"),
+    ] {
+        failures.store(2, Ordering::SeqCst);
+        assert_eq!((node.typed(commands).await, failures.load(Ordering::SeqCst)), (replies.to_owned(), 0));
+    }
+    failures.store(2, Ordering::SeqCst);
+    assert!(node.typed("SELECT 1; SET k 1").await.starts_with("+OK -NOQUORUM "), "not in another shard");
+    worker.0.shutdown().await.unwrap();
+    worker.rest().await;
+    assert!(node.typed("SET k 1").await.starts_with("-NOQUORUM "), "nor once it has left");
+}
+
+/// Its library may have sent it again.
+#[tokio::test]
+async fn a_command_that_waits_for_a_majority_is_dropped_when_its_client_leaves() {
+    let (node, failures) = flaky().await;
+    let _worker = blocked(&node, "BLPOP jobs 0", 1).await;
+    for command in ["INCR k\r\n", "RPUSH k a\r\n"] {
+        failures.store(usize::MAX, Ordering::SeqCst);
+        let client = node.sent(command.as_bytes()).await;
+        until("refused", async || failures.load(Ordering::SeqCst) < usize::MAX).await;
+        drop(client);
+        until("it has ended", async || node.typed("CLIENT LIST").await.matches(" flags=").count() == 2).await;
+        failures.store(0, Ordering::SeqCst);
+        assert_eq!(node.typed("READWRITE; EXISTS k").await, "+OK :0");
+    }
+}
+
+/// They got `BUSY`, which ends Celery and RQ.
+#[tokio::test]
+async fn a_node_that_stops_closes_on_blocked_clients_without_a_word() {
+    let node = Node::start().await;
+    let mut worker = blocked(&node, "BLPOP jobs 0\r\nSET behind 1", 1).await;
+    node.service.drain();
+    assert_eq!(worker.rest().await, b"");
+}
+
+/// Celery names four keys for each queue.
+#[tokio::test]
+async fn a_pop_takes_from_the_first_of_a_thousand_keys_that_has_an_element() {
+    let (node, keys) = (Node::start().await, (0..1_024).map(|key| format!(" {key}")).collect::<String>());
+    node.typed("RPUSH 1023 last; RPUSH 300 first").await;
+    let mut worker = blocked(&node, &format!("BLPOP{keys} 0\r\n").repeat(3), 1).await;
+    worker.expect("*2\r\n$3\r\n300\r\n$5\r\nfirst\r\n*2\r\n$4\r\n1023\r\n$4\r\nlast\r\n").await;
+    node.typed("RPUSH 700 late").await;
+    worker.expect("*2\r\n$3\r\n700\r\n$4\r\nlate\r\n").await;
+    assert!(node.typed(&format!("BLPOP{keys} more 0")).await.starts_with("-ERR a command waits for at most 1024 keys"));
 }

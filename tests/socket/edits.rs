@@ -74,6 +74,21 @@ async fn an_edit_that_is_overtaken_stays_before_those_behind_it() {
     assert_eq!(node.typed("GET k").await, "$9 2irstaken");
 }
 
+/// Sidekiq gave up on a pop that waited for a majority, and the job was gone.
+#[tokio::test]
+async fn an_element_goes_back_whose_client_has_left_while_it_was_taken() {
+    let (node, gate, worker) = at_the_gate("BLPOP l 0\r\n").await;
+    gate.opened.notify_one();
+    until("blocked", async || node.typed("INFO clients").await.contains("blocked_clients:1 ")).await;
+    gate.proposals.store(0, Ordering::SeqCst);
+    let mut producer = node.sent(b"RPUSH l a b\r\n").await;
+    until("proposed", async || gate.proposals.load(Ordering::SeqCst) == 1).await;
+    drop(worker);
+    gate.opened.notify_one();
+    producer.expect(":2\r\n").await;
+    until("it is back", async || node.typed("LRANGE l 0 -1").await == "*2 $1 a $1 b").await;
+}
+
 #[tokio::test]
 async fn no_edit_of_a_client_that_is_killed_is_left_out() {
     let (node, gate, mut killed) = at_the_gate("RPUSH l a\r\n").await;

@@ -4,7 +4,9 @@
 //! segments and dots in it mean nothing here.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{ALLOW, CONTENT_TYPE, ETAG};
@@ -26,6 +28,7 @@ use crate::api::error::{ApiError, date};
 use crate::api::guest::Guest;
 use crate::api::list::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, Whole};
 use crate::api::pages::{ASSEMBLED_BYTES_MAX, Destination, Upload};
+use crate::api::resp::Shared;
 use crate::api::service::not_blind;
 use crate::clock::Lead;
 use crate::collections;
@@ -39,7 +42,11 @@ const KEY_PATH: &str = "/v1/kv/{org}/{namespace}/{key}";
 const NDJSON: &str = "application/x-ndjson";
 
 /// Every request under `/v1/kv`.
-pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn handle(
+    guest: Guest,
+    Extension(shared): Extension<Arc<Shared>>,
+    request: Request,
+) -> Result<Response, ApiError> {
     let (head, body) = request.into_parts();
     let mut parts = head.uri.path().strip_prefix("/v1/kv/").unwrap_or_default().splitn(3, '/');
     let org = parts.next().filter(|org| !org.is_empty());
@@ -55,16 +62,22 @@ pub(super) async fn handle(guest: Guest, request: Request) -> Result<Response, A
             let Some(key) = key else { return list(&guest, Scope::Shard(shard), &head).await };
             let key = request::decoded(key)?;
             let key = Key::parse_bytes(key.as_bytes(), guest.config().key_bytes_max)?;
-            one_key(&guest, Address { shard, key }, &head, body).await
+            one_key(&guest, &shared, Address { shard, key }, &head, body).await
         }
     }
 }
 
-async fn one_key(guest: &Guest, at: Address, head: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn one_key(
+    guest: &Guest,
+    shared: &Arc<Shared>,
+    at: Address,
+    head: &Parts,
+    body: Body,
+) -> Result<Response, ApiError> {
     match head.method {
-        Method::GET | Method::HEAD => get(guest, at, head).await,
-        Method::PUT => put(guest, at, head, body).await,
-        Method::DELETE => delete(guest, at, head).await,
+        Method::GET | Method::HEAD => get(guest, shared, at, head).await,
+        Method::PUT => put(guest, shared, at, head, body).await,
+        Method::DELETE => delete(guest, shared, at, head).await,
         ref method => Ok(other_method(method, "a key", "GET,HEAD,PUT,DELETE")),
     }
 }
@@ -81,14 +94,14 @@ pub(super) fn other_method(method: &Method, what: &str, allowed: &'static str) -
     response
 }
 
-async fn get(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiError> {
+async fn get(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts) -> Result<Response, ApiError> {
     let options: Options = request::query(&head.uri)?;
     let (consistency, timeout) = (options.read_consistency()?, options.timeout(guest)?);
     let conditions = Conditions::of(&head.headers)?;
     let not_found = ApiError::NotFound(format!("key {:?} has no value in {}", at.key, at.shard));
     let org = at.shard.org.clone();
     let get = Get { at, consistency, timeout };
-    let (mut row, mut share) = guest.get_to_send(get.clone()).await?;
+    let (mut row, mut share) = shared.get_to_send(guest, get.clone()).await?;
     let needs_pages = |row: &mut Row| {
         row.value.is_paged() && head.method == Method::GET && conditions.of_read(row.upd) == ReadVerdict::Whole
     };
@@ -124,7 +137,7 @@ async fn get(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiEr
     Ok(response)
 }
 
-async fn put(guest: &Guest, at: Address, head: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn put(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let options: PutOptions = request::query(&head.uri)?;
     let kind = typed::kind_of_put(options.kind, &head.headers)?;
     let (options, lifetime) = options.parts();
@@ -157,17 +170,17 @@ async fn put(guest: &Guest, at: Address, head: &Parts, body: Body) -> Result<Res
         return written(&Box::pin(guest.upload_whole(&upload, value, &to)).await?);
     }
     let update = Update { condition, change: lifetime.put(value, expires) };
-    let outcome = guest.write(Write { at, update, consistency, timeout }).await?;
+    let outcome = shared.write(guest, Write { at, update, consistency, timeout }).await?;
     written(&outcome)
 }
 
-async fn delete(guest: &Guest, at: Address, head: &Parts) -> Result<Response, ApiError> {
+async fn delete(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts) -> Result<Response, ApiError> {
     let options: Options = request::query(&head.uri)?;
     let (consistency, timeout) = (options.write_consistency()?, options.timeout(guest)?);
     let condition = Conditions::of(&head.headers)?.of_write();
     check_blind(consistency, &condition)?;
     let update = Update { condition, change: Change::Del };
-    let outcome = guest.write(Write { at, update, consistency, timeout }).await?;
+    let outcome = shared.write(guest, Write { at, update, consistency, timeout }).await?;
     written(&outcome)
 }
 

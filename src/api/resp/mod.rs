@@ -46,6 +46,7 @@ mod reads;
 mod replies;
 mod reply;
 mod request;
+mod rows;
 mod script;
 mod sequence;
 mod serve;

@@ -62,6 +62,8 @@ pub(super) struct Wait {
     pub(super) kind: Kind,
     /// Where it puts what it takes.
     pub(super) target: Option<Key>,
+    /// The command that puts back what it takes. None with a `target`.
+    pub(super) put_back: Option<&'static str>,
     /// None waits for ever.
     pub(super) timeout: Option<Duration>,
 }

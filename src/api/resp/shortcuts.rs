@@ -268,14 +268,19 @@ impl Context {
     /// How many of the keys had a value before. Once one has failed and a request's time is over, no more are begun: without a
     /// quorum each would wait for its own time. The first failure is the answer, and the other writes stand.
     async fn change_all(&self, changes: impl Iterator<Item = (Key, Change)>) -> Result<usize, ApiError> {
-        let write = |(key, change)| self.write_to(key, Update::always(change));
+        let write = |(key, change)| async move {
+            match change {
+                Change::Del => self.delete(self.keyspace.address(key)?).await,
+                change => Ok(self.write_to(key, Update::always(change)).await?.before.is_some()),
+            }
+        };
         let mut waiting = changes.map(write);
         let mut writes: FuturesUnordered<_> = waiting.by_ref().take(FAN_OUT_MAX).collect();
         let deadline = self.guest.deadline(self.guest.timeout(None));
         let (mut had, mut first_error, mut slice) = (0, None, Slice::default());
         while let Some(ended) = writes.next().await {
             match ended {
-                Ok(outcome) => had += usize::from(outcome.before.is_some()),
+                Ok(had_value) => had += usize::from(had_value),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
             if first_error.is_none() || !deadline.left().is_zero() {

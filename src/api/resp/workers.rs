@@ -4,13 +4,9 @@
 use std::time::Duration;
 
 use super::Shared;
-use super::context::Context;
-use crate::api::command::{Address, Get, Write};
 use crate::api::error::{ApiError, Written};
 use crate::api::presence::{Presence, client_left};
-use crate::api::room::Share;
 use crate::api::service::Service;
-use crate::store::update::{Outcome, Row, Update};
 use crate::types::ShardId;
 
 /// How long a command waits for a majority. Less than a command may wait for its keys.
@@ -58,42 +54,5 @@ pub(super) async fn retry_in_outage<T, F: Future<Output = Result<T, ApiError>>>(
                 break;
             }
         }
-    }
-}
-
-/// Reads and writes of one key. Those that are worked out wait in the executor.
-impl Context {
-    pub(super) async fn get_at(&self, at: Address) -> Result<Option<Row>, ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
-        self.outlast(wait, at, |at, timeout| self.guest.get(Get { at, consistency, timeout })).await
-    }
-
-    pub(super) async fn get_to_send(&self, at: Address) -> Result<(Option<Row>, Share), ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
-        self.outlast(wait, at, |at, timeout| self.guest.get_to_send(Get { at, consistency, timeout })).await
-    }
-
-    /// `found` is the size of the key's value, where that is known.
-    pub(super) async fn update(&self, at: Address, update: Update, found: Option<usize>) -> Result<Outcome, ApiError> {
-        let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
-        let write = |(at, update), timeout| self.guest.write_weighed(Write { at, update, consistency, timeout }, found);
-        self.outlast(wait, (at, update), write).await
-    }
-
-    /// `attempt` gets the request with its timeout, where that is not the usual one.
-    async fn outlast<R: Clone, T, F: Future<Output = Result<T, ApiError>>>(
-        &self,
-        wait: Option<Duration>,
-        request: R,
-        attempt: impl Fn(R, Option<Duration>) -> F,
-    ) -> Result<T, ApiError> {
-        let Some(wait) = wait else { return attempt(request, None).await };
-        let again = |timeout| attempt(request.clone(), Some(timeout));
-        // Boxed, so that the futures of other programs' commands stay small.
-        Box::pin(retry_in_outage(self.guest.service(), self.guest.presence(), wait, again)).await
-    }
-
-    fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {
-        self.shared.outage_wait(shard, self.guest.service())
     }
 }

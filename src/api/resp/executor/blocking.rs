@@ -36,6 +36,19 @@ const FRUITLESS_LOOKS_MAX: u32 = 8;
 impl Context {
     /// Carries out a blocking pop of the connection numbered `client`.
     pub(in crate::api::resp) async fn pop(self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
+        let put_back = pop.wait.put_back;
+        let answered = self.take_or_wait(pop, client).await?;
+        let Some(command) = put_back.filter(|_| answered.error.is_none() && self.guest.presence().has_left()) else {
+            return Ok(answered);
+        };
+        if let Err(why) = Box::pin(self.give_back(command, &answered.out)).await {
+            tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
+            return Ok(answered);
+        }
+        Ok(Answered { has_blocked: true, is_last: true, ..self.answer(|reply| reply.failure(&client_hung_up())) })
+    }
+
+    async fn take_or_wait(&self, pop: Arc<BlockingPop>, client: i64) -> Result<Answered, ApiError> {
         let table = &self.shared.executor.blocked;
         let (began, begun) = (self.guest.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
         let sources = self.sources(&pop)?;
@@ -46,7 +59,7 @@ impl Context {
             _ => {}
         }
         let watch = |at: &Address, bell| spawn_unless_stopped(self.clone().watch_key(at.clone(), bell));
-        let (place, mut answer) = table.block(&self, &pop, sources, begun.ticket, watch)?;
+        let (place, mut answer) = table.block(self, &pop, sources, begun.ticket, watch)?;
         let time_over = async {
             match pop.wait.timeout {
                 Some(timeout) => {
@@ -60,7 +73,7 @@ impl Context {
                 () = time_over => Ok(None),
                 () = self.guest.presence().hung_up() => Err(client_hung_up()),
                 () = table.dismissed() => Ok(Some(no_answer())),
-                answered = begun.unblocker.unblocked(&self) => Ok(answered),
+                answered = begun.unblocker.unblocked(self) => Ok(answered),
             };
             place.waiter.withdraw(ended).await;
         };

@@ -148,6 +148,9 @@ impl QueuedCommand {
         let guest = &self.context.guest;
         match &self.work {
             CommandWork::Transaction { permit, .. } if !permit.take() => Err(waited_too_long()),
+            CommandWork::Transaction { transaction, .. } if transaction.is_read() => {
+                guest.check(Want::Read(&self.shard))
+            }
             CommandWork::Atomic { .. } => guest.check(Want::Read(&self.shard)),
             _ => {
                 self.check_taker()?;

@@ -19,6 +19,7 @@ mod blocking;
 mod command;
 mod draft;
 mod drafted;
+mod give_back;
 mod home;
 mod hot_keys;
 mod lease;
@@ -33,6 +34,7 @@ mod shipment;
 mod shipper;
 mod state;
 mod transactions;
+mod updates;
 mod waiters;
 
 use std::sync::Arc;

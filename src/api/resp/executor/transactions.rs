@@ -56,7 +56,7 @@ impl Shared {
         service.transact(shard, transaction, left()).await
     }
 
-    async fn queue(
+    pub(super) async fn queue(
         self: &Arc<Self>,
         guest: &Guest,
         shard: &ShardId,

@@ -73,6 +73,8 @@ trait Poppable: Collection {
     const WIDTH: usize;
 
     fn event(end: Extremity) -> &'static str;
+    /// The command that adds at that end.
+    fn adder(end: Extremity) -> &'static str;
     fn cut(&self, places: Range<usize>) -> Self;
     fn answer(element: Element<'_>, reply: &mut Reply<'_>);
 }
@@ -83,6 +85,10 @@ impl Poppable for List {
 
     fn event(end: Extremity) -> &'static str {
         if end == First { "lpop" } else { "rpop" }
+    }
+
+    fn adder(end: Extremity) -> &'static str {
+        if end == First { "LPUSH" } else { "RPUSH" }
     }
 
     fn cut(&self, places: Range<usize>) -> Self {
@@ -100,6 +106,10 @@ impl Poppable for SortedSet {
 
     fn event(end: Extremity) -> &'static str {
         if end == First { "zpopmin" } else { "zpopmax" }
+    }
+
+    fn adder(_: Extremity) -> &'static str {
+        "ZADD"
     }
 
     fn cut(&self, places: Range<usize>) -> Self {
@@ -170,8 +180,9 @@ fn timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal>
 }
 
 /// A command that takes from one of `keys`, and waits if it has `seconds`. `pop` returns false where it has found nothing.
-fn taking<C: Collection>(
+fn taking<C: Poppable>(
     keys: Vec<Key>,
+    end: Extremity,
     target: Option<Key>,
     seconds: Option<&[u8]>,
     limits: Limits<'_>,
@@ -182,7 +193,8 @@ fn taking<C: Collection>(
     };
     Ok(match seconds {
         Some(seconds) => {
-            Request::blocking(Wait { keys, kind: C::KIND, target, timeout: timeout(seconds, limits)? }, run)
+            let put_back = target.is_none().then(|| C::adder(end));
+            Request::blocking(Wait { keys, kind: C::KIND, target, put_back, timeout: timeout(seconds, limits)? }, run)
         }
         None => {
             Request::atomic(keys.into_iter().chain(target).collect(), move |work, reply| run(work, reply).map(drop))
@@ -223,7 +235,9 @@ fn take_first<C: Poppable>(
 
 fn wait_for_one<C: Poppable>(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Request, Refusal> {
     let (keys, seconds) = (limits.keys(args.from(1).take(args.len() - 2))?, args.from(1).next_back());
-    taking::<C>(keys.clone(), None, seconds, limits, move |work, reply| take_first::<C>(&keys, end, None, work, reply))
+    taking::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
+        take_first::<C>(&keys, end, None, work, reply)
+    })
 }
 
 fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[u8]>) -> Result<Request, Refusal> {
@@ -236,7 +250,7 @@ fn pop_first<C: Poppable>(args: Args<'_>, limits: Limits<'_>, seconds: Option<&[
         return Err(syntax());
     }
     let keys = limits.keys(args.from(first).take(past - first))?;
-    taking::<C>(keys.clone(), None, seconds, limits, move |work, reply| {
+    taking::<C>(keys.clone(), end, None, seconds, limits, move |work, reply| {
         take_first::<C>(&keys, end, Some(count), work, reply)
     })
 }
@@ -248,7 +262,7 @@ fn move_one(
     seconds: Option<&[u8]>,
 ) -> Result<Request, Refusal> {
     let (from, to) = (limits.key(args.at(1))?, limits.key(args.at(2))?);
-    taking::<List>(vec![from.clone()], Some(to.clone()), seconds, limits, move |work, reply| {
+    taking::<List>(vec![from.clone()], from_end, Some(to.clone()), seconds, limits, move |work, reply| {
         let source: List = work.open_to_change(&from)?;
         if source.is_empty() {
             reply.nil();

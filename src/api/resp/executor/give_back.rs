@@ -1,0 +1,72 @@
+//! Puts back what a blocking pop has taken for a client that has left meanwhile. Clients give up while their node waits for a majority.
+
+use std::sync::Arc;
+
+use crate::api::error::ApiError;
+use crate::api::presence::Presence;
+use crate::api::resp::args::Limits;
+use crate::api::resp::commands::parse;
+use crate::api::resp::context::Context;
+use crate::api::resp::inline::LineWords;
+use crate::api::resp::parse::parse_i64;
+use crate::api::resp::request::Request;
+
+impl Context {
+    /// `command` adds at the end that the pop has taken from. Nothing is done for a `reply` without elements.
+    pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
+        let Some(words) = reversal(command, reply) else { return Ok(()) };
+        let (guest, config) = (self.guest.with_presence(Presence::InMemory), self.guest.config());
+        let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
+        let parsed =
+            parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &|| (guest.time(), guest.lead()) });
+        let Ok((_, Request::OnKey(key, single))) = parsed else { return Ok(()) };
+        let context = Context { guest, words: Some(Arc::new(words)), ..self.clone() };
+        match context.edit(self.keyspace.address(key)?, None, single).await?.error {
+            Some(_) => Err(ApiError::Invalid("the key has another type now".to_owned())),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The key comes first in the reply. Its elements go back last first, which also puts each score before its member.
+fn reversal(command: &str, mut reply: &[u8]) -> Option<LineWords> {
+    let mut texts = Vec::new();
+    while let Some(end) = reply.windows(2).position(|two| two == b"\r\n") {
+        let (kind, line) = reply.get(..end)?.split_first()?;
+        reply = reply.get(end + 2..)?;
+        match kind {
+            b'*' => {}
+            b',' => texts.push(line),
+            b'$' => {
+                let (text, rest) = reply.split_at_checked(usize::try_from(parse_i64(line)?).ok()?)?;
+                texts.push(text);
+                reply = rest.get(2..)?;
+            }
+            _ => return None,
+        }
+    }
+    let (key, elements) = texts.split_first()?;
+    let mut words = LineWords::default();
+    [command.as_bytes(), key].into_iter().chain(elements.iter().rev().copied()).for_each(|word| words.push(word));
+    Some(words)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reply_of_each_pop_tells_how_to_reverse_it() {
+        for (command, reply, line) in [
+            ("LPUSH", "*2 $1 l $3 a\r\n ", Some(r#"LPUSH l "a\r\n""#)),
+            ("RPUSH", "*2 $1 l *2 $1 b $1 a ", Some("RPUSH l a b")),
+            ("ZADD", "*3 $1 z $1 a $3 1.5 ", Some("ZADD z 1.5 a")),
+            ("ZADD", "*2 $1 z *2 *2 $1 a ,-inf *2 $1 b ,2 ", Some("ZADD z 2 b -inf a")),
+            ("LPUSH", "*-1 ", None),
+            ("LPUSH", "-WRONGTYPE ", None),
+        ] {
+            let expected = line.and_then(|line| LineWords::of(line.as_bytes()));
+            assert_eq!(reversal(command, reply.replace(' ', "\r\n").as_bytes()), expected, "{reply}");
+        }
+    }
+}

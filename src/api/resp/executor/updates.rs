@@ -1,0 +1,106 @@
+//! Quorum reads and plain writes of one key, of either dialect. While the key is hot their own rounds would never get between the
+//! home's batches, so they go through the schedule as transactions.
+
+use std::sync::Arc;
+
+use crate::api::command::{Address, Consistency, Get, Write};
+use crate::api::error::{ApiError, Written};
+use crate::api::guest::Guest;
+use crate::api::resp::Shared;
+use crate::api::room::Share;
+use crate::replication::register::crowded_out;
+use crate::store::transaction::{Transacted, Transaction};
+use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+
+impl Shared {
+    pub(in crate::api) async fn get(self: &Arc<Self>, guest: &Guest, get: Get) -> Result<Option<Row>, ApiError> {
+        if self.is_hot(guest, &get.at, guest.consistency_of(&get)) {
+            return Box::pin(self.get_hot(guest, get)).await;
+        }
+        guest.get(get).await
+    }
+
+    /// See [`Guest::get_to_send`].
+    pub(in crate::api) async fn get_to_send(
+        self: &Arc<Self>,
+        guest: &Guest,
+        get: Get,
+    ) -> Result<(Option<Row>, Share), ApiError> {
+        if !self.is_hot(guest, &get.at, guest.consistency_of(&get)) {
+            return guest.get_to_send(get).await;
+        }
+        let mut share = guest.answer_share(&get.at.shard.org);
+        let row = Box::pin(self.get_hot(guest, get)).await?;
+        share.resize(row.as_ref().map_or(0, |row| row.value.as_bytes().len()))?;
+        Ok((row, share))
+    }
+
+    /// Of the outcome only verdict and versions count, and `before` only if the condition has failed.
+    pub(in crate::api) async fn write(self: &Arc<Self>, guest: &Guest, write: Write) -> Result<Outcome, ApiError> {
+        let Update { condition, change } = &write.update;
+        let is_drafted =
+            matches!(condition, Condition::Always | Condition::Absent | Condition::Present | Condition::UpdIs(_))
+                && matches!(change, Change::Put(_) | Change::PutKeepingExpiry(_) | Change::Del)
+                && !change.brings_collection();
+        if is_drafted && self.is_hot(guest, &write.at, write.consistency) {
+            return Box::pin(self.write_hot(guest, write)).await;
+        }
+        guest.write(write).await
+    }
+
+    pub(in crate::api::resp) fn is_hot(&self, guest: &Guest, at: &Address, consistency: Consistency) -> bool {
+        let (executor, service) = (&self.executor, guest.service());
+        consistency == Consistency::Quorum
+            && !executor.hot_among(service, &at.shard, [&at.key]).is_empty()
+            && !executor.long_commands.has_any_in(&at.shard)
+            && service.replicator.has_copy(&at.shard)
+            && !service.store().resident(&at.shard).is_some_and(|shard| shard.has_own(&at.key))
+    }
+
+    /// It tries by itself first, so that readers alone keep no key hot. Once it has lost, a transaction that depends on the key and
+    /// changes nothing brings this node's copy up to date.
+    async fn get_hot(self: &Arc<Self>, guest: &Guest, mut get: Get) -> Result<Option<Row>, ApiError> {
+        guest.admit_get(&mut get)?;
+        let (service, Address { shard, key }) = (guest.service(), &get.at);
+        let named = get.timeout.map(|timeout| service.deadline(timeout));
+        match service.read_or_return(get.at.clone(), get.timeout).await {
+            Err(why) if why == crowded_out().into() => {}
+            ended => return ended,
+        }
+        let left = || named.as_ref().map(|named| named.left());
+        let barrier = Transaction { when: vec![(key.clone(), Condition::Present)], ..Transaction::default() };
+        let consistency = match self.queue(guest, shard, vec![key.clone()], barrier, left()).await {
+            Ok(_) => Consistency::Local,
+            Err(why) if why == crowded_out().into() => Consistency::Quorum,
+            Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
+            Err(why) => return Err(why),
+        };
+        service.get(Get { consistency, timeout: left(), ..get }).await
+    }
+
+    async fn write_hot(self: &Arc<Self>, guest: &Guest, write: Write) -> Result<Outcome, ApiError> {
+        let (Address { shard, key }, Update { condition, change }) = (&write.at, write.update.clone());
+        guest.admit_write(shard, key, &change).await?;
+        let named = write.timeout.map(|timeout| guest.deadline(timeout));
+        let mut transaction = Transaction { then: vec![(key.clone(), change)], ..Transaction::default() };
+        if condition != Condition::Always {
+            (transaction.when, transaction.otherwise) =
+                (vec![(key.clone(), condition)], vec![(key.clone(), Change::Read)]);
+        }
+        match self.queue(guest, shard, vec![key.clone()], transaction, write.timeout).await {
+            Ok(Transacted { succeeded, mut outcomes }) => {
+                let outcome = outcomes.pop().ok_or_else(super::command::ended_early)?;
+                let failed = || Outcome {
+                    verdict: Verdict::ConditionFailed,
+                    before: outcome.after.clone(),
+                    after: outcome.after.clone(),
+                };
+                Ok(if succeeded { outcome } else { failed() })
+            }
+            Err(why) if why == crowded_out().into() => {
+                guest.service().write(Write { timeout: named.map(|named| named.left()), ..write }).await
+            }
+            Err(why) => Err(why),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! A command's reads and plain writes of one row. In a shard with [workers](super::workers) they outlast an outage.
+
+use std::time::Duration;
+
+use super::context::Context;
+use super::workers::retry_in_outage;
+use crate::api::command::{Address, Get, Write};
+use crate::api::error::ApiError;
+use crate::api::room::Share;
+use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
+use crate::types::ShardId;
+
+impl Context {
+    pub(super) async fn get_at(&self, at: Address) -> Result<Option<Row>, ApiError> {
+        let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
+        self.outlast(wait, at, |at, timeout| self.shared.get(&self.guest, Get { at, consistency, timeout })).await
+    }
+
+    pub(super) async fn get_to_send(&self, at: Address) -> Result<(Option<Row>, Share), ApiError> {
+        let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
+        self.outlast(wait, at, |at, timeout| self.shared.get_to_send(&self.guest, Get { at, consistency, timeout }))
+            .await
+    }
+
+    /// `found` is the size of the key's value, where that is known.
+    pub(super) async fn update(&self, at: Address, update: Update, found: Option<usize>) -> Result<Outcome, ApiError> {
+        let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
+        let write = |(at, update), timeout| self.guest.write_weighed(Write { at, update, consistency, timeout }, found);
+        self.outlast(wait, (at, update), write).await
+    }
+
+    /// True if the key had a value.
+    pub(super) async fn delete(&self, at: Address) -> Result<bool, ApiError> {
+        if !self.shared.is_hot(&self.guest, &at, self.writes) {
+            return Ok(self.update(at, Update::always(Change::Del), None).await?.before.is_some());
+        }
+        let (wait, consistency) = (self.outage_wait(&at.shard), self.writes);
+        let update = || Update { condition: Condition::Present, change: Change::Del };
+        let write = |at, timeout| self.shared.write(&self.guest, Write { at, update: update(), consistency, timeout });
+        Ok(Box::pin(self.outlast(wait, at, write)).await?.verdict == Verdict::Written)
+    }
+
+    /// `attempt` gets the request with its timeout, where that is not the usual one.
+    async fn outlast<R: Clone, T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        wait: Option<Duration>,
+        request: R,
+        attempt: impl Fn(R, Option<Duration>) -> F,
+    ) -> Result<T, ApiError> {
+        let Some(wait) = wait else { return attempt(request, None).await };
+        let again = |timeout| attempt(request.clone(), Some(timeout));
+        // Boxed, so that the futures of other programs' commands stay small.
+        Box::pin(retry_in_outage(self.guest.service(), self.guest.presence(), wait, again)).await
+    }
+
+    fn outage_wait(&self, shard: &ShardId) -> Option<Duration> {
+        self.shared.outage_wait(shard, self.guest.service())
+    }
+}
