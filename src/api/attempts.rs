@@ -78,6 +78,7 @@ pub(super) struct Overtime {
     pub(super) deadline: Deadline,
     /// A write holds it while it does.
     pub(super) users: Weak<()>,
+    pub(super) is_used: bool,
 }
 
 impl Service {
@@ -306,6 +307,7 @@ impl Attempts<'_> {
         }
         let _user = users.upgrade();
         let ended = proposed.await;
+        self.overtime.iter_mut().for_each(|overtime| overtime.is_used = true);
         self.deadline = self.service.deadline(self.deadline.within);
         ended
     }

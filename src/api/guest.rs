@@ -122,9 +122,9 @@ impl Guest {
         self.service.compute(org, deadline, work).await
     }
 
-    /// The same caller, for work that goes on after it has left.
-    pub(super) fn with_presence(&self, presence: Presence) -> Self {
-        Self { presence, ..self.clone() }
+    /// The same caller, for undoing its command after it has left. That counts as no further operation.
+    pub(super) fn for_undoing(&self) -> Self {
+        Self { presence: Presence::InMemory, is_prepaid: true, ..self.clone() }
     }
 
     pub(super) fn is_draining(&self) -> bool {
@@ -275,9 +275,18 @@ impl Guest {
     /// Reads a key, and reserves the room that the value takes until it is sent. Where there is none, it waits without the value.
     pub(super) async fn get_to_send(&self, mut get: Get) -> Result<(Option<Row>, Share), ApiError> {
         self.admit_get(&mut get)?;
+        self.read_with_room(&get, || self.service.get(get.clone())).await
+    }
+
+    /// [`Guest::get_to_send`], by any way to `read`.
+    pub(super) async fn read_with_room<F: Future<Output = Result<Option<Row>, ApiError>>>(
+        &self,
+        get: &Get,
+        read: impl Fn() -> F,
+    ) -> Result<(Option<Row>, Share), ApiError> {
         let (mut share, mut deadline) = (self.answer_share(&get.at.shard.org), None);
         loop {
-            let row = self.service.get(get.clone()).await?;
+            let row = read().await?;
             let bytes = row.as_ref().map_or(0, |row| row.value.as_bytes().len());
             if share.resize(bytes).is_ok() {
                 return Ok((row, share));

@@ -89,6 +89,24 @@ async fn an_element_goes_back_whose_client_has_left_while_it_was_taken() {
     until("it is back", async || node.typed("LRANGE l 0 -1").await == "*2 $1 a $1 b").await;
 }
 
+/// redis-py gives up after 5 s and sends it again. All copies ran once the write before them had its majority.
+#[tokio::test]
+async fn beside_a_worker_an_edit_is_dropped_that_has_waited_for_long_and_whose_client_has_left() {
+    let gate = Arc::new(Gate { proposals: AtomicUsize::new(1), ..Gate::default() });
+    let node = Node::hasty(|store| Arc::new(Gated(local(store), Arc::clone(&gate)))).await;
+    let _worker = node.sent(b"BLPOP jobs 0\r\n").await;
+    until("blocked", async || node.typed("INFO clients").await.contains("blocked_clients:1 ")).await;
+    gate.proposals.store(0, Ordering::SeqCst);
+    let (mut first, mut second) = (node.sent(b"RPUSH l a\r\n").await, node.connect().await);
+    until("proposed", async || gate.proposals.load(Ordering::SeqCst) == 1).await;
+    edit_behind(&node, &mut second, "RPUSH l b").await;
+    tokio::time::sleep(node.service.config().timeout_default).await;
+    drop(second);
+    gate.opened.notify_one();
+    first.expect(":1\r\n").await;
+    assert_eq!(node.typed("RPUSH l b").await, ":2");
+}
+
 #[tokio::test]
 async fn no_edit_of_a_client_that_is_killed_is_left_out() {
     let (node, gate, mut killed) = at_the_gate("RPUSH l a\r\n").await;

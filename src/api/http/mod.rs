@@ -85,10 +85,8 @@ where
     let traffic = Arc::new(Traffic::default());
     let mut tap = Tap::new(stream, Arc::clone(&traffic), guest.share());
     let service = service_fn(|mut request: Request<Incoming>| {
-        // For transactions, which go to the executor.
-        if request.method() == Method::POST {
-            request.extensions_mut().insert(Arc::clone(&shared));
-        }
+        // For what goes to the executor.
+        request.extensions_mut().insert(Arc::clone(&shared));
         counted(Arc::clone(&traffic), measure(guest.clone(), Arc::clone(&backlog), request))
     });
     let connection = hyper::server::conn::http1::Builder::new()

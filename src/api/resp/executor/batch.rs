@@ -54,7 +54,11 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
             return BatchEnd::Contended(hot);
         }
         note_origins(batch, &draft);
-        let Some(lost) = agree(batch, &mut attempts, draft, &first).await else { return BatchEnd::Over };
+        let lost = agree(batch, &mut attempts, draft, &first).await;
+        if attempts.overtime.as_ref().is_some_and(|overtime| overtime.is_used) {
+            outage::note_wait(batch);
+        }
+        let Some(lost) = lost else { return BatchEnd::Over };
         // Those who join have the batch's deadline. Rows that were told before they came prove nothing to them.
         if attempts.refusals() == 1 && attempts.deadline.left() > attempts.deadline.within / 2 && batch.fill() {
             attempts.forget_proof();

@@ -14,7 +14,7 @@ use super::command::{CommandResult, QueuedCommand, ended_early};
 use super::runner::{spawn_unless_stopped, submit};
 use super::waiters::Waiter;
 use crate::api::command::{Address, Consistency, Get};
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, Written};
 use crate::api::presence::client_hung_up;
 use crate::api::resp::context::{Answered, Context};
 use crate::api::resp::operation::BlockingPop;
@@ -43,7 +43,8 @@ impl Context {
         };
         if let Err(why) = Box::pin(self.give_back(command, &answered.out)).await {
             tracing::warn!(%why, "an element that was popped for a client that has left could not be put back");
-            return Ok(answered);
+            // A TCP client that only sends no more would still get it.
+            return if why.row().written == Written::No { Ok(answered) } else { Err(why) };
         }
         Ok(Answered { has_blocked: true, is_last: true, ..self.answer(|reply| reply.failure(&client_hung_up())) })
     }

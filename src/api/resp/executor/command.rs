@@ -326,9 +326,16 @@ impl QueueEntry {
         self.sequence.as_ref().map_or(self.since, |sequence| sequence.last_reply().max(self.since))
     }
 
-    /// Whether it is a script or a transaction whose connection was killed, or whose client has given up.
+    /// Whether it is a script or a transaction whose connection was killed, or whose client has given up. So is any command beside
+    /// workers that has waited beyond its usual time, once its client has left: the library may have sent it again.
     pub(super) fn is_abandoned(&self) -> bool {
-        matches!(&self.source, EntrySource::Client(command, answer) if command.ends_with_its_client() && answer.is_closed())
+        let EntrySource::Client(command, answer) = &self.source else { return false };
+        let Context { guest, shared, .. } = &command.context;
+        (command.ends_with_its_client() && answer.is_closed())
+            || (shared.workers.has_any()
+                && guest.monotonic() >= self.since + guest.timeout(None)
+                && shared.workers.has_any_in(&command.shard)
+                && guest.presence().has_left())
     }
 
     /// Ends it with an error that is not a command's own.

@@ -277,6 +277,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
         let (service, org) = (Arc::clone(&self.batch.service), self.batch.shard.org.clone());
         let deadline = if leads { self.attempts.deadline.clone() } else { service.deadline(FOLLOWER_TIME) };
         let since = self.batch.entries().nth(self.place).map_or(Duration::ZERO, QueueEntry::waits_since);
+        let since = since.max(*self.batch.executor().last_outage.lock());
         // Otherwise a line of endless scripts would hold the key for the time of each.
         if leads
             && command.has_script()

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use super::command::{CommandWork, QueuedCommand};
+use super::runner::submit;
 use crate::api::error::ApiError;
-use crate::api::presence::Presence;
 use crate::api::resp::args::Limits;
 use crate::api::resp::commands::parse;
 use crate::api::resp::context::Context;
@@ -12,16 +13,19 @@ use crate::api::resp::parse::parse_i64;
 use crate::api::resp::request::Request;
 
 impl Context {
-    /// `command` adds at the end that the pop has taken from. Nothing is done for a `reply` without elements.
+    /// `command` adds at the end that the pop has taken from; its options follow its name. Nothing is done for a `reply` without elements.
     pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
         let Some(words) = reversal(command, reply) else { return Ok(()) };
-        let (guest, config) = (self.guest.with_presence(Presence::InMemory), self.guest.config());
+        let (guest, config) = (self.guest.for_undoing(), self.guest.config());
         let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
         let parsed =
             parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &|| (guest.time(), guest.lead()) });
         let Ok((_, Request::OnKey(key, single))) = parsed else { return Ok(()) };
         let context = Context { guest, words: Some(Arc::new(words)), ..self.clone() };
-        match context.edit(self.keyspace.address(key)?, None, single).await?.error {
+        // It takes the room that the pop has freed, so no quota refuses it.
+        let (at, work) = (self.keyspace.address(key)?, CommandWork::Edit { single, growth: 0 });
+        let answered = submit(&QueuedCommand::new(context, at.shard, vec![at.key], work), None).await?;
+        match answered.and_then(|answered| answered.error) {
             Some(_) => Err(ApiError::Invalid("the key has another type now".to_owned())),
             None => Ok(()),
         }
@@ -47,7 +51,9 @@ fn reversal(command: &str, mut reply: &[u8]) -> Option<LineWords> {
     }
     let (key, elements) = texts.split_first()?;
     let mut words = LineWords::default();
-    [command.as_bytes(), key].into_iter().chain(elements.iter().rev().copied()).for_each(|word| words.push(word));
+    let mut command = command.split(' ').map(str::as_bytes);
+    let head = [command.next()?, key].into_iter().chain(command);
+    head.chain(elements.iter().rev().copied()).for_each(|word| words.push(word));
     Some(words)
 }
 
@@ -60,7 +66,7 @@ mod tests {
         for (command, reply, line) in [
             ("LPUSH", "*2 $1 l $3 a\r\n ", Some(r#"LPUSH l "a\r\n""#)),
             ("RPUSH", "*2 $1 l *2 $1 b $1 a ", Some("RPUSH l a b")),
-            ("ZADD", "*3 $1 z $1 a $3 1.5 ", Some("ZADD z 1.5 a")),
+            ("ZADD NX", "*3 $1 z $1 a $3 1.5 ", Some("ZADD z NX 1.5 a")),
             ("ZADD", "*2 $1 z *2 *2 $1 a ,-inf *2 $1 b ,2 ", Some("ZADD z 2 b -inf a")),
             ("LPUSH", "*-1 ", None),
             ("LPUSH", "-WRONGTYPE ", None),

@@ -16,7 +16,7 @@ fn wait_of(batch: &RunningBatch) -> Option<Duration> {
 
 pub(super) fn overtime(batch: &RunningBatch) -> Option<Overtime> {
     let users = || Arc::downgrade(&batch.executor().overdue);
-    wait_of(batch).map(|wait| Overtime { deadline: batch.service.deadline(wait), users: users() })
+    wait_of(batch).map(|wait| Overtime { deadline: batch.service.deadline(wait), users: users(), is_used: false })
 }
 
 /// Whether a batch that has failed so is to be [held](hold).
@@ -27,6 +27,7 @@ pub(super) fn holds(batch: &RunningBatch, why: &ApiError) -> bool {
 /// Ends the entries that wait no longer, and backs off. The others stay in the batch.
 pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
     let (now, wait) = (batch.service.monotonic(), wait_of(batch).unwrap_or_default());
+    note_wait(batch);
     end_if(batch, why, |entry| !may_wait(entry) || now >= entry.since + wait);
     if !batch.latched.entries.is_empty() {
         tokio::time::sleep(OUTAGE_BACK_OFF).await;
@@ -35,6 +36,11 @@ pub(super) async fn hold(batch: &mut RunningBatch, why: &ApiError) {
             entry.commands().iter().any(|one| one.context.guest.presence().has_left())
         });
     }
+}
+
+/// The batch has waited for a majority until now.
+pub(super) fn note_wait(batch: &RunningBatch) {
+    *batch.executor().last_outage.lock() = batch.service.monotonic();
 }
 
 /// A blocking pop waits in its own way, and another node's commands wait there.

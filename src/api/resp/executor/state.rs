@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -25,6 +26,8 @@ pub(in crate::api::resp) struct Executor {
     pub(super) long_commands: Arc<ShardCounts>,
     /// Each batch that waits for a majority beyond the usual time holds a clone.
     pub(super) overdue: Arc<()>,
+    /// When one last did, by the monotonic clock.
+    pub(super) last_outage: Mutex<Duration>,
     pub(in crate::api::resp) blocked: BlockedClients,
 }
 

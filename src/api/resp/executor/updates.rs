@@ -12,6 +12,9 @@ use crate::replication::register::crowded_out;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 
+/// After so many a read takes rounds of its own again.
+const BARRIERS_MAX: usize = 4;
+
 impl Shared {
     pub(in crate::api) async fn get(self: &Arc<Self>, guest: &Guest, get: Get) -> Result<Option<Row>, ApiError> {
         if self.is_hot(guest, &get.at, guest.consistency_of(&get)) {
@@ -29,10 +32,7 @@ impl Shared {
         if !self.is_hot(guest, &get.at, guest.consistency_of(&get)) {
             return guest.get_to_send(get).await;
         }
-        let mut share = guest.answer_share(&get.at.shard.org);
-        let row = Box::pin(self.get_hot(guest, get)).await?;
-        share.resize(row.as_ref().map_or(0, |row| row.value.as_bytes().len()))?;
-        Ok((row, share))
+        Box::pin(guest.read_with_room(&get, || self.get_hot(guest, get.clone()))).await
     }
 
     /// Of the outcome only verdict and versions count, and `before` only if the condition has failed.
@@ -68,14 +68,23 @@ impl Shared {
             ended => return ended,
         }
         let left = || named.as_ref().map(|named| named.left());
-        let barrier = Transaction { when: vec![(key.clone(), Condition::Present)], ..Transaction::default() };
-        let consistency = match self.queue(guest, shard, vec![key.clone()], barrier, left()).await {
-            Ok(_) => Consistency::Local,
-            Err(why) if why == crowded_out().into() => Consistency::Quorum,
-            Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
-            Err(why) => return Err(why),
-        };
-        service.get(Get { consistency, timeout: left(), ..get }).await
+        for _ in 0..BARRIERS_MAX {
+            let barrier = Transaction { when: vec![(key.clone(), Condition::Present)], ..Transaction::default() };
+            match self.queue(guest, shard, vec![key.clone()], barrier, left()).await {
+                Ok(Transacted { succeeded: false, .. }) => return Ok(None),
+                Ok(_) => {}
+                Err(why) if why == crowded_out().into() => break,
+                Err(ApiError::Timeout(_)) => return Err(ApiError::Timeout(Written::No)),
+                Err(why) => return Err(why),
+            }
+            // If it is gone by now, it may have expired by this node's clock alone (rule 15).
+            if let Some(row) =
+                service.get(Get { consistency: Consistency::Local, timeout: left(), ..get.clone() }).await?
+            {
+                return Ok(Some(row));
+            }
+        }
+        service.get(Get { timeout: left(), ..get }).await
     }
 
     async fn write_hot(self: &Arc<Self>, guest: &Guest, write: Write) -> Result<Outcome, ApiError> {

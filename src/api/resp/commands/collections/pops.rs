@@ -109,7 +109,7 @@ impl Poppable for SortedSet {
     }
 
     fn adder(_: Extremity) -> &'static str {
-        "ZADD"
+        "ZADD NX"
     }
 
     fn cut(&self, places: Range<usize>) -> Self {
