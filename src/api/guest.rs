@@ -192,11 +192,17 @@ impl Guest {
     /// Refuses what this caller may not do. Every command asks by itself; this is for a dialect that wants to know before it takes more
     /// trouble, such as reading a body.
     pub(super) fn check(&self, want: Want<'_>) -> Result<(), ApiError> {
-        self.gate.check(&self.who, want, || self.monotonic())?;
+        self.check_right(want)?;
         if self.service.is_filling() && !matches!(want, Want::Anything | Want::Govern) {
             return Err(ApiError::Busy(FILLING.to_owned()));
         }
         Ok(())
+    }
+
+    /// [`Guest::check`] for messages. They go on while the cluster fills itself, as in a Redis that loads: ioredis ends its process
+    /// if it cannot subscribe again.
+    pub(super) fn check_right(&self, want: Want<'_>) -> Result<(), ApiError> {
+        self.gate.check(&self.who, want, || self.monotonic())
     }
 
     /// Takes note of one operation on `org`.
@@ -503,7 +509,8 @@ impl Guest {
         shard: &ShardId,
         begin: impl FnOnce(&Arc<Feed>) -> Result<T, crate::store::Error>,
     ) -> Result<T, ApiError> {
-        self.admit(Want::Read(shard), &shard.org)?;
+        self.check_right(Want::Read(shard))?;
+        self.charge_request(&shard.org)?;
         self.service.check_not_draining()?;
         let begun = begin(self.service.feed()).map_err(|error| ApiError::from_store(error, Written::No))?;
         self.service.replicator.want_copy(shard);

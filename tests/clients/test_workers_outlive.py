@@ -7,12 +7,14 @@ import contextlib
 import functools
 import itertools
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
 import threading
 import time
+import urllib.request
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -40,6 +42,17 @@ class Nodes:
             command = [os.environ["OUTRIGGER"], "serve", "--config", self.cluster.home / name / "node.toml"]
             with (self.cluster.home / "log").open("a") as log:
                 self.processes["abc".index(name)] = subprocess.Popen(command, stderr=log, env=os.environ | self.variables)
+
+    def wait_until_backed_up(self) -> None:
+        def shipped_until(name: str) -> float:
+            settings = (self.cluster.home / name / "node.toml").read_text()
+            admin = re.search(r'^\[admin\].*?^listen = "(.*?)"', settings, re.MULTILINE | re.DOTALL)[1]
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{admin}/metrics") as answer:
+                found = re.search(r"^outrigger_backup_shipped_timestamp_seconds (\S+)", answer.read().decode(), re.MULTILINE)
+            return float(found[1]) if found else 0
+
+        now = time.time()
+        until(lambda: time.sleep(0.1) or max(map(shipped_until, "abc")) > now)
 
     def wait_until_ready(self) -> None:
         def are_ready() -> bool:
@@ -198,7 +211,7 @@ def test_a_new_cluster_fills_itself(tmp_path_factory: pytest.TempPathFactory) ->
     variables = {"OUTRIGGER__BACKUP__TO": place, "OUTRIGGER__BACKUP__RESTORE_IF_NEW": "true"}
     with own_cluster(tmp_path_factory, variables) as nodes, loaded(nodes.cluster, "a") as load:
         with load.paused():
-            subprocess.run([os.environ["OUTRIGGER"], "--socket", nodes.cluster.socket(), "backup", place], check=True)
+            nodes.wait_until_backed_up()
             nodes.stop("abc", signal.SIGTERM)
             for name in "abc":
                 shutil.rmtree(nodes.cluster.home / name / "data")
@@ -208,6 +221,7 @@ def test_a_new_cluster_fills_itself(tmp_path_factory: pytest.TempPathFactory) ->
             until(lambda: is_loading(client))
             with pytest.raises(redis.BusyLoadingError):
                 client.get("key")
+            assert client.publish("news", "of nothing") == 0
             until(lambda: client.info()["total_connections_received"] > 20)
             nodes.start("bc")
             nodes.wait_until_ready()

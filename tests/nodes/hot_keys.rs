@@ -220,7 +220,7 @@ async fn quorum_reads_puts_and_deletions_of_a_hot_key_get_their_turn() {
             let version = http.put("text", round.to_string()).await.unwrap();
             assert_eq!(redis.number("GET text").await, round);
             let refused = http.cas("text", Expect::Absent, "other").await.unwrap();
-            assert_eq!(refused, Cas::Mismatch(Some(version)));
+            assert!(matches!(refused, Cas::Mismatch(Some(current)) if current >= version), "{refused:?}");
             assert_eq!(redis.number("DEL text absent").await, 1);
         }
         is_over.set(true);

@@ -33,7 +33,7 @@ impl Connection {
         if self.alone || !(self.sequence.is_empty() || follows || passes_sequence(&request)) {
             return Begun::NotYet(request);
         }
-        if !matches!(request, Request::AtOnce(_)) && self.refuses_as_loading() {
+        if matches!(request, Request::OnKey(..) | Request::Alone(_)) && self.refuses_as_loading() {
             if matches!(request, Request::Alone(Alone::Exec(_) | Alone::ExecWithArguments)) {
                 *self.watched.lock() = Watched::default();
             }

@@ -199,7 +199,7 @@ impl Notifications {
         slice.spend(self.len() * ITEM_STEPS);
         for (origin, watch) in &self.watches {
             // A token may have been taken back meanwhile.
-            guest.check(Want::Read(&origin.shard))?;
+            guest.check_right(Want::Read(&origin.shard))?;
             let Taken { events, more, .. } = watch.take(events_max, PORTION_BYTES_SOFT_MAX)?;
             has_more |= more;
             for event in &events {

@@ -82,7 +82,7 @@ impl Publish {
     /// The message, if the caller may publish it.
     pub(super) fn allowed(self, keyspace: &Keyspace, guest: &Guest) -> Result<Publication, ApiError> {
         let scope = keyspace.home();
-        guest.check(Want::Write(&scope))?;
+        guest.check_right(Want::Write(&scope))?;
         guest.charge_request(&scope.org)?;
         Ok(Publication { channel: Topic::new(scope, self.by, self.channel), payload: self.payload })
     }
@@ -222,7 +222,7 @@ impl Subscriptions {
         // The user `org/*` may be allowed the changes of a key's namespace, and not the channels of its default one.
         let is_for_messages = guest.may(Want::Read(&topic.scope)) || !self.notifications.has(topic.by, &topic.name);
         if is_for_messages {
-            guest.check(Want::Read(&topic.scope))?;
+            guest.check_right(Want::Read(&topic.scope))?;
         }
         self.remove(topic.by, &topic.name, slice);
         if self.len() >= SUBSCRIPTIONS_MAX {
@@ -267,7 +267,7 @@ impl Subscriptions {
                     continue;
                 }
                 // A token may have been taken back meanwhile.
-                guest.check(Want::Read(&channel.scope))?;
+                guest.check_right(Want::Read(&channel.scope))?;
                 allowed = Some((by, name, &channel.scope));
             }
             let parts: &[&[u8]] = match by {
