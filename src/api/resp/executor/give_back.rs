@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use super::command::{CommandWork, QueuedCommand};
 use super::runner::submit;
+use super::shipment::parsed;
 use crate::api::error::ApiError;
-use crate::api::resp::args::Limits;
-use crate::api::resp::commands::parse;
 use crate::api::resp::context::Context;
 use crate::api::resp::inline::LineWords;
 use crate::api::resp::parse::parse_i64;
@@ -16,12 +15,8 @@ impl Context {
     /// `command` adds at the end that the pop has taken from; its options follow its name. Nothing is done for a `reply` without elements.
     pub(super) async fn give_back(&self, command: &str, reply: &[u8]) -> Result<(), ApiError> {
         let Some(words) = reversal(command, reply) else { return Ok(()) };
-        let (guest, config) = (self.guest.for_undoing(), self.guest.config());
-        let (key_bytes_max, value_bytes_max) = (config.key_bytes_max, config.value_bytes_max);
-        let parsed =
-            parse(words.args(), Limits { key_bytes_max, value_bytes_max, clock: &|| (guest.time(), guest.lead()) });
-        let Ok((_, Request::OnKey(key, single))) = parsed else { return Ok(()) };
-        let context = Context { guest, words: Some(Arc::new(words)), ..self.clone() };
+        let Ok(Request::OnKey(key, single)) = parsed(&words, self) else { return Ok(()) };
+        let context = Context { guest: self.guest.for_undoing(), words: Some(Arc::new(words)), ..self.clone() };
         // It takes the room that the pop has freed, so no quota refuses it.
         let (at, work) = (self.keyspace.address(key)?, CommandWork::Edit { single, growth: 0 });
         let answered = submit(&QueuedCommand::new(context, at.shard, vec![at.key], work), None).await?;

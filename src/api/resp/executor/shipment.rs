@@ -232,7 +232,7 @@ impl ShippedItem {
     }
 }
 
-fn parsed(words: &LineWords, Context { guest, .. }: &Context) -> Result<Request, UnpackError> {
+pub(super) fn parsed(words: &LineWords, Context { guest, .. }: &Context) -> Result<Request, UnpackError> {
     let (key_bytes_max, value_bytes_max) = (guest.config().key_bytes_max, guest.config().value_bytes_max);
     let limits = Limits { key_bytes_max, value_bytes_max, clock: &|| (guest.time(), guest.lead()) };
     Ok(parse(words.args(), limits)?.1)
