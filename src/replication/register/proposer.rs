@@ -314,20 +314,37 @@ impl Proposer {
             self.expire(now, &address);
             let Some(queue) = self.keys.get_mut(&address) else { continue };
             let Some(mut round) = queue.round.take_if(|round| round.step_deadline <= now.monotonic) else { continue };
-            round.tries += 1;
-            if !matches!(round.phase, Phase::BackingOff) {
-                round.has_lost = false;
+            let is_late = !matches!(round.phase, Phase::BackingOff);
+            if is_late {
+                round.has_lost = round.is_outvoted();
                 round.timeouts += 1;
             }
             if round.is_waiting_for_promises() {
+                round.tries += 1;
                 // The same question: a replica that answers the first one late has answered this one, too.
                 self.ask_to_promise(now, &address, &mut round);
             } else {
                 round.recall();
+                if is_late && !self.return_losers(&mut round) {
+                    self.finish(&address);
+                    continue;
+                }
+                round.tries += 1;
                 self.prepare(now, &address, &mut round);
             }
             self.put_back(&address, round);
         }
+    }
+
+    /// Ends the updates of a recalled round whose callers want them back once it keeps losing. False if that leaves it nobody.
+    fn return_losers(&mut self, round: &mut Round) -> bool {
+        if !round.has_lost || round.tries == 0 {
+            return true;
+        }
+        let returned = round.take_returned();
+        let is_left_idle = !returned.is_empty() && round.is_idle();
+        self.actions.extend(returned.into_iter().map(|id| Action::Decide(id, Decision::Reject(crowded_out()))));
+        !is_left_idle
     }
 
     fn read(&mut self, now: Now, address: &Address, round: &mut Round) {
@@ -511,15 +528,8 @@ impl Proposer {
             self.actions.push(Action::Contended(address.clone()));
         }
         round.recall();
-        if round.has_lost
-            && round.tries > 0
-            && let returned = round.take_returned()
-            && !returned.is_empty()
-        {
-            self.actions.extend(returned.into_iter().map(|id| Action::Decide(id, Decision::Reject(crowded_out()))));
-            if round.is_idle() {
-                return false;
-            }
+        if !self.return_losers(round) {
+            return false;
         }
         if is_ahead && round.tries + 1 >= AHEAD_AFTER_TRIES {
             let why = Rejection::Refused(REFUSED_AS_AHEAD.to_owned());

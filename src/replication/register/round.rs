@@ -423,6 +423,23 @@ impl Round {
         matches!(&self.phase, Phase::Preparing(tally) if tally.refused.is_empty())
     }
 
+    /// Whether a majority has answered, and only other rounds have kept it from agreeing. The rest may never answer.
+    pub(super) fn is_outvoted(&self) -> bool {
+        let refused = match &self.phase {
+            Phase::Preparing(tally) | Phase::Reading(tally) => &tally.refused,
+            Phase::Accepting(ballotting) => &ballotting.refused,
+            Phase::BackingOff => return false,
+        };
+        let has_agreed = |voter| match &self.phase {
+            Phase::Preparing(tally) | Phase::Reading(tally) => tally.votes.contains_key(&voter),
+            Phase::Accepting(ballotting) => ballotting.votes.contains(&voter),
+            Phase::BackingOff => false,
+        };
+        !refused.is_empty()
+            && refused.values().all(|why| matches!(why, Refusal::Outbid | Refusal::Bundled))
+            && self.electors.quorums.is_met(|voter| has_agreed(voter) || refused.contains_key(&voter))
+    }
+
     /// Whether it is to begin anew, has nobody left, or has a client whose deadline has passed.
     pub(super) fn is_due(&self, now: Duration) -> bool {
         let carried = match &self.phase {
