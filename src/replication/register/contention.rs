@@ -49,6 +49,11 @@ pub(super) fn wait_after(why: Refusal, step_timeout: Duration, timeouts: u32) ->
     }
 }
 
+/// Why a request ends whose replicas are in reach, and have not answered it in time.
+pub(crate) fn unanswered() -> Rejection {
+    Rejection::NoQuorum("too few replicas answered in time; nothing was stored".to_owned())
+}
+
 /// Why a request ends that has lost to other rounds until its time was over.
 pub(crate) fn crowded_out() -> Rejection {
     Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())

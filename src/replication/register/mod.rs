@@ -47,7 +47,7 @@ pub use action::Action;
 pub(crate) use bundles::NARROW_KEYS_MAX;
 pub use bundles::{Bundle, BundleBody, BundleMessage};
 pub(super) use bundles::{Claims, weigh};
-pub(crate) use contention::{OnLoss, crowded_out};
+pub(crate) use contention::{OnLoss, crowded_out, unanswered};
 pub(super) use gaps::{Gap, Gaps};
 pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};

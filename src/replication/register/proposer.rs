@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::acceptor::Acceptor;
 use super::action::{Action, take_all};
 use super::bundles::Transactions;
-use super::contention::{OnLoss, crowded_out, wait_after};
+use super::contention::{OnLoss, crowded_out, unanswered, wait_after};
 use super::message::{Address, Body, Message, Refusal};
 use super::proposer_config::ProposerConfig;
 use super::record::Record;
@@ -558,9 +558,10 @@ impl Proposer {
     }
 
     fn expire(&mut self, now: Now, address: &Address) {
-        let has_lost =
-            self.keys.get(address).and_then(|queue| queue.round.as_ref()).is_some_and(|round| round.has_lost);
-        let why = Decision::Reject(if has_lost { crowded_out() } else { self.no_majority_answered(&address.shard) });
+        let why = Decision::Reject(match self.keys.get(address).and_then(|queue| queue.round.as_ref()) {
+            Some(round) if round.has_lost => crowded_out(),
+            round => self.why_late(&address.shard, round.is_some_and(|round| matches!(round.phase, Phase::BackingOff))),
+        });
         let Some(queue) = self.keys.get_mut(address) else { return };
         let late = queue.waiting.iter().filter(|pending| pending.deadline <= now.monotonic).map(|pending| pending.id);
         let mut nothing: Vec<OpId> = late.collect();
@@ -612,9 +613,14 @@ impl Proposer {
         self.config.electorate.on(shard)
     }
 
-    pub(super) fn no_majority_answered(&self, shard: &ShardId) -> Rejection {
-        let needed = self.config.electorate.tell(shard, |replica| self.reachable.contains(&replica));
-        Rejection::NoQuorum(format!("too few replicas answered in time (in reach: {needed}); nothing was stored"))
+    /// Why the time of a round is over that has not lost to others. It may have been `refused` for another reason.
+    pub(super) fn why_late(&self, shard: &ShardId, is_refused: bool) -> Rejection {
+        self.find_quorum(shard).err().unwrap_or_else(|| match is_refused {
+            true => Rejection::NoQuorum(format!(
+                "too many replicas of {shard} refuse to vote; `outrigger status` says why. Nothing was stored"
+            )),
+            false => unanswered(),
+        })
     }
 
     /// SplitMix64 (Steele, Lea, Flood, 2014), as a fraction of one.

@@ -150,7 +150,7 @@ impl Core {
             BundleBody::Promised { ballot, .. } | BundleBody::Accepted(ballot) => Some(ballot),
             _ => None,
         };
-        if self.members.admit_answer(from, voted) {
+        if self.members.admit_answer(now, from, voted) {
             step(message.cost(), || self.rounds.on_bundle_answer(now, from, message));
         }
     }

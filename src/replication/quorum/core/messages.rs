@@ -127,7 +127,7 @@ impl Core {
             _ => return self.run(now, Task::Message { from, epoch: self.members.epoch(), message }),
         };
         self.trace_answer(from, || RoundMessage::of_key(&message));
-        if self.members.admit_answer(from, voted) {
+        if self.members.admit_answer(now, from, voted) {
             self.rounds.on_answer(now, from, message);
         }
     }

@@ -50,7 +50,9 @@ use crate::clock::{Clock, Now};
 use crate::replication::Decision;
 use crate::replication::journal::WriterEvent;
 use crate::replication::patch::Patcher;
-use crate::replication::register::{Acceptor, Action, Address, BrokenRule, Commit, LocalWrite, OpId, Proposer, Record};
+use crate::replication::register::{
+    Acceptor, Action, Address, BrokenRule, Commit, LocalWrite, OpId, Proposer, Record, unanswered,
+};
 use crate::store::Rejection;
 use crate::telemetry;
 use crate::types::{Ballot, ShardId};
@@ -275,10 +277,8 @@ impl Core {
                 self.metrics.folded.record(decisions.len() as f64);
                 self.run(now, Task::Chosen { address, record, decisions });
             }
-            // The members know better what is missing, and what can be done about it.
-            Action::Decide(id, Decision::Reject(Rejection::NoQuorum(why))) => {
-                let why = self.members.missing_voters().unwrap_or(why);
-                self.decide(now, id, Decision::Reject(Rejection::NoQuorum(why)), Ballot::ZERO);
+            Action::Decide(id, Decision::Reject(why)) => {
+                self.decide(now, id, Decision::Reject(self.explain(now, id, why)), Ballot::ZERO);
             }
             Action::Decide(id, decision) => self.decide(now, id, decision, Ballot::ZERO),
             Action::Contended(address) => self.requests.on_contended(now, address),
@@ -290,7 +290,25 @@ impl Core {
                     self.effect(now, answer);
                 }
             }
+            Action::Transacted(id, Decision::Reject(why)) => {
+                self.requests.answer(now, id, Decision::Reject(self.explain(now, id, why)));
+            }
             Action::Transacted(id, decision) => self.requests.answer(now, id, decision),
+        }
+    }
+
+    /// The members know better than the proposer who is missing, and what can be done about it.
+    fn explain(&self, now: Now, id: OpId, why: Rejection) -> Rejection {
+        if !matches!(why, Rejection::NoQuorum(_)) {
+            return why;
+        }
+        match (self.members.missing_voters(), self.requests.started(id)) {
+            (Some(missing), _) => Rejection::NoQuorum(missing),
+            // Who answered at first may have stopped since.
+            (None, Some(started)) if why == unanswered() => {
+                self.members.why_unanswered(started + now.monotonic.saturating_sub(started) / 2)
+            }
+            (None, _) => why,
         }
     }
 

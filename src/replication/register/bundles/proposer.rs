@@ -533,7 +533,7 @@ impl Proposer {
                 let decision = if round.tries.is_empty() {
                     let late = || match round.has_lost {
                         true => crowded_out(),
-                        false => self.no_majority_answered(&round.wanted.shard),
+                        false => self.why_late(&round.wanted.shard, matches!(round.phase, BundlePhase::BackingOff)),
                     };
                     Decision::Reject(round.lost.take().unwrap_or_else(late))
                 } else {

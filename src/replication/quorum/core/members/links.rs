@@ -125,9 +125,9 @@ impl Members {
     }
 
     /// Whether an answer of this member counts. If so, the ballot at which it `voted` is kept for [`Members::note_votes`].
-    pub(crate) fn admit_answer(&mut self, from: usize, voted: Option<Ballot>) -> bool {
+    pub(crate) fn admit_answer(&mut self, now: Now, from: usize, voted: Option<Ballot>) -> bool {
         let Some(peer) = self.peers.get_mut(&from).filter(|peer| peer.votes()) else { return self.me == Some(from) };
-        peer.voted = peer.voted.max(voted);
+        (peer.voted, peer.answered) = (peer.voted.max(voted), Some(now.monotonic));
         true
     }
 

@@ -53,6 +53,8 @@ pub(super) struct PeerState {
     pub(super) storage_id: Option<StorageId>,
     /// The highest ballot at which it voted, where that was not noted yet.
     pub(super) voted: Option<Ballot>,
+    /// When it last answered a round of this node, by the monotonic clock.
+    pub(super) answered: Option<Duration>,
     /// The comparison of rows with it that is under way, or was last.
     pub(super) comparing: Option<AbortHandle>,
     /// How far its clock is ahead of ours, in nanoseconds, corrections of both included.
@@ -121,6 +123,7 @@ impl PeerState {
             storage_id: None,
             epoch: 0,
             voted: None,
+            answered: None,
             comparing: None,
             skew: None,
             system_skew: None,

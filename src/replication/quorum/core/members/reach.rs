@@ -1,6 +1,7 @@
 //! Which votes can be had now, which member is a key's home, and in words what keeps this node from serving.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::peer::{Level, LinkState, PeerState};
 use super::{Members, Rounds};
@@ -120,6 +121,25 @@ impl Members {
             }
             why
         })
+    }
+
+    /// Why a request got too few answers from connected voters. If enough of them have answered others `since`, it is for the load.
+    pub(crate) fn why_unanswered(&self, since: Duration) -> Rejection {
+        let membership = self.membership();
+        let has_answered = |peer: &PeerState| peer.answered.is_some_and(|at| at >= since);
+        if membership
+            .placement()
+            .is_enough(|slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(has_answered))
+        {
+            let why = "the replicas have more work than they can do in time; nothing was written, try again";
+            return Rejection::Busy(why.to_owned());
+        }
+        let silent = self.peers.iter().filter(|(slot, peer)| membership.is_voter(**slot) && !has_answered(peer));
+        let silent: Vec<_> = silent.map(|(_, peer)| peer.node.as_str()).collect();
+        Rejection::NoQuorum(format!(
+            "too few replicas answered in time (silent: {}); nothing was stored",
+            silent.join(", ")
+        ))
     }
 
     /// Why no voter can be asked, for as long as this node has not heard of any configuration or is in none.

@@ -131,6 +131,11 @@ impl Requests {
         self.tell(reply, decision);
     }
 
+    /// When a client's request came, by the monotonic clock.
+    pub(crate) fn started(&self, id: OpId) -> Option<std::time::Duration> {
+        self.clients.get(id).map(|client| client.started)
+    }
+
     /// Tells a client of this node how what it asked for ended, or that it was not even begun.
     pub(crate) fn tell<T>(&mut self, reply: oneshot::Sender<Decision<T>>, decision: Decision<T>) {
         self.metrics.count(&decision);
