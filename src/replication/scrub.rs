@@ -60,6 +60,8 @@ pub fn judge(floor: Ballot, mine: Option<Seen>, others: &[Told], replicas: usize
         None if others.len() + usize::from(votes) < replicas => Verdict::Stays,
         // A replica is ahead of all this, and will be followed.
         None if others.iter().any(|told| told.floor != floor) => Verdict::Stays,
+        // So is one with a newer version: a key that is being written has another on each replica.
+        None if others.iter().filter(is_odd).all(|told| is_newer(told.seen, mine)) => Verdict::Stays,
         None => Verdict::Unclear,
     }
 }
@@ -73,6 +75,10 @@ fn is_at_odds(floor: Ballot, mine: Option<Seen>, Told { floor: theirs, seen }: T
         (Some(mine), Some(seen)) => mine.upd < seen.upd,
         (Some(one), None) | (None, Some(one)) => theirs == floor && one.upd <= floor,
     }
+}
+
+fn is_newer(seen: Option<Seen>, than: Option<Seen>) -> bool {
+    seen.zip(than).is_some_and(|(seen, than)| seen.upd > than.upd)
 }
 
 /// Shards in which comparisons found a difference that they did not remove, as where a digest is wrong.
@@ -164,6 +170,8 @@ mod tests {
         assert_eq!(of_three(new, [old, old]), Verdict::Stays);
         assert_eq!(of_three(new, [None, None]), Verdict::Stays);
         assert_eq!(of_three(None, [new, new]), Verdict::Stays);
+        assert_eq!(of_three(old, [new, live(400, "newer")]), Verdict::Stays, "it was reported as corruption");
+        assert_eq!(of_three(new, [old, live(400, "newer")]), Verdict::Stays);
         // The store takes it only where nothing else can bring it.
         assert_eq!(of_three(old, [new, new]), Verdict::Mend(new));
     }
