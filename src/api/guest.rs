@@ -264,8 +264,12 @@ fn unknown_token() -> ApiError {
 /// Keys.
 impl Guest {
     /// The settings may ask for more than the caller does.
+    pub(super) fn reads_of(&self, shard: &ShardId, asked: Consistency) -> Consistency {
+        self.gate.reads(shard, asked)
+    }
+
     pub(super) fn consistency_of(&self, get: &Get) -> Consistency {
-        self.gate.reads(&get.at.shard, get.consistency)
+        self.reads_of(&get.at.shard, get.consistency)
     }
 
     pub(super) fn admit_get(&self, get: &mut Get) -> Result<(), ApiError> {
@@ -316,7 +320,9 @@ impl Guest {
     /// [noted](Self::charge_request).
     pub(super) fn open_shard(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
         self.check(Want::Read(shard))?;
-        Ok(self.service.open_shard(shard).filter(|_| self.gate.reads(shard, Consistency::Local) == Consistency::Local))
+        let is_local =
+            self.reads_of(shard, Consistency::Local) == Consistency::Local && !self.service.replicator.is_behind();
+        Ok(self.service.open_shard(shard).filter(|_| is_local))
     }
 
     /// The bytes of a key's value, where that takes no waiting. Nothing is looked up for a caller without any right there.

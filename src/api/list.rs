@@ -209,7 +209,7 @@ impl Service {
         Ok(keys)
     }
 
-    /// Some keys of a shard from a cursor on, for a walk through all of them: see [`Shard::walk_keys`](crate::store::Shard::walk_keys).
+    /// Some keys of a shard from a cursor on, for a walk through all of them: see [`Shard::scan_keys`].
     /// A shard that is not stored here has none.
     pub(super) async fn walk_keys(
         &self,
@@ -218,13 +218,13 @@ impl Service {
         cursor: u64,
         limit: usize,
     ) -> Result<Walked, ApiError> {
-        let Some(found) = self.find(shard).await? else { return Ok(Walked::default()) };
-        self.blocking(Some(&shard.org), move |_| found.walk_keys_of(only, cursor, limit)).await
+        let Some(found) = self.find_current(shard).await? else { return Ok(Walked::default()) };
+        self.blocking(Some(&shard.org), move |_| found.scan_keys(only, cursor, limit)).await
     }
 
     /// Some key of a shard, any of them with about the same chance.
     pub(super) async fn any_key(&self, shard: &ShardId) -> Result<Option<Key>, ApiError> {
-        let Some(found) = self.find(shard).await? else { return Ok(None) };
+        let Some(found) = self.find_current(shard).await? else { return Ok(None) };
         self.blocking(Some(&shard.org), move |_| found.any_key(rand::random())).await
     }
 

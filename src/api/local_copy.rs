@@ -79,7 +79,7 @@ impl LocalCopy {
         limit: usize,
         scratch: &Scratch,
     ) -> Result<Walked, Stop> {
-        let walked = self.caught_up()?.map(|shard| shard.walk_keys_of(only, cursor, limit)).transpose();
+        let walked = self.caught_up()?.map(|shard| shard.scan_keys(only, cursor, limit)).transpose();
         let mut walked = walked.map_err(|error| ApiError::from_store(error, Written::No))?.unwrap_or_default();
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
         let is_left = |key: &Key| !scratch.is_written(key) || scratch.peek_kind(key).is_some_and(is_wanted);

@@ -14,6 +14,7 @@ mod attempts;
 mod backlog;
 mod backup;
 mod batch;
+mod behind;
 mod budget;
 mod cancel;
 mod catalog;

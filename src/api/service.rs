@@ -346,6 +346,11 @@ impl Service {
             // Not counted: these go on until the replicator takes no more, and would keep a drain from ever ending.
             return self.read_quorum(get.at, get.timeout).await;
         }
+        if self.replicator.is_behind()
+            && let Some(row) = Box::pin(self.read_while_behind(&get)).await?
+        {
+            return Ok(row);
+        }
         let _token = self.begin();
         match self.read_local(&get.at, self.timeout(get.timeout)).await {
             Ok(row) => Ok(row),
@@ -368,7 +373,7 @@ impl Service {
         shard.read_elsewhere(&at.key).await
     }
 
-    async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
+    pub(super) async fn read_quorum(&self, at: Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
         let pass = self.load.enter(demand(&at, &Update::read(), Consistency::Quorum, timeout)).await?;
         self.read_with(&pass, at, pass.timeout).await
     }
@@ -454,7 +459,7 @@ impl Service {
 
     /// [`Service::find`] for a look at many keys: waits, as long as a request may, while the copy holds a part of a transaction.
     pub(super) async fn find_untorn(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
-        let found = self.find(shard).await?;
+        let found = self.find_current(shard).await?;
         self.store.mended(shard, self.timeout(None)).await?;
         Ok(found)
     }
@@ -496,7 +501,7 @@ impl Service {
 
     /// The number of live keys of a shard; 0 where it is not stored here.
     pub async fn count(&self, shard: &ShardId) -> Result<u64, ApiError> {
-        let Some(found) = self.find(shard).await? else { return Ok(0) };
+        let Some(found) = self.find_current(shard).await? else { return Ok(0) };
         Ok(self.blocking(Some(&shard.org), move |_| found.stats()).await?.keys)
     }
 

@@ -112,6 +112,22 @@ pub trait Replicator: Send + Sync + 'static {
         true
     }
 
+    /// [`Replicator::has_copy`] without counting as a use.
+    #[doc(hidden)]
+    fn holds(&self, shard: &ShardId) -> bool {
+        self.has_copy(shard)
+    }
+
+    /// Whether this node has to suspect that it has missed writes, while a majority can be asked about them.
+    #[doc(hidden)]
+    fn is_behind(&self) -> bool {
+        false
+    }
+
+    /// Waits until it [is behind](Replicator::is_behind) no more.
+    #[doc(hidden)]
+    async fn caught_up(&self) {}
+
     /// Whether what is stored on this node is all there is: no shard is stored on others alone.
     fn holds_every_shard(&self) -> bool {
         true

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::workers::retry_in_outage;
-use crate::api::command::{Address, Get, Write};
+use crate::api::access::Want;
+use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
 use crate::api::room::Share;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
@@ -20,6 +21,16 @@ impl Context {
         let (wait, consistency) = (self.outage_wait(&at.shard), self.consistency);
         self.outlast(wait, at, |at, timeout| self.shared.get_to_send(&self.guest, Get { at, consistency, timeout }))
             .await
+    }
+
+    /// Before a look at all keys. With quorum reads, this node's copy first gets all that any node has acknowledged.
+    pub(super) async fn catch_up_to_list(&mut self, shard: &ShardId) -> Result<(), ApiError> {
+        if self.guest.reads_of(shard, self.consistency) == Consistency::Local {
+            return Ok(());
+        }
+        self.guest.check(Want::Read(shard))?;
+        self.guest.prepay(shard, 1)?;
+        self.outlast(self.outage_wait(shard), (), |(), _| self.guest.service().catch_up_to_list(shard)).await
     }
 
     /// `found` is the size of the key's value, where that is known.

@@ -77,6 +77,11 @@ impl Copies {
         is_whole
     }
 
+    /// [`Copies::is_whole`] for a caller that does not use the shard.
+    pub(super) fn holds(&self, shard: &ShardId) -> bool {
+        self.holds_every_shard() || self.used.read().get(shard).is_some_and(|copy| copy.is_whole)
+    }
+
     /// True where this node replicates every shard, and has for long enough to have what is in them.
     pub(super) fn holds_every_shard(&self) -> bool {
         self.replicates_all.load(Ordering::Relaxed) && !self.awaits_level()

@@ -20,7 +20,7 @@
 //!   scrub          reads all rows through for what was changed in the files
 //!   catch_up       rows that a peer has and this node missed; copies of shards, and keeping them level
 //!   core           the driver's own: rounds, journal, what waits for which peer
-//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status` and `traced`
+//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status`, `lag` and `traced`
 //! ```
 //!
 //! Absent on purpose: a leader, and any decision by gossip or by who happens to be alive.
@@ -33,6 +33,7 @@ mod garbage;
 mod greeter;
 mod handles;
 mod input;
+mod lag;
 mod lead;
 mod parcels;
 mod room;
@@ -60,6 +61,7 @@ use self::garbage::{collect, expire};
 pub use self::greeter::Greeter;
 use self::handles::{Handles, Subscribers};
 use self::input::Input;
+use self::lag::Lag;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
 use self::voters::{changes, protocol_level, scan};
@@ -120,6 +122,7 @@ pub struct QuorumReplicator {
     inputs: mpsc::Sender<Input>,
     subscribers: Subscribers,
     status: watch::Receiver<QuorumStatus>,
+    is_behind: watch::Receiver<bool>,
     membership: watch::Receiver<Membership>,
     progress: watch::Receiver<Option<ChangeStatus>>,
     lost: watch::Receiver<BTreeSet<ShardId>>,
@@ -168,8 +171,9 @@ impl QuorumReplicator {
         // 3. The channels. The store subscribes before anything is committed.
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (shown, status) = watch::channel(QuorumStatus::default());
+        let (lag, is_behind) = Lag::new(clock.clone(), config.propose_timeout);
         let handles = Handles::new(clock, greeter, manager, transport, inputs, installed.membership.clone());
-        let (this, channels) = Self::new(&handles, status, config.scrub);
+        let (this, channels) = Self::new(&handles, status, is_behind, config.scrub);
         handles.manager.with_replicator(this.clone());
         used_shards::begin(&handles).await;
 
@@ -188,8 +192,8 @@ impl QuorumReplicator {
         // 5. The helpers, now that what was chosen is there to be compared. Then the driver.
         let helpers = this.spawn_helpers(&config, handles, channels, calls, leads);
         core.bar_at_start(damage);
-        shown.send_replace(core.status());
-        let driver = Driver { core, inbox, events, written, shown, taken: 0 };
+        let mut driver = Driver { core, inbox, events, written, shown, lag, taken: 0 };
+        driver.show();
         tokio::spawn(async move {
             driver.run().await;
             // They end with it.
@@ -201,6 +205,7 @@ impl QuorumReplicator {
     fn new(
         handles: &Handles,
         status: watch::Receiver<QuorumStatus>,
+        is_behind: watch::Receiver<bool>,
         scrub: ScrubConfig,
     ) -> (Arc<Self>, HelperChannels) {
         let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
@@ -213,6 +218,7 @@ impl QuorumReplicator {
             inputs: handles.inputs.clone(),
             subscribers: handles.subscribers.clone(),
             status,
+            is_behind,
             membership: handles.membership.subscribe(),
             progress: handles.progress.subscribe(),
             lost: handles.lost.subscribe(),
@@ -470,6 +476,19 @@ impl Replicator for QuorumReplicator {
         self.copies.is_whole(shard)
     }
 
+    fn holds(&self, shard: &ShardId) -> bool {
+        self.copies.holds(shard)
+    }
+
+    fn is_behind(&self) -> bool {
+        *self.is_behind.borrow()
+    }
+
+    async fn caught_up(&self) {
+        // An error means that the driver has ended.
+        let _ = self.is_behind.clone().wait_for(|is_behind| !is_behind).await;
+    }
+
     fn holds_every_shard(&self) -> bool {
         self.copies.holds_every_shard()
     }
@@ -539,6 +558,7 @@ struct Driver {
     events: mpsc::Receiver<Event>,
     written: mpsc::UnboundedReceiver<WriterEvent>,
     shown: watch::Sender<QuorumStatus>,
+    lag: Lag,
     /// Inputs since the last batches went out.
     taken: usize,
 }
@@ -567,7 +587,7 @@ impl Driver {
                 _ = slow_tick.tick() => {
                     let now = self.core.now();
                     self.core.on_slow_tick(now, self.inbox.len() + self.events.len());
-                    self.shown.send_replace(self.core.status());
+                    self.show();
                 }
             }
             self.take_what_waits();
@@ -584,7 +604,7 @@ impl Driver {
             let now = self.core.now();
             self.core.pump(now);
             if self.core.take_news() {
-                self.shown.send_replace(self.core.status());
+                self.show();
             }
             if self.has_half() && !self.inbox.is_empty() {
                 // The transport sends this half before the other is begun.
@@ -601,6 +621,13 @@ impl Driver {
         let Self { core, written, .. } = self;
         drop(written);
         let _ = crate::blocking::spawn(move || core.finish()).await;
+    }
+
+    fn show(&mut self) {
+        let status = self.core.status();
+        // First, as clients are let in by the status.
+        self.lag.update(&status);
+        self.shown.send_replace(status);
     }
 
     fn take(&mut self, input: Input) {

@@ -8,8 +8,8 @@
 //!
 //! A key that is in memory still has no number, and will have one above where the walk is by then. So those are told first.
 //!
-//! Absent on purpose: an order that means anything, and one moment's state. For both there is a list. A cursor means nothing on
-//! another node, nor once this node has given its copy up and fetched it again.
+//! Absent on purpose: an order that means anything, and one moment's state. For both there is a list. A row's number means nothing in
+//! another file: `portable_scan.rs` makes the cursors that clients get.
 
 use std::collections::HashSet;
 
@@ -42,7 +42,7 @@ impl Shard {
     }
 
     /// [`Shard::walk_keys`] without the keys of another type than `only`.
-    pub(crate) fn walk_keys_of(&self, only: Option<Kind>, cursor: u64, limit: usize) -> Result<Walked, Error> {
+    pub(super) fn walk_keys_of(&self, only: Option<Kind>, cursor: u64, limit: usize) -> Result<Walked, Error> {
         let time = self.check()?.time();
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
         let is_live = |op: &Op| op.value().is_some_and(|value| is_wanted(value.kind()) && !value.has_expired(time));

@@ -29,6 +29,7 @@ mod latch;
 pub(super) mod list;
 pub(super) mod open_files;
 pub(super) mod pages;
+mod portable_scan;
 mod queue;
 pub(super) mod reads;
 mod salvage;

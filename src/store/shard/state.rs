@@ -14,6 +14,7 @@ use super::Shard;
 use super::context::StoreContext;
 use super::latch::Latch;
 use super::pages::PageState;
+use super::portable_scan::FileTag;
 use crate::store::memory::overlay::{Eyes, Overlay, PendingFrame};
 use crate::store::rows::{Stored, StoredRow};
 use crate::store::sqlite::queries::KeyRange;
@@ -39,6 +40,7 @@ pub(in crate::store) struct ShardState {
     /// It may hold a part of a transaction: see `tear.rs`.
     pub(in crate::store) torn: Latch,
     pub(super) pages: PageState,
+    pub(super) file_tag: FileTag,
     /// One more for each handle of the file that is alive: of the open shard, and of closed ones that are still read.
     pub(in crate::store) handles: Arc<()>,
     /// How often the file was given up.
@@ -93,6 +95,7 @@ impl ShardState {
             unsettled_count: AtomicUsize::new(0),
             torn: Latch::default(),
             pages: PageState::default(),
+            file_tag: FileTag::new(),
             handles: Arc::default(),
             discards: AtomicU64::new(0),
             log: Mutex::default(),
@@ -161,6 +164,7 @@ impl Shard {
         *self.state.log.lock() = LeftLog::None;
         self.state.reusable_bytes.store(0, Ordering::Relaxed);
         self.state.pages.reset();
+        self.state.file_tag.renew();
         self.state.overlay.file_gone();
     }
 

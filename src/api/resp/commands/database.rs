@@ -35,7 +35,8 @@ pub(super) static COMMANDS: &[Spec] = &[
         .in_scripts(true),
 ];
 
-async fn size(context: Context) -> Result<Answered, ApiError> {
+async fn size(mut context: Context) -> Result<Answered, ApiError> {
+    context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
     let count = context.guest.count(&context.keyspace.shard).await?;
     Ok(context.answer(|reply| reply.count(usize::try_from(count).unwrap_or(usize::MAX))))
 }
@@ -58,7 +59,8 @@ fn flush(args: Args<'_>, others: fn(&Keyspace) -> Vec<Keyspace>) -> Result<Reque
     Ok(job.into())
 }
 
-async fn random_key(context: Context) -> Result<Answered, ApiError> {
+async fn random_key(mut context: Context) -> Result<Answered, ApiError> {
+    context.catch_up_to_list(&context.keyspace.shard.clone()).await?;
     let key = context.guest.any_key(&context.keyspace.shard).await?;
     Ok(context.answer(|reply| reply.bulk_or_nil(key.as_ref().map(bytes_of).as_deref())))
 }
@@ -66,8 +68,9 @@ async fn random_key(context: Context) -> Result<Answered, ApiError> {
 fn keys(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let pattern = limits.pattern(args.at(1))?;
     let in_script = Some(keys_in_script(pattern.clone()));
-    let job = Job::reading(|context| async move {
+    let job = Job::reading(|mut context| async move {
         let ((shard, prefix), glob) = (context.keyspace.of_pattern(&literal_prefix(&pattern))?, Glob::new(&pattern));
+        context.catch_up_to_list(&shard).await?;
         let is_wanted = move |key: &Key, budget: &Budget| glob.matches(&bytes_of(key), budget);
         let keys = context.guest.keys_where(&shard, prefix, REPLY_BYTES_MAX, is_wanted).await?;
         answer_keys(&context, BytesMut::new(), keys).await
@@ -146,9 +149,13 @@ pub(super) fn cursor(word: &[u8]) -> Result<u64, Refusal> {
     cursor.ok_or_else(|| Refusal::new("ERR invalid cursor"))
 }
 
-async fn scan_page(context: Context, cursor: u64, scan: Scan) -> Result<Answered, ApiError> {
+async fn scan_page(mut context: Context, cursor: u64, scan: Scan) -> Result<Answered, ApiError> {
     let pattern = scan.pattern.as_deref().unwrap_or(b"*");
     let ((shard, _), glob) = (context.keyspace.of_pattern(&literal_prefix(pattern))?, Glob::new(pattern));
+    // A scan promises the keys that are there from its first page on.
+    if !context.guest.service().store().resident(&shard).is_some_and(|copy| copy.has_issued(cursor)) {
+        context.catch_up_to_list(&shard).await?;
+    }
     let walked = context.guest.walk_keys(&shard, scan.only, cursor, scan.count.min(PAGE_KEYS_MAX)).await?;
     let keys = if scan.is_type_known { walked.keys } else { Vec::new() };
     let keys = context.compute_read(SLICE_STEPS, move |budget| matching(&keys, &glob, budget)).await?;

@@ -6,11 +6,11 @@
 //! on it, accepted. So: each member of a majority, this node among them, settles what it had accepted before, and then
 //! what is newer there is fetched. It costs a comparison of digests with each of them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 
@@ -23,7 +23,7 @@ use crate::store::Rejection;
 use crate::types::{NodeId, ShardId};
 
 /// Requests that wait; further ones are refused as busy.
-pub(in crate::replication::quorum) const WANTED_MAX: usize = 16;
+pub(in crate::replication::quorum) const WANTED_MAX: usize = 4_096;
 
 type LevelReply<T> = oneshot::Sender<Result<T, Rejection>>;
 
@@ -47,18 +47,34 @@ pub(in crate::replication::quorum) async fn ask<T>(
     answer.await.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
-/// Serves the requests one after the other: each comparison takes what a shard's file gives.
+/// Serves the requests one after the other: each comparison takes what a shard's file gives. It serves all who have asked for its
+/// shard before it begins.
 pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<LevelOrder>, handles: Handles) {
-    while let Some(wanted) = wanted.recv().await {
+    let mut waiting = VecDeque::new();
+    loop {
+        if waiting.is_empty() {
+            waiting.extend(wanted.recv().await);
+        }
+        let room = WANTED_MAX - waiting.len();
+        waiting.extend(std::iter::from_fn(|| wanted.try_recv().ok()).take(room));
         // A caller that has gone needs no answer.
-        match wanted {
-            LevelOrder::Rows(shard, mut reply) => {
-                tokio::select! {
-                    done = rows(&shard, &handles) => drop(reply.send(done.map(drop))),
-                    () = reply.closed() => {}
+        match waiting.pop_front() {
+            Some(LevelOrder::Rows(shard, first)) => {
+                let mut replies = vec![first];
+                for order in std::mem::take(&mut waiting) {
+                    match order {
+                        LevelOrder::Rows(other, reply) if other == shard => replies.push(reply),
+                        order => waiting.push_back(order),
+                    }
                 }
+                let done = tokio::select! {
+                    done = rows(&shard, &handles) => done.map(drop),
+                    _ = join_all(replies.iter_mut().map(LevelReply::closed)) => continue,
+                };
+                replies.into_iter().for_each(|reply| drop(reply.send(done.clone())));
             }
-            LevelOrder::Shards(reply) => drop(reply.send(shards(&handles).await)),
+            Some(LevelOrder::Shards(reply)) => drop(reply.send(shards(&handles).await)),
+            None => return,
         }
     }
 }

@@ -1,0 +1,66 @@
+//! Local reads of a node that [is behind](crate::replication::Replicator::is_behind). They ask a majority, or wait until the node has
+//! caught up, whichever is sooner. Without a majority they answer from the copy, as ever.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::command::{Consistency, Get};
+use super::error::ApiError;
+use super::service::Service;
+use crate::store::Shard;
+use crate::store::update::Row;
+use crate::types::ShardId;
+
+/// Before a majority is asked again. A node that starts has none for a moment.
+const BACK_OFF: Duration = Duration::from_millis(10);
+
+impl Service {
+    /// The row by a quorum. None if this node's copy is to answer.
+    pub(super) async fn read_while_behind(&self, get: &Get) -> Result<Option<Option<Row>>, ApiError> {
+        // A quorum knows nothing of a local write.
+        if self.store().resident(&get.at.shard).is_some_and(|shard| shard.has_own(&get.at.key)) {
+            return Ok(None);
+        }
+        self.while_behind(self.timeout(get.timeout), |left| self.read_quorum(get.at.clone(), Some(left))).await
+    }
+
+    /// [`Service::find`] for a local look at many keys.
+    pub(super) async fn find_current(&self, shard: &ShardId) -> Result<Option<Arc<Shard>>, ApiError> {
+        // A first copy is fetched from a majority anyway.
+        if self.replicator.is_behind() && self.replicator.has_copy(shard) {
+            Box::pin(self.while_behind(self.timeout(None), |_| self.catch_up_to_list(shard))).await?;
+        }
+        self.find(shard).await
+    }
+
+    /// Waits until this node's copy has every write that any node has acknowledged.
+    pub(super) async fn catch_up_to_list(&self, shard: &ShardId) -> Result<(), ApiError> {
+        let within = self.config().timeout_max;
+        let late = |_| ApiError::Busy(format!("this node is still fetching what it has missed of {shard}; try again"));
+        tokio::time::timeout(within, self.catch_up(shard, Consistency::Quorum)).await.map_err(late)?
+    }
+
+    /// What `ask` gets from a majority, in the time that it is given. None once the node has caught up, or if no majority answers.
+    async fn while_behind<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        within: Duration,
+        ask: impl Fn(Duration) -> F,
+    ) -> Result<Option<T>, ApiError> {
+        let deadline = self.deadline(within);
+        let asked = async {
+            loop {
+                match ask(deadline.left()).await {
+                    Ok(answer) => return Ok(Some(answer)),
+                    Err(_) if deadline.left() > 2 * BACK_OFF => tokio::time::sleep(BACK_OFF).await,
+                    Err(why @ ApiError::Busy(_)) => return Err(why),
+                    Err(_) => return Ok(None),
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.replicator.caught_up() => Ok(None),
+            asked = asked => asked,
+        }
+    }
+}

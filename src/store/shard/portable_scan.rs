@@ -1,0 +1,128 @@
+//! The cursors that clients get. They hold on every node.
+//!
+//! A [row's number](super::cursor) means something in one file only, so such a cursor carries that file's *tag*. A scan that comes with
+//! another tag begins again, in the order of the keys' hashes. That order is the same everywhere, so the scan ends however often its
+//! client changes nodes. No index has it: each page reads all keys, and is large for that.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use super::Shard;
+use super::cursor::Walked;
+use super::list::ListQuery;
+use crate::store::Error;
+use crate::types::{Key, Kind};
+
+const TAG_BITS: u32 = u16::BITS;
+/// The tag of cursors that stand for a hash.
+const BY_HASH: u16 = 0;
+/// What a page by hash takes up in memory, about.
+const PAGE_BYTES_SOFT_MAX: usize = 8 * 1024 * 1024;
+const KEY_OVERHEAD_BYTES: usize = 96;
+
+/// Tells the numbers of one file's rows from those of any other.
+#[derive(Debug)]
+pub(super) struct FileTag(AtomicU16);
+
+impl FileTag {
+    pub(super) fn new() -> Self {
+        Self(AtomicU16::new(rand::random_range(1..=u16::MAX)))
+    }
+
+    /// Another file comes in its place.
+    pub(super) fn renew(&self) {
+        self.0.store(self.get().checked_add(1).unwrap_or(1), Ordering::Relaxed);
+    }
+
+    fn get(&self) -> u16 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+fn split(cursor: u64) -> (u64, u16) {
+    (cursor >> TAG_BITS, u16::try_from(cursor & u64::from(u16::MAX)).unwrap_or(BY_HASH))
+}
+
+fn join(place: u64, tag: u16) -> Option<u64> {
+    place.checked_mul(1 << TAG_BITS).map(|place| place | u64::from(tag))
+}
+
+impl Shard {
+    /// Whether the cursor goes on with a scan of this very file.
+    pub(crate) fn has_issued(&self, cursor: u64) -> bool {
+        split(cursor).1 == self.state.file_tag.get()
+    }
+
+    /// [`Shard::walk_keys`] of one type, or of all, from a cursor of any node. Blocking.
+    pub(crate) fn scan_keys(&self, only: Option<Kind>, cursor: u64, limit: usize) -> Result<Walked, Error> {
+        let ((place, tag), own) = (split(cursor), self.state.file_tag.get());
+        if cursor != 0 && tag != own {
+            let from = if tag == BY_HASH { u32::try_from(place).unwrap_or(0) } else { 0 };
+            return self.page_by_hash(only, from, PAGE_BYTES_SOFT_MAX);
+        }
+        let walked = self.walk_keys_of(only, place, limit)?;
+        match join(walked.cursor, own) {
+            _ if walked.cursor == 0 => Ok(walked),
+            Some(cursor) => Ok(Walked { cursor, ..walked }),
+            // Another program has numbered the rows.
+            None => self.page_by_hash(only, 0, PAGE_BYTES_SOFT_MAX),
+        }
+    }
+
+    /// The keys with the lowest hashes `from` this one on.
+    fn page_by_hash(&self, only: Option<Kind>, from: u32, bytes_max: usize) -> Result<Walked, Error> {
+        let weight = |key: &Key| KEY_OVERHEAD_BYTES + key.as_str().len();
+        let (mut by_hash, mut bytes, mut next) = (BTreeMap::<u32, Vec<Key>>::new(), 0, None);
+        self.walk(&ListQuery { prefix: String::new(), after: None, keys_only: only.is_none() }, |item| {
+            let hash = crc32c::crc32c(item.key.as_str().as_bytes());
+            if hash >= from && next.is_none_or(|next| hash < next) && item.value.map(|value| value.kind()) == only {
+                bytes += weight(&item.key);
+                by_hash.entry(hash).or_default().push(item.key);
+            }
+            while bytes > bytes_max
+                && by_hash.len() > 1
+                && let Some((hash, keys)) = by_hash.pop_last()
+            {
+                (bytes, next) = (bytes - keys.iter().map(weight).sum::<usize>(), Some(hash));
+            }
+            ControlFlow::Continue(())
+        })?;
+        let cursor = next.and_then(|hash| join(hash.into(), BY_HASH)).unwrap_or(0);
+        Ok(Walked { keys: by_hash.into_values().flatten().collect(), cursor })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::store::tests::opened;
+
+    /// Ten pages from one node and the rest from another gave 1,001 of 2,001 keys, and no error.
+    #[tokio::test]
+    async fn a_scan_that_goes_on_in_another_file_leaves_nothing_out() {
+        let [(_a, _store_a, a), (_b, _store_b, b)] = [opened(), opened()];
+        b.state.file_tag.0.store(a.state.file_tag.get(), Ordering::Relaxed);
+        b.state.file_tag.renew();
+        for n in 0..40 {
+            a.put(&format!("k{n}"), "v").await.unwrap();
+            b.put(&format!("k{}", 39 - n), "v").await.unwrap();
+        }
+        let first = a.scan_keys(None, 0, 20).unwrap();
+        assert!(a.has_issued(first.cursor) && !b.has_issued(first.cursor) && !a.has_issued(0));
+        for (file, most) in [(&a, 40), (&b, 60)] {
+            let rest = file.scan_keys(None, first.cursor, 100).unwrap();
+            let all: Vec<_> = first.keys.iter().chain(&rest.keys).collect();
+            assert_eq!((BTreeSet::from_iter(&all).len(), all.len(), rest.cursor), (40, most, 0));
+        }
+        let (mut seen, mut from, mut pages) = (Vec::new(), 0, 0);
+        while pages == 0 || from != 0 {
+            let page = [&a, &b][pages % 2].page_by_hash(None, from, 700).unwrap();
+            seen.extend(page.keys);
+            (from, pages) = (u32::try_from(split(page.cursor).0).unwrap(), pages + 1);
+        }
+        assert_eq!((BTreeSet::from_iter(&seen).len(), seen.len(), pages), (40, 40, 6), "from each node in turn");
+    }
+}
