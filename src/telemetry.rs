@@ -106,6 +106,7 @@ metrics_table! {
     WATCHES_CUT, Counter, "outrigger_watches_cut_total", "Watchers cut off, by reason: overrun, lost, stopping.";
     SUBSCRIBERS_CUT, Counter, "outrigger_subscribers_cut_total", "Subscribers cut off, as published messages came faster than they read.";
     PUBLISHED_DROPPED, Counter, "outrigger_published_dropped_total", "Published messages that were not sent to a peer, as too many waited for it.";
+    PUBLISHED_EARLY, Counter, "outrigger_published_early_total", "Times that messages of a peer were delivered before this node had the writes that came before them: it had waited for a second.";
     EPOCH, Gauge, "outrigger_epoch", "The number of the configuration, of who votes, that this node goes by.";
     JOINT, Gauge, "outrigger_joint", "1 while a change of voters is under way, 0 otherwise.";
     MEMBERS, Gauge, "outrigger_members", "Members of the cluster, voters and observers.";

@@ -132,8 +132,8 @@ impl Member {
             mark(&*disk, data_dir, node);
         }
         let Inbox { events, mut calls, gossip: gossip_inbox } = inbox;
-        // The relay of published messages takes its calls out, and hands the others to the driver. Simulated nodes have none.
-        let relayed = (!is_reached_within && !config.is_alone()).then(|| {
+        // The relay of published messages takes its calls out, and hands the others to the driver.
+        let relayed = (!config.is_alone()).then(|| {
             let (to_driver, others) = mpsc::channel(INBOX_CALLS_MAX);
             (std::mem::replace(&mut calls, others), to_driver)
         });
@@ -186,9 +186,12 @@ impl Member {
         let mut housekeeping = JoinSet::new();
         housekeeping.spawn(keep_house(view.clone()));
         if let Some((calls, to_driver)) = relayed {
-            let hub = &service.messages;
-            housekeeping.spawn(messages::serve_peers(hub.clone(), calls, to_driver));
-            housekeeping.spawn(messages::follow_peers(hub.clone(), view.transport.clone(), view.replicator.watch()));
+            housekeeping.spawn(messages::serve_peers(service.clone(), calls, to_driver));
+            housekeeping.spawn(messages::follow_peers(
+                service.clone(),
+                view.transport.clone(),
+                view.replicator.watch(),
+            ));
         }
         if let Some((calls, to_driver)) = shipped {
             let peers = Peers::new(view.transport.clone(), view.greeter.clone());

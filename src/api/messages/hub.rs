@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::RwLock;
 
+use super::causality::RecentCommits;
 use super::mailbox::{Delivery, Mailbox, Posted, Publication};
 use super::outlet::{Outlet, RelayItem};
 use super::table::{Audience, By, Topic, TopicEntry, TopicTable};
@@ -30,6 +31,7 @@ pub(crate) struct Hub {
     routes: RwLock<Routes>,
     /// Of the messages in all mailboxes.
     bytes: Arc<AtomicUsize>,
+    pub(super) commits: Arc<RecentCommits>,
 }
 
 /// Under one lock, so that a peer hears of the changes of a topic in their order.
@@ -71,7 +73,7 @@ pub(in crate::api) struct Published {
 impl Hub {
     pub(crate) fn new() -> Arc<Self> {
         let routes = Routes { table: TopicTable::new(), outlets: BTreeMap::new() };
-        Arc::new(Self { routes: RwLock::new(routes), bytes: Arc::default() })
+        Arc::new(Self { routes: RwLock::new(routes), bytes: Arc::default(), commits: Arc::default() })
     }
 
     pub(in crate::api) fn publish(&self, message: Publication, slice: &mut Slice) -> Result<Published, ApiError> {
@@ -172,8 +174,8 @@ impl Hub {
 /// For the relay.
 impl Hub {
     /// Takes the place of the outlet that the peer had.
-    pub(super) fn open(&self, peer: &NodeId) -> Arc<Outlet> {
-        let outlet = Arc::default();
+    pub(super) fn open(&self, peer: &NodeId, outlet: Outlet) -> Arc<Outlet> {
+        let outlet = Arc::new(outlet);
         if let Some(before) = self.routes.write().outlets.insert(peer.clone(), Arc::clone(&outlet)) {
             before.close();
         }
@@ -219,6 +221,8 @@ impl Hub {
             }
             RelayItem::Mark(mark) => outlet().iter().for_each(|outlet| outlet.put(RelayItem::Confirmed(mark))),
             RelayItem::Confirmed(mark) => outlet().iter().for_each(|outlet| outlet.confirm(mark)),
+            // The relay has waited for them.
+            RelayItem::Commits(_) => {}
         }
     }
 

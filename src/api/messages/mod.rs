@@ -8,6 +8,7 @@
 //! Nodes tell each other how many subscribers they have of each channel and pattern, so a message goes only where it is wanted. A
 //! client hears that it is subscribed once the peers know: it may then ask for a reply that another node publishes.
 
+mod causality;
 mod hub;
 mod mailbox;
 mod outlet;

@@ -1,5 +1,6 @@
 //! What waits to go to one peer, in order.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -7,10 +8,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
+use super::causality::{KeyVersion, RecentCommits};
 use super::mailbox::Publication;
 use super::queue::WeighedQueue;
 use super::table::Topic;
+use crate::store::Store;
 use crate::telemetry;
+use crate::types::{KeyMap, Org};
 
 /// From here on a publisher lets the peer catch up before it goes on.
 const CROWDED_BYTES: usize = 1024 * 1024;
@@ -21,6 +25,8 @@ const MESSAGES_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// No change of subscriptions may be dropped. So here the stream ends, and the peer hears of all of them anew.
 const BYTES_MAX: usize = 4 * MESSAGES_BYTES_MAX;
 const BATCH_BYTES_SOFT_MAX: usize = 128 * 1024;
+/// Of so many orgs it is remembered which commits the peer was told of.
+const ORGS_MAX: usize = 4_096;
 /// A peer that takes longer to confirm a mark is not waited for again until it has confirmed one.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(500);
 
@@ -33,6 +39,8 @@ pub(super) enum RelayItem {
     /// To be confirmed, once all before it is taken in.
     Mark(u64),
     Confirmed(u64),
+    /// To be shown by the receiver's copy before it takes in what follows.
+    Commits(Vec<KeyVersion>),
 }
 
 impl RelayItem {
@@ -45,6 +53,7 @@ impl RelayItem {
             Self::Message(message) => message.weight(),
             Self::Subscribers(topic, _) => size_of::<Self>() + topic.name.len(),
             Self::Mark(_) | Self::Confirmed(_) => size_of::<Self>(),
+            Self::Commits(versions) => versions.iter().map(KeyVersion::weight).sum(),
         }
     }
 }
@@ -55,6 +64,8 @@ pub(super) struct Outlet {
     pub(super) bell: Notify,
     confirmed: watch::Sender<u64>,
     is_lagging: AtomicBool,
+    /// Where the commits come from that go ahead of messages, and their time. None if the peer knows nothing of them.
+    commits: Option<(Arc<RecentCommits>, Arc<Store>)>,
 }
 
 #[derive(Debug, Default)]
@@ -63,10 +74,16 @@ struct Items {
     /// Of the messages since the last confirmation.
     deliveries: usize,
     marks: u64,
+    /// How many commits there were when each org's were last listed.
+    listed: KeyMap<Org, u64>,
     is_closed: bool,
 }
 
 impl Outlet {
+    pub(super) fn new(commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Self {
+        Self { commits, ..Self::default() }
+    }
+
     pub(super) fn is_crowded(&self) -> bool {
         self.waiting.lock().queue.bytes() > CROWDED_BYTES
     }
@@ -78,9 +95,25 @@ impl Outlet {
     /// For a message with so many subscribers at the peer. True where its publisher should [flush](Self::flush).
     pub(super) fn put_message(&self, message: Publication, deliveries: usize) -> bool {
         let waiting = &mut *self.waiting.lock();
+        // Under the same lock, or another publisher's message would get ahead of them.
+        self.put_commits(waiting, &message.channel.scope.org);
         self.put_into(waiting, RelayItem::Message(message));
         waiting.deliveries += deliveries;
         waiting.queue.bytes() > CROWDED_BYTES || waiting.deliveries >= CROWDED_DELIVERIES
+    }
+
+    fn put_commits(&self, waiting: &mut Items, org: &Org) {
+        let Some((recent, store)) = self.commits.as_ref().filter(|_| waiting.queue.bytes() <= MESSAGES_BYTES_MAX)
+        else {
+            return;
+        };
+        if waiting.listed.len() >= ORGS_MAX && !waiting.listed.contains_key(org) {
+            waiting.listed.clear();
+        }
+        let versions = recent.list(org, waiting.listed.entry(org.clone()).or_default(), store.time());
+        if !versions.is_empty() {
+            self.put_into(waiting, RelayItem::Commits(versions));
+        }
     }
 
     fn put_into(&self, waiting: &mut Items, item: RelayItem) {

@@ -9,31 +9,48 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
+use super::causality::{KeyVersion, WAIT_MAX};
 use super::hub::Hub;
 use super::outlet::{Outlet, RelayItem};
-use crate::api::budget::Slice;
-use crate::messagepack;
-use crate::transport::{Call, Transport};
+use crate::api::budget::{Deadline, Slice};
+use crate::api::service::Service;
+use crate::transport::{Call, CallError, Transport};
 use crate::types::NodeId;
+use crate::{messagepack, telemetry};
 
 /// The request, with the version of its answers: a text in MessagePack.
-const REQUEST: &[u8] = b"\xaamessages 1";
+const REQUEST: &[u8] = b"\xaamessages 2";
+/// Of nodes that know no [`RelayItem::Commits`], and for those.
+const OLDER_REQUEST: &[u8] = b"\xaamessages 1";
+/// How much is read of a peer behind a message that waits, so that the waits of those behind it run at the same time.
+const READ_AHEAD_BYTES_MAX: u32 = 1024 * 1024;
+const ANSWER_OVERHEAD_BYTES: usize = 64;
 /// Before a peer that refused is called again. It may have been upgraded by then.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The least and the most time between two looks for new peers.
 const LOOK_PAUSE_MIN: Duration = Duration::from_millis(5);
 const LOOK_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Answers the calls for messages, and hands all others on, until the transport ends.
-pub(crate) async fn serve_peers(hub: Arc<Hub>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
-    let mut streams = JoinSet::new();
+/// Answers the calls for messages, and hands all others on, until the transport ends. Commits are remembered from the call on.
+pub(crate) fn serve_peers(
+    service: Arc<Service>,
+    calls: mpsc::Receiver<Call>,
+    others: mpsc::Sender<Call>,
+) -> impl Future<Output = ()> {
+    service.replicator.subscribe(Arc::clone(&service.messages.commits) as _);
+    answer_calls(service, calls, others)
+}
+
+async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, others: mpsc::Sender<Call>) {
+    let (hub, mut streams) = (&service.messages, JoinSet::new());
     while let Some(call) = calls.recv().await {
         while streams.try_join_next().is_some() {}
-        if call.request == REQUEST {
-            let (hub, outlet) = (Arc::clone(&hub), hub.open(&call.node));
+        if call.request == REQUEST || call.request == OLDER_REQUEST {
+            let commits = (call.request == REQUEST).then(|| (Arc::clone(&hub.commits), Arc::clone(service.store())));
+            let (hub, outlet) = (Arc::clone(hub), hub.open(&call.node, Outlet::new(commits)));
             streams.spawn(async move {
                 tokio::select! {
                     biased;
@@ -68,11 +85,15 @@ async fn stream(hub: &Hub, outlet: &Outlet, answers: &mpsc::Sender<Bytes>) -> Op
 }
 
 /// Keeps a call open to each connected peer. `news` changes when a peer connects, and ends with the node.
-pub(crate) async fn follow_peers<T>(hub: Arc<Hub>, transport: Arc<dyn Transport>, mut news: watch::Receiver<T>) {
+pub(crate) async fn follow_peers<T>(
+    service: Arc<Service>,
+    transport: Arc<dyn Transport>,
+    mut news: watch::Receiver<T>,
+) {
     let (mut calls, mut called) = (JoinSet::new(), BTreeSet::new());
     loop {
         for link in transport.links().into_iter().filter(|link| called.insert(link.node.clone())) {
-            calls.spawn(follow(Arc::clone(&hub), Arc::clone(&transport), link.node));
+            calls.spawn(follow(Arc::clone(&service), Arc::clone(&transport), link.node));
         }
         tokio::time::sleep(LOOK_PAUSE_MIN).await;
         tokio::select! {
@@ -82,25 +103,72 @@ pub(crate) async fn follow_peers<T>(hub: Arc<Hub>, transport: Arc<dyn Transport>
     }
 }
 
-async fn follow(hub: Arc<Hub>, transport: Arc<dyn Transport>, peer: NodeId) -> NodeId {
-    let Ok(mut answers) = transport.call(&peer, Bytes::from_static(REQUEST)).await else { return peer };
-    let (mut slice, mut has_heard) = (Slice::default(), false);
-    while let Some(Ok(answer)) = answers.recv().await {
-        let Ok(batch) = messagepack::decode::<Vec<RelayItem>>(&answer) else {
-            tokio::time::sleep(REFUSED_PAUSE).await;
-            break;
-        };
-        has_heard = true;
-        for item in batch {
-            hub.take_in(&peer, item, &mut slice);
-            slice.pause(0).await;
+async fn follow(service: Arc<Service>, transport: Arc<dyn Transport>, peer: NodeId) -> NodeId {
+    for request in [REQUEST, OLDER_REQUEST] {
+        let Ok(answers) = transport.call(&peer, Bytes::from_static(request)).await else { return peer };
+        let StreamEnd { has_heard, is_refused } = listen(&service, &peer, answers).await;
+        if has_heard {
+            service.messages.forget(&peer).await;
+        }
+        if !is_refused {
+            return peer;
         }
     }
-    drop(answers);
-    if has_heard {
-        hub.forget(&peer).await;
-    }
+    tokio::time::sleep(REFUSED_PAUSE).await;
     peer
+}
+
+#[derive(Default)]
+struct StreamEnd {
+    has_heard: bool,
+    /// The peer has answered with something else.
+    is_refused: bool,
+}
+
+async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Result<Bytes, CallError>>) -> StreamEnd {
+    let permits = Semaphore::new(READ_AHEAD_BYTES_MAX as usize);
+    let (arrivals, mut arrived) = mpsc::unbounded_channel();
+    let read_ahead = async {
+        let arrivals = arrivals;
+        while let Some(Ok(answer)) = answers.recv().await {
+            let bytes = u32::try_from(ANSWER_OVERHEAD_BYTES + answer.len()).unwrap_or(u32::MAX);
+            let deadline = service.deadline(WAIT_MAX);
+            let permit = permits.acquire_many(bytes.min(READ_AHEAD_BYTES_MAX)).await;
+            // The receiver ends this future with itself.
+            let _ = arrivals.send((answer, deadline, permit));
+        }
+        drop(arrivals);
+        std::future::pending().await
+    };
+    let take_in = async {
+        let (mut slice, mut end) = (Slice::default(), StreamEnd::default());
+        while let Some((answer, deadline, _permit)) = arrived.recv().await {
+            let Ok(batch) = messagepack::decode::<Vec<RelayItem>>(&answer) else {
+                return StreamEnd { is_refused: true, ..end };
+            };
+            end.has_heard = true;
+            for item in batch {
+                if let RelayItem::Commits(versions) = &item {
+                    wait_for_commits(service, versions, &deadline).await;
+                }
+                service.messages.take_in(peer, item, &mut slice);
+                slice.pause(0).await;
+            }
+        }
+        end
+    };
+    tokio::select! {
+        biased;
+        never = read_ahead => never,
+        end = take_in => end,
+    }
+}
+
+async fn wait_for_commits(service: &Service, versions: &[KeyVersion], deadline: &Deadline) {
+    let shown = service.messages.commits.shown(versions, service.store(), &*service.replicator);
+    if tokio::time::timeout(deadline.left(), shown).await.is_err() {
+        metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1);
+    }
 }
 
 #[cfg(test)]
@@ -114,7 +182,7 @@ mod tests {
     async fn messages_of_publishers_that_are_ready_leave_together() {
         const PUBLISHERS: usize = 16;
         let (hub, (answers, mut batches)) = (Hub::new(), mpsc::channel(PUBLISHERS));
-        let outlet = hub.open(&NodeId::parse("b").unwrap());
+        let outlet = hub.open(&NodeId::parse("b").unwrap(), Outlet::default());
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, Bytes::new());
         tokio::spawn(async move {
             for _ in 0..PUBLISHERS {

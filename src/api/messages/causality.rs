@@ -1,0 +1,132 @@
+//! Keeps a message from overtaking the writes before it.
+//!
+//! A node remembers the versions that it has committed last. Ahead of a message it sends a peer those of the message's org that it has
+//! not sent yet. The peer delivers once its own copy shows them, or after a bounded wait.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use crate::clock::nanos;
+use crate::replication::Replicator;
+use crate::store::{Frame, Store, Subscriber};
+use crate::types::{Ballot, Key, Org, ShardId};
+
+/// How many commits are remembered. Older ones were announced before the newer ones, and on the same link.
+const REMEMBERED_MAX: usize = 4_096;
+/// Of the newest ones that go ahead of one message.
+const LISTED_BYTES_MAX: usize = 128 * 1024;
+/// A peer that lacks a write of this age is not waiting for it.
+const AGE_MAX: Duration = Duration::from_secs(10);
+/// The longest that a message waits, from its arrival on.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct KeyVersion(ShardId, Key, Ballot);
+
+impl KeyVersion {
+    pub(super) fn weight(&self) -> usize {
+        size_of::<Self>() + self.1.as_str().len()
+    }
+
+    /// A file that fails counts as showing it: reads will not be answered from there.
+    async fn is_shown_by(&self, store: &Store) -> bool {
+        let Self(shard, key, version) = self;
+        let mut known = if store.has_to_wait(shard, || vec![key.clone()]) { Ok(None) } else { store.known(shard, key) };
+        if matches!(known, Ok(None)) {
+            known = store.read_ahead(shard, vec![key.clone()]).await.and_then(|()| store.known(shard, key));
+        }
+        known.ok().flatten().is_none_or(|stored| stored.ballot() >= *version)
+    }
+}
+
+/// The last commits of this node. Those that other nodes proposed count too, as they may have done so for this one's clients.
+#[derive(Debug, Default)]
+pub(super) struct RecentCommits {
+    /// With the count of all so far.
+    ring: Mutex<(VecDeque<KeyVersion>, u64)>,
+    committed: Notify,
+}
+
+impl Subscriber for RecentCommits {
+    fn on_commit(&self, frame: &Frame) {
+        // Pages come with their head.
+        if frame.key.is_internal() {
+            return;
+        }
+        {
+            let (versions, count) = &mut *self.ring.lock();
+            if versions.len() == REMEMBERED_MAX {
+                versions.pop_front();
+            }
+            versions.push_back(KeyVersion(frame.shard.clone(), frame.key.clone(), frame.upd));
+            *count += 1;
+        }
+        self.committed.notify_waiters();
+    }
+}
+
+impl RecentCommits {
+    /// The org's commits after the first `listed` of all, newest first. `time` is the cluster's, in nanoseconds.
+    pub(super) fn list(&self, org: &Org, listed: &mut u64, time: i64) -> Vec<KeyVersion> {
+        let (versions, count) = &*self.ring.lock();
+        let new = usize::try_from(count - std::mem::replace(listed, *count)).unwrap_or(usize::MAX);
+        let is_due = |KeyVersion(shard, _, version): &&KeyVersion| {
+            shard.org == *org && version.nanos() >= time.saturating_sub(nanos(AGE_MAX))
+        };
+        let mut bytes = 0;
+        let fits = |version: &&KeyVersion| {
+            bytes += version.weight();
+            bytes <= LISTED_BYTES_MAX
+        };
+        versions.iter().rev().take(new).filter(is_due).take_while(fits).cloned().collect()
+    }
+
+    /// Waits until this node's local reads show a peer's commits.
+    pub(super) async fn shown(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
+        // The first read of any other shard fetches it from a majority.
+        for version in versions.iter().filter(|KeyVersion(shard, ..)| replicator.holds(shard)) {
+            loop {
+                let committed = self.committed.notified();
+                if version.is_shown_by(store).await {
+                    break;
+                }
+                committed.await;
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::update::Op;
+
+    const NOW: i64 = 1_700_000_000_000_000_000;
+
+    fn commit(recent: &RecentCommits, org: &str, key: &str, time: i64) {
+        let (shard, key, upd) = (ShardId::parse(org, "n").unwrap(), Key::parse(key).unwrap(), Ballot(time));
+        recent.on_commit(&Frame { shard, seq: 0, key, op: Op::Del, upd, ballot: upd });
+    }
+
+    #[test]
+    fn each_recent_commit_of_the_org_is_listed_once() {
+        let (recent, acme, mut listed) = (RecentCommits::default(), Org::parse("acme").unwrap(), 0);
+        let mut list = || -> Vec<_> {
+            recent.list(&acme, &mut listed, NOW).iter().map(|KeyVersion(_, key, _)| key.as_str().to_owned()).collect()
+        };
+        for (org, key, time) in [("acme", "old", 1), ("acme", "a", NOW), ("other", "b", NOW), ("acme", "c", NOW)] {
+            commit(&recent, org, key, time);
+        }
+        assert_eq!(list(), ["c", "a"]);
+        assert!(list().is_empty());
+        (0..3 * REMEMBERED_MAX).for_each(|n| commit(&recent, "acme", &format!("{n:0200}"), NOW));
+        let newest = list();
+        assert!(newest.len() * 200 < LISTED_BYTES_MAX && newest[0].parse() == Ok(3 * REMEMBERED_MAX - 1));
+        assert_eq!(recent.ring.lock().0.len(), REMEMBERED_MAX);
+    }
+}
