@@ -69,6 +69,7 @@ pub(crate) use shard::pages::{ReplacedRows, owner_in};
 pub use shard::reads::{Reads, Shown};
 pub use shard::scrub::{Agreed, Printed};
 pub use shard::{Shard, compare, expiry};
+pub(crate) use sqlite::queries::KeyCounts;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;
 pub use sqlite::writer::{Mend, Seen};
 

@@ -119,7 +119,7 @@ impl Clients {
     }
 
     /// The client's end of its connection, and the node's.
-    fn addresses<'a>(&'a self, client: &'a Client) -> [&'a String; 2] {
+    pub(super) fn addresses<'a>(&'a self, client: &'a Client) -> [&'a String; 2] {
         client.addresses.as_ref().map_or([&self.unix_address; 2], <[String; 2]>::each_ref)
     }
 

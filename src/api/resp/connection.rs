@@ -18,7 +18,7 @@ use super::Shared;
 use super::admission::Admission;
 use super::args::{Args, Limits, Refusal};
 use super::clients::{Activity, Client};
-use super::commands::parse_steps;
+use super::commands::{parse_steps, spec_of};
 use super::context::{Answered, Context};
 use super::executor::SHIPPED_BYTES_MAX;
 use super::flight::{Flight, Weight};
@@ -33,7 +33,9 @@ use super::request::{Alone, Request};
 use super::sequence::Sequence;
 use super::session::Session;
 use super::shard_counts::CountGuard;
+use super::slow_log::{CommandHead, SLOW_FROM, SlowCommand};
 use super::spans;
+use super::statistics::CommandTallies;
 use super::watched::SharedWatched;
 use crate::api::backlog::Backlog;
 use crate::api::budget::{ITEM_STEPS, READ_STEPS, Slice, copy_steps};
@@ -80,6 +82,7 @@ pub(super) struct Finished {
     weight: Weight,
     class: Class,
     started: Duration,
+    command: (&'static str, CommandHead),
     answered: Answered,
 }
 
@@ -145,6 +148,8 @@ pub(super) struct Connection {
     span: Option<TraceSpan>,
     /// Of the same command, if it may have to be shipped to another node.
     words: Option<Arc<LineWords>>,
+    /// Of the same command, for the log of slow ones.
+    head: CommandHead,
 }
 
 /// Whether a command could be begun.
@@ -198,6 +203,7 @@ impl Connection {
             garbage: false,
             span: None,
             words: None,
+            head: CommandHead::default(),
         }
     }
 
@@ -392,12 +398,17 @@ impl Connection {
             if weight <= SHIPPED_BYTES_MAX && parsed.as_ref().is_ok_and(|(_, request)| self.may_be_shipped(request)) {
                 self.words = Some(Arc::new(LineWords::copy(args)));
             }
+            self.head.set(args);
+            if parsed.is_err() {
+                spec_of(args).iter().for_each(|spec| self.shared.statistics.of(spec.name).rejected.add(1));
+            }
             self.slice.spend(parse_steps(&parsed, bytes));
             self.consume(bytes);
             self.session.commands += 1;
             match parsed {
                 Ok((spec, request)) => {
                     self.session.command = spec.name;
+                    self.tallies().calls.add(1);
                     self.span = spans::begin(&self.guest, spec.name);
                     let weight = weight.max(request.value_bytes());
                     return Some((request, weight));
@@ -484,9 +495,10 @@ impl Connection {
             Order::Alone => self.alone = true,
         }
         let (started, version) = (self.guest.monotonic(), self.session.version);
+        let command = (self.session.command, self.head.clone());
         let finished = job.map(move |ended| {
             let answered = ended.unwrap_or_else(|why| Answered::new(version, |reply| reply.failure(&why)));
-            Finished { slot, order, weight, class, started, answered }
+            Finished { slot, order, weight, class, started, command, answered }
         });
         self.running.push(spans::around(self.span.take(), finished.boxed(), |ended| ended.answered.error));
     }
@@ -494,10 +506,16 @@ impl Connection {
     /// Puts a finished reply in its place, and sends on what is now in order.
     pub(super) fn finish(&mut self, finished: Finished) {
         let took = self.guest.monotonic().saturating_sub(finished.started);
+        let tallies = self.shared.statistics.of(finished.command.0);
         if !finished.answered.has_blocked {
             self.metrics().seconds(finished.class).record(took);
+            tallies.took(took);
+            if took >= SLOW_FROM {
+                self.log_as_slow(&finished, took);
+            }
         }
         if let Some(label) = finished.answered.error {
+            tallies.failed.add(1);
             self.metrics().count_error(label);
         }
         if let Some(database) = finished.answered.selects {
@@ -522,6 +540,30 @@ impl Connection {
             share => share.into_iter().for_each(|share| self.keep_room(share)),
         }
         self.replies.fill(finished.slot, finished.answered.out);
+    }
+
+    fn log_as_slow(&self, finished: &Finished, took: Duration) {
+        let (shard, words_max) = match (&finished.order, self.session.keyspace.only()) {
+            (Order::Key(at), _) => (&at.shard, usize::MAX),
+            (_, Some(shard)) => (shard, usize::MAX),
+            // Its keys may be of shards that the readers of this one must not see.
+            (_, None) => (&self.session.keyspace.shard, 1),
+        };
+        let [address, _] = self.shared.clients.addresses(&self.client);
+        let command = SlowCommand {
+            shard: shard.clone(),
+            unix_seconds: self.guest.lead().date_at(self.guest.time()) / 1_000_000_000,
+            took,
+            words: finished.command.1.words(words_max),
+            address: address.clone(),
+            client_name: self.session.name.clone(),
+        };
+        self.shared.slow_log.lock().add(command);
+    }
+
+    /// Those of the command that was read last.
+    pub(super) fn tallies(&self) -> &CommandTallies {
+        self.shared.statistics.of(self.session.command)
     }
 
     /// One command on the key has ended.
@@ -555,6 +597,7 @@ impl Connection {
 
     pub(super) fn fail(&mut self, error: &ApiError) {
         self.metrics().count_error(error.row().label);
+        self.tallies().failed.add(1);
         spans::fail(&mut self.span, error.row().label);
         self.answer(|reply| reply.failure(error));
     }

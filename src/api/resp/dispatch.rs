@@ -11,7 +11,7 @@ use super::flight::Weight;
 use super::keyspace::Keyspace;
 use super::operation::{BlockingPop, Needs, Several, Single};
 use super::reply::Reply;
-use super::request::{Alone, AtOnce, Caller, Login, Queue, Request};
+use super::request::{Alone, AtOnce, Caller, Job, Login, Queue, Request};
 use super::script::ScriptCall;
 use super::sequence::{SequenceTag, fits_sequence, passes_sequence};
 use super::watched::Watched;
@@ -34,6 +34,10 @@ impl Connection {
             return Begun::NotYet(request);
         }
         if matches!(request, Request::OnKey(..) | Request::Alone(_)) && self.refuses_as_loading() {
+            if let Request::Alone(Alone::Job(Job { at_once: Some(handler), .. })) = request {
+                self.handle(handler);
+                return Begun::Yes;
+            }
             if matches!(request, Request::Alone(Alone::Exec(_) | Alone::ExecWithArguments)) {
                 *self.watched.lock() = Watched::default();
             }

@@ -53,8 +53,10 @@ mod serve;
 mod session;
 mod shard_counts;
 mod shortcuts;
+mod slow_log;
 mod spans;
 mod spelling;
+mod statistics;
 mod timed;
 mod tracking;
 mod transaction;
@@ -67,10 +69,13 @@ use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use self::clients::Clients;
+use self::commands::KeptCounts;
 use self::crowd::Crowd;
 use self::executor::Executor;
 use self::script::Scripts;
 use self::shard_counts::ShardCounts;
+use self::slow_log::SlowLog;
+use self::statistics::Statistics;
 use self::tracking::Trackers;
 use super::room::BufferRoom;
 use super::service::Service;
@@ -92,6 +97,9 @@ pub(super) struct Shared {
     started: Duration,
     /// Commands that were begun.
     commands: AtomicU64,
+    statistics: Statistics,
+    slow_log: parking_lot::Mutex<SlowLog>,
+    key_counts: KeptCounts,
     clients: Clients,
     crowd: Arc<Crowd>,
     scripts: Scripts,
@@ -115,6 +123,9 @@ impl Shared {
             port: AtomicU16::new(0),
             started,
             commands: AtomicU64::new(0),
+            statistics: Statistics::new(),
+            slow_log: parking_lot::Mutex::default(),
+            key_counts: KeptCounts::default(),
             crowd: Arc::default(),
             scripts: Scripts::default(),
             trackers: Trackers::new(),

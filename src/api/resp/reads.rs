@@ -48,9 +48,11 @@ impl Connection {
     /// Answers `next`, and the reads of the same shard right behind it. Leaves the first one that has to wait in `next`.
     fn read_here(&mut self, shard: &ShardId, next: &mut Option<PendingRead>) -> Result<(), ApiError> {
         let Some(open) = self.guest.open_shard(shard)? else { return Ok(()) };
-        let started = self.guest.monotonic();
+        let (started, command) = (self.guest.monotonic(), self.session.command);
         let ended = open.reading(|reads| self.read_run(reads, shard, next)).flatten();
-        self.metrics().seconds(Class::Read).record(self.guest.monotonic().saturating_sub(started));
+        let took = self.guest.monotonic().saturating_sub(started);
+        self.metrics().seconds(Class::Read).record(took);
+        self.shared.statistics.of(command).took(took);
         match ended {
             // Waiting settles the key, or opens the file again.
             Ok(()) | Err(StoreError::Unsettled | StoreError::Closed) => Ok(()),
@@ -69,7 +71,7 @@ impl Connection {
             if let Err(refused) = self.guest.charge_request(&shard.org) {
                 self.fail(&refused);
             } else if let Some(deferred) =
-                reads.get(&read.key, |row| self.answer_read(shard, row.map(|(value, _)| value), &*read.view))?
+                reads.get(&read.key, |row| self.look_up(shard, row.map(|(value, _)| value), &*read.view))?
                 && let Some(read) = next.take()
             {
                 self.defer(Address { shard: shard.clone(), key: read.key }, read.view, deferred);
@@ -88,6 +90,15 @@ impl Connection {
             };
         }
         Ok(())
+    }
+
+    fn look_up(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {
+        let deferred = self.answer_read(shard, value, view);
+        // That one is read again.
+        if !matches!(deferred, Some(Deferred::NoRoom(_))) {
+            self.shared.statistics.note_lookup(value.is_some());
+        }
+        deferred
     }
 
     fn answer_read(&mut self, shard: &ShardId, value: Option<&Value>, view: &dyn View) -> Option<Deferred> {

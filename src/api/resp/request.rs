@@ -185,7 +185,9 @@ impl Request {
             Self::OnKey(..) | Self::Publish(_) => true,
             Self::Pubsub(_) => false,
             Self::AtOnce(at_once) => !matches!(at_once, AtOnce::Action(..) | AtOnce::Reset),
-            Self::Alone(alone) => matches!(alone, Alone::Keys(_) | Alone::Script(_)),
+            Self::Alone(alone) => {
+                matches!(alone, Alone::Keys(_) | Alone::Script(_) | Alone::Job(Job { at_once: Some(_), .. }))
+            }
         }
     }
 }
@@ -212,6 +214,8 @@ pub(super) struct Job {
     pub(super) may_write: bool,
     /// What it does in a script, which cannot wait.
     pub(super) in_script: Option<KeySearch>,
+    /// What answers in its place in a transaction, and while the cluster fills itself.
+    pub(super) at_once: Option<Handler>,
 }
 
 impl Job {
@@ -219,7 +223,7 @@ impl Job {
     where
         F: Future<Output = Result<Answered, ApiError>> + Send + 'static,
     {
-        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false, in_script: None }
+        Self { run: Box::new(|context| Box::pin(run(context))), may_write: false, in_script: None, at_once: None }
     }
 
     pub(super) fn writing<F>(run: impl FnOnce(Context) -> F + Send + 'static) -> Self

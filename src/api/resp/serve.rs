@@ -36,6 +36,7 @@ pub(in crate::api) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     shared: Arc<Shared>,
     backlog: Arc<Backlog>,
 ) -> Ended {
+    shared.statistics.input_bytes.add(input.len());
     let connection = Connection::new(guest, shared, input, Arc::clone(&backlog));
     let killed = Cancellation::of(connection.client.killed().clone());
     // Whatever it waits for, and whether or not its client reads.
@@ -99,11 +100,15 @@ async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
                 if !connection.replies.output.is_empty() || backlog.queued() > 0 => {
                 let Ok(bytes) = written else { return connection.finish_writes().await };
                 connection.slice.spend(copy_steps(bytes));
+                connection.shared.statistics.output_bytes.add(bytes);
                 connection.shrink();
             }
             read = async { reader.read_buf(connection.input.compact()).await }, if may_read => match read {
                 Ok(0) => connection.input_ended = true,
-                Ok(_) => connection.starved = false,
+                Ok(bytes) => {
+                    connection.starved = false;
+                    connection.shared.statistics.input_bytes.add(bytes);
+                }
                 Err(_) => return connection.finish_writes().await,
             },
             found = or_never(room.as_mut()) => {

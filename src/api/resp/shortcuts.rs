@@ -40,6 +40,7 @@ impl Context {
             true => self.get_to_send(at.clone()).await.map(|(row, share)| (row, Some(share)))?,
             false => (self.get_at(at.clone()).await?, None),
         };
+        self.shared.statistics.note_lookup(row.is_some());
         match row.map(|row| row.value) {
             Some(head) if needs_pages(&*view, Some(&head)) => {
                 drop(share);
@@ -139,6 +140,7 @@ impl Context {
         let shard = keys.first().map(|key| self.keyspace.shard_of(key.as_str())).transpose()?;
         let shard = shard.map_or_else(|| self.keyspace.shard.clone(), Cow::into_owned);
         let rows = self.rows_of(&keys).await?;
+        keys.iter().for_each(|key| self.shared.statistics.note_lookup(rows.contains_key(key)));
         self.query_rows(shard, keys, rows, program).await
     }
 
@@ -217,6 +219,7 @@ impl Context {
         let keep = &keep;
         let read = |key| async move {
             let row = self.get(key).await?;
+            self.shared.statistics.note_lookup(row.is_some());
             Ok::<_, ApiError>((length_of(row.as_ref()), keep(row)?))
         };
         let mut reads = stream::iter(keys).map(read).buffered(FAN_OUT_MAX);

@@ -12,7 +12,7 @@ use super::inline::LineWords;
 use super::keyspace::{Keyspace, one_database};
 use super::operation::Operation;
 use super::reply::check_reply_bytes;
-use super::request::{Alone, AtOnce, Caller, Queue, Request};
+use super::request::{Alone, AtOnce, Caller, Job, Queue, Request};
 use super::sequence::SequenceTag;
 use super::session::Session;
 use super::timed::parse_item;
@@ -86,7 +86,10 @@ impl Context {
             Request::Alone(Alone::Script(call)) => return self.find_script(call).map(BatchItem::Script),
             Request::Publish(publish) => return Ok(BatchItem::Publish(publish)),
             Request::AtOnce(AtOnce::Constant(answer)) => self.answer(answer),
-            Request::AtOnce(AtOnce::Question(answer)) => self.answer(|reply| answer(caller, reply)),
+            Request::AtOnce(AtOnce::Question(answer))
+            | Request::Alone(Alone::Job(Job { at_once: Some(answer), .. })) => {
+                self.answer(|reply| answer(caller, reply))
+            }
             Request::AtOnce(AtOnce::Ping(text)) => self.answer(|reply| reply.pong(text.as_deref())),
             Request::AtOnce(AtOnce::Select(database)) => {
                 caller.session.keyspace = self.keyspace.select(database)?;

@@ -20,7 +20,7 @@ mod time;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
@@ -48,6 +48,14 @@ pub struct Store {
     /// Held while closed files are made durable.
     syncing: Mutex<()>,
     closing: tokio::sync::Mutex<()>,
+    removed: Removed,
+}
+
+/// How many keys this node has had deleted of its own accord.
+#[derive(Debug, Default)]
+pub(crate) struct Removed {
+    pub(crate) expired: AtomicU64,
+    pub(crate) evicted: AtomicU64,
 }
 
 impl fmt::Debug for Store {
@@ -76,6 +84,7 @@ impl Store {
             appliers,
             syncing: Mutex::default(),
             closing: tokio::sync::Mutex::default(),
+            removed: Removed::default(),
         }))
     }
 
@@ -165,6 +174,10 @@ impl Store {
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.context.clock)
+    }
+
+    pub(crate) fn removed(&self) -> &Removed {
+        &self.removed
     }
 
     pub(crate) fn attachment(&self) -> &Attachment {

@@ -104,6 +104,12 @@ impl Shard {
         Ok(ShardStats { keys, bytes, last_upd, tombstones: self.tombstones()?.count })
     }
 
+    /// Blocking: it reads the index of keys, and the times of those that expire.
+    pub(crate) fn key_counts(&self) -> Result<crate::store::KeyCounts, Error> {
+        let range = KeyRange::for_clients("", None);
+        self.snapshot(Eyes::Client, &range, usize::MAX, &mut || (), |snapshot| snapshot.key_counts())
+    }
+
     pub(super) fn check_settled(&self, range: &KeyRange, last: Option<&Key>) -> Result<(), Error> {
         if self.is_range_settled(range, last) { Ok(()) } else { Err(Error::Unsettled) }
     }

@@ -7,6 +7,7 @@
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::time::Duration;
 
 use rusqlite::types::{Value as SqlValue, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Rows, params_from_iter};
@@ -553,6 +554,43 @@ impl<'a> Snapshot<'a> {
         }
         Ok((u64::try_from(keys).unwrap_or(0), Ballot(last)))
     }
+
+    /// Of the clients' keys with a value that has not expired.
+    pub(crate) fn key_counts(&self) -> Result<KeyCounts, Error> {
+        let failed = || Error::sqlite("counting the rows of", self.path);
+        let timed = "SELECT count(*), count(*) FILTER (WHERE e.expires > ?1), total(max(e.expires / 1000000 - ?1 / 1000000, 0)) \
+            FROM outrigger_expiry AS e CROSS JOIN kv ON kv.key = e.key AND kv.upd = e.upd WHERE e.key >= char(1)";
+        let (timed, mut expiring, mut millis): (i64, i64, f64) =
+            self.conn.query_row(timed, [self.time], |row| row.try_into()).map_err(failed())?;
+        let mut keys = key_count(&self.conn).map_err(failed())?.cast_signed() - (timed - expiring);
+        for (key, pending) in &self.excerpt.frames {
+            let stored = point(&self.conn, key).map_err(failed())?;
+            if !pending.is_above_file() && !pending.supersedes(stored.as_ref(), self.gc_floor) {
+                continue;
+            }
+            for (op, sign) in [(Some(&pending.op), 1), (stored.as_ref().map(|row| &row.op), -1)] {
+                let Some(value) = op.and_then(Op::value).filter(|value| !value.has_expired(self.time)) else {
+                    continue;
+                };
+                keys += sign;
+                if let Some(expires) = value.expires() {
+                    expiring += sign;
+                    millis += (sign * (expires.0 / 1_000_000 - self.time / 1_000_000)) as f64;
+                }
+            }
+        }
+        let [keys, expiring] = [keys, expiring].map(|count| u64::try_from(count).unwrap_or(0));
+        let mean_ttl = Duration::try_from_secs_f64(millis / 1_000.0 / expiring as f64).unwrap_or_default();
+        Ok(KeyCounts { keys, expiring, mean_ttl })
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct KeyCounts {
+    pub(crate) keys: u64,
+    /// Those of them with a time to live.
+    pub(crate) expiring: u64,
+    pub(crate) mean_ttl: Duration,
 }
 
 /// A row that a scan came to, and when it expires.

@@ -10,7 +10,7 @@ const OTHERS: &str = "\
     client|unpause cluster command|getkeysandflags config|resetstat config|rewrite \
     debug failover lastsave latency lolwut memory|doctor memory|malloc-stats memory|purge \
     memory|stats migrate module monitor move psync replconf replicaof \
-    restore-asking save script|debug script|kill shutdown slaveof slowlog swapdb sync";
+    restore-asking save script|debug script|kill shutdown slaveof swapdb sync";
 
 const REASONS: [(&str, &str); 5] = [
     (TYPES, "has no streams and no HyperLogLog"),

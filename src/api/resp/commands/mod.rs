@@ -18,10 +18,12 @@ mod expiry;
 mod float;
 mod introspection;
 mod keys;
+mod keyspace_info;
 mod lcs;
 mod missing;
 mod scripting;
 mod server;
+mod slowlog;
 mod span;
 mod spec;
 mod strings;
@@ -33,6 +35,7 @@ use std::sync::LazyLock;
 use crate::api::resp::args::{Args, Limits, Refusal, SHOWN_BYTES_MAX, shown, wrong_arity};
 use crate::api::resp::request::Request;
 
+pub(super) use self::keyspace_info::KeptCounts;
 pub(super) use self::missing::explained;
 pub(super) use self::spec::Spec;
 pub(super) use self::transactions::EXEC;
@@ -64,6 +67,7 @@ static FAMILIES: &[&[Spec]] = &[
     client::COMMANDS,
     tracking::COMMANDS,
     server::COMMANDS,
+    slowlog::COMMANDS,
     introspection::COMMANDS,
     transactions::COMMANDS,
     scripting::COMMANDS,
@@ -86,7 +90,7 @@ fn first_letter(name: &[u8]) -> usize {
 }
 
 /// Commands and subcommands.
-fn specs() -> impl Iterator<Item = &'static Spec> + Clone {
+pub(super) fn specs() -> impl Iterator<Item = &'static Spec> + Clone {
     FAMILIES.iter().copied().flatten()
 }
 

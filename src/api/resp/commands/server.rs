@@ -5,17 +5,15 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::introspection::help;
+use super::keyspace_info;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
-use crate::api::access::Want;
 use crate::api::budget::Budget;
-use crate::api::error::ApiError;
 use crate::api::glob::Glob;
 use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
-use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{Job, Request};
-use crate::api::resp::{REDIS_VERSION, Shared};
+use crate::api::resp::request::{Caller, Job, Request};
+use crate::api::resp::{REDIS_VERSION, Shared, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
 
 #[rustfmt::skip]
@@ -39,29 +37,39 @@ pub(super) static COMMANDS: &[Spec] = &[
 
 fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let sections = topics(args, 1)?;
-    let counts = |section: &Bytes| [&b"keyspace"[..], b"all", b"everything"].contains(&&**section);
-    if !sections.iter().any(counts) {
-        return Ok(Request::question(move |caller, reply| {
-            reply.verbatim(&report(&sections, caller.guest, caller.shared));
-        }));
+    let names = |words: &[&str]| {
+        sections.iter().any(|section| words.iter().any(|word| word.as_bytes().eq_ignore_ascii_case(section)))
+    };
+    let (is_exact, is_default) =
+        (names(&["keyspace", "all", "everything"]), sections.is_empty() || names(&["default"]));
+    let without_keyspace = {
+        let sections = sections.clone();
+        move |caller: &mut Caller<'_>, reply: &mut Reply<'_>| {
+            reply.verbatim(&report(&sections, caller.guest, caller.shared))
+        }
+    };
+    if !is_exact && !is_default {
+        return Ok(Request::question(without_keyspace));
     }
-    let job = Job::reading(|context| async move {
+    let job = Job::reading(move |context| async move {
         let others = report(&sections, &context.guest, &context.shared);
-        let keyspace = keyspace(context.guest.clone(), &context.keyspace).await?;
+        let lines = if is_exact {
+            keyspace_info::exact(context.clone()).await?
+        } else {
+            keyspace_info::at_hand(&context).await
+        };
         let gap = if others.is_empty() { "" } else { "\r\n" };
-        Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{keyspace}"))))
+        Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{}", section("Keyspace", &lines)))))
     });
-    Ok(job.into())
+    Ok(Job { at_once: (!is_exact).then(|| Box::new(without_keyspace) as _), ..job }.into())
 }
-
-/// Each of these words asks `INFO` for all sections.
-const ALL: [&[u8]; 3] = [b"default", b"all", b"everything"];
 
 /// What `INFO` answers to these sections, or to none: all but the keyspace, whose keys have to be counted.
 fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
     let is_asked = |name: &str| {
-        let is = |section: &Bytes| ALL.contains(&&**section) || name.as_bytes().eq_ignore_ascii_case(section);
-        sections.is_empty() || sections.iter().any(is)
+        let is_named = |word: &str| sections.iter().any(|section| word.as_bytes().eq_ignore_ascii_case(section));
+        let is_default = name != "Commandstats" && (sections.is_empty() || is_named("default"));
+        is_default || [name, "all", "everything"].into_iter().any(is_named)
     };
     let ClusterReport { status, vitals, .. } = guest.cluster_report();
     let used = vitals.get(&status.node).and_then(|own| own.memory_bytes);
@@ -70,26 +78,14 @@ fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
         ("Clients", clients(shared)),
         ("Memory", memory(used)),
         ("Persistence", persistence(guest)),
-        ("Stats", stats(shared)),
+        ("Stats", stats(guest, shared)),
         ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
+        ("Commandstats", if is_asked("Commandstats") { shared.statistics.command_lines() } else { Vec::new() }),
         ("Cluster", cluster(&status)),
     ];
     let asked = sections.iter().filter(|(name, _)| is_asked(name));
     let texts: Vec<String> = asked.map(|(name, lines)| section(name, lines)).collect();
     texts.join("\r\n")
-}
-
-/// The section of the keyspace: the selected database, and the others that the caller may read. It counts as one operation.
-async fn keyspace(mut guest: Guest, selected: &Keyspace) -> Result<String, ApiError> {
-    guest.prepay(&selected.shard, 1)?;
-    let mut lines = Vec::new();
-    for keyspace in selected.databases() {
-        if keyspace == *selected || guest.may(Want::Read(&keyspace.shard)) {
-            let keys = guest.count(&keyspace.shard).await?;
-            lines.extend((keys > 0).then(|| format!("db{}:keys={keys},expires=0,avg_ttl=0", keyspace.database())));
-        }
-    }
-    Ok(section("Keyspace", &lines))
 }
 
 fn section(name: &str, lines: &[String]) -> String {
@@ -141,10 +137,17 @@ fn persistence(guest: &Guest) -> Vec<String> {
     [loading, "rdb_bgsave_in_progress:0", "aof_enabled:1", "aof_rewrite_in_progress:0"].map(str::to_owned).to_vec()
 }
 
-fn stats(shared: &Shared) -> Vec<String> {
+fn stats(guest: &Guest, shared: &Shared) -> Vec<String> {
+    let (statistics, removed) = (&shared.statistics, guest.service().store().removed());
     vec![
         format!("total_connections_received:{}", shared.clients.entered()),
         format!("total_commands_processed:{}", shared.commands.load(Ordering::Relaxed)),
+        format!("total_net_input_bytes:{}", statistics.input_bytes.get()),
+        format!("total_net_output_bytes:{}", statistics.output_bytes.get()),
+        format!("expired_keys:{}", removed.expired.load(Ordering::Relaxed)),
+        format!("evicted_keys:{}", removed.evicted.load(Ordering::Relaxed)),
+        format!("keyspace_hits:{}", statistics.hits.get()),
+        format!("keyspace_misses:{}", statistics.misses.get()),
     ]
 }
 
@@ -172,6 +175,7 @@ fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Repl
     let connections_max = shared.connections_max.to_string();
     let databases = DATABASES.to_string();
     let port = shared.port.load(Ordering::Relaxed).to_string();
+    let (slow_from, slow_entries) = (slow_log::SLOW_FROM.as_micros().to_string(), slow_log::ENTRIES_MAX.to_string());
     let settings = [
         ("appendonly", "yes"),
         ("cluster-enabled", "no"),
@@ -183,6 +187,8 @@ fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Repl
         ("port", port.as_str()),
         ("proto-max-bulk-len", bulk_bytes_max.as_str()),
         ("save", ""),
+        ("slowlog-log-slower-than", slow_from.as_str()),
+        ("slowlog-max-len", slow_entries.as_str()),
         ("timeout", "0"),
         ("unixsocket", shared.path.as_str()),
     ];

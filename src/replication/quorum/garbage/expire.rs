@@ -16,6 +16,7 @@
 //! does not rest where room on the disk is tight.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -173,6 +174,7 @@ async fn delete(handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<Op
         |reply| Input::Transact { shard, transaction, timeout: Some(DELETE_WITHIN), on_loss: OnLoss::Retry, reply };
     let Some(Decision::Accept(_)) = handles.ask(deletion).await? else { return Ok(None) };
     counter!(telemetry::EXPIRED).increment(count as u64);
+    handles.manager.removed().expired.fetch_add(count as u64, Ordering::Relaxed);
     Ok(Some(handles.clock.monotonic().saturating_sub(began)))
 }
 

@@ -1,0 +1,78 @@
+//! What `INFO` counts of the commands of all connections, since the node started.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::commands::specs;
+use crate::types::KeyMap;
+
+#[derive(Debug, Default)]
+pub(super) struct Tally(AtomicU64);
+
+impl Tally {
+    pub(super) fn add(&self, count: usize) {
+        self.0.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CommandTallies {
+    pub(super) calls: Tally,
+    nanos: Tally,
+    /// Refused for its arguments, before it began.
+    pub(super) rejected: Tally,
+    pub(super) failed: Tally,
+}
+
+impl CommandTallies {
+    pub(super) fn took(&self, time: Duration) {
+        self.nanos.add(usize::try_from(time.as_nanos()).unwrap_or(0));
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Statistics {
+    by_command: KeyMap<&'static str, CommandTallies>,
+    /// For a connection that has sent no command yet.
+    of_none: CommandTallies,
+    pub(super) hits: Tally,
+    pub(super) misses: Tally,
+    pub(super) input_bytes: Tally,
+    pub(super) output_bytes: Tally,
+}
+
+impl Statistics {
+    pub(super) fn new() -> Self {
+        let [hits, misses, input_bytes, output_bytes] = Default::default();
+        let by_command = specs().map(|spec| (spec.name, CommandTallies::default())).collect();
+        Self { by_command, of_none: CommandTallies::default(), hits, misses, input_bytes, output_bytes }
+    }
+
+    pub(super) fn of(&self, command: &str) -> &CommandTallies {
+        self.by_command.get(command).unwrap_or(&self.of_none)
+    }
+
+    /// A command that reads has looked for a key.
+    pub(super) fn note_lookup(&self, is_found: bool) {
+        (if is_found { &self.hits } else { &self.misses }).add(1);
+    }
+
+    /// The lines of `commandstats`.
+    pub(super) fn command_lines(&self) -> Vec<String> {
+        let line = |(name, tallies): (&&str, &CommandTallies)| {
+            let [calls, nanos, rejected, failed] =
+                [&tallies.calls, &tallies.nanos, &tallies.rejected, &tallies.failed].map(Tally::get);
+            let (micros, each) = (nanos / 1_000, nanos as f64 / 1_000.0 / calls.max(1) as f64);
+            (calls + rejected > 0).then(|| {
+                format!("cmdstat_{name}:calls={calls},usec={micros},usec_per_call={each:.2},rejected_calls={rejected},failed_calls={failed}")
+            })
+        };
+        let mut lines: Vec<_> = self.by_command.iter().filter_map(line).collect();
+        lines.sort_unstable();
+        lines
+    }
+}
