@@ -89,7 +89,7 @@ pub(super) struct CommandEffect {
     /// How many it has read or written.
     pub(super) keys: usize,
     pub(super) writes: bool,
-    /// The bytes of the rows that it leaves. None where it only deletes.
+    /// The bytes of the rows that it leaves. None where it only removes or moves what is there.
     pub(super) growth: Option<u64>,
 }
 
@@ -103,6 +103,10 @@ struct UndoLog {
     pages: WrittenPages,
     /// It has written a sealed key.
     breaks_seal: bool,
+    /// What it is doing now would pass a quota by itself.
+    is_freeing: bool,
+    /// It has stored a value otherwise.
+    has_added: bool,
 }
 
 /// See the [module](self).
@@ -262,6 +266,7 @@ impl Scratch {
     /// Puts a value, or deletes the key, whatever is there.
     pub(super) fn put(&mut self, key: &Key, value: Option<Value>) {
         let (time, upd) = (self.time, Ballot(self.time));
+        self.undo.has_added |= value.is_some() && !self.undo.is_freeing;
         let cell = self.cell(key, false);
         (cell.is_written, cell.keeps_expiry, cell.written_by) = (true, false, cell.used_by);
         let is_sealed = cell.is_sealed;
@@ -287,6 +292,7 @@ impl Scratch {
     /// Puts a value that expires when the one before would have.
     pub(super) fn replace(&mut self, key: &Key, value: Value) {
         let upd = Ballot(self.time);
+        self.undo.has_added |= !self.undo.is_freeing;
         let cell = self.cell(key, true);
         cell.keeps_expiry |= !cell.is_written;
         (cell.is_written, cell.written_by) = (true, cell.used_by);
@@ -344,7 +350,7 @@ impl Scratch {
     pub(super) fn begin_command(&mut self) {
         self.undo.command += 1;
         self.undo.cells.clear();
-        self.undo.breaks_seal = false;
+        (self.undo.breaks_seal, self.undo.is_freeing, self.undo.has_added) = (false, false, false);
         self.undo.pages = self.pages.clone();
         self.messages.clear();
         (self.adopted, self.message_bytes) = (0, 0);
@@ -358,6 +364,11 @@ impl Scratch {
         }
         self.pages = std::mem::take(&mut self.undo.pages);
         self.begin_command();
+    }
+
+    /// Says whether the writes from now on only remove or move what is there.
+    pub(super) fn set_freeing(&mut self, is_freeing: bool) {
+        self.undo.is_freeing = is_freeing;
     }
 
     /// The key's row is to be stored as it is now.
@@ -384,7 +395,7 @@ impl Scratch {
             }
         }
         let pages = self.pages.bytes().saturating_sub(self.undo.pages.bytes()) as u64;
-        CommandEffect { growth: effect.growth.map(|growth| growth + pages), ..effect }
+        CommandEffect { growth: effect.growth.filter(|_| self.undo.has_added).map(|growth| growth + pages), ..effect }
     }
 }
 

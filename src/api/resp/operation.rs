@@ -304,6 +304,11 @@ impl Operation {
     pub(super) fn apply(&self, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         work.budget.pay(ITEM_STEPS)?;
         work.scratch.check_size()?;
+        work.scratch.set_freeing(match self {
+            Self::Single(_, Single::Write(update, _)) => matches!(update.change, Change::Del | Change::Expire(_)),
+            Self::Single(_, single) => single.growth() == 0,
+            Self::Several(several) => matches!(several, Several::Blocking(_)),
+        });
         match self {
             Self::Single(key, single) => work.command(|work| single.apply(key, work, reply)),
             Self::Several(several) => {

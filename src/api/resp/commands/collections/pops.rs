@@ -196,9 +196,10 @@ fn taking<C: Poppable>(
             let put_back = target.is_none().then(|| C::adder(end));
             Request::blocking(Wait { keys, kind: C::KIND, target, put_back, timeout: timeout(seconds, limits)? }, run)
         }
-        None => {
-            Request::atomic(keys.into_iter().chain(target).collect(), move |work, reply| run(work, reply).map(drop))
-        }
+        None => Request::atomic(keys.into_iter().chain(target).collect(), move |work, reply| {
+            work.scratch.set_freeing(true);
+            run(work, reply).map(drop)
+        }),
     })
 }
 
