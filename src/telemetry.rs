@@ -86,6 +86,7 @@ metrics_table! {
     COLLECTIONS, Counter, "outrigger_tombstone_collections_total", "Attempts of this node to have a shard's old deletions forgotten everywhere, by outcome: done, waiting (a replica is away), different (a replica has not all rows yet), failed.";
     EXPIRED, Counter, "outrigger_expired_values_total", "Expired values that this node had deleted.";
     SWEPT_PAGES, Counter, "outrigger_swept_pages_total", "Pages of deleted, replaced or trimmed collections that this node had deleted.";
+    THROTTLED_WRITES, Counter, "outrigger_throttled_writes_total", "Writes that waited for room to be made in their shard: by eviction, or by deleting what had expired or was dropped.";
     TORN_SHARDS, Gauge, "outrigger_torn_shards", "Shards whose copy here may hold a part of a transaction. Their lists, watches and backups wait until the node has caught up.";
     LOST_SHARDS, Gauge, "outrigger_lost_shards", "Shards whose files failed here, and on which this node does not vote until it has from others what was in them.";
     BACKUP_LAST, Gauge, "outrigger_backup_last_success_timestamp_seconds", "When the cluster's last good backup ended, in Unix seconds; 0 before the first. Only with backup.to.";

@@ -30,7 +30,7 @@ use crate::cluster::change::VoterChange;
 use crate::cluster::status::{ClusterReport, ClusterStatus, ShardStatus};
 use crate::store::feed::{EventId, Feed, KeyAlarm, Watch};
 use crate::store::update::{Change, Outcome, Row};
-use crate::store::{ListQuery, Page, PageQuery, Shard, Walked};
+use crate::store::{ListQuery, Page, PageQuery, ROW_OVERHEAD_BYTES, Shard, Walked};
 use crate::token::TokenDigest;
 use crate::traces::Tracer;
 use crate::types::{Key, Kind, Org, ShardId};
@@ -338,7 +338,10 @@ impl Guest {
     pub(super) async fn admit_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
         self.admit(Want::Write(shard), &shard.org)?;
         match growth(key, change) {
-            Some(more) => self.reserve_bytes(shard, more).await,
+            Some(more) => {
+                self.service.wait_for_credit(shard).await;
+                self.reserve_bytes(shard, more).await
+            }
             None => Ok(()),
         }
     }
@@ -377,6 +380,7 @@ impl Guest {
 
     /// Refuses `more` bytes where the org has stored all that it may.
     pub(super) async fn reserve_bytes(&self, shard: &ShardId, more: u64) -> Result<(), ApiError> {
+        self.service.store().throttles().spend(shard, more);
         let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(()) };
         self.gate.let_in(&shard.org, more, self.stored_bytes(shard).await?, max, self.monotonic())
     }
@@ -396,6 +400,12 @@ impl Guest {
     pub(super) async fn batch(&self, mut batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
         batch.reads = self.gate.reads(&batch.shard, batch.reads);
         if self.gate.is_open() && !self.service.is_filling() {
+            let added =
+                |op: &BatchOp| if let BatchOp::Write(key, update) = op { growth(key, &update.change) } else { None };
+            if let Some(more) = batch.ops.iter().filter_map(added).reduce(|sum, more| sum + more + ROW_OVERHEAD_BYTES) {
+                self.service.wait_for_credit(&batch.shard).await;
+                self.service.store().throttles().spend(&batch.shard, more);
+            }
             return self.service.batch_within(batch, share, Replaced::Versions).await;
         }
         let Batch { shard, ops, reads, writes, timeout } = batch;

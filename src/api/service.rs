@@ -482,6 +482,15 @@ impl Service {
         if self.replicator.has_copy(shard) { Ok(()) } else { Ok(self.replicator.fetch_copy(shard).await?) }
     }
 
+    /// Holds a write back while its shard's [throttle](crate::store::Throttle) has no credit. It goes on in the end, and is never refused.
+    pub(super) async fn wait_for_credit(&self, shard: &ShardId) {
+        let throttles = self.store.throttles();
+        if throttles.is_exhausted(shard) {
+            metrics::counter!(crate::telemetry::THROTTLED_WRITES).increment(1);
+            let _ = Box::pin(tokio::time::timeout(2 * self.timeout(None), throttles.credit(shard))).await;
+        }
+    }
+
     /// Waits for the turn to have a whole list of an org in memory.
     pub(super) async fn org_list_turn(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         match tokio::time::timeout(self.config.timeout_default, Arc::clone(&self.org_lists).acquire_owned()).await {

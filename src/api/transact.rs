@@ -102,7 +102,11 @@ impl Guest {
         check(transaction)?;
         let want = if transaction.is_read() { Want::Read(shard) } else { Want::Write(shard) };
         let named = transaction.keys().into_iter().filter(|key| !key.is_internal()).count();
-        self.let_through(want, shard, named, growth_by(transaction)).await
+        let more = growth_by(transaction);
+        if more.is_some() && self.may(want) {
+            self.service().wait_for_credit(shard).await;
+        }
+        self.let_through(want, shard, named, more).await
     }
 }
 

@@ -35,6 +35,7 @@ mod rejection;
 mod rows;
 mod shard;
 mod sqlite;
+mod throttle;
 pub mod transaction;
 pub mod update;
 
@@ -72,6 +73,7 @@ pub use shard::{Shard, compare, expiry};
 pub(crate) use sqlite::queries::KeyCounts;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;
 pub use sqlite::writer::{Mend, Seen};
+pub(crate) use throttle::{ROW_OVERHEAD_BYTES, Throttle};
 
 pub use crate::released::replicator;
 pub use crate::types::SENTINEL_ORG;

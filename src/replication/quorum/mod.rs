@@ -255,6 +255,7 @@ impl QuorumReplicator {
         helpers.spawn(roots::ask(handles.clone()));
         helpers.spawn(scrub::run(handles.clone(), config.scrub, scrub_orders, scrub_shown, self.scrub_changed.clone()));
         helpers.spawn(expire::delete_expired(handles.clone()));
+        helpers.spawn(garbage::expiry_backlog::keep_up(handles.clone()));
         helpers.spawn(garbage::orphans::sweep_orphans(handles.clone()));
         helpers.spawn(lost::regain_lost(handles.clone()));
         helpers.spawn(lead::save(handles.manager.clone(), leads));

@@ -32,6 +32,7 @@ use super::feed::Feed;
 use super::shard::context::StoreContext;
 use super::shard::open_files::OpenedBy;
 use super::shard::{Shard, applier, backup};
+use super::throttle::Throttles;
 use crate::blocking::Worker;
 use crate::clock::{Clock, OsClock};
 use crate::disk;
@@ -49,6 +50,7 @@ pub struct Store {
     syncing: Mutex<()>,
     closing: tokio::sync::Mutex<()>,
     removed: Removed,
+    throttles: Arc<Throttles>,
 }
 
 /// How many keys this node has had deleted of its own accord.
@@ -85,6 +87,7 @@ impl Store {
             syncing: Mutex::default(),
             closing: tokio::sync::Mutex::default(),
             removed: Removed::default(),
+            throttles: Arc::default(),
         }))
     }
 
@@ -174,6 +177,10 @@ impl Store {
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.context.clock)
+    }
+
+    pub(crate) fn throttles(&self) -> &Arc<Throttles> {
+        &self.throttles
     }
 
     pub(crate) fn removed(&self) -> &Removed {

@@ -29,6 +29,17 @@ impl Shard {
         found.map(|(expired, _)| expired)
     }
 
+    /// How many values in the file have expired, up to `limit`, and their bytes. Blocking.
+    pub(crate) fn expired_in_file(&self, limit: u64) -> Result<(u64, u64), Error> {
+        let time = self.check()?.time();
+        self.query("counting the expired values of", |conn| queries::expired_size(conn, time, limit))
+    }
+
+    /// Whether a value with a time to live was committed so recently.
+    pub(crate) fn has_got_expiring_within(&self, period: std::time::Duration) -> bool {
+        self.state.got_expiring.lock().is_some_and(|at| self.clock().monotonic() < at + period)
+    }
+
     /// What has expired by `time`, and when to look next. It does not wait for the appliers, which may be busy with other shards.
     fn expired_at(&self, time: i64, limit: usize) -> Result<(Vec<Expired>, Option<Expiry>), Error> {
         // In this order: what leaves memory meanwhile is in the file by then.

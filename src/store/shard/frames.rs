@@ -63,6 +63,7 @@ impl Shard {
         // Only now: a look for expired values forgets what was noted, and has to find these frames then.
         for expires in frames.iter().filter_map(|frame| frame.op.value()?.expires()) {
             context.expiries.note(self.id(), expires);
+            *state.got_expiring.lock() = Some(context.clock.monotonic());
         }
         self.may_have_orphans();
         context.show_backlog();

@@ -41,6 +41,8 @@ pub(in crate::store) struct ShardState {
     pub(in crate::store) torn: Latch,
     pub(super) pages: PageState,
     pub(super) file_tag: FileTag,
+    /// When a value with a time to live was last committed, by the monotonic clock.
+    pub(super) got_expiring: Mutex<Option<Duration>>,
     /// One more for each handle of the file that is alive: of the open shard, and of closed ones that are still read.
     pub(in crate::store) handles: Arc<()>,
     /// How often the file was given up.
@@ -96,6 +98,7 @@ impl ShardState {
             torn: Latch::default(),
             pages: PageState::default(),
             file_tag: FileTag::new(),
+            got_expiring: Mutex::default(),
             handles: Arc::default(),
             discards: AtomicU64::new(0),
             log: Mutex::default(),

@@ -316,6 +316,16 @@ pub(crate) fn expired(
     Ok(expired)
 }
 
+/// How many values have expired by `time`, up to `limit`, and their bytes.
+pub(crate) fn expired_size(conn: &Connection, time: i64, limit: u64) -> rusqlite::Result<(u64, u64)> {
+    let mut size = conn.prepare_cached(
+        "SELECT count(*), coalesce(sum(bytes), 0) FROM (SELECT octet_length(kv.value) AS bytes FROM outrigger_expiry AS e \
+         CROSS JOIN kv ON kv.key = e.key WHERE e.expires <= ?1 LIMIT ?2)",
+    )?;
+    let (count, bytes): (i64, i64) = size.query_row([time, limit.cast_signed()], |row| row.try_into())?;
+    Ok((count.unsigned_abs(), bytes.unsigned_abs()))
+}
+
 /// The earliest expiry at `time` or later.
 pub(crate) fn first_expiry_from(conn: &Connection, time: i64) -> rusqlite::Result<Option<Expiry>> {
     let mut first = conn.prepare_cached(

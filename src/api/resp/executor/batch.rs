@@ -30,6 +30,10 @@ pub(super) async fn run(batch: &mut RunningBatch) -> BatchEnd {
         return BatchEnd::Over;
     };
     let (service, found) = (Arc::clone(&batch.service), batch.entry_mut(0).and_then(|entry| entry.found.take()));
+    // Before its time begins.
+    if first.growth().is_some() || first.is_charged_by_effect() {
+        service.wait_for_credit(&first.shard).await;
+    }
     let mut attempts = match service.attempts(&first.shard, &first.keys, first.growth().unwrap_or(0), found).await {
         Ok(attempts) => attempts,
         Err(why) => return fail_first(batch, why),

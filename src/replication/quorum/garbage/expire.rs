@@ -36,7 +36,7 @@ use crate::telemetry;
 use crate::types::{Key, ShardId};
 
 /// How often this node looks for expired values.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// From so many expired values on, a shard has a backlog.
 const BACKLOG_MIN: usize = 300;
 /// How many first turns run at once.
@@ -48,7 +48,7 @@ const FIRST_REST_MAX: Duration = Duration::from_millis(50);
 /// Of how many backlogs the keys are kept from turn to turn. The others are looked at in each turn.
 const KEPT_MAX: usize = 8;
 /// How many values of such a backlog are looked at each time.
-const LOOKED_AT_MAX: usize = 5_000;
+pub(super) const LOOKED_AT_MAX: usize = 5_000;
 /// How many are deleted at once. Others have to wait a little for each such deletion. So many keys a minute disturb fewer of them
 /// in large groups: with 24 in each, the p99 of reads rose by four fifths, with 100 by a quarter.
 const KEYS_MAX: usize = 100;
@@ -65,8 +65,10 @@ const LATE: Duration = Duration::from_secs(2 * 3600);
 
 /// What a look at a shard found for this node to delete.
 #[derive(Default)]
-struct ExpiredKeys {
-    groups: VecDeque<Vec<Key>>,
+pub(super) struct ExpiredKeys {
+    pub(super) groups: VecDeque<Vec<Key>>,
+    /// Of the keys and values of all groups, as they were found.
+    pub(super) bytes: usize,
     /// How long ago the first value expired.
     age: Duration,
     /// The look ended at its limit.
@@ -152,7 +154,7 @@ async fn backlog_turn(
     Ok(found)
 }
 
-async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, HelperError> {
+pub(super) async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<ExpiredKeys, HelperError> {
     let Some(open) = handles.manager.find(shard).await? else { return Ok(ExpiredKeys::default()) };
     let mut expired = blocking(move || open.expired(limit)).await?;
     let Some(first) = expired.first() else { return Ok(ExpiredKeys::default()) };
@@ -163,11 +165,16 @@ async fn look(handles: &Handles, shard: &ShardId, limit: usize) -> Result<Expire
         let home = membership.home(shard, &value.key, |member| here.contains(&member.replica()));
         home.is_some_and(|home| home.node == handles.greeter.node())
     });
-    Ok(ExpiredKeys { groups: groups(expired).into(), age, has_more })
+    let bytes = expired.iter().map(|value| value.bytes).sum();
+    Ok(ExpiredKeys { groups: groups(expired).into(), bytes, age, has_more })
 }
 
 /// How long it took; none where it was not agreed on.
-async fn delete(handles: &Handles, shard: &ShardId, keys: Vec<Key>) -> Result<Option<Duration>, HelperError> {
+pub(super) async fn delete(
+    handles: &Handles,
+    shard: &ShardId,
+    keys: Vec<Key>,
+) -> Result<Option<Duration>, HelperError> {
     let (began, count) = (handles.clock.monotonic(), keys.len());
     let (shard, transaction) = (shard.clone(), nothing_on(keys));
     let deletion =

@@ -19,7 +19,7 @@ use crate::replication::register::OnLoss;
 use crate::replication::{Decision, Proposal};
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Row, Update, Verdict};
-use crate::store::{Item, Room, Shard, owner_in};
+use crate::store::{Item, ROW_OVERHEAD_BYTES, Room, Shard, Throttle, owner_in};
 use crate::telemetry;
 use crate::types::{Ballot, Key, ShardId, Value};
 
@@ -32,6 +32,8 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// How many anchors one look takes up, and how many are swept at once.
 const ANCHORS_MAX: usize = 1_024;
 const AT_ONCE_MAX: usize = 8;
+/// From so many anchors on, the sweep does not rest, and the shard's writers are slowed to its pace.
+const BACKLOG_MIN: usize = 256;
 /// After so long other shards have their turn.
 const TURN_MAX: Duration = Duration::from_secs(10);
 /// No further page joins a deletion of so many bytes: votes carry them.
@@ -95,9 +97,10 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
     let copy = Arc::clone(&open);
     let (orphans, has_others) = blocking(move || copy.orphans(ANCHORS_MAX, is_home)).await?;
     let look_took = handles.clock.monotonic().saturating_sub(began);
-    let (is_hurried, open) = (orphans.len() >= ANCHORS_MAX, &open);
+    let throttle = (orphans.len() >= BACKLOG_MIN).then(|| handles.manager.throttles().begin(shard));
+    let (throttle, open) = (throttle.as_ref(), &open);
     let sweep = |Item { key, value, upd }| {
-        let sweep = Sweep { handles, open, is_hurried, anchor: (key, upd), owner: None };
+        let sweep = Sweep { handles, open, throttle, anchor: (key, upd), owner: None };
         sweep.run(value.unwrap_or_default())
     };
     // One that fails stops no other. Where many do, there is no quorum.
@@ -108,7 +111,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
             tracing::debug!(%shard, %error, "the pages of deleted collections are deleted later");
             Some(LOOK_AGAIN_AFTER)
         }
-        Ok([]) if !is_hurried => has_others.then_some(LOOK_AGAIN_AFTER),
+        Ok([]) if throttle.is_none() => has_others.then_some(LOOK_AGAIN_AFTER),
         Ok([]) | Err(_) => Some(Duration::ZERO),
     };
     Ok(SweepTurn { look_took, again_after })
@@ -121,7 +124,8 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
 struct Sweep<'a> {
     handles: &'a Handles,
     open: &'a Arc<Shard>,
-    is_hurried: bool,
+    /// Of a shard with a backlog.
+    throttle: Option<&'a Throttle>,
     /// With its version.
     anchor: (Key, Ballot),
     /// Until something was deleted.
@@ -215,7 +219,11 @@ impl Sweep<'_> {
         let deleted = outcomes.iter().take(pages).filter(|outcome| outcome.verdict == Verdict::Written).count();
         self.owner.take_if(|_| deleted > 0);
         counter!(telemetry::SWEPT_PAGES).increment(deleted as u64);
-        if !self.is_hurried && self.handles.manager.room() == Room::Plenty {
+        let freed = outcomes.iter().take(pages).filter_map(|outcome| outcome.before.as_ref());
+        let freed: u64 = freed.map(|row| row.value.as_bytes().len() as u64).sum();
+        // Half of it, so that the backlog shrinks.
+        self.throttle.iter().for_each(|throttle| throttle.grant(freed / 2 + ROW_OVERHEAD_BYTES));
+        if self.throttle.is_none() && self.handles.manager.room() == Room::Plenty {
             tokio::time::sleep((self.handles.clock.monotonic().saturating_sub(began) * REST).min(REST_MAX)).await;
         }
         Ok(())

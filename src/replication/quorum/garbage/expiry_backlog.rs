@@ -1,0 +1,83 @@
+//! Keeps up with clients that make values expire faster than [`expire`](super::expire) deletes them between its rests.
+//!
+//! While a shard has a backlog and gets more such values, its replicas delete without a rest. If the backlog grows to twice the size
+//! all the same, they slow its writers. A backlog that nobody adds to is left to `expire`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
+
+use super::expire::{ExpiredKeys, LOOK_EVERY, LOOKED_AT_MAX, delete, look};
+use crate::replication::quorum::handles::{Handles, HelperError, blocking};
+use crate::store::ROW_OVERHEAD_BYTES;
+use crate::types::ShardId;
+
+/// A backlog is so many expired values, or so many bytes of them.
+const BACKLOG_VALUES: u64 = 20_000;
+const BACKLOG_BYTES: u64 = 16 * 1024 * 1024;
+/// A shard that has got no value with a time to live for so long is not added to.
+const ADDED_WITHIN: Duration = Duration::from_secs(10);
+/// How many shards are seen to at once, and how many deletions of each are under way.
+const SHARDS_MAX: usize = 4;
+const DELETIONS_MAX: usize = 4;
+
+/// Ends with the driver.
+pub(in crate::replication::quorum) async fn keep_up(handles: Handles) {
+    let (handles, mut due, mut running) = (&handles, BTreeSet::new(), FuturesUnordered::new());
+    let (mut begun, mut looks) = (BTreeSet::new(), tokio::time::interval(LOOK_EVERY));
+    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    looks.reset();
+    loop {
+        while running.len() < SHARDS_MAX
+            && let Some(shard) = due.pop_first()
+        {
+            begun.insert(ShardId::clone(&shard));
+            running.push(async move { (work_off(handles, &shard).await, shard) });
+        }
+        tokio::select! {
+            biased;
+            Some((ended, shard)) = running.next() => {
+                if let Err(error) = ended {
+                    tracing::debug!(%shard, %error, "expired values are deleted later");
+                }
+                begun.remove(&shard);
+            }
+            _ = looks.tick() => {
+                let shards = handles.manager.shards_with_expired().into_iter();
+                due.extend(shards.filter(|shard| !begun.contains(shard) && is_added_to(handles, shard)));
+            }
+        }
+    }
+}
+
+fn is_added_to(handles: &Handles, shard: &ShardId) -> bool {
+    handles.manager.resident(shard).is_some_and(|shard| shard.has_got_expiring_within(ADDED_WITHIN))
+}
+
+async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError> {
+    let mut throttle = None;
+    while is_added_to(handles, shard) {
+        // Closed files are not opened for this: one that is added to is open.
+        let Some(open) = handles.manager.cached(shard) else { break };
+        let (values, bytes) = blocking(move || open.expired_in_file(2 * BACKLOG_VALUES)).await?;
+        match (values / BACKLOG_VALUES).max(bytes / BACKLOG_BYTES) {
+            0 => break,
+            1 => throttle = None,
+            _ => drop(throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard))),
+        }
+        let ExpiredKeys { groups, bytes, .. } = look(handles, shard, LOOKED_AT_MAX).await?;
+        let keys: usize = groups.iter().map(Vec::len).sum();
+        let Some(mean_bytes) = bytes.checked_div(keys) else { break };
+        let throttle = throttle.as_ref();
+        let deletion = |keys: Vec<_>| async move {
+            let freed = keys.len() as u64 * (mean_bytes as u64 + ROW_OVERHEAD_BYTES);
+            delete(handles, shard, keys).await?.ok_or(HelperError::TooFewAsked)?;
+            // Less than all of it, so that the backlog shrinks.
+            throttle.iter().for_each(|throttle| throttle.grant(freed * 3 / 4));
+            Ok::<_, HelperError>(())
+        };
+        stream::iter(groups).map(deletion).buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
+    }
+    Ok(())
+}
