@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use outrigger::config::Setup;
-use outrigger::node::{Node, Reader};
+use outrigger::node::{Node, SetupReader};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tracing::{error, info, warn};
 
@@ -58,7 +58,7 @@ fn raise_file_limit() {
     }
 }
 
-async fn serve_until_told(setup: Setup, reader: Reader, exit_with_parent: bool) -> Result<(), Failure> {
+async fn serve_until_told(setup: Setup, reader: SetupReader, exit_with_parent: bool) -> Result<(), Failure> {
     raise_file_limit();
     let mut start = Node::start_with(setup.clone()).boxed_local();
     while serve(start, &setup, reader.clone(), exit_with_parent).await? == StopCause::StartsOver {
@@ -80,7 +80,7 @@ enum StopCause {
 async fn serve(
     start: LocalBoxFuture<'_, Result<Node, outrigger::node::Error>>,
     Setup { config, listen, .. }: &Setup,
-    reader: Reader,
+    reader: SetupReader,
     exit_with_parent: bool,
 ) -> Result<StopCause, Failure> {
     let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
@@ -98,7 +98,7 @@ async fn serve(
             return Err(Failure::other(why));
         }
     };
-    node.follow(reader);
+    node.follow_setup(reader);
     let peer = node.member().peer_addr().map_or_else(|| "none".to_owned(), |addr| addr.to_string());
     info!(node = %name, socket = %socket.display(), tcp, peer, admin = %node.admin_addr(), "started");
 

@@ -85,6 +85,7 @@ metrics_table! {
     TOMBSTONES_DROPPED, Counter, "outrigger_tombstones_dropped_total", "Deletions that this node remembered and need not any more.";
     COLLECTIONS, Counter, "outrigger_tombstone_collections_total", "Attempts of this node to have a shard's old deletions forgotten everywhere, by outcome: done, waiting (a replica is away), different (a replica has not all rows yet), failed.";
     EXPIRED, Counter, "outrigger_expired_values_total", "Expired values that this node had deleted.";
+    EVICTED, Counter, "outrigger_evicted_keys_total", "Keys that this node had deleted to make room in a cache.";
     SWEPT_PAGES, Counter, "outrigger_swept_pages_total", "Pages of deleted, replaced or trimmed collections that this node had deleted.";
     THROTTLED_WRITES, Counter, "outrigger_throttled_writes_total", "Writes that waited for room to be made in their shard: by eviction, or by deleting what had expired or was dropped.";
     TORN_SHARDS, Gauge, "outrigger_torn_shards", "Shards whose copy here may hold a part of a transaction. Their lists, watches and backups wait until the node has caught up.";
@@ -117,6 +118,7 @@ metrics_table! {
     STORED_BYTES, Gauge, "outrigger_stored_bytes", "Size of this node's shard files and their logs, as last counted.";
     ORG_KEYS, Gauge, "outrigger_org_stored_keys", "Keys in this node's shard files, by org: of the admin.org_metrics_max largest.";
     ORG_BYTES, Gauge, "outrigger_org_stored_bytes", "Size of this node's shard files and their logs, by org: of the admin.org_metrics_max largest.";
+    LIMIT_USE, Gauge, "outrigger_limit_use_ratio", "The share of a bytes_max that is used, by kind (org, shard, cache) and by the pattern of its limit: of the fullest that it means.";
     DISK_FREE, Gauge, "outrigger_disk_free_bytes", "Free room on the file system of the data directory.";
     DISK_SIZE, Gauge, "outrigger_disk_size_bytes", "Size of the file system of the data directory.";
     CPU_SECONDS, Counter, "outrigger_process_cpu_seconds_total", "Processor time of this process, user and system.";

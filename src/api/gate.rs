@@ -189,6 +189,10 @@ impl Gate {
         }
     }
 
+    pub(super) fn limits(&self) -> Vec<OrgLimit> {
+        self.policy.read().limits.clone()
+    }
+
     /// How many bytes `org` may store.
     pub(super) fn bytes_max(&self, org: &Org) -> Option<u64> {
         limit_of(&self.policy.read().limits, org).and_then(|limit| limit.bytes_max)
@@ -216,7 +220,8 @@ impl Gate {
         }
         self.log(now, |untold| tracing::warn!(%org, stored, max, untold, "an org has stored all that [limits] allow"));
         Err(ApiError::QuotaExceeded(format!(
-            "org {org} has about {stored} bytes on this node and may have {max}; delete something, which is always allowed"
+            "org {org} has about {stored} bytes on this node and may have {max}; delete something, which is always allowed. \
+             `outrigger status` names its largest shard"
         )))
     }
 

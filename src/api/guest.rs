@@ -21,6 +21,7 @@ use super::list::{Listing, Whole};
 use super::messages::Hub;
 use super::metrics::Metrics;
 use super::presence::Presence;
+use super::quota::ShardBound;
 use super::room::Share;
 use super::service::{Service, ServiceConfig};
 use super::turns::Queues;
@@ -170,7 +171,8 @@ impl Guest {
 
     /// Nodes and figures, as the admin port shows them to all; and the shards that this caller may see.
     pub(super) fn cluster(&self) -> ClusterStatus {
-        let cluster = self.service.observe().cluster();
+        let mut cluster = self.service.observe().cluster();
+        cluster.notes.extend(self.service.quotas.lines(|shard| self.may(Want::Govern) || self.can_read(shard)));
         if self.may(Want::Govern) { cluster } else { cluster.showing(|shard| self.can_read(shard)) }
     }
 
@@ -362,27 +364,52 @@ impl Guest {
         Ok(&self.service)
     }
 
-    /// How many bytes more the org may store, if it has a quota.
+    /// How many bytes more the shard may store, if it or its org has a quota.
     pub(super) async fn bytes_left(&self, shard: &ShardId) -> Result<Option<u64>, ApiError> {
-        let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(None) };
-        Ok(Some(max.saturating_sub(self.stored_bytes(shard).await?)))
+        let of_shard = match self.service.quotas.bound_of(shard) {
+            Some(ShardBound::Refuses(max)) => {
+                Some(max.saturating_sub(Box::pin(self.service.shard_bytes(shard)).await?))
+            }
+            _ => None,
+        };
+        let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(of_shard) };
+        Ok(Some(max.saturating_sub(self.stored_bytes(shard).await?).min(of_shard.unwrap_or(u64::MAX))))
     }
 
     /// Counts what a command has turned out to use on another node.
-    pub(super) fn note_use(&self, org: &Org, operations: usize, growth: Option<u64>) {
+    pub(super) fn note_use(&self, shard: &ShardId, operations: usize, growth: Option<u64>) {
         if operations > 0 {
-            self.gate.note_spent(org, operations, || self.monotonic());
+            self.gate.note_spent(&shard.org, operations, || self.monotonic());
         }
-        if let Some(more) = growth {
-            self.gate.note_stored(org, more);
+        if let Some(more) = growth.filter(|_| !self.is_cache(shard)) {
+            self.gate.note_stored(&shard.org, more);
+            self.service.quotas.note_stored(shard, more);
         }
     }
 
-    /// Refuses `more` bytes where the org has stored all that it may.
+    pub(super) fn is_cache(&self, shard: &ShardId) -> bool {
+        matches!(self.service.quotas.bound_of(shard), Some(ShardBound::Evicts(_)))
+    }
+
+    /// Refuses `more` bytes where the shard or its org has stored all that it may.
     pub(super) async fn reserve_bytes(&self, shard: &ShardId, more: u64) -> Result<(), ApiError> {
+        let lasting = match self.service.quotas.bound_of(shard) {
+            // As much is evicted. So its writes do not take up the org's quota until that is next measured.
+            Some(ShardBound::Evicts(_)) => {
+                self.service.keep_cache(shard);
+                0
+            }
+            Some(ShardBound::Refuses(max)) => {
+                Box::pin(self.service.check_shard_bound(shard, more, max)).await.map(|()| more)?
+            }
+            None => more,
+        };
+        if let Some(max) = self.gate.bytes_max(&shard.org) {
+            self.gate.let_in(&shard.org, lasting, self.stored_bytes(shard).await?, max, self.monotonic())?;
+        }
+        self.service.quotas.note_stored(shard, lasting);
         self.service.store().throttles().spend(shard, more);
-        let Some(max) = self.gate.bytes_max(&shard.org) else { return Ok(()) };
-        self.gate.let_in(&shard.org, more, self.stored_bytes(shard).await?, max, self.monotonic())
+        Ok(())
     }
 
     async fn stored_bytes(&self, shard: &ShardId) -> Result<u64, ApiError> {
@@ -399,7 +426,7 @@ impl Guest {
     /// The outcomes of writes have versions and no values. `share` grows by the values that are read.
     pub(super) async fn batch(&self, mut batch: Batch, share: &mut Share) -> Vec<Result<Outcome, ApiError>> {
         batch.reads = self.gate.reads(&batch.shard, batch.reads);
-        if self.gate.is_open() && !self.service.is_filling() {
+        if self.gate.is_open() && !self.service.quotas.has_any() && !self.service.is_filling() {
             let added =
                 |op: &BatchOp| if let BatchOp::Write(key, update) = op { growth(key, &update.change) } else { None };
             if let Some(more) = batch.ops.iter().filter_map(added).reduce(|sum, more| sum + more + ROW_OVERHEAD_BYTES) {

@@ -2,11 +2,12 @@
 //! argument.
 
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::time::Duration;
 
-use super::access::Pattern;
+use super::access::{Pattern, ShardPattern};
 use crate::store::update::Change;
-use crate::types::{Key, Org};
+use crate::types::{Key, Org, ShardId};
 
 /// The most limits.
 pub const LIMITS_MAX: usize = 1024;
@@ -33,6 +34,21 @@ pub struct OrgLimit {
 #[must_use]
 pub fn limit_of<'a>(limits: &'a [OrgLimit], org: &Org) -> Option<&'a OrgLimit> {
     limits.iter().find(|limit| limit.org.matches(org.as_str()))
+}
+
+/// The bound of each shard that `shard` means. Of several that mean it the first counts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardLimit {
+    pub shard: ShardPattern,
+    /// What it may take up on this node's disk, in bytes, about.
+    pub bytes_max: u64,
+    /// It is a cache: keys go to make room, where writes would be refused otherwise.
+    pub evict: bool,
+}
+
+pub(super) fn shard_limit_of<'a>(limits: &'a [ShardLimit], shard: &ShardId) -> Option<&'a ShardLimit> {
+    limits.iter().find(|limit| limit.shard.matches(shard))
 }
 
 /// What a change adds to what is stored, in bytes; none where it adds nothing, so that it is always let in.
@@ -102,7 +118,17 @@ impl Buckets {
 
 /// What orgs have stored, as of a moment ago, and what was let in since.
 #[derive(Debug, Default)]
-pub struct Usage(HashMap<Org, StoredBytes>);
+pub struct Usage(UsageBy<Org>);
+
+/// [`Usage`] of orgs or of shards.
+#[derive(Debug)]
+pub(super) struct UsageBy<K>(HashMap<K, StoredBytes>);
+
+impl<K> Default for UsageBy<K> {
+    fn default() -> Self {
+        Self(HashMap::new())
+    }
+}
 
 #[derive(Debug)]
 struct StoredBytes {
@@ -114,7 +140,23 @@ struct StoredBytes {
 impl Usage {
     /// What `org` has stored; none where the caller should measure it, while others go by the old figure.
     pub fn of(&mut self, org: &Org, now: Duration) -> Option<u64> {
-        let stored = self.0.get_mut(org)?;
+        self.0.of(org, now)
+    }
+
+    /// Takes in a measurement that began at `now`.
+    pub fn found(&mut self, org: &Org, bytes: u64, now: Duration) {
+        self.0.found(org, bytes, now);
+    }
+
+    /// A write of so many bytes was let in.
+    pub fn add(&mut self, org: &Org, bytes: u64) {
+        self.0.add(org, bytes);
+    }
+}
+
+impl<K: Clone + Eq + Hash> UsageBy<K> {
+    pub(super) fn of(&mut self, owner: &K, now: Duration) -> Option<u64> {
+        let stored = self.0.get_mut(owner)?;
         if now.saturating_sub(stored.at) > STORED_AGE_MAX {
             stored.at = now;
             return None;
@@ -122,17 +164,15 @@ impl Usage {
         Some(stored.bytes.saturating_add(stored.let_in))
     }
 
-    /// Takes in a measurement that began at `now`.
-    pub fn found(&mut self, org: &Org, bytes: u64, now: Duration) {
-        if self.0.len() >= ORGS_MAX && !self.0.contains_key(org) {
+    pub(super) fn found(&mut self, owner: &K, bytes: u64, now: Duration) {
+        if self.0.len() >= ORGS_MAX && !self.0.contains_key(owner) {
             self.0.clear();
         }
-        self.0.insert(org.clone(), StoredBytes { bytes, let_in: 0, at: now });
+        self.0.insert(owner.clone(), StoredBytes { bytes, let_in: 0, at: now });
     }
 
-    /// A write of so many bytes was let in.
-    pub fn add(&mut self, org: &Org, bytes: u64) {
-        if let Some(stored) = self.0.get_mut(org) {
+    pub(super) fn add(&mut self, owner: &K, bytes: u64) {
+        if let Some(stored) = self.0.get_mut(owner) {
             stored.let_in = stored.let_in.saturating_add(bytes);
         }
     }

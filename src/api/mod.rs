@@ -41,6 +41,7 @@ mod peers;
 mod place;
 mod port;
 mod presence;
+pub(crate) mod quota;
 mod resp;
 mod room;
 mod scratch;

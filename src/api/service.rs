@@ -16,6 +16,7 @@ use super::load::{Demand, Load, Pass};
 use super::messages::Hub;
 use super::metrics::Metrics;
 use super::peers::Peers;
+use super::quota::ShardQuotas;
 use super::room::BufferRoom;
 use super::turns::Queues;
 use crate::clock::Clock;
@@ -91,6 +92,7 @@ pub struct Service {
     pub(super) copies: Arc<Semaphore>,
     pub(super) lock_queues: Queues,
     pub(crate) messages: Arc<Hub>,
+    pub(crate) quotas: ShardQuotas,
     /// None without a cluster.
     pub(super) peers: OnceLock<Arc<Peers>>,
     /// Why collections may not get pages, and when the cluster said so.
@@ -144,6 +146,7 @@ impl Service {
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
             messages: Hub::new(),
+            quotas: ShardQuotas::default(),
             peers: OnceLock::new(),
             pages_refused: parking_lot::Mutex::default(),
             has_page: AtomicBool::new(false),

@@ -166,9 +166,9 @@ impl ServeCommand<'_> {
     }
 
     /// Reads the configuration again.
-    pub(crate) fn reader(&self) -> outrigger::node::Reader {
+    pub(crate) fn reader(&self) -> outrigger::node::SetupReader {
         let (flags, socket) = (self.flags.clone(), self.global.socket.clone());
-        std::sync::Arc::new(move || Ok(flags.configuration(socket.clone())?.config))
+        std::sync::Arc::new(move || flags.configuration(socket.clone()))
     }
 }
 

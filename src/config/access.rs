@@ -11,8 +11,8 @@ use toml::Table;
 
 use super::ConfigError;
 use super::layers::{Layers, Raw, shortened};
-use crate::api::access::{Grant, Pattern, RULE_ITEMS_MAX, RULES_MAX, Rule};
-use crate::api::limits::{LIMITS_MAX, OrgLimit};
+use crate::api::access::{Grant, Pattern, RULE_ITEMS_MAX, RULES_MAX, Rule, ShardPattern};
+use crate::api::limits::{LIMITS_MAX, OrgLimit, ShardLimit};
 
 /// One value, or several.
 #[derive(Deserialize)]
@@ -70,12 +70,28 @@ struct LimitTable {
     requests_per_second_max: Option<WholeNumber>,
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ShardLimitTable {
+    shard: String,
+    bytes_max: String,
+    #[serde(default)]
+    evict: bool,
+}
+
+/// An empty file takes up some of it, and a cache needs room to work in.
+const CACHE_BYTES_MIN: u64 = 256 * 1024;
+
 pub(super) fn rules(layers: &Layers) -> Result<Vec<Rule>, ConfigError> {
     each(layers, "access.rules", RULES_MAX, rule)
 }
 
 pub(super) fn limits(layers: &Layers) -> Result<Vec<OrgLimit>, ConfigError> {
     each(layers, "limits.orgs", LIMITS_MAX, limit)
+}
+
+pub(super) fn shard_limits(layers: &Layers) -> Result<Vec<ShardLimit>, ConfigError> {
+    each(layers, "limits.shards", LIMITS_MAX, shard_limit)
 }
 
 fn each<R: DeserializeOwned, T>(
@@ -169,11 +185,7 @@ fn limit(table: LimitTable) -> Result<OrgLimit, String> {
         return Err("org is empty; the shared org is called _".to_owned());
     }
     let org = Pattern::of_orgs(&table.org).ok_or_else(|| format!("org = {:?}: want a name, or \"*\"", table.org))?;
-    let size = |text: String| {
-        let bytes = text.parse::<ByteSize>().map(|size| size.as_u64());
-        bytes.map_err(|_| format!("bytes_max = {text:?}: want a size, as in \"10GiB\""))
-    };
-    let bytes_max = table.bytes_max.map(size).transpose()?;
+    let bytes_max = table.bytes_max.as_deref().map(bytes_max).transpose()?;
     let requests_per_second_max = table.requests_per_second_max.map(|WholeNumber(number)| number);
     if requests_per_second_max == Some(0) {
         return Err("requests_per_second_max = 0: want 1 or more".to_owned());
@@ -182,4 +194,20 @@ fn limit(table: LimitTable) -> Result<OrgLimit, String> {
         return Err("it limits nothing: want bytes_max or requests_per_second_max".to_owned());
     }
     Ok(OrgLimit { org, bytes_max, requests_per_second_max })
+}
+
+fn shard_limit(ShardLimitTable { shard, bytes_max: size, evict }: ShardLimitTable) -> Result<ShardLimit, String> {
+    let pattern = ShardPattern::parse(&shard).filter(|_| !shard.starts_with('/') && !shard.ends_with('/'));
+    let shard = pattern.ok_or_else(|| format!("shard = {shard:?}: want org/namespace, as in \"acme/cache*\""))?;
+    match bytes_max(&size)? {
+        bytes_max if evict && bytes_max < CACHE_BYTES_MIN => {
+            Err(format!("bytes_max = {size:?}: want 256KiB or more for a cache"))
+        }
+        bytes_max => Ok(ShardLimit { shard, bytes_max, evict }),
+    }
+}
+
+fn bytes_max(text: &str) -> Result<u64, String> {
+    let bytes = text.parse::<ByteSize>().map(|size| size.as_u64());
+    bytes.map_err(|_| format!("bytes_max = {text:?}: want a size, as in \"10GiB\""))
 }

@@ -56,6 +56,7 @@ pub const KEYS: &[KeySpec] = &[
     text("socket.replies_total_size_max", None),
     tables("access.rules"),
     tables("limits.orgs"),
+    tables("limits.shards"),
     text("peer.listen", Some("--listen")),
     text("peer.advertise", Some("--advertise")),
     list("peer.seeds", Some("--seed")),

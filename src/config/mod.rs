@@ -26,7 +26,7 @@ use std::path::Path;
 use crate::traces::TraceSettings;
 
 pub use crate::api::access::{Rule, ShardPattern};
-pub use crate::api::limits::OrgLimit;
+pub use crate::api::limits::{OrgLimit, ShardLimit};
 pub use crate::backup::{BackupConfig, Location};
 pub use crate::replication::journal::Durability;
 pub use crate::transport::tls::Identity;
@@ -95,6 +95,8 @@ pub struct Setup {
     pub org_metrics_max: usize,
     /// `socket.quorum_reads`, the shards whose keys are always read through a quorum: for `Node::start_with`.
     pub quorum_reads: Vec<ShardPattern>,
+    /// `limits.shards`, the bounds of single shards and caches: for `Node::start_with`.
+    pub shard_limits: Vec<ShardLimit>,
     /// `socket.browser`, whether the TCP port serves the key browser: for `Node::start_with`.
     pub browser: bool,
     /// `[traces]`, where that is switched on.
@@ -110,6 +112,7 @@ impl From<Config> for Setup {
             listen: None,
             org_metrics_max: 0,
             quorum_reads: Vec::new(),
+            shard_limits: Vec::new(),
             browser: false,
             traces: None,
             backup: None,
@@ -130,6 +133,7 @@ impl Setup {
         Ok(Self {
             listen: validate::port(&layers, &config.access)?,
             quorum_reads: validate::quorum_reads(&layers)?,
+            shard_limits: access::shard_limits(&layers)?,
             browser: validate::browser(&layers, &config.access)?,
             traces: traces::settings(&layers, environment)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,

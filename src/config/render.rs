@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use super::{BackupConfig, Config, Durability, Identity, Setup};
 use crate::api::access::{Grant, Rule};
-use crate::api::limits::OrgLimit;
+use crate::api::limits::{OrgLimit, ShardLimit};
 use crate::traces::{MILLION, TraceSettings};
 
 pub(super) fn to_toml(
-    Setup { config, listen, org_metrics_max, quorum_reads, browser, traces, backup }: &Setup,
+    Setup { config, listen, org_metrics_max, quorum_reads, shard_limits, browser, traces, backup }: &Setup,
 ) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
@@ -36,8 +36,10 @@ pub(super) fn to_toml(
     if !config.access.is_empty() {
         section("access", &[("rules", tables(config.access.iter().map(show_rule)))]);
     }
-    if !config.limits.is_empty() {
-        section("limits", &[("orgs", tables(config.limits.iter().map(show_limit)))]);
+    let orgs = (!config.limits.is_empty()).then(|| ("orgs", tables(config.limits.iter().map(show_limit))));
+    let shards = (!shard_limits.is_empty()).then(|| ("shards", tables(shard_limits.iter().map(show_shard_limit))));
+    if orgs.is_some() || shards.is_some() {
+        section("limits", &orgs.into_iter().chain(shards).collect::<Vec<_>>());
     }
     let mut peer = vec![("listen", text(config.peer.listen)), ("seeds", list(&config.peer.seeds))];
     // Alone, the default for it may be an address that nobody could dial, which no file may say.
@@ -169,8 +171,15 @@ pub(super) fn show_rule(rule: &Rule) -> String {
 /// A limit as the inside of its table.
 pub(super) fn show_limit(limit: &OrgLimit) -> String {
     let mut parts = vec![format!("org = {}", text(&limit.org))];
-    let shown = |bytes| usize::try_from(bytes).map_or_else(|_| format!("{bytes}B"), size);
-    parts.extend(limit.bytes_max.map(|bytes| format!("bytes_max = {}", text(shown(bytes)))));
+    parts.extend(limit.bytes_max.map(|bytes| format!("bytes_max = {}", large_size(bytes))));
     parts.extend(limit.requests_per_second_max.map(|max| format!("requests_per_second_max = {max}")));
     parts.join(", ")
+}
+
+fn show_shard_limit(ShardLimit { shard, bytes_max, evict }: &ShardLimit) -> String {
+    format!("shard = {}, bytes_max = {}, evict = {evict}", text(shard), large_size(*bytes_max))
+}
+
+fn large_size(bytes: u64) -> String {
+    text(usize::try_from(bytes).map_or_else(|_| format!("{bytes}B"), size))
 }

@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 
 pub use files::{OPEN_FILES_MIN, OPEN_FILES_WANTED};
 pub use member::{Member, Network, Surroundings};
-pub use rules::Reader;
+pub use rules::{Reader, SetupReader};
 
 #[doc(inline)]
 pub use crate::api::PortError;
@@ -181,7 +181,7 @@ impl Node {
     }
 
     async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
-        let Setup { config, quorum_reads, org_metrics_max, browser, traces, backup, .. } = setup;
+        let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
@@ -213,6 +213,7 @@ impl Node {
         }
         let gate = Arc::clone(&socket.gate);
         member.service().set_page(browser);
+        member.service().quotas.set_limits(shard_limits);
         let traces = traces.and_then(|traces| Exporter::start(traces, config.node.name.as_str(), OsClock::shared()));
         let exporter = traces.map(|(tracer, exporter)| {
             member.service().set_tracer(tracer);
@@ -226,6 +227,8 @@ impl Node {
             Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics.clone()).await?;
         let mut following = JoinSet::new();
         following.spawn(warm_up);
+        following.spawn(api::quota::watch_caches(member.service()));
+        following.spawn(api::quota::report_use(member.service(), Arc::clone(&gate)));
         member.view.readings.lock().orgs_max = org_metrics_max;
         let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
         following.spawn(sampler.run());
@@ -241,7 +244,14 @@ impl Node {
 
     /// Goes by the rules of access and limits that `read` finds, as they change. All else is as it was at the start.
     pub fn follow(&mut self, read: Reader) {
-        self.following.spawn(rules::follow(Arc::clone(&self.gate), read));
+        let read = move || Ok((read()?, None));
+        self.following.spawn(rules::follow(Arc::clone(&self.gate), self.member.service(), Arc::new(read)));
+    }
+
+    /// [`Node::follow`], and by [`Setup::shard_limits`] too.
+    pub fn follow_setup(&mut self, read: SetupReader) {
+        let read = move || read().map(|setup| (setup.config, Some(setup.shard_limits)));
+        self.following.spawn(rules::follow(Arc::clone(&self.gate), self.member.service(), Arc::new(read)));
     }
 
     /// The node without its doors.

@@ -3,29 +3,35 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::Gate;
+use crate::api::{Gate, Service};
 use crate::blocking;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, Setup, ShardLimit};
 use crate::telemetry;
 
 /// Reads the configuration as it is now.
 pub type Reader = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
+
+/// A [`Reader`] of all that the configuration says.
+pub type SetupReader = Arc<dyn Fn() -> Result<Setup, ConfigError> + Send + Sync>;
+/// With the limits of shards, where those are followed.
+type RulesReader = Arc<dyn Fn() -> Result<(Config, Option<Vec<ShardLimit>>), ConfigError> + Send + Sync>;
 
 /// How often the configuration is read for other rules and limits.
 const REREAD_EVERY: Duration = Duration::from_secs(2);
 
 /// Has `gate` go by the rules and limits that `read` finds. Where that fails the former ones stay: to open the socket to all, or
 /// to nobody, for a typing error would be worse.
-pub(super) async fn follow(gate: Arc<Gate>, read: Reader) {
+pub(super) async fn follow(gate: Arc<Gate>, service: Arc<Service>, read: RulesReader) {
     let outdated = metrics::gauge!(telemetry::ACCESS_OUTDATED);
     let mut complaint = None;
     loop {
         tokio::time::sleep(REREAD_EVERY).await;
-        let (gate, read) = (Arc::clone(&gate), Arc::clone(&read));
+        let (gate, service, read) = (Arc::clone(&gate), Arc::clone(&service), Arc::clone(&read));
         let renew = move || {
-            let config = read().map_err(|why| why.to_string())?;
+            let (config, shard_limits) = read().map_err(|why| why.to_string())?;
             gate.check_ports(&config.access).map_err(|why| why.to_string())?;
-            gate.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))
+            let has_changed = gate.renew(config.access, config.limits).map_err(|why| format!("access.rules: {why}"))?;
+            Ok::<_, String>(shard_limits.is_some_and(|limits| service.quotas.set_limits(limits)) || has_changed)
         };
         let Ok(renewed) = blocking::spawn(renew).await else { continue };
         outdated.set(if renewed.is_err() { 1.0 } else { 0.0 });

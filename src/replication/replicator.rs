@@ -128,6 +128,10 @@ pub trait Replicator: Send + Sync + 'static {
     #[doc(hidden)]
     async fn caught_up(&self) {}
 
+    /// Has the shard's deletions forgotten that are older than `grace`, if this node is the one that sees to that. Nobody waits for it.
+    #[doc(hidden)]
+    fn collect_early(&self, _shard: &ShardId, _grace: Duration) {}
+
     /// Whether what is stored on this node is all there is: no shard is stored on others alone.
     fn holds_every_shard(&self) -> bool {
         true

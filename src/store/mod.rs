@@ -69,6 +69,7 @@ pub use shard::list::{LIST_STALL_MAX, LIST_WAIT_MAX, ListQuery, Rows};
 pub(crate) use shard::pages::{ReplacedRows, owner_in};
 pub use shard::reads::{Reads, Shown};
 pub use shard::scrub::{Agreed, Printed};
+pub(crate) use shard::victims::{Footprint, Victim};
 pub use shard::{Shard, compare, expiry};
 pub(crate) use sqlite::queries::KeyCounts;
 pub use sqlite::readers::FILES_PER_SHARD_MAX;

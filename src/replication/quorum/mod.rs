@@ -135,6 +135,7 @@ pub struct QuorumReplicator {
     scrubs: mpsc::Sender<scrub::ScrubOrder>,
     scrubbed: watch::Receiver<ScrubStatus>,
     scrub_changed: Arc<scrub::Changed>,
+    early_collections: Arc<collect::EarlyOrders>,
 }
 
 /// The helpers' ends of the channels of a [`QuorumReplicator`].
@@ -231,6 +232,7 @@ impl QuorumReplicator {
             scrubs,
             scrubbed: scrub_shown.subscribe(),
             scrub_changed: Arc::default(),
+            early_collections: Arc::default(),
         });
         (this, HelperChannels { wanted, ordered, raise_orders, wanted_copies, scrub_orders, scrub_shown })
     }
@@ -261,6 +263,7 @@ impl QuorumReplicator {
         helpers.spawn(lead::save(handles.manager.clone(), leads));
         helpers.spawn(room::look(handles.manager.clone()));
         helpers.spawn(room::shrink(handles.manager.clone()));
+        helpers.spawn(collect::collect_early(handles.clone(), self.early_collections.clone()));
         helpers.spawn(collect::collect(handles, config.tombstone_grace));
         helpers
     }
@@ -479,6 +482,10 @@ impl Replicator for QuorumReplicator {
 
     fn holds(&self, shard: &ShardId) -> bool {
         self.copies.holds(shard)
+    }
+
+    fn collect_early(&self, shard: &ShardId, grace: Duration) {
+        self.early_collections.order(shard, grace);
     }
 
     fn is_behind(&self) -> bool {

@@ -89,12 +89,18 @@ impl Store {
     /// What the shards of an org take up on disk, in bytes, about. Blocking, and cheap: of an open shard the pages in use are
     /// counted, of another its file. Logs that are not yet written back are left out.
     pub fn stored_bytes(&self, org: &Org) -> Result<u64, Error> {
-        let disk = &*self.context.config.disk;
-        let bytes_of = |id: &ShardId| {
-            let used = self.context.open.get(id).and_then(|open| Some(open.used_bytes()).filter(|_| !open.is_closed()));
-            used.unwrap_or_else(|| Ok(files::bytes_on_disk(disk, &self.shard_path(id))))
-        };
-        files::shards_of(disk, self.root_dir(), org)?.iter().map(bytes_of).sum()
+        files::shards_of(&*self.context.config.disk, self.root_dir(), org)?.iter().map(|id| self.shard_bytes(id)).sum()
+    }
+
+    /// One shard's part of [`Store::stored_bytes`].
+    pub(crate) fn shard_bytes(&self, id: &ShardId) -> Result<u64, Error> {
+        let used = self.context.open.get(id).and_then(|open| Some(open.used_bytes()).filter(|_| !open.is_closed()));
+        used.unwrap_or_else(|| Ok(files::bytes_on_disk(&*self.context.config.disk, &self.shard_path(id))))
+    }
+
+    /// Those whose file is behind what was committed.
+    pub(crate) fn shards_being_written(&self) -> Vec<ShardId> {
+        self.shards.read().values().filter(|shard| shard.has_pending()).map(|shard| shard.id().clone()).collect()
     }
 
     /// None where the shard is not stored here, or its file cannot be read: that must not cost the list of all others. Blocking.

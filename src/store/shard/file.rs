@@ -118,7 +118,7 @@ impl Shard {
     }
 
     /// The bytes of the file's pages in use. Blocking, and cheap: what deletions left free is not among them.
-    pub(in crate::store) fn used_bytes(&self) -> Result<u64, Error> {
+    pub(crate) fn used_bytes(&self) -> Result<u64, Error> {
         self.query("sizing", queries::used_bytes)
     }
 

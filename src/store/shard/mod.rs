@@ -37,6 +37,7 @@ mod scans;
 pub(super) mod scrub;
 mod state;
 mod tombstones;
+pub(super) mod victims;
 mod weight;
 
 use std::fmt;

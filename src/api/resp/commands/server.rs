@@ -11,6 +11,7 @@ use crate::api::budget::Budget;
 use crate::api::glob::Glob;
 use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
+use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{Caller, Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared, slow_log};
@@ -45,14 +46,14 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let without_keyspace = {
         let sections = sections.clone();
         move |caller: &mut Caller<'_>, reply: &mut Reply<'_>| {
-            reply.verbatim(&report(&sections, caller.guest, caller.shared))
+            reply.verbatim(&report(&sections, &caller.session.keyspace, caller.guest, caller.shared))
         }
     };
     if !is_exact && !is_default {
         return Ok(Request::question(without_keyspace));
     }
     let job = Job::reading(move |context| async move {
-        let others = report(&sections, &context.guest, &context.shared);
+        let others = report(&sections, &context.keyspace, &context.guest, &context.shared);
         let lines = if is_exact {
             keyspace_info::exact(context.clone()).await?
         } else {
@@ -65,7 +66,7 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 /// What `INFO` answers to these sections, or to none: all but the keyspace, whose keys have to be counted.
-fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
+fn report(sections: &[Bytes], keyspace: &Keyspace, guest: &Guest, shared: &Shared) -> String {
     let is_asked = |name: &str| {
         let is_named = |word: &str| sections.iter().any(|section| word.as_bytes().eq_ignore_ascii_case(section));
         let is_default = name != "Commandstats" && (sections.is_empty() || is_named("default"));
@@ -76,7 +77,7 @@ fn report(sections: &[Bytes], guest: &Guest, shared: &Shared) -> String {
     let sections = [
         ("Server", server(&status, guest, shared)),
         ("Clients", clients(shared)),
-        ("Memory", memory(used)),
+        ("Memory", memory(used, policy(guest, keyspace))),
         ("Persistence", persistence(guest)),
         ("Stats", stats(guest, shared)),
         ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
@@ -119,7 +120,12 @@ fn clients(shared: &Shared) -> Vec<String> {
     ]
 }
 
-fn memory(used_bytes: Option<u64>) -> Vec<String> {
+/// In Redis' words, the nearest to what the selected database does.
+fn policy(guest: &Guest, keyspace: &Keyspace) -> &'static str {
+    if guest.is_cache(&keyspace.shard) { "allkeys-lru" } else { "noeviction" }
+}
+
+fn memory(used_bytes: Option<u64>, policy: &str) -> Vec<String> {
     let used = used_bytes.into_iter().flat_map(|bytes| {
         let mebibytes = bytes as f64 / f64::from(1 << 20);
         [
@@ -128,7 +134,7 @@ fn memory(used_bytes: Option<u64>) -> Vec<String> {
             format!("used_memory_rss:{bytes}"),
         ]
     });
-    used.chain(["maxmemory:0", "maxmemory_policy:noeviction"].map(str::to_owned)).collect()
+    used.chain(["maxmemory:0".to_owned(), format!("maxmemory_policy:{policy}")]).collect()
 }
 
 /// Clients that see it loading hold their commands back.
@@ -167,10 +173,10 @@ fn cluster(cluster: &ClusterStatus) -> Vec<String> {
 
 fn config_get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let patterns = topics(args, 2)?;
-    Ok(Request::question(move |caller, reply| settings(&patterns, caller.guest, caller.shared, reply)))
+    Ok(Request::question(move |caller, reply| settings(&patterns, caller, reply)))
 }
 
-fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Reply<'_>) {
+fn settings(patterns: &[Bytes], Caller { session, guest, shared, .. }: &Caller<'_>, reply: &mut Reply<'_>) {
     let bulk_bytes_max = guest.config().value_bytes_max.to_string();
     let connections_max = shared.connections_max.to_string();
     let databases = DATABASES.to_string();
@@ -182,7 +188,7 @@ fn settings(patterns: &[Bytes], guest: &Guest, shared: &Shared, reply: &mut Repl
         ("databases", databases.as_str()),
         ("maxclients", connections_max.as_str()),
         ("maxmemory", "0"),
-        ("maxmemory-policy", "noeviction"),
+        ("maxmemory-policy", policy(guest, &session.keyspace)),
         ("notify-keyspace-events", "g$lshzxKE"),
         ("port", port.as_str()),
         ("proto-max-bulk-len", bulk_bytes_max.as_str()),

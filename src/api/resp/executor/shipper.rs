@@ -301,7 +301,7 @@ impl HomeShipper {
     /// What has taken effect cannot be refused any more. The org's limits only take note of it.
     async fn deliver(&self, command: &QueuedCommand, reply: RecordedReply) -> CommandResult {
         let (guest, org) = (&command.context.guest, &self.shard.org);
-        guest.note_use(org, reply.operations, reply.growth);
+        guest.note_use(&self.shard, reply.operations, reply.growth);
         if !reply.messages.is_empty() {
             guest.messages().publish_all(reply.messages).await;
         }

@@ -1,0 +1,136 @@
+//! Keeps a cache within its bound, for as long as it is written.
+//!
+//! Each node that holds it measures its own file, and grants its own writers credit. The shard's home evicts, by ordinary deletions.
+//! Their tombstones are forgotten within seconds, or they would outgrow the keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::ShardBound;
+use super::pressure::{Pressure, Relief};
+use crate::api::error::ApiError;
+use crate::api::service::Service;
+use crate::clock::nanos;
+use crate::store::{Footprint, Throttle};
+use crate::types::{Ballot, ShardId};
+
+/// The longest time between two measurements, and between two looks for caches that other nodes write.
+const MEASURE_EVERY: Duration = Duration::from_millis(200);
+/// A cache that has not changed for so long is left alone, so that its file can be closed.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+/// After an eviction that has deleted nothing. Writers are not held back meanwhile.
+const BACK_OFF: Duration = Duration::from_secs(2);
+/// How long a cache's deletions are remembered. A round that takes longer may be refused, and begins again.
+const TOMBSTONE_GRACE: Duration = Duration::from_secs(2);
+/// A collection that has not come about for so long is waited for no more.
+const COLLECTION_PATIENCE: Duration = Duration::from_secs(15);
+
+/// Sees to the caches that other nodes write, for as long as it runs.
+pub(crate) async fn watch_caches(service: Arc<Service>) {
+    loop {
+        let has_any = service.quotas.has_any();
+        tokio::time::sleep(if has_any { MEASURE_EVERY } else { BACK_OFF }).await;
+        for shard in has_any.then(|| service.store().shards_being_written()).unwrap_or_default() {
+            if matches!(service.quotas.bound_of(&shard), Some(ShardBound::Evicts(_))) {
+                service.keep_cache(&shard);
+            }
+        }
+    }
+}
+
+impl Service {
+    /// Has a task keep the cache within its bound, unless one does.
+    pub(in crate::api) fn keep_cache(self: &Arc<Self>, shard: &ShardId) {
+        let mut caches = self.quotas.caches.lock();
+        if !caches.contains(shard) {
+            caches.insert(shard.clone());
+            drop(caches);
+            let throttle = self.store().throttles().begin(shard);
+            tokio::spawn(CacheTask { service: Arc::clone(self), shard: shard.clone(), throttle }.run());
+        }
+    }
+}
+
+struct CacheTask {
+    service: Arc<Service>,
+    shard: ShardId,
+    throttle: Throttle,
+}
+
+impl CacheTask {
+    async fn run(self) {
+        if let Err(error) = self.keep().await {
+            tracing::debug!(shard = %self.shard, %error, "a cache is measured again later");
+            self.throttle.set(u64::MAX);
+            tokio::time::sleep(BACK_OFF).await;
+        }
+    }
+
+    async fn keep(&self) -> Result<(), ApiError> {
+        let Self { service, shard, throttle } = self;
+        let (mut pressure, mut eviction, mut collection_due) = (Pressure::default(), JoinSet::new(), None);
+        let (mut last, mut changed, mut stuck_until) = (Footprint::default(), service.monotonic(), None);
+        while let Some(ShardBound::Evicts(bound)) = service.quotas.bound_of(shard)
+            && !service.is_draining()
+            && service.monotonic() < changed + IDLE_AFTER
+        {
+            let (found, now) = (self.measure().await?, service.monotonic());
+            collection_due.take_if(|_| found.oldest_tombstone != last.oldest_tombstone);
+            let is_old = |oldest: Ballot| oldest.nanos() < service.store().time() - nanos(TOMBSTONE_GRACE);
+            // Not for a few, as each collection reads all rows.
+            if found.tombstone_bytes > bound / 16 && found.oldest_tombstone.is_some_and(is_old) {
+                service.replicator.collect_early(shard, TOMBSTONE_GRACE);
+                collection_due.get_or_insert(now);
+            }
+            let is_collected =
+                self.meets_all_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_PATIENCE);
+            let Relief { credit, evict_to } = pressure.relief(bound, found, is_collected, self.is_home(), now);
+            stuck_until.take_if(|_| evict_to.is_none());
+            throttle.set(if stuck_until.is_some() { bound } else { credit });
+            if let Some(bytes) =
+                evict_to.filter(|_| eviction.is_empty() && stuck_until.is_none_or(|until| now >= until))
+            {
+                eviction.spawn(Arc::clone(service).evict(shard.clone(), bytes));
+            }
+            if std::mem::replace(&mut last, found) != found || (!eviction.is_empty() && stuck_until.is_none()) {
+                changed = now;
+            }
+            tokio::select! {
+                biased;
+                Some(has_freed) = eviction.join_next() => {
+                    stuck_until = (!has_freed.unwrap_or(false)).then(|| service.monotonic() + BACK_OFF);
+                }
+                () = throttle.spent() => changed = service.monotonic(),
+                () = tokio::time::sleep(MEASURE_EVERY) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn is_home(&self) -> bool {
+        self.service.peers.get().is_none_or(|peers| peers.home(&self.shard, |_| true).is_none())
+    }
+
+    /// Whether it is a replica, and none is away. Only then are its deletions forgotten at once.
+    fn meets_all_replicas(&self) -> bool {
+        self.service.peers.get().is_none_or(|peers| {
+            peers.is_replica(&self.shard)
+                && peers.other_replicas(&self.shard).iter().all(|node| peers.round_trip(node).is_some())
+        })
+    }
+
+    async fn measure(&self) -> Result<Footprint, ApiError> {
+        match self.service.filed(&self.shard, self.service.timeout(None)).await? {
+            Some(open) => self.service.blocking(None, move |_| open.footprint()).await,
+            None => Ok(Footprint::default()),
+        }
+    }
+}
+
+impl Drop for CacheTask {
+    fn drop(&mut self) {
+        self.service.quotas.caches.lock().remove(&self.shard);
+    }
+}

@@ -1,0 +1,85 @@
+//! One eviction: the deletion of a cache's victims, each unless it was written meanwhile.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+
+use crate::api::error::ApiError;
+use crate::api::locks;
+use crate::api::service::Service;
+use crate::store::Victim;
+use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
+use crate::store::update::{Change, Condition};
+use crate::telemetry;
+use crate::types::{Key, ShardId};
+
+/// Of the values that are deleted together. Votes may carry them.
+const GROUP_BYTES_SOFT_MAX: u64 = 256 * 1024;
+const GROUPS_AT_ONCE_MAX: usize = 4;
+/// The pause while all that is too much is pages which wait for their sweep.
+const SWEEP_WAIT: Duration = Duration::from_millis(200);
+
+impl Service {
+    /// Evicts until the keys take up about so many bytes. False if no room can be made.
+    pub(super) async fn evict(self: Arc<Self>, shard: ShardId, bytes_max: u64) -> bool {
+        let evicted = self.try_to_evict(&shard, bytes_max).await;
+        evicted.inspect_err(|error| tracing::debug!(%shard, %error, "keys are evicted later")).unwrap_or(false)
+    }
+
+    async fn try_to_evict(&self, shard: &ShardId, bytes_max: u64) -> Result<bool, ApiError> {
+        let Some(open) = self.filed(shard, self.timeout(None)).await? else { return Ok(false) };
+        let is_lock = |key: &str| key.starts_with(locks::PREFIX);
+        let Some(victims) = self.blocking(None, move |_| open.victims(bytes_max, is_lock)).await? else {
+            tokio::time::sleep(SWEEP_WAIT).await;
+            return Ok(true);
+        };
+        let has_victims = !victims.is_empty();
+        let deletions = stream::iter(groups(victims)).map(|group| self.delete_unchanged(shard, group));
+        deletions.buffer_unordered(GROUPS_AT_ONCE_MAX).try_collect::<()>().await?;
+        Ok(has_victims)
+    }
+
+    async fn delete_unchanged(&self, shard: &ShardId, mut group: Vec<Victim>) -> Result<(), ApiError> {
+        // A refusal tells which have changed. The others go in the next try, or in the next eviction.
+        for _ in 0..2 {
+            let each = |change: Change| {
+                group.iter().map(|victim| (victim.key.clone(), change.clone())).collect::<Vec<(Key, _)>>()
+            };
+            let when = group.iter().map(|victim| (victim.key.clone(), Condition::UpdIs(victim.version))).collect();
+            let transaction = Transaction { when, then: each(Change::Del), otherwise: each(Change::Read) };
+            let transacted = match self.transact(shard, transaction, None).await {
+                // Clients use these keys just now.
+                Err(ApiError::Busy(_)) => break,
+                transacted => transacted?,
+            };
+            if transacted.succeeded {
+                metrics::counter!(telemetry::EVICTED).increment(group.len() as u64);
+                self.store().removed().evicted.fetch_add(group.len() as u64, Ordering::Relaxed);
+                break;
+            }
+            let mut versions = transacted.outcomes.iter().map(|outcome| outcome.before.as_ref().map(|row| row.upd));
+            group.retain(|victim| versions.next().flatten() == Some(victim.version));
+            if group.is_empty() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn groups(victims: Vec<Victim>) -> Vec<Vec<Victim>> {
+    let (mut groups, mut bytes) = (Vec::<Vec<Victim>>::new(), 0);
+    for victim in victims {
+        bytes += victim.bytes;
+        match groups.last_mut() {
+            Some(group) if group.len() < SMALL_KEYS_MAX && bytes <= GROUP_BYTES_SOFT_MAX => group.push(victim),
+            _ => {
+                bytes = victim.bytes;
+                groups.push(vec![victim]);
+            }
+        }
+    }
+    groups
+}

@@ -1,0 +1,83 @@
+//! When a cache evicts, how much, and how much its writers may add meanwhile. Pure.
+//!
+//! ```text
+//!   share of the bound   0 ───────── 0.75 ───── 0.9 ───── 1 ───── 1.25
+//!                            evict down to here  │                  writers wait: tombstones count here
+//!                                     evict from here
+//! ```
+
+use std::time::Duration;
+
+use crate::store::Footprint;
+
+/// So many nodes may spend the same free space at once.
+const WRITING_NODES: u64 = 3;
+/// A node that is not the cache's home evicts too if the cache has not shrunk for so long.
+const HOME_PATIENCE: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Pressure {
+    live_bytes: u64,
+    /// Since when it has been too full without shrinking, by the monotonic clock.
+    full_since: Option<Duration>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Relief {
+    /// The bytes that this node's writers may add before the next measurement.
+    pub(super) credit: u64,
+    /// This node is to evict until the keys take up so many bytes.
+    pub(super) evict_to: Option<u64>,
+}
+
+impl Pressure {
+    /// Takes in a measurement. Tombstones that are not being collected hold no writer back: that would not end.
+    pub(super) fn relief(
+        &mut self,
+        bound: u64,
+        found: Footprint,
+        is_collected: bool,
+        is_home: bool,
+        now: Duration,
+    ) -> Relief {
+        let live = found.used_bytes.saturating_sub(found.tombstone_bytes);
+        let is_full = live > bound / 10 * 9;
+        let has_shrunk = live < std::mem::replace(&mut self.live_bytes, live);
+        self.full_since = is_full.then(|| self.full_since.filter(|_| !has_shrunk).unwrap_or(now));
+        let is_due = self.full_since.is_some_and(|since| is_home || now >= since + HOME_PATIENCE);
+        let free = bound.saturating_add(bound / 4).saturating_sub(if is_collected { found.used_bytes } else { live });
+        Relief { credit: (free / WRITING_NODES).min(bound / 8), evict_to: is_due.then_some(bound / 4 * 3) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found(used_bytes: u64, tombstone_bytes: u64) -> Footprint {
+        Footprint { used_bytes, tombstone_bytes, oldest_tombstone: None }
+    }
+
+    #[test]
+    fn tombstones_evict_nothing_and_hold_writers_back_while_they_are_collected() {
+        for (used, tombstones, is_collected, credit, evict_to) in [
+            (0, 0, true, 125, None),
+            (950, 0, true, 100, Some(750)),
+            (1_300, 0, true, 0, Some(750)),
+            (1_300, 500, true, 0, None),
+            (9_800, 9_000, false, 125, None),
+        ] {
+            let relief = Pressure::default().relief(1_000, found(used, tombstones), is_collected, true, Duration::ZERO);
+            assert_eq!(relief, Relief { credit, evict_to }, "{used}, {tombstones}");
+        }
+    }
+
+    #[test]
+    fn another_node_evicts_if_the_home_does_not() {
+        let mut pressure = Pressure::default();
+        let evicts = [(0, 950), (1, 990), (2, 960), (3, 990), (4, 990), (5, 700), (9, 950)].map(|(second, used)| {
+            pressure.relief(1_000, found(used, 0), true, false, Duration::from_secs(second)).evict_to.is_some()
+        });
+        assert_eq!(evicts, [false, false, false, false, true, false, false]);
+    }
+}

@@ -1,0 +1,123 @@
+//! How much of each limit on bytes is used: a metric, and a line of `status`. A limit that means several orgs or shards tells of the
+//! fullest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytesize::ByteSize;
+
+use super::ShardQuotas;
+use crate::api::gate::Gate;
+use crate::api::limits::{OrgLimit, ShardLimit, limit_of, shard_limit_of};
+use crate::api::service::Service;
+use crate::telemetry;
+use crate::types::{Org, ShardId};
+
+/// Between two measurements: so many times as long as one took, and this at least.
+const REST_FACTOR: u32 = 20;
+const REST_MIN: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LimitUse {
+    /// `org`, `shard` or `cache`.
+    kind: &'static str,
+    /// As the configuration has it.
+    pattern: String,
+    bytes: u64,
+    bytes_max: u64,
+    /// The shard itself, or the org's largest. With its bytes.
+    largest: (ShardId, u64),
+}
+
+impl LimitUse {
+    fn ratio(&self) -> f64 {
+        self.bytes as f64 / self.bytes_max.max(1) as f64
+    }
+
+    fn show(&self, ratio: f64) {
+        metrics::gauge!(telemetry::LIMIT_USE, "kind" => self.kind, "limit" => self.pattern.clone()).set(ratio);
+    }
+
+    fn line(&self) -> String {
+        let (Self { kind, largest: (shard, its_bytes), .. }, percent) = (self, 100.0 * self.ratio());
+        let used = format!("uses {} of {} ({percent:.0} %)", ByteSize(self.bytes), ByteSize(self.bytes_max));
+        match *kind {
+            "org" => format!("org {} {used}; its largest shard is {shard}, with {}", shard.org, ByteSize(*its_bytes)),
+            _ => format!("{kind} {shard} {used}"),
+        }
+    }
+}
+
+impl ShardQuotas {
+    /// One for each limit whose shard the caller may see.
+    pub(in crate::api) fn lines(&self, shows: impl Fn(&ShardId) -> bool) -> Vec<String> {
+        self.uses.lock().iter().filter(|used| shows(&used.largest.0)).map(LimitUse::line).collect()
+    }
+}
+
+/// Measures again and again, for as long as it runs.
+pub(crate) async fn report_use(service: Arc<Service>, gate: Arc<Gate>) {
+    let mut rest = REST_MIN;
+    loop {
+        tokio::time::sleep(rest).await;
+        let (began, orgs, shards) = (service.monotonic(), gate.limits(), service.quotas.limits.read().clone());
+        let store = Arc::clone(service.store());
+        let uses = if shards.is_empty() && orgs.iter().all(|limit| limit.bytes_max.is_none()) {
+            Vec::new()
+        } else {
+            let measure = move |_: &_| {
+                let all = store.all_shards()?.into_iter().filter(|id| !id.is_system());
+                Ok(uses_of(&orgs, &shards, all.filter_map(|id| Some((store.shard_bytes(&id).ok()?, id)))))
+            };
+            let Ok(uses) = service.blocking(None, measure).await else { continue };
+            uses
+        };
+        let mut shown = service.quotas.uses.lock();
+        let is_gone = |old: &&LimitUse| !uses.iter().any(|new| (new.kind, &new.pattern) == (old.kind, &old.pattern));
+        shown.iter().filter(is_gone).for_each(|old| old.show(0.0));
+        uses.iter().for_each(|new| new.show(new.ratio()));
+        *shown = uses;
+        rest = (service.monotonic().saturating_sub(began) * REST_FACTOR).max(REST_MIN);
+    }
+}
+
+fn uses_of(orgs: &[OrgLimit], shards: &[ShardLimit], sizes: impl Iterator<Item = (u64, ShardId)>) -> Vec<LimitUse> {
+    let (mut all, mut by_org) = (Vec::new(), BTreeMap::<Org, (u64, (ShardId, u64))>::new());
+    for (bytes, shard) in sizes {
+        if let Some(ShardLimit { shard: pattern, bytes_max, evict }) = shard_limit_of(shards, &shard) {
+            let (kind, largest) = (if *evict { "cache" } else { "shard" }, (shard.clone(), bytes));
+            all.push(LimitUse { kind, pattern: pattern.to_string(), bytes, bytes_max: *bytes_max, largest });
+        }
+        let (sum, largest) = by_org.entry(shard.org.clone()).or_insert_with(|| (0, (shard.clone(), bytes)));
+        *sum += bytes;
+        if bytes > largest.1 {
+            *largest = (shard, bytes);
+        }
+    }
+    for (org, (bytes, largest)) in by_org {
+        if let Some(OrgLimit { org: pattern, bytes_max: Some(bytes_max), .. }) = limit_of(orgs, &org) {
+            all.push(LimitUse { kind: "org", pattern: pattern.to_string(), bytes, bytes_max: *bytes_max, largest });
+        }
+    }
+    all.sort_by(|a, b| (a.kind, &a.pattern, b.bytes).cmp(&(b.kind, &b.pattern, a.bytes)));
+    all.dedup_by(|a, b| (a.kind, &a.pattern) == (b.kind, &b.pattern));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::access::{Pattern, ShardPattern};
+
+    #[test]
+    fn each_limit_tells_of_its_fullest() {
+        let orgs = [OrgLimit { org: Pattern::Any, bytes_max: Some(100 << 20), requests_per_second_max: None }];
+        let shards = [ShardLimit { shard: ShardPattern::parse("*/cache*").unwrap(), bytes_max: 10 << 20, evict: true }];
+        let sizes = [("a", "cache", 8), ("a", "jobs", 1), ("b", "cache.1", 2), ("b", "jobs", 90)];
+        let sizes = sizes.map(|(org, name, mebibytes)| (mebibytes << 20, ShardId::parse(org, name).unwrap()));
+        let lines: Vec<_> = uses_of(&orgs, &shards, sizes.into_iter()).iter().map(LimitUse::line).collect();
+        let org = "org b uses 92.0 MiB of 100.0 MiB (92 %); its largest shard is b/jobs, with 90.0 MiB";
+        assert_eq!(lines, ["cache a/cache uses 8.0 MiB of 10.0 MiB (80 %)", org]);
+    }
+}

@@ -1,0 +1,188 @@
+//! What a cache's file takes up, and which of its keys go first.
+//!
+//! Keys with a time to live and keys without give up the same share of their bytes. Of the former those go that expire soonest, of the
+//! latter those that were written longest ago. No index has that order, so one choice reads the whole file, and names many keys.
+
+use std::collections::{BTreeMap, BinaryHeap};
+
+use rusqlite::Connection;
+
+use super::Shard;
+use super::pages::owner_in;
+use crate::collections::paged::{ANCHORS_PREFIX, Life, life_of};
+use crate::store::sqlite::queries;
+use crate::store::{Error, ROW_OVERHEAD_BYTES};
+use crate::types::{Ballot, Key, Value};
+
+/// What the candidates of each kind take up in memory.
+const CANDIDATES_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// What a tombstone takes up beside its key, which stands in the table and in its index.
+const TOMBSTONE_OVERHEAD_BYTES: u64 = 32;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Footprint {
+    /// Of the file's pages in use.
+    pub(crate) used_bytes: u64,
+    /// The part of them that tombstones take up, about.
+    pub(crate) tombstone_bytes: u64,
+    pub(crate) oldest_tombstone: Option<Ballot>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Victim {
+    pub(crate) key: Key,
+    pub(crate) version: Ballot,
+    /// What its deletion frees, about.
+    pub(crate) bytes: u64,
+}
+
+/// The first to go of one kind of keys.
+#[derive(Default)]
+struct Candidates {
+    /// By their time.
+    first: BinaryHeap<(i64, Victim)>,
+    memory_bytes: u64,
+    /// Of all keys of the kind.
+    total_bytes: u64,
+}
+
+impl Candidates {
+    fn offer(&mut self, time: i64, key: &str, version: Ballot, bytes: u64) {
+        let memory = |key: &str| 2 * ROW_OVERHEAD_BYTES + key.len() as u64;
+        self.total_bytes += bytes;
+        let is_full = self.memory_bytes + memory(key) > CANDIDATES_BYTES_MAX;
+        if is_full && self.first.peek().is_some_and(|(last, _)| time >= *last) {
+            return;
+        }
+        let Ok(parsed) = Key::parse_stored(key) else { return };
+        self.first.push((time, Victim { key: parsed, version, bytes }));
+        self.memory_bytes += memory(key);
+        while self.memory_bytes > CANDIDATES_BYTES_MAX
+            && let Some((_, last)) = self.first.pop()
+        {
+            self.memory_bytes -= memory(last.key.as_str());
+        }
+    }
+
+    /// Those that make up this share of the kind's bytes, and `at_least` so many.
+    fn take(self, share: f64, at_least: usize) -> impl Iterator<Item = Victim> {
+        let mut left = self.total_bytes as f64 * share;
+        let sorted = self.first.into_sorted_vec().into_iter().map(|(_, victim)| victim).enumerate();
+        let is_due = move |(place, victim): &(usize, Victim)| {
+            left -= victim.bytes as f64;
+            *place < at_least || left + victim.bytes as f64 / 2.0 >= 0.0
+        };
+        sorted.take_while(is_due).map(|(_, victim)| victim)
+    }
+}
+
+impl Shard {
+    /// Of the file, without what waits in memory. Blocking: it looks at each tombstone.
+    pub(crate) fn footprint(&self) -> Result<Footprint, Error> {
+        self.query("sizing", footprint)
+    }
+
+    /// The keys that have to go for the file to be left with so many bytes, tombstones aside. None if there is no need: what is too
+    /// much is about to be swept. Blocking.
+    pub(crate) fn victims(
+        &self,
+        bytes_max: u64,
+        is_exempt: impl Fn(&str) -> bool,
+    ) -> Result<Option<Vec<Victim>>, Error> {
+        self.check()?;
+        let choose =
+            |conn: &Connection| choose(conn, bytes_max, is_exempt).map_err(Error::sqlite("evicting from", self.path()));
+        self.noticed(self.noticed(self.file()?.scanner())?.run(choose))
+    }
+}
+
+fn footprint(conn: &Connection) -> rusqlite::Result<Footprint> {
+    let sizes = "SELECT count(*), coalesce(sum(octet_length(key)), 0), CAST(min(upd) AS INTEGER) FROM tombstone";
+    let (count, key_bytes, oldest): (i64, i64, Option<i64>) = conn.query_row(sizes, [], |row| row.try_into())?;
+    let tombstone_bytes = count.unsigned_abs() * TOMBSTONE_OVERHEAD_BYTES + 2 * key_bytes.unsigned_abs();
+    Ok(Footprint { used_bytes: queries::used_bytes(conn)?, tombstone_bytes, oldest_tombstone: oldest.map(Ballot) })
+}
+
+fn choose(
+    conn: &Connection,
+    bytes_max: u64,
+    is_exempt: impl Fn(&str) -> bool,
+) -> rusqlite::Result<Option<Vec<Victim>>> {
+    let (Footprint { used_bytes, tombstone_bytes, .. }, (pages, orphaned_bytes)) =
+        (footprint(conn)?, pages_by_key(conn)?);
+    let live_bytes = used_bytes.saturating_sub(tombstone_bytes + orphaned_bytes);
+    if live_bytes <= bytes_max {
+        return Ok(None);
+    }
+    let (mut expiring, mut lasting) = (Candidates::default(), Candidates::default());
+    let mut all = conn.prepare(
+        "SELECT kv.key, kv.upd, octet_length(kv.value), e.expires FROM kv NOT INDEXED \
+         LEFT JOIN outrigger_expiry AS e ON e.key = kv.key AND e.upd = kv.upd WHERE kv.key >= char(1)",
+    )?;
+    let mut rows = all.query([])?;
+    while let Some(row) = rows.next()? {
+        // What another program has put there is left alone.
+        let (Ok(key), Ok(version)) = (row.get_ref(0)?.as_str(), row.get::<_, i64>(1)) else { continue };
+        let (value_bytes, expires) = (row.get::<_, i64>(2)?.unsigned_abs(), row.get::<_, Option<i64>>(3)?);
+        if !is_exempt(key) {
+            let bytes = ROW_OVERHEAD_BYTES + key.len() as u64 + value_bytes + pages.get(key).unwrap_or(&0);
+            let kind = if expires.is_some() { &mut expiring } else { &mut lasting };
+            kind.offer(expires.unwrap_or(version), key, Ballot(version), bytes);
+        }
+    }
+    let share = (live_bytes - bytes_max) as f64 / live_bytes as f64;
+    let is_mostly_expiring = expiring.total_bytes > lasting.total_bytes;
+    let victims = expiring.take(share, is_mostly_expiring.into());
+    Ok(Some(victims.chain(lasting.take(share, (!is_mostly_expiring).into())).collect()))
+}
+
+/// The bytes of the pages of each large collection, and of those pages whose collection is gone.
+fn pages_by_key(conn: &Connection) -> rusqlite::Result<(BTreeMap<String, u64>, u64)> {
+    const WITH_PREFIX: &str = "FROM kv WHERE key >= ?1 AND key < ?1 || char(1114111)";
+    let (mut by_key, mut orphaned_bytes) = (BTreeMap::new(), 0);
+    let mut anchors = conn.prepare(&format!("SELECT key, CAST(value AS BLOB) {WITH_PREFIX}"))?;
+    let mut size = conn.prepare(&format!("SELECT coalesce(sum(octet_length(value)), 0) {WITH_PREFIX}"))?;
+    let mut rows = anchors.query([ANCHORS_PREFIX])?;
+    while let Some(row) = rows.next()? {
+        let anchor = row.get_ref(0)?.as_str().ok().and_then(|key| Life::of_anchor(&Key::parse_stored(key).ok()?));
+        let (Some((life, None)), Some(owner)) = (anchor, owner_in(&Value::from(row.get::<_, Vec<u8>>(1)?))) else {
+            continue;
+        };
+        let bytes = size.query_row([life.pages_prefix()], |row| row.get::<_, i64>(0))?.unsigned_abs();
+        if queries::point(conn, &owner)?.as_ref().and_then(|row| row.op.value()).and_then(life_of) == Some(life) {
+            by_key.insert(owner.as_str().to_owned(), bytes);
+        } else {
+            orphaned_bytes += bytes;
+        }
+    }
+    Ok((by_key, orphaned_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::store::tests::opened;
+    use crate::store::update::Update;
+    use crate::types::{Expiry, Key, Value};
+
+    #[tokio::test]
+    async fn each_kind_gives_up_its_share_and_a_lock_stays() {
+        let (_dir, store, shard) = opened();
+        let value = Value::from(vec![0; 30_000]);
+        shard.put("lock/oldest", "holder").await.unwrap();
+        for n in 0..8 {
+            let expires = Expiry(store.time() + (100 - n) * 3_600_000_000_000);
+            for (name, value) in [("lasting", value.clone()), ("expiring", value.clone().expiring(Some(expires)))] {
+                shard.update(&Key::parse(&format!("{name} {n}")).unwrap(), Update::put(value), None).await.unwrap();
+            }
+        }
+        let used = shard.footprint().unwrap().used_bytes;
+        let victims = |bytes_max| {
+            let victims = shard.victims(bytes_max, |key| key.starts_with("lock/")).unwrap()?;
+            Some(victims.iter().map(|victim| victim.key.as_str()).collect::<Vec<_>>().join(", "))
+        };
+        assert_eq!(victims(used), None);
+        assert_eq!(victims(used - 1).unwrap(), "expiring 7", "its keys are the longer ones");
+        assert_eq!(victims(used / 4 * 3).unwrap(), "expiring 7, expiring 6, lasting 0, lasting 1");
+        assert_eq!(victims(0).unwrap().split(", ").count(), 16);
+    }
+}
