@@ -112,7 +112,7 @@ pub trait Replicator: Send + Sync + 'static {
         true
     }
 
-    /// [`Replicator::has_copy`] without counting as a use.
+    /// Whether this node has a copy of `shard` to read, or is fetching one. That counts as no use.
     #[doc(hidden)]
     fn holds(&self, shard: &ShardId) -> bool {
         self.has_copy(shard)

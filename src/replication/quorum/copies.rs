@@ -77,9 +77,9 @@ impl Copies {
         is_whole
     }
 
-    /// [`Copies::is_whole`] for a caller that does not use the shard.
+    /// Whether this node has a copy of the shard, or is fetching one. That is no use of it.
     pub(super) fn holds(&self, shard: &ShardId) -> bool {
-        self.holds_every_shard() || self.used.read().get(shard).is_some_and(|copy| copy.is_whole)
+        self.replicates_all.load(Ordering::Relaxed) || self.is_used(shard)
     }
 
     /// True where this node replicates every shard, and has for long enough to have what is in them.

@@ -10,6 +10,9 @@ use tokio::sync::watch;
 use super::status::QuorumStatus;
 use crate::clock::Clock;
 
+/// A node that has met no majority so long after its start answers from its copy.
+const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+
 pub(super) struct Lag {
     clock: Arc<dyn Clock>,
     /// Until then a node that starts expects its majority. None once it has met one.
@@ -18,10 +21,10 @@ pub(super) struct Lag {
 }
 
 impl Lag {
-    /// Of a node that starts, and looks for a majority for so long.
-    pub(super) fn new(clock: Arc<dyn Clock>, patience: Duration) -> (Self, watch::Receiver<bool>) {
+    /// Of a node that starts.
+    pub(super) fn new(clock: Arc<dyn Clock>) -> (Self, watch::Receiver<bool>) {
         let (is_behind, shown) = watch::channel(true);
-        (Self { connects_until: Some(clock.monotonic() + patience), clock, is_behind }, shown)
+        (Self { connects_until: Some(clock.monotonic() + CONNECT_WITHIN), clock, is_behind }, shown)
     }
 
     pub(super) fn update(&mut self, status: &QuorumStatus) {

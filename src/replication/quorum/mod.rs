@@ -172,7 +172,7 @@ impl QuorumReplicator {
         // 3. The channels. The store subscribes before anything is committed.
         let (inputs, inbox) = mpsc::channel(INPUTS_MAX);
         let (shown, status) = watch::channel(QuorumStatus::default());
-        let (lag, is_behind) = Lag::new(clock.clone(), config.propose_timeout);
+        let (lag, is_behind) = Lag::new(clock.clone());
         let handles = Handles::new(clock, greeter, manager, transport, inputs, installed.membership.clone());
         let (this, channels) = Self::new(&handles, status, is_behind, config.scrub);
         handles.manager.with_replicator(this.clone());

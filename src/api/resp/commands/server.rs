@@ -13,7 +13,7 @@ use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
-use crate::api::resp::request::{Caller, Job, Request};
+use crate::api::resp::request::{Caller, Handler, Job, Request};
 use crate::api::resp::{REDIS_VERSION, Shared, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
 
@@ -45,7 +45,7 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         (names(&["keyspace", "all", "everything"]), sections.is_empty() || names(&["default"]));
     let without_keyspace = {
         let sections = sections.clone();
-        move |caller: &mut Caller<'_>, reply: &mut Reply<'_>| {
+        move |caller: &Caller<'_>, reply: &mut Reply<'_>| {
             reply.verbatim(&report(&sections, &caller.session.keyspace, caller.guest, caller.shared))
         }
     };
@@ -62,7 +62,8 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         let gap = if others.is_empty() { "" } else { "\r\n" };
         Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{}", section("Keyspace", &lines)))))
     });
-    Ok(Job { at_once: (!is_exact).then(|| Box::new(without_keyspace) as _), ..job }.into())
+    let at_once: Handler = Box::new(|caller, reply| without_keyspace(caller, reply));
+    Ok(Job { at_once: (!is_exact).then_some(at_once), ..job }.into())
 }
 
 /// What `INFO` answers to these sections, or to none: all but the keyspace, whose keys have to be counted.

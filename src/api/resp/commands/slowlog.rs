@@ -57,11 +57,11 @@ fn get(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     }))
 }
 
-fn length(caller: &mut Caller<'_>, reply: &mut Reply<'_>) {
+fn length(caller: &Caller<'_>, reply: &mut Reply<'_>) {
     reply.count(visible(caller, usize::MAX).len());
 }
 
-fn reset(caller: &mut Caller<'_>, reply: &mut Reply<'_>) {
+fn reset(caller: &Caller<'_>, reply: &mut Reply<'_>) {
     caller.shared.slow_log.lock().remove(|shard| caller.guest.may(Want::Write(shard)));
     reply.ok();
 }
