@@ -232,6 +232,15 @@ cases:
     fires: 12m
     labels: { severity: warning, job: J, pod: p-0, kind: row }
     summary: Rows in files of node p-0 were changed behind its back
+  - alert: OutriggerLimitNear
+    series:
+      - { series: 'outrigger_limit_use_ratio{job="J", pod="p-0", kind="org", limit="acme"}', values: '0.5x10 0.95x60' }
+      # It is meant to be full.
+      - { series: 'outrigger_limit_use_ratio{job="J", pod="p-0", kind="cache", limit="acme/cache"}', values: '1.1x70' }
+    quiet: 15m
+    fires: 17m
+    labels: { severity: warning, job: J, pod: p-0, kind: org, limit: acme }
+    summary: Node p-0 has used 95% of the limit of org acme
   - alert: OutriggerVolumeFilling
     series:
       - { series: 'kubelet_volume_stats_available_bytes{namespace="prod", persistentvolumeclaim="outrigger-data-app-outrigger-0"}', values: '50x10 10x60' }

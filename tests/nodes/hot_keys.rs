@@ -3,62 +3,17 @@
 use std::cell::{Cell, RefCell};
 use std::path::Path;
 
-use bytes::BytesMut;
 use futures_util::future::join_all;
 use outrigger::client::{Cas, Condition, Expect, Operation};
-use redis_protocol::resp2::decode::decode_bytes_mut;
-use redis_protocol::resp2::types::BytesFrame;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
+use tokio::io::AsyncWriteExt;
 
+use super::redis::Redis;
 use crate::common::{Cluster, Node, Signal, start_all, until};
 
 const SHIPPED: &str = "outrigger_shipped_commands_total";
 /// It names none of its keys. It answers the job's number.
 const ADD_JOB: &str = "EVAL \"local id = redis.call('INCR', 'id') redis.call('SET', 'job:' .. id, id) \
                        redis.call('RPUSH', 'wait', id) redis.call('PUBLISH', 'added', id) return id\" 0";
-
-struct Redis(UnixStream, BytesMut);
-
-impl Redis {
-    async fn at(socket: &Path) -> Self {
-        Self(UnixStream::connect(socket).await.unwrap(), BytesMut::new())
-    }
-
-    /// Sends commands that are parted by `; `. Returns the words of the last reply. An error begins with a minus.
-    async fn ask(&mut self, commands: &str) -> Vec<String> {
-        self.0.write_all(format!("{}\r\n", commands.replace("; ", "\r\n")).as_bytes()).await.unwrap();
-        let mut last = Vec::new();
-        for _ in commands.split("; ") {
-            last = self.reply().await;
-        }
-        last
-    }
-
-    async fn reply(&mut self) -> Vec<String> {
-        loop {
-            match decode_bytes_mut(&mut self.1).unwrap() {
-                Some((reply, ..)) => return words(&reply),
-                None => assert!(self.0.read_buf(&mut self.1).await.unwrap() > 0, "the node hung up"),
-            }
-        }
-    }
-
-    async fn number(&mut self, commands: &str) -> usize {
-        let reply = self.ask(commands).await;
-        reply.last().and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{commands}: {reply:?}"))
-    }
-}
-
-fn words(reply: &BytesFrame) -> Vec<String> {
-    match reply {
-        BytesFrame::SimpleString(text) | BytesFrame::BulkString(text) => vec![String::from_utf8_lossy(text).into()],
-        BytesFrame::Integer(number) => vec![number.to_string()],
-        BytesFrame::Array(replies) => replies.iter().flat_map(words).collect(),
-        BytesFrame::Null => Vec::new(),
-        BytesFrame::Error(why) => vec![format!("-{why}")],
-    }
-}
 
 /// Clients that add jobs, move them and pop them. Any error fails the test.
 #[derive(Default)]

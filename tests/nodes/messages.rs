@@ -100,3 +100,33 @@ async fn a_node_that_starts_learns_of_a_hundred_thousand_subscriptions() {
     counts(&cluster.nodes[1], "user-99999", 0).await;
     assert_eq!(raw(&cluster.nodes[1], "PUBSUB CHANNELS\r\n"), "*0\r\n");
 }
+
+/// 973 of 1,000 subscribers on other nodes read the old price.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_does_not_overtake_the_write_before_it() {
+    let (cluster, mut listeners) = start().await;
+    let mut clients = Vec::new();
+    for node in [0, 1, 2, 0] {
+        clients.push(super::redis::Redis::at(&cluster.nodes[node].socket()).await);
+    }
+    for price in 0..120 {
+        let (set, publish) = (format!("SET price {price}"), format!("PUBLISH all {price}"));
+        match price % 4 {
+            0 => clients[0].ask(&format!("{set}; {publish}")).await,
+            1 => clients[0].ask(&format!("MULTI; {set}; {publish}; EXEC")).await,
+            2 => {
+                clients[0]
+                    .ask(&format!(
+                        "EVAL \"redis.call('SET', 'price', {price}) redis.call('PUBLISH', 'all', {price})\" 0"
+                    ))
+                    .await
+            }
+            _ => [clients[3].ask(&set).await, clients[0].ask(&publish).await].concat(),
+        };
+        for node in [1 + price % 2, 2 - price % 2] {
+            assert_eq!(listeners[node].message(), price.to_string());
+            let is_right = clients[node].number("GET price").await == price;
+            assert!(is_right || cluster.nodes[node].has_counted("outrigger_published_early_total").await, "{price}");
+        }
+    }
+}

@@ -1,8 +1,11 @@
 //! Whole nodes: real processes that are killed, stopped and restarted, and the commands and the client beside them.
 
 mod backup;
+mod behind;
 mod bench;
 mod by_hand;
+mod caches;
+mod cleaning;
 mod cli;
 mod client;
 mod clocks;
@@ -18,10 +21,12 @@ mod load;
 mod local_writes;
 mod locks;
 mod messages;
+mod monitoring;
 mod one_worker;
 mod outcomes;
 mod placement;
 mod processes;
+mod redis;
 mod rolling;
 mod tcp;
 mod telling;

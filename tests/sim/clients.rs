@@ -25,12 +25,12 @@ use crate::invariants::anew::Anew;
 use crate::invariants::outbox::Acknowledged;
 use crate::invariants::visible::{self, Shown};
 use crate::invariants::{forgotten, monotone, watch};
-use crate::leases;
 use crate::linearizable::is_shared;
 use crate::monotone::Monotone;
 use crate::program::Handle;
 use crate::sometimes::sometimes;
 use crate::story::{self, tell};
+use crate::{leases, prices};
 
 /// Clients of each node; one more reads locally.
 const CLIENTS: u32 = 2;
@@ -179,6 +179,9 @@ pub(crate) fn start(
             let worker = depot::work(node.clone(), log.clone(), stream());
             clients.push(tokio::spawn(after(late, worker)));
         }
+        let number = log.with(Inner::next_client);
+        clients.push(tokio::spawn(after(late, prices::publish(number, node.clone(), log.clone(), stream()))));
+        clients.push(tokio::spawn(after(late, prices::subscribe(number, node))));
     }
     let reader = read_locally(node.clone(), boot, service.clone(), handle.clone(), log.clone(), addresses, stream());
     clients.push(tokio::spawn(after(late, reader)));

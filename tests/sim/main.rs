@@ -38,6 +38,7 @@ mod leases;
 mod linearizable;
 #[path = "../common/monotone.rs"]
 mod monotone;
+mod prices;
 mod program;
 #[path = "../common/queues.rs"]
 mod queues;

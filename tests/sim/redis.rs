@@ -34,6 +34,11 @@ impl Redis {
     /// Sends one line of words, and waits for the reply.
     pub(crate) async fn ask(&mut self, command: &str) -> Said {
         self.stream.write_all(format!("{command}\r\n").as_bytes()).await.expect("the node reads");
+        self.hear(command).await
+    }
+
+    /// The next reply or message.
+    pub(crate) async fn hear(&mut self, command: &str) -> Said {
         loop {
             match decode_bytes_mut(&mut self.input).expect("RESP") {
                 Some((BytesFrame::Error(why), ..)) => return failure(command, &why),

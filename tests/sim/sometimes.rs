@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 pub(crate) const DECLARED: &[&str] = &[
     "a message was lost",
     "a message came twice",
+    "a message was heard on another node",
     "a message went as a patch",
     "a node lacked the base of a patch",
     "a direction was cut",

@@ -62,7 +62,7 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
         let gap = if others.is_empty() { "" } else { "\r\n" };
         Ok(context.answer(|reply| reply.verbatim(&format!("{others}{gap}{}", section("Keyspace", &lines)))))
     });
-    let at_once: Handler = Box::new(|caller, reply| without_keyspace(caller, reply));
+    let at_once: Handler = Box::new(move |caller, reply| without_keyspace(caller, reply));
     Ok(Job { at_once: (!is_exact).then_some(at_once), ..job }.into())
 }
 

@@ -671,3 +671,34 @@ fn a_number_is_refused_as_ahead_only_after_several_tries() {
     assert!(matches!(decided, Decision::Reject(Rejection::Refused(why)) if why.contains("max_skew")));
     assert!(refused > 5 && refused < 20, "{refused} tries");
 }
+
+/// With one replica paused, a read of a hot key waited for that one after each refusal, and never counted as lost.
+#[test]
+fn a_round_is_lost_if_a_majority_has_answered_and_not_if_one_has() {
+    for (has_second_answer, is_returned) in [(true, true), (false, false)] {
+        let (mut acceptor, mut proposer) = node(0, Restored::default(), 3);
+        proposer.propose_with(address(), OpId(1), Update::put("v".into()), Duration::from_secs(9), OnLoss::Return);
+        proposer.start(at(0), &address(), &mut acceptor, &Stored::default(), Ballot::ZERO);
+        let mut decisions = Vec::new();
+        for ms in (0..200).step_by(2) {
+            proposer.on_tick(at(ms));
+            for action in proposer.take_actions() {
+                let answers = match action {
+                    Action::Ask { ballot, .. } => [
+                        Body::Refused { ballot, above: ballot, why: Refusal::Outbid },
+                        Body::Promised { ballot, vote: Vote::Absent(Ballot::ZERO) },
+                    ],
+                    Action::Decide(_, decision) => {
+                        decisions.push(decision);
+                        continue;
+                    }
+                    _ => continue,
+                };
+                for (voter, body) in answers.into_iter().take(1 + usize::from(has_second_answer)).enumerate() {
+                    proposer.on_message(at(ms), voter, Message { address: address(), body });
+                }
+            }
+        }
+        assert_eq!(decisions, Vec::from_iter(is_returned.then(|| Decision::Reject(crowded_out()))));
+    }
+}

@@ -1,0 +1,100 @@
+//! Bounds of single shards: caches evict, others refuse, and what frees room always passes.
+
+use futures_util::future::join_all;
+
+use super::redis::Redis;
+use crate::common::{Cluster, Node, until};
+use crate::operator::sees;
+
+const MIB: usize = 1 << 20;
+const CACHE: &str = "[limits]\nshards = [{ shard = \"acme/cache*\", bytes_max = \"1MiB\", evict = true }]\n";
+
+async fn client(node: &Node, shard: &str) -> Redis {
+    let mut redis = Redis::at(&node.socket()).await;
+    assert_eq!(redis.ask(&format!("AUTH {shard} any")).await, ["OK"]);
+    redis
+}
+
+/// Each node's client writes its share of ten times the bound, in pipelines. No write fails, and no file doubles.
+async fn overfill(cluster: &Cluster, value_bytes: usize, write: impl Fn(&str, &str) -> String) {
+    let (value, write) = (&"v".repeat(value_bytes), &write);
+    let each = (20_000 / value_bytes).max(1);
+    let writers = cluster.nodes.iter().map(async |node| {
+        let mut redis = client(node, "acme/cache").await;
+        for round in 0..10 * MIB / cluster.nodes.len() / value_bytes / each {
+            redis.all((0..each).map(|n| write(&format!("{}:{round}:{n}", node.name), value))).await;
+        }
+    });
+    join_all(writers).await;
+    for node in &cluster.nodes {
+        // Files never shrink while the disk has room.
+        let bytes = std::fs::metadata(node.data().join("acme/cache.db")).unwrap().len();
+        assert!(bytes < 2 * MIB as u64, "{}: {bytes}", node.name);
+    }
+}
+
+/// A cache that nobody cleaned filled the quota of its org, and so stopped the org's queues.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cache_evicts_its_oldest_keys_and_nothing_else() {
+    let cluster =
+        Cluster::start_with(3, &format!("{CACHE}orgs = [{{ org = \"acme\", bytes_max = \"4MiB\" }}]\n")).await;
+    let node = &cluster.nodes[0];
+    let (mut cache, mut jobs) = (client(node, "acme/cache").await, client(node, "acme/jobs").await);
+    cache.ask("SET lock/report holder EX 3600; SET first v").await;
+    jobs.ask("SET first v").await;
+    overfill(&cluster, 3_000, |key, value| format!("SET {key} {value}")).await;
+    assert_eq!(cache.ask("SET last v; MGET lock/report first last").await, ["holder", "v"]);
+    assert!(cache.number("DBSIZE").await > 100, "it is not emptied");
+    assert_eq!(jobs.number("RPUSH queue job; EXISTS first queue").await, 2);
+    let mut evicted = 0.0;
+    for node in &cluster.nodes {
+        evicted += node.metric("outrigger_evicted_keys_total").await.unwrap_or(0.0);
+    }
+    assert!(evicted > 2_500.0, "{evicted}");
+    sees(node, "the use of its limits", |status| {
+        ["cache acme/cache uses ", "its largest shard is acme/cache"]
+            .iter()
+            .all(|part| status.notes.iter().any(|note| note.contains(part)))
+    })
+    .await;
+    assert!(node.has_counted("outrigger_limit_use_ratio{kind=\"cache\",limit=\"acme/cache*\"}").await);
+}
+
+/// Tombstones of an hour would be several times the bound.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_cache_of_small_values_forgets_its_deletions_in_time() {
+    let cluster = Cluster::start_with(3, CACHE).await;
+    overfill(&cluster, 250, |key, value| format!("SET {key} {value} EX 3600")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_cache_evicts_large_collections() {
+    let cluster = Cluster::start_with(1, CACHE).await;
+    overfill(&cluster, 40_000, |key, value| format!("RPUSH {key} {}", vec![&value[..1_000]; 40].join(" "))).await;
+}
+
+/// `MULTI; HDEL; ZREM; EXEC`, by which Celery acknowledges a job, was refused for the quota. So were `LMOVE` and scripts that pop.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_shard_takes_what_frees_room_and_refuses_the_rest() {
+    let cluster = Cluster::start_with(1, "[limits]\nshards = [{ shard = \"acme/*\", bytes_max = \"1GiB\" }]\n").await;
+    let node = &cluster.nodes[0];
+    let mut redis = client(node, "acme/jobs").await;
+    redis.ask("HSET unacked a 1 b 2; ZADD index 1 a 2 b; RPUSH queue 1 2 3 4").await;
+    redis.all((0..20).map(|n| format!("SET large{n} {}", "v".repeat(20_000)))).await;
+    node.reconfigure("1GiB", "200KiB");
+    until("the limit holds", async || redis.ask("SET k v").await.concat().starts_with("-QUOTA shard acme/jobs has"))
+        .await;
+    assert_eq!(redis.ask("MULTI; HDEL unacked a; ZREM index a; EXEC").await, ["1", "1"]);
+    assert_eq!(redis.ask("EVAL \"return redis.call('LPOP', 'queue')\" 0").await, ["1"]);
+    assert_eq!(redis.ask("LMOVE queue active LEFT RIGHT").await, ["2"]);
+    for adds in
+        ["MULTI; LPOP queue; HSET unacked c 3; EXEC", "COPY queue other", "EVAL \"redis.call('SET', 'k', '')\" 0"]
+    {
+        assert!(redis.ask(adds).await.concat().starts_with("-QUOTA"), "{adds}");
+    }
+    assert_eq!(client(node, "acme/other").await.ask("SET k v").await, ["OK"], "each shard has the bound for itself");
+    redis.all((0..20).map(|n| format!("DEL large{n}"))).await;
+    until("there is room again", async || redis.ask("SET k v").await == ["OK"]).await;
+}

@@ -1,0 +1,42 @@
+//! What clients leave behind is deleted as fast as they make it.
+
+use super::redis::Redis;
+use crate::common::{Cluster, until};
+
+/// The sweep removed one list in six, and the file grew without a bound.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn deleted_large_collections_do_not_pile_up() {
+    const ROUNDS: u64 = 30;
+    let cluster = Cluster::start(1).await;
+    let (node, elements) = (&cluster.nodes[0], vec!["e".repeat(1_000); 18].join(" "));
+    let (mut redis, keys) = (Redis::at(&node.socket()).await, (0..100).map(|n| format!("list{n}")).collect::<Vec<_>>());
+    for _ in 0..ROUNDS {
+        redis.all(keys.iter().map(|key| format!("RPUSH {key} {elements}"))).await;
+        assert_eq!(redis.number(&format!("DEL {}", keys.join(" "))).await, 100);
+    }
+    let (written, kept) = (ROUNDS * 100 * 18_000, std::fs::metadata(node.data().join("_/default.db")).unwrap().len());
+    assert!(
+        node.has_counted("outrigger_throttled_writes_total").await || kept < written / 4,
+        "{kept} of {written} bytes"
+    );
+    assert!(kept < written * 2 / 3, "{kept} of {written} bytes");
+}
+
+/// Between its rests a node deleted a few hundred expired values a second, however many came.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn expired_values_do_not_pile_up() {
+    let cluster = Cluster::start(1).await;
+    let (node, value) = (&cluster.nodes[0], "v".repeat(1_000));
+    let (mut redis, mut written) = (Redis::at(&node.socket()).await, 0);
+    let mut write = async |count: usize| {
+        redis.all((written..written + count).map(|n| format!("SET k{n} {value} PX 1000"))).await;
+        written += count;
+        written as f64 - node.metric("outrigger_expired_values_total").await.unwrap_or(0.0)
+    };
+    for _ in 0..120 {
+        write(500).await;
+    }
+    until("the backlog is worked off while more comes", async || write(10).await < 25_000.0).await;
+}

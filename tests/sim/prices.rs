@@ -1,0 +1,51 @@
+//! Clients that write a price and then publish it, and subscribers that read it on their own node when they hear of it.
+
+use std::time::Duration;
+
+use outrigger::api::RespInMemory;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use tokio::time::sleep;
+
+use crate::clients::Log;
+use crate::redis::{Redis, Said};
+use crate::sometimes::sometimes;
+use crate::story::{self, tell};
+
+/// A shard of their own.
+const DATABASE: &str = "SELECT 1";
+const THINK_MS_MAX: u64 = 400;
+/// A message waits a second for its writes. One that came sooner has not given up.
+const PROMISED_WITHIN: Duration = Duration::from_millis(950);
+
+/// Raises a price of its own, for as long as its node runs.
+pub(crate) async fn publish(number: u32, node: RespInMemory, log: Log, mut random: StdRng) {
+    let mut redis = Redis::connect(node);
+    redis.ask(DATABASE).await;
+    for price in 1.. {
+        sleep(Duration::from_millis(random.random_range(0..=THINK_MS_MAX))).await;
+        if log.with(|log| log.quiet) {
+            continue;
+        }
+        // A write whose outcome is unknown may take effect after a later one. So each price has a key of its own.
+        if let Said::Words(_) = redis.ask(&format!("SET price:{number}:{price} set")).await {
+            redis.ask(&format!("PUBLISH prices \"price:{number}:{price} {}\"", story::now().as_millis())).await;
+        }
+    }
+}
+
+pub(crate) async fn subscribe(own: u32, node: RespInMemory) {
+    let (mut subscriber, mut reader) = (Redis::connect(node.clone()), Redis::connect(node));
+    reader.ask(DATABASE).await;
+    subscriber.ask("SUBSCRIBE prices").await;
+    while let Said::Words(message) = subscriber.hear("a message").await {
+        let (key, sent) = message[2].split_once(' ').expect("a key and a time");
+        let took = story::now() - Duration::from_millis(sent.parse().expect("a time"));
+        let read = reader.ask(&format!("EXISTS {key}")).await;
+        tell!("heard of {key} after {took:?}, and read {read:?}");
+        if took < PROMISED_WITHIN && read == Said::Words(vec!["0".to_owned()]) {
+            story::fail(format!("a message has overtaken the write of {key}: it came after {took:?}"));
+        }
+        sometimes!(!key.starts_with(&format!("price:{own}:")), "a message was heard on another node");
+    }
+}
