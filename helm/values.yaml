@@ -101,10 +101,12 @@ access:
   # A Secret of yours. A token_file that is no absolute path is one of its keys, with a token on each line.
   tokensSecret: ""
 
-# What an org may use of each node, as [limits] of outrigger.toml.
+# What an org or a shard may use of each node, as [limits] of outrigger.toml.
 limits:
   # Such as [{org: "*", bytes_max: 5GiB, requests_per_second_max: 2000}].
   orgs: []
+  # Such as [{shard: "acme/cache*", bytes_max: 1GiB, evict: true}].
+  shards: []
 
 # Backups that the cluster makes of itself (README.md, Backups).
 backup:

@@ -219,6 +219,14 @@ groups:
           summary: Rows in files of node {{ $labels.pod }} were changed behind its back
           description: Another program writes to them, or the disk fails. What a majority of the replicas has was put back.
           runbook: docs/operations.md#outriggerfileschanged
+      - alert: OutriggerLimitNear
+        expr: outrigger_limit_use_ratio{job="@JOB@", kind!="cache"} > 0.9 or outrigger_limit_use_ratio{job="@JOB@", kind="cache"} > 2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: 'Node {{ $labels.pod }} has used {{ $value | humanizePercentage }} of the limit of {{ $labels.kind }} {{ $labels.limit }}'
+          description: At its bound an org or a shard refuses writes that add something. A cache that is so large cannot make room.
+          runbook: docs/operations.md#outriggerlimitnear
       - alert: OutriggerVolumeFilling
         expr: >-
           kubelet_volume_stats_available_bytes{namespace="@NAMESPACE@", persistentvolumeclaim=~"outrigger-data-@WORKLOAD@-[0-9]+"}

@@ -71,8 +71,10 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
 {{- if (.Values.access).rules -}}
 {{- $_ := set $own "access" (include "outrigger.access" . | fromJson) -}}
 {{- end -}}
-{{- with (.Values.limits).orgs -}}
-{{- $_ := set $own "limits" (dict "orgs" .) -}}
+{{- range $kind := list "orgs" "shards" -}}
+{{- with get ($.Values.limits | default dict) $kind -}}
+{{- $_ := set $own "limits" (set ($own.limits | default dict) $kind .) -}}
+{{- end -}}
 {{- end -}}
 {{- if (.Values.backup).to -}}
 {{- $backup := pick .Values.backup "to" "every" "keep" -}}
