@@ -17,7 +17,8 @@
 //! # The store alone
 //!
 //! Embedded, without peers: a [`Store`] (also named [`Manager`]) opens a [`Shard`] per tenant, and a [`LocalReplicator`] accepts what is written.
-//! A write is in its file, synced, when it returns.
+//! A write is in its file, synced, when it returns. The store closes a shard that nobody holds once it has been idle for
+//! [`IDLE_EVICT_AFTER`], and opens it again on its next use.
 //!
 //! ```
 //! use outrigger::clock::OsClock;

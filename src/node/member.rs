@@ -114,7 +114,7 @@ impl Member {
         make_room_to_start(&*disk, data_dir);
         let (journal, recovered) = open_journal(start, config, &disk, segment_bytes).await?;
         let is_marked = is_marked(&*disk, data_dir, node)?;
-        let manager = Store::with_config(store_config(config, &disk, open_shards_max), clock.clone())?;
+        let manager = Store::without_evictor(store_config(config, &disk, open_shards_max), clock.clone())?;
         let installed = Installed::read(&manager, &recovered, first).await?;
         let local = Local {
             versions: PROTOCOL_VERSIONS,

@@ -105,8 +105,8 @@ impl Store {
 
     fn close_all(&self) -> Result<(), Error> {
         self.context.queue.stop();
-        // Each ends once it has nothing left to apply.
-        self.appliers.lock().clear();
+        // An applier ends once it has nothing left to apply.
+        self.workers.lock().clear();
         self.apply_inline();
         let mut first = Ok(());
         for shard in self.residents() {

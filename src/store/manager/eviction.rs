@@ -2,10 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use super::Store;
+use super::{Residents, Store, handles};
+use crate::blocking::{self, Worker};
+use crate::store::Error;
 use crate::store::directory::room::Room;
 use crate::store::shard::Shard;
+use crate::store::shard::context::StoreContext;
 use crate::store::sqlite::writer::LeftLog;
 
 /// Above so many, shards that are closed are forgotten though they were used lately.
@@ -14,43 +18,73 @@ const CLOSED_SHARDS_KNOWN_MAX: usize = 32_768;
 /// How many logs of closed shards are brought into their files by one look for idle ones.
 const LOGS_BROUGHT_IN_AT_ONCE: usize = 32;
 
+/// The evictor looks ten times within `idle_evict_after`, but within these bounds.
+const EVICT_EVERY_MIN: Duration = Duration::from_millis(10);
+const EVICT_EVERY_MAX: Duration = Duration::from_secs(60);
+
 impl Store {
     /// Closes the shards that are not held, and were not used for [`idle_evict_after`](crate::store::StoreConfig::idle_evict_after).
+    /// The store does that by itself, within a tenth of that time more, or a minute if that is less; this does it now.
     /// Blocking: it syncs what it closes.
     pub fn evict_idle(&self) {
-        self.context.feed.expire();
-        let now = self.context.clock.monotonic();
-        self.context.cache.shrink_if_due(now);
-        let is_unused = |shard: &Shard| now.saturating_sub(shard.last_used()) >= self.context.config.idle_evict_after;
-        let shards = self.residents();
-        // The cluster's configuration is looked at all the time.
-        if shards.iter().all(|shard| shard.id().is_system() || is_unused(shard)) {
-            self.context.cache.clear();
+        evict_idle(&self.context, &self.shards);
+    }
+
+    /// Starts the thread that closes idle shards until the store is closed. A simulation has no threads, and gets none.
+    pub(super) fn start_evictor(&self) -> Result<(), Error> {
+        if blocking::is_inline() {
+            return Ok(());
         }
-        let mut logs_left = LOGS_BROUGHT_IN_AT_ONCE;
-        for shard in &shards {
-            if is_unused(shard) {
-                let _changing = shard.state.changing.lock();
-                if shard.is_open() {
-                    shard.close_if_idle(false);
+        // Not the store itself: whoever drops that must be the one that closes it, and waits for this thread.
+        let (context, shards) = (Arc::clone(&self.context), Arc::clone(&self.shards));
+        let every = (context.config.idle_evict_after / 10).clamp(EVICT_EVERY_MIN, EVICT_EVERY_MAX);
+        let evictor = Worker::start("evict", async move {
+            loop {
+                context.queue.back_off(every).await;
+                if context.is_closed() {
+                    return;
                 }
-                if logs_left > 0 && !shard.is_open() && *shard.state.log.lock() != LeftLog::None {
-                    logs_left -= 1;
-                    shard.bring_in_left_log();
-                }
+                evict_idle(&context, &shards);
+            }
+        });
+        let evictor = evictor.map_err(|source| Error::io("starting the evictor for", self.root_dir(), source))?;
+        self.workers.lock().push(evictor);
+        Ok(())
+    }
+}
+
+fn evict_idle(context: &StoreContext, residents: &Residents) {
+    context.feed.expire();
+    let now = context.clock.monotonic();
+    context.cache.shrink_if_due(now);
+    let is_unused = |shard: &Shard| now.saturating_sub(shard.last_used()) >= context.config.idle_evict_after;
+    let shards = handles(residents);
+    // The cluster's configuration is looked at all the time.
+    if shards.iter().all(|shard| shard.id().is_system() || is_unused(shard)) {
+        context.cache.clear();
+    }
+    let mut logs_left = LOGS_BROUGHT_IN_AT_ONCE;
+    for shard in &shards {
+        if is_unused(shard) {
+            let _changing = shard.state.changing.lock();
+            if shard.is_open() {
+                shard.close_if_idle(false);
+            }
+            if logs_left > 0 && !shard.is_open() && *shard.state.log.lock() != LeftLog::None {
+                logs_left -= 1;
+                shard.bring_in_left_log();
             }
         }
-        let are_many = shards.len() > CLOSED_SHARDS_KNOWN_MAX;
-        drop(shards);
-        self.context.open.trim();
-        // What is known of a closed shard saves a look into its file.
-        let is_worth_it = |shard: &Shard| {
-            let has_room =
-                self.context.budget.room() != Room::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
-            !shard.is_idle() || !(are_many || (is_unused(shard) && !has_room))
-        };
-        self.shards.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || is_worth_it(shard));
     }
+    let are_many = shards.len() > CLOSED_SHARDS_KNOWN_MAX;
+    drop(shards);
+    context.open.trim();
+    // What is known of a closed shard saves a look into its file.
+    let is_worth_it = |shard: &Shard| {
+        let has_room = context.budget.room() != Room::Plenty && shard.state.reusable_bytes.load(Ordering::Relaxed) > 0;
+        !shard.is_idle() || !(are_many || (is_unused(shard) && !has_room))
+    };
+    residents.write().retain(|_, shard| Arc::strong_count(&shard.state) > 1 || is_worth_it(shard));
 }
 
 #[cfg(test)]

@@ -38,14 +38,21 @@ use crate::clock::{Clock, OsClock};
 use crate::disk;
 use crate::types::{KeyMap, ShardId};
 
+/// The shards in memory. These handles never use a file, or it could not be closed.
+type Residents = RwLock<KeyMap<ShardId, Shard>>;
+
+fn handles(residents: &Residents) -> Vec<Shard> {
+    residents.read().values().map(Shard::handle).collect()
+}
+
 /// Owns the shard files under one directory: opens them on demand, closes them when idle, and takes in every
 /// committed frame. `Manager` is another name for it.
 pub struct Store {
     context: Arc<StoreContext>,
-    /// The shards in memory. These handles never use a file, or it could not be closed.
-    shards: RwLock<KeyMap<ShardId, Shard>>,
+    shards: Arc<Residents>,
     itself: Weak<Self>,
-    appliers: Mutex<Vec<Worker>>,
+    /// The appliers, and the evictor.
+    workers: Mutex<Vec<Worker>>,
     /// Held while closed files are made durable.
     syncing: Mutex<()>,
     closing: tokio::sync::Mutex<()>,
@@ -72,18 +79,25 @@ impl Store {
         Self::with_config(StoreConfig::at(root_dir), OsClock::shared())
     }
 
-    /// Opens a store.
+    /// Opens a store. How long a shard has been idle goes by `clock`.
     pub fn with_config(config: StoreConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
+        let store = Self::without_evictor(config, clock)?;
+        store.start_evictor()?;
+        Ok(store)
+    }
+
+    /// For a node, which calls [`Store::evict_idle`] itself, in a simulation too.
+    pub(crate) fn without_evictor(config: StoreConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
         let root = &config.root_dir;
         disk::create_directory(&*config.disk, root).map_err(|source| Error::io("creating", root, source))?;
         backup::clear(&*config.disk, root);
         let context = Arc::new(StoreContext::new(config, clock));
-        let appliers = Mutex::new(applier::start(&context)?);
+        let workers = Mutex::new(applier::start(&context)?);
         Ok(Arc::new_cyclic(|itself| Self {
             context,
-            shards: RwLock::default(),
+            shards: Arc::default(),
             itself: itself.clone(),
-            appliers,
+            workers,
             syncing: Mutex::default(),
             closing: tokio::sync::Mutex::default(),
             removed: Removed::default(),
@@ -105,7 +119,7 @@ impl Store {
     }
 
     fn residents(&self) -> Vec<Shard> {
-        self.shards.read().values().map(Shard::handle).collect()
+        handles(&self.shards)
     }
 
     /// The open shard, created on disk if need be. All callers get the same one.

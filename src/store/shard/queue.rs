@@ -102,8 +102,8 @@ impl ApplyQueue {
         *self.waiting.lock() = DueShards { is_cleared: true, ..DueShards::default() };
     }
 
-    /// Waits before another try; cut short by [`ApplyQueue::stop`].
-    pub(super) async fn back_off(&self, pause: Duration) {
+    /// Waits before a worker's next try; cut short by [`ApplyQueue::stop`].
+    pub(in crate::store) async fn back_off(&self, pause: Duration) {
         if pause.is_zero() {
             return;
         }

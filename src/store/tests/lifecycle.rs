@@ -89,6 +89,25 @@ async fn idle_shards_are_closed_and_others_are_not() {
     assert_eq!(value_of(&reopened, "k").unwrap(), b"v");
 }
 
+/// Only a node closed idle shards: an embedded store kept their files open for ever.
+#[tokio::test]
+async fn a_store_closes_its_idle_shards_by_itself_and_ends_with_its_owner() {
+    let (dir, clock, idle_evict_after) =
+        (tempfile::tempdir().unwrap(), ManualClock::new(NOON), Duration::from_millis(100));
+    let config = StoreConfig { idle_evict_after, ..StoreConfig::at(dir.path()) };
+    let store = Store::with_config(config, clock.clone()).unwrap();
+    store.get(&id("", "idle")).await.unwrap().put("k", "v").await.unwrap();
+    let held = store.get(&id("", "held")).await.unwrap();
+    held.put("k", "v").await.unwrap();
+    clock.advance(idle_evict_after);
+    let has_log = |name: &str| dir.path().join(format!("_/{name}.db-wal")).exists();
+    eventually("the idle one is closed", || store.open_shard_count() == 1 && !has_log("idle")).await;
+    assert!(has_log("held"));
+    assert_eq!(value_of(&store.get(&id("", "idle")).await.unwrap(), "k").unwrap(), b"v");
+    drop((held, store));
+    assert_eq!(Arc::strong_count(&clock), 1, "no thread has kept a part of the store");
+}
+
 #[tokio::test]
 async fn a_shard_with_frames_to_apply_is_not_evicted() {
     let (_dir, clock, manager) = store_at_noon();
