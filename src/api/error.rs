@@ -293,8 +293,18 @@ impl ApiError {
             StoreError::Io { ref source, .. } if source.kind() == ErrorKind::StorageFull => {
                 Self::DiskFull(error.to_string())
             }
+            _ if on_failure == Written::No && error.is_of_unavailable_file() => Self::Busy(format!(
+                "this node cannot use its file of the shard now ({}); nothing was written: try again, or at another node",
+                error.without_path()
+            )),
             other => Self::Internal { detail: other.to_string(), written: on_failure },
         }
+    }
+
+    /// [`ApiError::from_store`] for an update or a transaction. With a journal, a shard's file is used only before it is proposed.
+    pub(super) fn from_proposal(error: StoreError, on_failure: Written, is_journalled: bool) -> Self {
+        let is_unproposed = is_journalled && error.is_of_unavailable_file();
+        Self::from_store(error, if is_unproposed { Written::No } else { on_failure })
     }
 
     /// Tells a read's client that there is no quorum, where the read needed one and could not get it in time.
@@ -457,6 +467,15 @@ mod tests {
         };
         assert_eq!(ApiError::from_store(io(ErrorKind::StorageFull), Written::Unknown).row().resp, "DISKFULL");
         assert_eq!(ApiError::from_store(io(ErrorKind::Other), Written::Unknown).row().label, "internal");
+    }
+
+    #[test]
+    fn a_lost_file_is_busy_only_where_nothing_can_have_been_written() {
+        let source = std::sync::Arc::new(ErrorKind::InvalidData.into());
+        let lost = StoreError::Io { doing: "looking for", path: "shard.db".into(), source };
+        let told = |is_journalled| ApiError::from_proposal(lost.clone(), Written::Unknown, is_journalled).row();
+        assert_eq!((told(true).resp, told(true).written), ("BUSY", Written::No));
+        assert_eq!((told(false).resp, told(false).written), ("ERR", Written::Unknown));
     }
 
     #[test]

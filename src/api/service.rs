@@ -449,7 +449,9 @@ impl Service {
         let proposal = Proposal { shard: at.shard, key: at.key, update, timeout: Some(timeout) };
         let run = writes::update(&*self.replicator, &shard, proposal, by);
         match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
-            Ok(ended) => ended.map_err(|error| ApiError::from_store(error, on_failure)),
+            Ok(ended) => {
+                ended.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
+            }
             Err(_) => Err(ApiError::Timeout(on_failure)),
         }
     }

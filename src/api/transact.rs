@@ -85,7 +85,9 @@ impl Service {
         let shard = self.store().shard(shard);
         let run = writes::transact(&*self.replicator, &shard, transaction, Some(timeout), on_loss);
         match tokio::time::timeout(timeout + REPLICATOR_SLACK, run).await {
-            Ok(ended) => ended.map_err(|error| ApiError::from_store(error, on_failure)),
+            Ok(ended) => {
+                ended.map_err(|error| ApiError::from_proposal(error, on_failure, self.replicator.is_durable()))
+            }
             Err(_) => Err(ApiError::Timeout(on_failure)),
         }
     }

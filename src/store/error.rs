@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rusqlite::ffi;
+use rusqlite::{ErrorCode, ffi};
 
 use super::Rejection;
 use crate::types::InvalidInput;
@@ -94,6 +94,20 @@ impl Error {
             Self::Sqlite { source, .. } => source.sqlite_error().is_some_and(|error| {
                 matches!(error.extended_code, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)
             }),
+            _ => false,
+        }
+    }
+
+    /// Whether a shard's file is lost, damaged or locked. A node replaces it, or waits for it.
+    pub(crate) fn is_of_unavailable_file(&self) -> bool {
+        use ErrorCode::{DatabaseBusy, DatabaseCorrupt, DatabaseLocked, NotADatabase, ReadOnly, SystemIoFailure};
+        match self {
+            Self::Io { doing, source, .. } => *doing == SYNCING || source.kind() == ErrorKind::InvalidData,
+            // `ReadOnly` is also what SQLite says of a file that was deleted while it was open.
+            Self::Sqlite { source, .. } => matches!(
+                source.sqlite_error_code(),
+                Some(DatabaseBusy | DatabaseCorrupt | DatabaseLocked | NotADatabase | ReadOnly | SystemIoFailure)
+            ),
             _ => false,
         }
     }

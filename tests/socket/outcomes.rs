@@ -13,6 +13,25 @@ fn outcome(verdict: Verdict, before: Option<&'static str>, after: Option<&'stati
     Decision::Accept(Outcome { verdict, before: before.map(row), after: after.map(row) })
 }
 
+/// Between the loss of a shard's file and its replacement clients got `ERR`, which says that the request is wrong.
+#[tokio::test]
+async fn a_shard_whose_file_is_lost_is_busy() {
+    let (node, scripted) = Node::scripted(Decision::Timeout, 1_000).await;
+    let shard = node.shard("_", "default").await;
+    node.manager.give_up(shard.id(), "it was deleted or emptied".to_owned());
+    for command in ["GET k", "LRANGE l 0 -1", "KEYS *", "SET k v", "RPUSH l a", "MULTI; INCR n; INCR m; EXEC"] {
+        let answer = node.typed(command).await;
+        assert!(
+            answer.contains("-BUSY this node cannot use its file") && !answer.contains(".db"),
+            "{command}: {answer}"
+        );
+    }
+    for request in ["GET /v1/kv/_/default/k", "PUT /v1/kv/_/default/k", "GET /v1/kv/_/default"] {
+        assert_eq!(node.http(request, b"").await.problem(), (503, "busy".to_owned(), "no".to_owned()), "{request}");
+    }
+    assert!(scripted.asked.lock().is_empty());
+}
+
 #[tokio::test]
 async fn every_failure_is_told_as_the_interface_says() {
     let why = || "because".to_owned();
