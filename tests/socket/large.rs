@@ -88,6 +88,28 @@ async fn only_a_whole_answer_needs_the_pages() {
     }
 }
 
+/// `LIMIT` cut the answer of `SINTERCARD` and `ZINTERCARD`, and not their work.
+#[tokio::test]
+async fn a_count_with_a_limit_reads_no_page_beyond_it() {
+    let node = Node::start().await;
+    assert_eq!(node.http("PUT /v1/kv/_/default/s?type=set", &json_of(Kind::Set)).await.status, 204);
+    // The last of them are members.
+    let few: String =
+        (0..40).map(|n| format!(" {:0100}x", n)).chain((0..5).map(|n| format!(" {:0100}", 50 + n))).collect();
+    let counts = "SINTERCARD 2 s few LIMIT 1; SINTERCARD 2 s few LIMIT 4; ZINTERCARD 2 s few LIMIT 9; SINTERCARD 2 s few LIMIT 0";
+    assert_eq!(node.typed(&format!("SADD few{few}; {counts}")).await, ":45 :1 :4 :5 :5");
+
+    let file = rusqlite::Connection::open(node.dir.path().join("data/_/default.db")).unwrap();
+    let members: Vec<String> = serde_json::from_slice(&node.http("GET /v1/kv/_/default/s", b"").await.body).unwrap();
+    let holding = "SELECT key FROM kv WHERE key < char(1) AND instr(value, ?1)";
+    let page: String = file.query_row(holding, [members[LENGTH / 2 + 1].as_bytes()], |row| row.get(0)).unwrap();
+    let at = Address { shard: ShardId::parse("_", "default").unwrap(), key: Key::parse_stored(&page).unwrap() };
+    let (update, consistency) = (Update::del(), Consistency::Quorum);
+    node.service.write(Write { at, update, consistency, timeout: None }).await.unwrap();
+    assert_eq!(node.typed("SINTERCARD 2 s s LIMIT 3; ZINTERCARD 2 s s LIMIT 3").await, ":3 :3");
+    assert!(node.typed("SINTERCARD 2 s s").await.contains("restore it from a backup"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_beside_a_writer_is_of_one_version() {
     let node = with_list().await;

@@ -2,12 +2,13 @@
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
+use std::ops::Range;
 
 use self::SetOperator::{Difference, Intersection, Union};
 use self::Yields::{Count, Members, Stored};
 use super::arguments::{at_least, double_or, magnitude, or_unlimited, refuse};
 use super::listing::{begin_scored, members};
-use super::typed::{ELEMENT_STEPS, Ran, program};
+use super::typed::{ELEMENT_STEPS, HELD_ELEMENT_BYTES, Ran, program};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{ALL_KEYS, NO_KEY, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;
@@ -100,6 +101,16 @@ impl SetOperand {
         }
     }
 
+    /// The members at `places`, each with the score 0. Pays for these alone.
+    fn members_at(&self, places: Range<usize>, work: &Workspace<'_>) -> Ran<ScoredMembers<'_>> {
+        work.check_collection(places.len() * HELD_ELEMENT_BYTES)?;
+        work.pay_each(places.len())?;
+        Ok(match self {
+            Self::Plain(set) => places.map(|place| (0.0, set.name(place))).collect(),
+            Self::Sorted(set) => places.map(|place| (0.0, set.name(place))).collect(),
+        })
+    }
+
     /// The score that each of `wanted` has here.
     fn scores(&self, wanted: &[(f64, &[u8])], work: &Workspace<'_>) -> Ran<Vec<Option<f64>>> {
         let names = wanted.iter().map(|(_, member)| *member);
@@ -170,7 +181,31 @@ impl Combination {
         let (Intersection | Difference, [(first, weight), others @ ..]) = (self.operator, operands.as_slice()) else {
             return self.union(&operands, work);
         };
-        let mut kept = first.entries(*weight, work)?;
+        self.filter(first.entries(*weight, work)?, others, work)
+    }
+
+    /// The size of an intersection, up to `count_max`. It goes through the smallest operand in portions that double, and no further
+    /// than it has to.
+    fn count(&self, work: &Workspace<'_>) -> Ran<usize> {
+        let mut operands: Vec<_> = self.operands.iter().collect();
+        operands.sort_by_key(|(operand, _)| operand.len());
+        let [(first, _), others @ ..] = operands.as_slice() else { return Ok(0) };
+        let (mut count, mut seen) = (0, 0);
+        while count < self.count_max && seen < first.len() {
+            let past = seen.saturating_add(seen.max(self.count_max)).min(first.len());
+            count += self.filter(first.members_at(seen..past, work)?, others, work)?.len();
+            seen = past;
+        }
+        Ok(count.min(self.count_max))
+    }
+
+    /// Keeps the members that all of `others` have, or for a difference none.
+    fn filter<'a>(
+        &self,
+        mut kept: ScoredMembers<'a>,
+        others: &[&(SetOperand, f64)],
+        work: &Workspace<'_>,
+    ) -> Ran<ScoredMembers<'a>> {
         for (other, weight) in others {
             let mut scores = other.scores(&kept, work)?.into_iter();
             kept.retain_mut(|(score, _)| {
@@ -247,7 +282,7 @@ fn count_common(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> 
     let sources = limits.keys(args.from(2).take(count))?;
     let keys = sources.clone();
     let run = program(args, move |_, work, reply| {
-        reply.count(Combination::open(Intersection, &sources, false, work)?.result(work)?.len().min(count_max));
+        reply.count(Combination { count_max, ..Combination::open(Intersection, &sources, false, work)? }.count(work)?);
         Ok(())
     });
     Ok(Request::atomic(keys, run))
@@ -272,10 +307,12 @@ fn of_sorted(
     let run = program(args, move |args, work, reply| {
         let mut combination = Combination::open(operator, &sources, true, work)?;
         combination.read_options(OptionReader::new(args, past), yields)?;
+        if yields == Count {
+            return combination.count(work).map(|count| reply.count(count));
+        }
         let mut result = combination.result(work)?;
         match &target {
             Some(target) => work.store(target, &SortedSet::default().with(result), name, reply)?,
-            None if yields == Count => reply.count(result.len().min(combination.count_max)),
             None => {
                 // No score is NaN.
                 result.sort_unstable_by(|one, other| one.partial_cmp(other).unwrap_or(Ordering::Equal));
