@@ -106,6 +106,6 @@ impl LocalCopy {
 
 pub(super) fn too_many_keys() -> ApiError {
     ApiError::Invalid(format!(
-        "a script touches at most {TRANSACTION_KEYS_MAX} keys, given or not. Nothing was written: touch fewer in each call"
+        "a script or transaction touches at most {TRANSACTION_KEYS_MAX} keys, given or not. Nothing was written: touch fewer in each call"
     ))
 }

@@ -382,7 +382,7 @@ impl Scratch {
     }
 
     /// The keys that the last command has read or written.
-    pub(super) fn used_keys(&self) -> impl Iterator<Item = &Key> {
+    pub(super) fn used_keys(&self) -> impl ExactSizeIterator<Item = &Key> {
         self.undo.cells.iter().map(|(key, _)| key)
     }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use outrigger::store::transaction::TRANSACTION_KEYS_MAX;
+
 use crate::socket::support::{Node, VALUE_BYTES_MAX};
 
 /// The answers to commands that are parted by `; `, without the lengths of strings and arrays.
@@ -92,4 +94,13 @@ async fn every_member_can_be_picked_and_none_is_taken_twice() {
         let picked = said(&node, commands).await;
         assert_eq!((picked.split(' ').count(), picked.split(' ').collect::<BTreeSet<_>>().len()), (count, 6));
     }
+}
+
+/// A plain `SORT` was told that a script touches too many keys.
+#[tokio::test]
+async fn a_sort_of_too_many_keys_is_told_so_by_name() {
+    let node = Node::start().await;
+    let ids: String = (0..TRANSACTION_KEYS_MAX).map(|id| format!(" {id}")).collect();
+    let answer = said(&node, &format!("RPUSH ids{ids}; SORT ids BY weight:* LIMIT 0 1")).await;
+    assert!(answer.contains("-ERR SORT touches at most 16384 keys") && answer.contains("BY"), "{answer}");
 }

@@ -308,7 +308,7 @@ async fn a_script_uses_keys_that_it_was_not_given_up_to_the_limit() {
     let fill = |count| format!(r#"EVAL "for n = 1, {count} do redis.pcall('set', n, n) end" 1 a; DBSIZE"#);
     for count in [TRANSACTION_KEYS_MAX + 1, 1_000_000] {
         let got = node.typed(&fill(count)).await;
-        assert!(got.starts_with("-ERR a script touches at most") && got.ends_with(" :2"), "{got}");
+        assert!(got.starts_with("-ERR a script or transaction touches at most") && got.ends_with(" :2"), "{got}");
     }
     assert_eq!(node.typed(&fill(100)).await, "$-1 :102");
     let got = node.typed(r#"AUTH a/* p; EVAL "redis.call('set', 'wf/mail/1', 1)" 0; DBSIZE"#).await;

@@ -13,6 +13,7 @@ use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
 use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Hash, List, Set, SortedSet};
+use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::types::{Key, Kind, Value};
 
 #[rustfmt::skip]
@@ -159,6 +160,13 @@ fn look_up(pattern: &[u8], element: &[u8], work: &mut Workspace<'_>) -> Result<O
     let arrow = memchr::memmem::find(after, b"->").filter(|arrow| arrow + 2 < after.len());
     let (after, field) = after.split_at(arrow.unwrap_or(after.len()));
     let value = work.load(&[before, element, after].concat())?;
+    if work.scratch.used_keys().len() > TRANSACTION_KEYS_MAX {
+        return Err(ApiError::Invalid(format!(
+            "SORT touches at most {TRANSACTION_KEYS_MAX} keys, with those that BY and GET name. Nothing was written: BY reads a key \
+             for each element, whatever LIMIT says, so keep the weights in a sorted set; for GET, give a LIMIT"
+        ))
+        .into());
+    }
     Ok(match field.strip_prefix(b"->") {
         Some(field) => {
             work.opened::<Hash>(value.as_ref()).ok().and_then(|hash| hash.get(field).map(Bytes::copy_from_slice))
