@@ -285,6 +285,11 @@ impl Scratch {
         let outcome = update.evaluate(before, Ballot::ZERO, Ballot(time), max);
         if is_blind || outcome.verdict == Verdict::Written {
             self.put(key, outcome.after.as_ref().map(|row| row.value.clone()));
+            match update.change {
+                Change::Expire(to) => self.note(key, if to.is_some() { "expire" } else { "persist" }),
+                _ if update.change.brings_collection() => self.note(key, "restore"),
+                _ => {}
+            }
         }
         outcome
     }

@@ -325,7 +325,10 @@ impl Update {
             Change::Put(value) => Ok(value.clone()),
             Change::PutKeepingExpiry(value) => Ok(value.clone().expiring(expires)),
             Change::Expire(to) => match &before {
-                Some(row) if *to != expires => Ok(row.value.clone().expiring(*to).caused_by(Causes::default())),
+                Some(row) if *to != expires => {
+                    let event = if to.is_some() { "expire" } else { "persist" };
+                    Ok(row.value.clone().expiring(*to).caused_by(Causes::default().and(event)))
+                }
                 _ => return unwritten(Verdict::Unchanged, before),
             },
             Change::Append(_) | Change::Add(_) if before.as_ref().is_some_and(|row| row.value.is_collection()) => {

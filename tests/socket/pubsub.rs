@@ -26,6 +26,36 @@ async fn subscribed(node: &Node, how: &str, name: &str) -> Client {
     client
 }
 
+/// A list was announced as `set`, and the listener's `GET` got `WRONGTYPE`.
+#[tokio::test]
+async fn no_change_of_a_collection_is_announced_as_set() {
+    let node = Node::start().await;
+    let mut listener = subscribed(&node, "SUBSCRIBE", "__keyspace@0__:l").await;
+    let mut hears = async |events: &str| {
+        for event in events.split(' ') {
+            listener.expect(&message(&["message", "__keyspace@0__:l", event])).await;
+        }
+    };
+    assert_eq!(node.http("PUT /v1/kv/_/default/l?type=list", br#"["a"]"#).await.status, 204);
+    hears("restore").await;
+    for (commands, events) in [
+        ("EXPIRE l 99", "expire"),
+        ("PERSIST l", "persist"),
+        ("RPUSH other b; COPY other l REPLACE", "copy_to"),
+        ("RENAME other l", "rename_to"),
+        ("MULTI; RPUSH l c; EXPIRE l 99; EXEC", "rpush expire"),
+        (
+            r#"EVAL "redis.call('restore', 'l', 0, redis.call('dump', 'l'), 'replace') redis.call('lpop', 'l')" 0"#,
+            "lpop restore",
+        ),
+        ("SET l string", "set"),
+        ("EXPIRE l 99", "set"),
+    ] {
+        node.typed(commands).await;
+        hears(events).await;
+    }
+}
+
 #[tokio::test]
 async fn channels_and_patterns_tell_of_writes_and_deletions() {
     let node = Node::start().await;

@@ -2,6 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+/// How many names 0.2.0 knows.
+const FIRST_NAMES: u32 = 33;
+const FIRST_NAMES_MASK: u64 = (1 << FIRST_NAMES) - 1;
+/// Where the others begin on the wire. 0.2.0 drops these bits and announces a `set`; for a lower one that it does not know it would
+/// announce nothing.
+const LATER_NAMES_BIT: u32 = 48;
+
 /// A set of Redis' keyspace events. It travels with a record, so that subscribers on every node hear what was done. It is no part of
 /// the value: shard files do not keep it, and comparisons leave it out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -10,37 +17,45 @@ use serde::{Deserialize, Serialize};
 pub struct Causes([u8; 6]);
 
 impl Causes {
-    /// A name's place is its bit on the wire, so new names go to the end. There is room for 48.
+    /// A name's place gives its bit on the wire, so new names go to the end. There is room for 48.
     #[rustfmt::skip]
     pub const NAMES: &[&str] = &[
         "hset", "hincrby", "hincrbyfloat", "hdel", "lpush", "rpush", "linsert", "lset", "lpop", "rpop", "lrem", "ltrim",
         "sortstore", "sadd", "srem", "spop", "sinterstore", "sunionstore", "sdiffstore", "zadd", "zincr", "zrem",
         "zremrangebyscore", "zremrangebyrank", "zremrangebylex", "zpopmin", "zpopmax", "zinterstore", "zunionstore",
-        "zdiffstore", "zrangestore", "georadiusstore", "geosearchstore",
+        "zdiffstore", "zrangestore", "georadiusstore", "geosearchstore", "expire", "persist", "copy_to", "rename_to", "restore",
     ];
 
     /// These and the event `name`, if there is such an event.
     #[must_use]
     pub fn and(self, name: &str) -> Self {
-        Self::NAMES.iter().position(|known| *known == name).map_or(self, |bit| (u64::from(self) | (1 << bit)).into())
+        Self::NAMES.iter().position(|known| *known == name).map_or(self, |place| Self::at(self.places() | (1 << place)))
     }
 
     pub fn names(self) -> impl Iterator<Item = &'static str> {
-        let bits = u64::from(self);
-        Self::NAMES.iter().enumerate().filter(move |(bit, _)| bits & (1 << bit) != 0).map(|(_, name)| *name)
+        let places = self.places();
+        Self::NAMES.iter().enumerate().filter(move |(place, _)| places & (1 << place) != 0).map(|(_, name)| *name)
+    }
+
+    fn at(places: u64) -> Self {
+        let [low @ .., _, _] = places.to_le_bytes();
+        Self(low)
+    }
+
+    fn places(self) -> u64 {
+        self.0.iter().rev().fold(0, |places, byte| (places << 8) | u64::from(*byte))
     }
 }
 
 impl From<u64> for Causes {
     fn from(bits: u64) -> Self {
-        let [low @ .., _, _] = bits.to_le_bytes();
-        Self(low)
+        Self::at((bits & FIRST_NAMES_MASK) | (bits >> LATER_NAMES_BIT << FIRST_NAMES))
     }
 }
 
 impl From<Causes> for u64 {
-    fn from(Causes(bytes): Causes) -> Self {
-        bytes.iter().rev().fold(0, |bits, byte| (bits << 8) | Self::from(*byte))
+    fn from(causes: Causes) -> Self {
+        (causes.places() & FIRST_NAMES_MASK) | (causes.places() >> FIRST_NAMES << LATER_NAMES_BIT)
     }
 }
 
@@ -52,6 +67,16 @@ mod tests {
     fn every_event_has_a_bit_of_its_own() {
         for name in Causes::NAMES {
             assert_eq!(Causes::default().and(name).and("unknown").names().collect::<Vec<_>>(), [*name]);
+        }
+    }
+
+    #[test]
+    fn an_older_node_reads_the_names_that_it_knows_and_no_trace_of_the_others() {
+        for (place, name) in Causes::NAMES.iter().enumerate() {
+            let causes = Causes::default().and(name);
+            let sent = u64::from(causes);
+            assert_eq!(Causes::from(sent), causes);
+            assert_eq!(sent & 0xffff_ffff_ffff, if place < 33 { 1 << place } else { 0 }, "{name}");
         }
     }
 }

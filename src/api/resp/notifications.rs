@@ -5,8 +5,8 @@
 //! | `__keyspace@0__:<key>` | `set`, `del` or `expired` | this key was written, deleted, or has expired |
 //! | `__keyevent@0__:set`, `…:del`, `…:expired` | the key | any key of the connection's shard was |
 //!
-//! A change of a collection is told by Redis' name for it, such as `hset` or `lpop`, where its record has brought that along. Commands
-//! that went as one record are told once for each name.
+//! A change of a collection is told by Redis' name for it, such as `hset` or `lpop`, where its record has brought that along, and as
+//! `restore` otherwise. Commands that went as one record are told once for each name.
 //!
 //! The 0 is the database. A pattern that leaves it open tells of the selected one.
 //!
@@ -242,7 +242,9 @@ impl Notifications {
 
 fn event_names(event: &Event) -> Vec<&'static str> {
     match &event.op {
-        Op::Put(value) if value.causes() != Causes::default() => value.causes().names().collect(),
+        Op::Put(value) if value.causes().names().next().is_some() => value.causes().names().collect(),
+        // Not `set`, which listeners answer with `GET`.
+        Op::Put(value) if value.is_collection() => vec!["restore"],
         Op::Put(_) => vec!["set"],
         Op::Del if event.has_expired => vec!["expired"],
         Op::Del => vec!["del"],

@@ -150,6 +150,7 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         work.check_element(form.longest(flat.kind()))?;
         let value = work.value_of(&form, flat.kind(), true)?;
         work.scratch.put(key, Some(value.expiring(expires)));
+        work.scratch.note(key, "restore");
         reply.ok();
         Ok(())
     })

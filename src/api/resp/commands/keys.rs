@@ -91,6 +91,7 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
         if from != to && (replaces || is_free) {
             work.scratch.put(&from, None);
             work.scratch.put(&to, Some(value));
+            work.scratch.note(&to, "rename_to");
         }
         if replaces {
             reply.ok();
@@ -131,8 +132,9 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                 work.scratch.put(&to, Some(copy.expiring(head.expires())));
             }
             Some(value) => work.scratch.put(&to, Some(value)),
-            None => {}
+            None => return Ok(()),
         }
+        work.scratch.note(&to, "copy_to");
         Ok(())
     }))
 }

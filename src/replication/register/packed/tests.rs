@@ -27,7 +27,7 @@ fn address() -> impl Strategy<Value = Address> {
 fn record() -> impl Strategy<Value = Record> {
     let length = prop_oneof![9 => select(vec![0, 1, 255, 256]), 1 => select(vec![65_535, 65_536])];
     let kind = select(vec![Kind::String, Kind::String, Kind::Hash, Kind::SortedSet]);
-    let value = (length, kind, prop::option::of(ballot()), 0_u64..1 << 33).prop_map(|(length, kind, end, causes)| {
+    let value = (length, kind, prop::option::of(ballot()), 0_u64..1 << 53).prop_map(|(length, kind, end, causes)| {
         let expires = end.map(|Ballot(nanos)| Expiry(nanos));
         Value::from(vec![7; length]).of_kind(kind).expiring(expires).caused_by(Causes::from(causes))
     });
