@@ -4,7 +4,7 @@
 
 use super::ConfigError;
 use super::layers::{Environment, Layers};
-use crate::traces::{CollectorUrl, MILLION, TraceSettings};
+use crate::traces::{CollectorUrl, MILLION, TraceSettings, resource_attributes};
 
 const SERVICE_NAME_BYTES_MAX: usize = 255;
 
@@ -17,7 +17,13 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
     });
 
     let fits = |name: &&str| (1..=SERVICE_NAME_BYTES_MAX).contains(&name.len());
-    let usual = environment.get("OTEL_SERVICE_NAME").filter(fits).unwrap_or("outrigger");
+    let mut resource = environment.get("OTEL_RESOURCE_ATTRIBUTES").and_then(resource_attributes).unwrap_or_default();
+    let of_resource = resource.remove("service.name");
+    let usual = [environment.get("OTEL_SERVICE_NAME"), of_resource.as_deref()]
+        .into_iter()
+        .flatten()
+        .find(fits)
+        .unwrap_or("outrigger");
     let want = format!("1 to {SERVICE_NAME_BYTES_MAX} bytes");
     let service_name =
         layers.parsed("traces.service_name", usual, &want, |name| fits(&name).then(|| name.to_owned()))?;
@@ -28,7 +34,7 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
         return Err(layers.wrong("traces.ratio", want));
     }
     let per_million = (ratio * f64::from(MILLION)).round() as u32;
-    Ok(layers.switch("traces.enabled")?.then_some(TraceSettings { collector, service_name, per_million }))
+    Ok(layers.switch("traces.enabled")?.then_some(TraceSettings { collector, service_name, resource, per_million }))
 }
 
 #[cfg(test)]
@@ -63,6 +69,17 @@ mod tests {
         assert_eq!(collector(&[ON, base, own]).unwrap(), "http://[::1]:1/spans");
         let key = ("OUTRIGGER__TRACES__ENDPOINT", "http://c:4318");
         assert_eq!(collector(&[ON, base, own, key]).unwrap(), "http://c:4318/v1/traces");
+    }
+
+    #[test]
+    fn resource_attributes_are_decoded_and_name_the_service_last() {
+        let read = |text, name| {
+            load(&[ON, ("OTEL_RESOURCE_ATTRIBUTES", text), ("OTEL_SERVICE_NAME", name)]).unwrap().traces.unwrap()
+        };
+        let traces = read("service.name=shop, team = a%2Cb,", "");
+        assert_eq!((&*traces.service_name, traces.resource), ("shop", [("team".into(), "a,b".into())].into()));
+        assert_eq!(read("service.name=shop", "cart").service_name, "cart");
+        assert!(["a=1,b", "a=%ff", "=1"].into_iter().all(|malformed| read(malformed, "").resource.is_empty()));
     }
 
     #[test]

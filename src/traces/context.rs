@@ -1,4 +1,8 @@
-//! The header `traceparent` (<https://www.w3.org/TR/trace-context/#traceparent-header>). Pure.
+//! The headers `traceparent` and `tracestate` (<https://www.w3.org/TR/trace-context/>). Pure.
+
+/// What the standard asks to be passed on at the least.
+const STATE_BYTES_MAX: usize = 512;
+const STATE_ENTRIES_MAX: usize = 32;
 
 /// The caller's span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,9 +27,36 @@ impl TraceParent {
     }
 }
 
+/// The entries of all `tracestate` headers as one list, without those that are malformed or do not fit. None where none is left.
+pub(super) fn trace_state<'a>(headers: impl Iterator<Item = &'a [u8]>) -> Option<String> {
+    let entries = headers.filter_map(|header| std::str::from_utf8(header).ok()).flat_map(|header| header.split(','));
+    let is_entry = |entry: &&str| {
+        entry.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+            && entry
+                .split_once('=')
+                .is_some_and(|(key, value)| !key.is_empty() && !value.is_empty() && !value.contains('='))
+    };
+    let mut state = String::new();
+    for entry in entries.map(str::trim_ascii).filter(is_entry).take(STATE_ENTRIES_MAX) {
+        let comma = if state.is_empty() { "" } else { "," };
+        if state.len() + comma.len() + entry.len() <= STATE_BYTES_MAX {
+            state.extend([comma, entry]);
+        }
+    }
+    (!state.is_empty()).then_some(state)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_state_keeps_the_whole_entries_that_fit() {
+        let state = |headers: &[&str]| trace_state(headers.iter().map(|header| header.as_bytes()));
+        let long = format!("long={}", "x".repeat(STATE_BYTES_MAX));
+        assert_eq!(state(&["ot=th:8 , ,bare", &long, "a=é,b=1=2,c=3"]).unwrap(), "ot=th:8,c=3");
+        assert_eq!(state(&["", "=1"]), None);
+    }
 
     #[test]
     fn only_what_the_standard_allows_is_a_parent() {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Full;
-use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, USER_AGENT};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use metrics::Counter;
@@ -14,7 +14,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::otlp::{self, Attribute, AttributeValue, SpanRecord};
+use super::otlp::{self, AttributeValue, PartialSuccess, SpanRecord};
+use super::retry_after;
 use super::settings::{CollectorUrl, TraceSettings};
 use super::span::Tracer;
 use crate::clock::Clock;
@@ -25,8 +26,13 @@ const BATCH_SPANS_MAX: usize = 1_024;
 /// How long a batch that is not full waits for more.
 const GATHER_FOR: Duration = Duration::from_millis(250);
 const POST_WITHIN: Duration = Duration::from_secs(10);
-/// The pause before each further try of a batch.
-const RETRY_AFTER: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(2)];
+/// The pause before each further try of a batch, unless the collector asks for more.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(2)];
+/// The longest pause that a collector can ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(5 * 60);
+const ANSWER_BYTES_MAX: usize = 64 * 1024;
+/// How much of a collector's reason is logged.
+const REASON_CHARS_MAX: usize = 300;
 /// How long a node that stops waits for its last spans to leave.
 const FINISH_WITHIN: Duration = Duration::from_secs(1);
 /// One failure in this time is logged.
@@ -48,15 +54,17 @@ impl Exporter {
             return None;
         };
         tracing::info!(collector = %url, "traces are sent");
-        let text = |text: &str| AttributeValue::Text(text.to_owned().into());
+        let mut resource = settings.resource;
+        let own = [
+            ("service.name", &*settings.service_name),
+            ("service.instance.id", node),
+            ("service.version", env!("CARGO_PKG_VERSION")),
+        ];
+        resource.extend(own.map(|(name, value)| (name.to_owned(), value.to_owned())));
         let (tracer, ended) = Tracer::new(Arc::clone(&clock), settings.per_million);
         let poster = SpanPoster {
             url,
-            resource: vec![
-                ("service.name", text(&settings.service_name)),
-                ("service.instance.id", text(node)),
-                ("service.version", text(env!("CARGO_PKG_VERSION"))),
-            ],
+            resource: resource.into_iter().map(|(name, value)| (name, AttributeValue::Text(value.into()))).collect(),
             clock,
             logged: None,
             sent: metrics::counter!(telemetry::SPANS_SENT),
@@ -84,8 +92,8 @@ enum PostError {
     Request(#[from] hyper::http::Error),
     #[error("no answer within {POST_WITHIN:?}")]
     Late,
-    #[error("it answered {0}")]
-    Refused(StatusCode),
+    #[error("it answered {status}")]
+    Refused { status: StatusCode, retry_after: Duration },
 }
 
 impl PostError {
@@ -93,15 +101,23 @@ impl PostError {
     fn is_passing(&self) -> bool {
         match self {
             Self::Connect(_) | Self::Http(_) => true,
-            Self::Refused(status) => matches!(status.as_u16(), 429 | 502..=504),
+            Self::Refused { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
             Self::Request(_) | Self::Late => false,
+        }
+    }
+
+    /// How long the collector wants no request.
+    fn retry_after(&self) -> Duration {
+        match self {
+            Self::Refused { retry_after, .. } if self.is_passing() => *retry_after,
+            _ => Duration::ZERO,
         }
     }
 }
 
 struct SpanPoster {
     url: CollectorUrl,
-    resource: Vec<Attribute>,
+    resource: Vec<(String, AttributeValue)>,
     clock: Arc<dyn Clock>,
     logged: Option<Duration>,
     sent: Counter,
@@ -122,28 +138,42 @@ impl SpanPoster {
             let further = std::iter::from_fn(|| ended.try_recv().ok());
             let batch: Vec<_> = std::iter::once(first).chain(further).take(BATCH_SPANS_MAX).collect();
             match self.post_patiently(otlp::encode(&self.resource, &batch).into()).await {
-                Ok(()) => self.sent.increment(batch.len() as u64),
+                Ok(PartialSuccess { rejected_spans, message }) => {
+                    let rejected = rejected_spans.min(batch.len() as u64);
+                    self.sent.increment(batch.len() as u64 - rejected);
+                    self.failed.increment(rejected);
+                    if (rejected > 0 || !message.is_empty()) && self.may_log() {
+                        let reason: String = message.chars().take(REASON_CHARS_MAX).collect();
+                        tracing::warn!(collector = %self.url, rejected, ?reason, "the collector objects to spans");
+                    }
+                }
                 Err(error) => {
                     self.failed.increment(batch.len() as u64);
-                    self.log(&error);
+                    if self.may_log() {
+                        tracing::warn!(collector = %self.url, %error, "spans were dropped; traces.endpoint wants a collector's port for OTLP over HTTP, usually 4318");
+                    }
+                    // It holds for the next batch too.
+                    tokio::time::sleep(error.retry_after()).await;
                 }
             }
         }
     }
 
-    async fn post_patiently(&self, body: Bytes) -> Result<(), PostError> {
-        let mut pauses = RETRY_AFTER.into_iter();
+    async fn post_patiently(&self, body: Bytes) -> Result<PartialSuccess, PostError> {
+        let mut pauses = RETRY_PAUSES.into_iter();
         loop {
             let posted = tokio::time::timeout(POST_WITHIN, self.post(body.clone())).await;
             match (posted.unwrap_or(Err(PostError::Late)), pauses.next()) {
-                (Err(error), Some(pause)) if error.is_passing() => tokio::time::sleep(pause).await,
+                (Err(error), Some(pause)) if error.is_passing() => {
+                    tokio::time::sleep(pause.max(error.retry_after())).await
+                }
                 (posted, _) => return posted,
             }
         }
     }
 
     /// On a connection of its own: no state outlives a collector's restart or change of address.
-    async fn post(&self, body: Bytes) -> Result<(), PostError> {
+    async fn post(&self, body: Bytes) -> Result<PartialSuccess, PostError> {
         let request = Request::post(&self.url.path)
             .header(HOST, &self.url.address)
             .header(CONTENT_TYPE, "application/x-protobuf")
@@ -154,15 +184,28 @@ impl SpanPoster {
         stream.set_nodelay(true)?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-        let status = sender.send_request(request).await?.status();
-        if status.is_success() { Ok(()) } else { Err(PostError::Refused(status)) }
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        if !head.status.is_success() {
+            let asked = head
+                .headers
+                .get(RETRY_AFTER)
+                .and_then(|header| retry_after::parse(header.to_str().ok()?, self.clock.now().wall));
+            return Err(PostError::Refused {
+                status: head.status,
+                retry_after: asked.unwrap_or_default().min(RETRY_AFTER_MAX),
+            });
+        }
+        // The batch was taken, so a body that cannot be read is no reason to send it again.
+        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        Ok(body.map(|body| PartialSuccess::decode(&body.to_bytes())).unwrap_or_default())
     }
 
-    fn log(&mut self, error: &PostError) {
+    fn may_log(&mut self) -> bool {
         let now = self.clock.monotonic();
-        if self.logged.is_none_or(|logged| now >= logged + LOG_EVERY) {
+        let is_due = self.logged.is_none_or(|logged| now >= logged + LOG_EVERY);
+        if is_due {
             self.logged = Some(now);
-            tracing::warn!(collector = %self.url, %error, "spans were dropped; traces.endpoint wants a collector's port for OTLP over HTTP, usually 4318");
         }
+        is_due
     }
 }

@@ -1,15 +1,17 @@
-//! Spans as the protobuf message `ExportTraceServiceRequest`. Pure.
+//! Spans as the protobuf message `ExportTraceServiceRequest`, and what the answer says of them. Pure.
 //!
 //! Written by hand: these few fields are stable, and OpenTelemetry's crates would lengthen every first build. The numbers are those of
 //! `trace.proto` and `common.proto` in opentelemetry-proto, against which `tests/traces/` reads what a node sends.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::BufMut;
 
 const VARINT: u8 = 0;
 const FIXED_64: u8 = 1;
 const DELIMITED: u8 = 2;
+const FIXED_32: u8 = 5;
 const KIND_INTERNAL: u64 = 1;
 const KIND_SERVER: u64 = 2;
 const STATUS_ERROR: u64 = 2;
@@ -27,6 +29,8 @@ pub(super) type Attribute = (&'static str, AttributeValue);
 pub(super) struct SpanRecord {
     pub(super) trace: u128,
     pub(super) id: u64,
+    /// The caller's `tracestate`.
+    pub(super) state: Option<Arc<str>>,
     /// Zero for none.
     pub(super) parent: u64,
     pub(super) name: Cow<'static, str>,
@@ -38,7 +42,7 @@ pub(super) struct SpanRecord {
     pub(super) has_failed: bool,
 }
 
-pub(super) fn encode(resource: &[Attribute], spans: &[SpanRecord]) -> Vec<u8> {
+pub(super) fn encode(resource: &[(String, AttributeValue)], spans: &[SpanRecord]) -> Vec<u8> {
     let mut request = Protobuf::default();
     request.message(1, |resource_spans| {
         resource_spans.message(1, |out| out.attributes(1, resource));
@@ -50,6 +54,60 @@ pub(super) fn encode(resource: &[Attribute], spans: &[SpanRecord]) -> Vec<u8> {
     request.0
 }
 
+/// What a collector has not taken of a batch that it answered with success.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct PartialSuccess {
+    pub(super) rejected_spans: u64,
+    pub(super) message: String,
+}
+
+impl PartialSuccess {
+    /// Of an `ExportTraceServiceResponse`. What cannot be read rejects nothing.
+    pub(super) fn decode(response: &[u8]) -> Self {
+        let mut found = Self::default();
+        for field in fields(response) {
+            let (1, FieldValue::Bytes(partial)) = field else { continue };
+            for field in fields(partial) {
+                match field {
+                    (1, FieldValue::Number(count)) if count.cast_signed() >= 0 => found.rejected_spans = count,
+                    (2, FieldValue::Bytes(text)) => found.message = String::from_utf8_lossy(text).into_owned(),
+                    _ => {}
+                }
+            }
+        }
+        found
+    }
+}
+
+enum FieldValue<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+    Fixed,
+}
+
+/// The fields of a message with their numbers, up to the first that is malformed.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u64, FieldValue<'_>)> {
+    std::iter::from_fn(move || {
+        let tag = take_varint(&mut message)?;
+        let value = match (tag & 7) as u8 {
+            VARINT => FieldValue::Number(take_varint(&mut message)?),
+            DELIMITED => {
+                let length = usize::try_from(take_varint(&mut message)?).ok()?;
+                FieldValue::Bytes(message.split_off(..length)?)
+            }
+            FIXED_64 => message.split_off(..8).map(|_| FieldValue::Fixed)?,
+            FIXED_32 => message.split_off(..4).map(|_| FieldValue::Fixed)?,
+            _ => return None,
+        };
+        Some((tag >> 3, value))
+    })
+}
+
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let last = bytes.iter().take(10).position(|byte| *byte < 0x80)?;
+    Some(bytes.split_off(..=last)?.iter().rev().fold(0, |number, byte| (number << 7) | u64::from(byte & 0x7f)))
+}
+
 /// A message that is being written. All its fields have numbers below 16, so each tag is one byte.
 #[derive(Default)]
 struct Protobuf(Vec<u8>);
@@ -58,6 +116,9 @@ impl Protobuf {
     fn span(&mut self, span: &SpanRecord) {
         self.bytes(1, &span.trace.to_be_bytes());
         self.bytes(2, &span.id.to_be_bytes());
+        if let Some(state) = &span.state {
+            self.bytes(3, state.as_bytes());
+        }
         if span.parent != 0 {
             self.bytes(4, &span.parent.to_be_bytes());
         }
@@ -71,10 +132,10 @@ impl Protobuf {
         }
     }
 
-    fn attributes(&mut self, field: u8, attributes: &[Attribute]) {
+    fn attributes(&mut self, field: u8, attributes: &[(impl AsRef<str>, AttributeValue)]) {
         for (name, value) in attributes {
             self.message(field, |pair| {
-                pair.bytes(1, name.as_bytes());
+                pair.bytes(1, name.as_ref().as_bytes());
                 pair.message(2, |any| match value {
                     AttributeValue::Text(text) => any.bytes(1, text.as_bytes()),
                     AttributeValue::Number(number) => any.number(3, *number),
@@ -111,5 +172,29 @@ impl Protobuf {
             number >>= 7;
         }
         self.0.push(number as u8);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_is_read_past_unknown_fields_and_one_that_is_cut_rejects_nothing() {
+        let mut answer = Protobuf::default();
+        answer.time(7, 1);
+        answer.message(1, |partial| {
+            partial.number(1, 300);
+            partial.bytes(9, b"new");
+            partial.bytes(2, b"too old");
+        });
+        assert_eq!(
+            PartialSuccess::decode(&answer.0),
+            PartialSuccess { rejected_spans: 300, message: "too old".into() }
+        );
+        for length in 0..answer.0.len() {
+            assert_eq!(PartialSuccess::decode(&answer.0[..length]), PartialSuccess::default());
+        }
+        assert_eq!(PartialSuccess::decode(&[0xff; 32]), PartialSuccess::default());
     }
 }

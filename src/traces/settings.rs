@@ -1,12 +1,16 @@
 //! Where traces go, and how many. Pure.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use hyper::Uri;
+use percent_encoding::percent_decode_str;
 
 pub(crate) const MILLION: u32 = 1_000_000;
 /// Where OTLP/HTTP has traces.
 const TRACES_PATH: &str = "/v1/traces";
+/// Every batch repeats them.
+const RESOURCE_BYTES_MAX: usize = 16 * 1024;
 
 /// `[traces]`, where that is switched on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,8 +18,21 @@ pub(crate) struct TraceSettings {
     /// None where only a variable of OpenTelemetry names one, and that cannot be used.
     pub(crate) collector: Option<CollectorUrl>,
     pub(crate) service_name: String,
+    /// What else the collector is told about this process.
+    pub(crate) resource: BTreeMap<String, String>,
     /// How many of a million requests without a `traceparent` are traced.
     pub(crate) per_million: u32,
+}
+
+/// Reads `OTEL_RESOURCE_ATTRIBUTES`. As its specification has it, one malformed pair discards all.
+pub(crate) fn resource_attributes(text: &str) -> Option<BTreeMap<String, String>> {
+    let decode = |part: &str| Some(percent_decode_str(part.trim()).decode_utf8().ok()?.into_owned());
+    let pair = |pair: &str| {
+        let (name, value) = pair.split_once('=')?;
+        decode(name).filter(|name| !name.is_empty()).zip(decode(value))
+    };
+    let pairs = (text.len() <= RESOURCE_BYTES_MAX).then(|| text.split(','))?;
+    pairs.filter(|pair| !pair.trim().is_empty()).map(pair).collect()
 }
 
 /// Where spans are posted.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use metrics::Counter;
 use tokio::sync::mpsc;
 
-use super::context::TraceParent;
+use super::context::{TraceParent, trace_state};
 use super::otlp::{Attribute, AttributeValue, SpanRecord};
 use super::settings::MILLION;
 use crate::clock::{Clock, nanos};
@@ -35,25 +35,33 @@ impl Tracer {
     }
 
     /// The span of a request, if it is to be traced: as its `traceparent` says, or without one by chance.
-    pub(crate) fn request(self: &Arc<Self>, traceparent: Option<&[u8]>) -> Option<TraceSpan> {
+    pub(crate) fn request<'a>(
+        self: &Arc<Self>,
+        traceparent: Option<&[u8]>,
+        tracestate: impl IntoIterator<Item = &'a [u8]>,
+    ) -> Option<TraceSpan> {
         let (trace, caller) = match traceparent.and_then(TraceParent::parse) {
             Some(parent) => parent.is_sampled.then_some((parent.trace, parent.span))?,
             None if rand::random_range(0..MILLION) < self.per_million => (rand::random::<u128>().max(1), 0),
             None => return None,
         };
+        // It belongs to the caller's trace, and to no new one.
+        let state = (caller != 0).then(|| trace_state(tracestate.into_iter())).flatten().map(Arc::from);
         let now = self.clock.now();
         let origin = now.wall.saturating_sub(nanos(now.monotonic));
-        let parent = SpanParent { tracer: Arc::clone(self), ids: Arc::new([SpanIds { trace, span: caller, origin }]) };
+        let parent =
+            SpanParent { tracer: Arc::clone(self), ids: Arc::new([SpanIds { trace, span: caller, state, origin }]) };
         let mut span = parent.child("");
         span.0.is_server = true;
         Some(span)
     }
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 struct SpanIds {
     trace: u128,
     span: u64,
+    state: Option<Arc<str>>,
     /// The date of the monotonic clock's zero when the request began, so that a step of the wall clock tears no trace apart.
     origin: i64,
 }
@@ -70,11 +78,11 @@ impl SpanParent {
     pub(crate) fn of_all<'a>(parents: impl Iterator<Item = &'a Self>) -> Option<Self> {
         let mut parents = parents.peekable();
         let tracer = Arc::clone(&parents.peek()?.tracer);
-        Some(Self { tracer, ids: parents.flat_map(|parent| parent.ids.iter().copied()).take(PARENTS_MAX).collect() })
+        Some(Self { tracer, ids: parents.flat_map(|parent| parent.ids.iter().cloned()).take(PARENTS_MAX).collect() })
     }
 
     pub(crate) fn child(&self, name: &'static str) -> TraceSpan {
-        let own = |parent: &SpanIds| SpanIds { span: rand::random::<u64>().max(1), ..*parent };
+        let own = |parent: &SpanIds| SpanIds { span: rand::random::<u64>().max(1), ..parent.clone() };
         TraceSpan(Box::new(OpenSpan {
             own: Self { tracer: Arc::clone(&self.tracer), ids: self.ids.iter().map(own).collect() },
             parents: Arc::clone(&self.ids),
@@ -149,6 +157,7 @@ impl Drop for OpenSpan {
             place.send(SpanRecord {
                 trace: own.trace,
                 id: own.span,
+                state: own.state.clone(),
                 parent: parent.span,
                 name: self.name.clone(),
                 is_server: self.is_server,

@@ -69,6 +69,7 @@ const PURE: &[&str] = &[
     "src/store/update.rs",
     "src/traces/context.rs",
     "src/traces/otlp.rs",
+    "src/traces/retry_after.rs",
     "src/traces/settings.rs",
     "client/src/text.rs",
     "client/src/types",

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 import redis
-from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest, ExportTraceServiceResponse
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
 PATIENCE_SECONDS = 90
@@ -41,6 +41,7 @@ class Collector(http.server.ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Receiver)
         self.posts, self.spans, self.resources = [], [], []
         self.statuses, self.answers = [], threading.Event()
+        self.rejected, self.retry_after, self.times = 0, None, []
         self.answers.set()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -68,6 +69,7 @@ class Receiver(http.server.BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body, collector = self.rfile.read(int(self.headers["content-length"])), self.server
         collector.posts.append((self.path, self.headers["content-type"], body))
+        collector.times.append(time.monotonic())
         collector.answers.wait()
         status = collector.statuses.pop(0) if collector.statuses else 200
         for batch in ExportTraceServiceRequest.FromString(body).resource_spans if status == 200 else []:
@@ -75,7 +77,12 @@ class Receiver(http.server.BaseHTTPRequestHandler):
             collector.spans += batch.scope_spans[0].spans
         with contextlib.suppress(OSError):
             self.send_response(status)
+            if collector.retry_after:
+                self.send_header("retry-after", collector.retry_after)
             self.end_headers()
+            if collector.rejected:
+                partial = {"rejected_spans": collector.rejected, "error_message": "too old"}
+                self.wfile.write(ExportTraceServiceResponse(partial_success=partial).SerializeToString())
 
     def log_message(self, *_: object) -> None:
         pass
@@ -96,7 +103,7 @@ class Cluster:
     def ask(self, method: str, path: str, body: str = "", flags: str = "01") -> str:
         """Returns the id of the trace."""
         trace, connection = secrets.token_hex(16), http.client.HTTPConnection("127.0.0.1", self.port)
-        connection.request(method, path, body, {"traceparent": f"00-{trace}-{CALLER}-{flags}"})
+        connection.request(method, path, body, {"traceparent": f"00-{trace}-{CALLER}-{flags}", "tracestate": "ot=th:8"})
         connection.getresponse().read()
         return trace
 
@@ -113,6 +120,7 @@ def running(home: Path, nodes: int, **traces: str) -> Iterator[Cluster]:
     variables = {f"OUTRIGGER__TRACES__{key.upper()}": value for key, value in traces.items()} | {
         "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.server_port}",
         "OTEL_SERVICE_NAME": "shop",
+        "OTEL_RESOURCE_ATTRIBUTES": "k8s.pod.name=shop%2D0,service.instance.id=theirs",
         "OUTRIGGER__TIMEOUTS__PROPOSE": "60s",
     }
     # `dev` chooses ports and writes the files, but hands no settings on to its nodes.
@@ -158,7 +166,9 @@ def test_a_write_is_traced_from_its_caller_to_each_vote(three: Cluster) -> None:
     starts = [span.start_time_unix_nano for span in (root, propose, prepare, accept, commit)]
     times = [before, *starts, root.end_time_unix_nano, time.time_ns()]
     assert times == sorted(times)
-    assert {"service.name": "shop", "service.instance.id": "a"}.items() <= collector.resources[-1].items()
+    resource = {"service.name": "shop", "service.instance.id": "a", "k8s.pod.name": "shop-0"}
+    assert resource.items() <= collector.resources[-1].items()
+    assert {span.trace_state for span in (root, propose, commit)} == {"ot=th:8"}
 
 
 def test_transactions_reads_and_local_writes_show_their_own_steps(three: Cluster) -> None:
@@ -251,6 +261,19 @@ def test_a_collector_in_trouble_costs_spans_and_holds_up_no_client(tmp_path: Pat
             pipeline.ping()
         assert all(pipeline.set("k", "v").execute())
         assert one.metric('spans_dropped_total{reason="full"}') > 0
+
+
+def test_what_a_collector_answers_is_heeded(tmp_path: Path) -> None:
+    """Spans that it rejected counted as sent, and a batch came again before the time that it had asked for."""
+    with running(tmp_path, 1, enabled="true", ratio="0") as one:
+        collector = one.collector
+        collector.rejected = 1
+        one.ask("GET", "/v1/orgs")
+        until(lambda: one.metric('spans_dropped_total{reason="collector"}') == 1)
+        assert one.metric("spans_sent_total") == 0
+        collector.rejected, collector.retry_after, collector.statuses = 0, "3", [429]
+        collector.root(one.ask("GET", "/v1/orgs"))
+        assert collector.times[-1] - collector.times[-2] >= 3
 
 
 def test_injected_variables_switch_nothing_on(tmp_path: Path) -> None:

@@ -1,7 +1,7 @@
 //! The span of an HTTP request, by OpenTelemetry's conventions. It ends with the head of the answer.
 
 use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::http::{HeaderValue, StatusCode};
 
 use crate::api::guest::Guest;
 use crate::traces::TraceSpan;
@@ -23,7 +23,9 @@ const ROUTES: [&str; 11] = [
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS"];
 
 pub(super) fn begin<B>(guest: &Guest, request: &Request<B>) -> Option<TraceSpan> {
-    let mut span = guest.tracer()?.request(request.headers().get("traceparent").map(|header| header.as_bytes()))?;
+    let (tracer, headers) = (guest.tracer()?, request.headers());
+    let state = headers.get_all("tracestate").iter().map(HeaderValue::as_bytes);
+    let mut span = tracer.request(headers.get("traceparent").map(HeaderValue::as_bytes), state)?;
     let method = METHODS.into_iter().find(|method| request.method() == *method);
     let route = ROUTES.into_iter().find(|route| request.uri().path().starts_with(route));
     span.rename([method.unwrap_or("HTTP")].into_iter().chain(route).collect::<Vec<_>>().join(" "));

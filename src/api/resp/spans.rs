@@ -10,7 +10,7 @@ use crate::traces::{self, TraceSpan};
 
 /// `command` is a name from the table of commands, never what a client sent.
 pub(super) fn begin(guest: &Guest, command: &'static str) -> Option<TraceSpan> {
-    let mut span = guest.tracer()?.request(None)?;
+    let mut span = guest.tracer()?.request(None, [])?;
     let name = command.to_ascii_uppercase().replace('|', " ");
     span.set_text("db.system.name", "redis");
     span.set_text("db.operation.name", name.clone());
