@@ -115,14 +115,23 @@ impl S3Bucket {
     }
 
     fn accepted(&self, doing: &str, name: &str, answer: HostAnswer) -> Result<Vec<u8>, BackupError> {
-        let advice = match answer.status.as_u16() {
-            200..300 => return Ok(answer.body),
-            401 | 403 => "check the credentials, and that they may list, read, write and delete there",
-            404 => "make the bucket first",
-            _ => "check AWS_REGION and AWS_ENDPOINT_URL",
-        };
+        if answer.status.is_success() {
+            return Ok(answer.body);
+        }
+        let advice = advice(&answer);
         let (Self { bucket, prefix, .. }, said) = (self, answer.complaint());
         Err(BackupError::Failed(format!("cannot {doing} s3://{bucket}/{prefix}{name}: {said}; {advice}")))
+    }
+}
+
+fn advice(refusal: &HostAnswer) -> &'static str {
+    match refusal.status.as_u16() {
+        _ if refusal.field("Code").as_deref() == Some("RequestTimeTooSkewed") => {
+            "set the clock of this machine, or that of the store"
+        }
+        401 | 403 => "check the credentials, and that they may list, read, write and delete there",
+        404 => "make the bucket first",
+        _ => "check AWS_REGION and AWS_ENDPOINT_URL",
     }
 }
 
@@ -139,6 +148,17 @@ mod tests {
         let all = [more, &[("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret")]].concat();
         let variable = |name: &str| all.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
         S3Bucket::new(bucket, "a b/", &variable).map(|bucket| format!("{}{}", bucket.host.authority, bucket.path("x")))
+    }
+
+    /// A wrong clock got the advice to check the credentials.
+    #[test]
+    fn the_advice_follows_from_the_code() {
+        let refusal = |code| HostAnswer {
+            status: StatusCode::FORBIDDEN,
+            body: format!("<Error><Code>{code}</Code></Error>").into(),
+        };
+        assert!(advice(&refusal("RequestTimeTooSkewed")).contains("clock"));
+        assert!(advice(&refusal("AccessDenied")).contains("credentials"));
     }
 
     #[test]
