@@ -1,4 +1,4 @@
-# On a tag such as v0.2.0: pushes the image to this repository's registry, and drafts a release. See docs/releases.md.
+# On a tag such as v0.2.0: drafts a release, and pushes its image to this repository's registry as 0.2.0-draft. See docs/releases.md.
 name: release
 on:
   push:
@@ -57,7 +57,7 @@ jobs:
           version=${GITHUB_REF_NAME#v}
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$GH_TOKEN"
           for arch in amd64 arm64; do
-            skopeo copy "oci-archive:target/dist/outrigger-$version-linux-$arch.oci.tar" "docker://$IMAGE:$version-$arch"
+            skopeo copy "oci-archive:target/dist/outrigger-$version-linux-$arch.oci.tar" "docker://$IMAGE:$version-draft-$arch"
           done
-          docker buildx imagetools create --tag "$IMAGE:$version" "$IMAGE:$version"-{amd64,arm64}
+          docker buildx imagetools create --tag "$IMAGE:$version-draft" "$IMAGE:$version-draft"-{amd64,arm64}
           gh release create "$GITHUB_REF_NAME" target/dist/* --draft --verify-tag --notes "Image: $IMAGE:$version. Changes: CHANGELOG.md."
