@@ -239,7 +239,11 @@ impl AdminState {
     async fn answer(&self, method: &Method, uri: &Uri) -> Response<Full<Bytes>> {
         let path = uri.path();
         if !matches!(path, "/" | "/status.json" | "/metrics" | "/livez" | "/readyz") {
-            return reply(StatusCode::NOT_FOUND, TEXT, "not here; try / /metrics /livez /readyz\n");
+            return reply(
+                StatusCode::NOT_FOUND,
+                TEXT,
+                "not here: this is the admin port, with / /metrics /livez /readyz; keys are at the node's socket\n",
+            );
         }
         if !matches!(*method, Method::GET | Method::HEAD) {
             let mut refused = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "this port is read only\n");

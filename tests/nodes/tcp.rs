@@ -61,6 +61,23 @@ async fn both_dialects_and_the_command_line_work_and_the_port_is_free_again_afte
     until("it listens again", async || outrigger(node, &["--socket", &url, "get", "a"]).status.success()).await;
 }
 
+/// `get` on the admin port said that a key has no value, which had one.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_wrong_port_points_to_the_right_one() {
+    let cluster = start("").await;
+    let node = &cluster.nodes[0];
+    let admin = format!("tcp://127.0.0.1:{}", node.admin_port);
+    for command in ["get", "ttl"] {
+        fails_with(&outrigger(node, &["--socket", &admin, command, "a"]), 1, "this is the admin port");
+        fails_with(&outrigger(node, &[command, "a"]), 1, "no value at key");
+    }
+    let mut answer = String::new();
+    send(node, "GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
+        .read_to_string(&mut answer)
+        .unwrap();
+    assert!(answer.contains("404") && answer.contains("admin port"), "{answer}");
+}
+
 /// All clients showed the socket's path as their address, so to kill one by it ended all of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_is_known_by_its_address() {

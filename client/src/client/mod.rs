@@ -222,7 +222,7 @@ impl Client {
     pub async fn get_typed(&self, key: &str) -> Result<Option<(Kind, Versioned)>, Error> {
         let request = self.request(Method::GET, &self.key_path(key)?, Bytes::new(), None)?;
         let answer = self.send("get", request).await?;
-        if answer.status == StatusCode::NOT_FOUND {
+        if answer.is_absent() {
             return Ok(None);
         }
         let answer = answer.success()?;

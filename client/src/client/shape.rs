@@ -1,7 +1,7 @@
 //! What is known of a value without its bytes.
 
 use bytes::Bytes;
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use serde::Deserialize;
 
 use super::{Client, Error};
@@ -36,11 +36,11 @@ impl Client {
     pub async fn describe(&self, key: &str) -> Result<Option<Described>, Error> {
         let path = self.key_path(key)?;
         let mut answer = self.send("get", self.request(Method::HEAD, &path, Bytes::new(), None)?).await?;
-        if !answer.status.is_success() && answer.status != StatusCode::NOT_FOUND {
+        if !answer.status.is_success() && !answer.is_absent() {
             // The refusal of a `HEAD` has no body to say why.
             answer = self.send("get", self.request(Method::GET, &path, Bytes::new(), None)?).await?;
         }
-        if answer.status == StatusCode::NOT_FOUND {
+        if answer.is_absent() {
             return Ok(None);
         }
         let answer = answer.success()?;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::header::{ETAG, HOST, HeaderValue};
+use hyper::header::{CONTENT_TYPE, ETAG, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
@@ -26,6 +26,7 @@ pub(super) struct Answer {
     etag: Option<HeaderValue>,
     expires: Option<HeaderValue>,
     kind: Option<HeaderValue>,
+    media_type: Option<HeaderValue>,
 }
 
 impl Answer {
@@ -35,6 +36,12 @@ impl Answer {
 
     pub(super) fn check(&self) -> Result<(), Error> {
         if self.status.is_success() { Ok(()) } else { Err(Error::Problem(self.problem())) }
+    }
+
+    /// Whether a node says that the key has no value. The 404 of another server, such as the admin port, says nothing of the key.
+    pub(super) fn is_absent(&self) -> bool {
+        self.status == StatusCode::NOT_FOUND
+            && self.media_type.as_ref().is_some_and(|given| given.as_bytes().starts_with(b"application/problem+json"))
     }
 
     /// The error in the body; made up from the status where it is none.
@@ -165,9 +172,10 @@ async fn whole(socket: &Path, tried: &'static str, response: Response<Incoming>)
     let (head, body) = response.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
     let body = body.map_err(|error| broken(socket, tried, &error))?.to_bytes();
-    let [etag, expires, kind] =
-        [ETAG.as_str(), "outrigger-expires", "outrigger-type"].map(|name| head.headers.get(name).cloned());
-    Ok(Answer { status: head.status, etag, expires, kind, body })
+    let [etag, expires, kind, media_type] =
+        [ETAG.as_str(), "outrigger-expires", "outrigger-type", CONTENT_TYPE.as_str()]
+            .map(|name| head.headers.get(name).cloned());
+    Ok(Answer { status: head.status, etag, expires, kind, media_type, body })
 }
 
 pub(super) fn broken(socket: &Path, tried: &'static str, why: &(impl std::fmt::Display + ?Sized)) -> Error {

@@ -160,6 +160,10 @@ fn bearer(header: &HeaderValue) -> Option<TokenDigest> {
 async fn no_route(request: Request) -> Response {
     match (request.method(), request.uri().path()) {
         (&Method::OPTIONS, "*") => StatusCode::NO_CONTENT.into_response(),
+        (_, path @ ("/metrics" | "/livez" | "/readyz" | "/status.json")) => {
+            ApiError::NotFound(format!("there is nothing at {path} here: ask the node's admin port (admin.listen)"))
+                .into_response()
+        }
         (_, path) => ApiError::NotFound(format!("there is nothing at {path}")).into_response(),
     }
 }
