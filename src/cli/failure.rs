@@ -140,7 +140,7 @@ fn what_to_do(socket: &Path, reason: &std::io::Error) -> &'static str {
         std::io::ErrorKind::PermissionDenied => {
             "run as the socket's owner or in its group, or give it another mode (socket.mode, read at the node's start)"
         }
-        std::io::ErrorKind::InvalidInput if socket.to_string_lossy().contains("://") => {
+        std::io::ErrorKind::InvalidInput if reason.get_ref().is_some() || socket.to_string_lossy().contains("://") => {
             "correct --socket or OUTRIGGER_SOCKET"
         }
         // Rust's own check of the path, which never reaches the system.

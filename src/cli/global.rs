@@ -17,7 +17,7 @@ const DEFAULT_NAMESPACE: &str = "default";
 
 #[derive(Debug, Args)]
 pub(super) struct Global {
-    /// The node's Unix socket; for clients also tcp://HOST:PORT [for clients also: OUTRIGGER_SOCKET; default: ./outrigger.sock]
+    /// The node's Unix socket; for clients also tcp://HOST:PORT or redis://HOST:PORT [for clients also: OUTRIGGER_SOCKET; default: ./outrigger.sock]
     #[arg(long, global = true, value_name = "PATH")]
     pub(super) socket: Option<String>,
     #[command(flatten)]

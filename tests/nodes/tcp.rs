@@ -51,7 +51,12 @@ async fn both_dialects_and_the_command_line_work_and_the_port_is_free_again_afte
     assert_eq!(ask(node, "SET a 1\r\nKEYS *\r\n"), "+OK\r\n*1\r\n$1\r\na\r\n");
     assert_eq!(done(&outrigger(node, &["--socket", &url, "get", "a"])).trim(), "1");
     done(&outrigger(node, &["--socket", &url, "health", "--live"]));
-    fails_with(&outrigger(node, &["--socket", &url.replace("tcp", "redis"), "get", "a"]), 69, "tcp://HOST:PORT");
+    assert_eq!(done(&outrigger(node, &["--socket", &url.replace("tcp", "redis"), "get", "a"])).trim(), "1");
+    for scheme in ["", "http://", "redis://acme%2Fweb:any@"] {
+        let refused = outrigger(node, &["--socket", &url.replace("tcp://", scheme), "get", "a"]);
+        fails_with(&refused, 69, "tcp://HOST:PORT");
+        fails_with(&refused, 69, "correct --socket");
+    }
 
     let (mut last, mut answer) = (send(node, "PING\r\n"), String::new());
     assert!(node.terminate().success());
