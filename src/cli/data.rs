@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use outrigger::client::{self, Client, Expect, Item, Shape};
 use outrigger::clock::OsClock;
-use outrigger::types::{Ballot, Kind, VALUE_BYTES_LIMIT};
+use outrigger::types::{Ballot, Kind, ShardId, VALUE_BYTES_LIMIT};
 use serde_json::json;
 
 use super::escape::{json_line, one_line};
@@ -138,8 +138,8 @@ impl Put {
 }
 
 impl Ttl {
-    pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
-        let Some(found) = client.describe(&self.key).await? else { return Err(no_value(&self.key)) };
+    pub(super) async fn run(self, client: &Client, shard: &ShardId, json: bool) -> Result<(), Failure> {
+        let Some(found) = client.describe(&self.key).await? else { return Err(no_value(&self.key, shard)) };
         let left = found.expires.map(|expires| expires.after(OsClock::shared().now().wall));
         // Whole seconds are what people ask for; the last one is told in full.
         let left = left.map(|left| if left.as_secs() > 0 { Duration::from_secs(left.as_secs()) } else { left });
@@ -150,8 +150,8 @@ impl Ttl {
 }
 
 impl Get {
-    pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
-        let Some((kind, found)) = client.get_typed(&self.key).await? else { return Err(no_value(&self.key)) };
+    pub(super) async fn run(self, client: &Client, shard: &ShardId, json: bool) -> Result<(), Failure> {
+        let Some((kind, found)) = client.get_typed(&self.key).await? else { return Err(no_value(&self.key, shard)) };
         let mut out = io::stdout().lock();
         if json {
             let item = Item { key: self.key, value: Some(found.value), upd: found.upd, expires: found.expires };
@@ -243,8 +243,8 @@ impl List {
     }
 }
 
-fn no_value(key: &str) -> Failure {
-    Failure::Other(format!("no value at key {key:?}"))
+fn no_value(key: &str, shard: &ShardId) -> Failure {
+    Failure::Other(format!("no value at key {key:?} in the shard {shard}; --org and --ns choose the shard"))
 }
 
 fn parse_expect(text: &str) -> Result<Expect, String> {

@@ -49,6 +49,7 @@ mod variables;
 mod watch;
 pub(crate) mod workers;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 pub(crate) use failure::Failure;
@@ -85,6 +86,17 @@ const WITHOUT_EFFECT: [(&str, &[&str]); 14] = [
     ("move-keys", &["consistency"]),
     ("backup", &["timeout"]),
     ("restore", &["consistency"]),
+];
+
+/// Commands, each with what Redis and other programs call it. Not aliases: their arguments differ.
+const SYNONYMS: [(&str, &[&str]); 7] = [
+    ("put", &["set", "setex"]),
+    ("list", &["keys", "scan", "ls"]),
+    ("del", &["delete", "unlink", "rm"]),
+    ("drop", &["flushdb"]),
+    ("watch", &["subscribe", "monitor"]),
+    ("status", &["info"]),
+    ("health", &["ping"]),
 ];
 
 /// Keeps an application's state as local SQLite shards, replicated to a quorum of its peers.
@@ -182,8 +194,20 @@ impl CommandLine {
 
 /// Parses this process's arguments; shows help or what is wrong with them, and ends the process, where there is cause.
 pub(crate) fn parse() -> CommandLine {
-    let matches: ArgMatches = command().get_matches();
+    let matches: ArgMatches = command().try_get_matches().unwrap_or_else(|error| suggest_synonym(error).exit());
     CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+}
+
+/// By spelling alone, `set` would lead to `get`.
+fn suggest_synonym(mut error: clap::Error) -> clap::Error {
+    let typed = error.get(ContextKind::InvalidSubcommand).map(|typed| typed.to_string().to_lowercase());
+    // What stands behind a command, as in `cluster set`, is another matter.
+    let is_first = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("outrigger [OPTIONS]"));
+    let synonym = SYNONYMS.iter().find(|(_, others)| typed.as_deref().is_some_and(|typed| others.contains(&typed)));
+    if let Some((name, _)) = synonym.filter(|_| is_first) {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String((*name).to_owned()));
+    }
+    error
 }
 
 /// Global options may stand before or after the command. Where they mean nothing they are refused, and left out of the
@@ -221,8 +245,8 @@ pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
         match command {
             Command::Dev(dev) => dev.run(&global.log).await,
             Command::Put(put) => put.run(&global.shard_client()?, json).await,
-            Command::Get(get) => get.run(&global.shard_client()?, json).await,
-            Command::Ttl(ttl) => ttl.run(&global.shard_client()?, json).await,
+            Command::Get(get) => get.run(&global.shard_client()?, &global.shard()?, json).await,
+            Command::Ttl(ttl) => ttl.run(&global.shard_client()?, &global.shard()?, json).await,
             Command::Del(del) => del.run(&global.shard_client()?, json).await,
             Command::Cas(cas) => cas.run(&global.shard_client()?, json).await,
             Command::List(list) => list.run(&global.shard_client()?, json).await,

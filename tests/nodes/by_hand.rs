@@ -57,6 +57,15 @@ fn a_variable_that_is_not_set_writes_nothing() {
     }
 }
 
+/// `set` suggested `get`, and `keys` nothing.
+#[test]
+fn a_command_of_redis_leads_to_the_one_that_is_meant() {
+    let typed = |args: &[&str]| program(args).output().unwrap();
+    fails_with(&typed(&["set", "k", "v"]), 2, &["'put'"]);
+    fails_with(&typed(&["--org", "acme", "KEYS"]), 2, &["'list'"]);
+    assert!(!err(&typed(&["cluster", "set"])).contains("'put'"));
+}
+
 #[test]
 fn a_variable_without_effect_is_named() {
     let fake = Fake::start();

@@ -62,7 +62,7 @@ fn put_get_del() {
     assert_eq!(json, serde_json::json!({ "key": "greeting", "value": "aGVsbG8=", "upd": "1001" }));
     exits(&run(&fake, &["del", "greeting"]), 0);
     let gone = run(&fake, &["get", "greeting"]);
-    fails_with(&gone, 1, &["no value at key \"greeting\""]);
+    fails_with(&gone, 1, &["no value at key \"greeting\" in the shard _/default"]);
     assert!(gone.stdout.is_empty());
 }
 
