@@ -100,7 +100,8 @@ pub(super) fn render_heading(ClusterReport { status, protocol_level, .. }: &Clus
     );
     out += &render_replicas(status);
     if let Some(level @ 2..) = protocol_level {
-        let _ = writeln!(out, "protocol level {level}: builds that do not know it cannot join");
+        let _ =
+            writeln!(out, "protocol level {level} (it follows the features in use, and matters only for older builds)");
     }
     if let Some(reason) = &status.unready {
         let _ = writeln!(out, "{}", paint(&format!("not ready: {reason}"), Tone::Bad, colours));

@@ -11,7 +11,7 @@
 //!   move_keys rows that Redis clients wrote before 0.1.0, into the clients' shard
 //!   bench     load on the socket, and what came of it
 //!   completions    for a shell                   workers     on how many threads a node serves
-//!   output    tables, colours, closed pipes      progress    logging    signals
+//!   output    tables, colours, closed pipes      progress    logging    signals    keyboard
 //!   stderr    for which a node never waits       variables   of the environment that have no effect
 //!   global    the options of all commands        failure     what is said where one fails, and the exit status
 //! ```
@@ -29,6 +29,7 @@ mod failure;
 mod global;
 mod health;
 mod inspect;
+mod keyboard;
 pub(crate) mod lock;
 mod logging;
 mod manifest;

@@ -10,13 +10,13 @@ use outrigger::cluster::status::{ClusterReport, NodeStatus, Role, Vitals};
 
 use super::failure::Failure;
 use super::inspect::render_heading;
+use super::keyboard::Keyboard;
 use super::output::{self, Tone, colours, paint};
 
 /// As often as nodes measure themselves.
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
 /// A node that stands still must not leave its last figures on the screen.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// No mode of the terminal is changed, so nothing has to be restored however the command ends.
 const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[J";
 const HEADS: [&str; 13] = [
     "NODE", "STATE", ">UP", ">REQ/S", ">PROP/S", ">LATE/S", ">CONNS", ">CPU", ">MEMORY", ">KEYS", ">STORED", ">FREE",
@@ -27,7 +27,7 @@ const HEADS: [&str; 13] = [
 #[derive(Debug, Args)]
 #[command(after_help = "\
 EXAMPLES
-  outrigger top                     until Ctrl-C
+  outrigger top                     until q or Ctrl-C
   outrigger top -n 1                once
   outrigger top --json | jq .vitals
 
@@ -35,6 +35,7 @@ COLUMNS
   REQ/S    requests of that node's clients
   PROP/S   its proposals: writes and quorum reads
   LATE/S   proposals that timed out
+  CONNS    connections of its clients
   CPU      100% is one core
   KEYS     in its shard files; seconds behind, minutes in a large store
   STORED   the size of those files and their logs
@@ -52,21 +53,31 @@ impl Top {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
         let count = self.count.map_or(u64::MAX, NonZeroU64::get);
         let redraws = !json && count > 1 && io::stdout().is_terminal();
-        for turn in 1..=count {
-            let text = match ask(client).await {
-                Ok(report) if json => serde_json::to_string(&report).map_err(Failure::other)?,
-                Ok(report) => render(&report, colours()),
-                // A restart of the node is among the things that are watched.
-                Err(failure) if redraws && turn > 1 && turn < count => paint(failure.message(), Tone::Bad, colours()),
-                Err(failure) => return Err(failure),
-            };
-            output::print(&format!("{}{text}\n", if redraws { CLEAR_SCREEN } else { "" }))?;
-            if turn < count {
-                tokio::time::sleep(REFRESH_EVERY).await;
-            }
+        let Some(mut keyboard) = redraws.then(Keyboard::take).flatten() else {
+            return show(client, count, json, redraws).await;
+        };
+        tokio::select! {
+            shown = show(client, count, json, redraws) => shown,
+            quit = keyboard.quit() => quit,
         }
-        Ok(())
     }
+}
+
+async fn show(client: &Client, count: u64, json: bool, redraws: bool) -> Result<(), Failure> {
+    for turn in 1..=count {
+        let text = match ask(client).await {
+            Ok(report) if json => serde_json::to_string(&report).map_err(Failure::other)?,
+            Ok(report) => render(&report, colours()),
+            // A restart of the node is among the things that are watched.
+            Err(failure) if redraws && turn > 1 && turn < count => paint(failure.message(), Tone::Bad, colours()),
+            Err(failure) => return Err(failure),
+        };
+        output::print(&format!("{}{text}\n", if redraws { CLEAR_SCREEN } else { "" }))?;
+        if turn < count {
+            tokio::time::sleep(REFRESH_EVERY).await;
+        }
+    }
+    Ok(())
 }
 
 async fn ask(client: &Client) -> Result<ClusterReport, Failure> {

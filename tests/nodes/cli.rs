@@ -66,6 +66,27 @@ fn put_get_del() {
     assert!(gone.stdout.is_empty());
 }
 
+/// `q` did not end `top`.
+#[test]
+fn top_ends_on_q_or_ctrl_c_and_leaves_the_terminal_as_it_was() {
+    let fake = Fake::start();
+    for (key, status) in [(b'q', 0), (0x03, 130)] {
+        // `script` gives the commands a terminal. The trap keeps the shell alive through Ctrl-C.
+        let commands =
+            r#"trap : INT; before=$(stty -g); "$PROGRAM" top; echo "status $?"; [ "$before" = "$(stty -g)" ]"#;
+        let mut script = std::process::Command::new("timeout");
+        script.args(["60", "script", "-qec", commands, "/dev/null"]).env("SHELL", "/bin/sh");
+        script.env("PROGRAM", env!("CARGO_BIN_EXE_outrigger")).env("OUTRIGGER_SOCKET", &fake.socket);
+        let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(script.stdout.take().unwrap()).lines().map(Result::unwrap);
+        assert!(lines.any(|line| line.contains("NODE")));
+        let mut keys = script.stdin.take().unwrap();
+        keys.write_all(&[key]).unwrap();
+        assert!(lines.any(|line| line.contains(&format!("status {status}"))));
+        assert!(script.wait().unwrap().success());
+    }
+}
+
 #[test]
 fn values_come_from_standard_input_byte_for_byte() {
     let fake = Fake::start();
