@@ -72,6 +72,16 @@ def test_a_key_is_made_changed_given_a_time_to_live_and_deleted(page: Page, node
     assert not client.exists("greeting")
 
 
+def test_the_list_tells_type_and_expiry(page: Page, node: Node) -> None:
+    """It showed a time of day alone, and did not say of what."""
+    client = node.client("t/facts")
+    client.set("session", "ada", ex=3600)
+    client.zadd("top", {"ada": 1})
+    visit(page, node.url, shard="t/facts")
+    facts = [re.compile("^string · expires .+ · written .+"), re.compile("^sorted set · written .+")]
+    expect(page.locator("#keys .note")).to_have_text(facts)
+
+
 def test_keys_and_values_stay_text(page: Page, node: Node) -> None:
     client, markup = node.client("t/text"), "<script>alert(1)</script><img src=x onerror=alert(2)>"
     shown = {key: key for key in [markup, "%", "%2e", "/", ".", "..", "a/../b", "?a=1&b", "#", "a+b c", "😀"]}

@@ -53,6 +53,17 @@ async fn what_is_put_is_what_every_get_gives() {
 }
 
 #[tokio::test]
+async fn a_list_describes_values_without_sending_them() {
+    let node = with_list().await;
+    node.typed("HSET h f v; SET s v EX 100").await;
+    let page = node.http("GET /v1/kv/_/default?describe=true", b"").await.json();
+    let facts = |item: &Value| json!([item["key"], item["type"], item["expires"].is_string(), item["value"]]);
+    let found: Value = page["items"].as_array().unwrap().iter().map(facts).collect();
+    assert_eq!(found, json!([["h", "hash", false, null], ["l", "list", false, null], ["s", null, true, null]]));
+    assert_eq!(node.http("GET /v1/kv/_/default?describe=true\nAccept: application/x-ndjson", b"").await.status, 400);
+}
+
+#[tokio::test]
 async fn a_large_put_has_conditions_and_lifetimes() {
     let (node, json) = (with_list().await, json_of(Kind::Set));
     assert_eq!(node.typed("EXPIRE l 1000").await, ":1");

@@ -226,6 +226,9 @@ struct ListOptions {
     limit: Option<usize>,
     #[serde(default)]
     keys_only: bool,
+    /// Without values too, but with what only they tell: type and expiry.
+    #[serde(default)]
+    describe: bool,
     consistency: Option<String>,
     timeout: Option<String>,
 }
@@ -246,26 +249,34 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
         prefix: options.prefix,
         after: after.map(|after| Key::parse(&after)).transpose()?,
         limit: options.limit.unwrap_or(PAGE_KEYS_DEFAULT),
-        keys_only: options.keys_only,
+        keys_only: options.keys_only && !options.describe,
     };
     if !(1..=PAGE_KEYS_MAX).contains(&list.limit) {
         return Err(ApiError::Invalid(format!("limit={} is out of range: want 1 to {PAGE_KEYS_MAX}", list.limit)));
     }
     let is_stream = accept::preferred(&head.headers, &[("application/json", false), (NDJSON, true)]);
     if is_stream.unwrap_or(false) {
+        if options.describe {
+            return Err(ApiError::Invalid(format!("describe=true is for pages: ask without Accept: {NDJSON}")));
+        }
         return Ok(accept::varying(stream(guest, list, options.limit).await?));
     }
     let scope = list.scope.clone();
     let page = tokio::time::timeout(timeout, guest.list(list));
-    let mut listing = page.await.map_err(|_| guest.late(&scope, timeout))??;
+    let listing = page.await.map_err(|_| guest.late(&scope, timeout))??;
     let (Scope::Org(org) | Scope::Shard(ShardId { org, .. })) = &scope;
     let mut share = guest.answer_share(org);
     share.resize(listing.bytes())?;
     let mut view = JsonView::new(guest, org);
-    for (_, item) in &mut listing.items {
-        view.show_item(item).await?;
+    let mut items = Vec::with_capacity(listing.items.len());
+    for (_, mut item) in listing.items {
+        items.push(if options.describe {
+            ItemBody { value: None, ..ItemBody::new(item, guest.lead()) }
+        } else {
+            view.show_item(&mut item).await?;
+            ItemBody::new(item, guest.lead())
+        });
     }
-    let items: Vec<_> = listing.items.into_iter().map(|(_, item)| ItemBody::new(item, guest.lead())).collect();
     Ok(entries::answer(Format::Json, &PageBody { items: Placeholder::default(), next: listing.next }, items, share))
 }
 

@@ -56,10 +56,12 @@ async function loadShards() {
 async function loadKeys() {
   const { shard, prefix, afters } = place, listing = ++listings;
   if (!shard) return;
-  const page = await getJson("kv/" + shardPath(shard), { prefix, after: afters.at(-1), limit: KEYS_PER_PAGE, keys_only: true });
+  const page = await getJson("kv/" + shardPath(shard), { prefix, after: afters.at(-1), limit: KEYS_PER_PAGE, describe: true });
   if (listing !== listings) return;
   place.next = page.next;
-  const line = ({ key, upd }) => item(key, moment(dateOf(upd)), key === opened?.key, () => go({ ...place, key }));
+  const facts = ({ type = "string", expires, upd }) =>
+    [TYPE_NAMES[type] ?? type, expires && "expires " + moment(dateOf(expires)), "written " + moment(dateOf(upd))].filter(Boolean).join(" · ");
+  const line = (row) => item(row.key, facts(row), row.key === opened?.key, () => go({ ...place, key: row.key }));
   showItems("keys", page.items.map(line));
   at("keys-note").textContent = afters.length > 1 || page.next ? "Page " + afters.length : count(page.items.length, "key");
   at("previous").disabled = afters.length === 1;
