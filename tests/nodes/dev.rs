@@ -90,6 +90,9 @@ fn what_dev_prints_works_as_printed() {
     let nodes = pids(&lines);
     assert_eq!(nodes.len(), 3, "{lines:?}");
 
+    let status_page = under(&lines, "# see the status");
+    assert!(lines[1].contains(status_page), "{lines:?}");
+
     let environment = std::fs::read(format!("/proc/{}/environ", nodes[0])).unwrap();
     assert!(String::from_utf8_lossy(&environment).contains(PATIENT.0), "timeouts are passed on to the nodes");
 

@@ -192,12 +192,14 @@ fn introduction(layout: &Layout, children: &Children, colours: bool) -> String {
         let reader = layout.nodes.get(1).unwrap_or(first);
         suggest(format!("read on {}", reader.name), client(reader, "get greeting --consistency quorum"));
         suggest("see and change keys in a web browser".to_owned(), format!("http://{}/", first.tcp));
+        suggest("see the status of the cluster there".to_owned(), format!("http://{}/", first.admin));
     }
     if let Some((last, pid)) = layout.nodes.last().zip(children.pid(layout.nodes.len().saturating_sub(1))) {
         let goes_on = if layout.nodes.len() > 2 { "; the others go on" } else { "" };
         suggest(format!("kill {}{goes_on}", last.name), format!("kill -9 {pid}"));
         suggest(format!("start {} again", last.name), layout.start_command(last));
     }
+    text += "\nThese commands and the Redis URLs use the shard _/default. --org and --ns, or a Redis user org/namespace, choose another.";
     if cfg!(debug_assertions) {
         text += "\nThis build is not optimised: to measure speed, build with --release.";
     }
