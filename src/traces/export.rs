@@ -165,7 +165,7 @@ impl SpanPoster {
             let posted = tokio::time::timeout(POST_WITHIN, self.post(body.clone())).await;
             match (posted.unwrap_or(Err(PostError::Late)), pauses.next()) {
                 (Err(error), Some(pause)) if error.is_passing() => {
-                    tokio::time::sleep(pause.max(error.retry_after())).await
+                    tokio::time::sleep(pause.max(error.retry_after())).await;
                 }
                 (posted, _) => return posted,
             }

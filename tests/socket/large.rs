@@ -106,7 +106,7 @@ async fn a_count_with_a_limit_reads_no_page_beyond_it() {
     assert_eq!(node.http("PUT /v1/kv/_/default/s?type=set", &json_of(Kind::Set)).await.status, 204);
     // The last of them are members.
     let few: String =
-        (0..40).map(|n| format!(" {:0100}x", n)).chain((0..5).map(|n| format!(" {:0100}", 50 + n))).collect();
+        (0..40).map(|n| format!(" {n:0100}x")).chain((0..5).map(|n| format!(" {:0100}", 50 + n))).collect();
     let counts = "SINTERCARD 2 s few LIMIT 1; SINTERCARD 2 s few LIMIT 4; ZINTERCARD 2 s few LIMIT 9; SINTERCARD 2 s few LIMIT 0";
     assert_eq!(node.typed(&format!("SADD few{few}; {counts}")).await, ":45 :1 :4 :5 :5");
 
