@@ -61,6 +61,8 @@ pub mod config;
 #[doc(hidden)]
 pub mod disk;
 mod embedded;
+#[doc(hidden)]
+pub mod memory;
 pub mod node;
 #[doc(hidden)]
 pub mod replication;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, counter, gauge};
 
 use super::error::ApiError;
+use super::room::Pool;
 use crate::telemetry;
 
 /// How many bytes of replies may wait for one connection's client, where nothing else is configured.
@@ -36,18 +37,23 @@ pub(super) enum Bound {
 
 /// All replies of a node that wait.
 pub(super) struct WaitingReplies {
-    waiting: AtomicUsize,
+    pool: Arc<Pool>,
     connection_max: usize,
-    total_max: usize,
     gauge: Gauge,
     met: [Counter; 2],
 }
 
 impl WaitingReplies {
-    pub(super) fn new(connection_max: usize, total_max: usize) -> Arc<Self> {
+    pub(super) fn new(connection_max: usize, pool: Arc<Pool>) -> Arc<Self> {
         let met = ["connection", "all"].map(|bound| counter!(telemetry::REPLIES_BOUND_MET, "bound" => bound));
         let gauge = gauge!(telemetry::REPLIES_WAITING);
-        Arc::new(Self { waiting: AtomicUsize::new(0), connection_max, total_max, gauge, met })
+        Arc::new(Self { pool, connection_max, gauge, met })
+    }
+
+    /// With a pool that is part of no other.
+    #[cfg(test)]
+    pub(super) fn alone(connection_max: usize, total_max: usize) -> Arc<Self> {
+        Self::new(connection_max, Pool::new(super::room::PoolSpec::new("replies", total_max), None))
     }
 
     /// Those of one more connection.
@@ -63,12 +69,12 @@ impl WaitingReplies {
     }
 
     fn add(&self, bytes: usize) {
-        self.waiting.fetch_add(bytes, Ordering::Relaxed);
+        self.pool.add(bytes);
         self.gauge.increment(bytes as f64);
     }
 
     fn remove(&self, bytes: usize) {
-        self.waiting.fetch_sub(bytes, Ordering::Relaxed);
+        self.pool.give_back(bytes);
         self.gauge.decrement(bytes as f64);
     }
 }
@@ -134,8 +140,7 @@ impl Backlog {
         if own >= self.replies.connection_max {
             return Some(Bound::Connection);
         }
-        let is_total_met = self.replies.waiting.load(Ordering::Relaxed) >= self.replies.total_max;
-        (own >= ALLOWANCE_BYTES && is_total_met).then_some(Bound::All)
+        (own >= ALLOWANCE_BYTES && self.replies.pool.is_exhausted()).then_some(Bound::All)
     }
 
     /// True once the client gets its last words: they are queued whatever waits already.
@@ -162,12 +167,14 @@ impl Backlog {
     fn end(&self, bound: Bound) -> ApiError {
         self.is_over.store(true, Ordering::Relaxed);
         self.count(bound);
+        let pool = &self.replies.pool;
         let (whose, max, key) = match bound {
-            Bound::Connection => ("this client", self.replies.connection_max, "replies_size_max"),
-            Bound::All => ("all clients", self.replies.total_max, "replies_total_size_max"),
+            Bound::Connection => ("this client", self.replies.connection_max, "[socket] replies_size_max"),
+            Bound::All if pool.taken() < pool.max() => ("all clients", pool.taken(), "[node] memory_max"),
+            Bound::All => ("all clients", pool.max(), "[socket] replies_total_size_max"),
         };
         let why = format!(
-            "the replies that wait for {whose} take up all of the {max} bytes that they may ([socket] {key}); \
+            "the replies that wait for {whose} take up all of the {max} bytes that they may ({key}); \
              nothing that was sent from here on is carried out: read replies while you send, or send less at once"
         );
         tracing::warn!(
@@ -200,12 +207,12 @@ mod tests {
     use super::*;
 
     fn waiting(replies: &WaitingReplies) -> usize {
-        replies.waiting.load(Ordering::Relaxed)
+        replies.pool.taken()
     }
 
     #[test]
     fn bounds_are_met_by_one_and_by_all_and_everything_is_given_back() {
-        let replies = WaitingReplies::new(4 * ALLOWANCE_BYTES, 6 * ALLOWANCE_BYTES);
+        let replies = WaitingReplies::alone(4 * ALLOWANCE_BYTES, 6 * ALLOWANCE_BYTES);
         let (a, b) = (replies.backlog(), replies.backlog());
         a.queue(3 * ALLOWANCE_BYTES);
         assert_eq!(a.met(), None);
@@ -225,7 +232,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_takes_something_or_sends_nothing_is_not_stuck() {
-        let replies = WaitingReplies::new(100, 1000);
+        let replies = WaitingReplies::alone(100, 1000);
         let slow = replies.backlog();
         slow.queue(200);
         slow.set_sending(true);

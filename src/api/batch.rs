@@ -35,7 +35,7 @@ impl Service {
     /// row as `after`.
     pub async fn batch(&self, batch: Batch) -> Vec<Result<Outcome, ApiError>> {
         match self.this.upgrade() {
-            Some(this) => this.batch_within(batch, &mut self.answers.share(), Replaced::Values).await,
+            Some(this) => this.batch_within(batch, &mut self.pools.answers.share(), Replaced::Values).await,
             None => {
                 vec![Err(ApiError::NotSupported("a batch needs the service in its Arc".to_owned())); batch.ops.len()]
             }

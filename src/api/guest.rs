@@ -156,12 +156,12 @@ impl Guest {
 
     /// A share of nothing of the room for input.
     pub(super) fn share(&self) -> Share {
-        self.service.room.share()
+        self.service.pools.input.share()
     }
 
     /// A share of nothing of the room for answers.
     pub(super) fn answer_share(&self, org: &Org) -> Share {
-        self.service.answers.share_for(org)
+        self.service.pools.answers.share_for(org)
     }
 
     /// Waits for the org's turn to parse a large body.

@@ -27,7 +27,7 @@ impl RespInMemory {
     #[must_use]
     pub fn new(service: Arc<Service>) -> Self {
         let shared = Shared::new(Path::new("memory"), CONNECTIONS_MAX, &service);
-        let replies = WaitingReplies::new(REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX);
+        let replies = WaitingReplies::new(REPLIES_BYTES_MAX, service.pools.replies(REPLIES_TOTAL_BYTES_MAX));
         Self { service, gate: Gate::open(), shared, replies }
     }
 

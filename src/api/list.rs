@@ -27,7 +27,7 @@ use crate::types::{Key, Kind, Namespace, ShardId};
 pub const PAGE_KEYS_MAX: usize = 10_000;
 /// How many keys a page has where nobody says.
 pub const PAGE_KEYS_DEFAULT: usize = 1_000;
-/// A page ends once its keys and values reach this many bytes.
+/// A page ends once its keys and values reach this many bytes. Fewer under a small limit of memory.
 pub const PAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The most bytes of keys and values that a whole list of an org may have.
 pub const ORG_LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -245,7 +245,7 @@ impl Service {
             after: list.after,
             limit: list.limit.clamp(1, PAGE_KEYS_MAX),
             keys_only: list.keys_only,
-            bytes_max: PAGE_BYTES_MAX,
+            bytes_max: self.memory().list_page,
         };
         match list.scope {
             Scope::Shard(shard) => {

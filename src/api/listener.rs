@@ -109,11 +109,12 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
     connections.spawn(Arc::clone(&config.gate).follow_files(stop.clone()));
     let (blocked, obstacle) = watch::channel(None);
     let shared = Shared::new(&config.path, config.connections_max, &service);
+    let replies = WaitingReplies::new(config.replies_bytes_max, service.pools.replies(config.replies_total_bytes_max));
     let door = Door {
         service,
         gate: config.gate,
         shared,
-        replies: WaitingReplies::new(config.replies_bytes_max, config.replies_total_bytes_max),
+        replies,
         places_max: config.connections_max,
         places: Arc::new(Semaphore::new(config.connections_max)),
         strangers: Arc::new(Semaphore::new(config.connections_max.div_ceil(STRANGERS_ONE_IN))),
@@ -315,8 +316,10 @@ impl Door {
         } else {
             (self.places_max, "")
         };
-        let or = if self.places_max < CONNECTIONS_MAX {
+        let or = if self.places_max < self.service.memory().connections {
             ", or raise the node's limit of open files (ulimit -Hn)"
+        } else if self.places_max < CONNECTIONS_MAX {
+            ", or raise [node] memory_max"
         } else {
             ""
         };

@@ -17,6 +17,7 @@ use super::command::Consistency;
 use super::error::{ApiError, Written};
 use super::fair::{FairPlace, Places};
 use crate::clock::Clock;
+use crate::memory::MemoryBounds;
 use crate::replication::Replicator;
 use crate::replication::register::NARROW_KEYS_MAX;
 use crate::store::Store;
@@ -24,8 +25,9 @@ use crate::store::transaction::{KEY_COST_BYTES, SMALL_KEYS_MAX};
 use crate::store::update::Writes;
 use crate::types::{Key, Org, ShardId};
 
-/// No command of an org begins while so many of its bytes are under way. All orgs together have twice as many.
-pub(super) const ORG_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// No command of an org begins while so many of its bytes are under way. All orgs together have twice as many. Fewer under a
+/// small limit of memory.
+pub(super) const ORG_BYTES_MAX: usize = MemoryBounds::UNLIMITED.org_load;
 /// What that bound shrinks to.
 const ORG_BYTES_MIN: usize = 512 * 1024;
 /// A command is slow that takes this part of the default timeout: 400 ms of 2 s, after which a round asks again.
@@ -75,6 +77,7 @@ pub(super) struct Pass {
     /// When its agreement counts as slow. None while it computes, which says nothing of links and disks.
     quick: Option<Deadline>,
     bytes: usize,
+    org_bytes_max: usize,
     /// The time that the command has from here on.
     pub(super) timeout: Duration,
 }
@@ -105,7 +108,7 @@ impl Drop for Pass {
         let Some((place, quick)) = self.place.take().zip(self.quick.take()) else { return };
         let is_slow = quick.left().is_zero();
         place.leave(|bound| {
-            if is_slow { bound / 2 } else { bound + self.bytes / 8 }.clamp(ORG_BYTES_MIN, ORG_BYTES_MAX)
+            if is_slow { bound / 2 } else { bound + self.bytes / 8 }.clamp(ORG_BYTES_MIN, self.org_bytes_max)
         });
     }
 }
@@ -122,7 +125,8 @@ impl Load {
         timeout_default: Duration,
         timeout_max: Duration,
     ) -> Self {
-        let [quorum, local, weighers] = [2 * ORG_BYTES_MAX, 2 * ORG_BYTES_MAX, WEIGHERS_MAX].map(Places::new);
+        let bytes_max = 2 * store.memory().org_load;
+        let [quorum, local, weighers] = [bytes_max, bytes_max, WEIGHERS_MAX].map(Places::new);
         Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, weighers }
     }
 
@@ -135,7 +139,9 @@ impl Load {
     pub(super) async fn enter_weighed(&self, demand: Demand<'_>, found: Option<usize>) -> Result<Pass, ApiError> {
         let timeout = demand.timeout.unwrap_or(self.timeout_default).min(self.timeout_max);
         match found.map(|found| self.weight(demand, found)).or_else(|| self.weigh_at_once(demand)) {
-            Some(bytes) if !is_heavy(bytes) => Ok(Pass { place: None, quick: None, bytes, timeout }),
+            Some(bytes) if !is_heavy(bytes) => {
+                Ok(Pass { place: None, quick: None, bytes, org_bytes_max: self.org_bytes_max(), timeout })
+            }
             // Boxed, so that the futures of light commands stay small.
             weight => Box::pin(self.wait(demand, weight, timeout)).await,
         }
@@ -149,6 +155,10 @@ impl Load {
         }
         pass.quick = pass.is_heavy().then(|| self.quick());
         Ok(())
+    }
+
+    fn org_bytes_max(&self) -> usize {
+        self.store.memory().org_load
     }
 
     fn quick(&self) -> Deadline {
@@ -218,6 +228,7 @@ impl Load {
             quick: place.is_some().then(|| self.quick()),
             place,
             bytes,
+            org_bytes_max: self.org_bytes_max(),
             timeout: named.map_or(timeout, |named| named.left()),
         })
     }
@@ -228,8 +239,10 @@ impl Load {
             Consistency::Local => &self.local,
         };
         // The heaviest command leaves room for another org.
-        let taken = places.take_many(Some(&demand.shard.org), bytes.min(ORG_BYTES_MAX));
-        let place = tokio::time::timeout(patience.left(), taken).await.map_err(|_| crowded(patience.within))?;
+        let taken = places.take_many(Some(&demand.shard.org), bytes.min(self.org_bytes_max()));
+        let place = tokio::time::timeout(patience.left(), taken)
+            .await
+            .map_err(|_| crowded(patience.within, self.org_bytes_max()))?;
         // An overloaded store refuses the writes of all orgs.
         let brake = Deadline::after(&self.clock, BRAKE_MAX.min(patience.left()));
         while demand.writes == Writes::Values && self.store.is_falling_behind() && !brake.left().is_zero() {
@@ -243,9 +256,9 @@ fn unread(shard: &ShardId, within: Duration) -> ApiError {
     ApiError::Busy(format!("the file of {shard} was not read within {within:?}; nothing was written, try again"))
 }
 
-fn crowded(waited: Duration) -> ApiError {
+fn crowded(waited: Duration, max: usize) -> ApiError {
     ApiError::Busy(format!(
-        "waited {waited:?} behind other commands on large values, of which an org has up to {ORG_BYTES_MAX} bytes under way; nothing was \
+        "waited {waited:?} behind other commands on large values, of which an org has up to {max} bytes under way; nothing was \
          written: send fewer at once, or try again"
     ))
 }

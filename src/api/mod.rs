@@ -39,6 +39,7 @@ mod metrics;
 mod pages;
 mod peers;
 mod place;
+mod pools;
 mod port;
 mod presence;
 pub(crate) mod quota;

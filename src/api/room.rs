@@ -18,14 +18,10 @@ use super::budget::Deadline;
 use super::error::ApiError;
 use crate::types::Org;
 
-/// How many bytes of input all connections of a node may buffer together, beyond their allowances.
+/// How many bytes of input all connections of a node may buffer together, beyond their allowances. Less under a limit of memory.
 pub const INPUT_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What each connection may buffer without asking, in bytes.
 pub(super) const ALLOWANCE_BYTES: usize = 32 * 1024;
-/// How many bytes of values all answers may hold together, beyond their allowances.
-const ANSWERS_BYTES_MAX: usize = 320 * 1024 * 1024;
-/// One org's part of the room for answers. It leaves room for the largest answer to another.
-const ORG_ANSWERS_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What each answer may hold without asking, in bytes.
 pub(super) const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
 /// Room is taken in steps of this, so that it is seldom asked for.
@@ -34,73 +30,125 @@ const STEP_BYTES: usize = 16 * 1024;
 /// How often an answer that waits for room looks for it.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// The room of one node.
-#[derive(Debug)]
-pub(super) struct BufferRoom {
-    taken: AtomicUsize,
-    max: usize,
-    allowance: usize,
+/// What a pool is for, and how much it gives.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PoolSpec {
     /// What takes it up, for refusals.
-    what: &'static str,
+    pub(super) what: &'static str,
+    pub(super) max: usize,
+    pub(super) org_max: usize,
+    /// What each share holds without taking anything.
+    pub(super) allowance: usize,
+}
+
+impl PoolSpec {
+    /// One org may take all, and nothing is free.
+    pub(super) fn new(what: &'static str, max: usize) -> Self {
+        Self { what, max, org_max: max, allowance: 0 }
+    }
+}
+
+/// A bound, and how much of it is taken.
+#[derive(Debug)]
+pub(super) struct Pool {
+    spec: PoolSpec,
+    taken: AtomicUsize,
+    /// What is taken here is taken there too.
+    parent: Option<Arc<Self>>,
+    /// Whose part of its parent it is.
+    org: Option<Org>,
     /// The parts that orgs have some of.
     parts: Mutex<HashMap<Org, Weak<Self>>>,
 }
 
-impl BufferRoom {
-    pub(super) fn new(max: usize) -> Arc<Self> {
-        Self::of(max, ALLOWANCE_BYTES, "the requests on their way in")
+impl Pool {
+    pub(super) fn new(spec: PoolSpec, parent: Option<Arc<Self>>) -> Arc<Self> {
+        Arc::new(Self { spec, taken: AtomicUsize::new(0), parent, org: None, parts: Mutex::default() })
     }
 
-    pub(super) fn for_answers() -> Arc<Self> {
-        Self::of(ANSWERS_BYTES_MAX, ANSWER_ALLOWANCE_BYTES, "the large answers that wait for their clients")
+    pub(super) fn max(&self) -> usize {
+        self.spec.max
     }
 
-    fn of(max: usize, allowance: usize, what: &'static str) -> Arc<Self> {
-        Arc::new(Self { taken: AtomicUsize::new(0), max, allowance, what, parts: Mutex::default() })
+    pub(super) fn taken(&self) -> usize {
+        self.taken.load(Ordering::Relaxed)
+    }
+
+    /// Whether this one, or one that it is part of, has nothing left.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.taken() >= self.spec.max || self.parent.as_deref().is_some_and(Self::is_exhausted)
+    }
+
+    /// By how much this one, or one that it is part of, is over its bound.
+    pub(super) fn excess(&self) -> usize {
+        self.taken().saturating_sub(self.spec.max).max(self.parent.as_deref().map_or(0, Self::excess))
     }
 
     /// A share of nothing, to be resized.
     pub(super) fn share(self: &Arc<Self>) -> Share {
-        Share { room: Arc::clone(self), taken: 0, org: None, part: None }
+        Share { pool: Arc::clone(self), taken: 0, org: None }
     }
 
-    /// An empty share for an answer to a client of `org`.
+    /// An empty share that counts in the part of `org`.
     pub(super) fn share_for(self: &Arc<Self>, org: &Org) -> Share {
-        Share { room: Arc::clone(self), taken: 0, org: Some(org.clone()), part: None }
+        Share { pool: Arc::clone(self), taken: 0, org: Some(org.clone()) }
     }
 
-    fn part_of(&self, org: Org) -> Arc<Self> {
+    pub(super) fn part_of(self: &Arc<Self>, org: Org) -> Arc<Self> {
         let mut parts = self.parts.lock();
         parts.get(&org).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let part = Self::of(ORG_ANSWERS_BYTES_MAX, 0, "the large answers that wait for this org's clients");
+            let part = Arc::new(Self {
+                spec: PoolSpec { max: self.spec.org_max, ..self.spec },
+                taken: AtomicUsize::new(0),
+                parent: Some(Arc::clone(self)),
+                org: Some(org.clone()),
+                parts: Mutex::default(),
+            });
             parts.retain(|_, part| part.strong_count() > 0);
             parts.insert(org, Arc::downgrade(&part));
             part
         })
     }
 
-    fn take(&self, bytes: usize) -> Result<(), ApiError> {
-        let Self { max, what, .. } = *self;
-        let take = |taken: usize| taken.checked_add(bytes).filter(|taken| *taken <= max);
-        let taken = self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
-        taken
-            .map(drop)
-            .map_err(|_| ApiError::Busy(format!("{what} take up all of the {max} bytes that they may; try again")))
+    /// Takes so much, or nothing.
+    pub(super) fn take(&self, amount: usize) -> Result<(), ApiError> {
+        let take = |taken: usize| taken.checked_add(amount).filter(|taken| *taken <= self.spec.max);
+        self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map_err(|_| self.refusal())?;
+        let above = self.parent.as_ref().map_or(Ok(()), |parent| parent.take(amount));
+        above.inspect_err(|_| _ = self.taken.fetch_sub(amount, Ordering::Relaxed))
     }
 
-    fn give_back(&self, bytes: usize) {
-        self.taken.fetch_sub(bytes, Ordering::Relaxed);
+    /// Counts what exists already, whatever the bound.
+    pub(super) fn add(&self, amount: usize) {
+        if let Some(parent) = &self.parent {
+            parent.add(amount);
+        }
+        self.taken.fetch_add(amount, Ordering::Relaxed);
+    }
+
+    pub(super) fn give_back(&self, amount: usize) {
+        self.taken.fetch_sub(amount, Ordering::Relaxed);
+        if let Some(parent) = &self.parent {
+            parent.give_back(amount);
+        }
+    }
+
+    fn refusal(&self) -> ApiError {
+        let PoolSpec { what, max, .. } = self.spec;
+        let whose = if self.org.is_some() { " for one org" } else { "" };
+        ApiError::Busy(format!(
+            "{what} take up all of the {max} bytes that they may{whose} ([node] memory_max); try again"
+        ))
     }
 }
 
-/// What one connection has taken. Dropping it gives it back.
+/// What one connection or request has taken. Dropping it gives it back.
 #[derive(Debug)]
 pub(super) struct Share {
-    room: Arc<BufferRoom>,
+    pool: Arc<Pool>,
     taken: usize,
-    /// Whose it is, until it takes something. From then on it counts in that org's `part` too.
+    /// Whose it is, until it takes something. From then on `pool` is that org's part.
     org: Option<Org>,
-    part: Option<Arc<BufferRoom>>,
 }
 
 impl Share {
@@ -110,16 +158,14 @@ impl Share {
 
     /// Makes this the share of `bytes`. An error leaves it as it was.
     pub(super) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
-        let wanted = bytes.saturating_sub(self.room.allowance).next_multiple_of(STEP_BYTES);
-        if wanted <= self.taken {
-            self.give_back(self.taken - wanted);
-        } else {
-            let more = wanted - self.taken;
+        let wanted = bytes.saturating_sub(self.pool.spec.allowance).next_multiple_of(STEP_BYTES);
+        if wanted < self.taken {
+            self.pool.give_back(self.taken - wanted);
+        } else if wanted > self.taken {
             if let Some(org) = self.org.take() {
-                self.part = Some(self.room.part_of(org));
+                self.pool = self.pool.part_of(org);
             }
-            self.part.iter().try_for_each(|part| part.take(more))?;
-            self.room.take(more).inspect_err(|_| self.part.iter().for_each(|part| part.give_back(more)))?;
+            self.pool.take(wanted - self.taken)?;
         }
         self.taken = wanted;
         Ok(())
@@ -139,15 +185,13 @@ impl Share {
     pub(super) fn kept_by(self, bytes: Bytes) -> Bytes {
         if self.taken == 0 { bytes } else { keeping(bytes, self) }
     }
-
-    fn give_back(&self, bytes: usize) {
-        self.part.iter().chain([&self.room]).for_each(|room| room.give_back(bytes));
-    }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.give_back(self.taken);
+        if self.taken > 0 {
+            self.pool.give_back(self.taken);
+        }
     }
 }
 
@@ -169,8 +213,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn what_an_org_takes_counts_in_its_part_in_the_pool_and_above() {
+        let all = Pool::new(PoolSpec::new("all", 4 * STEP_BYTES), None);
+        let below = |what| {
+            Pool::new(PoolSpec { org_max: 2 * STEP_BYTES, ..PoolSpec::new(what, 3 * STEP_BYTES) }, Some(all.clone()))
+        };
+        let (first, second, [a, b]) = (below("first"), below("second"), ["a", "b"].map(|org| Org::parse(org).unwrap()));
+        let mut held = first.share_for(&a);
+        held.resize(2 * STEP_BYTES).unwrap();
+        let refusal = |mut share: Share, steps| share.resize(steps * STEP_BYTES).unwrap_err().to_string();
+        assert!(
+            refusal(first.share_for(&a), 1).contains("first take up all of the 32768 bytes that they may for one org")
+        );
+        assert!(refusal(first.share_for(&b), 2).contains("first take up all of the 49152 bytes"));
+        assert!(
+            refusal(second.share(), 3).contains("all take up all of the 65536 bytes that they may ([node] memory_max)")
+        );
+        assert_eq!([&all, &first, &second].map(|pool| pool.taken() / STEP_BYTES), [2, 2, 0]);
+        drop(held);
+        assert_eq!(all.taken(), 0);
+    }
+
+    #[test]
     fn shares_never_exceed_the_room_and_are_given_back() {
-        let room = BufferRoom::new(4 * STEP_BYTES);
+        let room = Pool::new(PoolSpec { allowance: ALLOWANCE_BYTES, ..PoolSpec::new("tests", 4 * STEP_BYTES) }, None);
         let (mut a, mut b) = (room.share(), room.share());
         assert!(a.resize(ALLOWANCE_BYTES).is_ok() && b.resize(1).is_ok());
         assert_eq!(room.taken.load(Ordering::Relaxed), 0, "allowances are free");

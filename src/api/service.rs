@@ -16,12 +16,13 @@ use super::load::{Demand, Load, Pass};
 use super::messages::Hub;
 use super::metrics::Metrics;
 use super::peers::Peers;
+use super::pools::Pools;
 use super::quota::ShardQuotas;
-use super::room::BufferRoom;
 use super::turns::Queues;
 use crate::clock::Clock;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::cluster::status::{Govern, Observe};
+use crate::memory::MemoryBounds;
 use crate::replication::register::OnLoss;
 use crate::replication::writes::{self, AckBy};
 use crate::replication::{LocalReplicator, Proposal, Replicator};
@@ -72,8 +73,7 @@ pub struct Service {
     /// For work that outlives a borrow of the service.
     pub(super) this: Weak<Self>,
     config: ServiceConfig,
-    pub(super) room: Arc<BufferRoom>,
-    pub(super) answers: Arc<BufferRoom>,
+    pub(super) pools: Pools,
     pub(super) load: Load,
     pub(super) parsers: Places,
     pub(super) snapshots: Places,
@@ -116,7 +116,8 @@ impl Service {
         observe: Arc<dyn Observe>,
         govern: Option<Arc<dyn Govern>>,
     ) -> Arc<Self> {
-        let room = BufferRoom::new(config.input_bytes_max);
+        let pools = Pools::new(&MemoryBounds { input: config.input_bytes_max, ..*store.memory() });
+        let messages = Hub::new(&pools, store.memory());
         let clock = store.clock();
         let replicator = store.replicator().unwrap_or_else(|| LocalReplicator::new(&store, Arc::clone(&clock)));
         Arc::new_cyclic(|this| Self {
@@ -129,8 +130,7 @@ impl Service {
                 config.timeout_max,
             ),
             config,
-            room,
-            answers: BufferRoom::for_answers(),
+            pools,
             parsers: Places::new(PARSERS_MAX),
             snapshots: Places::new(store.open_shards_max()),
             replicator,
@@ -145,7 +145,7 @@ impl Service {
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
-            messages: Hub::new(),
+            messages,
             quotas: ShardQuotas::default(),
             peers: OnceLock::new(),
             pages_refused: parking_lot::Mutex::default(),
@@ -220,6 +220,16 @@ impl Service {
     #[must_use]
     pub fn config(&self) -> &ServiceConfig {
         &self.config
+    }
+
+    /// What the bounds on this node's memory derive from, in bytes; none where nothing limits it.
+    #[must_use]
+    pub fn memory_max(&self) -> Option<u64> {
+        self.memory().limit
+    }
+
+    pub(super) fn memory(&self) -> &MemoryBounds {
+        self.store.memory()
     }
 
     pub(super) fn store(&self) -> &Arc<Store> {

@@ -346,7 +346,7 @@ mod tests {
     }
 
     fn guarded(inner: DuplexStream, connection_max: usize) -> (Guarded<DuplexStream>, Arc<Backlog>) {
-        let backlog = WaitingReplies::new(connection_max, 2 * connection_max).backlog();
+        let backlog = WaitingReplies::alone(connection_max, 2 * connection_max).backlog();
         (Guarded::new(inner, Bytes::from_static(b"first"), Arc::clone(&backlog), PATIENCE), backlog)
     }
 

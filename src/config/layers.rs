@@ -47,6 +47,7 @@ const fn tables(path: &'static str) -> KeySpec {
 pub const KEYS: &[KeySpec] = &[
     text("node.name", Some("--name")),
     text("node.data_dir", Some("--data-dir")),
+    text("node.memory_max", None),
     text("socket.path", Some("--socket")),
     text("socket.mode", None),
     text("socket.listen", Some("--socket-listen")),
@@ -102,16 +103,20 @@ fn spec(path: &str) -> Option<&'static KeySpec> {
     KEYS.iter().find(|key| key.path == path)
 }
 
-/// The variables that matter here, taken from the process or made up by a test.
+/// The variables and the limit of memory that matter here, taken from the process or made up by a test.
 #[derive(Debug, Clone, Default)]
-pub struct Environment(Vec<(String, String)>);
+pub struct Environment {
+    variables: Vec<(String, String)>,
+    pub(super) memory_limit: Option<u64>,
+}
 
 impl Environment {
     /// This process's own. What is not UTF-8 is kept with replacement characters, to be refused by its key.
     #[must_use]
     pub fn of_process() -> Self {
         let text = |os: std::ffi::OsString| os.to_string_lossy().into_owned();
-        Self(std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect())
+        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
+        Self { variables, memory_limit: super::cgroup::memory_limit(Path::new("/")) }
     }
 
     /// Address of this pod, where Kubernetes was asked to tell it.
@@ -121,13 +126,17 @@ impl Environment {
 
     /// A variable that is empty counts as not set.
     pub(super) fn get(&self, variable: &str) -> Option<&str> {
-        self.0.iter().find(|(name, value)| name == variable && !value.is_empty()).map(|(_, value)| value.as_str())
+        self.variables
+            .iter()
+            .find(|(name, value)| name == variable && !value.is_empty())
+            .map(|(_, value)| value.as_str())
     }
 }
 
 impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Environment {
     fn from_iter<I: IntoIterator<Item = (N, V)>>(pairs: I) -> Self {
-        Self(pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect())
+        let variables = pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        Self { variables, memory_limit: None }
     }
 }
 
@@ -302,7 +311,7 @@ impl Layers {
     }
 
     pub(super) fn add_environment(&mut self, environment: &Environment) -> Result<(), ConfigError> {
-        for (variable, value) in &environment.0 {
+        for (variable, value) in &environment.variables {
             let Some(name) = variable.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
             let shown: String = variable.chars().take(GOT_CHARS_MAX).collect();
             let origin = format!("environment variable {}", shown.escape_debug());

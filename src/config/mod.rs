@@ -11,6 +11,7 @@
 //! their files, and the files are read by those who need them. Relative paths start at the working directory.
 
 mod access;
+mod cgroup;
 mod error;
 mod layers;
 mod render;
@@ -23,6 +24,7 @@ mod validate;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
 use crate::traces::TraceSettings;
 
 pub use crate::api::access::{Rule, ShardPattern};
@@ -99,6 +101,8 @@ pub struct Setup {
     pub shard_limits: Vec<ShardLimit>,
     /// `socket.browser`, whether the TCP port serves the key browser: for `Node::start_with`.
     pub browser: bool,
+    /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::start_with`.
+    pub memory_max: Option<u64>,
     /// `[traces]`, where that is switched on.
     pub(crate) traces: Option<TraceSettings>,
     /// `[backup]`, where it names a place: for `Node::start_with`.
@@ -114,6 +118,7 @@ impl From<Config> for Setup {
             quorum_reads: Vec::new(),
             shard_limits: Vec::new(),
             browser: false,
+            memory_max: None,
             traces: None,
             backup: None,
         }
@@ -129,8 +134,11 @@ impl Setup {
         }
         layers.add_environment(environment)?;
         layers.add_overrides(overrides);
-        let config = validate::validate(&layers, environment.pod_ip())?;
+        let memory_max =
+            validate::memory_max(&layers)?.or(environment.memory_limit.map(|bytes| bytes.max(MEMORY_BYTES_MIN)));
+        let config = validate::validate(&layers, environment.pod_ip(), &MemoryBounds::of(memory_max))?;
         Ok(Self {
+            memory_max,
             listen: validate::port(&layers, &config.access)?,
             quorum_reads: validate::quorum_reads(&layers)?,
             shard_limits: access::shard_limits(&layers)?,
@@ -140,6 +148,11 @@ impl Setup {
             backup: validate::backup(&layers)?,
             config,
         })
+    }
+
+    pub(crate) fn memory_bounds(&self) -> MemoryBounds {
+        let Config { store, socket, .. } = &self.config;
+        MemoryBounds::of(self.memory_max).with_settings(store.value_size_max, socket.replies_total_size_max)
     }
 
     /// A file that [`Setup::load`] reads back.

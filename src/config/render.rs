@@ -10,7 +10,7 @@ use crate::api::limits::{OrgLimit, ShardLimit};
 use crate::traces::{MILLION, TraceSettings};
 
 pub(super) fn to_toml(
-    Setup { config, listen, org_metrics_max, quorum_reads, shard_limits, browser, traces, backup }: &Setup,
+    Setup { config, listen, org_metrics_max, quorum_reads, shard_limits, browser, memory_max, traces, backup }: &Setup,
 ) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
@@ -22,7 +22,9 @@ pub(super) fn to_toml(
             out.push_str(&format!("{key} = {value}\n"));
         }
     };
-    section("node", &[("name", text(&config.node.name)), ("data_dir", path(&config.node.data_dir))]);
+    let mut node = vec![("name", text(&config.node.name)), ("data_dir", path(&config.node.data_dir))];
+    node.extend(memory_max.map(|bytes| ("memory_max", text(size(usize::try_from(bytes).unwrap_or(usize::MAX))))));
+    section("node", &node);
     let mut socket = vec![
         ("path", path(&config.socket.path)),
         ("mode", text(format!("{:04o}", config.socket.mode))),

@@ -324,3 +324,25 @@ fn what_a_rule_leaves_out_never_widens_it() {
         assert!(refusal("", &[("OUTRIGGER__ACCESS__RULES", text)]).contains("access.rules"), "{text:?}");
     }
 }
+
+#[test]
+fn defaults_follow_the_limit_of_memory_and_settings_stay() {
+    let load = |limit, variables: &[(&str, &str)]| {
+        let mut environment: Environment = variables.iter().copied().collect();
+        environment.memory_limit = limit;
+        Setup::load(None, &environment, Overrides::default())
+    };
+    let mib = |Setup { config, memory_max, .. }: &Setup| {
+        (memory_max.map(|bytes| bytes >> 20), config.store.cache_size >> 20, config.socket.replies_total_size_max >> 20)
+    };
+    assert_eq!(mib(&load(None, &[]).unwrap()), (None, 32, 256));
+    assert_eq!(mib(&load(Some(256 << 20), &[]).unwrap()), (Some(256), 8, 48));
+    let set = [("OUTRIGGER__NODE__MEMORY_MAX", "512MiB"), ("OUTRIGGER__STORE__CACHE_SIZE", "100MiB")];
+    let setup = load(Some(256 << 20), &set).unwrap();
+    assert_eq!(mib(&setup), (Some(512), 100, 96));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, setup.to_toml()).unwrap();
+    assert_eq!(Setup::load(Some(file.path()), &Environment::default(), Overrides::default()).unwrap(), setup);
+    let refusal = load(None, &[("OUTRIGGER__NODE__MEMORY_MAX", "1MiB")]).unwrap_err().to_string();
+    assert!(refusal.contains("node.memory_max") && refusal.contains("at least 64MiB"), "{refusal}");
+}

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 
 use super::layers::{Layers, Placed, Raw, shortened};
+use super::render::size;
 use super::{
     AdminConfig, ClusterConfig, Config, ConfigError, Durability, Identity, NodeConfig, PeerConfig, REPLIES_BYTES_LIMIT,
     SEEDS_MAX, SOCKET_PATH_BYTES_MAX, SocketConfig, StoreConfig, TimeoutConfig,
@@ -16,6 +17,7 @@ use crate::api::access::{RULE_ITEMS_MAX, Rule, ShardPattern, may_listen};
 use crate::backup::{BackupConfig, Location};
 use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
+use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
 use crate::replication::outbox::{OUTBOX_BYTES_LIMIT, OUTBOX_ENTRIES_LIMIT};
 use crate::types::{KEY_BYTES_LIMIT, NodeId, VALUE_BYTES_LIMIT};
 
@@ -28,7 +30,7 @@ const CACHE_BYTES_LIMIT: usize = 64 << 30;
 /// What `1year` is read as: 365.25 days.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
-pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, ConfigError> {
+pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>, memory: &MemoryBounds) -> Result<Config, ConfigError> {
     let want = "1 to 128 of A-Z a-z 0-9 . _ @ -, a letter or digit first";
     let node = NodeConfig {
         name: layers.parsed("node.name", "node", want, |text| NodeId::parse(text).ok())?,
@@ -39,13 +41,13 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, 
     let cluster = cluster(layers, &node.name, has_seeds)?;
     Ok(Config {
         peer: peer(layers, pod_ip, seeds, cluster.voters.len() == 1 && !has_seeds)?,
-        socket: socket(layers)?,
+        socket: socket(layers, memory)?,
         access: super::access::rules(layers)?,
         limits: super::access::limits(layers)?,
         admin: AdminConfig { listen: layers.listen("admin.listen", "127.0.0.1:9464")? },
         store: StoreConfig {
             idle_evict_after: layers.duration("store.idle_evict_after", "10m", MILLISECOND..=YEAR)?,
-            cache_size: layers.size("store.cache_size", "32MiB", CACHE_BYTES_LIMIT)?,
+            cache_size: layers.size("store.cache_size", &size(memory.cache), CACHE_BYTES_LIMIT)?,
             unused_drop_after: layers.duration("store.unused_drop_after", "1h", SECOND..=YEAR)?,
             tombstone_grace: layers.duration("store.tombstone_grace", "1h", 100 * MILLISECOND..=YEAR)?,
             scrub_every: layers.duration("store.scrub_every", "7d", Duration::ZERO..=YEAR)?,
@@ -58,11 +60,18 @@ pub(super) fn validate(layers: &Layers, pod_ip: Option<&str>) -> Result<Config, 
             value_size_max: layers.size("store.value_size_max", "1MiB", VALUE_BYTES_LIMIT)?,
             key_size_max: layers.size("store.key_size_max", "1KiB", KEY_BYTES_LIMIT)?,
             outbox_entries_max: layers.count("store.outbox_entries_max", 10_000, OUTBOX_ENTRIES_LIMIT)?,
-            outbox_size_max: layers.size("store.outbox_size_max", "64MiB", OUTBOX_BYTES_LIMIT)?,
+            outbox_size_max: layers.size("store.outbox_size_max", &size(memory.outbox), OUTBOX_BYTES_LIMIT)?,
         },
         timeouts: TimeoutConfig { propose: layers.duration("timeouts.propose", "2s", MILLISECOND..=MINUTE)? },
         node,
         cluster,
+    })
+}
+
+pub(super) fn memory_max(layers: &Layers) -> Result<Option<u64>, ConfigError> {
+    let want = format!("a size of at least {}, as in \"1GiB\"", size(MEMORY_BYTES_MIN as usize));
+    layers.optional("node.memory_max", &want, |text| {
+        text.parse::<ByteSize>().ok().map(|size| size.as_u64()).filter(|bytes| *bytes >= MEMORY_BYTES_MIN)
     })
 }
 
@@ -119,7 +128,7 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
     Ok(to.map(|to| BackupConfig { to, every, keep, key_file, restore_if_new }))
 }
 
-fn socket(layers: &Layers) -> Result<SocketConfig, ConfigError> {
+fn socket(layers: &Layers, memory: &MemoryBounds) -> Result<SocketConfig, ConfigError> {
     let path = layers.path("socket.path", "./outrigger.sock")?;
     if path.starts_with("tcp:") {
         return Err(layers.wrong("socket.path", "a file's path; the TCP port is socket.listen"));
@@ -138,8 +147,16 @@ fn socket(layers: &Layers) -> Result<SocketConfig, ConfigError> {
     Ok(SocketConfig {
         path,
         mode,
-        replies_size_max: layers.size("socket.replies_size_max", "128MiB", REPLIES_BYTES_LIMIT)?,
-        replies_total_size_max: layers.size("socket.replies_total_size_max", "256MiB", REPLIES_BYTES_LIMIT)?,
+        replies_size_max: layers.size(
+            "socket.replies_size_max",
+            &size(memory.connection_replies),
+            REPLIES_BYTES_LIMIT,
+        )?,
+        replies_total_size_max: layers.size(
+            "socket.replies_total_size_max",
+            &size(memory.replies),
+            REPLIES_BYTES_LIMIT,
+        )?,
     })
 }
 
@@ -305,7 +322,7 @@ impl Layers {
     }
 
     fn size(&self, path: &str, default: &str, max: usize) -> Result<usize, ConfigError> {
-        let want = format!("a size from 1B to {}, as in \"{default}\"", super::render::size(max));
+        let want = format!("a size from 1B to {}, as in \"{default}\"", size(max));
         self.parsed(path, default, &want, |text| {
             let bytes = text.parse::<ByteSize>().ok().and_then(|size| usize::try_from(size.as_u64()).ok());
             bytes.filter(|bytes| (1..=max).contains(bytes))

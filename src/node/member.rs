@@ -13,7 +13,7 @@ use super::Error;
 use super::directory::{is_marked, mark, reset_key};
 use super::files::{self, Offer};
 use super::view::{NodeView, ReplayProgress};
-use crate::api::{self, Peers, Service, ServiceConfig, messages};
+use crate::api::{Peers, Service, ServiceConfig, messages};
 use crate::backup::{BackupConfig, Keeper, KeeperParts};
 use crate::clock::{Clock, OsClock};
 use crate::cluster::gossip::{self, Gossip};
@@ -22,6 +22,7 @@ use crate::cluster::membership::Membership;
 use crate::cluster::status::{Govern, Observe, Role};
 use crate::config::Config;
 use crate::disk::{self, Disk, OsDisk};
+use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, Journal, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
 use crate::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, QuorumStatus, ScrubConfig};
@@ -94,12 +95,17 @@ impl Member {
     /// Opens the data, replays the journal and joins the others. Returns before a quorum answers; see
     /// [`Member::wait_ready`].
     pub async fn start(config: &Config, surroundings: Surroundings) -> Result<Self, Error> {
-        Self::start_as(Start::First, config, surroundings).await
+        Self::start_as(Start::First, config, MemoryBounds::UNLIMITED, surroundings).await
     }
 
-    pub(super) async fn start_as(start: Start, config: &Config, surroundings: Surroundings) -> Result<Self, Error> {
+    pub(super) async fn start_as(
+        start: Start,
+        config: &Config,
+        memory: MemoryBounds,
+        surroundings: Surroundings,
+    ) -> Result<Self, Error> {
         let Surroundings { clock, disk, network, segment_bytes, open_files_max } = surroundings;
-        let open_shards_max = Offer::within(open_files_max)?.open_shards;
+        let open_shards_max = Offer::within(open_files_max)?.open_shards.min(memory.open_shards);
         let (data_dir, node) = (&config.node.data_dir, &config.node.name);
         let unmade = |source| Error::DataDirectory { path: data_dir.clone(), source };
         disk::create_directory(&*disk, data_dir).map_err(unmade)?;
@@ -114,7 +120,7 @@ impl Member {
         make_room_to_start(&*disk, data_dir);
         let (journal, recovered) = open_journal(start, config, &disk, segment_bytes).await?;
         let is_marked = is_marked(&*disk, data_dir, node)?;
-        let manager = Store::without_evictor(store_config(config, &disk, open_shards_max), clock.clone())?;
+        let manager = Store::without_evictor(store_config(config, &disk, open_shards_max), clock.clone(), memory)?;
         let installed = Installed::read(&manager, &recovered, first).await?;
         let local = Local {
             versions: PROTOCOL_VERSIONS,
@@ -126,7 +132,7 @@ impl Member {
         let run = rand::random();
         let greeter = Arc::new(Greeter::new(local, journal.header(), ceiling, run, clock.clone()));
         let is_reached_within = matches!(network, Network::Memory(_));
-        let (transport, inbox) = connect(config, network, &greeter)?;
+        let (transport, inbox) = connect(config, &memory, network, &greeter)?;
         manager.feed().set_storage_id(greeter.figures().storage_id);
         if !is_marked {
             mark(&*disk, data_dir, node);
@@ -182,7 +188,8 @@ impl Member {
             *view.gossip.write() = Some(gossip);
         }
 
-        let service = Service::new(service_config(config), view.manager.clone(), view.clone(), Some(view.clone()));
+        let service =
+            Service::new(service_config(config, &memory), view.manager.clone(), view.clone(), Some(view.clone()));
         let mut housekeeping = JoinSet::new();
         housekeeping.spawn(keep_house(view.clone()));
         if let Some((calls, to_driver)) = relayed {
@@ -390,11 +397,11 @@ fn driver_config(config: &Config) -> QuorumConfig {
     }
 }
 
-fn service_config(config: &Config) -> ServiceConfig {
+fn service_config(config: &Config, memory: &MemoryBounds) -> ServiceConfig {
     ServiceConfig {
         key_bytes_max: config.store.key_size_max,
         value_bytes_max: config.store.value_size_max,
-        input_bytes_max: api::INPUT_BYTES_MAX,
+        input_bytes_max: memory.input,
         timeout_default: config.timeouts.propose,
         timeout_max: TIMEOUT_MAX,
         max_skew: config.cluster.max_skew,
@@ -427,7 +434,12 @@ fn gossip_config(config: &Config, view: &NodeView, since_ms: u64) -> gossip::Con
 }
 
 /// Opens the way to the peers; a node that is the only voter has nobody to talk to, and opens no port.
-fn connect(config: &Config, network: Network, greeter: &Arc<Greeter>) -> Result<(Arc<dyn Transport>, Inbox), Error> {
+fn connect(
+    config: &Config,
+    memory: &MemoryBounds,
+    network: Network,
+    greeter: &Arc<Greeter>,
+) -> Result<(Arc<dyn Transport>, Inbox), Error> {
     if let Network::Memory(within) = network {
         let (transport, inbox) = within.join(config.node.name.clone(), greeter.clone());
         return Ok((transport, inbox));
@@ -438,7 +450,7 @@ fn connect(config: &Config, network: Network, greeter: &Arc<Greeter>) -> Result<
     let identity = config.cluster.identity.clone().ok_or(Error::NoIdentity)?;
     let reset_key = reset_key(&config.node.data_dir)?;
     let endpoint = quic::Config::new(config.node.name.clone(), config.peer.listen, identity, reset_key);
-    let (transport, inbox) = quic::QuicTransport::start(endpoint, greeter.clone())?;
+    let (transport, inbox) = quic::QuicTransport::start_with_queues(endpoint, greeter.clone(), memory.peer_queue)?;
     Ok((transport, inbox))
 }
 

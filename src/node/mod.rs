@@ -39,6 +39,7 @@ use crate::clock::OsClock;
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
 use crate::config::{Config, Setup};
+use crate::memory::MemoryBounds;
 use crate::replication::journal::JournalError;
 use crate::replication::quorum::StartError;
 use crate::store;
@@ -170,24 +171,29 @@ impl Node {
         Self::start_over_with(config.into()).await
     }
 
-    /// [`Node::start`] with [`Setup::quorum_reads`], [`Setup::org_metrics_max`] and [`Setup::backup`].
+    /// [`Node::start`] with [`Setup::memory_max`], [`Setup::quorum_reads`], [`Setup::org_metrics_max`] and [`Setup::backup`].
     pub async fn start_with(setup: Setup) -> Result<Self, Error> {
         Self::start_as(Start::First, setup, Surroundings::default()).await
     }
 
-    /// [`Node::start_over`] with [`Setup::quorum_reads`], [`Setup::org_metrics_max`] and [`Setup::backup`].
+    /// [`Node::start_over`] with [`Setup::memory_max`], [`Setup::quorum_reads`], [`Setup::org_metrics_max`] and [`Setup::backup`].
     pub async fn start_over_with(setup: Setup) -> Result<Self, Error> {
         Self::start_as(Start::Over, setup, Surroundings::default()).await
     }
 
     async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
+        let memory = setup.memory_bounds();
         let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
         offer.tell(surroundings.open_files_max);
+        if let Some(bytes) = memory.limit {
+            let MemoryBounds { connections, open_shards, .. } = memory;
+            tracing::info!(bytes, connections, open_shards, "the bounds on memory derive from [node] memory_max");
+        }
         let disk = Arc::clone(&surroundings.disk);
-        let member = Member::start_as(start, &config, surroundings).await?;
+        let member = Member::start_as(start, &config, memory, surroundings).await?;
         let keeper = match backup {
             Some(backup) => Some(member.keep_backups(backup).await),
             None => None,
@@ -195,7 +201,7 @@ impl Node {
         let socket = api::Config {
             path: config.socket.path.clone(),
             mode: config.socket.mode,
-            connections_max: offer.connections,
+            connections_max: offer.connections.min(memory.connections),
             refusals_max: offer.refusals,
             replies_bytes_max: config.socket.replies_size_max,
             replies_total_bytes_max: config.socket.replies_total_size_max,

@@ -7,7 +7,7 @@ use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{LANE_BYTES_MAX, LANE_MESSAGES_MAX, MESSAGE_BYTES_MAX, SendError};
+use super::{LANE_MESSAGES_MAX, MESSAGE_BYTES_MAX, SendError};
 
 /// How many bytes are taken at once, unless a single message is larger.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -17,6 +17,7 @@ pub(super) struct SendQueue {
     waiting: Mutex<QueuedMessages>,
     filled: Notify,
     dropped: Counter,
+    bytes_max: usize,
 }
 
 #[derive(Debug, Default)]
@@ -28,8 +29,8 @@ struct QueuedMessages {
 
 impl SendQueue {
     /// An empty queue that counts in `dropped` what finds it full.
-    pub(super) fn new(dropped: Counter) -> Self {
-        Self { waiting: Mutex::default(), filled: Notify::new(), dropped }
+    pub(super) fn new(dropped: Counter, bytes_max: usize) -> Self {
+        Self { waiting: Mutex::default(), filled: Notify::new(), dropped, bytes_max }
     }
 
     /// Queues a message, or says at once why not.
@@ -42,7 +43,9 @@ impl SendQueue {
             if waiting.closed {
                 return Err(SendError::NotConnected);
             }
-            if waiting.messages.len() >= LANE_MESSAGES_MAX || waiting.bytes + message.len() > LANE_BYTES_MAX {
+            // An empty queue takes any message, or a large one could never go.
+            let is_too_much = waiting.bytes > 0 && waiting.bytes + message.len() > self.bytes_max;
+            if waiting.messages.len() >= LANE_MESSAGES_MAX || is_too_much {
                 self.dropped.increment(1);
                 return Err(SendError::QueueFull);
             }
@@ -95,10 +98,17 @@ impl SendQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::LANE_BYTES_MAX;
+
+    #[test]
+    fn a_message_above_the_bound_goes_alone() {
+        let queue = SendQueue::new(Counter::noop(), 2);
+        assert_eq!(["abc", "d"].map(|message| queue.push(message.into())), [Ok(()), Err(SendError::QueueFull)]);
+    }
 
     #[tokio::test]
     async fn bounds_hold_by_count_and_by_bytes() {
-        let queue = SendQueue::new(Counter::noop());
+        let queue = SendQueue::new(Counter::noop(), LANE_BYTES_MAX);
         for n in 0..LANE_MESSAGES_MAX {
             assert_eq!(queue.push(Bytes::from_static(b"x")), Ok(()), "{n}");
         }
@@ -120,7 +130,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_queue_gives_what_it_has_and_ends() {
-        let queue = SendQueue::new(Counter::noop());
+        let queue = SendQueue::new(Counter::noop(), LANE_BYTES_MAX);
         queue.push(Bytes::from_static(b"x")).unwrap();
         queue.close();
         assert_eq!(queue.push(Bytes::from_static(b"y")), Err(SendError::NotConnected));

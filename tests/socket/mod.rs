@@ -17,6 +17,7 @@ mod large;
 mod listening;
 mod locks;
 mod long_work;
+mod memory;
 mod neighbours;
 mod openapi;
 mod outcomes;

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use outrigger::api::{self, Server, Service, ServiceConfig};
 use outrigger::clock::{Clock, ManualClock, OsClock};
 use outrigger::cluster::status::{Govern, Observe};
+use outrigger::memory::MemoryBounds;
 use outrigger::replication::local::LocalReplicator;
 use outrigger::store::replicator::{Decision, Proposal, Replicator, Subscriber};
 use outrigger::store::transaction::{Transacted, Transaction};
@@ -83,6 +84,7 @@ pub(crate) struct Setup {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) limits: ServiceConfig,
     pub(crate) govern: Option<Arc<dyn Govern>>,
+    pub(crate) memory: MemoryBounds,
 }
 
 impl Default for Setup {
@@ -95,7 +97,7 @@ impl Default for Setup {
             timeout_max: PATIENCE,
             max_skew: Duration::from_secs(10),
         };
-        Self { clock: OsClock::shared(), limits, govern: None }
+        Self { clock: OsClock::shared(), limits, govern: None, memory: MemoryBounds::UNLIMITED }
     }
 }
 
@@ -159,11 +161,11 @@ impl Node {
     pub(crate) async fn start_as(
         replicator: impl FnOnce(&Arc<Manager>) -> Arc<dyn Replicator>,
         change: impl FnOnce(api::Config) -> api::Config,
-        Setup { clock, limits, govern }: Setup,
+        Setup { clock, limits, govern, memory }: Setup,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let store = StoreConfig { value_bytes_max: VALUE_BYTES_MAX, ..StoreConfig::at(dir.path().join("data")) };
-        let manager = Manager::with_config(store, clock).unwrap();
+        let manager = Manager::without_evictor(store, clock, memory).unwrap();
         manager.with_replicator(replicator(&manager));
         let told = Arc::new(Told::default());
         let service = Service::new(limits, Arc::clone(&manager), Arc::clone(&told) as Arc<dyn Observe>, govern);

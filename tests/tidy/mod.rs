@@ -20,7 +20,7 @@ const STOREYS: &[&[&str]] = &[
     &["replication"],
     &["cluster"],
     &["store", "traces", "transport"],
-    &["allocator", "blocking", "clock", "collections", "disk", "messagepack", "status", "telemetry", "token"],
+    &["allocator", "blocking", "clock", "collections", "disk", "memory", "messagepack", "status", "telemetry", "token"],
     &["text", "types"],
 ];
 /// The map of the house: it names every room.
@@ -47,6 +47,7 @@ const PURE: &[&str] = &[
     "src/backup/objects/signature.rs",
     "src/backup/objects/xml.rs",
     "src/collections",
+    "src/memory.rs",
     "src/replication/quorum/garbage/rota.rs",
     "src/replication/quorum/garbage/sweep_plan.rs",
     "src/replication/register",

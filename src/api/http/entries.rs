@@ -141,7 +141,7 @@ impl io::Write for Count {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::room::BufferRoom;
+    use crate::api::room::{Pool, PoolSpec};
 
     #[derive(Serialize)]
     struct Frame<T> {
@@ -165,7 +165,8 @@ mod tests {
                 format.write(&mut whole, &Frame { is_good: true, entries: &entries }).unwrap();
 
                 let frame = Frame { is_good: true, entries: Placeholder::default() };
-                let mut pieces = Pieces::new(format, &frame, entries, BufferRoom::for_answers().share()).unwrap();
+                let mut pieces =
+                    Pieces::new(format, &frame, entries, Pool::new(PoolSpec::new("answers", 0), None).share()).unwrap();
                 let mut all = vec![pieces.next_piece().unwrap()];
                 assert_eq!(all[0].len() + pieces.bytes_left().unwrap(), whole.len(), "{format:?}, {count}");
                 while !pieces.is_done() {

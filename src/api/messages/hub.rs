@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -15,6 +14,10 @@ use super::outlet::{Outlet, RelayItem};
 use super::table::{Audience, By, Topic, TopicEntry, TopicTable};
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, copy_steps};
 use crate::api::error::ApiError;
+use crate::api::pools::Pools;
+use crate::api::room::Pool;
+use crate::memory::MemoryBounds;
+use crate::store::Store;
 use crate::types::{NodeId, ShardId};
 
 /// What the patterns may take over one message.
@@ -30,7 +33,9 @@ const CHANGE_STEPS: usize = 8 * ITEM_STEPS;
 pub(crate) struct Hub {
     routes: RwLock<Routes>,
     /// Of the messages in all mailboxes.
-    bytes: Arc<AtomicUsize>,
+    bytes: Arc<Pool>,
+    /// Of the messages that wait for one peer.
+    outlet_bytes_max: usize,
     pub(super) commits: Arc<RecentCommits>,
 }
 
@@ -71,9 +76,14 @@ pub(in crate::api) struct Published {
 
 /// For this node's clients.
 impl Hub {
-    pub(crate) fn new() -> Arc<Self> {
+    pub(in crate::api) fn new(pools: &Pools, memory: &MemoryBounds) -> Arc<Self> {
         let routes = Routes { table: TopicTable::new(), outlets: BTreeMap::new() };
-        Arc::new(Self { routes: RwLock::new(routes), bytes: Arc::default(), commits: Arc::default() })
+        Arc::new(Self {
+            routes: RwLock::new(routes),
+            bytes: Arc::clone(&pools.mailboxes),
+            outlet_bytes_max: memory.peer_messages,
+            commits: Arc::default(),
+        })
     }
 
     pub(in crate::api) fn publish(&self, message: Publication, slice: &mut Slice) -> Result<Published, ApiError> {
@@ -174,8 +184,8 @@ impl Hub {
 /// For the relay.
 impl Hub {
     /// Takes the place of the outlet that the peer had.
-    pub(super) fn open(&self, peer: &NodeId, outlet: Outlet) -> Arc<Outlet> {
-        let outlet = Arc::new(outlet);
+    pub(super) fn open(&self, peer: &NodeId, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Arc<Outlet> {
+        let outlet = Arc::new(Outlet::new(self.outlet_bytes_max, commits));
         if let Some(before) = self.routes.write().outlets.insert(peer.clone(), Arc::clone(&outlet)) {
             before.close();
         }

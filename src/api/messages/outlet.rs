@@ -20,10 +20,8 @@ use crate::types::{KeyMap, Org};
 const CROWDED_BYTES: usize = 1024 * 1024;
 /// So it does once the peer has been given so many deliveries to make: all other messages wait behind those.
 const CROWDED_DELIVERIES: usize = 8 * 1024;
-/// From here on messages are dropped.
-const MESSAGES_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// No change of subscriptions may be dropped. So here the stream ends, and the peer hears of all of them anew.
-const BYTES_MAX: usize = 4 * MESSAGES_BYTES_MAX;
+/// No change of subscriptions may be dropped. So at so many times the bound for messages the stream ends, and the peer hears of all anew.
+const CLOSED_TIMES: usize = 4;
 const BATCH_BYTES_SOFT_MAX: usize = 128 * 1024;
 /// Of so many orgs it is remembered which commits the peer was told of.
 const ORGS_MAX: usize = 4_096;
@@ -60,6 +58,8 @@ impl RelayItem {
 
 #[derive(Debug, Default)]
 pub(super) struct Outlet {
+    /// From here on messages are dropped.
+    bytes_max: usize,
     waiting: Mutex<Items>,
     pub(super) bell: Notify,
     confirmed: watch::Sender<u64>,
@@ -80,8 +80,8 @@ struct Items {
 }
 
 impl Outlet {
-    pub(super) fn new(commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Self {
-        Self { commits, ..Self::default() }
+    pub(super) fn new(bytes_max: usize, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Self {
+        Self { bytes_max, commits, ..Self::default() }
     }
 
     pub(super) fn is_crowded(&self) -> bool {
@@ -103,8 +103,7 @@ impl Outlet {
     }
 
     fn put_commits(&self, waiting: &mut Items, org: &Org) {
-        let Some((recent, store)) = self.commits.as_ref().filter(|_| waiting.queue.bytes() <= MESSAGES_BYTES_MAX)
-        else {
+        let Some((recent, store)) = self.commits.as_ref().filter(|_| waiting.queue.bytes() <= self.bytes_max) else {
             return;
         };
         if waiting.listed.len() >= ORGS_MAX && !waiting.listed.contains_key(org) {
@@ -117,8 +116,8 @@ impl Outlet {
     }
 
     fn put_into(&self, waiting: &mut Items, item: RelayItem) {
-        waiting.is_closed |= waiting.queue.bytes() > BYTES_MAX;
-        if matches!(item, RelayItem::Message(_)) && waiting.queue.bytes() > MESSAGES_BYTES_MAX {
+        waiting.is_closed |= waiting.queue.bytes() > CLOSED_TIMES * self.bytes_max;
+        if matches!(item, RelayItem::Message(_)) && waiting.queue.bytes() > self.bytes_max {
             metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
         } else if !waiting.is_closed {
             waiting.queue.push(item.weight(), item);

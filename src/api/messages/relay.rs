@@ -50,7 +50,7 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
         while streams.try_join_next().is_some() {}
         if call.request == REQUEST || call.request == OLDER_REQUEST {
             let commits = (call.request == REQUEST).then(|| (Arc::clone(&hub.commits), Arc::clone(service.store())));
-            let (hub, outlet) = (Arc::clone(hub), hub.open(&call.node, Outlet::new(commits)));
+            let (hub, outlet) = (Arc::clone(hub), hub.open(&call.node, commits));
             streams.spawn(async move {
                 tokio::select! {
                     biased;
@@ -175,14 +175,17 @@ async fn wait_for_commits(service: &Service, versions: &[KeyVersion], deadline: 
 mod tests {
     use super::*;
     use crate::api::messages::{By, Publication, Topic};
+    use crate::api::pools::Pools;
+    use crate::memory::MemoryBounds;
     use crate::types::ShardId;
 
     /// On a node with one worker each message left in a packet of its own, which halved their rate.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn messages_of_publishers_that_are_ready_leave_together() {
         const PUBLISHERS: usize = 16;
-        let (hub, (answers, mut batches)) = (Hub::new(), mpsc::channel(PUBLISHERS));
-        let outlet = hub.open(&NodeId::parse("b").unwrap(), Outlet::default());
+        let memory = MemoryBounds::UNLIMITED;
+        let (hub, (answers, mut batches)) = (Hub::new(&Pools::new(&memory), &memory), mpsc::channel(PUBLISHERS));
+        let outlet = hub.open(&NodeId::parse("b").unwrap(), None);
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, Bytes::new());
         tokio::spawn(async move {
             for _ in 0..PUBLISHERS {

@@ -19,9 +19,13 @@ impl Connection {
             }
             self.deliver_portion();
         }
-        let Self { guest, shared, session, slice, .. } = self;
-        let first =
-            || Subscriptions::new(guest.messages(), shared.subscriptions.share_for(&session.keyspace.shard.org));
+        let Self { guest, session, slice, .. } = self;
+        let first = || {
+            Subscriptions::new(
+                guest.messages(),
+                guest.service().pools.subscriptions.share_for(&session.keyspace.shard.org),
+            )
+        };
         let (subscriptions, mut outcome) = (self.subscriptions.get_or_insert_with(|| Box::new(first())), Ok(()));
         self.replies.write(session.version, |reply| {
             outcome = subscriptions.change(&mut change, &session.keyspace, guest, slice, reply);

@@ -77,7 +77,6 @@ use self::shard_counts::ShardCounts;
 use self::slow_log::SlowLog;
 use self::statistics::Statistics;
 use self::tracking::Trackers;
-use super::room::BufferRoom;
 use super::service::Service;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
@@ -107,8 +106,6 @@ pub(super) struct Shared {
     executor: Executor,
     /// The connections that are [`workers`].
     workers: Arc<ShardCounts>,
-    /// The memory for the channels and patterns of all connections.
-    subscriptions: Arc<BufferRoom>,
 }
 
 impl Shared {
@@ -128,10 +125,9 @@ impl Shared {
             key_counts: KeptCounts::default(),
             crowd: Arc::default(),
             scripts: Scripts::default(),
-            trackers: Trackers::new(),
+            trackers: Trackers::default(),
             executor: Executor::default(),
             workers: Arc::default(),
-            subscriptions: BufferRoom::new(pubsub::ROOM_BYTES_MAX),
         });
         executor::serve_origins(&shared, service);
         shared

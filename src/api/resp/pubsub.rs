@@ -22,8 +22,6 @@ use crate::types::ShardId;
 
 /// The most channels and patterns of one connection.
 const SUBSCRIPTIONS_MAX: usize = 128 * 1024;
-/// The most memory for the subscriptions of all connections, beyond a small allowance for each.
-pub(super) const ROOM_BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// A change of what a connection is subscribed to. One of many names takes several slices.
 pub(super) struct Pubsub {
@@ -230,11 +228,7 @@ impl Subscriptions {
                 "a connection may have {SUBSCRIPTIONS_MAX} subscriptions; use a pattern"
             )));
         }
-        self.share.resize(self.bytes + topic.weight()).map_err(|_| {
-            ApiError::Busy(format!(
-                "the subscriptions of all connections may take up {ROOM_BYTES_MAX} bytes, those of an org half; use fewer or shorter names"
-            ))
-        })?;
+        self.share.resize(self.bytes + topic.weight())?;
         if is_for_messages {
             self.hub.subscribe(&topic, &self.mailbox, slice)?;
         }

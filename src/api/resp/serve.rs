@@ -174,7 +174,7 @@ mod tests {
     /// A reply of 64 MiB was copied in one go.
     #[tokio::test]
     async fn a_long_reply_is_handed_on_in_parts() {
-        let (backlog, mut output) = (WaitingReplies::new(1, 1).backlog(), BytesMut::zeroed(PUSHED_BYTES_MAX + 7));
+        let (backlog, mut output) = (WaitingReplies::alone(1, 1).backlog(), BytesMut::zeroed(PUSHED_BYTES_MAX + 7));
         for part in [PUSHED_BYTES_MAX, 7] {
             assert_eq!(push(&mut Vec::new(), &mut output, &backlog).await.unwrap(), part);
         }

@@ -10,19 +10,19 @@ use parking_lot::Mutex;
 
 use crate::backup::format::SavedRow;
 use crate::clock::Lead;
+use crate::memory::MemoryBounds;
 use crate::store::{Frame, Store, Subscriber};
 use crate::types::{Key, ShardId, Value};
 
-/// The most that waits here, in bytes. Beyond it the record is broken off, and a backup has to close the gap.
-const TAPPED_BYTES_MAX: usize = 96 * 1024 * 1024;
 /// What a change takes in memory beside its key and value, roughly.
 const CHANGE_OVERHEAD_BYTES: usize = 160;
 
 /// The changes of one shard, each with its position.
 pub(super) type ShardChanges = (ShardId, Vec<(u64, SavedRow)>);
 
-#[derive(Default)]
 pub(super) struct ChangeTap {
+    /// The most that waits here. Beyond it the record is broken off, and a backup has to close the gap.
+    bytes_max: usize,
     store: Weak<Store>,
     is_open: AtomicBool,
     tapped: Mutex<Tapped>,
@@ -41,9 +41,16 @@ fn cost(key: &Key, value: Option<&Value>) -> usize {
     CHANGE_OVERHEAD_BYTES + key.as_str().len() + value.map_or(0, |value| value.as_bytes().len())
 }
 
+impl Default for ChangeTap {
+    fn default() -> Self {
+        let (store, is_open, tapped) = Default::default();
+        Self { bytes_max: MemoryBounds::UNLIMITED.backup_changes, store, is_open, tapped }
+    }
+}
+
 impl ChangeTap {
     pub(super) fn of(store: &Arc<Store>) -> Self {
-        Self { store: Arc::downgrade(store), ..Self::default() }
+        Self { store: Arc::downgrade(store), bytes_max: store.memory().backup_changes, ..Self::default() }
     }
 
     /// A row that was fetched waits for the journal, and a newer record of its key may be committed meanwhile.
@@ -124,7 +131,7 @@ impl Subscriber for ChangeTap {
                 *bytes -= cost(key, replaced.as_ref());
             }
         }
-        if *bytes > TAPPED_BYTES_MAX {
+        if *bytes > self.bytes_max {
             self.is_open.store(false, Ordering::SeqCst);
         }
     }
@@ -177,7 +184,7 @@ mod tests {
 
     #[test]
     fn one_that_has_run_over_gives_nothing_more() {
-        let (tap, value) = (ChangeTap::default(), Value::from(vec![0; TAPPED_BYTES_MAX / 4]));
+        let (tap, value) = (ChangeTap::default(), Value::from(vec![0; MemoryBounds::UNLIMITED.backup_changes / 4]));
         tap.open();
         (0..9).for_each(|_| tap.on_commit(&frame("a", "hot", Op::Put(value.clone()))));
         assert!(tap.is_open());

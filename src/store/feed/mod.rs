@@ -121,11 +121,11 @@ impl fmt::Debug for Feed {
 }
 
 impl Feed {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(super) fn new(clock: Arc<dyn Clock>, bytes_max: usize) -> Arc<Self> {
         // Half of all numbers are left to count.
         let first = rand::random::<u64>() >> 1;
         Arc::new(Self {
-            ring: Mutex::new(Ring::new(BOUNDS, first)),
+            ring: Mutex::new(Ring::new(Bounds { bytes_max, ..BOUNDS }, first)),
             is_recording: AtomicBool::new(false),
             storage_id: AtomicU64::new(rand::random()),
             clock,

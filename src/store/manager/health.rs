@@ -12,7 +12,6 @@ use crate::store::directory::room::Room;
 use crate::store::memory::overlay::Eyes;
 use crate::store::rows::StoredRow;
 use crate::store::shard::Shard;
-use crate::store::shard::context::APPLY_BACKLOG_BYTES_MAX;
 use crate::store::sqlite::writer::FileFault;
 use crate::types::{Key, ShardId};
 
@@ -31,7 +30,8 @@ impl Store {
 
     /// Whether values come faster than files take them, so that the store is on its way to being overloaded.
     pub(crate) fn is_falling_behind(&self) -> bool {
-        self.context.backlog.bytes.load(Ordering::Relaxed) >= APPLY_BACKLOG_BYTES_MAX / 4 && self.room() == Room::Plenty
+        self.context.backlog.bytes.load(Ordering::Relaxed) >= self.memory().overlay as u64 / 4
+            && self.room() == Room::Plenty
     }
 
     /// What is wrong, such as a disk too full to apply; none when all is well. Says nothing of whose shard it is, which is in

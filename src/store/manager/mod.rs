@@ -36,6 +36,7 @@ use super::throttle::Throttles;
 use crate::blocking::Worker;
 use crate::clock::{Clock, OsClock};
 use crate::disk;
+use crate::memory::MemoryBounds;
 use crate::types::{KeyMap, ShardId};
 
 /// The shards in memory. These handles never use a file, or it could not be closed.
@@ -81,17 +82,23 @@ impl Store {
 
     /// Opens a store. How long a shard has been idle goes by `clock`.
     pub fn with_config(config: StoreConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
-        let store = Self::without_evictor(config, clock)?;
+        let store = Self::without_evictor(config, clock, MemoryBounds::UNLIMITED)?;
         store.start_evictor()?;
         Ok(store)
     }
 
     /// For a node, which calls [`Store::evict_idle`] itself, in a simulation too.
-    pub(crate) fn without_evictor(config: StoreConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
+    /// All that is built on the store goes by `memory`.
+    #[doc(hidden)]
+    pub fn without_evictor(
+        config: StoreConfig,
+        clock: Arc<dyn Clock>,
+        memory: MemoryBounds,
+    ) -> Result<Arc<Self>, Error> {
         let root = &config.root_dir;
         disk::create_directory(&*config.disk, root).map_err(|source| Error::io("creating", root, source))?;
         backup::clear(&*config.disk, root);
-        let context = Arc::new(StoreContext::new(config, clock));
+        let context = Arc::new(StoreContext::new(config, clock, memory));
         let workers = Mutex::new(applier::start(&context)?);
         Ok(Arc::new_cyclic(|itself| Self {
             context,
@@ -187,6 +194,10 @@ impl Store {
     #[must_use]
     pub fn shard_path(&self, id: &ShardId) -> PathBuf {
         self.context.shard_path(id)
+    }
+
+    pub(crate) fn memory(&self) -> &MemoryBounds {
+        &self.context.memory
     }
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {

@@ -37,7 +37,7 @@ impl Store {
 
     /// Makes room in memory, for a while, for the rows of a transaction of very many keys.
     pub(crate) fn expect_many_rows(&self) {
-        self.context.cache.enlarge(self.context.clock.monotonic());
+        self.context.cache.enlarge(self.memory().cache_extra, self.context.clock.monotonic());
     }
 
     /// Opens the shard if need be, and reads into memory what its file holds of these keys, so that [`Store::known`] finds it there.

@@ -34,8 +34,7 @@ const ENTRY_BYTES_USUAL: usize = 512;
 /// So a row of a quarter of the cache is never kept: it would push out too many others.
 const PARTS_MIN: usize = 4;
 
-/// How much more is kept after a transaction of very many keys has begun, and for how long. Each of its steps looks at all its rows.
-const EXTRA_BYTES: usize = 96 * 1024 * 1024;
+/// For how long more is kept after a transaction of very many keys has begun. Each of its steps looks at all its rows.
 const EXTRA_FOR: Duration = Duration::from_secs(60);
 
 /// So little stays when the cache is cleared: an idle node looks at a few rows of its own all the time.
@@ -128,9 +127,9 @@ impl RowCache {
         }
     }
 
-    pub(crate) fn enlarge(&self, now: Duration) {
+    pub(crate) fn enlarge(&self, extra_bytes: usize, now: Duration) {
         *self.enlarged_until.lock() = Some(now + EXTRA_FOR);
-        self.rows.read().set_capacity(self.bytes_max.saturating_add(EXTRA_BYTES) as u64);
+        self.rows.read().set_capacity(self.bytes_max.saturating_add(extra_bytes) as u64);
     }
 
     pub(crate) fn shrink_if_due(&self, now: Duration) {
@@ -276,7 +275,7 @@ mod tests {
     fn it_keeps_more_for_a_while_after_it_was_enlarged() {
         let cache = RowCache::new(64 * 1024, 64);
         let (edition, keys) = (cache.new_edition(), || (0..2_000).map(|n| Key::parse(&n.to_string()).unwrap()));
-        cache.enlarge(Duration::ZERO);
+        cache.enlarge(96 << 20, Duration::ZERO);
         keys().for_each(|key| cache.insert(edition, &key, None));
         let kept_at = |now| {
             cache.shrink_if_due(now);

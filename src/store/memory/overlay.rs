@@ -41,6 +41,8 @@ const GATHERED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// What all overlays of a manager hold together.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyBacklog {
+    /// Takes the place of [`GATHERED_BYTES_MAX`] where memory is short.
+    gathered_bytes_max: Option<u64>,
     /// Frames that ever arrived; the number of the latest.
     pub(crate) arrived: AtomicU64,
     /// Frames waiting for their file.
@@ -54,11 +56,20 @@ pub(crate) struct ApplyBacklog {
 }
 
 impl ApplyBacklog {
+    /// For overlays that may hold so many bytes. Frames stop gathering before a quarter of that slows writers down.
+    pub(crate) fn within(bytes_max: u64) -> Self {
+        Self { gathered_bytes_max: Some(GATHERED_BYTES_MAX.min(bytes_max / 8)), ..Self::default() }
+    }
+
+    fn gathered_bytes_max(&self) -> u64 {
+        self.gathered_bytes_max.unwrap_or(GATHERED_BYTES_MAX)
+    }
+
     /// Whether frames are to be applied at once: a caller waits for that, or there are many.
     pub(crate) fn is_urgent(&self) -> bool {
         self.waited_for.load(Ordering::SeqCst) > 0
             || self.frames.load(Ordering::Relaxed) >= GATHERED_FRAMES_MAX
-            || self.bytes.load(Ordering::Relaxed) >= GATHERED_BYTES_MAX
+            || self.bytes.load(Ordering::Relaxed) >= self.gathered_bytes_max()
     }
 
     fn add(&self, frames: u64, bytes: u64) {
@@ -67,7 +78,7 @@ impl ApplyBacklog {
             before < max && before + more >= max
         };
         let are_many = reaches(GATHERED_FRAMES_MAX, &self.frames, frames);
-        if reaches(GATHERED_BYTES_MAX, &self.bytes, bytes) || are_many {
+        if reaches(self.gathered_bytes_max(), &self.bytes, bytes) || are_many {
             self.hurried.notify_waiters();
         }
     }

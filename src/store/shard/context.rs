@@ -12,6 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use super::open_files::OpenFiles;
 use super::queue::{ApplyQueue, GATHER_FOR};
 use crate::clock::{Clock, Lead, SteadyClock};
+use crate::memory::MemoryBounds;
 use crate::store::Error;
 use crate::store::attachment::Attachment;
 use crate::store::config::StoreConfig;
@@ -28,7 +29,7 @@ use crate::types::{Expiry, ShardId, Value};
 
 /// Frames waiting for their shard files above which the store is overloaded.
 pub const APPLY_BACKLOG_FRAMES_MAX: u64 = 65_536;
-/// Their size in memory, in bytes, above which it is so, too.
+/// Their size in memory, in bytes, above which it is so, too. Less under a limit of memory.
 pub const APPLY_BACKLOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// How long after expired values were named it is looked whether they are gone.
@@ -37,6 +38,7 @@ pub(super) const LOOK_AGAIN_NANOS: i64 = 5_000_000_000;
 #[derive(Debug)]
 pub(in crate::store) struct StoreContext {
     pub(in crate::store) config: StoreConfig,
+    pub(in crate::store) memory: MemoryBounds,
     pub(in crate::store) clock: Arc<dyn Clock>,
     pub(in crate::store) backlog: Arc<ApplyBacklog>,
     backlog_gauge: Gauge,
@@ -61,9 +63,9 @@ pub(in crate::store) struct StoreContext {
 }
 
 impl StoreContext {
-    pub(in crate::store) fn new(config: StoreConfig, clock: Arc<dyn Clock>) -> Self {
+    pub(in crate::store) fn new(config: StoreConfig, clock: Arc<dyn Clock>, memory: MemoryBounds) -> Self {
         let row_bytes_max = config.key_bytes_max.saturating_add(config.value_bytes_max);
-        let backlog = Arc::default();
+        let backlog = Arc::new(ApplyBacklog::within(memory.overlay as u64));
         Self {
             budget: DiskBudget::new(&config, Arc::clone(&backlog)),
             roster: FileRoster::new(&config),
@@ -71,7 +73,8 @@ impl StoreContext {
             cache: Arc::new(RowCache::new(config.cache_bytes_max, row_bytes_max)),
             open: OpenFiles::new(config.open_shards_max),
             config,
-            feed: Feed::new(Arc::clone(&clock)),
+            feed: Feed::new(Arc::clone(&clock), memory.feed),
+            memory,
             pace: Pace::new(Arc::clone(&clock)),
             clock,
             backlog,
@@ -115,13 +118,13 @@ impl StoreContext {
         // Values that wait for room must not keep out the deletions that make it. No further values come then.
         let times = if self.budget.room() == Room::Exhausted { 2 } else { 1 };
         self.backlog.frames.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_FRAMES_MAX
-            || self.backlog.bytes.load(Ordering::Relaxed) >= times * APPLY_BACKLOG_BYTES_MAX
+            || self.backlog.bytes.load(Ordering::Relaxed) >= times * self.memory.overlay as u64
     }
 
     /// Whether what memory is left for frames is for the shards whose files take them: see `health.rs`.
     pub(in crate::store) fn is_backlog_long(&self) -> bool {
         self.backlog.frames.load(Ordering::Relaxed) >= APPLY_BACKLOG_FRAMES_MAX / 4
-            || self.backlog.bytes.load(Ordering::Relaxed) >= APPLY_BACKLOG_BYTES_MAX / 8
+            || self.backlog.bytes.load(Ordering::Relaxed) >= self.memory.overlay as u64 / 8
     }
 
     /// Notes that the file of a shard was written, where a margin of the disk is kept.

@@ -25,14 +25,14 @@ pub(crate) const LIST_READERS_MAX: usize = 2;
 pub(crate) struct Readers {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    pool: Mutex<Pool>,
+    pool: Mutex<ReaderPool>,
     returned: Condvar,
     scan_ended: Condvar,
     pub(crate) lists: Arc<Semaphore>,
 }
 
 #[derive(Debug, Default)]
-struct Pool {
+struct ReaderPool {
     idle: Vec<Connection>,
     /// Idle and lent ones.
     open: usize,

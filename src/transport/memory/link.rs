@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::queue::SendQueue;
 use super::super::registry::LiveConnection;
-use super::super::{CALL_ANSWERS_MAX, CALLS_PER_PEER_MAX, Call, CallError, Event, Lane};
+use super::super::{CALL_ANSWERS_MAX, CALLS_PER_PEER_MAX, Call, CallError, Event, LANE_BYTES_MAX, Lane};
 use super::NetworkState;
 use super::weather::{KEEP_ALIVE, Transit, Weather, Words, pass, passage};
 use crate::types::NodeId;
@@ -76,8 +76,8 @@ impl MemoryLink {
             addr: peer.addr,
             run: peer.run,
             token,
-            protocol: SendQueue::new(dropped.clone()),
-            gossip: SendQueue::new(dropped),
+            protocol: SendQueue::new(dropped.clone(), LANE_BYTES_MAX),
+            gossip: SendQueue::new(dropped, LANE_BYTES_MAX),
             calls: Arc::new(Semaphore::new(CALLS_PER_PEER_MAX)),
             heard: Notify::new(),
             flushed: CancellationToken::new(),

@@ -258,7 +258,7 @@ impl QuicState {
 
     fn link(&self, talk: &Talk<'_>, run: u64, token: u64) -> QuicLink {
         let dropped = self.metrics.dropped.clone();
-        QuicLink::new(talk.connection.clone(), talk.node.clone(), talk.addr, run, token, &dropped)
+        QuicLink::new(talk.connection.clone(), talk.node.clone(), talk.addr, run, token, &dropped, self.queue_bytes_max)
     }
 }
 

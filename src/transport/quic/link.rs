@@ -64,6 +64,7 @@ impl QuicLink {
         run: u64,
         token: u64,
         dropped: &Counter,
+        queue_bytes_max: usize,
     ) -> Self {
         Self {
             connection,
@@ -71,8 +72,8 @@ impl QuicLink {
             addr,
             run,
             token,
-            protocol: SendQueue::new(dropped.clone()),
-            gossip: SendQueue::new(dropped.clone()),
+            protocol: SendQueue::new(dropped.clone(), queue_bytes_max),
+            gossip: SendQueue::new(dropped.clone(), queue_bytes_max),
             calls: Arc::new(Semaphore::new(CALLS_PER_PEER_MAX)),
             closed_because: OnceLock::new(),
             flushed: CancellationToken::new(),

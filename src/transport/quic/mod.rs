@@ -53,6 +53,15 @@ pub struct QuicTransport {
 impl QuicTransport {
     /// Listens, and accepts peers from now on. Must be called on a tokio runtime.
     pub fn start(config: Config, greeter: Arc<dyn Greeter>) -> Result<(Arc<Self>, Inbox), Error> {
+        Self::start_with_queues(config, greeter, super::LANE_BYTES_MAX)
+    }
+
+    /// [`QuicTransport::start`], where so many bytes may wait in each lane to a peer.
+    pub(crate) fn start_with_queues(
+        config: Config,
+        greeter: Arc<dyn Greeter>,
+        queue_bytes_max: usize,
+    ) -> Result<(Arc<Self>, Inbox), Error> {
         let sources = config.identity.read()?;
         sources.warn_of_oddities();
         let configs = endpoint::configure(&sources, &config.node)?;
@@ -73,6 +82,7 @@ impl QuicTransport {
             trouble: Mutex::default(),
             inbox: to_inbox,
             metrics: QuicMetrics::new(),
+            queue_bytes_max,
         });
         tokio::spawn(handshake::accept(Arc::clone(&shared)));
         shared.metrics.expires(configs.expires);

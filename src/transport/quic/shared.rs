@@ -83,6 +83,8 @@ pub(super) struct QuicState {
     pub(super) trouble: Mutex<Option<String>>,
     pub(super) inbox: InboxSender,
     pub(super) metrics: QuicMetrics,
+    /// Of each lane to each peer.
+    pub(super) queue_bytes_max: usize,
 }
 
 pub(super) struct QuicMetrics {

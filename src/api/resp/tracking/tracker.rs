@@ -12,12 +12,10 @@ use super::invalidations::Invalidations;
 use crate::api::access::Want;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
-use crate::api::room::{BufferRoom, Share};
+use crate::api::room::Share;
 use crate::store::feed::{Cut, Watch};
 use crate::types::{Key, ShardId};
 
-/// The memory for the reads that are remembered, of all shards. An org gets half of it.
-const ROOM_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The most prefixes of all connections to a shard: each is tried on each change.
 const PREFIXES_MAX: usize = 4096;
 /// How many changes are looked at before other tasks run.
@@ -44,17 +42,12 @@ impl Follower {
 }
 
 /// The trackers of a node. Each ends with its last follower.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::api::resp) struct Trackers {
     shards: Mutex<HashMap<ShardId, Weak<Tracker>>>,
-    room: Arc<BufferRoom>,
 }
 
 impl Trackers {
-    pub(in crate::api::resp) fn new() -> Self {
-        Self { shards: Mutex::default(), room: BufferRoom::new(ROOM_BYTES_MAX) }
-    }
-
     pub(super) fn of(&self, shard: &ShardId, guest: &Guest) -> Result<Arc<Tracker>, ApiError> {
         guest.check(Want::Read(shard))?;
         let mut shards = self.shards.lock();
@@ -64,7 +57,12 @@ impl Trackers {
         let bell = Arc::new(Notify::new());
         let watch = guest.subscribe(shard, vec![String::new()], &bell)?;
         let (interests, followers) = Default::default();
-        let state = TrackerState { shard: shard.clone(), interests, followers, share: self.room.share_for(&shard.org) };
+        let state = TrackerState {
+            shard: shard.clone(),
+            interests,
+            followers,
+            share: guest.service().pools.tracking.share_for(&shard.org),
+        };
         let tracker = Arc::new(Tracker { watch, bell: Arc::clone(&bell), state: Mutex::new(state) });
         shards.retain(|_, tracker| tracker.strong_count() > 0);
         shards.insert(shard.clone(), Arc::downgrade(&tracker));

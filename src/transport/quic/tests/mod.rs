@@ -299,7 +299,7 @@ async fn a_peer_too_many_is_told_the_bound() {
     let connection = a.transport.shared.registry.get(&b.node).unwrap().connection.clone();
     for n in 1..PEERS_MAX {
         let other = node(&format!("n{n}"));
-        let link = QuicLink::new(connection.clone(), other, b.addr, 1, 1, &metrics::Counter::noop());
+        let link = QuicLink::new(connection.clone(), other, b.addr, 1, 1, &metrics::Counter::noop(), 1);
         a.transport.shared.registry.obey(&Arc::new(link));
     }
     let c = harness.start("c").await;

@@ -44,6 +44,10 @@ impl Files {
         self.disk.blocked()
     }
 
+    pub(crate) fn memory(&self) -> &crate::memory::MemoryBounds {
+        self.manager.memory()
+    }
+
     /// True while too many frames wait for the shard files.
     pub(crate) fn is_overloaded(&self) -> bool {
         self.manager.is_overloaded()

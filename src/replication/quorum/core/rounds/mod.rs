@@ -23,10 +23,6 @@ use crate::types::{Ballot, KeyMap, ShardId};
 
 /// Accepted frames not known to be chosen, beyond which this node takes no more.
 const PENDING_FRAMES_MAX: usize = 65_536;
-/// Bytes of values in those frames.
-const PENDING_BYTES_MAX: usize = 512 << 20;
-/// Bytes of values that wait for a slow journal. Writes of the same few keys add to these alone.
-const ENTRIES_BYTES_MAX: usize = 256 << 20;
 
 pub(super) struct Rounds {
     acceptor: Acceptor,
@@ -95,8 +91,9 @@ impl Rounds {
 
     pub(crate) fn is_overloaded(&self, files: &Files) -> bool {
         self.acceptor.pending() >= PENDING_FRAMES_MAX
-            || self.acceptor.pending_bytes() >= PENDING_BYTES_MAX
-            || self.acceptor.entries_bytes() >= ENTRIES_BYTES_MAX
+            || self.acceptor.pending_bytes() >= files.memory().undecided
+            // Writes of the same few keys add to these alone.
+            || self.acceptor.entries_bytes() >= files.memory().journal
             || files.is_overloaded()
     }
 

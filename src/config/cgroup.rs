@@ -1,0 +1,55 @@
+//! The limit that control groups, version 1 or 2, put on this process's memory.
+
+use std::fs;
+use std::path::Path;
+
+/// Version 1 shows no limit as a number near 2^63.
+const UNLIMITED_BYTES_MIN: u64 = 1 << 60;
+
+/// The lowest limit of the process's group and those above it, in bytes. `root` is `/` but in tests.
+///
+/// A container may see its own group as the top one, while `/proc` names it as the host does. The walk upward ends there too.
+pub(super) fn memory_limit(root: &Path) -> Option<u64> {
+    let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
+    let limit_of = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let (mount, file) = match controllers {
+            "" => ("sys/fs/cgroup", "memory.max"),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
+            }
+            _ => return None,
+        };
+        let read = |group: &Path| fs::read_to_string(root.join(mount).join(group).join(file)).ok()?.trim().parse().ok();
+        Path::new(group).ancestors().filter_map(read).min()
+    };
+    groups.lines().filter_map(limit_of).min().filter(|bytes: &u64| *bytes < UNLIMITED_BYTES_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {
+        let root = tempfile::tempdir().unwrap();
+        let limits = files.iter().map(|(path, text)| (format!("sys/fs/cgroup/{path}"), *text));
+        for (path, text) in limits.chain([("proc/self/cgroup".to_owned(), groups)]) {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, format!("{text}\n")).unwrap();
+        }
+        memory_limit(root.path())
+    }
+
+    #[test]
+    fn the_lowest_limit_on_the_way_up_counts_in_both_versions() {
+        assert_eq!(limit("0::/", &[("memory.max", "1073741824")]), Some(1 << 30));
+        assert_eq!(limit("0::/", &[("memory.max", "max")]), None);
+        let nested = [("a/b/c/memory.max", "max"), ("a/b/memory.max", "500"), ("a/memory.max", "300")];
+        assert_eq!(limit("0::/a/b/c", &nested), Some(300));
+        let first = "5:cpu,cpuacct:/other\n4:memory:/docker/f00\n0::/";
+        assert_eq!(limit(first, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
+        assert_eq!(limit(first, &[("memory/docker/f00/memory.limit_in_bytes", "9223372036854771712")]), None);
+        assert_eq!(limit(first, &[("memory/other/memory.limit_in_bytes", "700")]), None);
+    }
+}

@@ -1,0 +1,188 @@
+//! Every bound on a node's memory, derived from one figure: `[node] memory_max`. Pure.
+//!
+//! The figure is cut into 64 parts. Some are set aside for the process, the store and replication. The rest is one pool for all that
+//! clients make a node hold. Each use of that pool has a bound too. Those add up to more than the pool, so that one client alone can do much.
+
+const MIB: usize = 1024 * 1024;
+const PARTS: usize = 64;
+
+/// The least that a node can do with.
+pub const MEMORY_BYTES_MIN: u64 = 64 * MIB as u64;
+
+/// See the [module](self). All in bytes, but for the counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryBounds {
+    /// The figure; none where nothing limits the node.
+    pub limit: Option<u64>,
+
+    /// A count.
+    pub connections: usize,
+    /// A count.
+    pub open_shards: usize,
+    /// The default of `store.cache_size`.
+    pub cache: usize,
+    /// What the cache may grow by after a transaction of very many keys.
+    pub cache_extra: usize,
+    /// Recent changes, for watchers.
+    pub feed: usize,
+    /// Values that were accepted and are not known to be chosen. Above the largest transaction, which must not overload a node alone.
+    pub undecided: usize,
+    /// Values that wait for the journal. Mostly the same ones.
+    pub journal: usize,
+    /// Committed changes that wait for their files.
+    pub overlay: usize,
+    /// The default of `store.outbox_size_max`.
+    pub outbox: usize,
+    /// Changes that wait to be shipped to the backups.
+    pub backup_changes: usize,
+    /// The protocol's messages that wait for one peer.
+    pub peer_queue: usize,
+    /// Published messages that wait for one peer.
+    pub peer_messages: usize,
+
+    /// The pool that the following share.
+    pub clients: usize,
+    /// Requests on their way in.
+    pub input: usize,
+    /// Large answers that are not sent yet.
+    pub answers: usize,
+    /// One org's part of those.
+    pub org_answers: usize,
+    /// The default of `socket.replies_total_size_max`.
+    pub replies: usize,
+    /// The default of `socket.replies_size_max`.
+    pub connection_replies: usize,
+    /// Channels and patterns of this node's clients.
+    pub subscriptions: usize,
+    /// One org's part of those.
+    pub org_subscriptions: usize,
+    /// Published messages that wait for subscribers. An eighth of it may wait for one.
+    pub mailboxes: usize,
+    /// The reads that are remembered for clients' caches. An org gets half.
+    pub tracking: usize,
+
+    /// What one org has under way in agreement.
+    pub org_load: usize,
+    /// One page of a list.
+    pub list_page: usize,
+}
+
+impl MemoryBounds {
+    /// For a node that nothing limits.
+    pub const UNLIMITED: Self = Self::of(None);
+
+    /// For a node that may take so many bytes.
+    #[must_use]
+    pub const fn of(limit: Option<u64>) -> Self {
+        let part = match limit {
+            Some(bytes) if bytes < MEMORY_BYTES_MIN => MEMORY_BYTES_MIN as usize / PARTS,
+            Some(bytes) => (bytes / PARTS as u64) as usize,
+            None => usize::MAX,
+        };
+        Self {
+            limit,
+            // The process, these connections and the caches of these files have 7 parts.
+            connections: least(part / (8 * 1024), 2_048),
+            open_shards: least(part / (128 * 1024), 128),
+            cache: parts(part, 2, 32),
+            cache_extra: parts(part, 1, 96),
+            feed: parts(part, 2, 64),
+            undecided: parts(part, 5, 512),
+            journal: parts(part, 5, 256),
+            overlay: parts(part, 5, 256),
+            outbox: parts(part, 4, 64),
+            backup_changes: parts(part, 4, 96),
+            peer_queue: parts(part, 2, 96),
+            peer_messages: parts(part, 2, 32),
+
+            clients: part.saturating_mul(30),
+            input: parts(part, 9, 256),
+            answers: parts(part, 12, 320),
+            org_answers: parts(part, 8, 256),
+            replies: parts(part, 12, 256),
+            connection_replies: parts(part, 8, 128),
+            subscriptions: parts(part, 12, 512),
+            org_subscriptions: parts(part, 9, 256),
+            mailboxes: parts(part, 8, 256),
+            tracking: parts(part, 4, 128),
+
+            org_load: least(part / 2, 8 * MIB),
+            list_page: parts(part, 1, 16),
+        }
+    }
+
+    /// Makes room for what an operator has set: the largest value, and the replies that may wait for all clients.
+    #[must_use]
+    pub fn with_settings(mut self, value_bytes_max: usize, replies_bytes_max: usize) -> Self {
+        if self.limit.is_none() {
+            return self;
+        }
+        // A value is in the read buffer and in its command at once.
+        let values = 2 * value_bytes_max + MIB;
+        let more = values.saturating_sub(self.input) + replies_bytes_max.saturating_sub(self.replies);
+        self.clients = self.clients.saturating_add(more);
+        for bound in [&mut self.input, &mut self.answers, &mut self.org_answers, &mut self.peer_queue] {
+            *bound = values.max(*bound);
+        }
+        self
+    }
+}
+
+/// So many parts, and no more than a node has without a limit.
+const fn parts(part: usize, count: usize, unlimited_mib: usize) -> usize {
+    least(part.saturating_mul(count), unlimited_mib * MIB)
+}
+
+const fn least(one: usize, other: usize) -> usize {
+    if one < other { one } else { other }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::transaction::TRANSACTION_BYTES_MAX;
+    use crate::{api, store, transport};
+
+    fn of_mib(mib: usize) -> MemoryBounds {
+        MemoryBounds::of(Some((mib * MIB) as u64))
+    }
+
+    #[test]
+    fn the_sum_fits_with_one_peer_that_lags() {
+        for mib in (64..4_096).chain([1 << 16, 1 << 20]) {
+            let all = of_mib(mib);
+            let store = all.cache + all.cache_extra + all.feed + all.overlay + all.outbox + all.backup_changes;
+            let replication = all.undecided.max(all.journal) + all.peer_queue + all.peer_messages;
+            assert!(7 * mib * MIB / PARTS + store + replication + all.clients <= mib * MIB, "{all:?}");
+        }
+    }
+
+    #[test]
+    fn without_a_limit_the_released_bounds_hold() {
+        let all = MemoryBounds::UNLIMITED;
+        assert_eq!((all.connections, all.open_shards), (api::CONNECTIONS_MAX, store::OPEN_SHARDS_MAX));
+        assert_eq!((all.input, all.list_page), (api::INPUT_BYTES_MAX, api::list::PAGE_BYTES_MAX));
+        assert_eq!((all.connection_replies, all.replies), (api::REPLIES_BYTES_MAX, api::REPLIES_TOTAL_BYTES_MAX));
+        assert_eq!((all.feed, all.peer_queue), (store::feed::FEED_BYTES_MAX, transport::LANE_BYTES_MAX));
+        assert_eq!((all.overlay as u64, all.clients), (store::APPLY_BACKLOG_BYTES_MAX, usize::MAX));
+        assert_eq!(all.with_settings(64 * MIB, 1 << 36), all);
+    }
+
+    #[test]
+    fn one_client_lacks_nothing_under_a_gibibyte() {
+        let (all, unlimited) = (of_mib(1_024), MemoryBounds::UNLIMITED);
+        let of_one = |all: MemoryBounds| [all.connections, all.connection_replies, all.outbox, all.org_load];
+        assert_eq!(of_one(all), of_one(unlimited));
+        assert!(all.input > 2 * TRANSACTION_BYTES_MAX && all.org_answers > TRANSACTION_BYTES_MAX);
+        assert!(all.undecided.min(all.journal).min(all.overlay) > TRANSACTION_BYTES_MAX / 8 * 9);
+    }
+
+    #[test]
+    fn settings_get_their_room() {
+        let all = of_mib(256);
+        assert_eq!(all.with_settings(MIB, all.replies), all);
+        let raised = all.with_settings(64 * MIB, all.replies + 100 * MIB);
+        assert!(raised.input > 128 * MIB && raised.org_answers > 64 * MIB);
+        assert_eq!(raised.clients - all.clients, raised.input - all.input + 100 * MIB);
+    }
+}
