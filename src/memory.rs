@@ -60,7 +60,21 @@ pub struct MemoryBounds {
     pub mailboxes: usize,
     /// The reads that are remembered for clients' caches. An org gets half.
     pub tracking: usize,
+    /// Channels and patterns of other nodes' clients.
+    pub peer_subscriptions: usize,
+    /// Scripts, transactions and other large commands under way.
+    pub work: usize,
 
+    /// The most that one request takes of that. One that needs more runs alone, but for small ones.
+    pub request_work: usize,
+    /// The rows, or the elements of collections, that one command holds.
+    pub held: usize,
+    /// What one transaction writes, and one whole list of an org.
+    pub transaction: usize,
+    /// The Lua state of one run of a script.
+    pub script: usize,
+    /// What a script is tried with, before it asks for all of that.
+    pub script_first: usize,
     /// What one org has under way in agreement.
     pub org_load: usize,
     /// One page of a list.
@@ -105,7 +119,15 @@ impl MemoryBounds {
             org_subscriptions: parts(part, 9, 256),
             mailboxes: parts(part, 8, 256),
             tracking: parts(part, 4, 128),
+            peer_subscriptions: parts(part, 8, 256),
+            work: part.saturating_mul(20),
 
+            request_work: part.saturating_mul(18),
+            // The process takes the same whatever the limit, so a small one leaves less than its share.
+            held: parts((part / 4).saturating_add(part.saturating_sub(4 * MIB)), 20, 256),
+            transaction: parts(part, 4, 64),
+            script: parts(part, 4, 64),
+            script_first: parts(part / 4, 1, 64),
             org_load: least(part / 2, 8 * MIB),
             list_page: parts(part, 1, 16),
         }
@@ -124,6 +146,8 @@ impl MemoryBounds {
         for bound in [&mut self.input, &mut self.answers, &mut self.org_answers, &mut self.peer_queue] {
             *bound = values.max(*bound);
         }
+        self.held = self.held.max(values);
+        self.transaction = self.transaction.max(values).min(Self::UNLIMITED.transaction);
         self
     }
 }
@@ -173,6 +197,9 @@ mod tests {
         let (all, unlimited) = (of_mib(1_024), MemoryBounds::UNLIMITED);
         let of_one = |all: MemoryBounds| [all.connections, all.connection_replies, all.outbox, all.org_load];
         assert_eq!(of_one(all), of_one(unlimited));
+        let of_command = |all: MemoryBounds| [all.held, all.transaction, all.script];
+        assert_eq!(of_command(all), of_command(unlimited));
+        assert!(all.request_work + all.input <= all.clients, "those that wait must not keep out the first");
         assert!(all.input > 2 * TRANSACTION_BYTES_MAX && all.org_answers > TRANSACTION_BYTES_MAX);
         assert!(all.undecided.min(all.journal).min(all.overlay) > TRANSACTION_BYTES_MAX / 8 * 9);
     }

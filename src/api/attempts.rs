@@ -27,6 +27,7 @@ use super::pages::PageSupply;
 use super::scratch::{RowVersion, Scratch};
 use super::service::Service;
 use super::transact;
+use super::work_memory::MemoryUse;
 use crate::replication::register::{OnLoss, crowded_out};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};
@@ -70,6 +71,7 @@ pub(super) struct Attempts<'a> {
     pass: Pass,
     /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
     wide_place: Option<FairPlace>,
+    has_waited_for_memory: bool,
     pub(super) overtime: Option<Overtime>,
 }
 
@@ -104,6 +106,7 @@ impl Service {
             deadline,
             pass,
             wide_place: None,
+            has_waited_for_memory: false,
             overtime: None,
         })
     }
@@ -132,7 +135,7 @@ impl Attempts<'_> {
     }
 
     /// Has the scratch cover `keys`. What is not at hand is taken for absent. If it is not, the refusal says so in the time of a read.
-    pub(super) async fn load(&self, keys: &[Key], scratch: &mut Scratch) -> Result<(), ApiError> {
+    pub(super) async fn load(&self, keys: &[Key], scratch: &mut Scratch) -> Result<(), Stop> {
         let mut slice = Slice::default();
         for key in keys {
             if !scratch.covers(key) {
@@ -140,6 +143,7 @@ impl Attempts<'_> {
                 slice.pause(READ_STEPS + row.as_ref().map_or(0, |row| row.value.as_bytes().len())).await;
                 scratch.cover(key, row);
                 scratch.check_size()?;
+                self.pages.memory.hold(MemoryUse::Rows, scratch.bytes())?;
             }
         }
         Ok(())
@@ -147,7 +151,7 @@ impl Attempts<'_> {
 
     /// Whether it has the usual time, and holds little.
     pub(super) fn is_light(&self) -> bool {
-        !self.pass.is_heavy() && self.wide_place.is_none()
+        !self.pass.is_heavy() && self.wide_place.is_none() && !self.has_waited_for_memory
     }
 
     /// How many writes were refused.
@@ -172,6 +176,7 @@ impl Attempts<'_> {
                 (Arc::make_mut(&mut self.pages).has_time_for_many, self.copy.has_time_for_many) = (true, true);
                 self.allow_time(TRANSACTION_KEYS_MAX, 0);
             }
+            Stop::NeedsMemory => self.wait_for_memory().await?,
             Stop::NeedsList => self.catch_up().await?,
             Stop::NeedsLevel if !self.deadline.left().is_zero() => self.service.ask_for_pages().await?,
             Stop::NeedsPages(missing) => {
@@ -202,13 +207,26 @@ impl Attempts<'_> {
         if self.wide_place.is_some() {
             return Ok(());
         }
-        // Who has a place may wait for its weight.
+        // Who has a place may wait for its weight, or for memory.
         self.pass.leave();
+        self.pages.memory.shrink_to(0);
         let patience = service.config().timeout_max;
         let place = tokio::time::timeout(patience, place).await;
         self.wide_place = Some(place.map_err(|_| Stop::Waited.error("the command", patience))?);
         (self.pass, self.deadline) = service.begin_work(&self.copy.shard, self.keys, 0, None).await?;
         self.forget_rows();
+        Ok(())
+    }
+
+    /// The wait is not taken from its time.
+    async fn wait_for_memory(&mut self) -> Result<(), ApiError> {
+        // Who has memory may wait for its weight.
+        self.pass.leave();
+        self.forget_rows();
+        let (service, shard) = (self.service, &self.copy.shard);
+        self.pages.memory.wait(&shard.org, &service.deadline(service.config().timeout_max)).await?;
+        (self.pass, _) = service.begin_work(shard, self.keys, 0, None).await?;
+        (self.deadline, self.has_waited_for_memory) = (service.deadline(self.deadline.within), true);
         Ok(())
     }
 

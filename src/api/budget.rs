@@ -111,6 +111,8 @@ pub(super) enum Stop {
     NeedsPages(Box<MissingPages>),
     /// It makes a collection too large for one value, and is to run again once the cluster has said whether that may get pages.
     NeedsLevel,
+    /// Other commands hold the memory that it needs, and it is to run again once it has waited for that.
+    NeedsMemory,
     Failed(ApiError),
 }
 
@@ -141,6 +143,9 @@ impl Stop {
                  try again"
                 ))
             }
+            Self::NeedsMemory => ApiError::Busy(format!(
+                "{what} needs memory that other large commands hold ([node] memory_max); nothing was written, try again"
+            )),
             Self::Failed(why) => why,
         }
     }

@@ -16,9 +16,10 @@ use tokio::sync::oneshot;
 use crate::types::Org;
 
 /// See the [module](self).
+#[derive(Debug)]
 pub(super) struct Places(Arc<Mutex<Occupancy>>);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Occupancy {
     count: usize,
     taken: usize,
@@ -30,7 +31,7 @@ struct Occupancy {
     lines: BTreeMap<Option<Org>, OrgLine>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct OrgLine {
     held: usize,
     /// The tick at which the org came, or last got a place.

@@ -18,6 +18,7 @@ use super::command::{List, Scope};
 use super::error::{ApiError, Written};
 use super::fair::FairPlace;
 use super::service::Service;
+use super::work_memory::{MemoryUse, WorkMemory};
 use crate::clock::Clock;
 use crate::store::error::Error as StoreError;
 use crate::store::{CROSS_NAMESPACE_KINDS, Item, LIST_WAIT_MAX, ListQuery, Page, PageQuery, Rows, Shard, Walked};
@@ -86,6 +87,7 @@ pub(super) enum Whole {
         until: Duration,
         clock: Arc<dyn Clock>,
         _turn: OwnedSemaphorePermit,
+        _memory: WorkMemory,
     },
 }
 
@@ -147,19 +149,23 @@ impl Service {
             Scope::Org(org) => {
                 check_spans_namespaces(&query.prefix)?;
                 let _turn = self.org_list_turn().await?;
-                let shards = self.every_shard_of(org).await?.into_iter().filter(shows).collect();
+                let shards = self.every_shard_of(org.clone()).await?.into_iter().filter(shows).collect();
+                let memory = self.pools.work.memory();
+                memory.wait_for(2 * self.memory().transaction, &org, &self.deadline(self.timeout(None))).await?;
                 let listing = self.gather(shards, query, rows_max).await?;
+                memory.shrink_to(listing.bytes());
                 let items: Vec<_> = listing.items.into_iter().map(|(_, item)| item).collect();
                 let clock = Arc::clone(&self.clock);
                 let until = clock.monotonic() + LIST_WAIT_MAX;
-                Ok(Whole::Org { items: items.into_iter(), until, clock, _turn })
+                Ok(Whole::Org { items: items.into_iter(), until, clock, _turn, _memory: memory })
             }
         }
     }
 
     /// The first `rows_max` rows of an org's shards, of each as one snapshot has them.
     async fn gather(&self, shards: Vec<ShardId>, query: ListQuery, rows_max: usize) -> Result<Listing, ApiError> {
-        let mut merge = Merge::new(rows_max, ORG_LIST_BYTES_MAX);
+        let bytes_max = ORG_LIST_BYTES_MAX.min(self.memory().transaction);
+        let mut merge = Merge::new(rows_max, bytes_max);
         for id in shards {
             let Some(shard) = self.find_untorn(&id).await? else { continue };
             let query = query.clone();
@@ -168,7 +174,7 @@ impl Service {
                 .await?;
             if merge.is_out_of_room() {
                 return Err(ApiError::TooLarge(format!(
-                    "the list has more than {ORG_LIST_BYTES_MAX} bytes of keys and values: ask for pages, with limit and after"
+                    "the list has more than {bytes_max} bytes of keys and values: ask for pages, with limit and after"
                 )));
             }
         }
@@ -187,7 +193,7 @@ impl Service {
         let Some(found) = self.find_untorn(shard).await? else { return Ok(Vec::new()) };
         let query = ListQuery { prefix, after: None, keys_only: true };
         let within = self.config().timeout_max;
-        let deadline = self.deadline(within);
+        let (deadline, memory) = (self.deadline(within), self.pools.work.memory());
         let walk = move |wanted: &Wanted| {
             let budget = Budget::until(deadline, wanted);
             let (mut keys, mut bytes, mut last) = (Vec::new(), 0, Ok(false));
@@ -196,6 +202,7 @@ impl Service {
                 if last == Ok(true) {
                     bytes += item.key.as_str().len();
                     keys.push(item.key);
+                    last = memory.hold(MemoryUse::Reply, bytes + 2 * keys.len() * size_of::<Key>()).map(|()| true);
                 }
                 if bytes > bytes_max || last.is_err() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;

@@ -6,7 +6,7 @@
 //! An org's bound shrinks while heavy commands are slow, and grows back while they are quick. On a slow link or disk the full bound
 //! would make rounds send their values again, and so get slower still.
 //!
-//! A batch of commands takes the latches of its keys first, then its place among the commands that change many rows
+//! A batch of commands takes the latches of its keys first, then its place among the commands that change many rows, then its memory
 //! (`attempts.rs`). One that waits here holds no other place here.
 
 use std::sync::Arc;
@@ -37,7 +37,7 @@ const LIGHT_BYTES_MAX: usize = 4 * 1024;
 /// What a row is taken to weigh whose size cannot be told.
 pub(super) const GUESSED_BYTES: usize = 64 * 1024;
 /// What several keys hold counts so many times: it travels with the promises, with the bundle, and often with what is made of it.
-const BUNDLED_TIMES: usize = 3;
+pub(super) const BUNDLED_TIMES: usize = 3;
 /// How many threads weigh rows in slow files. One org gets half of them, which leaves each shard a connection for the driver.
 const WEIGHERS_MAX: usize = 6;
 /// How long a heavy write waits for shard files that fall behind, and how often it looks at them.

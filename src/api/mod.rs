@@ -53,6 +53,7 @@ mod transact;
 mod turns;
 pub mod watch;
 mod work;
+mod work_memory;
 
 pub use backlog::{REPLIES_BYTES_MAX, REPLIES_TOTAL_BYTES_MAX};
 pub use backup::Copied;

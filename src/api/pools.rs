@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use super::fair::Places;
 use super::room::{ALLOWANCE_BYTES, ANSWER_ALLOWANCE_BYTES, Pool, PoolSpec};
+use super::work_memory::WorkPool;
 use crate::memory::MemoryBounds;
 
 #[derive(Debug)]
@@ -14,6 +16,8 @@ pub(super) struct Pools {
     pub(super) subscriptions: Arc<Pool>,
     pub(super) mailboxes: Arc<Pool>,
     pub(super) tracking: Arc<Pool>,
+    pub(super) peer_subscriptions: Arc<Pool>,
+    pub(super) work: Arc<WorkPool>,
 }
 
 impl Pools {
@@ -35,6 +39,17 @@ impl Pools {
             subscriptions: pool("the subscriptions", subscriptions, org_subscriptions, ALLOWANCE_BYTES),
             mailboxes: pool("the messages that wait for subscribers", mailboxes, mailboxes, 0),
             tracking: pool("the reads that are tracked", tracking, tracking / 2, ALLOWANCE_BYTES),
+            peer_subscriptions: pool(
+                "the subscriptions of other nodes",
+                memory.peer_subscriptions,
+                memory.peer_subscriptions,
+                0,
+            ),
+            work: WorkPool::new(
+                pool("the large commands under way", memory.work, memory.work, ANSWER_ALLOWANCE_BYTES),
+                Places::new(1),
+                memory,
+            ),
             clients,
         }
     }

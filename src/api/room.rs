@@ -28,7 +28,7 @@ pub(super) const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
 const STEP_BYTES: usize = 16 * 1024;
 
 /// How often an answer that waits for room looks for it.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// What a pool is for, and how much it gives.
 #[derive(Debug, Clone, Copy)]
@@ -133,7 +133,7 @@ impl Pool {
         }
     }
 
-    fn refusal(&self) -> ApiError {
+    pub(super) fn refusal(&self) -> ApiError {
         let PoolSpec { what, max, .. } = self.spec;
         let whose = if self.org.is_some() { " for one org" } else { "" };
         ApiError::Busy(format!(

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use super::access::Want;
+use super::budget::Stop;
 use super::command::Consistency;
 use super::error::{ApiError, Written};
 use super::guest::Guest;
 use super::limits::growth;
-use super::load::{Demand, Pass};
+use super::load::{BUNDLED_TIMES, Demand, Pass};
 use super::service::{REPLICATOR_SLACK, Service};
+use super::work_memory::{AGREEMENT_COPIES, MemoryUse};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::OnLoss;
 use crate::replication::writes;
@@ -34,7 +36,7 @@ impl Service {
         if self.replicator.protocol_level() < ProtocolLevel::LARGE_TRANSACTIONS {
             return (SMALL_KEYS_MAX, SMALL_BYTES_MAX);
         }
-        (TRANSACTION_KEYS_MAX, TRANSACTION_BYTES_MAX)
+        (TRANSACTION_KEYS_MAX, self.memory().transaction)
     }
 
     /// Has a transaction over keys of `shard` agreed on. That what must hold does not is an outcome, not an error.
@@ -56,7 +58,23 @@ impl Service {
     ) -> Result<Transacted, ApiError> {
         check(&transaction)?;
         let keys: Vec<_> = transaction.keys().into_iter().cloned().collect();
+        let (memory, patience) =
+            (self.pools.work.memory(), self.deadline(timeout.unwrap_or(self.config().timeout_max)));
         let mut pass = self.load.enter(demand(shard, &keys, &transaction, timeout)).await?;
+        let held = memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES.saturating_mul(pass.bytes()));
+        match memory.hold(MemoryUse::Rows, pass.bytes() / BUNDLED_TIMES).and(held) {
+            Ok(()) => {}
+            Err(Stop::NeedsMemory) => {
+                // Who has memory may wait for its weight.
+                pass.leave();
+                Box::pin(memory.wait(&shard.org, &patience)).await?;
+                pass = self
+                    .load
+                    .enter(demand(shard, &keys, &transaction, timeout.map(|_| patience.for_replicas())))
+                    .await?;
+            }
+            Err(stop) => return Err(stop.error("the transaction", patience.within)),
+        }
         let timeout = timeout.map_or_else(|| self.time_to_transact(keys.len(), pass.bytes()), |_| pass.timeout);
         self.transact_with(&mut pass, shard, transaction, timeout, on_loss).await
     }
@@ -70,6 +88,12 @@ impl Service {
         timeout: Duration,
         on_loss: OnLoss,
     ) -> Result<Transacted, ApiError> {
+        let max = self.memory().transaction;
+        if max < TRANSACTION_BYTES_MAX && transaction.weight() > max {
+            return Err(ApiError::TooLarge(format!(
+                "a transaction has at most {max} bytes on this node ([node] memory_max); nothing was written: split it"
+            )));
+        }
         if transaction.is_large() {
             self.require_protocol(ProtocolLevel::LARGE_TRANSACTIONS, "a transaction of more than 128 keys or 4 MiB")
                 .await?;

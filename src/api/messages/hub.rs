@@ -11,6 +11,7 @@ use parking_lot::RwLock;
 use super::causality::RecentCommits;
 use super::mailbox::{Delivery, Mailbox, Posted, Publication};
 use super::outlet::{Outlet, RelayItem};
+use super::remote::RemoteTopics;
 use super::table::{Audience, By, Topic, TopicEntry, TopicTable};
 use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, copy_steps};
 use crate::api::error::ApiError;
@@ -43,6 +44,7 @@ pub(crate) struct Hub {
 #[derive(Debug)]
 struct Routes {
     table: TopicTable<Arc<Mailbox>>,
+    remote: RemoteTopics,
     outlets: BTreeMap<NodeId, Arc<Outlet>>,
 }
 
@@ -77,7 +79,8 @@ pub(in crate::api) struct Published {
 /// For this node's clients.
 impl Hub {
     pub(in crate::api) fn new(pools: &Pools, memory: &MemoryBounds) -> Arc<Self> {
-        let routes = Routes { table: TopicTable::new(), outlets: BTreeMap::new() };
+        let remote = RemoteTopics::new(Arc::clone(&pools.peer_subscriptions));
+        let routes = Routes { table: TopicTable::new(), remote, outlets: BTreeMap::new() };
         Arc::new(Self {
             routes: RwLock::new(routes),
             bytes: Arc::clone(&pools.mailboxes),
@@ -92,7 +95,8 @@ impl Hub {
         let (mut subscribers, mut is_crowded) = (0, false);
         for (peer, outlet) in &routes.outlets {
             let there = found.iter().flat_map(|(_, audience)| &audience.remote).filter(|(node, _)| node == peer);
-            if let there @ 1.. = there.map(|(_, count)| *count as usize).sum() {
+            let there = there.map(|(_, count)| *count as usize).sum();
+            if there > 0 || routes.remote.wants_all(peer) {
                 is_crowded |= outlet.put_message(message.clone(), there);
                 subscribers += there;
             }
@@ -237,14 +241,13 @@ impl Hub {
     }
 
     fn set_remote(&self, peer: &NodeId, topic: &Topic, count: u32) {
-        self.routes.write().table.change(topic, |audience| {
-            audience.remote.retain(|(node, _)| node != peer);
-            audience.remote.extend((count > 0).then(|| (peer.clone(), count)));
-        });
+        let Routes { table, remote, .. } = &mut *self.routes.write();
+        remote.set(table, peer, topic, count);
     }
 
     /// Forgets the subscribers of a peer whose stream has ended.
     pub(super) async fn forget(&self, peer: &NodeId) {
+        self.routes.write().remote.forget_unlisted(peer);
         let mut next = Some(Bound::Unbounded);
         while let Some(from) = next {
             let mut topics = Vec::new();
@@ -254,5 +257,34 @@ impl Hub {
             topics.iter().for_each(|topic| self.set_remote(peer, topic, 0));
             tokio::task::yield_now().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every node kept the subscriptions of all others, without a bound.
+    #[tokio::test]
+    async fn subscriptions_of_peers_are_bounded_and_no_message_is_lost_for_it() {
+        let memory = MemoryBounds { peer_subscriptions: 3_000, ..MemoryBounds::UNLIMITED };
+        let (pools, peer) = (Pools::new(&memory), NodeId::parse("b").unwrap());
+        let hub = Hub::new(&pools, &memory);
+        let outlet = hub.open(&peer);
+        let topic = |name: &'static str| Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, name.into());
+        let is_sent = |name| {
+            hub.publish(Publication { channel: topic(name), payload: "m".into() }, &mut Slice::default()).unwrap();
+            !outlet.take().unwrap().is_empty()
+        };
+        for name in ["1", "2", "3", "3"] {
+            hub.set_remote(&peer, &topic(name), 1);
+        }
+        assert_eq!((pools.peer_subscriptions.taken(), hub.subscribers(&topic("3"))), (2 * 1_025, 0));
+        assert!(is_sent("3"));
+        hub.set_remote(&peer, &topic("3"), 0);
+        assert!(is_sent("2") && !is_sent("3"));
+        hub.set_remote(&peer, &topic("4"), 1);
+        hub.forget(&peer).await;
+        assert!(pools.peer_subscriptions.taken() == 0 && !is_sent("4"));
     }
 }

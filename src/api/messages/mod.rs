@@ -14,6 +14,7 @@ mod mailbox;
 mod outlet;
 mod queue;
 mod relay;
+mod remote;
 mod table;
 
 pub(crate) use hub::Hub;

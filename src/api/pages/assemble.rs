@@ -187,6 +187,7 @@ impl VersionAssembler<'_> {
                         Err(why) => break why,
                     }
                 }
+                Err(Stop::NeedsMemory) => pages.memory.wait(&self.shard.org, deadline).await?,
                 Err(stop) => return Err(stop.error("the read", deadline.within)),
             }
         };

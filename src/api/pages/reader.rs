@@ -10,6 +10,7 @@ use super::supply::{MISSING_MAX, PageSupply};
 use super::written::WrittenPages;
 use crate::api::budget::{Budget, ITEM_STEPS, MissingPages, Stop};
 use crate::api::error::ApiError;
+use crate::api::work_memory::MemoryUse;
 use crate::collections::paged::{PageSource, PageWrites, TreeNode, WantedPage};
 use crate::store::Shard;
 use crate::store::transaction::FOUND_BYTES_MAX;
@@ -18,6 +19,8 @@ use crate::store::transaction::FOUND_BYTES_MAX;
 const PAGE_STEPS: usize = 16 * ITEM_STEPS;
 /// A command that reads more gets the time of a large transaction.
 const PAGES_IN_USUAL_TIME: usize = 512;
+/// No reply of either dialect has more.
+const ANSWERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 pub(in crate::api) struct PageReader {
     supply: Arc<PageSupply>,
@@ -30,6 +33,7 @@ pub(in crate::api) struct PageReader {
     budget: Budget,
     read: Cell<usize>,
     kept_bytes: Cell<usize>,
+    read_bytes: Cell<usize>,
     missing: RefCell<Vec<WantedPage>>,
     stop: RefCell<Option<Stop>>,
 }
@@ -44,6 +48,7 @@ impl PageReader {
             budget: budget.clone(),
             read: Cell::new(0),
             kept_bytes: Cell::new(0),
+            read_bytes: Cell::new(0),
             missing: RefCell::default(),
             stop: RefCell::default(),
         })
@@ -92,15 +97,18 @@ impl PageReader {
         Ok(self.supply.other_versions(&key).find_map(|page| open(&page)))
     }
 
-    fn keep(&self, bytes: usize) -> Result<(), Stop> {
-        self.kept_bytes.set(self.kept_bytes.get() + bytes);
+    fn count(&self, bytes: usize, is_kept: bool) -> Result<(), Stop> {
+        self.read_bytes.set(self.read_bytes.get() + bytes);
+        self.kept_bytes.set(self.kept_bytes.get() + if is_kept { bytes } else { 0 });
         if self.kept_bytes.get() > FOUND_BYTES_MAX {
             return Err(Stop::Failed(ApiError::TooLarge(format!(
                 "a command holds at most {FOUND_BYTES_MAX} bytes of collections in memory; nothing was written: take fewer \
                  elements at once"
             ))));
         }
-        Ok(())
+        self.supply.memory.hold(MemoryUse::Pages, self.kept_bytes.get())?;
+        // What is read may go into the reply, in a buffer that doubles.
+        self.supply.memory.hold(MemoryUse::Reply, 2 * self.read_bytes.get().min(ANSWERED_BYTES_MAX))
     }
 }
 
@@ -109,7 +117,7 @@ impl PageSource for PageReader {
         if self.stop.borrow().is_some() || self.missing.borrow().len() >= MISSING_MAX {
             return None;
         }
-        let kept = |(node, bytes)| self.keep(if is_kept { bytes } else { 0 }).map(|()| node);
+        let kept = |(node, bytes)| self.count(bytes, is_kept).map(|()| node);
         match self.find(wanted).and_then(|found| found.map(kept).transpose()) {
             Ok(Some(node)) => return Some(node),
             Ok(None) => self.missing.borrow_mut().push(wanted),

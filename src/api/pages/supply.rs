@@ -12,9 +12,11 @@ use crate::api::budget::{Budget, Deadline, MissingPages, Stop};
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::{ApiError, Written};
 use crate::api::service::Service;
+use crate::api::work_memory::WorkMemory;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{Life, PageWrites, WantedPage};
 use crate::collections::{ELEMENTS_MAX, Form, Storing};
+use crate::memory::MemoryBounds;
 use crate::store::update::Row;
 use crate::store::{ReplacedRows, Shard};
 use crate::types::{Key, Kind, ShardId, Value};
@@ -28,6 +30,8 @@ pub(super) const COPY_WAIT_MAX: Duration = Duration::from_millis(100);
 pub(in crate::api) struct PageSupply {
     service: Arc<Service>,
     shard: ShardId,
+    /// Of all that the request holds, pages or not.
+    pub(in crate::api) memory: WorkMemory,
     /// Keeps the file open.
     held: Option<Arc<Shard>>,
     /// What writers have replaced since the last miss: a long read goes on with the collection as it was.
@@ -51,6 +55,7 @@ impl fmt::Debug for PageSupply {
 impl PageSupply {
     pub(in crate::api) fn new(service: Arc<Service>, shard: ShardId) -> Self {
         Self {
+            memory: service.pools.work.memory(),
             service,
             shard,
             held: None,
@@ -61,6 +66,10 @@ impl PageSupply {
             has_time_for_many: false,
             is_contended: false,
         }
+    }
+
+    pub(in crate::api) fn memory_bounds(&self) -> &MemoryBounds {
+        self.service.memory()
     }
 
     /// Whether collections may get pages; none where the cluster has to be asked.
@@ -127,7 +136,7 @@ impl PageSupply {
         self.refills > 1
     }
 
-    /// Prepares the next attempt of a read, `what`, that has missed pages, and says how to read its heads. Any other stop is its end.
+    /// Prepares the next attempt of a read, `what`, that has missed pages or memory, and says how to read its heads. Any other stop is its end.
     pub(in crate::api) async fn before_retry(
         self: &mut Arc<Self>,
         stop: Stop,
@@ -135,6 +144,9 @@ impl PageSupply {
         deadline: &Deadline,
         heads: &mut Consistency,
     ) -> Result<(), ApiError> {
+        if stop == Stop::NeedsMemory {
+            return self.memory.wait(&self.shard.org, deadline).await;
+        }
         let Stop::NeedsPages(missing) = stop else { return Err(stop.error(what, deadline.within)) };
         Arc::make_mut(self).refill(*missing, deadline).await?;
         if self.has_fetched() {

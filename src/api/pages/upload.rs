@@ -91,11 +91,14 @@ impl Service {
             match self.compute(&upload.shard.org, &deadline, work).await {
                 Ok((None, length)) => return Ok(length),
                 Ok((Some(transaction), length)) => {
+                    // The transaction counts for itself, and would wait for this.
+                    pages.memory.shrink_to(0);
                     if Box::pin(self.transact(&upload.shard, transaction, upload.timeout)).await?.succeeded {
                         return Ok(length);
                     }
                 }
                 Err(Stop::NeedsPages(missing)) => Arc::make_mut(&mut pages).refill(*missing, &deadline).await?,
+                Err(Stop::NeedsMemory) => pages.memory.wait(&upload.shard.org, &deadline).await?,
                 Err(stop) => return Err(stop.error("the portion", deadline.within)),
             }
         }

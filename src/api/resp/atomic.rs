@@ -21,6 +21,7 @@ use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;
 use crate::api::service::not_blind;
+use crate::api::work_memory::MemoryUse;
 use crate::store::transaction::{InvalidTransaction, TRANSACTION_KEYS_MAX};
 use crate::types::{Key, ShardId};
 
@@ -99,6 +100,7 @@ impl CommandBatch {
                 }
             }
             check_reply_bytes(reply.bytes())?;
+            work.hold(MemoryUse::Reply, reply.bytes())?;
         }
         Ok(())
     }

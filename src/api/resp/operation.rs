@@ -20,6 +20,7 @@ use crate::api::error::ApiError;
 use crate::api::limits::INTEGER_BYTES_MAX;
 use crate::api::pages::{PageReader, PageSupply};
 use crate::api::scratch::Scratch;
+use crate::api::work_memory::MemoryUse;
 use crate::store::update::{Change, InvalidChange, Outcome, Update, Verdict};
 use crate::types::{KEY_BYTES_LIMIT, Key, Kind, ShardId, Value};
 
@@ -235,6 +236,11 @@ impl<'a> Workspace<'a> {
         }
     }
 
+    /// Counts memory that the command is about to take.
+    pub(super) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
+        self.supply.memory.hold(what, bytes)
+    }
+
     pub(super) fn page_reader(&self) -> Rc<PageReader> {
         Rc::clone(
             self.pages.get_or_init(|| PageReader::new(self.supply, self.scratch.written_pages().clone(), self.budget)),
@@ -304,6 +310,7 @@ impl Operation {
     pub(super) fn apply(&self, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         work.budget.pay(ITEM_STEPS)?;
         work.scratch.check_size()?;
+        work.hold(MemoryUse::Rows, work.scratch.bytes())?;
         work.scratch.set_freeing(match self {
             Self::Single(_, Single::Write(update, _)) => matches!(update.change, Change::Del | Change::Expire(_)),
             Self::Single(_, single) => single.growth() == 0,
@@ -361,6 +368,7 @@ impl Several {
             Self::ReadEach(keys, Tally::Values) => {
                 let bytes = keys.iter().map(|key| scratch.peek(key).len()).sum();
                 check_reply_bytes(bytes)?;
+                work.supply.memory.hold(MemoryUse::Reply, reply.bytes() + bytes)?;
                 work.budget.pay(copy_steps(bytes))?;
                 reply.array(keys.len());
                 keys.iter().for_each(|key| string_or_nil(scratch.get(key).as_ref(), reply));

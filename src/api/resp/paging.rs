@@ -5,6 +5,7 @@ use std::rc::Rc;
 use super::operation::Workspace;
 use crate::api::budget::Stop;
 use crate::api::error::ApiError;
+use crate::api::work_memory::MemoryUse;
 use crate::collections::paged::PageSource;
 use crate::collections::{Form, Malformed};
 use crate::types::{InvalidInput, Kind, Value};
@@ -43,10 +44,13 @@ impl Workspace<'_> {
         if form.weight() > USUAL_BYTES_MAX {
             self.take_time_for_many()?;
         }
+        let bytes_max = bytes_max.min(self.supply.memory_bounds().transaction);
+        // In one piece, and as a dump or as new pages.
+        self.hold(MemoryUse::Copies, 2 * form.weight().min(bytes_max))?;
         self.budget.pay(8 * form.weight())?;
         let too_large = || {
             ApiError::TooLarge(format!(
-                "the {} takes more than {bytes_max} bytes, the most that is copied or dumped at once: read it in ranges or by a scan",
+                "the {} takes more than {bytes_max} bytes, the most that is copied or dumped at once ([node] memory_max): read it in ranges or by a scan",
                 value.kind()
             ))
         };

@@ -75,6 +75,11 @@ fn write_length(length: usize, out: &mut Vec<u8>) {
 
 /// The value in an object. Time and memory go by `bytes_max`, whatever the object claims.
 pub fn read(object: &[u8], bytes_max: usize) -> Result<(Kind, Bytes), Unreadable> {
+    read_within(object, bytes_max, usize::MAX)
+}
+
+/// [`read`] for up to so many fields or members: sorting them takes more memory than short ones have.
+pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> Result<(Kind, Bytes), Unreadable> {
     let mut input = RdbInput(object);
     let [form] = input.array()?;
     let kind = match form {
@@ -87,16 +92,14 @@ pub fn read(object: &[u8], bytes_max: usize) -> Result<(Kind, Bytes), Unreadable
     };
     let bytes = match kind {
         Kind::String => input.string(bytes_max)?.into_owned().into(),
-        _ => assemble(kind, form, &unpack(form, &mut input, bytes_max)?).ok_or(Unreadable::Malformed)?,
+        _ => assemble(kind, form, &unpack(form, &mut input, Unpacked::within(kind, bytes_max, names_max))?)
+            .ok_or(Unreadable::Malformed)?,
     };
     input.end()?;
     if bytes.len() > bytes_max { Err(Unreadable::TooLarge { bytes: bytes.len() }) } else { Ok((kind, bytes)) }
 }
 
-fn unpack(form: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Result<Unpacked, Unreadable> {
-    // A score as text takes up to three times the room that it takes here.
-    let room = bytes_max.saturating_mul(3).saturating_add(16);
-    let mut items = Unpacked::within(room);
+fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unpacked, Unreadable> {
     let count = match form {
         HASH => input.length()?.saturating_mul(2),
         LIST | SET | ZSET | ZSET_TEXT | LIST_ZIPLISTS | LIST_LISTPACKS => input.length()?,
@@ -104,7 +107,7 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Result<Unpack
     };
     for _ in 0..count {
         let node = if form == LIST_LISTPACKS { Some(input.length()?) } else { None };
-        let string = input.string(room)?;
+        let string = input.string(items.packed_bytes_max())?;
         match (form, node) {
             (HASH | LIST | SET | ZSET | ZSET_TEXT, _) | (_, Some(ONE_ELEMENT)) => items.push(&string)?,
             (HASH_LISTPACK | SET_LISTPACK | ZSET_LISTPACK, _) | (_, Some(ONE_LISTPACK)) => items.listpack(&string)?,

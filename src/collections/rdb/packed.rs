@@ -4,6 +4,7 @@ use std::io::Write as _;
 
 use super::input::{RdbInput, Unreadable};
 use crate::collections::cells::CELL_OVERHEAD_BYTES;
+use crate::types::Kind;
 
 /// The last byte of a listpack or a ziplist.
 const END: u8 = 0xff;
@@ -12,17 +13,33 @@ const END: u8 = 0xff;
 pub(super) struct Unpacked {
     bytes: Vec<u8>,
     /// Where each begins, and where the last one ends.
-    bounds: Vec<usize>,
+    bounds: Vec<u32>,
+    kind: Kind,
+    /// The least that they take as a collection.
+    stored_bytes: usize,
     bytes_max: usize,
+    items_max: usize,
 }
 
 impl Unpacked {
-    pub(super) fn within(bytes_max: usize) -> Self {
-        Self { bytes: Vec::new(), bounds: vec![0], bytes_max }
+    pub(super) fn within(kind: Kind, bytes_max: usize, names_max: usize) -> Self {
+        let items_max = match kind {
+            Kind::Set => names_max,
+            Kind::Hash | Kind::SortedSet => names_max.saturating_mul(2),
+            Kind::List | Kind::String => usize::MAX,
+        };
+        Self { bytes: Vec::new(), bounds: vec![0], kind, stored_bytes: 0, bytes_max, items_max }
+    }
+
+    /// The longest string with further items in it. A score as text takes up to three times the room that it takes here.
+    pub(super) fn packed_bytes_max(&self) -> usize {
+        self.bytes_max.saturating_sub(self.bytes.len() / 3).saturating_mul(3).saturating_add(16)
     }
 
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> + Clone {
-        self.bounds.array_windows().map(|&[start, end]| self.bytes.get(start..end).unwrap_or_default())
+        self.bounds
+            .array_windows()
+            .map(|&[start, end]| self.bytes.get(start as usize..end as usize).unwrap_or_default())
     }
 
     pub(super) fn push(&mut self, item: &[u8]) -> Result<(), Unreadable> {
@@ -37,9 +54,13 @@ impl Unpacked {
     }
 
     fn end_item(&mut self) -> Result<(), Unreadable> {
-        self.bounds.push(self.bytes.len());
-        let bytes = self.bytes.len() + CELL_OVERHEAD_BYTES * self.bounds.len();
-        if bytes > self.bytes_max { Err(Unreadable::TooLarge { bytes }) } else { Ok(()) }
+        let (items, start) = (self.bounds.len(), self.bounds.last().map_or(0, |start| *start as usize));
+        let is_score = self.kind == Kind::SortedSet && items.is_multiple_of(2);
+        self.stored_bytes += if is_score { size_of::<f64>() } else { self.bytes.len() - start + CELL_OVERHEAD_BYTES };
+        let bytes = self.stored_bytes.max(self.bytes.len() / 3);
+        let end = u32::try_from(self.bytes.len()).ok().filter(|_| bytes <= self.bytes_max && items <= self.items_max);
+        self.bounds.push(end.ok_or(Unreadable::TooLarge { bytes })?);
+        Ok(())
     }
 
     pub(super) fn listpack(&mut self, packed: &[u8]) -> Result<(), Unreadable> {

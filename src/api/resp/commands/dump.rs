@@ -6,6 +6,7 @@
 
 use crc::{CRC_64_REDIS, Crc};
 
+use super::collections::HELD_ELEMENT_BYTES;
 use super::expiry::{Since, Unit, expiry};
 use super::spec::{O_LENGTH, ONE_KEY, Spec};
 use crate::api::budget::{ITEM_STEPS, Stop};
@@ -15,9 +16,10 @@ use crate::api::resp::faulty::{BUSY_KEY, Unless};
 use crate::api::resp::operation::{Answer, PagedView, View, Workspace};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
+use crate::api::work_memory::MemoryUse;
 use crate::collections::Form;
 use crate::collections::rdb::{self, Unreadable};
-use crate::store::transaction::TRANSACTION_BYTES_MAX;
+use crate::memory::MemoryBounds;
 use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{Expiry, InvalidInput, Key, Value};
 
@@ -44,7 +46,11 @@ const OK_OR_BUSY_KEY: &Answer = &Answer::of(|outcome, reply| match outcome.verdi
     _ => reply.ok(),
 });
 
-/// A value is unpacked to 88 times its length at most.
+/// A dump is unpacked to so many times its length at most.
+const UNPACKED_TIMES_MAX: usize = 88;
+/// What is unpacked takes so many times its bytes until it is cut into pages, where its elements are short.
+const UNPACKED_COPIES: usize = 6;
+
 pub(super) fn restore_steps(bytes: usize) -> usize {
     ITEM_STEPS + 128 * bytes
 }
@@ -134,15 +140,19 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         }
         work.take_time_for_many()?;
         work.budget.pay(restore_steps(dumped.len()))?;
-        let flat = match undump(&dumped, TRANSACTION_BYTES_MAX) {
+        let MemoryBounds { transaction: max, held, .. } = *work.supply.memory_bounds();
+        work.hold(MemoryUse::Copies, UNPACKED_COPIES * max.min(UNPACKED_TIMES_MAX * dumped.len()))?;
+        let names_max = held / HELD_ELEMENT_BYTES;
+        let flat = match undump_within(&dumped, max, names_max) {
             Ok(flat) => flat,
             Err(Unreadable::TooLarge { .. }) => {
-                let why =
-                    format!("RESTORE takes a collection of at most {TRANSACTION_BYTES_MAX} bytes; nothing was written");
+                let why = format!(
+                    "RESTORE takes a collection of at most {max} bytes, and {names_max} fields or members ([node] memory_max); nothing was written"
+                );
                 return Err(ApiError::TooLarge(why).into());
             }
             Err(why) => {
-                reply.refusal(&refusal_of(why, TRANSACTION_BYTES_MAX));
+                reply.refusal(&refusal_of(why, max));
                 return Ok(());
             }
         };
@@ -166,12 +176,16 @@ fn expiry_of(args: Args<'_>, since: Since, limits: Limits<'_>) -> Result<Option<
 
 /// The value in what `DUMP` answered, here or in Redis. The time that it takes goes by `bytes_max`.
 fn undump(dumped: &[u8], bytes_max: usize) -> Result<Value, Unreadable> {
+    undump_within(dumped, bytes_max, usize::MAX)
+}
+
+fn undump_within(dumped: &[u8], bytes_max: usize, names_max: usize) -> Result<Value, Unreadable> {
     if dumped.len() > bytes_max.saturating_add(FRAME_BYTES_MAX) {
         return Err(Unreadable::TooLarge { bytes: dumped.len() });
     }
     let whole = dumped.split_last_chunk::<8>().filter(|(all, sum)| CHECKSUM.checksum(all) == u64::from_le_bytes(**sum));
     let (object, _) = whole.and_then(|(all, _)| all.split_last_chunk::<2>()).ok_or(Unreadable::WrongChecksum)?;
-    rdb::read(object, bytes_max).map(|(kind, bytes)| Value::from(bytes).of_kind(kind))
+    rdb::read_within(object, bytes_max, names_max).map(|(kind, bytes)| Value::from(bytes).of_kind(kind))
 }
 
 fn refusal_of(why: Unreadable, max: usize) -> Refusal {
@@ -228,6 +242,15 @@ mod tests {
             line(&sealed(b"\x00\xc3\x02\x80\xff\xff\xff\xff\x20\x00")).contains("more than value_size_max"),
             "no room is made for it"
         );
+    }
+
+    /// A dump of 0.9 MB took 560 MiB before it was refused.
+    #[test]
+    fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
+        let of_ones = |form: u8| sealed(&[&[form, 0x41, 0x00][..], &b"\xc0\x01".repeat(256)].concat());
+        assert_eq!(undump(&of_ones(1), 1_000), Err(Unreadable::TooLarge { bytes: 1_005 }));
+        assert!(undump_within(&of_ones(1), MAX, 10).is_ok(), "a list has no names to sort");
+        assert_eq!(undump_within(&of_ones(2), MAX, 10), Err(Unreadable::TooLarge { bytes: 55 }));
     }
 
     proptest! {

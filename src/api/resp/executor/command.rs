@@ -21,6 +21,7 @@ use crate::api::resp::operation::{BlockingPop, Fetch, Single, Workspace};
 use crate::api::resp::script::ScriptCall;
 use crate::api::resp::sequence::SequenceTag;
 use crate::api::scratch::{CommandEffect, RowVersion, Scratch};
+use crate::api::work_memory::{AGREEMENT_COPIES, MemoryUse};
 use crate::store::transaction::Transaction;
 use crate::traces::TraceSpan;
 use crate::types::{Key, ShardId};
@@ -240,6 +241,7 @@ impl QueuedCommand {
         // An error among its answers is none of `EXEC`.
         answered.error.take_if(|_| matches!(&self.work, CommandWork::Atomic { batch, .. } if batch.is_multi));
         // Before anything is written.
+        pages.memory.hold(MemoryUse::Agreement, AGREEMENT_COPIES * scratch.bytes())?;
         let mut share = guest.answer_share(&self.shard.org);
         share.resize(answered.out.len())?;
         Ok(has_answer.then_some(Answered { share: Some(share), selects, transaction, ..answered }))

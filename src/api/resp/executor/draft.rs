@@ -136,7 +136,7 @@ impl<'a, 'b> Drafter<'a, 'b> {
             return Ok(None);
         }
         if let Err(why) = self.attempts.load(std::slice::from_ref(&key), &mut self.draft.scratch).await {
-            return if self.place == 0 { Err(why.into()) } else { Ok(None) };
+            return if self.place == 0 { Err(why) } else { Ok(None) };
         }
         self.draft.scratch.begin_command();
         if Receipt::fate(self.draft.scratch.get(&key).as_ref(), number) != ShipmentFate::Open {

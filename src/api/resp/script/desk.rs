@@ -9,7 +9,7 @@ use mlua::{MultiValue, Value};
 use super::super::operation::{Fetch, Operation, Workspace};
 use super::super::reply::{Reply, Version};
 use super::super::request::{Alone, AtOnce, Job, Request};
-use super::source::{MEMORY_BYTES_MAX, out_of_memory};
+use super::source::out_of_memory;
 use super::values;
 use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::guest::Guest;
@@ -19,6 +19,7 @@ use crate::api::resp::args::{Args, Limits, Refusal, shown};
 use crate::api::resp::commands::{Spec, explained, spec_of};
 use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
 use crate::api::scratch::Scratch;
+use crate::api::work_memory::MemoryUse;
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 /// What it takes to get an argument from Lua, beside its bytes.
@@ -64,9 +65,11 @@ impl Desk<'_> {
     ) -> Result<(), Stop> {
         // One text may be given many times, and each is copied.
         let bytes: usize = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len()).sum();
-        if bytes > MEMORY_BYTES_MAX {
-            return Err(out_of_memory());
+        let bytes_max = self.supply.memory_bounds().script;
+        if bytes > bytes_max {
+            return Err(out_of_memory(bytes_max));
         }
+        self.supply.memory.hold(MemoryUse::Copies, 2 * bytes)?;
         budget.pay(ITEM_STEPS + arguments.len() * ARGUMENT_STEPS + bytes)?;
         let request = self.understand(arguments, buffers);
         buffers.reply.clear();

@@ -11,13 +11,14 @@ use super::super::reply::Reply;
 use super::call::{ScriptCall, no_script};
 use super::desk::Desk;
 use super::meter::NAME;
-use super::source::{Script, failed, not_compiled};
+use super::source::{Script, failed, not_compiled, out_of_memory};
 use super::state::{LuaState, NEW_STATE_STEPS};
 use super::{tools, values};
 use crate::api::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;
 use crate::api::resp::spelling::bytes_of;
+use crate::api::work_memory::MemoryUse;
 
 /// What it takes to begin and end a run.
 const RUN_STEPS: usize = 8 * ITEM_STEPS;
@@ -44,14 +45,19 @@ pub(in super::super) fn run(
         }
     };
     budget.pay(RUN_STEPS)?;
-    let org = &keyspace.shard.org;
+    let (org, (bytes_max, has_all_memory)) = (&keyspace.shard.org, supply.memory.for_script());
+    // Runs on steps are small, and one at a time on each thread that serves.
+    if budget.has_time() {
+        supply.memory.hold(MemoryUse::Script, bytes_max)?;
+    }
     let mut state = match LuaState::take(org) {
         Some(state) => state,
         None => budget.pay(NEW_STATE_STEPS).and_then(|()| LuaState::new(org).map_err(|why| failed(&why)))?,
     };
     let desk = Desk { copy, guest, is_read_only, scratch, keyspace, supply };
     let has_panicked = Cell::new(false);
-    let ended = state.meter.begin(&state.lua, guest, budget).and_then(|()| match state.prepare(script)? {
+    state.meter.has_all_memory.set(has_all_memory);
+    let ended = state.meter.begin(&state.lua, guest, budget).and_then(|()| match state.prepare(script, bytes_max)? {
         Ok(()) => perform(&state, (call, script), desk, budget, &has_panicked, reply),
         Err(why) => {
             reply.error(&not_compiled(&why).line);
@@ -59,15 +65,23 @@ pub(in super::super) fn run(
         }
     });
     let is_on_steps = state.meter.is_on_steps();
+    if !is_on_steps && matches!(ended, Err(mlua::Error::MemoryError(_))) {
+        state.meter.ran_short();
+    }
+    if state.meter.wants_all_memory.take() {
+        supply.memory.ask_for_large_script();
+    }
     let (ended, is_sound) = match (state.meter.end(budget), ended) {
         (Some(stop), _) => (Err(stop), true),
         (None, Ok(())) => (Ok(()), true),
-        (None, Err(why)) => {
-            let is_sound = matches!(why, mlua::Error::MemoryError(_));
-            (Err(if is_on_steps { Stop::Spent } else { failed(&why) }), is_sound)
+        (None, Err(mlua::Error::MemoryError(_))) => {
+            (Err(if is_on_steps { Stop::Spent } else { out_of_memory(bytes_max) }), true)
         }
+        (None, Err(why)) => (Err(if is_on_steps { Stop::Spent } else { failed(&why) }), false),
     };
-    if is_sound && !has_panicked.get() {
+    // A state that is kept counts against no pool.
+    let is_small = is_on_steps || state.lua.used_memory() <= supply.memory_bounds().script_first;
+    if is_sound && is_small && !has_panicked.get() {
         state.put_back(!is_on_steps);
     }
     ended
@@ -104,7 +118,7 @@ fn perform(
     let (is_done, value): (bool, Value) = lua
         .scope(|scope| state.guard.call((state.loaded(script)?, scope.create_function_mut(serve)?, keys, arguments)))?;
     match (is_done, &value) {
-        (true, value) => values::write(value, version.get(), meter, reply),
+        (true, value) => values::write(value, version.get(), meter, &desk.supply.memory, reply),
         (false, Value::Table(why)) => {
             reply.error(&told(why, &String::from_utf8_lossy(&call.digest_text()))?);
             Ok(())

@@ -54,6 +54,9 @@ pub(super) struct Meter {
     /// After how many instructions Lua calls the hook, and when it last did.
     every: Cell<u32>,
     hooked_at: Cell<Duration>,
+    /// Whether the run has all the memory that a script gets, and whether it has run out of less.
+    pub(super) has_all_memory: Cell<bool>,
+    pub(super) wants_all_memory: Cell<bool>,
     /// Why it has to stop.
     met: RefCell<Option<Stop>>,
 }
@@ -130,10 +133,13 @@ impl Meter {
         !self.is_stopped()
     }
 
-    /// A run on steps has less memory than a script may use. So it must not go on after an error that may come from that.
+    /// A run on steps has less memory than a script may use, and so may a first one. It must not go on after an error that may come from that.
     pub(super) fn ran_short(&self) {
         if self.is_on_steps() {
             self.stop(Stop::Spent);
+        } else if !self.has_all_memory.get() {
+            self.wants_all_memory.set(true);
+            self.stop(Stop::NeedsMemory);
         }
     }
 

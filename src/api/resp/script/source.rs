@@ -10,9 +10,10 @@ use super::meter::{NAME, exceeded};
 use crate::api::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::api::resp::args::Refusal;
+use crate::memory::MemoryBounds;
 
-/// The most memory that a script may use, in bytes.
-pub(super) const MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The most memory that a script may use, in bytes. Less under a small limit of memory.
+pub(super) const MEMORY_BYTES_MAX: usize = MemoryBounds::UNLIMITED.script;
 
 /// What a script may say of itself. All but the first ask for what is so anyway, or cannot be.
 const FLAGS: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
@@ -94,13 +95,13 @@ impl Script {
     }
 }
 
-pub(super) fn out_of_memory() -> Stop {
-    exceeded(&format!("{MEMORY_BYTES_MAX} bytes of memory"))
+pub(super) fn out_of_memory(bytes_max: usize) -> Stop {
+    exceeded(&format!("{bytes_max} bytes of memory"))
 }
 
 pub(super) fn failed(why: &mlua::Error) -> Stop {
     match why {
-        mlua::Error::MemoryError(_) => out_of_memory(),
+        mlua::Error::MemoryError(_) => out_of_memory(MEMORY_BYTES_MAX),
         why => {
             ApiError::Internal { detail: format!("the script could not be run: {why}"), written: Written::No }.into()
         }

@@ -98,8 +98,8 @@ impl LuaState {
     }
 
     /// Loads a script unless it is loaded, and bounds the memory of its run. The inner error is one of syntax.
-    pub(super) fn prepare(&mut self, script: &Script) -> mlua::Result<Result<(), String>> {
-        self.allow(MEMORY_BYTES_MAX)?;
+    pub(super) fn prepare(&mut self, script: &Script, bytes_max: usize) -> mlua::Result<Result<(), String>> {
+        self.allow(bytes_max)?;
         if !self.loaded.contains_key(&script.digest) {
             let before = self.lua.used_memory();
             let function = match self.function_of(script)? {

@@ -9,6 +9,7 @@ use super::super::reply::{LineReply, REPLY_BYTES_MAX, Reply, Version};
 use super::meter::{Meter, exceeded};
 use super::native::{TABLE_INSTRUCTIONS, number_of};
 use crate::api::resp::numbers::{leading, shortest};
+use crate::api::work_memory::{MemoryUse, WorkMemory};
 
 /// How deep a list of lists may be that a script returns.
 const DEPTH_MAX: usize = 64;
@@ -97,8 +98,14 @@ pub(super) fn add_argument(value: &Value, words: &mut Vec<u8>) -> bool {
 }
 
 /// Writes what a script returned. `chosen` is the version that the script has asked for, whichever its client speaks.
-pub(super) fn write(value: &Value, chosen: Version, meter: &Meter, reply: &mut Reply<'_>) -> mlua::Result<()> {
-    ValueWriter { reply, chosen, meter, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
+pub(super) fn write(
+    value: &Value,
+    chosen: Version,
+    meter: &Meter,
+    memory: &WorkMemory,
+    reply: &mut Reply<'_>,
+) -> mlua::Result<()> {
+    ValueWriter { reply, chosen, meter, memory, room: REPLY_BYTES_MAX }.value(value, DEPTH_MAX)
 }
 
 /// A table may hold another many times, so a reply can be far larger than the memory that it is made of.
@@ -106,6 +113,7 @@ struct ValueWriter<'a, 'b> {
     reply: &'a mut Reply<'b>,
     chosen: Version,
     meter: &'a Meter,
+    memory: &'a WorkMemory,
     room: usize,
 }
 
@@ -113,6 +121,7 @@ impl ValueWriter<'_, '_> {
     fn take(&mut self, bytes: usize) -> mlua::Result<()> {
         let too_long = || self.meter.stop(exceeded(&format!("{REPLY_BYTES_MAX} bytes for its reply")));
         self.room = self.room.checked_sub(bytes).ok_or_else(too_long)?;
+        self.memory.hold(MemoryUse::Reply, self.reply.bytes() + bytes).map_err(|stop| self.meter.stop(stop))?;
         self.meter.charge(bytes / 8)
     }
 

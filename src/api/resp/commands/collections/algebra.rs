@@ -226,6 +226,7 @@ impl Combination {
                     score
                 });
                 check_reply_bytes(bytes)?;
+                work.check_collection(bytes)?;
             }
         }
         Ok(all.into_iter().map(|(member, score)| (score, member)).collect())

@@ -6,6 +6,7 @@ use super::typed::{ELEMENT_STEPS, Ran};
 use crate::api::budget::copy_steps;
 use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
+use crate::api::work_memory::MemoryUse;
 use crate::collections::{Collection, Element, Set, SortedSet};
 
 /// Places of a collection, and whether to go through them downward.
@@ -44,6 +45,7 @@ pub(super) fn names(from: &impl Collection, span: Listed, reply: &mut Reply<'_>)
 pub(super) fn bounded_bulk(element: Option<&[u8]>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
     let length = element.map_or(0, <[u8]>::len);
     check_reply_bytes(reply.bytes() + length)?;
+    work.hold(MemoryUse::Reply, reply.bytes() + length)?;
     work.budget.pay(ELEMENT_STEPS + copy_steps(length))?;
     reply.bulk_or_nil(element);
     Ok(())

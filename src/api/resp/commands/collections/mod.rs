@@ -18,3 +18,5 @@ pub(super) mod sort;
 pub(super) mod sorted_sets;
 mod sphere;
 mod typed;
+
+pub(super) use typed::HELD_ELEMENT_BYTES;

@@ -12,6 +12,7 @@ use crate::api::resp::inline::LineWords;
 use crate::api::resp::operation::{PagedView, View, Workspace};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
+use crate::api::work_memory::MemoryUse;
 use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Form, Malformed};
 use crate::store::transaction::FOUND_BYTES_MAX;
 use crate::types::{Key, Value};
@@ -20,7 +21,7 @@ use crate::types::{Key, Value};
 pub(super) const ELEMENT_STEPS: usize = 256;
 
 /// What an element that a command holds takes in memory, beside its bytes.
-pub(super) const HELD_ELEMENT_BYTES: usize = 48;
+pub(in super::super) const HELD_ELEMENT_BYTES: usize = 48;
 /// A command that deals with more at once gets the time of a large transaction.
 const ELEMENTS_IN_USUAL_TIME: usize = 4_096;
 
@@ -121,7 +122,7 @@ impl Workspace<'_> {
             ))
             .into());
         }
-        Ok(())
+        Ok(self.hold(MemoryUse::Elements, bytes)?)
     }
 
     /// Puts a changed collection, which expires when it would have. `event` is the name of its keyspace event.

@@ -1,0 +1,234 @@
+//! The memory of scripts, transactions and other large commands, counted before it is taken.
+//!
+//! A command says what it is about to hold. Where the pool lacks that, it stops with [`Stop::NeedsMemory`], gives back all that it has,
+//! waits for more, and runs again. So no two commands wait for each other. Those that need much wait in one queue, which no other
+//! large one passes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::budget::{Deadline, Stop};
+use super::error::ApiError;
+use super::fair::Places;
+use super::room::{LOOK_EVERY, Pool, Share};
+use crate::memory::MemoryBounds;
+use crate::types::Org;
+
+/// How many copies agreement makes of a transaction's rows: for the peers, the journal and the file.
+pub(super) const AGREEMENT_COPIES: usize = 4;
+/// A command that needs no more than this part of the pool does not queue.
+const SMALL_PART: usize = 40;
+/// For so long the first in the queue waits while no work is under way. Then it is other clients' input, replies or subscriptions that
+/// take up the memory, and they may stay.
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// What a command holds. The most of each counts, until the command has ended.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum MemoryUse {
+    Rows,
+    Elements,
+    Pages,
+    /// A collection in one piece, and what is made of it.
+    Copies,
+    Script,
+    Reply,
+    Agreement,
+}
+
+const USES: usize = MemoryUse::Agreement as usize + 1;
+
+/// Of one node.
+#[derive(Debug)]
+pub(super) struct WorkPool {
+    pool: Arc<Pool>,
+    bounds: MemoryBounds,
+    /// One place, for the command that is next.
+    queue: Places,
+    queued: AtomicUsize,
+}
+
+impl WorkPool {
+    pub(super) fn new(pool: Arc<Pool>, queue: Places, bounds: &MemoryBounds) -> Arc<Self> {
+        Arc::new(Self { pool, bounds: *bounds, queue, queued: AtomicUsize::new(0) })
+    }
+
+    /// For one request, or one batch of commands.
+    pub(super) fn memory(self: &Arc<Self>) -> WorkMemory {
+        WorkMemory(self.bounds.limit.map(|_| {
+            let held = HeldWork {
+                share: self.pool.share(),
+                uses: [0; USES],
+                reserved: 0,
+                lacks: None,
+                has_large_script: false,
+            };
+            Arc::new((Arc::clone(self), Mutex::new(held)))
+        }))
+    }
+
+    fn is_large(&self, bytes: usize) -> bool {
+        bytes > self.pool.max() / SMALL_PART
+    }
+}
+
+/// What one request has of the pool, until its last clone is dropped. Without a limit of memory nothing is counted.
+#[derive(Debug, Clone)]
+pub(super) struct WorkMemory(Option<Arc<(Arc<WorkPool>, Mutex<HeldWork>)>>);
+
+#[derive(Debug)]
+struct HeldWork {
+    share: Share,
+    uses: [usize; USES],
+    reserved: usize,
+    /// What it was refused. It gets nothing until it has waited, so that a command cannot go on past a refusal.
+    lacks: Option<usize>,
+    has_large_script: bool,
+}
+
+impl HeldWork {
+    fn reserve(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.share.resize(bytes).map(|()| self.reserved = bytes)
+    }
+}
+
+impl WorkMemory {
+    /// Counts so many bytes for this use.
+    pub(super) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
+        let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
+        let max = work.bounds.held;
+        if bytes > max && matches!(what, MemoryUse::Rows | MemoryUse::Elements | MemoryUse::Pages) {
+            return Err(Stop::Failed(ApiError::TooLarge(format!(
+                "a command holds at most {max} bytes of values or elements ([node] memory_max); nothing was written: take fewer at once"
+            ))));
+        }
+        let held = &mut *held.lock();
+        if let Some(most) = held.uses.get_mut(what as usize) {
+            *most = bytes.max(*most);
+        }
+        let total = held.uses.into_iter().fold(0, usize::saturating_add).min(work.bounds.request_work);
+        if held.lacks.is_none() && total > held.reserved {
+            let would_pass =
+                work.is_large(total) && !work.is_large(held.reserved) && work.queued.load(Ordering::Relaxed) > 0;
+            held.lacks = (would_pass || held.reserve(total).is_err()).then_some(total);
+        }
+        held.lacks.map_or(Ok(()), |_| Err(Stop::NeedsMemory))
+    }
+
+    /// The bytes that a script's state may grow by, and whether that is all that any script gets.
+    pub(super) fn for_script(&self) -> (usize, bool) {
+        let Some((work, held)) = self.0.as_deref() else { return (MemoryBounds::UNLIMITED.script, true) };
+        let bytes = if held.lock().has_large_script { work.bounds.script } else { work.bounds.script_first };
+        (bytes, bytes == work.bounds.script)
+    }
+
+    /// The script needs more than it was tried with.
+    pub(super) fn ask_for_large_script(&self) {
+        if let Some((work, held)) = self.0.as_deref() {
+            let held = &mut *held.lock();
+            (held.has_large_script, held.lacks) = (true, held.lacks.max(Some(work.bounds.script)));
+        }
+    }
+
+    /// Keeps no more than so many bytes. What it was used for is gone.
+    pub(super) fn shrink_to(&self, bytes: usize) {
+        if let Some((_, held)) = self.0.as_deref() {
+            let held = &mut *held.lock();
+            held.uses = [0; USES];
+            // Giving back cannot fail.
+            let _ = held.reserve(bytes.min(held.reserved));
+        }
+    }
+
+    /// After [`Stop::NeedsMemory`]: waits for twice what was lacking, so that a command runs again a few times at most.
+    pub(super) async fn wait(&self, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
+        let lacks = self.0.as_deref().and_then(|(_, held)| held.lock().lacks);
+        self.wait_for(lacks.unwrap_or(0).saturating_mul(2), org, deadline).await
+    }
+
+    /// Gives back what it has, and waits for so many bytes.
+    pub(super) async fn wait_for(&self, bytes: usize, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
+        let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
+        self.shrink_to(0);
+        let bytes = bytes.min(work.bounds.request_work);
+        let reserved = async {
+            let _queued = work.is_large(bytes).then(|| QueuedWork::new(work));
+            let _place = if work.is_large(bytes) { Some(work.queue.take(Some(org)).await) } else { None };
+            let mut idle = Duration::ZERO;
+            loop {
+                let reserved = held.lock().reserve(bytes);
+                idle = if work.pool.taken() == 0 { idle + LOOK_EVERY } else { Duration::ZERO };
+                if reserved.is_ok() || idle > IDLE_WAIT_MAX {
+                    return reserved;
+                }
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        };
+        tokio::time::timeout(deadline.left(), reserved).await.map_err(|_| work.pool.refusal())??;
+        held.lock().lacks = None;
+        Ok(())
+    }
+}
+
+/// Counts a command as queued.
+struct QueuedWork<'a>(&'a WorkPool);
+
+impl<'a> QueuedWork<'a> {
+    fn new(work: &'a WorkPool) -> Self {
+        work.queued.fetch_add(1, Ordering::Relaxed);
+        Self(work)
+    }
+}
+
+impl Drop for QueuedWork<'_> {
+    fn drop(&mut self) {
+        self.0.queued.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::api::pools::Pools;
+    use crate::clock::{Clock, ManualClock};
+
+    const MIB: usize = 1 << 20;
+
+    fn start() -> (Pools, Org, Deadline) {
+        let clock: Arc<dyn Clock> = ManualClock::new(0);
+        let pools = Pools::new(&MemoryBounds::of(Some(1 << 30)));
+        (pools, Org::parse("a").unwrap(), Deadline::after(&clock, Duration::from_secs(60)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_lacks_memory_gives_back_its_own_and_is_passed_by_small_commands_alone() {
+        let (pools, org, deadline) = start();
+        let [first, second, later, small] = [(); 4].map(|()| pools.work.memory());
+        first.hold(MemoryUse::Rows, 100 * MIB).unwrap();
+        second.hold(MemoryUse::Rows, 100 * MIB).unwrap();
+        assert_eq!(second.hold(MemoryUse::Agreement, 400 * MIB), Err(Stop::NeedsMemory));
+        assert_eq!(second.hold(MemoryUse::Rows, 1), Err(Stop::NeedsMemory), "until it has waited");
+        let mut waiting = second.wait(&org, &deadline).boxed();
+        assert!((&mut waiting).now_or_never().is_none() && pools.work.pool.taken() <= 100 * MIB);
+        assert_eq!(later.hold(MemoryUse::Rows, 20 * MIB), Err(Stop::NeedsMemory));
+        small.hold(MemoryUse::Rows, MIB).unwrap();
+        drop(first);
+        waiting.await.unwrap();
+        assert_eq!(second.hold(MemoryUse::Agreement, usize::MAX), Ok(()), "the largest runs alone");
+        let refusal = later.wait(&org, &deadline).await.unwrap_err();
+        assert!(matches!(refusal, ApiError::Busy(why) if why.contains("memory_max")));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_queue_does_not_stand_still_for_memory_that_no_work_will_give_back() {
+        let (pools, org, deadline) = start();
+        pools.mailboxes.add(400 * MIB);
+        let began = tokio::time::Instant::now();
+        assert!(pools.work.memory().wait_for(200 * MIB, &org, &deadline).await.is_err());
+        assert!(began.elapsed() < 2 * IDLE_WAIT_MAX);
+    }
+}
