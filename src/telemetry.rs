@@ -102,6 +102,8 @@ metrics_table! {
     CONNECTIONS, Gauge, "outrigger_connections", "Connections on the socket.";
     REPLIES_WAITING, Gauge, "outrigger_replies_waiting_bytes", "Replies on the socket that wait in memory for their clients to read them.";
     REPLIES_BOUND_MET, Counter, "outrigger_replies_bound_met_total", "Connections given up as replies that nobody read met a bound, by bound: connection, all.";
+    POOL_USED, Gauge, "outrigger_pool_used", "How much of a bound on what clients have under way is taken, by pool. In bytes where the pool's name says so, otherwise a count.";
+    POOL_SIZE, Gauge, "outrigger_pool_size", "That bound, by pool. Near it, requests wait or are refused as busy.";
     SOCKET_LOST, Counter, "outrigger_socket_lost_total", "Times that the socket's file was found removed or replaced, and had to be listened on anew.";
     WATCHERS, Gauge, "outrigger_watchers", "Watchers of this node's changes.";
     WATCH_EVENTS, Counter, "outrigger_watch_events_total", "Changes handed to watchers.";

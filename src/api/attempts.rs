@@ -17,17 +17,17 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::budget::{Deadline, READ_STEPS, Slice, Stop};
+use super::admission::budget::{Deadline, READ_STEPS, Slice, Stop};
+use super::admission::fair::FairPlace;
+use super::admission::load::{Demand, Pass};
+use super::admission::work_memory::MemoryUse;
 use super::command::{Address, Consistency};
 use super::error::ApiError;
-use super::fair::FairPlace;
-use super::load::{Demand, Pass};
 use super::local_copy::{Listable, LocalCopy, too_many_keys};
 use super::pages::PageSupply;
 use super::scratch::{RowVersion, Scratch};
 use super::service::Service;
 use super::transact;
-use super::work_memory::MemoryUse;
 use crate::replication::register::{OnLoss, crowded_out};
 use crate::store::transaction::{TRANSACTION_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict, Writes};

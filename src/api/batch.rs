@@ -10,10 +10,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
-use super::budget::{READ_STEPS, Slice};
+use super::admission::budget::{READ_STEPS, Slice};
+use super::admission::pool::Share;
 use super::command::{Address, Batch, BatchOp, Get, Write};
 use super::error::{ApiError, Written};
-use super::room::Share;
 use super::service::Service;
 use crate::store::update::{Outcome, Row, Verdict};
 use crate::types::{Key, Value};

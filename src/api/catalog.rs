@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::budget::Wanted;
+use super::admission::budget::Wanted;
 use super::error::ApiError;
 use super::service::Service;
 use crate::cluster::status::ShardStatus;

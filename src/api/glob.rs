@@ -1,6 +1,6 @@
 //! Redis' glob patterns: `*`, `?`, `[abc]`, `[^a-z]`, and `\` before a character that stands for itself.
 
-use crate::api::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 
 /// A pattern that was read once: a class costs the same however long it was written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::budget::{Budget, Stop, Wanted};
+use super::admission::budget::{Budget, Stop, Wanted};
+use super::admission::fair::FairPlace;
+use super::admission::work_memory::{MemoryUse, WorkMemory};
 use super::command::{List, Scope};
 use super::error::{ApiError, Written};
-use super::fair::FairPlace;
 use super::service::Service;
-use super::work_memory::{MemoryUse, WorkMemory};
 use crate::clock::Clock;
 use crate::store::error::Error as StoreError;
 use crate::store::{CROSS_NAMESPACE_KINDS, Item, LIST_WAIT_MAX, ListQuery, Page, PageQuery, Rows, Shard, Walked};

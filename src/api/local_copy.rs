@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::budget::{Budget, READ_STEPS, Stop};
+use super::admission::budget::{Budget, READ_STEPS, Stop};
 use super::error::{ApiError, Written};
 use super::guest::Guest;
 use super::scratch::Scratch;

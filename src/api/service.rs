@@ -9,14 +9,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use super::admission::fair::Places;
+use super::admission::load::{Demand, Load, Pass};
+use super::admission::pools::Pools;
 use super::command::{Address, Consistency, Get, Scope, Write};
 use super::error::{ApiError, Written};
-use super::fair::Places;
-use super::load::{Demand, Load, Pass};
 use super::messages::Hub;
 use super::metrics::Metrics;
 use super::peers::Peers;
-use super::pools::Pools;
 use super::quota::ShardQuotas;
 use super::turns::Queues;
 use crate::clock::Clock;
@@ -123,6 +123,7 @@ impl Service {
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             load: Load::new(
+                &pools,
                 Arc::clone(&store),
                 Arc::clone(&replicator),
                 Arc::clone(&clock),
@@ -130,18 +131,17 @@ impl Service {
                 config.timeout_max,
             ),
             config,
-            pools,
-            parsers: Places::new(PARSERS_MAX),
-            snapshots: Places::new(store.open_shards_max()),
+            parsers: pools.places("parsers", PARSERS_MAX),
+            snapshots: pools.places("snapshots", store.open_shards_max()),
             replicator,
             store,
             observe,
             govern,
             clock,
-            store_jobs: Places::new(BLOCKING_JOBS_MAX),
-            computations: Places::new(COMPUTATIONS_MAX),
-            long_computations: Places::new(COMPUTATIONS_MAX),
-            wide_commands: Places::new(COMPUTATIONS_MAX),
+            store_jobs: pools.places("store_jobs", BLOCKING_JOBS_MAX),
+            computations: pools.places("computations", COMPUTATIONS_MAX),
+            long_computations: pools.places("long_computations", COMPUTATIONS_MAX),
+            wide_commands: pools.places("wide_commands", COMPUTATIONS_MAX),
             org_lists: Arc::new(Semaphore::new(ORG_LISTS_MAX)),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             lock_queues: Queues::default(),
@@ -156,6 +156,7 @@ impl Service {
             warm_up: OnceLock::new(),
             in_flight: TaskTracker::new(),
             metrics: Metrics::new(),
+            pools,
         })
     }
 
@@ -226,6 +227,11 @@ impl Service {
     #[must_use]
     pub fn memory_max(&self) -> Option<u64> {
         self.memory().limit
+    }
+
+    /// Has the metrics tell how much of each pool is taken.
+    pub(crate) fn show_pools(&self) {
+        self.pools.show();
     }
 
     pub(super) fn memory(&self) -> &MemoryBounds {

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::backlog::{ALLOWANCE_BYTES, Backlog};
+use super::admission::backlog::{ALLOWANCE_BYTES, Backlog};
 use super::cancel::Cancellation;
 use super::presence::Presence;
 use super::socket::{ReadHalf, Socket, Stream};
@@ -335,7 +335,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;
-    use crate::api::backlog::WaitingReplies;
+    use crate::api::admission::backlog::WaitingReplies;
 
     const PATIENCE: Patience = Patience { silence: Duration::from_secs(30), unread: Duration::from_secs(600) };
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::access::Want;
-use super::budget::Stop;
+use super::admission::budget::Stop;
+use super::admission::load::{BUNDLED_TIMES, Demand, Pass};
+use super::admission::work_memory::{AGREEMENT_COPIES, MemoryUse};
 use super::command::Consistency;
 use super::error::{ApiError, Written};
 use super::guest::Guest;
 use super::limits::growth;
-use super::load::{BUNDLED_TIMES, Demand, Pass};
 use super::service::{REPLICATOR_SLACK, Service};
-use super::work_memory::{AGREEMENT_COPIES, MemoryUse};
 use crate::cluster::protocol::ProtocolLevel;
 use crate::replication::register::OnLoss;
 use crate::replication::writes;

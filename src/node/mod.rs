@@ -238,6 +238,7 @@ impl Node {
         member.view.readings.lock().orgs_max = org_metrics_max;
         let sampler = Sampler { view: member.view.clone(), disk: disk.clone(), metrics, admin: admin.local_addr() };
         following.spawn(sampler.run());
+        following.spawn(sampler::show_pools(member.service()));
         following.spawn(sampler::count_stored(member.view.clone()));
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
         Ok(Self { member, server, admin, gate, exporter, keeper, following })

@@ -7,6 +7,7 @@ use std::time::Duration;
 use metrics_exporter_prometheus::PrometheusHandle;
 
 use super::view::NodeView;
+use crate::api::Service;
 use crate::cluster::status::Vitals;
 use crate::disk::Disk;
 use crate::store::Census;
@@ -95,6 +96,13 @@ impl Sampler {
         set_gauge(telemetry::DISK_FREE, vitals.disk_free_bytes);
         set_gauge(telemetry::DISK_SIZE, self.disk.total_bytes(data_dir).ok());
         (vitals, now)
+    }
+}
+
+pub(super) async fn show_pools(service: Arc<Service>) {
+    loop {
+        service.show_pools();
+        tokio::time::sleep(SAMPLE_EVERY).await;
     }
 }
 

@@ -20,6 +20,7 @@ mod large;
 mod load;
 mod local_writes;
 mod locks;
+mod memory;
 mod messages;
 mod monitoring;
 mod one_worker;

@@ -13,8 +13,8 @@ use serde::Serialize;
 
 use super::accept;
 use super::format::{Blob, Format};
+use crate::api::admission::pool::Share;
 use crate::api::error::{ApiError, Written};
-use crate::api::room::Share;
 
 /// No further entry joins a piece of so many bytes.
 const PIECE_BYTES_SOFT_MAX: usize = 256 * 1024;
@@ -141,7 +141,7 @@ impl io::Write for Count {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::room::{Pool, PoolSpec};
+    use crate::api::admission::pool::{Pool, PoolSpec};
 
     #[derive(Serialize)]
     struct Frame<T> {

@@ -21,8 +21,8 @@ use http_body_util::BodyExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::raw_answer;
+use crate::api::admission::pool::{ALLOWANCE_BYTES, Share};
 use crate::api::error::ApiError;
-use crate::api::room::{ALLOWANCE_BYTES, Share};
 
 /// The most that hyper gets by one read. It doubles its buffer after each read that fills it, and keeps that for the connection.
 const READ_BYTES_MAX: u64 = ALLOWANCE_BYTES as u64 - 1;

@@ -43,7 +43,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use self::heads::{Tap, Traffic, counted};
-use super::backlog::Backlog;
+use super::admission::backlog::Backlog;
 use super::error::{ApiError, RETRY_AFTER_SECONDS, Written};
 use super::guest::Guest;
 use super::metrics::Class;

@@ -33,13 +33,13 @@ use super::format::{Blob, Format, at, content};
 use super::request::{self, Lifetime, Options};
 use super::typed::{self, JsonView};
 use crate::api::access::Want;
+use crate::api::admission::pool::Share;
 use crate::api::batch::check_read;
 use crate::api::command::Consistency;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::pages::VersionAssembler;
 use crate::api::resp::Shared;
-use crate::api::room::Share;
 use crate::messagepack::at_most;
 use crate::store::transaction::{
     TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transacted, Transaction,

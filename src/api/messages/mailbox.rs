@@ -9,8 +9,8 @@ use tokio::sync::Notify;
 
 use super::queue::WeighedQueue;
 use super::table::Topic;
+use crate::api::admission::pool::Pool;
 use crate::api::error::ApiError;
-use crate::api::room::Pool;
 use crate::telemetry;
 
 /// This part of the pool may wait for one subscriber: without a limit of memory 32 MiB, as in Redis.
@@ -129,8 +129,8 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::api::admission::pool::PoolSpec;
     use crate::api::messages::By;
-    use crate::api::room::PoolSpec;
     use crate::types::ShardId;
 
     /// On a busy node the moment is long, and large messages would pass the subscriber's bound in it.

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use super::causality::{KeyVersion, WAIT_MAX};
 use super::hub::Hub;
 use super::outlet::{Outlet, RelayItem};
-use crate::api::budget::{Deadline, Slice};
+use crate::api::admission::budget::{Deadline, Slice};
 use crate::api::service::Service;
 use crate::transport::{Call, CallError, Transport};
 use crate::types::NodeId;
@@ -174,8 +174,8 @@ async fn wait_for_commits(service: &Service, versions: &[KeyVersion], deadline: 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::admission::pools::Pools;
     use crate::api::messages::{By, Publication, Topic};
-    use crate::api::pools::Pools;
     use crate::memory::MemoryBounds;
     use crate::types::ShardId;
 

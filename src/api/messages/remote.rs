@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use super::table::{Topic, TopicTable};
-use crate::api::room::Pool;
+use crate::api::admission::pool::Pool;
 use crate::types::NodeId;
 
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::api::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
 use crate::api::glob::{self, Glob};
 use crate::types::{NodeId, ShardId};
 

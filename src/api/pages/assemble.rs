@@ -8,7 +8,7 @@ use super::reader::PageReader;
 use super::supply::{COPY_WAIT_MAX, PageSupply};
 use super::written::WrittenPages;
 use crate::api::access::Want;
-use crate::api::budget::{Budget, Deadline, READ_STEPS, Slice, Stop};
+use crate::api::admission::budget::{Budget, Deadline, READ_STEPS, Slice, Stop};
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;

@@ -8,9 +8,9 @@ use bytes::Bytes;
 
 use super::supply::{MISSING_MAX, PageSupply};
 use super::written::WrittenPages;
-use crate::api::budget::{Budget, ITEM_STEPS, MissingPages, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, MissingPages, Stop};
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::api::work_memory::MemoryUse;
 use crate::collections::paged::{PageSource, PageWrites, TreeNode, WantedPage};
 use crate::store::Shard;
 use crate::store::transaction::FOUND_BYTES_MAX;

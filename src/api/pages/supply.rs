@@ -8,11 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use crate::api::budget::{Budget, Deadline, MissingPages, Stop};
+use crate::api::admission::budget::{Budget, Deadline, MissingPages, Stop};
+use crate::api::admission::work_memory::WorkMemory;
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::{ApiError, Written};
 use crate::api::service::Service;
-use crate::api::work_memory::WorkMemory;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{Life, PageWrites, WantedPage};
 use crate::collections::{ELEMENTS_MAX, Form, Storing};

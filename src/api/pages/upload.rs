@@ -18,7 +18,7 @@ use super::reader::PageReader;
 use super::supply::PageSupply;
 use super::written::WrittenPages;
 use crate::api::access::Want;
-use crate::api::budget::{Budget, Stop};
+use crate::api::admission::budget::{Budget, Stop};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;

@@ -18,7 +18,7 @@
 //! `DEL` of several keys is an update of each.
 //!
 //! Long work: each command says what it takes. A connection lets other tasks run after each slice of that. What is too much for one
-//! slice, and cannot pause, runs beside the threads that serve, on a [`budget`](super::budget).
+//! slice, and cannot pause, runs beside the threads that serve, on a [`budget`](super::admission::budget).
 
 mod admission;
 mod args;
@@ -27,12 +27,10 @@ mod clients;
 mod commands;
 mod connection;
 mod context;
-mod crowd;
 mod delivery;
 mod dispatch;
 mod executor;
 mod faulty;
-mod flight;
 mod inline;
 mod input;
 mod keyspace;
@@ -70,13 +68,13 @@ use std::time::Duration;
 
 use self::clients::Clients;
 use self::commands::KeptCounts;
-use self::crowd::Crowd;
 use self::executor::Executor;
 use self::script::Scripts;
 use self::shard_counts::ShardCounts;
 use self::slow_log::SlowLog;
 use self::statistics::Statistics;
 use self::tracking::Trackers;
+use super::admission::crowd::Crowd;
 use super::service::Service;
 pub(super) use connection::Ended;
 pub(super) use serve::serve;
@@ -123,7 +121,7 @@ impl Shared {
             statistics: Statistics::new(),
             slow_log: parking_lot::Mutex::default(),
             key_counts: KeptCounts::default(),
-            crowd: Arc::default(),
+            crowd: Arc::clone(&service.pools.crowd),
             scripts: Scripts::default(),
             trackers: Trackers::default(),
             executor: Executor::default(),

@@ -26,7 +26,7 @@ use super::keyspace::Keyspace;
 use super::reply::Reply;
 use super::spelling::{bytes_of, key_of};
 use crate::api::access::Want;
-use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice};
 use crate::api::error::{ApiError, Written};
 use crate::api::glob::{self, Glob};
 use crate::api::guest::Guest;

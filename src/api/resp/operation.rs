@@ -15,12 +15,12 @@ use super::faulty::Faulty;
 use super::keyspace::{Keyspace, several_shards};
 use super::reply::{Reply, check_reply_bytes};
 use super::spelling::key_of;
-use crate::api::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop, copy_steps};
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::limits::INTEGER_BYTES_MAX;
 use crate::api::pages::{PageReader, PageSupply};
 use crate::api::scratch::Scratch;
-use crate::api::work_memory::MemoryUse;
 use crate::store::update::{Change, InvalidChange, Outcome, Update, Verdict};
 use crate::types::{KEY_BYTES_LIMIT, Key, Kind, ShardId, Value};
 

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use super::operation::Workspace;
-use crate::api::budget::Stop;
+use crate::api::admission::budget::Stop;
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
-use crate::api::work_memory::MemoryUse;
 use crate::collections::paged::PageSource;
 use crate::collections::{Form, Malformed};
 use crate::types::{InvalidInput, Kind, Value};

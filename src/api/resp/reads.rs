@@ -1,14 +1,14 @@
 //! Reads of this node's copy, answered on the connection's own task: whole runs of them at a time.
 
 use super::connection::{Connection, Order};
-use super::flight::Weight;
 use super::operation::{Single, View, needs_pages};
 use super::request::Request;
-use crate::api::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
+use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
+use crate::api::admission::flight::Weight;
+use crate::api::admission::pool::ANSWER_ALLOWANCE_BYTES;
 use crate::api::command::{Address, Consistency};
 use crate::api::error::{ApiError, Written};
 use crate::api::metrics::Class;
-use crate::api::room::ANSWER_ALLOWANCE_BYTES;
 use crate::store::Reads;
 use crate::store::error::Error as StoreError;
 use crate::types::{Key, ShardId, Value};

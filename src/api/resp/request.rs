@@ -15,7 +15,7 @@ use super::pubsub::{Publish, Pubsub};
 use super::reply::Reply;
 use super::script::ScriptCall;
 use super::session::Session;
-use crate::api::budget::Stop;
+use crate::api::admission::budget::Stop;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::context::Context;
 use super::workers::retry_in_outage;
 use crate::api::access::Want;
+use crate::api::admission::pool::Share;
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::ApiError;
-use crate::api::room::Share;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::ShardId;
 

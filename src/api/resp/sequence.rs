@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use super::operation::Several;
 use super::request::{Alone, AtOnce, Request};
-use crate::api::load::ORG_BYTES_MAX;
-use crate::api::room::Share;
+use crate::api::admission::load::ORG_BYTES_MAX;
+use crate::api::admission::pool::Share;
 use crate::store::transaction::{SMALL_BYTES_MAX, SMALL_KEYS_MAX};
 
 pub(super) struct Sequence {

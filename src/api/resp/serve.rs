@@ -17,8 +17,8 @@ use super::Shared;
 use super::args::Refusal;
 use super::connection::{Connection, Ended};
 use super::pubsub::Subscriptions;
-use crate::api::backlog::Backlog;
-use crate::api::budget::copy_steps;
+use crate::api::admission::backlog::Backlog;
+use crate::api::admission::budget::copy_steps;
 use crate::api::cancel::Cancellation;
 use crate::api::error::ApiError;
 use crate::api::guest::{Guest, STRANGER_TIMEOUT};
@@ -169,7 +169,7 @@ async fn or_never<F: Future>(event: Option<F>) -> F::Output {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::backlog::WaitingReplies;
+    use crate::api::admission::backlog::WaitingReplies;
 
     /// A reply of 64 MiB was copied in one go.
     #[tokio::test]

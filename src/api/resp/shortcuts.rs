@@ -18,7 +18,7 @@ use super::operation::{
 };
 use super::reply::{Reply, check_reply_bytes};
 use super::watched::Watched;
-use crate::api::budget::{Budget, ITEM_STEPS, READ_STEPS, SMALL_STEPS_MAX, Slice};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, SMALL_STEPS_MAX, Slice};
 use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
 use crate::api::scratch::Scratch;

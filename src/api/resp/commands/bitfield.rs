@@ -6,7 +6,7 @@ use bytes::BytesMut;
 
 use super::bits::{bit, place, put_bit};
 use super::spec::{O_1, ONE_KEY, Spec};
-use crate::api::budget::ITEM_STEPS;
+use crate::api::admission::budget::ITEM_STEPS;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::request::Request;
 

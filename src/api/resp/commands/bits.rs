@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use super::span::Span;
 use super::spec::{O_1, O_LENGTH, ONE_KEY, Spec};
 use super::strings::STRING_BYTES_MAX;
-use crate::api::budget::{Budget, Stop, copy_steps};
+use crate::api::admission::budget::{Budget, Stop, copy_steps};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
 use crate::api::resp::faulty::Unless;
 use crate::api::resp::operation::View;

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use super::introspection::help;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::access::Want;
-use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Stop};
 use crate::api::glob::Glob;
 use crate::api::messages::{By, Hub, Topic};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, syntax};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::float::Float;
 use super::spec::{O_1, ONE_KEY, Spec};
-use crate::api::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
+use crate::api::admission::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, integer};
 use crate::api::resp::operation::{Answer, Workspace};

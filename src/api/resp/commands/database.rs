@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::spec::{NO_KEY, O_1, O_KEYS, Spec};
 use crate::api::access::Want;
-use crate::api::budget::{Budget, ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS, Slice, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS, Slice, Stop};
 use crate::api::error::ApiError;
 use crate::api::glob::{Glob, literal_prefix};
 use crate::api::list::PAGE_KEYS_MAX;

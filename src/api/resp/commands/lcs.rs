@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use super::bits::{bit, put_bit};
 use super::spec::{Spec, TWO_KEYS};
-use crate::api::budget::{Budget, Stop};
+use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::reply::Reply;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::introspection::help;
 use super::spec::{NO_KEY, O_1, O_LENGTH, O_NAMES, Spec, TABLE_STEPS};
 use crate::api::access::Want;
-use crate::api::budget::Budget;
+use crate::api::admission::budget::Budget;
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, lowered, syntax};
 use crate::api::resp::request::{Alone, Job, Request};
 use crate::api::resp::script::{self, ScriptCall, no_script};

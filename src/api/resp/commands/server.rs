@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::introspection::help;
 use super::keyspace_info;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
-use crate::api::budget::Budget;
+use crate::api::admission::budget::Budget;
 use crate::api::glob::Glob;
 use crate::api::guest::Guest;
 use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};

@@ -1,6 +1,6 @@
 //! A row of the table of commands: syntax, description and cost. Pure.
 
-use crate::api::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
+use crate::api::admission::budget::{ITEM_STEPS, LARGE_ITEM_STEPS, SLICE_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal};
 use crate::api::resp::request::Request;
 
@@ -47,7 +47,7 @@ pub(in crate::api::resp) struct Spec {
     /// Reads arguments whose number is right.
     pub(in crate::api::resp) parse: Parse,
     pub(super) about: About,
-    /// The [steps](crate::api::budget) to parse a command of so many bytes, and to answer it where it concerns no key.
+    /// The [steps](crate::api::admission::budget) to parse a command of so many bytes, and to answer it where it concerns no key.
     pub(in crate::api::resp) steps: fn(usize) -> usize,
     pub(in crate::api::resp) is_for_scripts: bool,
 }

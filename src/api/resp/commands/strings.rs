@@ -3,7 +3,7 @@
 use super::expiry::{self, Since, Unit};
 use super::span::Span;
 use super::spec::{ALL_KEYS, O_1, O_KEYS, O_LENGTH, ONE_KEY, Spec};
-use crate::api::budget::{ITEM_STEPS, copy_steps};
+use crate::api::admission::budget::{ITEM_STEPS, copy_steps};
 use crate::api::resp::args::{Args, Limits, Refusal, copy, integer, syntax, wrong_arity};
 use crate::api::resp::faulty::Unless;
 use crate::api::resp::operation::{Answer, Needs, Several, Tally, WholeValue};

@@ -9,7 +9,8 @@ use tokio::sync::{Notify, oneshot};
 
 use super::drafted::DraftedTransaction;
 use crate::api::access::Want;
-use crate::api::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, SMALL_STEPS_MAX, Stop};
+use crate::api::admission::work_memory::{AGREEMENT_COPIES, MemoryUse};
 use crate::api::command::Address;
 use crate::api::error::{ApiError, Written};
 use crate::api::local_copy::LocalCopy;
@@ -21,7 +22,6 @@ use crate::api::resp::operation::{BlockingPop, Fetch, Single, Workspace};
 use crate::api::resp::script::ScriptCall;
 use crate::api::resp::sequence::SequenceTag;
 use crate::api::scratch::{CommandEffect, RowVersion, Scratch};
-use crate::api::work_memory::{AGREEMENT_COPIES, MemoryUse};
 use crate::store::transaction::Transaction;
 use crate::traces::TraceSpan;
 use crate::types::{Key, ShardId};

@@ -11,8 +11,8 @@ use super::command::{CommandResult, EntrySource, LatchName, QueueEntry, QueuedCo
 use super::receipt::{Receipt, RecordedReply, ShipmentFate};
 use super::state::RunningBatch;
 use super::waiters::ReservedWaiter;
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Slice, Stop};
 use crate::api::attempts::Attempts;
-use crate::api::budget::{Budget, ITEM_STEPS, Slice, Stop};
 use crate::api::command::Address;
 use crate::api::error::ApiError;
 use crate::api::messages::Publication;

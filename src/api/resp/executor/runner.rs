@@ -9,7 +9,7 @@ use super::command::{CommandResult, CommandWork, EntrySource, LatchName, QueueEn
 use super::schedule::LatchedBatch;
 use super::state::{Executor, RunningBatch};
 use super::{older_nodes, origin};
-use crate::api::budget::Stop;
+use crate::api::admission::budget::Stop;
 use crate::api::resp::sequence::SequenceTag;
 use crate::traces::{self, SpanParent};
 

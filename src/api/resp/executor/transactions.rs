@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::command::{CommandWork, QueuedCommand, StartPermit, ended_early, waited_too_long};
 use super::runner::submit;
-use crate::api::budget::Deadline;
+use crate::api::admission::budget::Deadline;
 use crate::api::command::Address;
 use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
+use crate::api::admission::pool::Share;
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;
 use crate::api::resp::Shared;
-use crate::api::room::Share;
 use crate::replication::register::crowded_out;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};

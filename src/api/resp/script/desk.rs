@@ -11,7 +11,8 @@ use super::super::reply::{Reply, Version};
 use super::super::request::{Alone, AtOnce, Job, Request};
 use super::source::out_of_memory;
 use super::values;
-use crate::api::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;
 use crate::api::pages::PageSupply;
@@ -19,7 +20,6 @@ use crate::api::resp::args::{Args, Limits, Refusal, shown};
 use crate::api::resp::commands::{Spec, explained, spec_of};
 use crate::api::resp::keyspace::{Keyspace, one_database, several_shards};
 use crate::api::scratch::Scratch;
-use crate::api::work_memory::MemoryUse;
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 /// What it takes to get an argument from Lua, beside its bytes.

@@ -14,11 +14,11 @@ use super::meter::NAME;
 use super::source::{Script, failed, not_compiled, out_of_memory};
 use super::state::{LuaState, NEW_STATE_STEPS};
 use super::{tools, values};
-use crate::api::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::admission::budget::{Budget, ITEM_STEPS, Stop};
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::guest::Guest;
 use crate::api::local_copy::LocalCopy;
 use crate::api::resp::spelling::bytes_of;
-use crate::api::work_memory::MemoryUse;
 
 /// What it takes to begin and end a run.
 const RUN_STEPS: usize = 8 * ITEM_STEPS;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mlua::{HookTriggers, Lua};
 
-use crate::api::budget::{Budget, Deadline, Stop};
+use crate::api::admission::budget::{Budget, Deadline, Stop};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 

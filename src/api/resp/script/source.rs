@@ -7,7 +7,7 @@ use mlua::{Function, Lua, LuaOptions, StdLib};
 
 use super::compile;
 use super::meter::{NAME, exceeded};
-use crate::api::budget::{Budget, Stop};
+use crate::api::admission::budget::{Budget, Stop};
 use crate::api::error::{ApiError, Written};
 use crate::api::resp::args::Refusal;
 use crate::memory::MemoryBounds;

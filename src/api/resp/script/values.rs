@@ -8,8 +8,8 @@ use super::super::args::until_nul;
 use super::super::reply::{LineReply, REPLY_BYTES_MAX, Reply, Version};
 use super::meter::{Meter, exceeded};
 use super::native::{TABLE_INSTRUCTIONS, number_of};
+use crate::api::admission::work_memory::{MemoryUse, WorkMemory};
 use crate::api::resp::numbers::{leading, shortest};
-use crate::api::work_memory::{MemoryUse, WorkMemory};
 
 /// How deep a list of lists may be that a script returns.
 const DEPTH_MAX: usize = 64;

@@ -3,7 +3,7 @@
 use super::arguments::refuse;
 use super::listing::{all_of, bounded_bulk, list_each};
 use super::typed::{Adds, ELEMENT_STEPS, Effort, edit, length, query, read};
-use crate::api::budget::{LARGE_ITEM_STEPS, SLICE_STEPS};
+use crate::api::admission::budget::{LARGE_ITEM_STEPS, SLICE_STEPS};
 use crate::api::resp::args::{Args, Limits, Refusal, integer, wrong_arity};
 use crate::api::resp::commands::float::Float;
 use crate::api::resp::commands::spec::{O_1, O_LENGTH, O_LOG, O_NAMES, ONE_KEY, Spec};

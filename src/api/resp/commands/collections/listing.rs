@@ -3,10 +3,10 @@
 use std::ops::{ControlFlow, Range};
 
 use super::typed::{ELEMENT_STEPS, Ran};
-use crate::api::budget::copy_steps;
+use crate::api::admission::budget::copy_steps;
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
-use crate::api::work_memory::MemoryUse;
 use crate::collections::{Collection, Element, Set, SortedSet};
 
 /// Places of a collection, and whether to go through them downward.

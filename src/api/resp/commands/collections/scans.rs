@@ -6,7 +6,7 @@
 use std::ops::{ControlFlow, Range};
 
 use super::typed::{ELEMENT_STEPS, Ran, check_listed, query};
-use crate::api::budget::copy_steps;
+use crate::api::admission::budget::copy_steps;
 use crate::api::glob::Glob;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal};
 use crate::api::resp::commands::database::{Scan, cursor};

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::arguments::{is_out_of_range, lenient_double, magnitude, refuse};
 use super::listing::{bounded_bulk, directed};
 use super::typed::{ELEMENT_STEPS, Ran, program};
-use crate::api::budget::{Stop, copy_steps};
+use crate::api::admission::budget::{Stop, copy_steps};
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
 use crate::api::resp::commands::spec::{ONE_KEY, Spec};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::arguments::{double, refuse};
 use super::typed::{Adds, ELEMENT_STEPS, Effort, edit, length, pass_steps, read};
-use crate::api::budget::Stop;
+use crate::api::admission::budget::Stop;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{O_1, O_LOG, ONE_KEY, Spec};
 use crate::api::resp::operation::Workspace;

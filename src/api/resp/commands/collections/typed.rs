@@ -5,14 +5,14 @@
 
 use std::marker::PhantomData;
 
-use crate::api::budget::{SMALL_STEPS_MAX, Stop, copy_steps};
+use crate::api::admission::budget::{SMALL_STEPS_MAX, Stop, copy_steps};
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, Refusal, wrong_type};
 use crate::api::resp::inline::LineWords;
 use crate::api::resp::operation::{PagedView, View, Workspace};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
-use crate::api::work_memory::MemoryUse;
 use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Form, Malformed};
 use crate::store::transaction::FOUND_BYTES_MAX;
 use crate::types::{Key, Value};

@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::budget::Deadline;
-use super::command::Consistency;
-use super::error::{ApiError, Written};
 use super::fair::{FairPlace, Places};
+use super::pools::Pools;
+use crate::api::command::Consistency;
+use crate::api::error::{ApiError, Written};
 use crate::clock::Clock;
 use crate::memory::MemoryBounds;
 use crate::replication::Replicator;
@@ -27,7 +28,7 @@ use crate::types::{Key, Org, ShardId};
 
 /// No command of an org begins while so many of its bytes are under way. All orgs together have twice as many. Fewer under a
 /// small limit of memory.
-pub(super) const ORG_BYTES_MAX: usize = MemoryBounds::UNLIMITED.org_load;
+pub(in crate::api) const ORG_BYTES_MAX: usize = MemoryBounds::UNLIMITED.org_load;
 /// What that bound shrinks to.
 const ORG_BYTES_MIN: usize = 512 * 1024;
 /// A command is slow that takes this part of the default timeout: 400 ms of 2 s, after which a round asks again.
@@ -35,9 +36,9 @@ const SLOW_PART: u32 = 5;
 /// Up to here a command's bytes cost less than its round.
 const LIGHT_BYTES_MAX: usize = 4 * 1024;
 /// What a row is taken to weigh whose size cannot be told.
-pub(super) const GUESSED_BYTES: usize = 64 * 1024;
+pub(in crate::api) const GUESSED_BYTES: usize = 64 * 1024;
 /// What several keys hold counts so many times: it travels with the promises, with the bundle, and often with what is made of it.
-pub(super) const BUNDLED_TIMES: usize = 3;
+pub(in crate::api) const BUNDLED_TIMES: usize = 3;
 /// How many threads weigh rows in slow files. One org gets half of them, which leaves each shard a connection for the driver.
 const WEIGHERS_MAX: usize = 6;
 /// How long a heavy write waits for shard files that fall behind, and how often it looks at them.
@@ -45,7 +46,7 @@ const BRAKE_MAX: Duration = Duration::from_secs(1);
 const BRAKE_STEP: Duration = Duration::from_millis(10);
 
 /// See the [module](self).
-pub(super) struct Load {
+pub(in crate::api) struct Load {
     store: Arc<Store>,
     replicator: Arc<dyn Replicator>,
     clock: Arc<dyn Clock>,
@@ -59,19 +60,19 @@ pub(super) struct Load {
 
 /// What a command is about to ask of the replicator.
 #[derive(Clone, Copy)]
-pub(super) struct Demand<'a> {
-    pub(super) shard: &'a ShardId,
-    pub(super) keys: &'a [Key],
+pub(in crate::api) struct Demand<'a> {
+    pub(in crate::api) shard: &'a ShardId,
+    pub(in crate::api) keys: &'a [Key],
     /// What it sends, or is known to leave.
-    pub(super) bytes: usize,
-    pub(super) writes: Writes,
-    pub(super) consistency: Consistency,
+    pub(in crate::api) bytes: usize,
+    pub(in crate::api) writes: Writes,
+    pub(in crate::api) consistency: Consistency,
     /// The one that its client named.
-    pub(super) timeout: Option<Duration>,
+    pub(in crate::api) timeout: Option<Duration>,
 }
 
 /// Lets a command be under way, and counts its bytes until it is dropped.
-pub(super) struct Pass {
+pub(in crate::api) struct Pass {
     /// Of a heavy command.
     place: Option<FairPlace>,
     /// When its agreement counts as slow. None while it computes, which says nothing of links and disks.
@@ -79,25 +80,25 @@ pub(super) struct Pass {
     bytes: usize,
     org_bytes_max: usize,
     /// The time that the command has from here on.
-    pub(super) timeout: Duration,
+    pub(in crate::api) timeout: Duration,
 }
 
 impl Pass {
-    pub(super) fn is_heavy(&self) -> bool {
+    pub(in crate::api) fn is_heavy(&self) -> bool {
         self.place.is_some()
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(in crate::api) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Gives its place back, for a command that is about to wait anew.
-    pub(super) fn leave(&mut self) {
+    pub(in crate::api) fn leave(&mut self) {
         self.place = None;
     }
 
     /// For a command that computes before it proposes: it is timed from [`Load::grow`] on.
-    pub(super) fn untimed(mut self) -> Self {
+    pub(in crate::api) fn untimed(mut self) -> Self {
         self.quick = None;
         self
     }
@@ -113,12 +114,13 @@ impl Drop for Pass {
     }
 }
 
-pub(super) fn is_heavy(bytes: usize) -> bool {
+pub(in crate::api) fn is_heavy(bytes: usize) -> bool {
     bytes > LIGHT_BYTES_MAX
 }
 
 impl Load {
-    pub(super) fn new(
+    pub(in crate::api) fn new(
+        pools: &Pools,
         store: Arc<Store>,
         replicator: Arc<dyn Replicator>,
         clock: Arc<dyn Clock>,
@@ -126,17 +128,22 @@ impl Load {
         timeout_max: Duration,
     ) -> Self {
         let bytes_max = 2 * store.memory().org_load;
-        let [quorum, local, weighers] = [bytes_max, bytes_max, WEIGHERS_MAX].map(Places::new);
+        let [quorum, local] = ["quorum_load_bytes", "local_load_bytes"].map(|name| pools.places(name, bytes_max));
+        let weighers = pools.places("weighers", WEIGHERS_MAX);
         Self { store, replicator, clock, timeout_default, timeout_max, quorum, local, weighers }
     }
 
     /// Waits until the command may begin. A timeout that its client named includes the wait; the default begins after it.
-    pub(super) async fn enter(&self, demand: Demand<'_>) -> Result<Pass, ApiError> {
+    pub(in crate::api) async fn enter(&self, demand: Demand<'_>) -> Result<Pass, ApiError> {
         self.enter_weighed(demand, None).await
     }
 
     /// [`Load::enter`] for a caller that may have `found` how many bytes the keys hold.
-    pub(super) async fn enter_weighed(&self, demand: Demand<'_>, found: Option<usize>) -> Result<Pass, ApiError> {
+    pub(in crate::api) async fn enter_weighed(
+        &self,
+        demand: Demand<'_>,
+        found: Option<usize>,
+    ) -> Result<Pass, ApiError> {
         let timeout = demand.timeout.unwrap_or(self.timeout_default).min(self.timeout_max);
         match found.map(|found| self.weight(demand, found)).or_else(|| self.weigh_at_once(demand)) {
             Some(bytes) if !is_heavy(bytes) => {
@@ -148,7 +155,7 @@ impl Load {
     }
 
     /// Has a command wait anew that turns out to send far more than it was let in with.
-    pub(super) async fn grow(&self, pass: &mut Pass, demand: Demand<'_>) -> Result<(), ApiError> {
+    pub(in crate::api) async fn grow(&self, pass: &mut Pass, demand: Demand<'_>) -> Result<(), ApiError> {
         if is_heavy(demand.bytes) && demand.bytes / 2 > pass.bytes {
             pass.place = None;
             *pass = self.enter(demand).await?;
@@ -166,12 +173,12 @@ impl Load {
     }
 
     /// Whether commands of `org` wait.
-    pub(super) fn is_crowded(&self, org: &Org) -> bool {
+    pub(in crate::api) fn is_crowded(&self, org: &Org) -> bool {
         self.quorum.is_waited_for(org) || self.local.is_waited_for(org)
     }
 
     /// The command's weight, where that takes no waiting for a file, and few looks at one.
-    pub(super) fn weigh_at_once(&self, demand: Demand<'_>) -> Option<usize> {
+    pub(in crate::api) fn weigh_at_once(&self, demand: Demand<'_>) -> Option<usize> {
         if demand.keys.len() > SMALL_KEYS_MAX {
             return None;
         }

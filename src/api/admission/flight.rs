@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::crowd::{Crowd, CrowdShare};
-use crate::api::load::{GUESSED_BYTES, ORG_BYTES_MAX};
+use super::load::{GUESSED_BYTES, ORG_BYTES_MAX};
 use crate::api::metrics::Class;
 use crate::types::Org;
 
@@ -18,11 +18,11 @@ const GUESSED_REPLY_BYTES_MAX: usize = 512 * 1024;
 
 /// What one command counts for.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Weight {
+pub(in crate::api) struct Weight {
     /// The memory that it holds from the beginning.
     input_bytes: usize,
     /// That, or the row that it finds or leaves.
-    pub(super) bytes: usize,
+    pub(in crate::api) bytes: usize,
 }
 
 impl From<usize> for Weight {
@@ -33,44 +33,44 @@ impl From<usize> for Weight {
 
 impl Weight {
     /// Of a command whose row has `found` bytes, if that is known. `reply_bytes_max` is given where the reply may be the value.
-    pub(super) fn of_row(input_bytes: usize, found: Option<usize>, reply_bytes_max: Option<usize>) -> Self {
+    pub(in crate::api) fn of_row(input_bytes: usize, found: Option<usize>, reply_bytes_max: Option<usize>) -> Self {
         let guessed = reply_bytes_max.map_or(GUESSED_BYTES, |max| max.min(GUESSED_REPLY_BYTES_MAX));
         Self::from(input_bytes).at_least(found.unwrap_or(guessed))
     }
 
-    pub(super) fn at_least(self, bytes: usize) -> Self {
+    pub(in crate::api) fn at_least(self, bytes: usize) -> Self {
         Self { bytes: self.bytes.max(bytes), ..self }
     }
 }
 
 /// The commands under way, together.
-pub(super) struct Flight {
+pub(in crate::api) struct Flight {
     commands: CrowdShare,
-    pub(super) writes: usize,
-    pub(super) input_bytes: usize,
+    pub(in crate::api) writes: usize,
+    pub(in crate::api) input_bytes: usize,
     bytes: usize,
 }
 
 impl Flight {
-    pub(super) fn new(crowd: &Arc<Crowd>) -> Self {
+    pub(in crate::api) fn new(crowd: &Arc<Crowd>) -> Self {
         Self { commands: CrowdShare::new(crowd), writes: 0, input_bytes: 0, bytes: 0 }
     }
 
-    pub(super) fn add(&mut self, org: &Org, weight: Weight, class: Class) {
+    pub(in crate::api) fn add(&mut self, org: &Org, weight: Weight, class: Class) {
         self.commands.add(org);
         self.writes += usize::from(matches!(class, Class::Write));
         self.input_bytes += weight.input_bytes;
         self.bytes += weight.bytes;
     }
 
-    pub(super) fn remove(&mut self, weight: Weight, class: Class) {
+    pub(in crate::api) fn remove(&mut self, weight: Weight, class: Class) {
         self.commands.remove();
         self.writes -= usize::from(matches!(class, Class::Write));
         self.input_bytes -= weight.input_bytes;
         self.bytes -= weight.bytes;
     }
 
-    pub(super) fn is_full(&self, is_crowded: impl FnOnce() -> bool) -> bool {
+    pub(in crate::api) fn is_full(&self, is_crowded: impl FnOnce() -> bool) -> bool {
         self.commands.len() >= COMMANDS_MAX
             || self.commands.is_full()
             || self.bytes >= ORG_BYTES_MAX

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, counter, gauge};
 
-use super::error::ApiError;
-use super::room::Pool;
+use super::pool::Pool;
+use crate::api::error::ApiError;
 use crate::telemetry;
 
 /// How many bytes of replies may wait for one connection's client, where nothing else is configured.
@@ -20,7 +20,7 @@ pub const REPLIES_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How many bytes of replies may wait for all clients together, where nothing else is configured.
 pub const REPLIES_TOTAL_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What may wait for each client whatever waits for others, and whether or not it sends meanwhile.
-pub(super) const ALLOWANCE_BYTES: usize = 256 * 1024;
+pub(in crate::api) const ALLOWANCE_BYTES: usize = 256 * 1024;
 /// A client that takes nothing for this long where a bound is met, and goes on sending, is stuck in its send.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// How often it is looked whether there is room again.
@@ -28,7 +28,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Which bound was met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Bound {
+pub(in crate::api) enum Bound {
     /// That of one connection.
     Connection,
     /// That of all together.
@@ -36,7 +36,7 @@ pub(super) enum Bound {
 }
 
 /// All replies of a node that wait.
-pub(super) struct WaitingReplies {
+pub(in crate::api) struct WaitingReplies {
     pool: Arc<Pool>,
     connection_max: usize,
     gauge: Gauge,
@@ -44,7 +44,7 @@ pub(super) struct WaitingReplies {
 }
 
 impl WaitingReplies {
-    pub(super) fn new(connection_max: usize, pool: Arc<Pool>) -> Arc<Self> {
+    pub(in crate::api) fn new(connection_max: usize, pool: Arc<Pool>) -> Arc<Self> {
         let met = ["connection", "all"].map(|bound| counter!(telemetry::REPLIES_BOUND_MET, "bound" => bound));
         let gauge = gauge!(telemetry::REPLIES_WAITING);
         Arc::new(Self { pool, connection_max, gauge, met })
@@ -52,12 +52,12 @@ impl WaitingReplies {
 
     /// With a pool that is part of no other.
     #[cfg(test)]
-    pub(super) fn alone(connection_max: usize, total_max: usize) -> Arc<Self> {
-        Self::new(connection_max, Pool::new(super::room::PoolSpec::new("replies", total_max), None))
+    pub(in crate::api) fn alone(connection_max: usize, total_max: usize) -> Arc<Self> {
+        Self::new(connection_max, Pool::new(super::pool::PoolSpec::new("replies", total_max), None))
     }
 
     /// Those of one more connection.
-    pub(super) fn backlog(self: &Arc<Self>) -> Arc<Backlog> {
+    pub(in crate::api) fn backlog(self: &Arc<Self>) -> Arc<Backlog> {
         Arc::new(Backlog {
             replies: Arc::clone(self),
             queued: AtomicUsize::new(0),
@@ -80,7 +80,7 @@ impl WaitingReplies {
 }
 
 /// The replies of one connection that wait: figures that its stream and its dialect share.
-pub(super) struct Backlog {
+pub(in crate::api) struct Backlog {
     replies: Arc<WaitingReplies>,
     /// Bytes in the stream's queue.
     queued: AtomicUsize,
@@ -93,30 +93,30 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub(super) fn queued(&self) -> usize {
+    pub(in crate::api) fn queued(&self) -> usize {
         self.queued.load(Ordering::Relaxed)
     }
 
     /// The stream has queued so many bytes more.
-    pub(super) fn queue(&self, bytes: usize) {
+    pub(in crate::api) fn queue(&self, bytes: usize) {
         self.queued.fetch_add(bytes, Ordering::Relaxed);
         self.replies.add(bytes);
     }
 
     /// The client has taken so many bytes of the queue.
-    pub(super) fn take(&self, bytes: usize) {
+    pub(in crate::api) fn take(&self, bytes: usize) {
         self.queued.fetch_sub(bytes, Ordering::Relaxed);
         self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
         self.replies.remove(bytes);
     }
 
     /// How many bytes of the queue the client has taken, from the beginning.
-    pub(super) fn taken(&self) -> u64 {
+    pub(in crate::api) fn taken(&self) -> u64 {
         self.taken.load(Ordering::Relaxed)
     }
 
     /// The dialect holds so many bytes of replies now.
-    pub(super) fn hold(&self, bytes: usize) {
+    pub(in crate::api) fn hold(&self, bytes: usize) {
         let before = self.held.swap(bytes, Ordering::Relaxed);
         if bytes > before {
             self.replies.add(bytes - before);
@@ -126,16 +126,16 @@ impl Backlog {
     }
 
     /// Whether the client has sent something that is not read yet.
-    pub(super) fn is_sending(&self) -> bool {
+    pub(in crate::api) fn is_sending(&self) -> bool {
         self.is_sending.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_sending(&self, is_sending: bool) {
+    pub(in crate::api) fn set_sending(&self, is_sending: bool) {
         self.is_sending.store(is_sending, Ordering::Relaxed);
     }
 
     /// Which bound is met, if any. Then no further request is to be begun.
-    pub(super) fn met(&self) -> Option<Bound> {
+    pub(in crate::api) fn met(&self) -> Option<Bound> {
         let own = self.queued() + self.held.load(Ordering::Relaxed);
         if own >= self.replies.connection_max {
             return Some(Bound::Connection);
@@ -144,12 +144,12 @@ impl Backlog {
     }
 
     /// True once the client gets its last words: they are queued whatever waits already.
-    pub(super) fn is_over(&self) -> bool {
+    pub(in crate::api) fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Relaxed)
     }
 
     /// Waits until no bound is met. An error says that this client is stuck, and is to be its connection's last answer.
-    pub(super) async fn room(self: Arc<Self>) -> Result<(), ApiError> {
+    pub(in crate::api) async fn room(self: Arc<Self>) -> Result<(), ApiError> {
         let (mut taken, mut still) = (self.taken(), Duration::ZERO);
         while let Some(bound) = self.met() {
             if still >= STUCK_AFTER {
@@ -187,7 +187,7 @@ impl Backlog {
     }
 
     /// Counts a connection that ends for one of the bounds.
-    pub(super) fn count(&self, bound: Bound) {
+    pub(in crate::api) fn count(&self, bound: Bound) {
         let [connection, all] = &self.replies.met;
         match bound {
             Bound::Connection => connection.increment(1),

@@ -7,49 +7,49 @@ use std::cell::Cell;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::error::ApiError;
+use crate::api::error::ApiError;
 use crate::clock::Clock;
 use crate::collections::paged::WantedPage;
 use crate::types::Key;
 
 /// What a task does before it lets others run.
-pub(super) const SLICE_STEPS: usize = 1 << 20;
+pub(in crate::api) const SLICE_STEPS: usize = 1 << 20;
 /// Less work than this is not worth another thread.
-pub(super) const SMALL_STEPS_MAX: usize = SLICE_STEPS / 8;
+pub(in crate::api) const SMALL_STEPS_MAX: usize = SLICE_STEPS / 8;
 /// What it takes to deal with one command, or one key of many.
-pub(super) const ITEM_STEPS: usize = 256;
+pub(in crate::api) const ITEM_STEPS: usize = 256;
 /// What it takes to look a key up in a file.
-pub(super) const READ_STEPS: usize = 32 * ITEM_STEPS;
+pub(in crate::api) const READ_STEPS: usize = 32 * ITEM_STEPS;
 /// What it takes to go through a table of the node, or to begin a job of several keys.
-pub(super) const LARGE_ITEM_STEPS: usize = SLICE_STEPS / 32;
+pub(in crate::api) const LARGE_ITEM_STEPS: usize = SLICE_STEPS / 32;
 /// How much is done between two looks at the clock.
 const UNCHECKED_STEPS_MAX: usize = 1 << 16;
 
 /// What it takes to copy so many bytes.
-pub(super) fn copy_steps(bytes: usize) -> usize {
+pub(in crate::api) fn copy_steps(bytes: usize) -> usize {
     bytes / 8
 }
 
 /// What a task has done since it last let others run.
 #[derive(Debug, Default)]
-pub(super) struct Slice(usize);
+pub(in crate::api) struct Slice(usize);
 
 impl Slice {
-    pub(super) fn spend(&mut self, steps: usize) {
+    pub(in crate::api) fn spend(&mut self, steps: usize) {
         self.0 = self.0.saturating_add(steps);
     }
 
-    pub(super) fn spent(&self) -> usize {
+    pub(in crate::api) fn spent(&self) -> usize {
         self.0
     }
 
     /// True where nothing more is to be begun. At least a whole slice lies between a [pause](Self::pause) and this.
-    pub(super) fn is_overdrawn(&self) -> bool {
+    pub(in crate::api) fn is_overdrawn(&self) -> bool {
         self.0 >= 2 * SLICE_STEPS
     }
 
     /// Counts `steps`, and lets other tasks run if that ends the slice.
-    pub(super) async fn pause(&mut self, steps: usize) {
+    pub(in crate::api) async fn pause(&mut self, steps: usize) {
         self.spend(steps);
         if self.0 >= SLICE_STEPS {
             self.0 = 0;
@@ -60,45 +60,45 @@ impl Slice {
 
 /// Tells a job whether its result is still waited for.
 #[derive(Debug, Clone)]
-pub(super) struct Wanted(Weak<()>);
+pub(in crate::api) struct Wanted(Weak<()>);
 
 impl Wanted {
-    pub(super) fn as_long_as(waiting: &Arc<()>) -> Self {
+    pub(in crate::api) fn as_long_as(waiting: &Arc<()>) -> Self {
         Self(Arc::downgrade(waiting))
     }
 
-    pub(super) fn still(&self) -> bool {
+    pub(in crate::api) fn still(&self) -> bool {
         self.0.strong_count() > 0
     }
 }
 
 /// When a request has to be over.
 #[derive(Debug, Clone)]
-pub(super) struct Deadline {
+pub(in crate::api) struct Deadline {
     clock: Arc<dyn Clock>,
     started: Duration,
     /// All the time that it has.
-    pub(super) within: Duration,
+    pub(in crate::api) within: Duration,
 }
 
 impl Deadline {
-    pub(super) fn after(clock: &Arc<dyn Clock>, within: Duration) -> Self {
+    pub(in crate::api) fn after(clock: &Arc<dyn Clock>, within: Duration) -> Self {
         Self { clock: Arc::clone(clock), started: clock.monotonic(), within }
     }
 
-    pub(super) fn left(&self) -> Duration {
+    pub(in crate::api) fn left(&self) -> Duration {
         self.within.saturating_sub(self.clock.monotonic().saturating_sub(self.started))
     }
 
     /// How long to wait for the replicas. With the last moments alone, a healthy cluster would leave the outcome unknown.
-    pub(super) fn for_replicas(&self) -> Duration {
+    pub(in crate::api) fn for_replicas(&self) -> Duration {
         self.left().max(self.within / 2)
     }
 }
 
 /// Why work came to nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(in crate::api) enum Stop {
     /// Its budget is spent.
     Spent,
     /// Its time is over, and it has waited for the larger part of that.
@@ -117,10 +117,10 @@ pub(super) enum Stop {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MissingPages {
-    pub(super) pages: Vec<WantedPage>,
+pub(in crate::api) struct MissingPages {
+    pub(in crate::api) pages: Vec<WantedPage>,
     /// The keys of their heads.
-    pub(super) heads: Vec<Key>,
+    pub(in crate::api) heads: Vec<Key>,
 }
 
 impl From<ApiError> for Stop {
@@ -131,7 +131,7 @@ impl From<ApiError> for Stop {
 
 impl Stop {
     /// What to tell the client of `what`, such as "the script", that had so much time.
-    pub(super) fn error(self, what: &str, within: Duration) -> ApiError {
+    pub(in crate::api) fn error(self, what: &str, within: Duration) -> ApiError {
         let within = humantime::format_duration(within);
         match self {
             Self::Spent => ApiError::TooLarge(format!(
@@ -153,24 +153,24 @@ impl Stop {
 
 /// What one piece of work may take.
 #[derive(Debug, Clone)]
-pub(super) struct Budget {
+pub(in crate::api) struct Budget {
     /// Steps until it ends, or until `time` is looked at.
     steps: Cell<usize>,
     time: Option<(Deadline, Wanted)>,
 }
 
 impl Budget {
-    pub(super) fn of_steps(steps: usize) -> Self {
+    pub(in crate::api) fn of_steps(steps: usize) -> Self {
         Self { steps: Cell::new(steps), time: None }
     }
 
     /// Lasts until the deadline, while the result is wanted.
-    pub(super) fn until(deadline: Deadline, wanted: &Wanted) -> Self {
+    pub(in crate::api) fn until(deadline: Deadline, wanted: &Wanted) -> Self {
         Self { steps: Cell::new(0), time: Some((deadline, wanted.clone())) }
     }
 
     /// Pays for what is about to be done.
-    pub(super) fn pay(&self, steps: usize) -> Result<(), Stop> {
+    pub(in crate::api) fn pay(&self, steps: usize) -> Result<(), Stop> {
         match self.steps.get().checked_sub(steps) {
             Some(left) => self.steps.set(left),
             None if self.has_time() => self.steps.set(UNCHECKED_STEPS_MAX),
@@ -180,12 +180,12 @@ impl Budget {
     }
 
     /// Whether work of unknown cost may go on. It may not on a budget of steps.
-    pub(super) fn has_time(&self) -> bool {
+    pub(in crate::api) fn has_time(&self) -> bool {
         self.time.as_ref().is_some_and(|(deadline, wanted)| wanted.still() && !deadline.left().is_zero())
     }
 
     /// Of a budget of steps.
-    pub(super) fn steps_left(&self) -> usize {
+    pub(in crate::api) fn steps_left(&self) -> usize {
         self.steps.get()
     }
 }

@@ -11,14 +11,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::budget::{Deadline, Stop};
-use super::error::ApiError;
 use super::fair::Places;
-use super::room::{LOOK_EVERY, Pool, Share};
+use super::pool::{LOOK_EVERY, Pool, Share};
+use crate::api::error::ApiError;
 use crate::memory::MemoryBounds;
 use crate::types::Org;
 
 /// How many copies agreement makes of a transaction's rows: for the peers, the journal and the file.
-pub(super) const AGREEMENT_COPIES: usize = 4;
+pub(in crate::api) const AGREEMENT_COPIES: usize = 4;
 /// A command that needs no more than this part of the pool does not queue.
 const SMALL_PART: usize = 40;
 /// For so long the first in the queue waits while no work is under way. Then it is other clients' input, replies or subscriptions that
@@ -27,7 +27,7 @@ const IDLE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// What a command holds. The most of each counts, until the command has ended.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum MemoryUse {
+pub(in crate::api) enum MemoryUse {
     Rows,
     Elements,
     Pages,
@@ -42,7 +42,7 @@ const USES: usize = MemoryUse::Agreement as usize + 1;
 
 /// Of one node.
 #[derive(Debug)]
-pub(super) struct WorkPool {
+pub(in crate::api) struct WorkPool {
     pool: Arc<Pool>,
     bounds: MemoryBounds,
     /// One place, for the command that is next.
@@ -51,12 +51,12 @@ pub(super) struct WorkPool {
 }
 
 impl WorkPool {
-    pub(super) fn new(pool: Arc<Pool>, queue: Places, bounds: &MemoryBounds) -> Arc<Self> {
+    pub(in crate::api) fn new(pool: Arc<Pool>, queue: Places, bounds: &MemoryBounds) -> Arc<Self> {
         Arc::new(Self { pool, bounds: *bounds, queue, queued: AtomicUsize::new(0) })
     }
 
     /// For one request, or one batch of commands.
-    pub(super) fn memory(self: &Arc<Self>) -> WorkMemory {
+    pub(in crate::api) fn memory(self: &Arc<Self>) -> WorkMemory {
         WorkMemory(self.bounds.limit.map(|_| {
             let held = HeldWork {
                 share: self.pool.share(),
@@ -76,7 +76,7 @@ impl WorkPool {
 
 /// What one request has of the pool, until its last clone is dropped. Without a limit of memory nothing is counted.
 #[derive(Debug, Clone)]
-pub(super) struct WorkMemory(Option<Arc<(Arc<WorkPool>, Mutex<HeldWork>)>>);
+pub(in crate::api) struct WorkMemory(Option<Arc<(Arc<WorkPool>, Mutex<HeldWork>)>>);
 
 #[derive(Debug)]
 struct HeldWork {
@@ -96,7 +96,7 @@ impl HeldWork {
 
 impl WorkMemory {
     /// Counts so many bytes for this use.
-    pub(super) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
+    pub(in crate::api) fn hold(&self, what: MemoryUse, bytes: usize) -> Result<(), Stop> {
         let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
         let max = work.bounds.held;
         if bytes > max && matches!(what, MemoryUse::Rows | MemoryUse::Elements | MemoryUse::Pages) {
@@ -118,14 +118,14 @@ impl WorkMemory {
     }
 
     /// The bytes that a script's state may grow by, and whether that is all that any script gets.
-    pub(super) fn for_script(&self) -> (usize, bool) {
+    pub(in crate::api) fn for_script(&self) -> (usize, bool) {
         let Some((work, held)) = self.0.as_deref() else { return (MemoryBounds::UNLIMITED.script, true) };
         let bytes = if held.lock().has_large_script { work.bounds.script } else { work.bounds.script_first };
         (bytes, bytes == work.bounds.script)
     }
 
     /// The script needs more than it was tried with.
-    pub(super) fn ask_for_large_script(&self) {
+    pub(in crate::api) fn ask_for_large_script(&self) {
         if let Some((work, held)) = self.0.as_deref() {
             let held = &mut *held.lock();
             (held.has_large_script, held.lacks) = (true, held.lacks.max(Some(work.bounds.script)));
@@ -133,7 +133,7 @@ impl WorkMemory {
     }
 
     /// Keeps no more than so many bytes. What it was used for is gone.
-    pub(super) fn shrink_to(&self, bytes: usize) {
+    pub(in crate::api) fn shrink_to(&self, bytes: usize) {
         if let Some((_, held)) = self.0.as_deref() {
             let held = &mut *held.lock();
             held.uses = [0; USES];
@@ -143,13 +143,13 @@ impl WorkMemory {
     }
 
     /// After [`Stop::NeedsMemory`]: waits for twice what was lacking, so that a command runs again a few times at most.
-    pub(super) async fn wait(&self, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
+    pub(in crate::api) async fn wait(&self, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
         let lacks = self.0.as_deref().and_then(|(_, held)| held.lock().lacks);
         self.wait_for(lacks.unwrap_or(0).saturating_mul(2), org, deadline).await
     }
 
     /// Gives back what it has, and waits for so many bytes.
-    pub(super) async fn wait_for(&self, bytes: usize, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
+    pub(in crate::api) async fn wait_for(&self, bytes: usize, org: &Org, deadline: &Deadline) -> Result<(), ApiError> {
         let Some((work, held)) = self.0.as_deref() else { return Ok(()) };
         self.shrink_to(0);
         let bytes = bytes.min(work.bounds.request_work);
@@ -193,7 +193,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::api::pools::Pools;
+    use crate::api::admission::pools::Pools;
     use crate::clock::{Clock, ManualClock};
 
     const MIB: usize = 1 << 20;

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::budget::{Budget, Deadline, Stop, Wanted};
-use super::error::{ApiError, Written};
 use super::fair::FairPlace;
-use super::service::Service;
+use crate::api::error::{ApiError, Written};
+use crate::api::service::Service;
 use crate::store::error::Error as StoreError;
 use crate::types::Org;
 
 impl Service {
     /// Runs a job that reads the store, for `org` or for the node itself, where it may block.
-    pub(super) async fn blocking<T: Send + 'static>(
+    pub(in crate::api) async fn blocking<T: Send + 'static>(
         &self,
         org: Option<&Org>,
         job: impl FnOnce(&Wanted) -> Result<T, StoreError> + Send + 'static,
@@ -25,12 +25,12 @@ impl Service {
         run(place, job).await?.map_err(|error| ApiError::from_store(error, Written::No))
     }
 
-    pub(super) fn deadline(&self, within: Duration) -> Deadline {
+    pub(in crate::api) fn deadline(&self, within: Duration) -> Deadline {
         Deadline::after(&self.clock, within)
     }
 
     /// Runs a job that only computes. Returns by the deadline, even where the job is slow to notice it.
-    pub(super) async fn compute<T: Send + 'static>(
+    pub(in crate::api) async fn compute<T: Send + 'static>(
         &self,
         org: &Org,
         deadline: &Deadline,
@@ -68,11 +68,11 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::api::fair::Places;
+    use crate::api::admission::fair::Places;
 
     #[tokio::test]
     async fn a_job_whose_future_was_dropped_ends_and_gives_its_place_back() {
-        let places = Places::new(1);
+        let places = Places::of(1);
         let endless = |wanted: &Wanted| {
             while wanted.still() {
                 std::thread::yield_now();

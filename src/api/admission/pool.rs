@@ -1,10 +1,8 @@
-//! The memory that requests may take up on their way in, and values on their way out: one bound each for all connections of a node.
+//! A bound that all connections of a node share, in bytes or in places. A pool may be part of a larger one, and has a part for each org.
 //!
-//! Every connection has bounds of its own, but a thousand of them multiply. So whatever is buffered beyond a small
-//! allowance per connection, while it arrives and for as long as its command waits, is taken from here, and a request
-//! for which there is no room left is read to its end, thrown away, and answered as busy. So it is with the values that
-//! a page, a batch or a transaction of HTTP has read count until they are encoded for their client, and a large value or Redis reply
-//! until it is sent.
+//! Every connection has bounds of its own, but a thousand of them multiply. So whatever is buffered beyond a small allowance is a
+//! [`Share`] of a pool. Within the allowance a share touches nothing that others use. A request for which there is no room left is read
+//! to its end, thrown away, and answered as busy.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,42 +13,42 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::budget::Deadline;
-use super::error::ApiError;
+use crate::api::error::ApiError;
 use crate::types::Org;
 
 /// How many bytes of input all connections of a node may buffer together, beyond their allowances. Less under a limit of memory.
 pub const INPUT_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What each connection may buffer without asking, in bytes.
-pub(super) const ALLOWANCE_BYTES: usize = 32 * 1024;
+pub(in crate::api) const ALLOWANCE_BYTES: usize = 32 * 1024;
 /// What each answer may hold without asking, in bytes.
-pub(super) const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
+pub(in crate::api) const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
 /// Room is taken in steps of this, so that it is seldom asked for.
 const STEP_BYTES: usize = 16 * 1024;
 
 /// How often an answer that waits for room looks for it.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(10);
+pub(in crate::api) const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// What a pool is for, and how much it gives.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct PoolSpec {
+pub(in crate::api) struct PoolSpec {
     /// What takes it up, for refusals.
-    pub(super) what: &'static str,
-    pub(super) max: usize,
-    pub(super) org_max: usize,
+    pub(in crate::api) what: &'static str,
+    pub(in crate::api) max: usize,
+    pub(in crate::api) org_max: usize,
     /// What each share holds without taking anything.
-    pub(super) allowance: usize,
+    pub(in crate::api) allowance: usize,
 }
 
 impl PoolSpec {
-    /// One org may take all, and nothing is free.
-    pub(super) fn new(what: &'static str, max: usize) -> Self {
+    /// One org may take all, and there is no allowance.
+    pub(in crate::api) fn new(what: &'static str, max: usize) -> Self {
         Self { what, max, org_max: max, allowance: 0 }
     }
 }
 
 /// A bound, and how much of it is taken.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(in crate::api) struct Pool {
     spec: PoolSpec,
     taken: AtomicUsize,
     /// What is taken here is taken there too.
@@ -62,39 +60,39 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(spec: PoolSpec, parent: Option<Arc<Self>>) -> Arc<Self> {
+    pub(in crate::api) fn new(spec: PoolSpec, parent: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(Self { spec, taken: AtomicUsize::new(0), parent, org: None, parts: Mutex::default() })
     }
 
-    pub(super) fn max(&self) -> usize {
+    pub(in crate::api) fn max(&self) -> usize {
         self.spec.max
     }
 
-    pub(super) fn taken(&self) -> usize {
+    pub(in crate::api) fn taken(&self) -> usize {
         self.taken.load(Ordering::Relaxed)
     }
 
     /// Whether this one, or one that it is part of, has nothing left.
-    pub(super) fn is_exhausted(&self) -> bool {
+    pub(in crate::api) fn is_exhausted(&self) -> bool {
         self.taken() >= self.spec.max || self.parent.as_deref().is_some_and(Self::is_exhausted)
     }
 
     /// By how much this one, or one that it is part of, is over its bound.
-    pub(super) fn excess(&self) -> usize {
+    pub(in crate::api) fn excess(&self) -> usize {
         self.taken().saturating_sub(self.spec.max).max(self.parent.as_deref().map_or(0, Self::excess))
     }
 
     /// A share of nothing, to be resized.
-    pub(super) fn share(self: &Arc<Self>) -> Share {
+    pub(in crate::api) fn share(self: &Arc<Self>) -> Share {
         Share { pool: Arc::clone(self), taken: 0, org: None }
     }
 
     /// An empty share that counts in the part of `org`.
-    pub(super) fn share_for(self: &Arc<Self>, org: &Org) -> Share {
+    pub(in crate::api) fn share_for(self: &Arc<Self>, org: &Org) -> Share {
         Share { pool: Arc::clone(self), taken: 0, org: Some(org.clone()) }
     }
 
-    pub(super) fn part_of(self: &Arc<Self>, org: Org) -> Arc<Self> {
+    pub(in crate::api) fn part_of(self: &Arc<Self>, org: Org) -> Arc<Self> {
         let mut parts = self.parts.lock();
         parts.get(&org).and_then(Weak::upgrade).unwrap_or_else(|| {
             let part = Arc::new(Self {
@@ -111,7 +109,7 @@ impl Pool {
     }
 
     /// Takes so much, or nothing.
-    pub(super) fn take(&self, amount: usize) -> Result<(), ApiError> {
+    pub(in crate::api) fn take(&self, amount: usize) -> Result<(), ApiError> {
         let take = |taken: usize| taken.checked_add(amount).filter(|taken| *taken <= self.spec.max);
         self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map_err(|_| self.refusal())?;
         let above = self.parent.as_ref().map_or(Ok(()), |parent| parent.take(amount));
@@ -119,21 +117,21 @@ impl Pool {
     }
 
     /// Counts what exists already, whatever the bound.
-    pub(super) fn add(&self, amount: usize) {
+    pub(in crate::api) fn add(&self, amount: usize) {
         if let Some(parent) = &self.parent {
             parent.add(amount);
         }
         self.taken.fetch_add(amount, Ordering::Relaxed);
     }
 
-    pub(super) fn give_back(&self, amount: usize) {
+    pub(in crate::api) fn give_back(&self, amount: usize) {
         self.taken.fetch_sub(amount, Ordering::Relaxed);
         if let Some(parent) = &self.parent {
             parent.give_back(amount);
         }
     }
 
-    pub(super) fn refusal(&self) -> ApiError {
+    pub(in crate::api) fn refusal(&self) -> ApiError {
         let PoolSpec { what, max, .. } = self.spec;
         let whose = if self.org.is_some() { " for one org" } else { "" };
         ApiError::Busy(format!(
@@ -144,7 +142,7 @@ impl Pool {
 
 /// What one connection or request has taken. Dropping it gives it back.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(in crate::api) struct Share {
     pool: Arc<Pool>,
     taken: usize,
     /// Whose it is, until it takes something. From then on `pool` is that org's part.
@@ -152,12 +150,12 @@ pub(super) struct Share {
 }
 
 impl Share {
-    pub(super) fn taken(&self) -> usize {
+    pub(in crate::api) fn taken(&self) -> usize {
         self.taken
     }
 
     /// Makes this the share of `bytes`. An error leaves it as it was.
-    pub(super) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
+    pub(in crate::api) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
         let wanted = bytes.saturating_sub(self.pool.spec.allowance).next_multiple_of(STEP_BYTES);
         if wanted < self.taken {
             self.pool.give_back(self.taken - wanted);
@@ -172,7 +170,7 @@ impl Share {
     }
 
     /// Resizes the share, and waits for room until the deadline.
-    pub(super) async fn resize_by(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
+    pub(in crate::api) async fn resize_by(&mut self, bytes: usize, deadline: &Deadline) -> Result<(), ApiError> {
         loop {
             match self.resize(bytes) {
                 Err(_) if !deadline.left().is_zero() => tokio::time::sleep(LOOK_EVERY).await,
@@ -182,7 +180,7 @@ impl Share {
     }
 
     /// Wraps `bytes` so that they keep this share until the last of them is sent.
-    pub(super) fn kept_by(self, bytes: Bytes) -> Bytes {
+    pub(in crate::api) fn kept_by(self, bytes: Bytes) -> Bytes {
         if self.taken == 0 { bytes } else { keeping(bytes, self) }
     }
 }
@@ -196,7 +194,7 @@ impl Drop for Share {
 }
 
 /// Wraps `bytes` so that `share` lives until the last of them is sent.
-pub(super) fn keeping(bytes: impl AsRef<[u8]> + Send + 'static, share: impl Send + 'static) -> Bytes {
+pub(in crate::api) fn keeping(bytes: impl AsRef<[u8]> + Send + 'static, share: impl Send + 'static) -> Bytes {
     struct Keeping<B, S>(B, S);
 
     impl<B: AsRef<[u8]>, S> AsRef<[u8]> for Keeping<B, S> {

@@ -13,16 +13,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::pool::Pool;
 use crate::types::Org;
 
 /// See the [module](self).
 #[derive(Debug)]
-pub(super) struct Places(Arc<Mutex<Occupancy>>);
+pub(in crate::api) struct Places(Arc<Mutex<Occupancy>>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Occupancy {
-    count: usize,
-    taken: usize,
+    pool: Arc<Pool>,
     /// An org that holds so many gets no more, however many are free.
     org_max: usize,
     /// Counts up, to tell what came first.
@@ -41,7 +41,7 @@ struct OrgLine {
 }
 
 /// A place, or the claim to one. Dropping it gives it up.
-pub(super) struct FairPlace {
+pub(in crate::api) struct FairPlace {
     state: Arc<Mutex<Occupancy>>,
     org: Option<Org>,
     ticket: u64,
@@ -49,21 +49,28 @@ pub(super) struct FairPlace {
 }
 
 impl Places {
-    pub(super) fn new(count: usize) -> Self {
-        Self(Arc::new(Mutex::new(Occupancy { count, org_max: count.div_ceil(2), ..Occupancy::default() })))
+    pub(in crate::api) fn new(pool: Arc<Pool>) -> Self {
+        let org_max = pool.max().div_ceil(2);
+        Self(Arc::new(Mutex::new(Occupancy { pool, org_max, ticks: 0, lines: BTreeMap::new() })))
+    }
+
+    /// So many, without a gauge.
+    #[cfg(test)]
+    pub(super) fn of(count: usize) -> Self {
+        Self::new(Pool::new(super::pool::PoolSpec::new("places", count), None))
     }
 
     /// Waits for a place for work of `org`, or of the node itself.
-    pub(super) async fn take(&self, org: Option<&Org>) -> FairPlace {
+    pub(in crate::api) async fn take(&self, org: Option<&Org>) -> FairPlace {
         self.take_many(org, 1).await
     }
 
-    pub(super) fn is_waited_for(&self, org: &Org) -> bool {
+    pub(in crate::api) fn is_waited_for(&self, org: &Org) -> bool {
         self.0.lock().lines.get(&Some(org.clone())).is_some_and(|line| !line.waiting.is_empty())
     }
 
     /// Waits for `count` places, at least one, that are given up together.
-    pub(super) async fn take_many(&self, org: Option<&Org>, count: usize) -> FairPlace {
+    pub(in crate::api) async fn take_many(&self, org: Option<&Org>, count: usize) -> FairPlace {
         let (grant, granted) = oneshot::channel();
         let ticket = self.0.lock().join(org.cloned(), count, grant);
         let place = FairPlace { state: Arc::clone(&self.0), org: org.cloned(), ticket, count };
@@ -84,13 +91,13 @@ impl Occupancy {
     }
 
     fn hand_out(&mut self) {
-        while let free @ 1.. = self.count.saturating_sub(self.taken) {
+        while let free @ 1.. = self.pool.max().saturating_sub(self.pool.taken()) {
             let due =
                 self.lines.values_mut().filter(|line| line.held < free.min(self.org_max) && !line.waiting.is_empty());
             let Some(line) = due.min_by_key(|line| (line.held, line.served)) else { return };
             let Some((_, (count, grant))) = line.waiting.pop_first() else { return };
             self.ticks += 1;
-            self.taken += count;
+            self.pool.add(count);
             (line.held, line.served) = (line.held + count, self.ticks);
             let _ = grant.send(());
         }
@@ -99,7 +106,7 @@ impl Occupancy {
 
 impl FairPlace {
     /// Gives it up, and changes how many places one org may hold from now on.
-    pub(super) fn leave(self, org_max: impl FnOnce(usize) -> usize) {
+    pub(in crate::api) fn leave(self, org_max: impl FnOnce(usize) -> usize) {
         let mut state = self.state.lock();
         state.org_max = org_max(state.org_max);
     }
@@ -111,7 +118,7 @@ impl Drop for FairPlace {
         let Some(line) = state.lines.get_mut(&self.org) else { return };
         if line.waiting.remove(&self.ticket).is_none() {
             line.held -= self.count;
-            state.taken -= self.count;
+            state.pool.give_back(self.count);
         }
         if line.held == 0 && line.waiting.is_empty() {
             state.lines.remove(&self.org);
@@ -129,7 +136,7 @@ mod tests {
     /// Sixteen `KEYS` of one org stopped the lists of all others.
     #[test]
     fn an_org_takes_half_of_what_the_others_leave() {
-        let places = Places::new(16);
+        let places = Places::of(16);
         let all_for = |name| {
             let org = Org::parse(name).unwrap();
             std::iter::from_fn(|| places.take(Some(&org)).now_or_never()).collect::<Vec<_>>()
@@ -138,12 +145,12 @@ mod tests {
         assert_eq!(taken.each_ref().map(Vec::len), [8, 4, 2, 1, 1, 0]);
         drop(taken);
         let state = places.0.lock();
-        assert_eq!((state.taken, state.lines.len()), (0, 0));
+        assert_eq!((state.pool.taken(), state.lines.len()), (0, 0));
     }
 
     #[test]
     fn orgs_take_turns_and_a_place_that_nobody_fetches_goes_on() {
-        let (places, a, b) = (Places::new(1), Org::parse("a").unwrap(), Org::parse("b").unwrap());
+        let (places, a, b) = (Places::of(1), Org::parse("a").unwrap(), Org::parse("b").unwrap());
         let held = places.take(None).now_or_never().unwrap();
         let mut waiting = [&a, &a, &b].map(|org| places.take(Some(org)).boxed());
         assert!(waiting.iter_mut().all(|waits| waits.now_or_never().is_none()));

@@ -1,0 +1,89 @@
+//! All pools of a node, sized by its [`MemoryBounds`], and their gauges.
+
+use std::sync::Arc;
+
+use metrics::gauge;
+use parking_lot::Mutex;
+
+use super::crowd::Crowd;
+use super::fair::Places;
+use super::pool::{ALLOWANCE_BYTES, ANSWER_ALLOWANCE_BYTES, Pool, PoolSpec};
+use super::work_memory::WorkPool;
+use crate::memory::MemoryBounds;
+use crate::telemetry;
+
+#[derive(Debug)]
+pub(in crate::api) struct Pools {
+    /// All pools of memory are part of it. None without a limit of memory.
+    clients: Option<Arc<Pool>>,
+    pub(in crate::api) input: Arc<Pool>,
+    pub(in crate::api) answers: Arc<Pool>,
+    pub(in crate::api) subscriptions: Arc<Pool>,
+    pub(in crate::api) peer_subscriptions: Arc<Pool>,
+    pub(in crate::api) mailboxes: Arc<Pool>,
+    pub(in crate::api) tracking: Arc<Pool>,
+    pub(in crate::api) work: Arc<WorkPool>,
+    pub(in crate::api) crowd: Arc<Crowd>,
+    named: NamedPools,
+}
+
+/// By the labels of their gauges.
+#[derive(Debug, Default)]
+struct NamedPools(Mutex<Vec<(&'static str, Arc<Pool>)>>);
+
+impl NamedPools {
+    fn add(&self, name: &'static str, pool: Arc<Pool>) -> Arc<Pool> {
+        self.0.lock().push((name, Arc::clone(&pool)));
+        pool
+    }
+
+    fn places(&self, name: &'static str, count: usize) -> Places {
+        Places::new(self.add(name, Pool::new(PoolSpec::new(name, count), None)))
+    }
+}
+
+impl Pools {
+    pub(in crate::api) fn new(memory: &MemoryBounds) -> Self {
+        let (named, crowd) = (NamedPools::default(), Arc::<Crowd>::default());
+        named.add("pipelined_commands", Arc::clone(&crowd.commands));
+        let all = PoolSpec::new("the requests, replies and subscriptions of all clients", memory.clients);
+        let clients = memory.limit.map(|_| named.add("clients_bytes", Pool::new(all, None)));
+        let MemoryBounds { input, answers, org_answers, subscriptions, org_subscriptions, .. } = *memory;
+        let MemoryBounds { peer_subscriptions, mailboxes, tracking, work, .. } = *memory;
+        #[rustfmt::skip]
+        let table = [
+            ("input_bytes", "the requests on their way in", input, input, ALLOWANCE_BYTES),
+            ("answers_bytes", "the large answers that wait for their clients", answers, org_answers, ANSWER_ALLOWANCE_BYTES),
+            ("subscriptions_bytes", "the subscriptions", subscriptions, org_subscriptions, ALLOWANCE_BYTES),
+            ("peer_subscriptions_bytes", "the subscriptions of other nodes", peer_subscriptions, peer_subscriptions, 0),
+            ("mailboxes_bytes", "the messages that wait for subscribers", mailboxes, mailboxes, 0),
+            ("tracking_bytes", "the reads that are tracked", tracking, tracking / 2, ALLOWANCE_BYTES),
+            ("work_bytes", "the large commands under way", work, work, ANSWER_ALLOWANCE_BYTES),
+        ];
+        let [input, answers, subscriptions, peer_subscriptions, mailboxes, tracking, work] =
+            table.map(|(name, what, max, org_max, allowance)| {
+                named.add(name, Pool::new(PoolSpec { what, max, org_max, allowance }, clients.clone()))
+            });
+        let work = WorkPool::new(work, named.places("work_queue", 1), memory);
+        Self { clients, input, answers, subscriptions, peer_subscriptions, mailboxes, tracking, work, crowd, named }
+    }
+
+    /// The pool for the replies that wait on a socket, whose bound is a setting.
+    pub(in crate::api) fn replies(&self, max: usize) -> Arc<Pool> {
+        let spec = PoolSpec::new("the replies that wait for all clients", max);
+        self.named.add("replies_bytes", Pool::new(spec, self.clients.clone()))
+    }
+
+    /// A further pool, for which orgs take turns.
+    pub(in crate::api) fn places(&self, name: &'static str, count: usize) -> Places {
+        self.named.places(name, count)
+    }
+
+    /// Sets the gauges. They are sampled, so that requests do nothing for them.
+    pub(in crate::api) fn show(&self) {
+        for (name, pool) in self.named.0.lock().iter().filter(|(_, pool)| pool.max() < usize::MAX) {
+            gauge!(telemetry::POOL_USED, "pool" => *name).set(pool.taken() as f64);
+            gauge!(telemetry::POOL_SIZE, "pool" => *name).set(pool.max() as f64);
+        }
+    }
+}
