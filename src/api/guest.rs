@@ -22,7 +22,7 @@ use super::list::{Listing, Whole};
 use super::messages::Hub;
 use super::metrics::Metrics;
 use super::presence::Presence;
-use super::quota::ShardBound;
+use super::quota::state::ShardBound;
 use super::service::{Service, ServiceConfig};
 use super::turns::Queues;
 use super::watch::Watching;

@@ -17,7 +17,7 @@ use super::error::{ApiError, Written};
 use super::messages::Hub;
 use super::metrics::Metrics;
 use super::peers::Peers;
-use super::quota::ShardQuotas;
+use super::quota::state::ShardQuotas;
 use super::turns::Queues;
 use crate::clock::Clock;
 use crate::cluster::protocol::ProtocolLevel;

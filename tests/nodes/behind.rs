@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::redis::Redis;
+use super::redis::{Redis, checkpoint};
 use crate::common::{Cluster, Node, eventually, start_all};
 
 fn fill(prefix: &'static str, hundreds: usize) -> impl Iterator<Item = String> {
@@ -54,7 +54,7 @@ async fn lists_of_keys_honour_quorum_reads_and_a_scan_may_change_nodes() {
         assert_eq!(clients[1 + round % 2].ask(&format!("READWRITE; {command}")).await.join(" "), expected);
     }
     clients[0].all(fill("more", 2)).await;
-    crate::operator::done(&crate::operator::outrigger(&cluster.nodes[0], &["checkpoint"]));
+    checkpoint(&cluster.nodes[0]);
     let (mut seen, mut cursor, mut pages) = (BTreeSet::new(), "0".to_owned(), 0);
     while pages == 0 || cursor != "0" {
         let mut page = clients[pages % 3].ask(&format!("SCAN {cursor} COUNT 20")).await;

@@ -1,8 +1,7 @@
 //! What Redis' own monitoring reads: `INFO` and `SLOWLOG`.
 
-use super::redis::Redis;
+use super::redis::{Redis, checkpoint};
 use crate::common::{Cluster, secret};
-use crate::operator::{done, outrigger};
 
 fn field<'a>(info: &'a [String], name: &str) -> &'a str {
     info[0]
@@ -18,7 +17,7 @@ async fn info_counts_keys_hits_and_commands() {
     let mut redis = Redis::at(&cluster.nodes[0].socket()).await;
     redis.ask("SET a 1 EX 1000; SET b 1 EX 9000; SET c 1; SET d 1 EX 50").await;
     // Some are counted in the file, and some in memory.
-    done(&outrigger(&cluster.nodes[0], &["checkpoint"]));
+    checkpoint(&cluster.nodes[0]);
     redis.ask("EXPIRE c 3000; PERSIST b; DEL d; GET a; GET none; MGET a b none; GET; HSET a field 1").await;
     for command in ["INFO", "INFO keyspace", "INFO all"] {
         let info = redis.ask(command).await;

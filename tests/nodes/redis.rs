@@ -59,3 +59,10 @@ fn words(reply: &BytesFrame) -> Vec<String> {
         BytesFrame::Error(why) => vec![format!("-{why}")],
     }
 }
+
+/// Has the node write all rows of the default shard into its file.
+pub(super) fn checkpoint(node: &crate::common::Node) {
+    let request = "POST /v1/shards/_/default/checkpoint HTTP/1.1\r\nhost: n\r\nconnection: close\r\n\r\n";
+    let answer = crate::operator::raw(node, request);
+    assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
+}

@@ -26,6 +26,15 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
     let mut rest = bytes;
     let mut value = rmpv::decode::read_value(&mut rest).expect("what the program says is MessagePack");
     let bytes = &bytes[..bytes.len() - rest.len()];
+    // The relay of messages has words of its own, with their version in its request. Its answers are lists.
+    let is_relayed = match words {
+        Words::Request => value.as_str().is_some_and(|word| word.starts_with("messages ")),
+        Words::Answer => value.is_array(),
+        Words::Hello | Words::Message => false,
+    };
+    if is_relayed {
+        return [bytes, rest].concat();
+    }
     let mut added = 0;
     add_to(&mut value, &mut added);
     if words == Words::Hello {

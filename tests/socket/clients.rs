@@ -103,7 +103,7 @@ async fn the_server_tells_what_clients_look_for() {
         "maxmemory_policy:noeviction",
         "loading:0",
         "total_connections_received:1",
-        "total_commands_processed:0",
+        "total_commands_processed:1",
         "role:master",
         "cluster_enabled:0",
         "outrigger_node:a",

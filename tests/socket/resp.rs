@@ -65,7 +65,7 @@ async fn every_command_answers_as_redis_does() {
         (&["KEYS", "n*"], "*2\r\n$1\r\nn\r\n$3\r\nnew\r\n"),
         (&["SCAN", "0", "MATCH", "s*"], "*2\r\n$1\r\n0\r\n*1\r\n$1\r\ns\r\n"),
         (&["SCAN", "0", "TYPE", "list"], "*2\r\n$1\r\n0\r\n*0\r\n"),
-        (&["SCAN", "12345"], "*2\r\n$1\r\n0\r\n*0\r\n"),
+        (&["SCAN", "12345", "MATCH", "s*"], "*2\r\n$1\r\n0\r\n*1\r\n$1\r\ns\r\n"),
         (&["SCAN", "", "TYPE", "list"], "*2\r\n$1\r\n0\r\n*0\r\n"),
         (&["SCAN", "-1", "COUNT"], "-ERR syntax error\r\n"),
         (&["SCAN", "+0", "COUNT", "0"], "-ERR syntax error\r\n"),
@@ -129,7 +129,7 @@ const COMMANDS: &str = "PING ECHO HELLO AUTH SELECT CLIENT COMMAND INFO CONFIG R
     SETNX GETSET GETDEL MGET MSET DEL UNLINK EXISTS STRLEN APPEND INCR DECR INCRBY DECRBY TYPE SETEX PSETEX GETEX EXPIRE \
     PEXPIRE EXPIREAT PEXPIREAT PERSIST TTL PTTL EXPIRETIME PEXPIRETIME GETRANGE SUBSTR SETRANGE INCRBYFLOAT GETBIT \
     SETBIT BITCOUNT BITPOS BITFIELD BITFIELD_RO BITOP LCS TOUCH OBJECT DUMP RESTORE RANDOMKEY DBSIZE FLUSHDB FLUSHALL \
-    KEYS SCAN MEMORY \
+    KEYS SCAN MEMORY SLOWLOG \
     SUBSCRIBE PSUBSCRIBE UNSUBSCRIBE PUNSUBSCRIBE MULTI EXEC DISCARD WATCH UNWATCH MSETNX RENAME RENAMENX COPY EVAL \
     EVAL_RO EVALSHA EVALSHA_RO SCRIPT TIME ROLE \
     PUBLISH SPUBLISH SSUBSCRIBE SUNSUBSCRIBE PUBSUB \

@@ -270,7 +270,7 @@ mod tests {
         let memory = MemoryBounds { peer_subscriptions: 3_000, ..MemoryBounds::UNLIMITED };
         let (pools, peer) = (Pools::new(&memory), NodeId::parse("b").unwrap());
         let hub = Hub::new(&pools, &memory);
-        let outlet = hub.open(&peer);
+        let outlet = hub.open(&peer, None);
         let topic = |name: &'static str| Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, name.into());
         let is_sent = |name| {
             hub.publish(Publication { channel: topic(name), payload: "m".into() }, &mut Slice::default()).unwrap();

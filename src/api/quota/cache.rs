@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::ShardBound;
 use super::pressure::{Pressure, Relief};
+use super::state::ShardBound;
 use crate::api::error::ApiError;
 use crate::api::service::Service;
 use crate::clock::nanos;

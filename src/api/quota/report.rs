@@ -5,56 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytesize::ByteSize;
-
-use super::ShardQuotas;
+use super::state::LimitUse;
 use crate::api::gate::Gate;
 use crate::api::limits::{OrgLimit, ShardLimit, limit_of, shard_limit_of};
 use crate::api::service::Service;
-use crate::telemetry;
 use crate::types::{Org, ShardId};
 
 /// Between two measurements: so many times as long as one took, and this at least.
 const REST_FACTOR: u32 = 20;
 const REST_MIN: Duration = Duration::from_secs(1);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LimitUse {
-    /// `org`, `shard` or `cache`.
-    kind: &'static str,
-    /// As the configuration has it.
-    pattern: String,
-    bytes: u64,
-    bytes_max: u64,
-    /// The shard itself, or the org's largest. With its bytes.
-    largest: (ShardId, u64),
-}
-
-impl LimitUse {
-    fn ratio(&self) -> f64 {
-        self.bytes as f64 / self.bytes_max.max(1) as f64
-    }
-
-    fn show(&self, ratio: f64) {
-        metrics::gauge!(telemetry::LIMIT_USE, "kind" => self.kind, "limit" => self.pattern.clone()).set(ratio);
-    }
-
-    fn line(&self) -> String {
-        let (Self { kind, largest: (shard, its_bytes), .. }, percent) = (self, 100.0 * self.ratio());
-        let used = format!("uses {} of {} ({percent:.0} %)", ByteSize(self.bytes), ByteSize(self.bytes_max));
-        match *kind {
-            "org" => format!("org {} {used}; its largest shard is {shard}, with {}", shard.org, ByteSize(*its_bytes)),
-            _ => format!("{kind} {shard} {used}"),
-        }
-    }
-}
-
-impl ShardQuotas {
-    /// One for each limit whose shard the caller may see.
-    pub(in crate::api) fn lines(&self, shows: impl Fn(&ShardId) -> bool) -> Vec<String> {
-        self.uses.lock().iter().filter(|used| shows(&used.largest.0)).map(LimitUse::line).collect()
-    }
-}
 
 /// Measures again and again, for as long as it runs.
 pub(crate) async fn report_use(service: Arc<Service>, gate: Arc<Gate>) {

@@ -34,6 +34,7 @@ mod faulty;
 mod inline;
 mod input;
 mod keyspace;
+mod keyspace_info;
 mod notifications;
 mod numbers;
 mod operation;
@@ -67,8 +68,8 @@ use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use self::clients::Clients;
-use self::commands::KeptCounts;
 use self::executor::Executor;
+use self::keyspace_info::KeptCounts;
 use self::script::Scripts;
 use self::shard_counts::ShardCounts;
 use self::slow_log::SlowLog;

@@ -7,9 +7,9 @@ use super::commands::specs;
 use crate::types::KeyMap;
 
 #[derive(Debug, Default)]
-pub(super) struct Tally(AtomicU64);
+pub(super) struct Counter(AtomicU64);
 
-impl Tally {
+impl Counter {
     pub(super) fn add(&self, count: usize) {
         self.0.fetch_add(count as u64, Ordering::Relaxed);
     }
@@ -21,11 +21,11 @@ impl Tally {
 
 #[derive(Debug, Default)]
 pub(super) struct CommandTallies {
-    pub(super) calls: Tally,
-    nanos: Tally,
+    pub(super) calls: Counter,
+    nanos: Counter,
     /// Refused for its arguments, before it began.
-    pub(super) rejected: Tally,
-    pub(super) failed: Tally,
+    pub(super) rejected: Counter,
+    pub(super) failed: Counter,
 }
 
 impl CommandTallies {
@@ -39,10 +39,10 @@ pub(super) struct Statistics {
     by_command: KeyMap<&'static str, CommandTallies>,
     /// For a connection that has sent no command yet.
     of_none: CommandTallies,
-    pub(super) hits: Tally,
-    pub(super) misses: Tally,
-    pub(super) input_bytes: Tally,
-    pub(super) output_bytes: Tally,
+    pub(super) hits: Counter,
+    pub(super) misses: Counter,
+    pub(super) input_bytes: Counter,
+    pub(super) output_bytes: Counter,
 }
 
 impl Statistics {
@@ -65,7 +65,7 @@ impl Statistics {
     pub(super) fn command_lines(&self) -> Vec<String> {
         let line = |(name, tallies): (&&str, &CommandTallies)| {
             let [calls, nanos, rejected, failed] =
-                [&tallies.calls, &tallies.nanos, &tallies.rejected, &tallies.failed].map(Tally::get);
+                [&tallies.calls, &tallies.nanos, &tallies.rejected, &tallies.failed].map(Counter::get);
             let (micros, each) = (nanos / 1_000, nanos as f64 / 1_000.0 / calls.max(1) as f64);
             (calls + rejected > 0).then(|| {
                 format!("cmdstat_{name}:calls={calls},usec={micros},usec_per_call={each:.2},rejected_calls={rejected},failed_calls={failed}")

@@ -1,9 +1,12 @@
-//! What a round does that loses to another node's. Safety rests on none of it.
+//! What a round does that loses to another node's or finds no quorum, and what its caller is told. Safety rests on none of it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::message::Refusal;
+use crate::cluster::placement::Electorate;
 use crate::store::Rejection;
+use crate::types::ShardId;
 
 /// What becomes of a write whose round keeps losing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,4 +60,17 @@ pub(crate) fn unanswered() -> Rejection {
 /// Why a request ends that has lost to other rounds until its time was over.
 pub(crate) fn crowded_out() -> Rejection {
     Rejection::Busy("others changed the same keys all the time; nothing was written".to_owned())
+}
+
+/// Whether enough replicas of the shard are in reach. If not, the error says how many are.
+pub(super) fn find_quorum(
+    electorate: &Electorate,
+    shard: &ShardId,
+    reachable: &BTreeSet<usize>,
+) -> Result<(), Rejection> {
+    let is_there = |replica| reachable.contains(&replica);
+    if electorate.on(shard).quorums.is_met(is_there) {
+        return Ok(());
+    }
+    Err(Rejection::NoQuorum(format!("in reach: {}", electorate.tell(shard, is_there))))
 }

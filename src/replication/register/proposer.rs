@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::acceptor::Acceptor;
 use super::action::{Action, take_all};
 use super::bundles::Transactions;
-use super::contention::{OnLoss, crowded_out, unanswered, wait_after};
+use super::contention::{OnLoss, crowded_out, find_quorum, unanswered, wait_after};
 use super::message::{Address, Body, Message, Refusal};
 use super::proposer_config::ProposerConfig;
 use super::record::Record;
@@ -637,16 +637,4 @@ impl Proposer {
 /// What the record has to reach on which these are answered.
 fn least(outcomes: &[(Pending, Outcome)]) -> Ballot {
     outcomes.iter().map(|(pending, _)| pending.update.least()).max().unwrap_or_default()
-}
-
-pub(super) fn find_quorum(
-    electorate: &Electorate,
-    shard: &ShardId,
-    reachable: &BTreeSet<usize>,
-) -> Result<(), Rejection> {
-    let is_there = |replica| reachable.contains(&replica);
-    if electorate.on(shard).quorums.is_met(is_there) {
-        return Ok(());
-    }
-    Err(Rejection::NoQuorum(format!("in reach: {}", electorate.tell(shard, is_there))))
 }

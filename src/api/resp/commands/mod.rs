@@ -18,7 +18,6 @@ mod expiry;
 mod float;
 mod introspection;
 mod keys;
-mod keyspace_info;
 mod lcs;
 mod missing;
 mod scripting;
@@ -35,7 +34,6 @@ use std::sync::LazyLock;
 use crate::api::resp::args::{Args, Limits, Refusal, SHOWN_BYTES_MAX, shown, wrong_arity};
 use crate::api::resp::request::Request;
 
-pub(super) use self::keyspace_info::KeptCounts;
 pub(super) use self::missing::explained;
 pub(super) use self::spec::Spec;
 pub(super) use self::transactions::EXEC;

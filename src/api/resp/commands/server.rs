@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::introspection::help;
-use super::keyspace_info;
 use super::spec::{NO_KEY, O_1, O_NAMES, Spec, look_up_steps};
 use crate::api::admission::budget::Budget;
 use crate::api::glob::Glob;
@@ -14,7 +13,7 @@ use crate::api::resp::args::{Args, DATABASES, Limits, Refusal, syntax, topics};
 use crate::api::resp::keyspace::Keyspace;
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::{Caller, Handler, Job, Request};
-use crate::api::resp::{REDIS_VERSION, Shared, slow_log};
+use crate::api::resp::{REDIS_VERSION, Shared, keyspace_info, slow_log};
 use crate::cluster::status::{ClusterReport, ClusterStatus};
 
 #[rustfmt::skip]
@@ -78,7 +77,7 @@ fn report(sections: &[Bytes], keyspace: &Keyspace, guest: &Guest, shared: &Share
     let sections = [
         ("Server", server(&status, guest, shared)),
         ("Clients", clients(shared)),
-        ("Memory", memory(used, policy(guest, keyspace))),
+        ("Memory", memory(used, memory_max(guest), policy(guest, keyspace))),
         ("Persistence", persistence(guest)),
         ("Stats", stats(guest, shared)),
         ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
@@ -126,7 +125,12 @@ fn policy(guest: &Guest, keyspace: &Keyspace) -> &'static str {
     if guest.is_cache(&keyspace.shard) { "allkeys-lru" } else { "noeviction" }
 }
 
-fn memory(used_bytes: Option<u64>, policy: &str) -> Vec<String> {
+/// 0 means that there is no limit.
+fn memory_max(guest: &Guest) -> u64 {
+    guest.service().memory_max().unwrap_or(0)
+}
+
+fn memory(used_bytes: Option<u64>, bytes_max: u64, policy: &str) -> Vec<String> {
     let used = used_bytes.into_iter().flat_map(|bytes| {
         let mebibytes = bytes as f64 / f64::from(1 << 20);
         [
@@ -135,7 +139,7 @@ fn memory(used_bytes: Option<u64>, policy: &str) -> Vec<String> {
             format!("used_memory_rss:{bytes}"),
         ]
     });
-    used.chain(["maxmemory:0".to_owned(), format!("maxmemory_policy:{policy}")]).collect()
+    used.chain([format!("maxmemory:{bytes_max}"), format!("maxmemory_policy:{policy}")]).collect()
 }
 
 /// Clients that see it loading hold their commands back.
@@ -181,6 +185,7 @@ fn settings(patterns: &[Bytes], Caller { session, guest, shared, .. }: &Caller<'
     let bulk_bytes_max = guest.config().value_bytes_max.to_string();
     let connections_max = shared.connections_max.to_string();
     let databases = DATABASES.to_string();
+    let memory_max = memory_max(guest).to_string();
     let port = shared.port.load(Ordering::Relaxed).to_string();
     let (slow_from, slow_entries) = (slow_log::SLOW_FROM.as_micros().to_string(), slow_log::ENTRIES_MAX.to_string());
     let settings = [
@@ -188,7 +193,7 @@ fn settings(patterns: &[Bytes], Caller { session, guest, shared, .. }: &Caller<'
         ("cluster-enabled", "no"),
         ("databases", databases.as_str()),
         ("maxclients", connections_max.as_str()),
-        ("maxmemory", "0"),
+        ("maxmemory", memory_max.as_str()),
         ("maxmemory-policy", policy(guest, &session.keyspace)),
         ("notify-keyspace-events", "g$lshzxKE"),
         ("port", port.as_str()),

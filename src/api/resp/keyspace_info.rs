@@ -17,7 +17,7 @@ const KEPT_FOR_COUNTS: u32 = 20;
 
 /// The last counts of large shards, each with the time until which it stands.
 #[derive(Debug, Default)]
-pub(in crate::api::resp) struct KeptCounts(Mutex<KeyMap<ShardId, (Duration, KeyCounts)>>);
+pub(super) struct KeptCounts(Mutex<KeyMap<ShardId, (Duration, KeyCounts)>>);
 
 impl KeptCounts {
     fn get(&self, shard: &ShardId, now: Duration) -> Option<KeyCounts> {

@@ -1,0 +1,95 @@
+//! The bounds of shards that hold now, and what was last measured against them.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytesize::ByteSize;
+use parking_lot::{Mutex, RwLock};
+
+use crate::api::limits::{ShardLimit, UsageBy, shard_limit_of};
+use crate::telemetry;
+use crate::types::ShardId;
+
+#[derive(Default)]
+pub(crate) struct ShardQuotas {
+    pub(super) limits: RwLock<Vec<ShardLimit>>,
+    /// Whether there are any, for the way of each write.
+    has_any: AtomicBool,
+    pub(super) usage: Mutex<UsageBy<ShardId>>,
+    /// Those that a task keeps within their bound.
+    pub(super) caches: Mutex<BTreeSet<ShardId>>,
+    pub(super) uses: Mutex<Vec<LimitUse>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::api) enum ShardBound {
+    Refuses(u64),
+    Evicts(u64),
+}
+
+impl ShardQuotas {
+    /// Goes by these from now on. False where they are the same.
+    pub(crate) fn set_limits(&self, limits: Vec<ShardLimit>) -> bool {
+        let mut current = self.limits.write();
+        self.has_any.store(!limits.is_empty(), Ordering::Relaxed);
+        std::mem::replace(&mut *current, limits) != *current
+    }
+
+    pub(in crate::api) fn has_any(&self) -> bool {
+        self.has_any.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::api) fn bound_of(&self, shard: &ShardId) -> Option<ShardBound> {
+        if !self.has_any() || shard.is_system() {
+            return None;
+        }
+        let limits = self.limits.read();
+        let ShardLimit { bytes_max, evict, .. } = *shard_limit_of(&limits, shard)?;
+        Some(if evict { ShardBound::Evicts(bytes_max) } else { ShardBound::Refuses(bytes_max) })
+    }
+
+    /// Counts a write that cannot be refused any more.
+    pub(in crate::api) fn note_stored(&self, shard: &ShardId, more: u64) {
+        if self.has_any() {
+            self.usage.lock().add(shard, more);
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LimitUse {
+    /// `org`, `shard` or `cache`.
+    pub(super) kind: &'static str,
+    /// As the configuration has it.
+    pub(super) pattern: String,
+    pub(super) bytes: u64,
+    pub(super) bytes_max: u64,
+    /// The shard itself, or the org's largest. With its bytes.
+    pub(super) largest: (ShardId, u64),
+}
+
+impl LimitUse {
+    pub(super) fn ratio(&self) -> f64 {
+        self.bytes as f64 / self.bytes_max.max(1) as f64
+    }
+
+    pub(super) fn show(&self, ratio: f64) {
+        metrics::gauge!(telemetry::LIMIT_USE, "kind" => self.kind, "limit" => self.pattern.clone()).set(ratio);
+    }
+
+    pub(super) fn line(&self) -> String {
+        let (Self { kind, largest: (shard, its_bytes), .. }, percent) = (self, 100.0 * self.ratio());
+        let used = format!("uses {} of {} ({percent:.0} %)", ByteSize(self.bytes), ByteSize(self.bytes_max));
+        match *kind {
+            "org" => format!("org {} {used}; its largest shard is {shard}, with {}", shard.org, ByteSize(*its_bytes)),
+            _ => format!("{kind} {shard} {used}"),
+        }
+    }
+}
+
+impl ShardQuotas {
+    /// One for each limit whose shard the caller may see.
+    pub(in crate::api) fn lines(&self, shows: impl Fn(&ShardId) -> bool) -> Vec<String> {
+        self.uses.lock().iter().filter(|used| shows(&used.largest.0)).map(LimitUse::line).collect()
+    }
+}
