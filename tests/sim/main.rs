@@ -17,6 +17,7 @@
     reason = "what a test's helpers cannot do is a failure of the test"
 )]
 
+mod ahead;
 mod arguments;
 mod bank;
 mod bugs;

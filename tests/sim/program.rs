@@ -1,5 +1,6 @@
 //! What runs on a host: a whole node, and the clients beside it, which end with it.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +10,11 @@ use outrigger::cluster::status::{Govern, Observe, Role};
 use outrigger::config::{Config, Environment, Overrides};
 use outrigger::disk::Disk;
 use outrigger::node::{Member, Network, Surroundings};
+use outrigger::replication::journal::{Journal, JournalConfig, JournalError};
+use outrigger::replication::register::{Entry, Lsn};
 use outrigger::store::Manager;
 use outrigger::transport::memory;
-use outrigger::types::{NodeId, ShardId};
+use outrigger::types::{Ballot, NodeId, ShardId};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use tokio::sync::Notify;
@@ -25,6 +28,7 @@ const SEGMENT_BYTES: u64 = 24 * 1024;
 /// So short that copies are given up within a world's life.
 const UNUSED_DROP_AFTER: &str = "4s";
 pub(crate) const DATA_DIR: &str = "/data";
+const HOUR_NANOS: i64 = 3_600_000_000_000;
 /// As the program's own.
 const START_OVER_PAUSE: Duration = Duration::from_secs(2);
 
@@ -92,6 +96,8 @@ pub(crate) struct Program {
     pub(crate) grace: Option<Duration>,
     /// How many of the first voters replicate each shard; none for all.
     pub(crate) factor: Option<usize>,
+    /// Its last run left a ceiling an hour ahead.
+    pub(crate) is_ahead: bool,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) network: Arc<memory::Network>,
     pub(crate) shared: Shared,
@@ -119,9 +125,19 @@ fn config(name: &NodeId, voters: &[NodeId], boot: u64, grace: Option<Duration>, 
     Config::load(None, &Environment::default(), overrides).expect("a configuration")
 }
 
+fn put_ahead(disk: &Arc<dyn Disk>, ceiling: Ballot) -> Result<(), JournalError> {
+    let config =
+        JournalConfig { disk: disk.clone(), segment_bytes: SEGMENT_BYTES, ..JournalConfig::at(Path::new(DATA_DIR)) };
+    Journal::open(config, 0)?.0.append(&[Entry::Ceiling(ceiling)], Lsn(1)).map(drop)
+}
+
 impl Program {
     pub(crate) async fn run(self, clock: Arc<dyn Clock>) {
-        let Self { name, voters, boot, late, grace, factor, disk, network, shared, log, random } = self;
+        let Self { name, voters, boot, late, grace, factor, is_ahead, disk, network, shared, log, random } = self;
+        if is_ahead {
+            let is_done = put_ahead(&disk, Ballot(clock.now().wall + HOUR_NANOS)).is_ok();
+            sometimes!(is_done, "a disk was ahead of time beside one that forgot");
+        }
         let surroundings = Surroundings {
             clock,
             disk,

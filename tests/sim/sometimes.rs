@@ -30,6 +30,7 @@ pub(crate) const DECLARED: &[&str] = &[
     "a bit rotted",
     "a value was changed in a file",
     "a disk was rolled back",
+    "a disk was ahead of time beside one that forgot",
     "a disk was emptied",
     "a disk lied",
     "a clock ran ahead by more than the limit",

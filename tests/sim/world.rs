@@ -96,6 +96,8 @@ pub(crate) struct Machine {
     doomed_at: Option<Duration>,
     /// Its disk forgets without a trace of it: it stays down once it is, until all who may know are there to tell.
     pub(crate) forgets: bool,
+    /// Its disk is ahead of time from its next start on.
+    pub(crate) is_ahead: bool,
     relieved_at: Option<Duration>,
 }
 
@@ -142,6 +144,9 @@ pub(crate) fn live(seed: u64, bug: Option<Bug>, aloud: bool) -> Report {
     }
     let mut world = World::new(seed, bug);
     world.trouble();
+    if bug.is_none() && !story::failed() {
+        crate::ahead::befall(&mut world, seed);
+    }
     world.recovery();
     let operations = world.log.with(|log| log.history.entries().len()) as u64;
     let (simulated_ms, faults, undecided) = (world.now.as_millis() as u64, world.faults, u64::from(world.undecided));
@@ -186,6 +191,7 @@ impl World {
                 heals_from: None,
                 doomed_at: None,
                 forgets: false,
+                is_ahead: false,
                 relieved_at: None,
             });
         }
@@ -336,6 +342,7 @@ impl World {
             late,
             grace: self.grace,
             factor: self.factor,
+            is_ahead: std::mem::take(&mut machine.is_ahead),
             disk: machine.disk.mount(),
             network: Arc::clone(&self.network),
             shared: machine.shared.clone(),
@@ -491,12 +498,12 @@ impl World {
         false
     }
 
-    /// Everything is put right: soon all sound nodes serve, and then hold the same rows, which follow from what the
-    /// clients were told.
-    fn recovery(&mut self) {
-        if story::failed() {
-            return;
-        }
+    /// Lets so much time pass at most.
+    pub(crate) fn pass(&mut self, time: Duration, is_done: impl FnMut(&mut Self) -> bool) {
+        self.step_until(self.now + time, is_done);
+    }
+
+    pub(crate) fn put_right(&mut self) {
         tell!("everything is put right");
         self.log.with(|log| log.trap = Trap::None);
         self.weather.mend();
@@ -513,6 +520,15 @@ impl World {
             self.lose_power();
         }
         self.boot_those(|_| true);
+    }
+
+    /// Everything is put right: soon all sound nodes serve, and then hold the same rows, which follow from what the
+    /// clients were told.
+    fn recovery(&mut self) {
+        if story::failed() {
+            return;
+        }
+        self.put_right();
         let sound = self.machines.iter().filter(|machine| !machine.harmed);
         let sound: Vec<NodeId> = sound.map(|machine| machine.host.name.clone()).collect();
         self.log.with(|log| log.done.clear());

@@ -127,6 +127,15 @@ impl Timekeeper {
         self.last
     }
 
+    /// Whether this node has not found the cluster's time, and is so far ahead of voters in reach that no majority takes its ballots.
+    /// They would only put its own disk ahead.
+    pub(crate) fn is_too_far_ahead(&self, date: Now, seen: &TimeEvidence) -> bool {
+        let earliest = self.lead.time_at(date.wall).saturating_sub(self.max_skew);
+        let (all, taking) =
+            (self.voters(date, seen).count(), self.voters(date, seen).filter(|one| one.time >= earliest));
+        !self.is_agreed && !seen.has_older && all >= seen.majority && taking.count() < seen.majority
+    }
+
     /// A node that starts takes the time of those that run, whatever its own clock shows.
     fn lead_of_running(&self, date: i64, seen: &TimeEvidence) -> Option<Lead> {
         let time = nth_lowest(seen.running().map(|other| other.time), seen.running().count() / 2 + 1)?;

@@ -112,7 +112,7 @@ impl Driver {
     fn show(&mut self) {
         let status = self.core.status();
         // First, as clients are let in by the status.
-        self.lag.update(&status);
+        self.lag.update(&status, self.core.has_to_compare());
         self.shown.send_replace(status);
     }
 

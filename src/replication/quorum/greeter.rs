@@ -278,6 +278,12 @@ impl Greeter {
         std::mem::take(&mut state.unsaved).then(|| state.memory.clone())
     }
 
+    /// All that is remembered of the peers, if it differs from `saved`.
+    pub(super) fn memory_unless(&self, saved: Option<&PeerMemory>) -> Option<PeerMemory> {
+        let state = self.state.lock();
+        (saved != Some(&state.memory)).then(|| state.memory.clone())
+    }
+
     /// Whether `peer`'s votes count.
     pub(super) fn standing(&self, peer: &NodeId) -> Standing {
         self.state.lock().memory.standing(peer)

@@ -1,6 +1,6 @@
 //! Whether this node is *behind*: it has to suspect that it has missed writes, and could ask a majority about them.
 //!
-//! That is so from its start, and from the end of an outage, until it has compared its rows with a majority.
+//! That is so from its start, and from the end of an outage, until it has compared its rows with a majority of each shard's replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,12 +27,12 @@ impl Lag {
         (Self { connects_until: Some(clock.monotonic() + CONNECT_WITHIN), clock, is_behind }, shown)
     }
 
-    pub(super) fn update(&mut self, status: &QuorumStatus) {
+    pub(super) fn update(&mut self, status: &QuorumStatus, has_to_compare: bool) {
         // With a full disk it can neither catch up nor take in what a quorum tells.
         let is_fit = status.barred.is_none() && status.full.is_none();
         let has_majority = status.not_joined.is_none() && status.no_quorum.is_none();
         self.connects_until.take_if(|until| has_majority || self.clock.monotonic() >= *until);
-        let is_behind = is_fit && (self.connects_until.is_some() || (has_majority && status.not_compared.is_some()));
+        let is_behind = is_fit && (self.connects_until.is_some() || (has_majority && has_to_compare));
         self.is_behind.send_if_modified(|shown| std::mem::replace(shown, is_behind) != is_behind);
     }
 }

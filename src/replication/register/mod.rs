@@ -38,6 +38,7 @@ mod refusals;
 mod round;
 mod rules;
 mod sealed;
+mod settling;
 #[cfg(all(test, feature = "model"))]
 mod tests;
 mod versions;
@@ -52,6 +53,7 @@ pub(super) use gaps::{Gap, Gaps};
 pub(super) use lost::EVERY;
 pub use message::{Address, Body, Message, Refusal};
 pub(super) use packed::{PackedReader, PackedWriter};
+pub(super) use proposer::REFUSED_AS_AHEAD;
 pub use proposer::{Proposer, ProposerCounts};
 pub use proposer_config::ProposerConfig;
 pub use record::{LINEAGE_MAX, Lineage, LocalWrite, Record, Vote};

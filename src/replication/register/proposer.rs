@@ -31,7 +31,7 @@ const CONTENDED_AFTER_TRIES: u32 = 2;
 const AHEAD_AFTER_TRIES: u32 = 10;
 
 /// What clients are told whose update the other replicas refuse for its number.
-const REFUSED_AS_AHEAD: &str = "the other replicas refuse this node's numbers as more than max_skew ahead of their clocks: set \
+pub(in crate::replication) const REFUSED_AS_AHEAD: &str = "the other replicas refuse this node's numbers as more than max_skew ahead of their clocks: set \
     the clock that is wrong; `outrigger status` shows how far they are apart";
 
 /// Counts since the start, for metrics.
@@ -180,27 +180,10 @@ impl Proposer {
             let why = Rejection::Busy(format!("{} updates wait for this key already", queue.waiting.len()));
             return self.actions.push(Action::Decide(id, Decision::Reject(why)));
         }
-        queue.waiting.push_back(Pending { id, update, deadline, settles: false, on_loss });
+        queue.waiting.push_back(Pending { id, update, deadline, settles: None, on_loss });
         if queue.round.is_none() && queue.waiting.len() == 1 && !self.transactions.is_busy(&address) {
             self.actions.push(Action::Start(address));
         }
-    }
-
-    /// Finds out what became of a record that this node accepted and never heard of again (rule 7). Nobody is told;
-    /// where it was chosen, or has to be, it comes out as [`Action::Chosen`].
-    pub fn settle(&mut self, address: Address, id: OpId, deadline: Duration) {
-        if self.find_quorum(&address.shard).is_err() || self.keys.contains_key(&address) {
-            return;
-        }
-        let queue = self.keys.entry(address.clone()).or_default();
-        queue.waiting.push_back(Pending {
-            id,
-            update: Update::read(),
-            deadline,
-            settles: true,
-            on_loss: OnLoss::Retry,
-        });
-        self.actions.push(Action::Start(address));
     }
 
     /// Begins a round for what waits for the key, of which the node's shard file holds `stored`. What it writes is newer than
@@ -264,7 +247,7 @@ impl Proposer {
             return self.on_accepted(address, ballot, voter);
         }
         let Some(mut round) = self.keys.get_mut(&address).and_then(|queue| queue.round.take()) else { return };
-        let required = round.updates.iter().any(|pending| pending.settles).then_some(self.config.me);
+        let required = round.updates.iter().find_map(|pending| pending.settles);
         let going_on = match body {
             Body::Promised { ballot, vote } if ballot == round.ballot => match &mut round.phase {
                 Phase::Preparing(tally) => {
@@ -286,7 +269,8 @@ impl Proposer {
             Body::Refused { ballot, above, why } if ballot == round.ballot => {
                 // A clock too far ahead to follow only means that this ballot's successor is refused again.
                 let _ = self.clock.merge(above, now.wall);
-                self.on_refused(now, &address, &mut round, voter, why)
+                (voter == self.config.me || round.give_up_settling_for(voter))
+                    && self.on_refused(now, &address, &mut round, voter, why)
             }
             _ => true,
         };

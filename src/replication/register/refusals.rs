@@ -58,8 +58,12 @@ impl Acceptor {
     /// The highest ballot that is refused for this key whichever node asks, and whatever was promised.
     #[must_use]
     pub fn refused_upto(&self, address: &Address, stored: &Stored) -> Ballot {
+        self.refused_in_shard(address, stored).max(self.floor)
+    }
+
+    pub(super) fn refused_in_shard(&self, address: &Address, stored: &Stored) -> Ballot {
         let refused = if self.refused.is_empty() { None } else { self.refused.get(&address.shard) };
-        refused.copied().unwrap_or_default().max(self.floor).max(stored.floor)
+        refused.copied().unwrap_or_default().max(stored.floor)
     }
 }
 

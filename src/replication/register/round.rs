@@ -24,8 +24,8 @@ pub(super) struct Pending {
     pub(super) update: Update,
     /// When its client stops waiting.
     pub(super) deadline: Duration,
-    /// There is no client: the node settles a record of its own, and must hear itself.
-    pub(super) settles: bool,
+    /// There is no client: it settles a vote of this replica, which has to be among those that are heard.
+    pub(super) settles: Option<usize>,
     pub(super) on_loss: OnLoss,
 }
 

@@ -181,7 +181,10 @@ impl Core {
                 Some(Refusal::Full)
             }
             BundleBody::Prepare { .. } if rounds.is_claimed(shard, &keys, ballot) => Some(Refusal::Bundled),
-            _ => rounds.refusal(me, shard, files),
+            BundleBody::Accept(bundle) => {
+                rounds.refusal(me, shard, bundle.records.iter().any(|(_, record)| record.upd == ballot), files)
+            }
+            _ => rounds.refusal(me, shard, false, files),
         };
         if let Some(why) = refusal {
             let body = BundleBody::Refused { ballot, above: Ballot::ZERO, why };

@@ -180,7 +180,8 @@ impl Core {
                 Some((*ballot, Refusal::Bundled))
             }
             Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => {
-                rounds.refusal(members.active_slot(), shard, files).map(|why| (*ballot, why))
+                let is_new = matches!(&message.body, Body::Accept { record, .. } if record.upd == record.ballot);
+                rounds.refusal(members.active_slot(), shard, is_new, files).map(|why| (*ballot, why))
             }
             Body::Read { round, .. } if rounds.acceptor().has_lost(shard) => Some((*round, Refusal::Barred)),
             Body::Read { .. } if members.active_slot().is_none() => return,

@@ -153,6 +153,10 @@ impl Core {
         self.members.take_news() | self.files.take_news()
     }
 
+    pub(super) fn has_to_compare(&self) -> bool {
+        self.members.has_to_compare()
+    }
+
     pub(super) fn status(&self) -> QuorumStatus {
         let Self { files, rounds, members, requests, .. } = self;
         let now = self.handles.clock.now();
@@ -221,6 +225,7 @@ impl Core {
         }
         rounds.on_slow_tick(now);
         members.on_slow_tick(now, rounds);
+        members.save_figures(Some(now), files);
         files.on_slow_tick(now);
         members.tell_room(now, files);
         for (shard, failure) in self.handles.manager.failures() {
@@ -304,8 +309,8 @@ impl Core {
         }
         match (self.members.missing_voters(), self.requests.started(id)) {
             (Some(missing), _) => Rejection::NoQuorum(missing),
-            // Who answered at first may have stopped since.
-            (None, Some(started)) if why == unanswered() => {
+            // Who answered at first may have stopped since. A voter that lacks the shard is not asked, so its silence tells nothing.
+            (None, Some(started)) if why == unanswered() && self.members.membership().is_everywhere() => {
                 self.members.why_unanswered(started + now.monotonic.saturating_sub(started) / 2)
             }
             (None, _) => why,
@@ -329,6 +334,7 @@ impl Core {
     /// Ends the driver, and answers [`Input::Close`](super::Input::Close).
     pub(super) fn finish(mut self) {
         self.members.stop_comparing();
+        self.members.save_figures(None, &mut self.files);
         let closing = self.requests.finish();
         self.rounds.finish(&mut self.files);
         // The journal's thread ends here, after everything that was submitted.

@@ -342,6 +342,25 @@ async fn went_back(since: &str) -> Cluster {
     cluster
 }
 
+/// What the others had seen of it was in their memory alone.
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_went_back_is_noticed_though_all_were_restarted() {
+    let mut cluster = Cluster::start().await;
+    cluster.nodes[2].accepted("k", put("old")).await;
+    cluster.nodes[2].open().await.checkpoint().await.unwrap();
+    let yesterday = tempfile::tempdir().unwrap();
+    copy(cluster.dirs[2].path(), yesterday.path());
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.isolate(1);
+    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[0].accepted("k", put("new")).await;
+    cluster.stop(2).await;
+    cluster.restart(0).await;
+    cluster.dirs[2] = yesterday;
+    cluster.start_off(2, 0).await;
+    cluster.nodes[2].status_is("barred", |status| status.barred.is_some()).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_went_back_does_not_vote_and_starts_over_as_another() {
     let mut cluster = went_back("k").await;

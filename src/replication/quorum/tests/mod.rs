@@ -36,6 +36,7 @@ use super::*;
 use crate::clock::{Now, OsClock};
 use crate::cluster::hello::{Local, PROTOCOL_VERSIONS, Versions};
 use crate::disk::{Disk, OsDisk};
+use crate::memory::MemoryBounds;
 use crate::replication::journal::{Durability, JournalConfig};
 use crate::replication::outbox::OutboxBounds;
 use crate::replication::register::{Entry, Lineage, Lsn, Record};
@@ -159,6 +160,7 @@ struct How<'a> {
     disk: Option<&'a Arc<dyn Disk>>,
     /// What its hello claims.
     versions: Versions,
+    memory: MemoryBounds,
 }
 
 impl Default for How<'_> {
@@ -171,6 +173,7 @@ impl Default for How<'_> {
             seconds: 0,
             disk: None,
             versions: PROTOCOL_VERSIONS,
+            memory: MemoryBounds::UNLIMITED,
         }
     }
 }
@@ -210,7 +213,7 @@ impl Node {
         how: How<'_>,
         events: impl FnOnce(mpsc::Receiver<Event>) -> mpsc::Receiver<Event>,
     ) -> Self {
-        let How { voters, factor, grace, unused_drop_after, seconds, disk, versions } = how;
+        let How { voters, factor, grace, unused_drop_after, seconds, disk, versions, memory } = how;
         let clock = Arc::new(SettableClock { os: paused::clock(), off: AtomicI64::new(0) });
         clock.set_off(seconds);
         let segment_bytes = 64 * 1024;
@@ -218,7 +221,8 @@ impl Node {
         let disk = disk.map_or_else(paused::disk, Arc::clone);
         let config = JournalConfig { segment_bytes, may_start_over, disk: disk.clone(), ..JournalConfig::at(dir) };
         let (journal, recovered) = Journal::open(config, rand::random()).unwrap();
-        let manager = Store::with_config(StoreConfig { disk, ..StoreConfig::at(dir) }, clock.clone()).unwrap();
+        let manager =
+            Store::without_evictor(StoreConfig { disk, ..StoreConfig::at(dir) }, clock.clone(), memory).unwrap();
         let first = match voters {
             [] => Membership::unknown(),
             voters => Membership::epoch_one(voters.iter().map(|name| node(name)).collect()).unwrap(),

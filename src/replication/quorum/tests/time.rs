@@ -1,6 +1,8 @@
 //! Clocks that are wrong, of one node and of many (rule 11).
 
 use super::*;
+use crate::replication::register::Bundle;
+use crate::types::RoundKind;
 use crate::types::Slot;
 
 const HOUR: i64 = 3_600;
@@ -166,20 +168,47 @@ async fn one_disk_that_is_ahead_is_served_by_the_others() {
     assert!(seconds_ahead(Ballot(cluster.nodes[0].manager.time())) < 60, "its values expire by the others' time");
 }
 
-/// Nobody took such a node's question what had become of its votes, so it was not ready for as long. Found by a simulated world.
+/// Such a vote may be the last trace of an acknowledged write, if another disk has forgotten. It was written over, and a transaction's was
+/// never asked about, so that its node was not ready.
 #[tokio::test(start_paused = true)]
-async fn a_vote_on_a_disk_that_is_ahead_is_settled_by_the_others() {
+async fn the_votes_on_a_disk_that_is_ahead_are_completed_by_the_others() {
     let mut cluster = Cluster::start().await;
-    let upd = cluster.nodes[1].accepted("written", put("0")).await.after.unwrap().upd;
-    let vote = |name: &str| {
-        let ballot = Ballot(now()).next_of(Slot::new(2).unwrap());
-        Entry::Accepted(at(name), record(ballot, "lost"))
-    };
-    let votes = vec![vote("written"), vote("absent")];
+    cluster.nodes[1].accepted("written", put("0")).await;
+    cluster.nodes[1].accepted("passed", put("newer")).await;
+    let mut clock = HybridClock::new(Slot::new(2).unwrap(), Duration::ZERO, Ballot::ZERO);
+    let old = clock.issue_for(RoundKind::Single, now() - 60_000_000_000);
+    let (single, several) = (clock.issue_for(RoundKind::Single, now()), clock.issue_for(RoundKind::Bundle, now()));
+    let records = ["x", "y"].map(|name| (key(name), record(several, "voted"))).into();
+    let votes = vec![
+        Entry::Accepted(at("written"), record(single, "voted")),
+        Entry::Accepted(at("absent"), record(single, "voted")),
+        Entry::Accepted(at("passed"), record(old, "voted")),
+        Entry::Bundled(Bundle { shard: shard(), id: several, ballot: several, records }),
+    ];
     restart_ahead(&mut cluster, votes).await;
     cluster.nodes[0].status_is("settled", |status| status.unsettled == 0 && status.pending == 0).await;
-    assert_eq!(cluster.nodes[0].accepted("written", Update::read()).await.before.unwrap().upd, upd);
-    assert_eq!(cluster.nodes[0].accepted("absent", Update::read()).await.before, None);
+    cluster.isolate(0);
+    for (name, value) in
+        [("written", "voted"), ("absent", "voted"), ("passed", "newer"), ("x", "voted"), ("y", "voted")]
+    {
+        let row = cluster.nodes[1].accepted(name, Update::read()).await.before;
+        assert_eq!(row.map(|row| row.value), Some(value.into()), "{name}");
+    }
+}
+
+/// A node that started with its clock ahead moved its ceiling there, for a promise or a round of its own. It had no vote until then.
+#[tokio::test(start_paused = true)]
+async fn a_clock_that_is_in_doubt_does_not_put_its_disk_ahead() {
+    let mut cluster = Cluster::start().await;
+    cluster.isolate(2);
+    restart_two(&mut cluster, 600).await;
+    cluster.nodes[0].reaches(2).await;
+    cluster.nodes[1].reaches(2).await;
+    assert!(matches!(cluster.nodes[0].update("k", put("v")).await, Decision::Reject(Rejection::Refused(_))));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.nodes[1].accepted("k", put("w")).await;
+    cluster.restart_off(0, 0).await;
+    assert!(seconds_ahead(cluster.nodes[0].replicator.status().ceiling) < 60);
 }
 
 /// Restarts the first node with this in its journal, and a ceiling an hour ahead.

@@ -246,3 +246,25 @@ async fn one_node_alone_follows_its_own_clock() {
     only.accepted("k", Update::read()).await;
     only.stop().await;
 }
+
+/// Two replicas at their bound of undecided values refused the very rounds that decide them, for good.
+#[tokio::test(start_paused = true)]
+async fn replicas_with_too_many_open_votes_complete_them() {
+    let how = How { memory: MemoryBounds::of(Some(64 << 20)), ..How::default() };
+    let mut cluster = Cluster::start_apart(Network::new(), how).await.connected().await;
+    cluster.nodes[0].accepted("k", put("before")).await;
+    cluster.stop_all().await;
+    for (n, dir) in cluster.dirs.iter().enumerate().take(2) {
+        let ballot = Ballot(now()).next_of(Slot::new(2).unwrap());
+        let vote = |key| Entry::Accepted(at(&format!("{n}.{key}")), record(ballot, vec![0; 512 << 10]));
+        let mut journal = journal_at(dir.path());
+        (1..=11).for_each(|key| _ = journal.append(&[vote(key)], Lsn(key)).unwrap());
+    }
+    for n in 0..2 {
+        cluster.start_off(n, 0).await;
+    }
+    for node in &cluster.nodes[..2] {
+        node.status_is("settled", |status| status.unsettled == 0 && status.pending == 0).await;
+    }
+    cluster.nodes[0].accepted("k", put("after")).await;
+}

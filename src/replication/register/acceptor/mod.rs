@@ -1,5 +1,6 @@
 //! The voting half of a node: promises, pending records, the ceiling and the floor (rules 1-3, 5, 8).
 
+mod ahead;
 mod lineages;
 mod open;
 mod promises;
@@ -138,6 +139,8 @@ pub struct Acceptor {
     pub(super) floor: Ballot,
     /// How far the numbers of the voters have come; see `cluster/horizon.rs`.
     horizon: Ballot,
+    /// The clock may turn out to be far ahead of the cluster's.
+    is_time_in_doubt: bool,
     /// Durable.
     pub(super) ceiling: Ballot,
     /// Appended and not durable yet, with their places: both rise.
@@ -172,6 +175,7 @@ impl Acceptor {
             config,
             floor: restored.ceiling,
             horizon: Ballot::ZERO,
+            is_time_in_doubt: false,
             ceiling: restored.ceiling,
             ceilings_appended: VecDeque::new(),
             keys: KeyMap::default(),
@@ -210,6 +214,11 @@ impl Acceptor {
     /// Learns how far the numbers of the voters have come: ballots near that are taken, whatever the clock says.
     pub fn set_horizon(&mut self, horizon: Ballot) {
         self.horizon = horizon;
+    }
+
+    /// While the time is in doubt, the ceiling follows the ballots at hand and not the clock (rule 11).
+    pub(in crate::replication) fn set_time_in_doubt(&mut self, is_in_doubt: bool) {
+        self.is_time_in_doubt = is_in_doubt;
     }
 
     /// Bytes of values among the pending records.
@@ -357,10 +366,11 @@ impl Acceptor {
             state.promised == ballot && state.pending.as_ref().is_none_or(|pending| pending.record.ballot < ballot)
         }) && stored.ballot() < ballot
             && ballot > self.refused_upto(address, stored);
-        if ballot <= effective && !again {
+        if ballot > effective || again {
+            self.promise(address, ballot)?;
+        } else if !self.promises_below_floor(now, ballot, std::iter::once((address, stored))) {
             return Ok(self.refuse(ballot, Refusal::Outbid, effective));
         }
-        self.promise(address, ballot)?;
         let (vote, on_disk) = self.vote(address, holds, stored);
         let covered = self.cover(ballot, now);
         Ok(Sealed::new(covered.max(on_disk), Body::Promised { ballot, vote }))
@@ -478,11 +488,15 @@ impl Acceptor {
     }
 
     pub(super) fn effective(&self, address: &Address, stored: &Stored) -> Ballot {
+        self.effective_without_floor(address, stored).max(self.floor)
+    }
+
+    fn effective_without_floor(&self, address: &Address, stored: &Stored) -> Ballot {
         let state = self.keys.get(address);
         let promised = state.map_or(Ballot::ZERO, |state| state.promised);
         let accepted = state.and_then(|state| state.pending.as_ref()).map_or(Ballot::ZERO, |p| p.record.ballot);
         let covered = self.bundles.ballot_on(address);
-        promised.max(accepted).max(covered).max(stored.ballot()).max(self.refused_upto(address, stored))
+        promised.max(accepted).max(covered).max(stored.ballot()).max(self.refused_in_shard(address, stored))
     }
 
     pub(super) fn vote(&self, address: &Address, holds: Option<Ballot>, stored: &Stored) -> (Vote, Lsn) {
@@ -559,7 +573,8 @@ impl Acceptor {
         let appended = self.ceilings_appended.iter().find(|(ceiling, _)| ballot <= *ceiling).map(|(_, lsn)| *lsn);
         let counting = Ballot(ballot.0.saturating_add(nanos(COUNTING_LEAD.min(self.config.ceiling_lead))));
         let led = self.led(now);
-        appended.unwrap_or_else(|| self.append_ceiling(if ballot > led { counting } else { led }))
+        appended
+            .unwrap_or_else(|| self.append_ceiling(if ballot > led || self.is_time_in_doubt { counting } else { led }))
     }
 
     fn led(&self, now: Now) -> Ballot {

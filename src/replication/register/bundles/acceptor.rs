@@ -95,12 +95,13 @@ impl Acceptor {
         }
         let effective = addresses.iter().zip(stored).map(|(address, stored)| self.effective(address, stored));
         let effective = effective.max().unwrap_or_default();
-        if ballot <= effective {
+        if ballot > effective {
+            self.promise_all(now, &addresses, ballot)?;
+        } else if !self.promises_below_floor(now, ballot, addresses.iter().zip(stored)) {
             return Ok(refuse(ballot, Refusal::Outbid, effective));
         }
         let mut after = self.cover(ballot, now);
         let (mut votes, mut bundles, mut told) = (Vec::with_capacity(keys.len()), Vec::new(), BTreeSet::new());
-        self.promise_all(now, &addresses, ballot)?;
         for (address, stored) in addresses.iter().zip(stored) {
             let (vote, on_disk) = self.vote(address, None, stored);
             votes.push(vote);
@@ -273,6 +274,11 @@ impl Acceptor {
         };
         let stale = self.bundles.by_id.values().filter(is_stale).take(limit);
         stale.map(|lying| (lying.bundle.shard.clone(), self.bundles.keys_to_settle(&lying.bundle))).collect()
+    }
+
+    /// The ballot of the bundle that lies on the key, if one does.
+    pub(in crate::replication) fn bundled_at(&self, address: &Address) -> Option<Ballot> {
+        self.bundles.lying_on(address).map(|lying| lying.bundle.ballot)
     }
 
     /// Every key that something lies on, and its ballot.

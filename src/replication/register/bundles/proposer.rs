@@ -64,7 +64,18 @@ impl Proposer {
 
     /// Brings to its end whatever lies on these keys, where nothing runs here that does so anyway. Nobody is told.
     pub fn settle_bundles(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) {
-        self.begin_settling(now, Goal::settling(shard, keys, here, deadline));
+        self.begin_settling(now, Goal::settling(shard, keys, here.then_some(self.config.me), deadline));
+    }
+
+    /// The same for the bundle that lies on this key of another replica.
+    pub(in crate::replication::register) fn settle_bundle_of(
+        &mut self,
+        now: Now,
+        voter: usize,
+        address: Address,
+        deadline: Duration,
+    ) {
+        self.begin_settling(now, Goal::settling(&address.shard, vec![address.key], Some(voter), deadline));
     }
 
     fn begin_settling(&mut self, now: Now, wanted: Goal) {
@@ -200,8 +211,10 @@ impl Proposer {
                 self.time_step(now, &mut round);
             }
         }
-        let must_hear = (round.wanted.purpose == Purpose::Settle { here: true }).then_some(self.config.me);
-        let must_hear = must_hear.filter(|me| round.electors.replicas.contains(me));
+        let must_hear = match round.wanted.purpose {
+            Purpose::Settle { must_hear } => must_hear.filter(|voter| round.electors.replicas.contains(voter)),
+            Purpose::Client(_) => None,
+        };
         match (message.body, &mut round.phase) {
             (BundleBody::Held { votes, .. }, BundlePhase::Reading(held)) => {
                 held.insert(voter, votes);
@@ -235,11 +248,16 @@ impl Proposer {
             (BundleBody::Refused { why, above, .. }, phase)
                 if !matches!(phase, BundlePhase::BackingOff) && !phase.has(voter) =>
             {
+                let is_preparing = matches!(phase, BundlePhase::Preparing(_));
                 round.refused.insert(voter);
                 if matches!(phase, BundlePhase::Reading(_)) {
                     return self.look_at_held(now, ballot, round);
                 }
                 let holds_up_others = round.load.claim.is_some() && must_hear == Some(voter);
+                if must_hear == Some(voter) && voter != self.config.me && is_preparing {
+                    // It has nothing open any more, or asks again.
+                    return self.end(now, &round, None);
+                }
                 if !round.may_succeed() || holds_up_others {
                     return self.on_step_refused(now, ballot, round, why, above);
                 }
@@ -375,7 +393,7 @@ impl Proposer {
     /// The bundles in the round's way have more keys than one Prepare. It waits while the latest is settled by its own keys.
     fn step_aside(&mut self, now: Now, round: BundleRound, latest: &Bundle) {
         self.free_keys(now, &round);
-        let settling = Goal::settling(&latest.shard, latest.keys().cloned().collect(), false, round.wanted.deadline);
+        let settling = Goal::settling(&latest.shard, latest.keys().cloned().collect(), None, round.wanted.deadline);
         let clears = Some(latest.ballot);
         if round.wanted.clears.is_some() {
             // The new round takes its place and its time, so that they do not pile up.
@@ -561,7 +579,7 @@ impl Proposer {
         }
         if let Purpose::Client(id) = round.wanted.purpose {
             self.actions.push(Action::Transacted(id, decision));
-            round.wanted.purpose = Purpose::Settle { here: false };
+            round.wanted.purpose = Purpose::Settle { must_hear: None };
             round.wanted.transaction = Transaction::read(round.wanted.keys.to_vec());
         }
         round.load.is_prolonged = true;

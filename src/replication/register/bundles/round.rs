@@ -109,9 +109,9 @@ impl Goal {
         Self { shard, transaction, purpose, deadline, keys, is_large, on_loss: OnLoss::Retry, clears: None, held_at: 0 }
     }
 
-    pub(super) fn settling(shard: &ShardId, keys: Vec<Key>, here: bool, deadline: Duration) -> Self {
+    pub(super) fn settling(shard: &ShardId, keys: Vec<Key>, must_hear: Option<usize>, deadline: Duration) -> Self {
         let deadline = deadline + handling(keys.len(), 0);
-        Self::new(shard.clone(), Transaction::read(keys), Purpose::Settle { here }, deadline)
+        Self::new(shard.clone(), Transaction::read(keys), Purpose::Settle { must_hear }, deadline)
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = Address> {
@@ -128,8 +128,8 @@ pub(super) enum Purpose {
     Client(OpId),
     /// Something lies on these keys.
     Settle {
-        /// Here: this node has to hear itself.
-        here: bool,
+        /// The replica on which it lies, if that is known: its vote has to be among those that are heard.
+        must_hear: Option<usize>,
     },
 }
 

@@ -2,7 +2,8 @@
 
 use super::change;
 use super::faults;
-use super::node::cores;
+use super::node::{WALL, cores};
+use super::scenario::AHEAD_OF_TIME;
 use super::world::World;
 use crate::replication::outbox::Outbox;
 use crate::replication::register::tests::row_of;
@@ -15,6 +16,9 @@ impl World {
     pub(super) fn crash(&mut self, n: usize) {
         let scenario = self.scenario.clone();
         let node = self.node(n);
+        if scenario.restarts_ahead {
+            node.disk.ceiling = Ballot(WALL + AHEAD_OF_TIME);
+        }
         let ceiling = node.disk.ceiling;
         let recovered = node.disk.clone().finish(Ballot::ZERO);
         let restored = faults::restored(scenario.fault, recovered.restored);

@@ -12,7 +12,7 @@ use crate::types::{Ballot, Value};
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 10;
 
 /// How far a disk that is ahead of time is so: an hour, in nanoseconds.
-const AHEAD_OF_TIME: i64 = 3_600_000_000_000;
+pub(super) const AHEAD_OF_TIME: i64 = 3_600_000_000_000;
 
 /// How often each thing may happen that need not. A message that is never delivered is a lost one: that is free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -61,6 +61,8 @@ pub(super) struct Scenario {
     pub(super) ahead: Duration,
     /// The nodes whose disks are an hour ahead of all clocks in the beginning, as bits: those clocks were ahead once.
     pub(super) ahead_disks: u8,
+    /// Whether the disk of a node that crashes is that far ahead afterwards.
+    pub(super) restarts_ahead: bool,
     /// Whether numbers are judged by clocks alone, not by what the voters' disks have come to (rule 11).
     pub(super) by_clock_alone: bool,
     /// Which messages are never delivered: from whom, to whom, what.
@@ -102,6 +104,7 @@ impl Scenario {
             impatient: 0b111,
             ahead: Duration::ZERO,
             ahead_disks: 0,
+            restarts_ahead: false,
             by_clock_alone: false,
             lost: |_, _, _| false,
             deaf: 0,
@@ -156,6 +159,10 @@ impl Scenario {
 
     pub(super) fn ahead_disks(self, ahead_disks: u8) -> Self {
         Self { ahead_disks, ..self }
+    }
+
+    pub(super) fn restarting_ahead(self) -> Self {
+        Self { restarts_ahead: true, ..self }
     }
 
     /// The ceiling on the disk of this node in the beginning, zero where it is new.

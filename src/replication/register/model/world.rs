@@ -58,6 +58,8 @@ pub(super) enum Step {
     Expire(usize),
     /// A node asks what became of a record.
     Settle(usize),
+    /// The first completes the open vote of the second, whose disk is ahead.
+    SettleFor(usize, usize),
     /// A node forgets its promises.
     Forget(usize),
     /// A fault: a record is copied from one node to another as if that had voted for it.
@@ -158,7 +160,10 @@ impl World {
         if self.left.settles > 0 {
             let is_open = |key: &KeyState| key.pending.as_ref().is_some_and(|pending| !pending.chosen);
             let is_stale = |n: &usize| self.nodes[*n].acceptor.keys.values().any(is_open);
-            steps.extend(nodes().filter(is_stale).filter(|n| !is_busy(n)).map(Step::Settle));
+            let is_ahead = |n: &usize| self.nodes[*n].proposer.overshoot(self.nodes[*n].now()).is_some();
+            steps.extend(nodes().filter(is_stale).filter(|n| !is_busy(n) && !is_ahead(n)).map(Step::Settle));
+            let handed = pairs(self).filter(|(home, n)| is_stale(n) && is_ahead(n) && !is_busy(home));
+            steps.extend(handed.map(|(home, n)| Step::SettleFor(home, n)));
         }
         if self.scenario.fault == Some(Fault::CopiedAsAVote) {
             let copies = pairs(self).filter(|(from, to)| faults::can_copy(&self.nodes[*from], &self.nodes[*to]));
@@ -247,6 +252,12 @@ impl World {
                 let deadline = node.monotonic + CLIENT_PATIENCE;
                 node.proposer.settle(address(), SETTLING, deadline);
             }
+            Step::SettleFor(home, n) => {
+                self.left.settles -= 1;
+                let vote = self.nodes[n].acceptor.all_pending().next().expect("it has an open vote");
+                let node = self.node(home);
+                node.proposer.settle_for(node.now(), n, vote, SETTLING, node.monotonic + CLIENT_PATIENCE);
+            }
             Step::Forget(n) => {
                 self.left.forgets -= 1;
                 let fault = self.scenario.fault;
@@ -300,6 +311,7 @@ impl World {
             | Step::Tick(n)
             | Step::Expire(n)
             | Step::Settle(n)
+            | Step::SettleFor(n, _)
             | Step::Forget(n)
             | Step::Drop(n)
             | Step::Lose(n)

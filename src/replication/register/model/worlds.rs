@@ -37,6 +37,18 @@ pub(super) fn small() -> Vec<Scenario> {
             .lost(apart)
             .mortal(0b001)
             .budget(|left| (left.crashes, left.settles) = (1, 1)),
+        two_increments("two increments, a vote on a disk that comes back ahead")
+            .restarting_ahead()
+            .mortal(0b100)
+            .without_commits()
+            .budget(|left| left.crashes = 1),
+        Scenario::new("an increment and a read, a vote that is settled for a disk that is ahead")
+            .client(0, [increment()])
+            .client(1, [read()])
+            .restarting_ahead()
+            .mortal(0b001)
+            .without_commits()
+            .budget(|left| (left.crashes, left.settles) = (1, 1)),
         Scenario::new("direct rounds and a rival")
             .client(0, [increment(), increment()])
             .client(1, [increment()])

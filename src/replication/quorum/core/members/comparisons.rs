@@ -5,6 +5,7 @@ use tokio::task::Id;
 use super::peer::{Level, LinkState, PeerState};
 use super::{Files, Members};
 use crate::clock::Now;
+use crate::cluster::membership::Member;
 use crate::replication::quorum::catch_up::rows::catch_up;
 use crate::replication::repair::Seen;
 use crate::store::digest::Root;
@@ -90,6 +91,15 @@ impl Members {
             |peer: &PeerState| peer.level == Level::Yes || (peer.level == Level::BeforeGain && !is_everywhere);
         let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
         (!quorums.is_met(has)).then(|| format!("comparing rows with the other replicas: {}", quorums.tell(has)))
+    }
+
+    /// Whether a shard of this node may lack what a voter in reach has, and has not been asked for yet.
+    pub(crate) fn has_to_compare(&self) -> bool {
+        let is_level = |peer: &PeerState| peer.level != Level::No;
+        let has = |slot| self.me == Some(slot) || self.peers.get(&slot).is_some_and(is_level);
+        let is_left = |voter: &Member| self.peer_votes(voter.replica()) && !has(voter.replica());
+        // A majority of the voters need not include a majority of each shard's replicas.
+        self.not_compared().is_some() || (!self.membership().is_enough(has) && self.membership().voters().any(is_left))
     }
 
     /// All rows were compared: both have the same, or the peer has missed some.

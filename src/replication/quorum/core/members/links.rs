@@ -1,5 +1,7 @@
 //! Connections that come and go, and whether the votes count that arrive over them.
 
+use std::time::Duration;
+
 use tokio::sync::oneshot;
 
 use super::peer::LinkState;
@@ -9,6 +11,9 @@ use crate::cluster::hello::{Hello, VERSION_WITH_PATCHES};
 use crate::cluster::memory::Standing;
 use crate::replication::wire::Batch;
 use crate::types::{Ballot, NodeId, StorageId};
+
+/// Each time costs two syncs of the node header.
+const SAVE_FIGURES_EVERY: Duration = Duration::from_secs(5);
 
 impl Members {
     pub(crate) fn on_up(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds, files: &mut Files) {
@@ -138,6 +143,20 @@ impl Members {
                 self.handles.greeter.voted(&peer.node, disk, at);
             }
         }
+    }
+
+    /// Has it written down how far the peers' disks have come, if that is due at `now` or the node ends. After a restart it can then still
+    /// tell that one of them went back (rule 12).
+    pub(crate) fn save_figures(&mut self, now: Option<Now>, files: &mut Files) {
+        if self.peers.is_empty() || now.is_some_and(|now| now.monotonic < self.figures_due) {
+            return;
+        }
+        self.note_votes();
+        if let Some(memory) = self.handles.greeter.memory_unless(self.saved_figures.as_ref()) {
+            files.remember(Some(memory.clone()));
+            self.saved_figures = Some(memory);
+        }
+        self.figures_due = now.map_or(Duration::MAX, |now| now.monotonic + SAVE_FIGURES_EVERY);
     }
 
     /// This disk is not the one that its node's name stands for: it votes for nothing and proposes nothing until it has got

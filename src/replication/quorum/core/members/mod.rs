@@ -13,6 +13,7 @@ mod spares;
 mod time;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use metrics::Gauge;
 use tokio::sync::oneshot;
@@ -25,6 +26,7 @@ use super::files::Files;
 use super::rounds::Rounds;
 use crate::clock::Now;
 use crate::cluster::membership::Membership;
+use crate::cluster::memory::PeerMemory;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::{Installed, QuorumConfig};
 use crate::replication::register::{BundleMessage, Message};
@@ -52,6 +54,9 @@ pub(super) struct Members {
     local_bundles: VecDeque<BundleMessage>,
     /// The epoch as of which the node header says that this node is level.
     level_epoch: Option<u64>,
+    /// What [`Members::save_figures`] wrote last, and when it looks again.
+    saved_figures: Option<PeerMemory>,
+    figures_due: Duration,
     time: Time,
     peers_live: Gauge,
     has_news: bool,
@@ -72,6 +77,8 @@ impl Members {
             local: VecDeque::new(),
             local_bundles: VecDeque::new(),
             level_epoch: handles.greeter.level_epoch(),
+            saved_figures: None,
+            figures_due: Duration::ZERO,
             time,
             peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
             has_news: false,

@@ -19,7 +19,7 @@ impl Members {
     /// Tells the proposer which replicas it can ask.
     pub(crate) fn update_reachable(&mut self, rounds: &mut Rounds) {
         self.has_news = true;
-        let may_ask = self.barred.is_none() && self.me.is_some();
+        let may_ask = self.barred.is_none() && self.me.is_some() && !self.time.is_too_far_ahead;
         rounds.set_reachable(if may_ask { self.reachable() } else { BTreeSet::new() });
     }
 

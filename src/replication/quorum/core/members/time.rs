@@ -38,6 +38,8 @@ pub(in crate::replication::quorum) struct Time {
     /// For the task that writes it down.
     lead: watch::Sender<Lead>,
     ahead_of_date: Option<Duration>,
+    /// See [`Timekeeper::is_too_far_ahead`].
+    pub(super) is_too_far_ahead: bool,
     ahead_seconds: Gauge,
     lead_seconds: Gauge,
 }
@@ -60,6 +62,7 @@ impl Time {
             told: None,
             lead,
             ahead_of_date: None,
+            is_too_far_ahead: false,
             ahead_seconds: metrics::gauge!(telemetry::AHEAD_OF_TIME),
             lead_seconds: metrics::gauge!(telemetry::TIME_LEAD),
         }
@@ -86,6 +89,11 @@ impl Members {
         self.time.ahead_of_date
     }
 
+    /// Whether this node begins no round, as its clock is far ahead of those that would vote.
+    pub(crate) fn is_too_far_ahead(&self) -> bool {
+        self.time.is_too_far_ahead
+    }
+
     /// Takes the reading that follows a hello or an empty batch.
     pub(crate) fn hear_reading(&mut self, node: &NodeId, said: &[u8], rounds: &mut Rounds) {
         let Some(reading) = messagepack::decode_second::<Reading>(said) else { return };
@@ -108,7 +116,13 @@ impl Members {
         let seen = self.seen(date, horizon);
         let now = self.time.keeper.look(date, &seen);
         let reading = self.time.keeper.reading(date);
-        self.handles.clock.set(now, reading.lead, !reading.is_agreed && !seen.has_older);
+        let (is_in_doubt, is_too_far_ahead) =
+            (!reading.is_agreed && !seen.has_older, self.time.keeper.is_too_far_ahead(date, &seen));
+        self.handles.clock.set(now, reading.lead, is_in_doubt);
+        rounds.set_time_in_doubt(is_in_doubt);
+        if std::mem::replace(&mut self.time.is_too_far_ahead, is_too_far_ahead) != is_too_far_ahead {
+            self.update_reachable(rounds);
+        }
         self.handles.greeter.set_reading(reading, now.monotonic, self.config.max_skew);
         // Other nodes propose for one whose disk alone is ahead, so its values expire by their ballots.
         let is_ahead = rounds.proposer().overshoot(now).is_some();

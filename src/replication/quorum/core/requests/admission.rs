@@ -8,7 +8,7 @@ use super::clients::{CLIENTS_MAX, ReplyTo};
 use super::{Files, Members, Requests, Rounds};
 use crate::clock::Now;
 use crate::replication::register::OnLoss;
-use crate::replication::register::{Address, OpId, weigh};
+use crate::replication::register::{Address, OpId, REFUSED_AS_AHEAD, weigh};
 use crate::replication::{Decision, Proposal};
 use crate::store::Rejection;
 use crate::store::transaction::{Transacted, Transaction};
@@ -105,6 +105,7 @@ impl Requests {
     ) -> Option<Rejection> {
         let elsewhere = || if writes == Writes::Values { members.full_elsewhere(shard, rounds, files) } else { None };
         self.unfit(shard, writes, members, rounds, files)
+            .or_else(|| members.is_too_far_ahead().then(|| Rejection::Refused(REFUSED_AS_AHEAD.to_owned())))
             .or_else(|| members.no_quorum_without_file(shard, rounds))
             .or_else(elsewhere)
     }

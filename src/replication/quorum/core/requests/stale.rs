@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use super::{Members, Requests, Rounds};
 use crate::clock::Now;
+use crate::replication::register::Address;
 use crate::store::update::Update;
+use crate::types::Ballot;
 
 /// Records completed in the background at once.
 const SETTLE_AT_ONCE: usize = 256;
@@ -24,16 +26,31 @@ impl Requests {
             if rounds.acceptor().has_lost(&address.shard) {
                 continue;
             }
-            let id = self.next_op();
-            match self.better_home(now, &address, true, members, rounds) {
-                // This node takes no part in rounds of this time. What others choose above the vote settles it.
-                Some(home) => {
-                    let message = self.forward(home, address, id, Update::read_above(ballot), SETTLE_TIMEOUT);
-                    members.send(now, home, message);
-                }
-                None => rounds.complete(address, id, deadline),
+            if !self.hand_over(now, &address, ballot, members, rounds) {
+                rounds.complete(address, self.next_op(), deadline);
             }
         }
-        rounds.complete_bundles(now, before, deadline);
+        for (shard, keys) in rounds.stale_bundles(now, before) {
+            let mut addresses = keys.iter().map(|key| Address { shard: shard.clone(), key: key.clone() });
+            let vote = addresses.find_map(|address| Some((rounds.acceptor().bundled_at(&address)?, address)));
+            if !vote.is_some_and(|(ballot, address)| self.hand_over(now, &address, ballot, members, rounds)) {
+                rounds.complete_bundle(now, &shard, keys, deadline);
+            }
+        }
+    }
+
+    /// Asks another replica to complete the vote, if this node's own ballots are too far ahead. False if nobody was asked.
+    fn hand_over(
+        &mut self,
+        now: Now,
+        address: &Address,
+        ballot: Ballot,
+        members: &mut Members,
+        rounds: &Rounds,
+    ) -> bool {
+        let Some(home) = self.better_home(now, address, true, members, rounds) else { return false };
+        let id = self.next_op();
+        members.send(now, home, self.forward(home, address.clone(), id, Update::read_above(ballot), SETTLE_TIMEOUT));
+        true
     }
 }

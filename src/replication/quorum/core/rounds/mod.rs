@@ -90,11 +90,17 @@ impl Rounds {
     }
 
     pub(crate) fn is_overloaded(&self, files: &Files) -> bool {
-        self.acceptor.pending() >= PENDING_FRAMES_MAX
-            || self.acceptor.pending_bytes() >= files.memory().undecided
-            // Writes of the same few keys add to these alone.
-            || self.acceptor.entries_bytes() >= files.memory().journal
-            || files.is_overloaded()
+        self.has_too_many_votes(files) || self.waits_for_disk(files)
+    }
+
+    /// Only rounds make these fewer, so a node that has too many still takes part in those that complete one.
+    fn has_too_many_votes(&self, files: &Files) -> bool {
+        self.acceptor.pending() >= PENDING_FRAMES_MAX || self.acceptor.pending_bytes() >= files.memory().undecided
+    }
+
+    fn waits_for_disk(&self, files: &Files) -> bool {
+        // Writes of the same few keys add to the journal's entries alone.
+        self.acceptor.entries_bytes() >= files.memory().journal || files.is_overloaded()
     }
 
     /// Keeps an effect until the journal has come far enough; returns it where the journal has already.
@@ -151,6 +157,10 @@ impl Rounds {
     pub(crate) fn set_horizon(&mut self, horizon: Ballot) {
         self.acceptor.set_horizon(horizon);
         self.proposer.set_horizon(horizon);
+    }
+
+    pub(crate) fn set_time_in_doubt(&mut self, is_in_doubt: bool) {
+        self.acceptor.set_time_in_doubt(is_in_doubt);
     }
 
     pub(crate) fn on_slow_tick(&mut self, now: Now) {

@@ -54,17 +54,32 @@ impl Rounds {
         self.proposer.settle(address, id, deadline);
     }
 
-    /// Completes bundles that this node voted for `before` that moment.
-    pub(crate) fn complete_bundles(&mut self, now: Now, before: Duration, deadline: Duration) {
+    /// Completes the open vote of a replica that can begin no round.
+    pub(crate) fn complete_for(
+        &mut self,
+        now: Now,
+        voter: usize,
+        vote: (Address, Ballot),
+        id: OpId,
+        deadline: Duration,
+    ) {
+        self.proposer.settle_for(now, voter, vote, id, deadline);
+    }
+
+    /// Completes a bundle that this node has voted for, by its keys.
+    pub(crate) fn complete_bundle(&mut self, now: Now, shard: &ShardId, keys: Vec<Key>, deadline: Duration) {
+        self.proposer.settle_bundles(now, shard, keys, true, deadline);
+    }
+
+    /// Some bundles that this node voted for `before` that moment, and that no round attends to.
+    pub(crate) fn stale_bundles(&self, now: Now, before: Duration) -> Vec<(ShardId, Vec<Key>)> {
         let is_attended = |shard: &ShardId, key: &Key| {
             self.proposer.is_bundling(shard, key)
                 || self.claims.active_on(now.monotonic, shard, std::slice::from_ref(key)).next().is_some()
         };
-        for (shard, keys) in self.acceptor.unattended_bundles(before, BUNDLES_AT_ONCE, is_attended) {
-            if !self.acceptor.has_lost(&shard) {
-                self.proposer.settle_bundles(now, &shard, keys, true, deadline);
-            }
-        }
+        let mut stale = self.acceptor.unattended_bundles(before, BUNDLES_AT_ONCE, is_attended);
+        stale.retain(|(shard, _)| !self.acceptor.has_lost(shard));
+        stale
     }
 
     /// Begins the key's next round, above its row and above `local`, the version of its local write. Returns its first question.

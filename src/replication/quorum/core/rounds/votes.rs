@@ -18,12 +18,14 @@ use crate::types::{Ballot, Key, ShardId};
 const LOST_MAX: usize = 256;
 
 impl Rounds {
-    /// Why this node does not vote on the shard just now. `me` is its slot, unless it is barred.
-    pub(crate) fn refusal(&self, me: Option<usize>, shard: &ShardId, files: &Files) -> Option<Refusal> {
+    /// Why this node does not vote on the shard just now. `me` is its slot, unless it is barred. `is_new` says that it is asked to accept
+    /// a new version.
+    pub(crate) fn refusal(&self, me: Option<usize>, shard: &ShardId, is_new: bool, files: &Files) -> Option<Refusal> {
         if !self.is_replica(me, shard) || self.acceptor.has_lost(shard) {
             return Some(Refusal::Barred);
         }
-        (files.blocked().is_some() || self.is_overloaded(files) || files.is_clogged(shard)).then_some(Refusal::Full)
+        let is_overloaded = self.waits_for_disk(files) || (is_new && self.has_too_many_votes(files));
+        (files.blocked().is_some() || is_overloaded || files.is_clogged(shard)).then_some(Refusal::Full)
     }
 
     /// Answers a `Prepare`, an `Accept` or a `Read`; no other message has an answer.

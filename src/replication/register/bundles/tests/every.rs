@@ -17,6 +17,7 @@ use crate::types::{Ballot, Key};
 /// Longer than every back-off and every step's patience, shorter than a client's.
 const TICK: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(1_000_000);
+const HOUR_NANOS: i64 = 3_600_000_000_000;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Clone)]
@@ -33,6 +34,8 @@ struct Budget {
     ticks: u8,
     /// Of the first node.
     crashes: u8,
+    /// Those after which its disk is ahead of time, and the third node settles what lies on it.
+    crashes_ahead: u8,
     /// Messages that overtake others on their way between two nodes.
     overtaking: u8,
 }
@@ -56,6 +59,7 @@ enum Step {
     Overtake(usize),
     Tick,
     Crash,
+    CrashAhead,
 }
 
 /// What a client asked for.
@@ -87,6 +91,9 @@ impl State {
         let mut steps = Vec::new();
         if self.left.crashes > 0 {
             steps.push(Step::Crash);
+        }
+        if self.left.crashes_ahead > 0 && self.world.nodes[0].acceptor.covered().next().is_some() {
+            steps.push(Step::CrashAhead);
         }
         if self.left.ticks > 0 && self.world.nodes.iter().any(|node| node.proposer.is_busy()) {
             steps.push(Step::Tick);
@@ -125,6 +132,11 @@ impl State {
             Step::Crash => {
                 next.left.crashes -= 1;
                 next.world.crash(0);
+            }
+            Step::CrashAhead => {
+                next.left.crashes_ahead -= 1;
+                next.world.crash_ahead(0, HOUR_NANOS);
+                next.world.settle_for(2, 0, PATIENCE);
             }
         }
         next.world.settle();
@@ -219,7 +231,7 @@ impl State {
             for (key, row) in &node.table.rows {
                 (key, row.ballot, row.upd, &row.op).hash(&mut into);
             }
-            if self.left.crashes > 0 {
+            if self.left.crashes + self.left.crashes_ahead > 0 {
                 node.disk.print(&mut into);
             }
         }
@@ -305,6 +317,11 @@ fn worlds() -> Vec<Scenario> {
             on_loss: OnLoss::Return,
             ..world("two batches on the same keys", &[(0, adds(&both)), (1, adds(&both))], quiet)
         },
+        world(
+            "a snapshot, and a disk that comes back ahead",
+            &[(0, adds(&both)), (1, reads(&both))],
+            Budget { crashes_ahead: 1, ..quiet },
+        ),
     ]
 }
 

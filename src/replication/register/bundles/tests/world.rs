@@ -510,11 +510,19 @@ impl World {
 
     /// SIGKILL: memory and what was not synced are gone; the clients of the node never hear.
     pub(super) fn crash(&mut self, n: usize) {
+        self.crash_ahead(n, 0);
+    }
+
+    /// The same, and its disk is so many nanoseconds ahead of time afterwards.
+    pub(super) fn crash_ahead(&mut self, n: usize, ahead: i64) {
         let (nodes, node) = (self.nodes.len(), &mut self.nodes[n]);
-        let Recovered { restored, chosen, outbox, .. } = node.disk.crash();
+        let Recovered { mut restored, chosen, outbox, .. } = node.disk.crash();
         node.table = node.synced.clone();
         chosen.iter().for_each(|(address, record)| node.table.apply(&address.key, record));
         self.now.wall = self.now.wall.max(restored.ceiling.0);
+        if ahead > 0 {
+            restored.ceiling = Ballot(self.now.wall + ahead);
+        }
         (node.acceptor, node.proposer) = cores(n, nodes, node.voters, restored);
         node.outbox = Outbox::default();
         for (address, write) in outbox {
@@ -548,6 +556,16 @@ impl World {
                 node.proposer.settle_bundles(now, &shard, keys, true, deadline);
             }
             self.pump(n);
+        }
+    }
+
+    /// Has `home` complete a bundle that lies on node `n`, whose disk is ahead.
+    pub(super) fn settle_for(&mut self, home: usize, n: usize, patience: Duration) {
+        let vote = self.nodes[n].acceptor.covered().map(|(address, ballot)| (address.clone(), ballot)).min();
+        if let Some(vote) = vote {
+            let now = self.now(home);
+            self.nodes[home].proposer.settle_for(now, n, vote, SETTLING, now.monotonic + patience);
+            self.pump(home);
         }
     }
 

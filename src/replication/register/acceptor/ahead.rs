@@ -1,0 +1,26 @@
+//! A disk that is ahead of time accepts nothing, but the votes that it gave before still count (rule 7).
+
+use super::Acceptor;
+use crate::clock::Now;
+use crate::replication::register::message::Address;
+use crate::store::Stored;
+use crate::types::Ballot;
+
+impl Acceptor {
+    /// Whether a Prepare that is refused for the floor alone is answered all the same, as an open vote on one of its keys has to be heard.
+    /// The answer is a true promise: the floor refuses every lower ballot, and no vote here is as high.
+    pub(in crate::replication::register) fn promises_below_floor<'a>(
+        &self,
+        now: Now,
+        ballot: Ballot,
+        mut keys: impl Iterator<Item = (&'a Address, &'a Stored)> + Clone,
+    ) -> bool {
+        let pending = |address| self.keys.get(address).and_then(|state| state.pending.as_ref());
+        let is_open =
+            |(address, stored)| pending(address).is_some_and(|vote| !vote.chosen) || self.is_covered(address, stored);
+        ballot <= self.floor
+            && self.is_ahead(self.floor, now)
+            && keys.clone().any(is_open)
+            && keys.all(|(address, stored)| ballot > self.effective_without_floor(address, stored))
+    }
+}
