@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use crate::clock::nanos;
 use crate::replication::Replicator;
 use crate::store::{Frame, Store, Subscriber};
-use crate::types::{Ballot, Key, Org, ShardId};
+use crate::types::{Ballot, Key, KeyMap, Org, ShardId};
 
 /// How many commits are remembered. Older ones were announced before the newer ones, and on the same link.
 const REMEMBERED_MAX: usize = 4_096;
@@ -25,9 +25,13 @@ const AGE_MAX: Duration = Duration::from_secs(10);
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct KeyVersion(ShardId, Key, Ballot);
+pub(super) struct KeyVersion(pub(super) ShardId, pub(super) Key, pub(super) Ballot);
 
 impl KeyVersion {
+    pub(super) fn org(&self) -> &Org {
+        &self.0.org
+    }
+
     pub(super) fn weight(&self) -> usize {
         size_of::<Self>() + self.1.as_str().len()
     }
@@ -46,9 +50,33 @@ impl KeyVersion {
 /// The last commits of this node. Those that other nodes proposed count too, as they may have done so for this one's clients.
 #[derive(Debug, Default)]
 pub(super) struct RecentCommits {
-    /// With the count of all so far.
-    ring: Mutex<(VecDeque<KeyVersion>, u64)>,
+    ring: Mutex<CommitRing>,
     committed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct CommitRing {
+    versions: VecDeque<KeyVersion>,
+    /// Of all so far.
+    count: u64,
+    /// Each org's last commit that others have pushed out, and how many came before it.
+    pushed_out: KeyMap<Org, (u64, KeyVersion)>,
+}
+
+impl CommitRing {
+    fn push(&mut self, version: KeyVersion) {
+        if self.versions.len() == REMEMBERED_MAX
+            && let Some(oldest) = self.versions.pop_front()
+            && self.versions.front().is_none_or(|next| next.org() != oldest.org())
+        {
+            if self.pushed_out.len() == REMEMBERED_MAX {
+                self.pushed_out.clear();
+            }
+            self.pushed_out.insert(oldest.org().clone(), (self.count - REMEMBERED_MAX as u64, oldest));
+        }
+        self.versions.push_back(version);
+        self.count += 1;
+    }
 }
 
 impl Subscriber for RecentCommits {
@@ -57,14 +85,7 @@ impl Subscriber for RecentCommits {
         if frame.key.is_internal() {
             return;
         }
-        {
-            let (versions, count) = &mut *self.ring.lock();
-            if versions.len() == REMEMBERED_MAX {
-                versions.pop_front();
-            }
-            versions.push_back(KeyVersion(frame.shard.clone(), frame.key.clone(), frame.upd));
-            *count += 1;
-        }
+        self.ring.lock().push(KeyVersion(frame.shard.clone(), frame.key.clone(), frame.upd));
         self.committed.notify_waiters();
     }
 }
@@ -72,7 +93,8 @@ impl Subscriber for RecentCommits {
 impl RecentCommits {
     /// The org's commits after the first `listed` of all, newest first. `time` is the cluster's, in nanoseconds.
     pub(super) fn list(&self, org: &Org, listed: &mut u64, time: i64) -> Vec<KeyVersion> {
-        let (versions, count) = &*self.ring.lock();
+        let CommitRing { versions, count, pushed_out } = &*self.ring.lock();
+        let older = pushed_out.get(org).filter(|(place, _)| *place >= *listed).map(|(_, version)| version);
         let new = usize::try_from(count - std::mem::replace(listed, *count)).unwrap_or(usize::MAX);
         let is_due = |KeyVersion(shard, _, version): &&KeyVersion| {
             shard.org == *org && version.nanos() >= time.saturating_sub(nanos(AGE_MAX))
@@ -82,7 +104,7 @@ impl RecentCommits {
             bytes += version.weight();
             bytes <= LISTED_BYTES_MAX
         };
-        versions.iter().rev().take(new).filter(is_due).take_while(fits).cloned().collect()
+        versions.iter().rev().take(new).chain(older).filter(is_due).take_while(fits).cloned().collect()
     }
 
     /// Waits until this node's local reads show a peer's commits.
@@ -127,6 +149,9 @@ mod tests {
         (0..3 * REMEMBERED_MAX).for_each(|n| commit(&recent, "acme", &format!("{n:0200}"), NOW));
         let newest = list();
         assert!(newest.len() * 200 < LISTED_BYTES_MAX && newest[0].parse() == Ok(3 * REMEMBERED_MAX - 1));
-        assert_eq!(recent.ring.lock().0.len(), REMEMBERED_MAX);
+        assert_eq!(recent.ring.lock().versions.len(), REMEMBERED_MAX);
+        commit(&recent, "acme", "price", NOW);
+        (0..2 * REMEMBERED_MAX).for_each(|_| commit(&recent, "other", "k", NOW));
+        assert_eq!((list(), list().len()), (vec!["price".to_owned()], 0), "whatever other orgs commit");
     }
 }

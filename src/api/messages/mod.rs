@@ -9,6 +9,7 @@
 //! client hears that it is subscribed once the peers know: it may then ask for a reply that another node publishes.
 
 mod causality;
+mod held;
 mod hub;
 mod mailbox;
 mod outlet;

@@ -37,7 +37,7 @@ pub(super) enum RelayItem {
     /// To be confirmed, once all before it is taken in.
     Mark(u64),
     Confirmed(u64),
-    /// To be shown by the receiver's copy before it takes in what follows.
+    /// Of one org. To be shown by the receiver's copy before it delivers the org's messages that follow.
     Commits(Vec<KeyVersion>),
 }
 
@@ -46,7 +46,7 @@ impl RelayItem {
         Self::Subscribers(topic.clone(), u32::try_from(count).unwrap_or(u32::MAX))
     }
 
-    fn weight(&self) -> usize {
+    pub(super) fn weight(&self) -> usize {
         match self {
             Self::Message(message) => message.weight(),
             Self::Subscribers(topic, _) => size_of::<Self>() + topic.name.len(),

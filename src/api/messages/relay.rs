@@ -9,13 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, mpsc, watch};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::causality::{KeyVersion, WAIT_MAX};
+use super::causality::WAIT_MAX;
+use super::held::{CommitWait, HeldMessages, RelayStep};
 use super::hub::Hub;
 use super::outlet::{Outlet, RelayItem};
-use crate::api::admission::budget::{Deadline, Slice};
+use crate::api::admission::budget::Slice;
 use crate::api::service::Service;
 use crate::transport::{Call, CallError, Transport};
 use crate::types::NodeId;
@@ -25,9 +27,6 @@ use crate::{messagepack, telemetry};
 const REQUEST: &[u8] = b"\xaamessages 2";
 /// Of nodes that know no [`RelayItem::Commits`], and for those.
 const OLDER_REQUEST: &[u8] = b"\xaamessages 1";
-/// How much is read of a peer behind a message that waits, so that the waits of those behind it run at the same time.
-const READ_AHEAD_BYTES_MAX: u32 = 1024 * 1024;
-const ANSWER_OVERHEAD_BYTES: usize = 64;
 /// Before a peer that refused is called again. It may have been upgraded by then.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The least and the most time between two looks for new peers.
@@ -126,49 +125,39 @@ struct StreamEnd {
 }
 
 async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Result<Bytes, CallError>>) -> StreamEnd {
-    let permits = Semaphore::new(READ_AHEAD_BYTES_MAX as usize);
-    let (arrivals, mut arrived) = mpsc::unbounded_channel();
-    let read_ahead = async {
-        let arrivals = arrivals;
-        while let Some(Ok(answer)) = answers.recv().await {
-            let bytes = u32::try_from(ANSWER_OVERHEAD_BYTES + answer.len()).unwrap_or(u32::MAX);
-            let deadline = service.deadline(WAIT_MAX);
-            let permit = permits.acquire_many(bytes.min(READ_AHEAD_BYTES_MAX)).await;
-            // The receiver ends this future with itself.
-            let _ = arrivals.send((answer, deadline, permit));
-        }
-        drop(arrivals);
-        std::future::pending().await
-    };
-    let take_in = async {
-        let (mut slice, mut end) = (Slice::default(), StreamEnd::default());
-        while let Some((answer, deadline, _permit)) = arrived.recv().await {
-            let Ok(batch) = messagepack::decode::<Vec<RelayItem>>(&answer) else {
-                return StreamEnd { is_refused: true, ..end };
-            };
-            end.has_heard = true;
-            for item in batch {
-                if let RelayItem::Commits(versions) = &item {
-                    wait_for_commits(service, versions, &deadline).await;
+    let (mut held, mut waits) = (HeldMessages::new(service.memory().peer_messages / 4), FuturesUnordered::new());
+    let (mut slice, mut steps, mut end, mut is_open) = (Slice::default(), Vec::new(), StreamEnd::default(), true);
+    loop {
+        tokio::select! {
+            biased;
+            Some(wait) = waits.next() => held.release(&wait, &mut steps),
+            answer = answers.recv(), if is_open => match answer.and_then(Result::ok).map(|answer| messagepack::decode::<Vec<RelayItem>>(&answer)) {
+                Some(Ok(batch)) => {
+                    let now = service.monotonic();
+                    batch.into_iter().for_each(|item| held.push(item, now, &mut steps));
+                    end.has_heard = true;
                 }
-                service.messages.take_in(peer, item, &mut slice);
-                slice.pause(0).await;
-            }
+                other => (is_open, end.is_refused) = (false, other.is_some()),
+            },
+            else => return end,
         }
-        end
-    };
-    tokio::select! {
-        biased;
-        never = read_ahead => never,
-        end = take_in => end,
+        for step in steps.drain(..) {
+            match step {
+                RelayStep::TakeIn(item) => service.messages.take_in(peer, item, &mut slice),
+                RelayStep::Wait(wait) => waits.push(wait_for_commits(service, wait)),
+                RelayStep::Early => metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1),
+            }
+            slice.pause(0).await;
+        }
     }
 }
 
-async fn wait_for_commits(service: &Service, versions: &[KeyVersion], deadline: &Deadline) {
-    let shown = service.messages.commits.shown(versions, service.store(), &*service.replicator);
-    if tokio::time::timeout(deadline.left(), shown).await.is_err() {
+async fn wait_for_commits(service: &Service, wait: CommitWait) -> CommitWait {
+    let shown = service.messages.commits.shown(&wait.versions, service.store(), &*service.replicator);
+    if tokio::time::timeout((wait.arrived + WAIT_MAX).saturating_sub(service.monotonic()), shown).await.is_err() {
         metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1);
     }
+    wait
 }
 
 #[cfg(test)]

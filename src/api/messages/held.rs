@@ -1,0 +1,146 @@
+//! The messages of one peer that wait for commits. Each org's wait apart, so that they hold up neither another org nor subscriptions.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::causality::KeyVersion;
+use super::outlet::RelayItem;
+use crate::types::Org;
+
+/// Commits that an org's messages wait for.
+#[derive(Debug)]
+pub(super) struct CommitWait {
+    pub(super) org: Org,
+    pub(super) versions: Vec<KeyVersion>,
+    /// By the monotonic clock.
+    pub(super) arrived: Duration,
+    id: u64,
+}
+
+/// What is to be done next.
+#[derive(Debug)]
+pub(super) enum RelayStep {
+    TakeIn(RelayItem),
+    /// [`HeldMessages::release`] is due once it is over.
+    Wait(CommitWait),
+    /// A wait was cut short, as too much was held.
+    Early,
+}
+
+#[derive(Debug, Default)]
+struct HeldQueue {
+    /// The wait that it stands behind.
+    wait: u64,
+    items: VecDeque<(RelayItem, Duration)>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct HeldMessages {
+    by_org: BTreeMap<Org, HeldQueue>,
+    bytes: usize,
+    bytes_max: usize,
+    waits: u64,
+}
+
+impl HeldMessages {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { by_org: BTreeMap::new(), bytes: 0, bytes_max, waits: 0 }
+    }
+
+    pub(super) fn push(&mut self, item: RelayItem, arrived: Duration, steps: &mut Vec<RelayStep>) {
+        let org = match &item {
+            RelayItem::Message(message) => Some(&message.channel.scope.org),
+            RelayItem::Commits(versions) => versions.first().map(KeyVersion::org),
+            _ => None,
+        };
+        let Some(queue) = org.and_then(|org| self.by_org.get_mut(org)) else { return self.pass(item, arrived, steps) };
+        (queue.bytes, self.bytes) = (queue.bytes + item.weight(), self.bytes + item.weight());
+        queue.items.push_back((item, arrived));
+        while self.bytes > self.bytes_max
+            && let Some((largest, _)) = self.by_org.iter().max_by_key(|(_, queue)| queue.bytes)
+        {
+            steps.push(RelayStep::Early);
+            let items = self.take(&largest.clone()).map(|(item, _)| item);
+            steps.extend(items.filter(|item| matches!(item, RelayItem::Message(_))).map(RelayStep::TakeIn));
+        }
+    }
+
+    /// The wait is over. Its org's messages go on, up to the next commits.
+    pub(super) fn release(&mut self, wait: &CommitWait, steps: &mut Vec<RelayStep>) {
+        let Some(mut queue) = self.by_org.remove(&wait.org) else { return };
+        while queue.wait == wait.id {
+            let Some((item, arrived)) = queue.items.pop_front() else { return };
+            (queue.bytes, self.bytes) = (queue.bytes - item.weight(), self.bytes - item.weight());
+            self.pass(item, arrived, steps);
+            queue.wait = self.by_org.get(&wait.org).map_or(wait.id, |next| next.wait);
+        }
+        self.by_org.insert(wait.org.clone(), queue);
+    }
+
+    fn pass(&mut self, item: RelayItem, arrived: Duration, steps: &mut Vec<RelayStep>) {
+        let RelayItem::Commits(versions) = item else { return steps.push(RelayStep::TakeIn(item)) };
+        let Some(org) = versions.first().map(|version| version.org().clone()) else { return };
+        self.waits += 1;
+        self.by_org.insert(org.clone(), HeldQueue { wait: self.waits, ..HeldQueue::default() });
+        steps.push(RelayStep::Wait(CommitWait { org, versions, arrived, id: self.waits }));
+    }
+
+    fn take(&mut self, org: &Org) -> impl Iterator<Item = (RelayItem, Duration)> + use<> {
+        let queue = self.by_org.remove(org).unwrap_or_default();
+        self.bytes -= queue.bytes;
+        queue.items.into_iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::messages::{By, Publication, Topic};
+    use crate::types::{Ballot, Key, ShardId};
+
+    fn message(org: &str, text: &str) -> RelayItem {
+        let channel = Topic::new(ShardId::parse(org, "n").unwrap(), By::Channel, "c".into());
+        RelayItem::Message(Publication { channel, payload: text.to_owned().into() })
+    }
+
+    fn commits(org: &str) -> RelayItem {
+        RelayItem::Commits(vec![KeyVersion(ShardId::parse(org, "n").unwrap(), Key::parse("k").unwrap(), Ballot(1))])
+    }
+
+    /// What the steps do, by first letters, and their waits.
+    fn told(steps: &mut Vec<RelayStep>) -> (String, Vec<CommitWait>) {
+        let (mut letters, mut waits) = (String::new(), Vec::new());
+        for step in steps.drain(..) {
+            match step {
+                RelayStep::TakeIn(RelayItem::Message(message)) => letters.push(message.payload[0].into()),
+                RelayStep::TakeIn(_) => letters.push('.'),
+                RelayStep::Early => letters.push('!'),
+                RelayStep::Wait(wait) => waits.push(wait),
+            }
+        }
+        (letters, waits)
+    }
+
+    /// One org's missing commit held up all that its peer sent, so that subscriptions came late and messages were dropped.
+    #[test]
+    fn only_the_orgs_own_messages_wait_and_only_up_to_the_bound() {
+        let (mut held, steps) = (HeldMessages::new(10_000), &mut Vec::new());
+        let items =
+            [commits("a"), message("a", "1"), message("b", "x"), commits("a"), message("a", "2"), RelayItem::Mark(1)];
+        items.into_iter().for_each(|item| held.push(item, Duration::ZERO, steps));
+        let (passed, first) = told(steps);
+        assert_eq!((passed.as_str(), first.len()), ("x.", 1));
+        held.release(&first[0], steps);
+        let (passed, second) = told(steps);
+        assert_eq!((passed.as_str(), second.len()), ("1", 1));
+        let items = [message("a", &"3".repeat(10_000)), message("a", "4"), commits("a"), message("a", "5")];
+        items.into_iter().for_each(|item| held.push(item, Duration::ZERO, steps));
+        let (passed, third) = told(steps);
+        assert_eq!(passed, "!234");
+        held.release(&second[0], steps);
+        assert_eq!(told(steps).0, "", "it was cut short before");
+        held.release(&third[0], steps);
+        assert_eq!((told(steps).0.as_str(), held.bytes, held.by_org.len()), ("5", 0, 0));
+    }
+}
