@@ -1,21 +1,35 @@
 //! What clients leave behind is deleted as fast as they make it.
 
 use super::redis::Redis;
-use crate::common::{Cluster, until};
+use crate::common::{Cluster, start_all, until};
 
 /// The sweep removed one list in six, and the file grew without a bound.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn deleted_large_collections_do_not_pile_up() {
+    make_and_delete_lists(1).await;
+}
+
+/// Only replicas slowed their writers.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn collections_that_an_observer_deletes_do_not_pile_up() {
+    make_and_delete_lists(2).await;
+}
+
+/// On the last of so many nodes. The first one votes.
+async fn make_and_delete_lists(nodes: usize) {
     const ROUNDS: u64 = 30;
-    let cluster = Cluster::start(1).await;
-    let (node, elements) = (&cluster.nodes[0], vec!["e".repeat(1_000); 18].join(" "));
+    let mut cluster = Cluster::prepare_voters(nodes, 1);
+    start_all(&mut cluster.nodes).await;
+    let (node, elements) = (&cluster.nodes[nodes - 1], vec!["e".repeat(1_000); 18].join(" "));
     let (mut redis, keys) = (Redis::at(&node.socket()).await, (0..100).map(|n| format!("list{n}")).collect::<Vec<_>>());
     for _ in 0..ROUNDS {
         redis.all(keys.iter().map(|key| format!("RPUSH {key} {elements}"))).await;
         assert_eq!(redis.number(&format!("DEL {}", keys.join(" "))).await, 100);
     }
-    let (written, kept) = (ROUNDS * 100 * 18_000, std::fs::metadata(node.data().join("_/default.db")).unwrap().len());
+    let (written, kept) =
+        (ROUNDS * 100 * 18_000, std::fs::metadata(cluster.nodes[0].data().join("_/default.db")).unwrap().len());
     assert!(
         node.has_counted("outrigger_throttled_writes_total").await || kept < written / 4,
         "{kept} of {written} bytes"

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -29,9 +29,16 @@ pub(in crate::store) struct PageState {
     /// It has changed since its anchors were last looked at.
     is_due: AtomicBool,
     keepers: Mutex<Vec<Weak<ReplacedRows>>>,
+    /// How many deletions were committed since it came into memory: of clients' keys, and of pages.
+    deletions: [AtomicU64; 2],
 }
 
 impl PageState {
+    fn deletions(&self, of_pages: bool) -> &AtomicU64 {
+        let [keys, pages] = &self.deletions;
+        if of_pages { pages } else { keys }
+    }
+
     /// The shard's file is gone. A sweep that was due may have ended without a look.
     pub(super) fn reset(&self) {
         self.is_due.store(false, Ordering::SeqCst);
@@ -91,8 +98,16 @@ impl Shard {
         Some(rows)
     }
 
+    /// A count that rises with each deletion of a page, or of another row.
+    pub(crate) fn deletions(&self, of_pages: bool) -> u64 {
+        self.state.pages.deletions(of_pages).load(Ordering::Relaxed)
+    }
+
     /// Before reads see these frames.
     pub(super) fn before_pages_change(&self, frames: &[Frame]) {
+        for deleted in frames.iter().filter(|frame| frame.op.value().is_none()) {
+            self.state.pages.deletions(deleted.key.is_internal()).fetch_add(1, Ordering::Relaxed);
+        }
         let mut keys = frames.iter().map(|frame| &frame.key).filter(|key| key.is_internal()).peekable();
         if keys.peek().is_none() {
             return;

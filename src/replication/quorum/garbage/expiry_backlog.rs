@@ -1,14 +1,16 @@
 //! Keeps up with clients that make values expire faster than [`expire`](super::expire) deletes them between its rests.
 //!
 //! While a shard has a backlog and gets more such values, its replicas delete without a rest. If the backlog grows to twice the size
-//! all the same, they slow its writers. A backlog that nobody adds to is left to `expire`.
+//! all the same, every node slows its writers. A backlog that nobody adds to is left to `expire`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
 use super::expire::{ExpiredKeys, LOOK_EVERY, LOOKED_AT_MAX, delete, look};
+use super::pacing::follow_deletions;
 use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::ROW_OVERHEAD_BYTES;
 use crate::types::ShardId;
@@ -60,7 +62,9 @@ async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError>
     while is_added_to(handles, shard) {
         // Closed files are not opened for this: one that is added to is open.
         let Some(open) = handles.manager.cached(shard) else { break };
-        let (values, bytes) = blocking(move || open.expired_in_file(2 * BACKLOG_VALUES)).await?;
+        let copy = Arc::clone(&open);
+        let (values, bytes) = blocking(move || copy.expired_in_file(2 * BACKLOG_VALUES)).await?;
+        let bytes_each = bytes / values.max(1) + ROW_OVERHEAD_BYTES;
         match (values / BACKLOG_VALUES).max(bytes / BACKLOG_BYTES) {
             0 => break,
             1 => throttle = None,
@@ -68,7 +72,12 @@ async fn work_off(handles: &Handles, shard: &ShardId) -> Result<(), HelperError>
         }
         let ExpiredKeys { groups, bytes, .. } = look(handles, shard, LOOKED_AT_MAX).await?;
         let keys: usize = groups.iter().map(Vec::len).sum();
-        let Some(mean_bytes) = bytes.checked_div(keys) else { break };
+        let Some(mean_bytes) = bytes.checked_div(keys) else {
+            // Their homes are other nodes.
+            let Some(throttle) = &throttle else { break };
+            follow_deletions(&open, throttle, false, bytes_each).await;
+            continue;
+        };
         let throttle = throttle.as_ref();
         let deletion = |keys: Vec<_>| async move {
             let freed = keys.len() as u64 * (mean_bytes as u64 + ROW_OVERHEAD_BYTES);

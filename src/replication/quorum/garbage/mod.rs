@@ -7,5 +7,6 @@ pub(super) mod expire;
 pub(super) mod expiry_backlog;
 pub(super) mod floors;
 pub(super) mod orphans;
+mod pacing;
 mod rota;
 mod sweep_plan;

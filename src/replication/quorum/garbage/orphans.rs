@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use metrics::counter;
 
+use super::pacing::follow_deletions;
 use super::sweep_plan::{SweepPlan, SweepTurn};
 use crate::clock::Clock as _;
 use crate::collections::paged::{Life, ROOT_PAGES, children_of, life_of};
@@ -38,6 +39,8 @@ const BACKLOG_MIN: usize = 256;
 const TURN_MAX: Duration = Duration::from_secs(10);
 /// No further page joins a deletion of so many bytes: votes carry them.
 const GROUP_BYTES: u64 = 256 * 1024;
+/// What the deletion of a page is taken to free, by a node that only hears of it.
+const PAGE_BYTES_USUAL: u64 = 4 * 1024;
 const STEP_WITHIN: Duration = Duration::from_secs(5);
 /// How many times as long as some deletions took this node rests after them, unless there are many anchors or little room.
 const REST: u32 = 2;
@@ -84,7 +87,7 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
     let membership = handles.greeter.membership();
     // Only a replica is a home. This node may become one.
     if !handles.me().is_some_and(|me| membership.is_replica(shard, me)) {
-        return without_look(Some(LOOK_AGAIN_AFTER));
+        return slow_writers(handles, shard).await;
     }
     let Some(open) = handles.manager.find(shard).await? else { return without_look(None) };
     let (here, me, began) = (connected(handles).await, handles.greeter.node(), handles.clock.monotonic());
@@ -115,6 +118,26 @@ async fn turn(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperErr
         Ok([]) | Err(_) => Some(Duration::ZERO),
     };
     Ok(SweepTurn { look_took, again_after })
+}
+
+/// The turn of a node that is no replica. Its copy shows the backlog of all homes.
+async fn slow_writers(handles: &Handles, shard: &ShardId) -> Result<SweepTurn, HelperError> {
+    let (began, mut throttle) = (handles.clock.monotonic(), None);
+    let mut turn = SweepTurn { look_took: Duration::ZERO, again_after: Some(LOOK_AGAIN_AFTER) };
+    while let Some(open) = handles.manager.cached(shard) {
+        let (copy, looked) = (Arc::clone(&open), handles.clock.monotonic());
+        let (orphans, _) = blocking(move || copy.orphans(ANCHORS_MAX, |_| true)).await?;
+        turn.look_took = handles.clock.monotonic().saturating_sub(looked);
+        if orphans.len() < BACKLOG_MIN {
+            break;
+        }
+        if looked >= began + TURN_MAX {
+            return Ok(SweepTurn { again_after: Some(Duration::ZERO), ..turn });
+        }
+        let throttle = throttle.get_or_insert_with(|| handles.manager.throttles().begin(shard));
+        follow_deletions(&open, throttle, true, PAGE_BYTES_USUAL).await;
+    }
+    Ok(turn)
 }
 
 /// Of one anchor, or one note on pages that were cut off.
