@@ -19,6 +19,10 @@ pub struct MemoryBounds {
     pub connections: usize,
     /// A count.
     pub open_shards: usize,
+    /// What SQLite keeps of all files together. None for no bound but that of each connection.
+    pub sqlite: Option<usize>,
+    /// The replies that each connection may hold whatever others do.
+    pub reply_allowance: usize,
     /// The default of `store.cache_size`.
     pub cache: usize,
     /// What the cache may grow by after a transaction of very many keys.
@@ -98,6 +102,8 @@ impl MemoryBounds {
             // The process, these connections and the caches of these files have 7 parts.
             connections: least(part / (8 * 1024), 2_048),
             open_shards: least(part / (128 * 1024), 128),
+            sqlite: if limit.is_some() { Some(part.saturating_mul(2)) } else { None },
+            reply_allowance: if part < 256 * MIB { 16 * 1024 } else { 256 * 1024 },
             cache: parts(part, 2, 32),
             cache_extra: parts(part, 1, 96),
             feed: parts(part, 2, 64),
@@ -105,11 +111,11 @@ impl MemoryBounds {
             journal: parts(part, 5, 256),
             overlay: parts(part, 5, 256),
             outbox: parts(part, 4, 64),
-            backup_changes: parts(part, 4, 96),
+            backup_changes: parts(part, 5, 96),
             peer_queue: parts(part, 2, 96),
             peer_messages: parts(part, 2, 32),
 
-            clients: part.saturating_mul(30),
+            clients: part.saturating_mul(29),
             input: parts(part, 9, 256),
             answers: parts(part, 12, 320),
             org_answers: parts(part, 8, 256),
@@ -146,7 +152,9 @@ impl MemoryBounds {
         for bound in [&mut self.input, &mut self.answers, &mut self.org_answers, &mut self.peer_queue] {
             *bound = values.max(*bound);
         }
-        self.held = self.held.max(values);
+        for bound in [&mut self.held, &mut self.undecided, &mut self.journal, &mut self.overlay] {
+            *bound = values.max(*bound);
+        }
         self.transaction = self.transaction.max(values).min(Self::UNLIMITED.transaction);
         self
     }
@@ -201,7 +209,9 @@ mod tests {
         assert_eq!(of_command(all), of_command(unlimited));
         assert!(all.request_work + all.input <= all.clients, "those that wait must not keep out the first");
         assert!(all.input > 2 * TRANSACTION_BYTES_MAX && all.org_answers > TRANSACTION_BYTES_MAX);
-        assert!(all.undecided.min(all.journal).min(all.overlay) > TRANSACTION_BYTES_MAX / 8 * 9);
+        assert!(
+            all.undecided.min(all.journal).min(all.overlay).min(all.backup_changes) > TRANSACTION_BYTES_MAX / 8 * 9
+        );
     }
 
     #[test]

@@ -41,7 +41,7 @@ impl Service {
     }
 
     /// What `ask` gets from a majority, in the time that it is given. None once the node has caught up, or if no majority answers.
-    async fn while_behind<T, F: Future<Output = Result<T, ApiError>>>(
+    pub(super) async fn while_behind<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         within: Duration,
         ask: impl Fn(Duration) -> F,

@@ -1,6 +1,7 @@
 //! Which orgs and shards there are, and their figures.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::admission::budget::Wanted;
 use super::error::ApiError;
@@ -50,14 +51,17 @@ impl Service {
         self.blocking(org.as_ref(), filled).await
     }
 
-    /// The shards of `org` stored anywhere, sorted. Where this node does not hold every shard it takes a majority to tell.
+    /// The shards of `org` stored anywhere, sorted. If this node is behind or does not hold every shard, it takes a majority to tell.
     pub(super) async fn every_shard_of(&self, org: Org) -> Result<Vec<ShardId>, ApiError> {
+        let ask = |_| async { Ok(self.replicator.shards().await?) };
+        let others = match self.replicator.holds_every_shard() {
+            true => self.while_behind(self.timeout(None), ask).await?.unwrap_or_default(),
+            false => ask(Duration::MAX).await?,
+        };
         let mut shards = self.shards_of(org.clone()).await?;
-        if !self.replicator.holds_every_shard() {
-            shards.extend(self.replicator.shards().await?.into_iter().filter(|shard| shard.org == org));
-            shards.sort();
-            shards.dedup();
-        }
+        shards.extend(others.into_iter().filter(|shard| shard.org == org));
+        shards.sort();
+        shards.dedup();
         Ok(shards)
     }
 

@@ -36,6 +36,9 @@ use crate::token::TokenDigest;
 use crate::traces::Tracer;
 use crate::types::{Key, Kind, Org, ShardId};
 
+/// Writes that are under way can take a small quota far beyond a quarter more.
+const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
+
 /// How long a connection that no rule lets in may take to show a token.
 pub(super) const STRANGER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -338,11 +341,24 @@ impl Guest {
     }
 
     pub(super) async fn admit_write(&self, shard: &ShardId, key: &Key, change: &Change) -> Result<(), ApiError> {
+        self.admit_one_write(shard, key, change, &mut false).await
+    }
+
+    /// A request waits for credit once, however many writes it has.
+    async fn admit_one_write(
+        &self,
+        shard: &ShardId,
+        key: &Key,
+        change: &Change,
+        has_waited: &mut bool,
+    ) -> Result<(), ApiError> {
         self.admit(Want::Write(shard), &shard.org)?;
         match growth(key, change) {
             Some(more) => {
-                self.service.wait_for_credit(shard).await;
-                self.reserve_bytes(shard, more).await
+                if !std::mem::replace(has_waited, true) {
+                    self.service.wait_for_credit(shard).await;
+                }
+                self.reserve_bytes(shard, more, false).await
             }
             None => Ok(()),
         }
@@ -359,7 +375,7 @@ impl Guest {
         self.check(want)?;
         self.charge_requests(&shard.org, operations)?;
         if let Some(more) = more {
-            self.reserve_bytes(shard, more).await?;
+            self.reserve_bytes(shard, more, false).await?;
         }
         Ok(&self.service)
     }
@@ -391,8 +407,10 @@ impl Guest {
         matches!(self.service.quotas.bound_of(shard), Some(ShardBound::Evicts(_)))
     }
 
-    /// Refuses `more` bytes where the shard or its org has stored all that it may.
-    pub(super) async fn reserve_bytes(&self, shard: &ShardId, more: u64) -> Result<(), ApiError> {
+    /// Refuses `more` bytes where the shard or its org has stored all that it may. A move to a new key may go a quarter beyond that, so
+    /// that workers can take jobs from a queue that is full.
+    pub(super) async fn reserve_bytes(&self, shard: &ShardId, more: u64, is_move: bool) -> Result<(), ApiError> {
+        let allowed = |max: u64| if is_move { max.saturating_add((max / 4).max(MOVES_MARGIN_BYTES_MIN)) } else { max };
         let lasting = match self.service.quotas.bound_of(shard) {
             // As much is evicted. So its writes do not take up the org's quota until that is next measured.
             Some(ShardBound::Evicts(_)) => {
@@ -400,12 +418,12 @@ impl Guest {
                 0
             }
             Some(ShardBound::Refuses(max)) => {
-                Box::pin(self.service.check_shard_bound(shard, more, max)).await.map(|()| more)?
+                Box::pin(self.service.check_shard_bound(shard, more, allowed(max))).await.map(|()| more)?
             }
             None => more,
         };
         if let Some(max) = self.gate.bytes_max(&shard.org) {
-            self.gate.let_in(&shard.org, lasting, self.stored_bytes(shard).await?, max, self.monotonic())?;
+            self.gate.let_in(&shard.org, lasting, self.stored_bytes(shard).await?, allowed(max), self.monotonic())?;
         }
         self.service.quotas.note_stored(shard, lasting);
         self.service.store().throttles().spend(shard, more);
@@ -437,10 +455,11 @@ impl Guest {
         }
         let Batch { shard, ops, reads, writes, timeout } = batch;
         let (mut allowed, mut refusals) = (Vec::with_capacity(ops.len()), Vec::with_capacity(ops.len()));
+        let mut has_waited = false;
         for op in ops {
             let asked = match &op {
                 BatchOp::Get(_) => self.admit(Want::Read(&shard), &shard.org),
-                BatchOp::Write(key, update) => self.admit_write(&shard, key, &update.change).await,
+                BatchOp::Write(key, update) => self.admit_one_write(&shard, key, &update.change, &mut has_waited).await,
             };
             if asked.is_ok() {
                 allowed.push(op);

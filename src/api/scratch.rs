@@ -89,8 +89,10 @@ pub(super) struct CommandEffect {
     /// How many it has read or written.
     pub(super) keys: usize,
     pub(super) writes: bool,
-    /// The bytes of the rows that it leaves. None where it only removes or moves what is there.
+    /// The bytes of the rows that it leaves. None if it only removes, or moves to keys that are there.
     pub(super) growth: Option<u64>,
+    /// It has grown only by a key to which it moved something.
+    pub(super) only_moves: bool,
 }
 
 /// What it takes to undo a command.
@@ -392,15 +394,17 @@ impl Scratch {
     }
 
     pub(super) fn effect(&self) -> CommandEffect {
-        let mut effect = CommandEffect { keys: self.undo.cells.len(), writes: false, growth: None };
-        for (key, cell) in self.used_keys().filter_map(|key| self.cells.get_key_value(key)) {
-            effect.writes |= cell.written_by == self.undo.command;
-            if cell.written_by == self.undo.command && cell.now.is_some() {
+        let only_moves = !self.undo.has_added;
+        let mut effect = CommandEffect { keys: self.undo.cells.len(), writes: false, growth: None, only_moves };
+        for (key, before) in &self.undo.cells {
+            let Some(cell) = self.cells.get(key).filter(|cell| cell.written_by == self.undo.command) else { continue };
+            effect.writes = true;
+            if cell.now.is_some() && !(only_moves && before.now.is_some()) {
                 *effect.growth.get_or_insert(0) += (key.as_str().len() + bytes_of(cell.now.as_ref())) as u64;
             }
         }
         let pages = self.pages.bytes().saturating_sub(self.undo.pages.bytes()) as u64;
-        CommandEffect { growth: effect.growth.filter(|_| self.undo.has_added).map(|growth| growth + pages), ..effect }
+        CommandEffect { growth: effect.growth.map(|growth| growth + pages), ..effect }
     }
 }
 
@@ -484,10 +488,23 @@ mod tests {
         assert!(!scratch.effect().writes, "only the command before has written");
         scratch.put(&key("a"), None);
         scratch.put(&key("c"), Some("567".into()));
-        let CommandEffect { keys, writes, growth } = scratch.effect();
+        let CommandEffect { keys, writes, growth, .. } = scratch.effect();
         assert_eq!((keys, writes, growth), (3, true, Some(4)));
         scratch.undo_command();
         assert_eq!((scratch.transaction(), scratch.bytes()), (before, bytes));
+    }
+
+    /// Moves to ever new keys went past every quota.
+    #[test]
+    fn a_move_grows_only_by_a_key_that_is_new() {
+        let mut scratch = scratch(&[]);
+        let growths = ["new", "new"].map(|name| {
+            scratch.begin_command();
+            scratch.set_freeing(true);
+            scratch.put(&key(name), Some("45".into()));
+            (scratch.effect().growth, scratch.effect().only_moves)
+        });
+        assert_eq!(growths, [(Some(5), true), (None, true)]);
     }
 
     #[test]

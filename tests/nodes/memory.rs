@@ -85,7 +85,7 @@ async fn gauges_tell_how_full_the_pools_of_the_configured_limit_are() {
     until("they are counted", async || gauge("used", "subscriptions_bytes").await > Some(8.9 * size)).await;
     assert_eq!(
         (gauge("size", "clients_bytes").await, gauge("size", "computations").await),
-        (Some(30.0 * size), Some(8.0))
+        (Some(29.0 * size), Some(8.0))
     );
     drop(caller);
     until("all is given back", async || gauge("used", "clients_bytes").await == Some(0.0)).await;

@@ -18,17 +18,18 @@ async fn info_counts_keys_hits_and_commands() {
     redis.ask("SET a 1 EX 1000; SET b 1 EX 9000; SET c 1; SET d 1 EX 50").await;
     // Some are counted in the file, and some in memory.
     checkpoint(&cluster.nodes[0]);
-    redis.ask("EXPIRE c 3000; PERSIST b; DEL d; GET a; GET none; MGET a b none; GET; HSET a field 1").await;
+    redis.ask("EXPIRE c 3000; PERSIST b; DEL d; GET a; GET none; MGET a b none; GET; HSET a field 1; LLEN a").await;
     for command in ["INFO", "INFO keyspace", "INFO all"] {
         let info = redis.ask(command).await;
         let mean_ttl: u64 = field(&info, "db0").strip_prefix("keys=3,expires=2,avg_ttl=").unwrap().parse().unwrap();
         assert!((1_800_000..=2_000_000).contains(&mean_ttl), "{mean_ttl}");
     }
     let info = redis.ask("INFO stats commandstats").await;
-    assert_eq!(["keyspace_hits", "keyspace_misses", "evicted_keys"].map(|name| field(&info, name)), ["3", "2", "0"]);
+    assert_eq!(["keyspace_hits", "keyspace_misses", "evicted_keys"].map(|name| field(&info, name)), ["4", "2", "0"]);
     let (get, hset) = (field(&info, "cmdstat_get"), field(&info, "cmdstat_hset"));
     assert!(get.starts_with("calls=2,usec=") && get.ends_with(",rejected_calls=1,failed_calls=0"), "{get}");
     assert!(hset.starts_with("calls=1,usec=") && hset.ends_with(",failed_calls=1"), "{hset}");
+    assert!(field(&info, "cmdstat_llen").ends_with(",failed_calls=1"), "{info:?}");
     let in_multi = redis.ask("MULTI; INFO; EXEC").await;
     assert!(field(&in_multi, "loading") == "0" && !in_multi[0].contains("cmdstat"));
 }

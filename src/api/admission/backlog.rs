@@ -19,7 +19,7 @@ use crate::telemetry;
 pub const REPLIES_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How many bytes of replies may wait for all clients together, where nothing else is configured.
 pub const REPLIES_TOTAL_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// What may wait for each client whatever waits for others, and whether or not it sends meanwhile.
+/// What may wait in a client's stream, whether or not it sends meanwhile.
 pub(in crate::api) const ALLOWANCE_BYTES: usize = 256 * 1024;
 /// A client that takes nothing for this long where a bound is met, and goes on sending, is stuck in its send.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
@@ -53,7 +53,9 @@ impl WaitingReplies {
     /// With a pool that is part of no other.
     #[cfg(test)]
     pub(in crate::api) fn alone(connection_max: usize, total_max: usize) -> Arc<Self> {
-        Self::new(connection_max, Pool::new(super::pool::PoolSpec::new("replies", total_max), None))
+        let spec =
+            super::pool::PoolSpec { allowance: ALLOWANCE_BYTES, ..super::pool::PoolSpec::new("replies", total_max) };
+        Self::new(connection_max, Pool::new(spec, None))
     }
 
     /// Those of one more connection.
@@ -140,7 +142,7 @@ impl Backlog {
         if own >= self.replies.connection_max {
             return Some(Bound::Connection);
         }
-        (own >= ALLOWANCE_BYTES && self.replies.pool.is_exhausted()).then_some(Bound::All)
+        (own >= self.replies.pool.allowance() && self.replies.pool.is_exhausted()).then_some(Bound::All)
     }
 
     /// True once the client gets its last words: they are queued whatever waits already.

@@ -20,8 +20,8 @@ use crate::types::Org;
 pub const INPUT_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// What each connection may buffer without asking, in bytes.
 pub(in crate::api) const ALLOWANCE_BYTES: usize = 32 * 1024;
-/// What each answer may hold without asking, in bytes.
-pub(in crate::api) const ANSWER_ALLOWANCE_BYTES: usize = 256 * 1024;
+/// What each command may hold without asking while it is worked out, in bytes.
+pub(in crate::api) const WORK_ALLOWANCE_BYTES: usize = 256 * 1024;
 /// Room is taken in steps of this, so that it is seldom asked for.
 const STEP_BYTES: usize = 16 * 1024;
 
@@ -66,6 +66,10 @@ impl Pool {
 
     pub(in crate::api) fn max(&self) -> usize {
         self.spec.max
+    }
+
+    pub(in crate::api) fn allowance(&self) -> usize {
+        self.spec.allowance
     }
 
     pub(in crate::api) fn taken(&self) -> usize {

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::crowd::Crowd;
 use super::fair::Places;
-use super::pool::{ALLOWANCE_BYTES, ANSWER_ALLOWANCE_BYTES, Pool, PoolSpec};
+use super::pool::{ALLOWANCE_BYTES, Pool, PoolSpec, WORK_ALLOWANCE_BYTES};
 use super::work_memory::WorkPool;
 use crate::memory::MemoryBounds;
 use crate::telemetry;
@@ -53,12 +53,12 @@ impl Pools {
         #[rustfmt::skip]
         let table = [
             ("input_bytes", "the requests on their way in", input, input, ALLOWANCE_BYTES),
-            ("answers_bytes", "the large answers that wait for their clients", answers, org_answers, ANSWER_ALLOWANCE_BYTES),
+            ("answers_bytes", "the large answers that wait for their clients", answers, org_answers, memory.reply_allowance),
             ("subscriptions_bytes", "the subscriptions", subscriptions, org_subscriptions, ALLOWANCE_BYTES),
             ("peer_subscriptions_bytes", "the subscriptions of other nodes", peer_subscriptions, peer_subscriptions, 0),
             ("mailboxes_bytes", "the messages that wait for subscribers", mailboxes, mailboxes, 0),
             ("tracking_bytes", "the reads that are tracked", tracking, tracking / 2, ALLOWANCE_BYTES),
-            ("work_bytes", "the large commands under way", work, work, ANSWER_ALLOWANCE_BYTES),
+            ("work_bytes", "the large commands under way", work, work, WORK_ALLOWANCE_BYTES),
         ];
         let [input, answers, subscriptions, peer_subscriptions, mailboxes, tracking, work] =
             table.map(|(name, what, max, org_max, allowance)| {
@@ -70,7 +70,10 @@ impl Pools {
 
     /// The pool for the replies that wait on a socket, whose bound is a setting.
     pub(in crate::api) fn replies(&self, max: usize) -> Arc<Pool> {
-        let spec = PoolSpec::new("the replies that wait for all clients", max);
+        let spec = PoolSpec {
+            allowance: self.answers.allowance(),
+            ..PoolSpec::new("the replies that wait for all clients", max)
+        };
         self.named.add("replies_bytes", Pool::new(spec, self.clients.clone()))
     }
 

@@ -80,9 +80,12 @@ impl CacheTask {
             collection_due.take_if(|_| found.oldest_tombstone != last.oldest_tombstone);
             let is_old = |oldest: Ballot| oldest.nanos() < service.store().time() - nanos(TOMBSTONE_GRACE);
             // Not for a few, as each collection reads all rows.
-            if found.tombstone_bytes > bound / 16 && found.oldest_tombstone.is_some_and(is_old) {
-                service.replicator.collect_early(shard, TOMBSTONE_GRACE);
+            if found.tombstone_bytes > bound / 16 {
+                // Also if they never come of age, as versions are ahead of the clock.
                 collection_due.get_or_insert(now);
+                if found.oldest_tombstone.is_some_and(is_old) {
+                    service.replicator.collect_early(shard, TOMBSTONE_GRACE);
+                }
             }
             let is_collected =
                 self.meets_all_replicas() && collection_due.is_none_or(|due| now < due + COLLECTION_PATIENCE);

@@ -30,7 +30,7 @@ impl Service {
 
     async fn try_to_evict(&self, shard: &ShardId, bytes_max: u64) -> Result<bool, ApiError> {
         let Some(open) = self.filed(shard, self.timeout(None)).await? else { return Ok(false) };
-        let is_lock = |key: &str| key.starts_with(locks::PREFIX);
+        let is_lock = |key: &str, expires: bool| expires && key.starts_with(locks::PREFIX);
         let Some(victims) = self.blocking(None, move |_| open.victims(bytes_max, is_lock)).await? else {
             tokio::time::sleep(SWEEP_WAIT).await;
             return Ok(true);

@@ -18,7 +18,7 @@ use super::Shared;
 use super::admission::Admission;
 use super::args::{Args, Limits, Refusal};
 use super::clients::{Activity, Client};
-use super::commands::{parse_steps, spec_of};
+use super::commands::{parse_steps, spec_named};
 use super::context::{Answered, Context};
 use super::executor::SHIPPED_BYTES_MAX;
 use super::inline::LineWords;
@@ -365,7 +365,7 @@ impl Connection {
                     self.consume(bytes);
                     self.admission.spoil();
                     self.session.commands += 1;
-                    self.refuse(&why.into());
+                    self.reject(&why.into());
                     continue;
                 }
                 Ok(Step::Command(bytes)) => (bytes, Args::new(&self.input, self.parser.args())),
@@ -400,7 +400,7 @@ impl Connection {
             }
             self.head.set(args);
             if parsed.is_err() {
-                spec_of(args).iter().for_each(|spec| self.shared.statistics.of(spec.name).rejected.add(1));
+                spec_named(args).iter().for_each(|spec| self.shared.statistics.of(spec.name).rejected.add(1));
             }
             self.slice.spend(parse_steps(&parsed, bytes));
             self.consume(bytes);
@@ -413,7 +413,7 @@ impl Connection {
                     let weight = weight.max(request.value_bytes());
                     return Some((request, weight));
                 }
-                Err(refusal) => self.refuse(&refusal),
+                Err(refusal) => self.reject(&refusal),
             }
         }
         None
@@ -440,7 +440,7 @@ impl Connection {
 
     /// Where the next command begins is unknown, or it must not be carried out.
     fn end_as_garbage(&mut self, why: &str) {
-        self.refuse(&Refusal::new(why));
+        self.reject(&Refusal::new(why));
         self.garbage = true;
         self.input.advance(self.input.len());
     }
@@ -592,20 +592,32 @@ impl Connection {
 
     /// Answers a command that waits for nothing.
     pub(super) fn answer(&mut self, write: impl FnOnce(&mut Reply<'_>)) {
-        self.replies.write(self.session.version, write);
+        let mut has_failed = false;
+        self.replies.write(self.session.version, |reply| {
+            write(reply);
+            has_failed = reply.error_label().is_some();
+        });
+        if has_failed {
+            self.tallies().failed.add(1);
+        }
     }
 
     pub(super) fn fail(&mut self, error: &ApiError) {
         self.metrics().count_error(error.row().label);
-        self.tallies().failed.add(1);
         spans::fail(&mut self.span, error.row().label);
         self.answer(|reply| reply.failure(error));
     }
 
     pub(super) fn refuse(&mut self, refusal: &Refusal) {
+        self.tallies().failed.add(1);
+        self.reject(refusal);
+    }
+
+    /// Refuses what has not become a command.
+    fn reject(&mut self, refusal: &Refusal) {
         self.metrics().count_error(refusal.label);
         spans::fail(&mut self.span, refusal.label);
-        self.answer(|reply| reply.error(&refusal.line));
+        self.replies.write(self.session.version, |reply| reply.error(&refusal.line));
     }
 
     /// Gives back the room that one large reply took.

@@ -15,20 +15,32 @@ use crate::types::{KeyMap, ShardId};
 const COSTLY_FROM: Duration = Duration::from_millis(10);
 const KEPT_FOR_COUNTS: u32 = 20;
 
-/// The last counts of large shards, each with the time until which it stands.
+/// A plain `INFO` waits no longer for counts. It then tells the last ones.
+const AT_HAND_WITHIN: Duration = Duration::from_millis(250);
+/// Of so many large shards the last counts are kept.
+const KEPT_MAX: usize = 1_024;
+
 #[derive(Debug, Default)]
-pub(super) struct KeptCounts(Mutex<KeyMap<ShardId, (Duration, KeyCounts)>>);
+pub(super) struct KeptCounts {
+    /// The last counts of large shards, each with the time until which it stands.
+    last: Mutex<KeyMap<ShardId, (Duration, KeyCounts)>>,
+    /// One count runs at a time, however many clients connect at once.
+    counting: Arc<tokio::sync::Mutex<()>>,
+}
 
 impl KeptCounts {
     fn get(&self, shard: &ShardId, now: Duration) -> Option<KeyCounts> {
-        self.0.lock().get(shard).filter(|(until, _)| now < *until).map(|(_, counts)| *counts)
+        self.last.lock().get(shard).filter(|(until, _)| now < *until).map(|(_, counts)| *counts)
     }
 
     fn keep(&self, shard: ShardId, counts: KeyCounts, now: Duration, took: Duration) {
+        let mut last = self.last.lock();
+        last.remove(&shard);
+        if last.len() >= KEPT_MAX {
+            last.retain(|_, (until, _)| now < *until);
+        }
         if took >= COSTLY_FROM {
-            let mut kept = self.0.lock();
-            kept.retain(|_, (until, _)| now < *until);
-            kept.insert(shard, (now + took * KEPT_FOR_COUNTS, counts));
+            last.insert(shard, (now + took * KEPT_FOR_COUNTS, counts));
         }
     }
 }
@@ -51,16 +63,17 @@ pub(super) async fn exact(mut context: Context) -> Result<Vec<String>, ApiError>
     Ok(lines)
 }
 
-/// For a plain `INFO`, which client libraries send when they connect. It fetches no shard and never fails: what cannot be counted in a
-/// request's time is left out.
+/// For a plain `INFO`, which client libraries send when they connect. It fetches no shard and never fails: what cannot be counted in
+/// time, and never was, is left out.
 pub(super) async fn at_hand(context: &Context) -> Vec<String> {
     let (guest, service) = (&context.guest, context.guest.service());
-    let (deadline, mut lines) = (guest.deadline(guest.timeout(None)), Vec::new());
+    let (deadline, mut lines) = (guest.deadline(AT_HAND_WITHIN), Vec::new());
     for keyspace in context.keyspace.databases() {
         let shard = &keyspace.shard;
         if guest.may(Want::Read(shard)) && service.replicator.holds(shard) {
             let counted = tokio::time::timeout(deadline.left(), count_or_recall(context, shard)).await;
-            lines.extend(counted.ok().flatten().and_then(|counts| line(keyspace.database(), counts)));
+            let counted = counted.unwrap_or_else(|_| context.shared.key_counts.get(shard, Duration::ZERO));
+            lines.extend(counted.and_then(|counts| line(keyspace.database(), counts)));
         }
     }
     lines
@@ -69,12 +82,13 @@ pub(super) async fn at_hand(context: &Context) -> Vec<String> {
 async fn count_or_recall(context: &Context, shard: &ShardId) -> Option<KeyCounts> {
     let (service, shared) = (context.guest.service(), Arc::clone(&context.shared));
     let (found, clock) = (service.store().find(shard).await.ok()??, Arc::clone(&service.clock));
+    let permit = Arc::clone(&shared.key_counts.counting).lock_owned().await;
+    if let Some(kept) = shared.key_counts.get(shard, clock.monotonic()) {
+        return Some(kept);
+    }
     // It is kept also where its caller has not waited for it.
     let count = move |_: &_| {
-        let began = clock.monotonic();
-        if let Some(kept) = shared.key_counts.get(found.id(), began) {
-            return Ok(kept);
-        }
+        let (_permit, began) = (permit, clock.monotonic());
         let (counts, now) = (found.key_counts()?, clock.monotonic());
         shared.key_counts.keep(found.id().clone(), counts, now, now.saturating_sub(began));
         Ok(counts)

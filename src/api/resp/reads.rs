@@ -5,7 +5,6 @@ use super::operation::{Single, View, needs_pages};
 use super::request::Request;
 use crate::api::admission::budget::{READ_STEPS, SMALL_STEPS_MAX, copy_steps};
 use crate::api::admission::flight::Weight;
-use crate::api::admission::pool::ANSWER_ALLOWANCE_BYTES;
 use crate::api::command::{Address, Consistency};
 use crate::api::error::{ApiError, Written};
 use crate::api::metrics::Class;
@@ -111,7 +110,10 @@ impl Connection {
         if let Some(value) = value.filter(|_| steps > SMALL_STEPS_MAX) {
             return Some(Deferred::MuchWork(value.clone()));
         }
-        if length > ANSWER_ALLOWANCE_BYTES && view.sends_value() && !self.finds_room(shard, length) {
+        if length > self.guest.service().pools.answers.allowance()
+            && view.sends_value()
+            && !self.finds_room(shard, length)
+        {
             return Some(Deferred::NoRoom(length));
         }
         self.answer(|reply| view.answer(value, reply));

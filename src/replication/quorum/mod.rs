@@ -81,7 +81,7 @@ use crate::store::digest::Root;
 use crate::store::transaction::{Transacted, Transaction};
 use crate::store::{Rejection, Store, Subscriber};
 use crate::transport::{Call, Event, Transport};
-use crate::types::{Ballot, NodeId, ShardId};
+use crate::types::{Ballot, NodeId, ShardId, Slot};
 
 /// Proposals and other inputs that wait for the driver.
 const INPUTS_MAX: usize = 16_384;
@@ -470,7 +470,8 @@ impl Replicator for QuorumReplicator {
     }
 
     fn holds(&self, shard: &ShardId) -> bool {
-        self.copies.holds(shard)
+        let is_replica = |slot: Slot| self.membership.borrow().is_replica(shard, slot.replica());
+        self.copies.holds(shard) || self.greeter.slot().is_some_and(is_replica)
     }
 
     fn collect_early(&self, shard: &ShardId, grace: Duration) {

@@ -83,11 +83,11 @@ impl Shard {
     }
 
     /// The keys that have to go for the file to be left with so many bytes, tombstones aside. None if there is no need: what is too
-    /// much is about to be swept. Blocking.
+    /// much is about to be swept. `is_exempt` is told whether the key expires. Blocking.
     pub(crate) fn victims(
         &self,
         bytes_max: u64,
-        is_exempt: impl Fn(&str) -> bool,
+        is_exempt: impl Fn(&str, bool) -> bool,
     ) -> Result<Option<Vec<Victim>>, Error> {
         self.check()?;
         let choose =
@@ -106,7 +106,7 @@ fn footprint(conn: &Connection) -> rusqlite::Result<Footprint> {
 fn choose(
     conn: &Connection,
     bytes_max: u64,
-    is_exempt: impl Fn(&str) -> bool,
+    is_exempt: impl Fn(&str, bool) -> bool,
 ) -> rusqlite::Result<Option<Vec<Victim>>> {
     let (Footprint { used_bytes, tombstone_bytes, .. }, (pages, orphaned_bytes)) =
         (footprint(conn)?, pages_by_key(conn)?);
@@ -124,7 +124,7 @@ fn choose(
         // What another program has put there is left alone.
         let (Ok(key), Ok(version)) = (row.get_ref(0)?.as_str(), row.get::<_, i64>(1)) else { continue };
         let (value_bytes, expires) = (row.get::<_, i64>(2)?.unsigned_abs(), row.get::<_, Option<i64>>(3)?);
-        if !is_exempt(key) {
+        if !is_exempt(key, expires.is_some()) {
             let bytes = ROW_OVERHEAD_BYTES + key.len() as u64 + value_bytes + pages.get(key).unwrap_or(&0);
             let kind = if expires.is_some() { &mut expiring } else { &mut lasting };
             kind.offer(expires.unwrap_or(version), key, Ballot(version), bytes);
@@ -177,7 +177,7 @@ mod tests {
         }
         let used = shard.footprint().unwrap().used_bytes;
         let victims = |bytes_max| {
-            let victims = shard.victims(bytes_max, |key| key.starts_with("lock/")).unwrap()?;
+            let victims = shard.victims(bytes_max, |key, _| key.starts_with("lock/")).unwrap()?;
             Some(victims.iter().map(|victim| victim.key.as_str()).collect::<Vec<_>>().join(", "))
         };
         assert_eq!(victims(used), None);

@@ -212,6 +212,11 @@ pub(crate) fn unmark_whole(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [WHOLE]).map(drop)
 }
 
+/// Has all connections of this process use their cached pages again, rather than take more, once SQLite holds so many bytes.
+pub(crate) fn limit_caches(bytes: usize) -> rusqlite::Result<()> {
+    Connection::open_in_memory()?.pragma_update(None, "soft_heap_limit", i64::try_from(bytes).unwrap_or(i64::MAX))
+}
+
 /// A connection through the disk's VFS, with nothing set up.
 pub(crate) fn open_on(disk: &dyn Disk, path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     match disk.sqlite_vfs() {

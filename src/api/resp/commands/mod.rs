@@ -115,6 +115,16 @@ pub(super) fn parse_steps(parsed: &Parsed, bytes: usize) -> usize {
 
 /// Which command it is, if there is such a one that takes so many arguments.
 pub(super) fn spec_of(args: Args<'_>) -> Result<&'static Spec, Refusal> {
+    let spec = spec_named(args)?;
+    let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
+    if (spec.arity >= 0 && count != spec.arity) || count < -spec.arity {
+        return Err(wrong_arity(spec.name));
+    }
+    Ok(spec)
+}
+
+/// Which command it is, however many arguments it has.
+pub(super) fn spec_named(args: Args<'_>) -> Result<&'static Spec, Refusal> {
     let name = args.at(0);
     let candidates = INDEX.get(first_letter(name)).map(Vec::as_slice).unwrap_or_default();
     let Some(&(spec, has_subcommands)) =
@@ -122,12 +132,7 @@ pub(super) fn spec_of(args: Args<'_>) -> Result<&'static Spec, Refusal> {
     else {
         return Err(unknown(args));
     };
-    let spec = if has_subcommands && args.len() > 1 { subcommand(spec, args)? } else { spec };
-    let count = i64::try_from(args.len()).unwrap_or(i64::MAX);
-    if (spec.arity >= 0 && count != spec.arity) || count < -spec.arity {
-        return Err(wrong_arity(spec.name));
-    }
-    Ok(spec)
+    if has_subcommands && args.len() > 1 { subcommand(spec, args) } else { Ok(spec) }
 }
 
 fn subcommand(spec: &Spec, args: Args<'_>) -> Result<&'static Spec, Refusal> {

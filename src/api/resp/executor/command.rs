@@ -188,7 +188,7 @@ impl QueuedCommand {
         let want = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
         self.charge(want, effect.keys.max(self.keys.len()), None).await?;
         match effect.growth {
-            Some(more) => self.context.guest.reserve_bytes(&self.shard, more).await,
+            Some(more) => self.context.guest.reserve_bytes(&self.shard, more, effect.only_moves).await,
             None => Ok(()),
         }
     }

@@ -20,10 +20,11 @@ use crate::replication::quorum::Input;
 use crate::replication::quorum::handles::{Handles, HelperError};
 use crate::replication::quorum::input::Voters;
 use crate::store::Rejection;
-use crate::types::{NodeId, ShardId};
+use crate::types::{NodeId, Org, ShardId};
 
 /// Requests that wait; further ones are refused as busy.
 pub(in crate::replication::quorum) const WANTED_MAX: usize = 4_096;
+const AT_ONCE_MAX: usize = 4;
 
 type LevelReply<T> = oneshot::Sender<Result<T, Rejection>>;
 
@@ -34,6 +35,15 @@ pub(in crate::replication::quorum) enum LevelOrder {
     Rows(ShardId, LevelReply<()>),
     /// The names of all shards that have a key with a value.
     Shards(LevelReply<Vec<ShardId>>),
+}
+
+impl LevelOrder {
+    fn org(&self) -> Option<Org> {
+        match self {
+            Self::Rows(shard, _) => Some(shard.org.clone()),
+            Self::Shards(_) => None,
+        }
+    }
 }
 
 /// Asks, and waits for the answer.
@@ -47,35 +57,54 @@ pub(in crate::replication::quorum) async fn ask<T>(
     answer.await.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
-/// Serves the requests one after the other: each comparison takes what a shard's file gives. It serves all who have asked for its
-/// shard before it begins.
+/// Serves a few requests at once, one for each org. A comparison serves all who have asked for its shard before it begins.
 pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<LevelOrder>, handles: Handles) {
-    let mut waiting = VecDeque::new();
+    let (mut waiting, mut busy, mut running) = (VecDeque::new(), BTreeSet::new(), FuturesUnordered::new());
     loop {
-        if waiting.is_empty() {
-            waiting.extend(wanted.recv().await);
-        }
         let room = WANTED_MAX - waiting.len();
         waiting.extend(std::iter::from_fn(|| wanted.try_recv().ok()).take(room));
-        // A caller that has gone needs no answer.
-        match waiting.pop_front() {
-            Some(LevelOrder::Rows(shard, first)) => {
-                let mut replies = vec![first];
-                for order in std::mem::take(&mut waiting) {
-                    match order {
-                        LevelOrder::Rows(other, reply) if other == shard => replies.push(reply),
-                        order => waiting.push_back(order),
+        while running.len() < AT_ONCE_MAX
+            && let Some(place) = waiting.iter().position(|order: &LevelOrder| !busy.contains(&order.org()))
+            && let Some(order) = waiting.remove(place)
+        {
+            let (org, mut replies) = (order.org(), Vec::new());
+            for other in std::mem::take(&mut waiting) {
+                match (&order, other) {
+                    (LevelOrder::Rows(shard, _), LevelOrder::Rows(same, reply)) if same == *shard => {
+                        replies.push(reply)
                     }
+                    (_, other) => waiting.push_back(other),
                 }
-                let done = tokio::select! {
-                    done = rows(&shard, &handles) => done.map(drop),
-                    _ = join_all(replies.iter_mut().map(LevelReply::closed)) => continue,
-                };
-                replies.into_iter().for_each(|reply| drop(reply.send(done.clone())));
             }
-            Some(LevelOrder::Shards(reply)) => drop(reply.send(shards(&handles).await)),
-            None => return,
+            busy.insert(org.clone());
+            running.push(carry_out(order, replies, &handles).map(|()| org));
         }
+        tokio::select! {
+            biased;
+            Some(org) = running.next() => drop(busy.remove(&org)),
+            order = wanted.recv(), if waiting.len() < WANTED_MAX => match order {
+                Some(order) => waiting.push_back(order),
+                None => return,
+            },
+        }
+    }
+}
+
+/// `replies` are those of others who want the same rows.
+async fn carry_out(order: LevelOrder, mut replies: Vec<LevelReply<()>>, handles: &Handles) {
+    match order {
+        LevelOrder::Rows(shard, first) => {
+            replies.push(first);
+            let done = tokio::select! {
+                biased;
+                // Callers that have gone need no answer.
+                _ = join_all(replies.iter_mut().map(LevelReply::closed)) => return,
+                done = rows(&shard, handles) => done.map(drop),
+            };
+            replies.into_iter().for_each(|reply| drop(reply.send(done.clone())));
+        }
+        LevelOrder::Shards(reply) if reply.is_closed() => {}
+        LevelOrder::Shards(reply) => drop(reply.send(shards(handles).await)),
     }
 }
 
