@@ -10,7 +10,7 @@ use crate::story::tell;
 use crate::world::World;
 
 /// One world in so many ends so, and every world from this seed on.
-const ONE_IN: u32 = 8;
+const ONE_IN: u32 = 12;
 const ALL_FROM_SEED: u64 = 1_000_000;
 /// For the nodes to find each other after all that went before.
 const CALM: Duration = Duration::from_secs(4);
@@ -18,13 +18,13 @@ const APART_MS: std::ops::Range<u64> = 200..7_000;
 /// How long the power failure waits for a write to be acknowledged.
 const TRAP_WITHIN: Duration = Duration::from_secs(2);
 
+/// Such a world has three voters that stay, and no other harm. It has no local writes: those of that disk would wait for an hour.
+pub(crate) fn is_meant(seed: u64) -> bool {
+    seed >= ALL_FROM_SEED || random::stream(seed, "ends ahead").random_ratio(1, ONE_IN)
+}
+
 pub(crate) fn befall(world: &mut World, seed: u64) {
     let mut random = random::stream(seed, "ahead");
-    let is_sound = world.machines.iter().all(|machine| !machine.harmed);
-    let is_meant = random.random_ratio(1, ONE_IN) || seed >= ALL_FROM_SEED;
-    if !is_meant || !is_sound || world.is_changing || world.machines.len() != 3 {
-        return;
-    }
     let first = random.random_range(0..3);
     let [ahead, forgetful, apart] = [0, 1, 2].map(|n| (first + n) % 3);
     world.put_right();

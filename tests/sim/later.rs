@@ -26,13 +26,13 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
     let mut rest = bytes;
     let mut value = rmpv::decode::read_value(&mut rest).expect("what the program says is MessagePack");
     let bytes = &bytes[..bytes.len() - rest.len()];
-    // The relay of messages has words of its own, with their version in its request. Its answers are lists.
-    let is_relayed = match words {
-        Words::Request => value.as_str().is_some_and(|word| word.starts_with("messages ")),
-        Words::Answer => value.is_array(),
+    // Published messages and shipped commands have calls of their own, with a version in the request.
+    let is_of_api = match words {
+        Words::Request => understood::<Request>(bytes).is_err(),
+        Words::Answer => understood::<Answer>(bytes).is_err(),
         Words::Hello | Words::Message => false,
     };
-    if is_relayed {
+    if is_of_api && !is_census(&value) {
         return [bytes, rest].concat();
     }
     let mut added = 0;
@@ -49,11 +49,8 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
         Words::Request => understood::<Request>(&later),
         Words::Answer => understood::<Answer>(&later),
     };
-    // The census of versions has words of its own, which only the driver reads.
-    let is_census =
-        matches!(&value, Value::String(word) if word.as_str() == Some("HellosSeen")) || value["hellos"].is_array();
     match understood {
-        Err(_) if is_census => {}
+        Err(_) if is_census(&value) => {}
         Ok(understood) if understood == bytes => {}
         Ok(_) => story::fail(format!("what a later version says is taken for something else: {words:?}: {value}")),
         Err(error) => story::fail(format!("what a later version says cannot be read: {words:?}: {error}: {value}")),
@@ -63,6 +60,11 @@ pub(crate) fn said(words: Words, bytes: &[u8]) -> Vec<u8> {
     sometimes!(added > 0 && words == Words::Request, "a request held what only a later version knows");
     sometimes!(added > 0 && words == Words::Answer, "an answer held what only a later version knows");
     later
+}
+
+/// The census of versions has words of its own, which only the driver reads.
+fn is_census(value: &Value) -> bool {
+    value.as_str() == Some("HellosSeen") || value["hellos"].is_array()
 }
 
 /// The patches that stand before a batch. They are lists, which no later version adds to.

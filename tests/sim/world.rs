@@ -10,6 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
+use crate::ahead;
 use crate::bank;
 use crate::bugs::Bug;
 use crate::clients::{self, ANSWERED_WITHIN, Log, Trap};
@@ -124,6 +125,8 @@ pub(crate) struct World {
     grace: Option<Duration>,
     /// The clocks of a majority were wrong together.
     pub(crate) misled: bool,
+    /// See [`ahead`].
+    ends_ahead: bool,
     /// How much longer than usual local writes may take to be everywhere.
     pub(crate) slack: Duration,
     now: Duration,
@@ -144,8 +147,8 @@ pub(crate) fn live(seed: u64, bug: Option<Bug>, aloud: bool) -> Report {
     }
     let mut world = World::new(seed, bug);
     world.trouble();
-    if bug.is_none() && !story::failed() {
-        crate::ahead::befall(&mut world, seed);
+    if world.ends_ahead && !story::failed() {
+        ahead::befall(&mut world, seed);
     }
     world.recovery();
     let operations = world.log.with(|log| log.history.entries().len()) as u64;
@@ -160,10 +163,11 @@ impl World {
         let mut random = random::stream(seed, "world");
         let weather = Arc::new(SeededWeather::new(seed));
         let network = Network::under(weather.clone());
-        let count = if random.random_ratio(1, FIVE_ONE_IN) { 5 } else { 3 };
+        let ends_ahead = bug.is_none() && ahead::is_meant(seed);
+        let count = if random.random_ratio(1, FIVE_ONE_IN) && !ends_ahead { 5 } else { 3 };
         sometimes!(count == 5, "five nodes");
         let has_slow_syncs = random.random_ratio(1, SLOW_SYNCS_ONE_IN);
-        let changes = voters::of(seed);
+        let changes = voters::of(seed).filter(|_| !ends_ahead);
         let mut machines = Vec::new();
         for n in 0..count + changes.as_ref().map_or(0, |_| voters::NEWCOMERS) {
             let name = NodeId::parse(&format!("n{n}")).expect("a fine name");
@@ -198,6 +202,7 @@ impl World {
         let log = Log::default();
         let hot = random.random_ratio(1, HOT_ONE_IN).then(|| random.random_range(0..clients::addresses().len()));
         let local = random.random_ratio(1, LOCAL_ONE_IN).then(|| random.random_range(0.02..0.4));
+        let local = local.filter(|_| !ends_ahead);
         // A stream of its own: worlds without leases are what they were.
         let leases = random::stream(seed, "leases").random_ratio(1, leases::ONE_IN);
         log.with(|log| log.leases = leases);
@@ -218,7 +223,7 @@ impl World {
         let mut graces = random::stream(seed, "grace");
         let is_forgetful = graces.random_ratio(1, FORGETFUL_ONE_IN);
         let grace = is_forgetful.then(|| Duration::from_millis(graces.random_range(GRACE_MS)));
-        let factor = voters::factor(seed);
+        let factor = voters::factor(seed).filter(|_| !ends_ahead);
         log.with(|log| log.choosy = factor.map(|factor| factor + seed as usize % 3));
         let mut world = Self {
             random,
@@ -235,6 +240,7 @@ impl World {
             factor,
             undecided: false,
             misled: false,
+            ends_ahead,
             slack: Duration::ZERO,
             now: Duration::ZERO,
             network,
@@ -421,7 +427,7 @@ impl World {
     pub(crate) fn may_harm(&self, place: usize) -> bool {
         let harmed = self.machines.iter().filter(|machine| machine.harmed).count();
         let most = voters::may_lose(self);
-        self.machines[place].harmed || harmed < most
+        !self.ends_ahead && (self.machines[place].harmed || harmed < most)
     }
 
     pub(crate) fn harm(&mut self, place: usize, what: &str) {

@@ -10,6 +10,12 @@ fn two_increments(name: &'static str) -> Scenario {
     Scenario::new(name).client(0, [increment()]).client(1, [increment()])
 }
 
+/// The writer's node comes back with its disk ahead of time.
+fn settled_for_another(name: &'static str) -> Scenario {
+    let scenario = Scenario::new(name).client(0, [increment()]).restarting_ahead().mortal(0b001).without_commits();
+    scenario.budget(|left| (left.crashes, left.settles) = (1, 1))
+}
+
 /// What `cargo test` and `tests/long` look at in full.
 pub(super) fn small() -> Vec<Scenario> {
     vec![
@@ -42,13 +48,7 @@ pub(super) fn small() -> Vec<Scenario> {
             .mortal(0b100)
             .without_commits()
             .budget(|left| left.crashes = 1),
-        Scenario::new("an increment and a read, a vote that is settled for a disk that is ahead")
-            .client(0, [increment()])
-            .client(1, [read()])
-            .restarting_ahead()
-            .mortal(0b001)
-            .without_commits()
-            .budget(|left| (left.crashes, left.settles) = (1, 1)),
+        settled_for_another("an increment whose vote is settled for a disk that is ahead"),
         Scenario::new("direct rounds and a rival")
             .client(0, [increment(), increment()])
             .client(1, [increment()])
@@ -144,6 +144,7 @@ pub(super) fn large() -> Vec<Scenario> {
     let full = |name| two_increments(name).slow_disks(0b111).tight_ceilings();
     vec![
         two_increments("two increments, a retry").budget(|left| left.ticks = 1),
+        settled_for_another("a read, and a vote that is settled for a disk that is ahead").client(1, [read()]),
         two_increments("two increments, a retry and a duplicate").budget(|left| {
             left.ticks = 1;
             left.duplicates = 1;
