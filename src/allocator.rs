@@ -6,7 +6,8 @@
 
 #![allow(unsafe_code, reason = "jemalloc and SQLite are told of each other in C")]
 
-use std::ffi::{c_int, c_void};
+use std::ffi::{CString, c_int, c_void};
+use std::time::Duration;
 
 use rusqlite::ffi::{SQLITE_CONFIG_MALLOC, SQLITE_CONFIG_MEMSTATUS, SQLITE_OK, sqlite3_config, sqlite3_mem_methods};
 use tikv_jemallocator::Jemalloc;
@@ -20,6 +21,59 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static OPTIONS: &[u8; 95] =
     b"narenas:4,dirty_decay_ms:1000,muzzy_decay_ms:0,background_thread:true,max_background_threads:1\0";
+
+/// As in [`OPTIONS`].
+const DECAY: Duration = Duration::from_secs(1);
+/// Those of [`OPTIONS`], and jemalloc's own for very large pieces.
+const ARENAS: usize = 5;
+/// About as fast as a process can touch new memory.
+const GROWTH_BYTES_PER_SECOND_MAX: f64 = 2e9;
+const LOOK_EVERY_MIN: Duration = Duration::from_millis(5);
+
+/// From now on, what is freed goes back to the system at once while the process holds more than half of `limit`. In a burst of large
+/// commands, what was freed within the last second is as much again as what is in use.
+pub(crate) fn keep_within(limit: u64) {
+    let watch = move || {
+        let mut is_eager = false;
+        while let Some(held) = anonymous_bytes() {
+            let (is_near, look_after) = pressure(held, limit);
+            if std::mem::replace(&mut is_eager, is_near) != is_near {
+                set_decay(if is_near { Duration::ZERO } else { DECAY });
+            }
+            std::thread::sleep(look_after);
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("allocator".to_owned()).spawn(watch) {
+        tracing::warn!(%error, "freed memory goes back to the system only after a second");
+    }
+}
+
+/// Whether the limit is near, and for how long that cannot come about otherwise.
+fn pressure(held: u64, limit: u64) -> (bool, Duration) {
+    match (limit / 2).checked_sub(held) {
+        Some(left) => (false, Duration::from_secs_f64(left as f64 / GROWTH_BYTES_PER_SECOND_MAX).max(LOOK_EVERY_MIN)),
+        None => (true, DECAY),
+    }
+}
+
+/// None on a system that does not tell.
+fn anonymous_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? * 1024)
+}
+
+/// Returns how many of the settings jemalloc took. It refuses those of an arena that is not in use yet, which gets the default.
+fn set_decay(decay: Duration) -> usize {
+    let mut millis = isize::try_from(decay.as_millis()).unwrap_or(isize::MAX);
+    let (value, size, none) = ((&raw mut millis).cast(), std::mem::size_of::<isize>(), std::ptr::null_mut());
+    let owners = std::iter::once("arenas".to_owned()).chain((0..ARENAS).map(|arena| format!("arena.{arena}")));
+    let names = owners.filter_map(|owner| CString::new(format!("{owner}.dirty_decay_ms")).ok());
+    // Safety: these settings are of the type `ssize_t`, and the old value is not asked for.
+    names
+        .filter(|name| unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), none, none.cast(), value, size) } == 0)
+        .count()
+}
 
 /// Has SQLite take its memory from jemalloc: to be called before anything else of SQLite. It does not count it then either, which
 /// would have all threads wait for each other. A transaction over a large file takes and frees thousands of pages, which cost a
@@ -68,4 +122,17 @@ extern "C" fn round_up(size: c_int) -> c_int {
 
 extern "C" fn start(_: *mut c_void) -> c_int {
     SQLITE_OK
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_nearer_the_limit_the_sooner_it_is_looked_at() {
+        let at = |mib: u64| pressure(mib << 20, 1 << 30);
+        assert_eq!([at(512), at(513)], [(false, LOOK_EVERY_MIN), (true, DECAY)]);
+        assert_eq!((at(12).1.as_millis(), at(412).1.as_millis()), (262, 52));
+        assert!(set_decay(DECAY) >= 2, "the default, and an arena");
+    }
 }

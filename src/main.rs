@@ -31,7 +31,10 @@ fn main() -> ExitCode {
     let outcome = match command_line.serve() {
         Some(serve) => {
             let (reader, exit_with_parent) = (serve.reader(), serve.exit_with_parent);
-            serve.configuration().and_then(|setup| run(serve_until_told(setup, reader, exit_with_parent)))
+            serve.configuration().and_then(|setup| {
+                setup.memory_max.into_iter().for_each(allocator::keep_within);
+                run(serve_until_told(setup, reader, exit_with_parent))
+            })
         }
         None => cli::run(command_line),
     };

@@ -19,8 +19,8 @@ pub struct MemoryBounds {
     pub connections: usize,
     /// A count.
     pub open_shards: usize,
-    /// What SQLite keeps of all files together. None for no bound but that of each connection.
-    pub sqlite: Option<usize>,
+    /// What each connection that reads a file keeps of it.
+    pub reader_cache: usize,
     /// The replies that each connection may hold whatever others do.
     pub reply_allowance: usize,
     /// The default of `store.cache_size`.
@@ -102,8 +102,8 @@ impl MemoryBounds {
             // The process, these connections and the caches of these files have 7 parts.
             connections: least(part / (8 * 1024), 2_048),
             open_shards: least(part / (128 * 1024), 128),
-            sqlite: if limit.is_some() { Some(part.saturating_mul(2)) } else { None },
-            reply_allowance: if part < 256 * MIB { 16 * 1024 } else { 256 * 1024 },
+            reader_cache: between(part / 128, 128 * 1024, MIB),
+            reply_allowance: between(part / 1024, 16 * 1024, 256 * 1024),
             cache: parts(part, 2, 32),
             cache_extra: parts(part, 1, 96),
             feed: parts(part, 2, 64),
@@ -163,6 +163,10 @@ impl MemoryBounds {
 /// So many parts, and no more than a node has without a limit.
 const fn parts(part: usize, count: usize, unlimited_mib: usize) -> usize {
     least(part.saturating_mul(count), unlimited_mib * MIB)
+}
+
+const fn between(bytes: usize, min: usize, max: usize) -> usize {
+    if bytes < min { min } else { least(bytes, max) }
 }
 
 const fn least(one: usize, other: usize) -> usize {

@@ -98,9 +98,6 @@ impl Store {
         let root = &config.root_dir;
         disk::create_directory(&*config.disk, root).map_err(|source| Error::io("creating", root, source))?;
         backup::clear(&*config.disk, root);
-        if let Some(bytes) = memory.sqlite {
-            super::sqlite::schema::limit_caches(bytes).map_err(Error::sqlite("bounding the caches of", root))?;
-        }
         let context = Arc::new(StoreContext::new(config, clock, memory));
         let workers = Mutex::new(applier::start(&context)?);
         Ok(Arc::new_cyclic(|itself| Self {

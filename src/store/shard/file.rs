@@ -47,7 +47,7 @@ impl ShardFile {
         shard.file_opened(gc_floor, summary.is_some_and(|summary| summary.sum == Sum::default()));
         context.summaries.set(id, summary);
         Ok(Self {
-            readers: Readers::new(Arc::clone(disk), path.to_owned()),
+            readers: Readers::new(Arc::clone(disk), path.to_owned(), context.memory.reader_cache),
             writer: Mutex::new(Some(writer)),
             comparing: Mutex::default(),
             closed: OnceLock::new(),

@@ -25,6 +25,7 @@ pub(crate) const LIST_READERS_MAX: usize = 2;
 pub(crate) struct Readers {
     disk: Arc<dyn Disk>,
     path: PathBuf,
+    cache_bytes: usize,
     pool: Mutex<ReaderPool>,
     returned: Condvar,
     scan_ended: Condvar,
@@ -58,9 +59,17 @@ impl Drop for ScanPlace<'_> {
 }
 
 impl Readers {
-    pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf, cache_bytes: usize) -> Self {
         let lists = Arc::new(Semaphore::new(LIST_READERS_MAX));
-        Self { disk, path, pool: Mutex::default(), returned: Condvar::new(), scan_ended: Condvar::new(), lists }
+        Self {
+            disk,
+            path,
+            cache_bytes,
+            pool: Mutex::default(),
+            returned: Condvar::new(),
+            scan_ended: Condvar::new(),
+            lists,
+        }
     }
 
     /// Lends a connection; blocks only while [`READERS_MAX`] are lent.
@@ -81,7 +90,9 @@ impl Readers {
         }
         drop(pool);
         let mut reader = LentReader { readers: self, conn: None, scan: None };
-        reader.conn = Some(schema::open_reader(&*self.disk, &self.path)?);
+        let conn = schema::open_reader(&*self.disk, &self.path)?;
+        schema::set_cache(&conn, self.cache_bytes).map_err(Error::sqlite("opening", &self.path))?;
+        reader.conn = Some(conn);
         Ok(reader)
     }
 

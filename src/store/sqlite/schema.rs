@@ -28,8 +28,8 @@ pub(crate) const FORMAT_PAGES: i64 = 3;
 const WAL_BYTES_KEPT: i64 = 4 * 1024 * 1024;
 /// Prepared statements that a connection keeps.
 const STATEMENTS_MAX: usize = 32;
-/// How much of its file a connection keeps in memory, in KiB. What a transaction changes beyond that is written to the log early.
-const CACHE_KIB: i64 = 1024;
+/// How much of its file a connection keeps in memory. What a transaction changes beyond that is written to the log early.
+const CACHE_BYTES: usize = 1024 * 1024;
 
 const TABLES: [(&str, &str); 6] = [
     ("kv", "CREATE TABLE kv(key TEXT PRIMARY KEY, value BLOB NOT NULL, upd INTEGER NOT NULL)"),
@@ -212,9 +212,10 @@ pub(crate) fn unmark_whole(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM outrigger_meta WHERE key = ?1", [WHOLE]).map(drop)
 }
 
-/// Has all connections of this process use their cached pages again, rather than take more, once SQLite holds so many bytes.
-pub(crate) fn limit_caches(bytes: usize) -> rusqlite::Result<()> {
-    Connection::open_in_memory()?.pragma_update(None, "soft_heap_limit", i64::try_from(bytes).unwrap_or(i64::MAX))
+/// Has the connection keep so much of its file in memory.
+pub(crate) fn set_cache(conn: &Connection, bytes: usize) -> rusqlite::Result<()> {
+    // In KiB; SQLite takes a positive number for one of pages.
+    conn.pragma_update(None, "cache_size", -i64::try_from(bytes / 1024).unwrap_or(i64::MAX))
 }
 
 /// A connection through the disk's VFS, with nothing set up.
@@ -234,8 +235,7 @@ fn connect(disk: &dyn Disk, path: &Path, flags: OpenFlags) -> Result<Connection,
         let mode: String = conn.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
         // SQLite swallows the errors of checkpoints that it starts by itself; a failed fsync must not pass unseen.
         conn.execute_batch("PRAGMA synchronous = NORMAL; PRAGMA foreign_keys = ON; PRAGMA wal_autocheckpoint = 0;")?;
-        // In KiB; SQLite takes a positive number for one of pages.
-        conn.pragma_update(None, "cache_size", -CACHE_KIB)?;
+        set_cache(&conn, CACHE_BYTES)?;
         Ok((conn, mode))
     };
     let (conn, mode) = open().map_err(Error::sqlite("opening", path))?;
