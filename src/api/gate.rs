@@ -221,7 +221,7 @@ impl Gate {
         self.log(now, |untold| tracing::warn!(%org, stored, max, untold, "an org has stored all that [limits] allow"));
         Err(ApiError::QuotaExceeded(format!(
             "org {org} has about {stored} bytes on this node and may have {max}; delete something, which is always allowed. \
-             `outrigger status` names its largest shard"
+             The names of deleted keys count until store.tombstone_grace is over. `outrigger status` names its largest shard"
         )))
     }
 

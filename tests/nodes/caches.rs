@@ -81,7 +81,7 @@ async fn a_full_shard_takes_what_frees_room_and_refuses_the_rest() {
     let cluster = Cluster::start_with(1, "[limits]\nshards = [{ shard = \"acme/*\", bytes_max = \"1GiB\" }]\n").await;
     let node = &cluster.nodes[0];
     let mut redis = client(node, "acme/jobs").await;
-    redis.ask("HSET unacked a 1 b 2; ZADD index 1 a 2 b; RPUSH queue 1 2 3 4").await;
+    redis.ask("HSET unacked a 1 b 2; ZADD index 1 a 2 b; RPUSH queue 1 2 3 4; SADD new 1 2").await;
     redis.all((0..20).map(|n| format!("SET large{n} {}", "v".repeat(20_000)))).await;
     node.reconfigure("1GiB", "200KiB");
     until("the limit holds", async || redis.ask("SET k v").await.concat().starts_with("-QUOTA shard acme/jobs has"))
@@ -89,6 +89,8 @@ async fn a_full_shard_takes_what_frees_room_and_refuses_the_rest() {
     assert_eq!(redis.ask("MULTI; HDEL unacked a; ZREM index a; EXEC").await, ["1", "1"]);
     assert_eq!(redis.ask("EVAL \"return redis.call('LPOP', 'queue')\" 0").await, ["1"]);
     assert_eq!(redis.ask("LMOVE queue active LEFT RIGHT").await, ["2"]);
+    assert_eq!(redis.ask("SMOVE new done 1").await, ["1"]);
+    assert_eq!(redis.ask("RENAME active taken").await, ["OK"]);
     for adds in
         ["MULTI; LPOP queue; HSET unacked c 3; EXEC", "COPY queue other", "EVAL \"redis.call('SET', 'k', '')\" 0"]
     {

@@ -227,8 +227,8 @@ mod tests {
     async fn the_queue_does_not_stand_still_for_memory_that_no_work_will_give_back() {
         let (pools, org, deadline) = start();
         pools.mailboxes.add(400 * MIB);
-        let began = tokio::time::Instant::now();
-        assert!(pools.work.memory().wait_for(200 * MIB, &org, &deadline).await.is_err());
-        assert!(began.elapsed() < 2 * IDLE_WAIT_MAX);
+        let waited =
+            tokio::time::timeout(2 * IDLE_WAIT_MAX, pools.work.memory().wait_for(200 * MIB, &org, &deadline)).await;
+        assert!(matches!(waited, Ok(Err(_))));
     }
 }

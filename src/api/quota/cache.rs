@@ -32,7 +32,7 @@ pub(crate) async fn watch_caches(service: Arc<Service>) {
     loop {
         let has_any = service.quotas.has_any();
         tokio::time::sleep(if has_any { MEASURE_EVERY } else { BACK_OFF }).await;
-        for shard in has_any.then(|| service.store().shards_being_written()).unwrap_or_default() {
+        for shard in if has_any { service.store().shards_being_written() } else { Vec::new() } {
             if matches!(service.quotas.bound_of(&shard), Some(ShardBound::Evicts(_))) {
                 service.keep_cache(&shard);
             }

@@ -25,8 +25,8 @@ impl Service {
             return Ok(());
         }
         Err(ApiError::QuotaExceeded(format!(
-            "shard {shard} has about {stored} bytes on this node and may have {max}; delete something, which is always allowed, or \
-             make it a cache with evict = true"
+            "shard {shard} has about {stored} bytes on this node and may have {max}; delete something, which is always allowed. \
+             The names of deleted keys count until store.tombstone_grace is over"
         )))
     }
 

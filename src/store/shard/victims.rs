@@ -126,6 +126,10 @@ fn choose(
         let (value_bytes, expires) = (row.get::<_, i64>(2)?.unsigned_abs(), row.get::<_, Option<i64>>(3)?);
         if !is_exempt(key, expires.is_some()) {
             let bytes = ROW_OVERHEAD_BYTES + key.len() as u64 + value_bytes + pages.get(key).unwrap_or(&0);
+            if let Some(key) = (bytes > bytes_max && bytes_max > 0).then(|| Key::parse_stored(key).ok()).flatten() {
+                // It would drive out all others, and then go too.
+                return Ok(Some(vec![Victim { key, version: Ballot(version), bytes }]));
+            }
             let kind = if expires.is_some() { &mut expiring } else { &mut lasting };
             kind.offer(expires.unwrap_or(version), key, Ballot(version), bytes);
         }
@@ -184,5 +188,7 @@ mod tests {
         assert_eq!(victims(used - 1).unwrap(), "expiring 7", "its keys are the longer ones");
         assert_eq!(victims(used / 4 * 3).unwrap(), "expiring 7, expiring 6, lasting 0, lasting 1");
         assert_eq!(victims(0).unwrap().split(", ").count(), 16);
+        shard.put("too large", vec![0; 900_000]).await.unwrap();
+        assert_eq!(victims(used).unwrap(), "too large");
     }
 }

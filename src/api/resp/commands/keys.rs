@@ -89,6 +89,7 @@ fn rename(args: Args<'_>, limits: Limits<'_>, replaces: bool) -> Result<Request,
         };
         let is_free = from != to && work.scratch.get(&to).is_none();
         if from != to && (replaces || is_free) {
+            work.scratch.set_freeing(true);
             work.scratch.put(&from, None);
             work.scratch.put(&to, Some(value));
             work.scratch.note(&to, "rename_to");

@@ -45,7 +45,7 @@ fn info(args: Args<'_>, _: Limits<'_>) -> Result<Request, Refusal> {
     let without_keyspace = {
         let sections = sections.clone();
         move |caller: &Caller<'_>, reply: &mut Reply<'_>| {
-            reply.verbatim(&report(&sections, &caller.session.keyspace, caller.guest, caller.shared))
+            reply.verbatim(&report(&sections, &caller.session.keyspace, caller.guest, caller.shared));
         }
     };
     if !is_exact && !is_default {

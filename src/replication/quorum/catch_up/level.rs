@@ -71,7 +71,7 @@ pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<Lev
             for other in std::mem::take(&mut waiting) {
                 match (&order, other) {
                     (LevelOrder::Rows(shard, _), LevelOrder::Rows(same, reply)) if same == *shard => {
-                        replies.push(reply)
+                        replies.push(reply);
                     }
                     (_, other) => waiting.push_back(other),
                 }
@@ -95,6 +95,7 @@ async fn carry_out(order: LevelOrder, mut replies: Vec<LevelReply<()>>, handles:
     match order {
         LevelOrder::Rows(shard, first) => {
             replies.push(first);
+            let handles = &handles.with_own_turn();
             let done = tokio::select! {
                 biased;
                 // Callers that have gone need no answer.
