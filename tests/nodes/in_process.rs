@@ -182,14 +182,11 @@ async fn rejected_and_busy_over_the_socket() {
 
     let writer = client(dir, "b");
     writer.put("other", "2").await.unwrap();
-    let draining = tokio::spawn(b.drain());
-    let refused = loop {
-        if let Err(error) = writer.put("other", "3").await {
-            break problem(error);
-        }
-    };
+    // The part of its drain in which it still listens. A writer beside a whole drain may miss that moment.
+    b.member().leave().await;
+    let refused = problem(writer.put("other", "3").await.unwrap_err());
     assert_eq!((refused.0, refused.2), (503, Some(Written::No)));
     assert!(refused.1.contains("busy"), "{}", refused.1);
-    draining.await.unwrap();
+    b.drain().await;
     a.drain().await;
 }
