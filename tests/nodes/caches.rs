@@ -89,6 +89,7 @@ async fn a_full_shard_takes_what_frees_room_and_refuses_the_rest() {
     assert_eq!(redis.ask("MULTI; HDEL unacked a; ZREM index a; EXEC").await, ["1", "1"]);
     assert_eq!(redis.ask("EVAL \"return redis.call('LPOP', 'queue')\" 0").await, ["1"]);
     assert_eq!(redis.ask("LMOVE queue active LEFT RIGHT").await, ["2"]);
+    assert_eq!(redis.ask("BLMOVE queue blocked LEFT RIGHT 1").await, ["3"]);
     assert_eq!(redis.ask("SMOVE new done 1").await, ["1"]);
     assert_eq!(redis.ask("RENAME active taken").await, ["OK"]);
     for adds in
@@ -99,4 +100,21 @@ async fn a_full_shard_takes_what_frees_room_and_refuses_the_rest() {
     assert_eq!(client(node, "acme/other").await.ask("SET k v").await, ["OK"], "each shard has the bound for itself");
     redis.all((0..20).map(|n| format!("DEL large{n}"))).await;
     until("there is room again", async || redis.ask("SET k v").await == ["OK"]).await;
+}
+
+/// Moves to ever new keys went past every bound.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_far_beyond_its_bound_takes_no_move_to_a_new_key() {
+    let cluster = Cluster::start_with(1, "[limits]\nshards = [{ shard = \"acme/*\", bytes_max = \"1GiB\" }]\n").await;
+    let node = &cluster.nodes[0];
+    let mut redis = client(node, "acme/jobs").await;
+    redis.ask("RPUSH queue 1 2 3 4; RPUSH active 0").await;
+    redis.all((0..20).map(|n| format!("SETRANGE large{n} 1000000 v"))).await;
+    node.reconfigure("1GiB", "200KiB");
+    until("the limit holds", async || redis.ask("SET k v").await.concat().starts_with("-QUOTA")).await;
+    for moves in ["LMOVE queue new LEFT RIGHT", "BLMOVE queue new LEFT RIGHT 1", "RENAME queue new"] {
+        assert!(redis.ask(moves).await.concat().starts_with("-QUOTA"), "{moves}");
+    }
+    assert_eq!(redis.ask("BLMOVE queue active LEFT RIGHT 1").await, ["1"]);
+    assert_eq!(redis.ask("BLPOP queue 1").await, ["queue", "2"]);
 }

@@ -134,6 +134,11 @@ impl QueuedCommand {
         Some(self.keys.first()?.as_str().len().saturating_add(growth))
     }
 
+    /// The bytes that it has turned out to add, if they were not known before.
+    pub(super) fn growth_by(&self, effect: CommandEffect) -> Option<u64> {
+        effect.growth.filter(|_| matches!(self.work, CommandWork::Atomic { .. } | CommandWork::Pop { .. }))
+    }
+
     /// A script or a transaction is known by what it has done. An edit counts as one write of its growth, however large the value is.
     pub(super) fn is_charged_by_effect(&self) -> bool {
         matches!(self.work, CommandWork::Atomic { .. })
@@ -182,12 +187,11 @@ impl QueuedCommand {
 
     /// Refuses it after it has run. Each key counts as an operation, as it would alone.
     pub(super) async fn admit_effect(&self, effect: CommandEffect) -> Result<(), ApiError> {
-        if !self.is_charged_by_effect() || effect.keys == 0 {
-            return Ok(());
+        if self.is_charged_by_effect() && effect.keys > 0 {
+            let want = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
+            self.charge(want, effect.keys.max(self.keys.len()), None).await?;
         }
-        let want = if effect.writes { Want::Write(&self.shard) } else { Want::Read(&self.shard) };
-        self.charge(want, effect.keys.max(self.keys.len()), None).await?;
-        match effect.growth {
+        match self.growth_by(effect) {
             Some(more) => self.context.guest.reserve_bytes(&self.shard, more, effect.only_moves).await,
             None => Ok(()),
         }
@@ -230,6 +234,7 @@ impl QueuedCommand {
             (CommandWork::Edit { single, .. }, Some(key)) => work.command(|work| single.apply(key, work, reply)),
             (CommandWork::Pop { pop, .. }, source) => {
                 work.source = source;
+                work.scratch.set_freeing(true);
                 work.command(|work| (pop.program)(work, reply)).map(|has_found| has_answer = has_found)
             }
             (CommandWork::Transaction { transaction: asked, .. }, _) => {

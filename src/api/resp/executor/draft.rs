@@ -335,7 +335,7 @@ fn recorded(
     let transaction = answered.as_mut().and_then(|answered| answered.transaction.take());
     let (error, out) = answered.map(|answered| (answered.error.map(str::to_owned), answered.out.freeze())).unzip();
     let operations = effect.keys.saturating_sub(command.keys.len()) + messages.len();
-    let growth = effect.growth.filter(|_| command.is_charged_by_effect());
+    let growth = command.growth_by(effect);
     RecordedReply { out, error: error.flatten(), messages, operations, growth, transaction }
 }
 
