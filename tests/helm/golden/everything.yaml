@@ -400,6 +400,15 @@ spec:
       expr: increase(outrigger_scrub_found_total{job="prod/shop", kind=~"digest|row"}[1h]) > 0
       labels:
         severity: warning
+    - alert: OutriggerLimitNear
+      annotations:
+        description: At its bound an org or a shard refuses writes that add something. A cache that is so large cannot make room.
+        runbook: docs/operations.md#outriggerlimitnear
+        summary: Node {{ $labels.pod }} has used {{ $value | humanizePercentage }} of the limit of {{ $labels.kind }} {{ $labels.limit }}
+      expr: outrigger_limit_use_ratio{job="prod/shop", kind!="cache"} > 0.9 or outrigger_limit_use_ratio{job="prod/shop", kind="cache"} > 2
+      for: 5m
+      labels:
+        severity: warning
     - alert: OutriggerVolumeFilling
       annotations:
         description: A node with a full disk refuses all writes but deletions.
