@@ -35,8 +35,9 @@ const LOOK_EVERY_MIN: Duration = Duration::from_millis(5);
 pub(crate) fn keep_within(limit: u64) {
     let watch = move || {
         let mut is_eager = false;
-        while let Some(held) = anonymous_bytes() {
-            let (is_near, look_after) = pressure(held, limit);
+        loop {
+            // A look fails while the process has too many open files.
+            let (is_near, look_after) = anonymous_bytes().map_or((is_eager, DECAY), |held| pressure(held, limit));
             if std::mem::replace(&mut is_eager, is_near) != is_near {
                 set_decay(if is_near { Duration::ZERO } else { DECAY });
             }
