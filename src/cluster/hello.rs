@@ -29,6 +29,8 @@ pub(crate) const VERSION_WITH_STEADY_TIME: u16 = 3;
 pub(crate) const VERSION_WITH_PATCHES: u16 = 7;
 /// From this version on a node ships commands on hot keys to their home, and can be one (rule 18).
 pub(crate) const VERSION_WITH_SHIPMENTS: u16 = 8;
+/// From this version on, a disk that is ahead of time lets its open votes be heard (rule 7).
+pub(crate) const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
 
 /// The protocol versions that a program speaks, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

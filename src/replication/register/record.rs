@@ -80,6 +80,11 @@ impl Serialize for Record {
 }
 
 impl Record {
+    /// Whether its round brings the value, and does not complete an earlier one.
+    pub(in crate::replication) fn is_new_value(&self) -> bool {
+        self.upd == self.ballot && self.op.value().is_some()
+    }
+
     /// Whether it builds directly on the record of this ballot.
     pub(in crate::replication) fn follows(&self, ballot: Ballot) -> bool {
         self.lineage.0.first() == Some(&ballot)

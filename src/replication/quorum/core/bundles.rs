@@ -182,7 +182,7 @@ impl Core {
             }
             BundleBody::Prepare { .. } if rounds.is_claimed(shard, &keys, ballot) => Some(Refusal::Bundled),
             BundleBody::Accept(bundle) => {
-                rounds.refusal(me, shard, bundle.records.iter().any(|(_, record)| record.upd == ballot), files)
+                rounds.refusal(me, shard, bundle.records.iter().any(|(_, record)| record.is_new_value()), files)
             }
             _ => rounds.refusal(me, shard, false, files),
         };

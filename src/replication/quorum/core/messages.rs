@@ -180,7 +180,7 @@ impl Core {
                 Some((*ballot, Refusal::Bundled))
             }
             Body::Prepare { ballot, .. } | Body::Accept { record: Record { ballot, .. }, .. } => {
-                let is_new = matches!(&message.body, Body::Accept { record, .. } if record.upd == record.ballot);
+                let is_new = matches!(&message.body, Body::Accept { record, .. } if record.is_new_value());
                 rounds.refusal(members.active_slot(), shard, is_new, files).map(|why| (*ballot, why))
             }
             Body::Read { round, .. } if rounds.acceptor().has_lost(shard) => Some((*round, Refusal::Barred)),

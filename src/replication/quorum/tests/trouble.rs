@@ -256,7 +256,9 @@ async fn replicas_with_too_many_open_votes_complete_them() {
     cluster.stop_all().await;
     for (n, dir) in cluster.dirs.iter().enumerate().take(2) {
         let ballot = Ballot(now()).next_of(Slot::new(2).unwrap());
-        let vote = |key| Entry::Accepted(at(&format!("{n}.{key}")), record(ballot, vec![0; 512 << 10]));
+        // Settling those of the second node writes deletions.
+        let value = Value::from(vec![0; 512 << 10]).expiring((n == 1).then(|| crate::types::Expiry(now())));
+        let vote = |key| Entry::Accepted(at(&format!("{n}.{key}")), record(ballot, value.clone()));
         let mut journal = journal_at(dir.path());
         (1..=11).for_each(|key| _ = journal.append(&[vote(key)], Lsn(key)).unwrap());
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::peer::{Level, LinkState, PeerState};
 use super::{Members, Rounds};
+use crate::cluster::hello::VERSION_WITH_PROMISES_BELOW_FLOOR;
 use crate::cluster::membership::{Member, NO_EPOCH};
 use crate::replication::quorum::input::{Replicas, Voters};
 use crate::replication::quorum::status::PeerStatus;
@@ -32,6 +33,12 @@ impl Members {
     /// Whether this is a peer whose votes can be had now.
     pub(crate) fn peer_votes(&self, slot: usize) -> bool {
         self.peers.get(&slot).is_some_and(PeerState::votes)
+    }
+
+    /// Whether the peer answers a Prepare though its disk is ahead of time. The votes of one that does not can only be written over.
+    pub(crate) fn promises_below_floor(&self, slot: usize) -> bool {
+        let older = self.handles.greeter.older_than(VERSION_WITH_PROMISES_BELOW_FLOOR);
+        self.peers.get(&slot).is_some_and(|peer| !older.contains(&peer.node))
     }
 
     /// The slots of the connected peers.

@@ -173,7 +173,7 @@ impl Requests {
             return answer_peer(now, from, number, address, Decision::Reject(rejection), Ballot::ZERO, members);
         }
         let within = Duration::from_millis(u64::from(within_ms));
-        if update.least() > Ballot::ZERO {
+        if update.least() > Ballot::ZERO && members.promises_below_floor(from) {
             // It hears what is chosen as any replica does, and asks again for as long as its vote is open.
             return rounds.complete_for(now, from, (address, update.least()), self.next_op(), now.monotonic + within);
         }

@@ -19,7 +19,7 @@ const LOST_MAX: usize = 256;
 
 impl Rounds {
     /// Why this node does not vote on the shard just now. `me` is its slot, unless it is barred. `is_new` says that it is asked to accept
-    /// a new version.
+    /// a new value.
     pub(crate) fn refusal(&self, me: Option<usize>, shard: &ShardId, is_new: bool, files: &Files) -> Option<Refusal> {
         if !self.is_replica(me, shard) || self.acceptor.has_lost(shard) {
             return Some(Refusal::Barred);
