@@ -60,6 +60,9 @@ metrics_table! {
     TIME_LEAD, Gauge, "outrigger_time_lead_seconds", "How far the cluster's time is ahead of the date, or behind it; 0 unless clocks were set.";
     PEERS_REFUSED, Counter, "outrigger_peer_connections_refused_total", "Connections refused, by reason: tls, hello.";
     CERTIFICATE_EXPIRY, Gauge, "outrigger_certificate_expiry_timestamp_seconds", "When this node's certificate ends, in Unix seconds.";
+    PORT_CERTIFICATE_EXPIRY, Gauge, "outrigger_socket_certificate_expiry_timestamp_seconds", "When the certificate of the TCP port ends, in Unix seconds.";
+    PORT_CERTIFICATE_OUTDATED, Gauge, "outrigger_socket_certificate_outdated", "1 while the files of socket.tls, as they are now, cannot be used and the former ones are.";
+    PORT_HANDSHAKES_FAILED, Counter, "outrigger_socket_tls_handshakes_failed_total", "TLS handshakes of clients that failed.";
     IDENTITY_OUTDATED, Gauge, "outrigger_identity_outdated", "1 while key or certificate files, as they are now, cannot be used and the former ones are.";
     IDENTITY_CHANGES, Counter, "outrigger_identity_changes_total", "Times that changed key or certificate files were taken into use.";
     ACCESS_OUTDATED, Gauge, "outrigger_access_outdated", "1 while the configuration, as it is now, cannot be used and the former rules of access and limits are.";

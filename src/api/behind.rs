@@ -1,5 +1,5 @@
 //! Local reads of a node that [is behind](crate::replication::Replicator::is_behind). They ask a majority, or wait until the node has
-//! caught up, whichever is sooner. Without a majority they answer from the copy, as ever.
+//! caught up, whichever is sooner. Without a majority they answer from the copy, as ever. Reads during a first copy are alike.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +13,45 @@ use crate::types::ShardId;
 
 /// Before a majority is asked again. A node that starts has none for a moment.
 const BACK_OFF: Duration = Duration::from_millis(10);
+/// How long the read that begins a first copy waits for it.
+const FIRST_COPY_WAIT: Duration = Duration::from_millis(100);
 
 impl Service {
     /// The row by a quorum. None if this node's copy is to answer.
     pub(super) async fn read_while_behind(&self, get: &Get) -> Result<Option<Option<Row>>, ApiError> {
         // A quorum knows nothing of a local write.
-        if self.store().resident(&get.at.shard).is_some_and(|shard| shard.has_own(&get.at.key)) {
+        if self.has_own(get) {
             return Ok(None);
         }
         self.while_behind(self.timeout(get.timeout), |left| self.read_quorum(get.at.clone(), Some(left))).await
+    }
+
+    /// What a `local` read finds once the shard's first copy is there, or what a majority tells before that.
+    pub(super) async fn read_beside_first_copy<E>(
+        &self,
+        get: &Get,
+        local: impl Future<Output = Result<Option<Row>, E>>,
+    ) -> Result<Option<Row>, E> {
+        let mut local = std::pin::pin!(local);
+        // A quorum knows nothing of a local write.
+        if self.has_own(get) {
+            return local.await;
+        }
+        // A small shard is whole after its first read, which then lasts through an outage.
+        if !self.replicator.holds(&get.at.shard)
+            && let Ok(read) = tokio::time::timeout(FIRST_COPY_WAIT, &mut local).await
+        {
+            return read;
+        }
+        tokio::select! {
+            biased;
+            read = local => read,
+            Ok(row) = self.read_quorum(get.at.clone(), get.timeout) => Ok(row),
+        }
+    }
+
+    fn has_own(&self, get: &Get) -> bool {
+        self.store().resident(&get.at.shard).is_some_and(|shard| shard.has_own(&get.at.key))
     }
 
     /// [`Service::find`] for a local look at many keys.

@@ -30,8 +30,10 @@ use super::resp::{self, Shared};
 use super::service::Service;
 use super::socket::Stream;
 use super::stream::{GracefulStream, Guarded, Patience};
+use super::tls::{ClientStream, PortTls, may_be_plain};
 use super::{ApiError, http};
 use crate::telemetry;
+use crate::transport::port_identity::PortIdentity;
 
 /// How many connections are served at once, where nothing else is configured.
 pub const CONNECTIONS_MAX: usize = 2_048;
@@ -97,6 +99,7 @@ pub struct Server {
     obstacle: watch::Receiver<Option<String>>,
     door: Door,
     accepting: JoinHandle<()>,
+    tls: Option<PortIdentity>,
 }
 
 /// Listens on the socket and serves every connection, until [`Server::shutdown`].
@@ -124,19 +127,31 @@ pub async fn serve(config: Config, service: Arc<Service>) -> Result<Server, Erro
         not_http: TaskTracker::new(),
         abort,
         connections,
+        tls: None,
+        bound: None,
     };
     let accepting = tokio::spawn(door.clone().accept(place, listener, blocked));
-    Ok(Server { path: config.path, obstacle, door, accepting })
+    Ok(Server { path: config.path, obstacle, door, accepting, tls: None })
 }
 
 impl Server {
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, PortError> {
         self.door.gate.guard(address)?;
+        let tls = self.tls.clone().map(PortTls::load).transpose().map_err(|why| PortError::Tls(why.to_string()))?;
         let (listener, bound) = port::bind(address).map_err(|why| PortError::Listen(address, why))?;
         self.door.shared.port.store(bound.port(), Ordering::Relaxed);
-        self.door.connections.spawn(self.door.clone().accept_tcp(listener));
+        let tls = tls.map(|(tls, follow_files)| {
+            self.door.connections.spawn(self.door.stop.clone().run_until_cancelled_owned(follow_files));
+            tls
+        });
+        self.door.connections.spawn(Door { tls, bound: Some(bound), ..self.door.clone() }.accept_tcp(listener));
         Ok(bound)
+    }
+
+    /// For the TCP ports that are opened from now on.
+    pub(crate) fn set_tls(&mut self, files: Option<PortIdentity>) {
+        self.tls = files;
     }
 
     /// The socket file.
@@ -202,6 +217,9 @@ struct Door {
     not_http: TaskTracker,
     abort: CancellationToken,
     connections: TaskTracker,
+    tls: Option<Arc<PortTls>>,
+    /// The TCP port that its connections come from.
+    bound: Option<SocketAddr>,
 }
 
 impl std::fmt::Debug for Door {
@@ -301,10 +319,14 @@ impl Door {
                 let _ = abort.or(pin!(door.serve(stream, guest, place))).await;
             });
         } else if let Ok(refusal) = Arc::clone(&self.refusals).try_acquire_owned() {
-            let why = self.too_many(&guest);
+            let (why, door) = (self.too_many(&guest), self.clone());
             self.connections.spawn(async move {
                 let _refusal = refusal;
-                let _ = tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream, why)).await;
+                let refused = async {
+                    let (stream, dialect) = door.open(stream, &mut BytesMut::new()).await?;
+                    refuse(stream, dialect, why).await
+                };
+                let _ = tokio::time::timeout(REFUSAL_TIMEOUT, refused).await;
             });
         }
     }
@@ -333,16 +355,34 @@ impl Door {
         places.map(|places| Arc::clone(places).try_acquire_owned().ok()).collect()
     }
 
-    async fn serve(self, mut stream: GracefulStream, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
+    /// Shakes hands if the client speaks TLS, and reads until its dialect is clear.
+    async fn open(&self, stream: GracefulStream, first: &mut BytesMut) -> io::Result<(ClientStream, Dialect)> {
+        let mut stream = ClientStream::accept(stream, self.tls.as_deref()).await?;
+        let dialect = listen(&mut stream, first).await?;
+        Ok((stream, dialect))
+    }
+
+    fn needs_tls(&self, guest: &Guest) -> bool {
+        let Some(bound) = self.bound.filter(|_| self.tls.is_some()) else { return false };
+        !guest.presence().addresses().is_some_and(|[client, _]| may_be_plain(client, bound))
+    }
+
+    async fn serve(self, stream: GracefulStream, guest: Guest, _place: Vec<OwnedSemaphorePermit>) {
         let (_counted, not_http) = (Counted::new(&self), self.not_http.token());
         let mut first = BytesMut::with_capacity(4 * 1024);
         let within = if guest.is_stranger() { STRANGER_TIMEOUT } else { Duration::MAX };
-        let Ok(Ok(dialect)) = tokio::time::timeout(within, listen(&mut stream, &mut first)).await else { return };
+        let Ok(Ok((mut stream, dialect))) = tokio::time::timeout(within, self.open(stream, &mut first)).await else {
+            return;
+        };
+        if stream.is_plain() && self.needs_tls(&guest) {
+            let why = ApiError::Invalid("this port takes TLS alone: connect with rediss:// or https://".to_owned());
+            return drop(tokio::time::timeout(REFUSAL_TIMEOUT, refuse(stream, dialect, why)).await);
+        }
         let is_resp = dialect == Dialect::Resp;
         if is_resp {
             self.stop.run_until_cancelled(self.service.warmed_up()).await;
         } else {
-            stream.stop_with(self.stop_http.clone());
+            stream.socket().stop_with(self.stop_http.clone());
             drop(not_http);
         }
         let (input, again) = if is_resp { (first, Bytes::new()) } else { (BytesMut::new(), first.freeze()) };
@@ -433,9 +473,9 @@ impl Drop for Counted {
     }
 }
 
-/// Tells a client that it is one too many, in its own dialect.
-async fn refuse(mut stream: GracefulStream, why: ApiError) -> io::Result<()> {
-    let answer = match listen(&mut stream, &mut BytesMut::new()).await? {
+/// Tells a client why it is not served, in its own dialect.
+async fn refuse(mut stream: ClientStream, dialect: Dialect, why: ApiError) -> io::Result<()> {
+    let answer = match dialect {
         Dialect::Resp => Bytes::from(format!("-{}\r\n", why.resp_line())),
         Dialect::Http => http::raw_answer(&why, None),
     };

@@ -44,6 +44,7 @@ mod scratch;
 pub mod service;
 mod socket;
 mod stream;
+mod tls;
 mod transact;
 mod turns;
 pub mod watch;

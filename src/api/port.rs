@@ -26,6 +26,9 @@ pub enum PortError {
         "cannot listen for clients on {0}: {1}; set another [socket] listen, or stop the program that has this port"
     )]
     Listen(SocketAddr, io::Error),
+    /// The files of `socket.tls` cannot be used.
+    #[error("[socket] tls: {0}")]
+    Tls(String),
 }
 
 /// Returns the address too, with the port that the system chose. Connections inherit the options.

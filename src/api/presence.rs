@@ -8,6 +8,7 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -36,6 +37,10 @@ impl Presence {
 
     pub(super) fn is_over_tcp(&self) -> bool {
         matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.is_tcp()))
+    }
+
+    pub(super) fn is_over_tls(&self) -> bool {
+        matches!(self, Self::Socket(socket) if socket.upgrade().is_some_and(|socket| socket.is_tls.load(Ordering::Relaxed)))
     }
 
     /// See [`Socket::addresses`].

@@ -371,7 +371,9 @@ impl Service {
             return Ok(row);
         }
         let _token = self.begin();
-        match self.read_local(&get.at, self.timeout(get.timeout)).await {
+        let read = self.read_local(&get.at, self.timeout(get.timeout));
+        let has_copy = self.replicator.has_copy(&get.at.shard);
+        match if has_copy { read.await } else { Box::pin(self.read_beside_first_copy(&get, read)).await } {
             Ok(row) => Ok(row),
             // A restart left the key's last write undecided; a quorum read settles it.
             Err(StoreError::Unsettled) => {

@@ -21,6 +21,7 @@ pub(super) struct Socket {
     writer: Either<unix::OwnedWriteHalf, tcp::OwnedWriteHalf>,
     /// This side has ended the input, not the client.
     is_deaf: AtomicBool,
+    pub(super) is_tls: AtomicBool,
 }
 
 /// Calls a method that both kinds of stream have.
@@ -45,7 +46,7 @@ impl Socket {
                 (Either::Right(reader), Either::Right(writer))
             }
         };
-        (reader, Self { writer, is_deaf: AtomicBool::new(false) })
+        (reader, Self { writer, is_deaf: AtomicBool::new(false), is_tls: AtomicBool::new(false) })
     }
 
     pub(super) fn is_tcp(&self) -> bool {

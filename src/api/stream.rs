@@ -56,6 +56,27 @@ impl GracefulStream {
         Presence::of(&self.socket)
     }
 
+    pub(super) fn note_tls(&self) {
+        self.socket.is_tls.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    fn poll_stop(&mut self, context: &mut Context<'_>) {
+        if !self.socket.is_deaf() && Pin::new(&mut self.stop).poll(context).is_ready() {
+            self.socket.end_input();
+        }
+    }
+
+    /// The next byte, which stays unread. None at the end of the input, and on the Unix socket.
+    pub(super) async fn peek_tcp(&mut self) -> io::Result<Option<u8>> {
+        std::future::poll_fn(|context| {
+            self.poll_stop(context);
+            let (ReadHalf::Right(reader), mut byte) = (&mut self.reader, [0]) else { return Poll::Ready(Ok(None)) };
+            let count = ready!(reader.poll_peek(context, &mut ReadBuf::new(&mut byte)))?;
+            Poll::Ready(Ok(byte.into_iter().take(count).next()))
+        })
+        .await
+    }
+
     fn poll_send(&self, context: &mut Context<'_>, send: impl Fn() -> io::Result<usize>) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.socket.poll_write_ready(context))?;
@@ -69,9 +90,7 @@ impl GracefulStream {
 
 impl AsyncRead for GracefulStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.socket.is_deaf() && Pin::new(&mut self.stop).poll(context).is_ready() {
-            self.socket.end_input();
-        }
+        self.poll_stop(context);
         Pin::new(&mut self.reader).poll_read(context, buf)
     }
 }

@@ -149,14 +149,16 @@ impl Membership {
     #[must_use]
     pub fn with_disks(&self, disk_of: impl Fn(&NodeId) -> Option<StorageId>) -> Self {
         let mut known = self.clone();
-        for member in &mut known.members {
-            member.storage_id = member.storage_id.or_else(|| disk_of(&member.node));
+        if self.members.iter().any(|member| member.storage_id.is_none()) {
+            let bind = |member: &mut Member| member.storage_id = member.storage_id.or_else(|| disk_of(&member.node));
+            known.members.edit(|members| members.iter_mut().for_each(bind));
         }
         known
     }
 
     /// Gives `node` on this disk a slot, without a vote; `None` where it has one and is the newest of that name. A member of the
-    /// same name that was there before it, without a vote, is struck off.
+    /// same name that was there before it, without a vote, is struck off. So is the first observer if the list is full: a running
+    /// cluster makes room before that, by those that are gone (`observers.rs`).
     pub fn register(&self, node: &NodeId, disk: StorageId) -> Result<Option<Self>, Refused> {
         if self.epoch == 0 {
             return Err(Refused::NotJoined);
@@ -168,23 +170,23 @@ impl Membership {
             .retain(|member| member.node != *node || Some(member.slot) == own_slot || self.is_voter(member.replica()));
         if own_slot.is_none() {
             if next.members.len() >= MEMBERS_MAX
-                && let Some(oldest) = next.members.iter().position(|member| !next.is_voter(member.replica()))
+                && let Some(oldest) = next.members.iter().map(Member::replica).find(|slot| !next.is_voter(*slot))
             {
-                next.members.remove(oldest);
+                next.members.retain(|member| member.replica() != oldest);
             }
             let slot = next.take_slot().ok_or(Refused::TooMany)?;
-            next.members.push(Member { node: node.clone(), slot, storage_id: Some(disk) });
-            next.members.sort_unstable_by_key(|member| member.slot);
+            next.members.edit(|members| members.push(Member { node: node.clone(), slot, storage_id: Some(disk) }));
         }
         Ok((next != *self).then_some(next))
     }
 
     /// A slot that nobody has, and nobody has had for as long as there are others.
     fn take_slot(&mut self) -> Option<Slot> {
-        let taken: BTreeSet<u16> = self.members.iter().map(|member| member.slot.number()).collect();
         let from = self.next_slot;
-        let slot =
-            (from..=u16::MAX).chain(0..from).filter_map(Slot::new).find(|slot| !taken.contains(&slot.number()))?;
+        let slot = (from..=u16::MAX)
+            .chain(0..from)
+            .filter_map(Slot::new)
+            .find(|slot| self.member(slot.replica()).is_none())?;
         self.next_slot = slot.number() + 1;
         Some(slot)
     }
@@ -271,8 +273,7 @@ impl Membership {
     /// An observer that is not connected, to be struck off the list if that lasts.
     #[must_use]
     pub fn absent_observer(&self, is_connected: impl Fn(usize) -> bool) -> Option<VoterChange> {
-        let mut observers = self.members.iter().filter(|member| !self.is_voter(member.replica()));
-        let absent = observers.find(|member| !is_connected(member.replica()) && self.voter_of(&member.node).is_none());
+        let absent = self.observers().find(|member| !is_connected(member.replica()));
         absent.map(|absent| VoterChange::Remove(absent.node.clone()))
     }
 
@@ -284,7 +285,7 @@ impl Membership {
         let slot = alone.members.iter().rev().find(|member| member.is(node, disk)).map(Member::replica)?;
         alone.epoch += EPOCHS_FORCED;
         alone.members.retain(|member| member.replica() == slot);
-        alone.members.iter_mut().for_each(|member| member.storage_id = Some(disk));
+        alone.members.edit(|members| members.iter_mut().for_each(|member| member.storage_id = Some(disk)));
         let replication_factor = alone.now.replication_factor;
         let now = Placement { voters: BTreeSet::from([slot]), replication_factor, ..Placement::default() };
         (alone.now, alone.next) = (now, None);
@@ -309,7 +310,7 @@ impl Membership {
     }
 
     pub(super) fn observer_of(&self, node: &NodeId) -> Option<usize> {
-        let of_node = self.members.iter().rev().filter(|member| member.node == *node).map(Member::replica);
+        let of_node = self.members.named(node).iter().rev().map(Member::replica);
         of_node.into_iter().find(|slot| !self.is_voter(*slot))
     }
 

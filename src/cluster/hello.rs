@@ -20,7 +20,7 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// What this program speaks.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: VERSION_WITH_SHIPMENTS };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: VERSION_WITH_RELAYS };
 /// From this version on a ballot tells its kind, and a row comes with its lineage: gaps can be told (rule 17).
 pub(crate) const VERSION_WITH_GAPS: u16 = 2;
 /// From this version on a node keeps the cluster's time. Its reading follows its hello, and each batch that tells only the time.
@@ -31,6 +31,8 @@ pub(crate) const VERSION_WITH_PATCHES: u16 = 7;
 pub(crate) const VERSION_WITH_SHIPMENTS: u16 = 8;
 /// From this version on, a disk that is ahead of time lets its open votes be heard (rule 7).
 pub(crate) const VERSION_WITH_PROMISES_BELOW_FLOOR: u16 = 8;
+/// From this version on a copy is sent small records unasked, and an observer chooses the replica that relays its writes.
+pub(crate) const VERSION_WITH_RELAYS: u16 = 9;
 
 /// The protocol versions that a program speaks, both ends included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,6 +18,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+pub use super::member_list::Member;
+use super::member_list::MemberList;
 use super::protocol::ProtocolLevel;
 use super::quorums::{PINS_MAX, Placement, score};
 pub use super::quorums::{Quorums, majority};
@@ -28,6 +30,8 @@ use crate::types::{Key, NodeId, ShardId, Slot, StorageId};
 pub const VOTERS_MAX: usize = 255;
 /// The most members, voters and observers together: their list travels and is stored as one value.
 pub const MEMBERS_MAX: usize = 1024;
+/// The most nodes without a vote that one node lets connect. The other connections are kept for voters.
+pub(crate) const OBSERVERS_MAX: usize = 1000;
 
 /// The number of the configuration of a node that has not heard of any.
 pub const NO_EPOCH: u64 = 0;
@@ -69,38 +73,13 @@ pub enum InvalidMembership {
     Unreadable(String),
 }
 
-/// A node on one disk, and the number it proposes under.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    pub node: NodeId,
-    /// Its number among the replicas and in its ballots.
-    pub slot: Slot,
-    /// Its data directory; none in epoch 1 as long as nobody has written down with which it came.
-    pub storage_id: Option<StorageId>,
-}
-
-impl Member {
-    /// Its slot, as what names it among the replicas.
-    #[must_use]
-    pub fn replica(&self) -> usize {
-        self.slot.replica()
-    }
-
-    /// True for this node on this disk.
-    #[must_use]
-    pub fn is(&self, node: &NodeId, disk: StorageId) -> bool {
-        self.node == *node && self.storage_id.is_none_or(|known| known == disk)
-    }
-}
-
 /// One configuration. While a change of voters is under way it is *joint*: what decides is a majority of the members that voted so
 /// far and one of those that will.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked", into = "Unchecked")]
 pub struct Membership {
     pub(super) epoch: u64,
-    /// In the order of their slots.
-    pub(super) members: Vec<Member>,
+    pub(super) members: MemberList,
     /// The voters and their shards.
     pub(super) now: Placement,
     /// While it is joint, the voters to come.
@@ -128,14 +107,22 @@ impl TryFrom<Unchecked> for Membership {
     type Error = InvalidMembership;
     fn try_from(read: Unchecked) -> Result<Self, Self::Error> {
         let Unchecked { epoch, members, now, next, next_slot, protocol_level } = read;
-        Self { epoch, members, now, next, next_slot, protocol_level: protocol_level.unwrap_or_default() }.checked()
+        Self {
+            epoch,
+            members: members.into(),
+            now,
+            next,
+            next_slot,
+            protocol_level: protocol_level.unwrap_or_default(),
+        }
+        .checked()
     }
 }
 
 impl From<Membership> for Unchecked {
     fn from(membership: Membership) -> Self {
         let Membership { epoch, members, now, next, next_slot, protocol_level } = membership;
-        Self { epoch, members, now, next, next_slot, protocol_level: protocol_level.if_raised() }
+        Self { epoch, members: members.to_vec(), now, next, next_slot, protocol_level: protocol_level.if_raised() }
     }
 }
 
@@ -145,7 +132,7 @@ impl Membership {
     pub fn unknown() -> Self {
         Self {
             epoch: NO_EPOCH,
-            members: Vec::new(),
+            members: MemberList::default(),
             now: Placement::default(),
             next: None,
             next_slot: 0,
@@ -165,11 +152,10 @@ impl Membership {
             return Err(InvalidMembership::Twice(twice.node.to_string()));
         }
         let now = Placement { voters: (0..members.len()).collect(), ..Placement::default() };
-        Self { epoch: FIRST_EPOCH, members, now, next_slot, ..Self::unknown() }.checked()
+        Self { epoch: FIRST_EPOCH, members: members.into(), now, next_slot, ..Self::unknown() }.checked()
     }
 
-    pub(super) fn checked(mut self) -> Result<Self, InvalidMembership> {
-        self.members.sort_unstable_by_key(|member| member.slot);
+    pub(super) fn checked(self) -> Result<Self, InvalidMembership> {
         if self.epoch < FIRST_EPOCH {
             return Err(InvalidMembership::NoEpoch);
         }
@@ -280,12 +266,32 @@ impl Membership {
     /// The member that proposes under this number.
     #[must_use]
     pub fn member(&self, slot: usize) -> Option<&Member> {
-        self.members.iter().find(|member| member.replica() == slot)
+        self.members.with_slot(slot)
     }
 
     /// The members that have a vote, in the order of their slots: while it is joint, those of before and those of after.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| self.is_voter(member.replica()))
+        self.old_voters().union(self.new_voters()).filter_map(|slot| self.member(*slot))
+    }
+
+    /// The members of this name: a node that has come with another disk may have several.
+    pub(crate) fn members_named(&self, node: &NodeId) -> &[Member] {
+        self.members.named(node)
+    }
+
+    /// Whether one of the node's disks is a voter.
+    pub(crate) fn has_vote(&self, node: &NodeId) -> bool {
+        self.voters().any(|voter| voter.node == *node)
+    }
+
+    /// The members whose node has no vote on any disk.
+    pub(crate) fn observers(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !self.has_vote(&member.node))
+    }
+
+    /// How many members have no vote.
+    pub(crate) fn observer_count(&self) -> usize {
+        self.members.len() - self.voters().count()
     }
 
     /// The names of the members that have a vote, sorted, each once.
@@ -360,8 +366,7 @@ impl Membership {
     fn newest(&self, node: &NodeId) -> Option<&Member> {
         let votes_already = |member: &&Member| self.now.voters.contains(&member.replica());
         let has_vote = |member: &&Member| self.is_voter(member.replica());
-        let of_node = self.members.iter().filter(|member| member.node == *node);
-        of_node.min_by_key(|member| (has_vote(member), votes_already(member)))
+        self.members.named(node).iter().min_by_key(|member| (has_vote(member), votes_already(member)))
     }
 
     /// Which of them decide, by their slots.

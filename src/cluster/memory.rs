@@ -99,8 +99,7 @@ impl Memory {
     }
 }
 
-/// Everything remembered, per node. Written to the node header; bounded by its keys, as only voters get past the
-/// hello.
+/// Everything remembered, per node. The node header has room for the voters' part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PeerMemory {
@@ -171,6 +170,12 @@ impl PeerMemory {
     pub(crate) fn spoke(&mut self, node: &NodeId, disk: StorageId, spoken: Spoken) -> bool {
         let memory = self.peers.get_mut(node).filter(|memory| memory.storage_id == disk);
         memory.is_some_and(|memory| memory.spoken.replace(spoken).map(Spoken::version) != Some(spoken.version()))
+    }
+
+    /// What is remembered of the nodes that are to be kept.
+    pub(crate) fn only(&self, keep: impl Fn(&NodeId) -> bool) -> Self {
+        let kept = self.peers.iter().filter(|(node, _)| keep(node));
+        Self { peers: kept.map(|(node, memory)| (node.clone(), memory.clone())).collect(), required: self.required }
     }
 
     /// The last hello of `node`, and its disk.

@@ -4,6 +4,7 @@
 //!   quorums      PURE: what a majority is, and which voters have which shards
 //!   membership   PURE: the voters of an epoch, and their slots
 //!   change       PURE: from one epoch to the next
+//!   observers    PURE: members without a vote that come and go
 //!   recovery     PURE: the same without disks that are lost for good
 //!   founding     PURE: whether first voters on new disks are a new cluster
 //!   placement    PURE: which voters replicate which shard
@@ -24,8 +25,10 @@ pub mod founding;
 pub mod gossip;
 pub mod hello;
 pub mod horizon;
+mod member_list;
 pub mod membership;
 pub mod memory;
+pub(crate) mod observers;
 pub mod placement;
 pub mod protocol;
 mod quorums;

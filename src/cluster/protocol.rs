@@ -14,7 +14,7 @@ use crate::types::NodeId;
 pub struct ProtocolLevel(pub(crate) u16);
 
 impl ProtocolLevel {
-    /// Where every cluster begins. Versions 2, 3, 7 and 8 need no level: each pair of nodes agrees on them.
+    /// Where every cluster begins. Versions 2, 3 and 7 to 9 need no level: each pair of nodes agrees on them.
     pub(crate) const BASE: Self = Self(1);
     /// Transactions of more than 128 keys or 4 MiB.
     pub const LARGE_TRANSACTIONS: Self = Self(4);
@@ -64,6 +64,10 @@ pub(crate) struct VersionCensus(BTreeMap<NodeId, Spoken>);
 impl VersionCensus {
     pub(crate) fn add(&mut self, node: NodeId, spoken: Spoken) {
         self.0.entry(node).and_modify(|known| *known = spoken.max(*known)).or_insert(spoken);
+    }
+
+    pub(crate) fn has(&self, node: &NodeId) -> bool {
+        self.0.contains_key(node)
     }
 
     /// Why this member keeps the cluster below `level`, if it does.

@@ -52,6 +52,8 @@ pub const KEYS: &[KeySpec] = &[
     text("socket.mode", None),
     text("socket.listen", Some("--socket-listen")),
     text("socket.browser", None),
+    text("socket.tls.cert", None),
+    text("socket.tls.key", None),
     list("socket.quorum_reads", None),
     text("socket.replies_size_max", None),
     text("socket.replies_total_size_max", None),

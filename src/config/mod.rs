@@ -26,6 +26,7 @@ use std::path::Path;
 
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
 use crate::traces::TraceSettings;
+use crate::transport::port_identity::PortIdentity;
 
 pub use crate::api::access::{Rule, ShardPattern};
 pub use crate::api::limits::{OrgLimit, ShardLimit};
@@ -101,6 +102,8 @@ pub struct Setup {
     pub shard_limits: Vec<ShardLimit>,
     /// `socket.browser`, whether the TCP port serves the key browser: for `Node::start_with`.
     pub browser: bool,
+    /// `socket.tls`, the certificate of the TCP port.
+    pub(crate) tls: Option<PortIdentity>,
     /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::start_with`.
     pub memory_max: Option<u64>,
     /// `[traces]`, where that is switched on.
@@ -118,6 +121,7 @@ impl From<Config> for Setup {
             quorum_reads: Vec::new(),
             shard_limits: Vec::new(),
             browser: false,
+            tls: None,
             memory_max: None,
             traces: None,
             backup: None,
@@ -143,6 +147,7 @@ impl Setup {
             quorum_reads: validate::quorum_reads(&layers)?,
             shard_limits: access::shard_limits(&layers)?,
             browser: validate::browser(&layers, &config.access)?,
+            tls: validate::port_identity(&layers, &config.access)?,
             traces: traces::settings(&layers, environment)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,
             backup: validate::backup(&layers)?,

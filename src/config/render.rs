@@ -10,7 +10,7 @@ use crate::api::limits::{OrgLimit, ShardLimit};
 use crate::traces::{MILLION, TraceSettings};
 
 pub(super) fn to_toml(
-    Setup { config, listen, org_metrics_max, quorum_reads, shard_limits, browser, memory_max, traces, backup }: &Setup,
+    Setup { config, listen, org_metrics_max, quorum_reads, shard_limits, browser, tls, memory_max, traces, backup }: &Setup,
 ) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {
@@ -32,6 +32,8 @@ pub(super) fn to_toml(
         ("replies_total_size_max", text(size(config.socket.replies_total_size_max))),
     ];
     socket.extend(listen.map(|address| ("listen", text(address))));
+    socket
+        .extend(tls.as_ref().map(|tls| ("tls", format!("{{ cert = {}, key = {} }}", path(&tls.cert), path(&tls.key)))));
     socket.extend(browser.then(|| ("browser", true.to_string())));
     socket.extend((!quorum_reads.is_empty()).then(|| ("quorum_reads", list(quorum_reads))));
     section("socket", &socket);

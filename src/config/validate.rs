@@ -19,6 +19,7 @@ use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
 use crate::replication::outbox::{OUTBOX_BYTES_LIMIT, OUTBOX_ENTRIES_LIMIT};
+use crate::transport::port_identity::PortIdentity;
 use crate::types::{KEY_BYTES_LIMIT, NodeId, VALUE_BYTES_LIMIT};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -100,6 +101,19 @@ pub(super) fn browser(layers: &Layers, rules: &[Rule]) -> Result<bool, ConfigErr
         return Err(layers.wrong("socket.browser", want));
     }
     Ok(is_on)
+}
+
+pub(super) fn port_identity(layers: &Layers, rules: &[Rule]) -> Result<Option<PortIdentity>, ConfigError> {
+    let (cert, key) = ("socket.tls.cert", "socket.tls.key");
+    match (layers.get(cert).is_some(), layers.get(key).is_some()) {
+        (false, false) => Ok(None),
+        (true, false) => Err(layers.wrong(cert, "socket.tls.key beside it")),
+        (false, true) => Err(layers.wrong(key, "socket.tls.cert beside it")),
+        _ if port(layers, rules)?.is_none() => {
+            Err(layers.wrong(cert, "socket.listen beside it: TLS is for the TCP port"))
+        }
+        _ => Ok(Some(PortIdentity { cert: layers.path(cert, "")?, key: layers.path(key, "")? })),
+    }
 }
 
 pub(super) fn org_metrics_max(layers: &Layers) -> Result<usize, ConfigError> {

@@ -29,6 +29,7 @@ use crate::replication::quorum::{Foundations, Greeter, Installed, QuorumConfig, 
 use crate::replication::{QuorumReplicator, Replicator};
 use crate::store::{Store, StoreConfig, make_room_to_start};
 use crate::transport::{INBOX_CALLS_MAX, Inbox, Transport, alone, memory, quic};
+use crate::types::NodeId;
 use crate::{blocking, telemetry};
 
 /// The longest time a client may name for one request.
@@ -37,6 +38,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const DRAIN_REQUESTS: Duration = Duration::from_secs(10);
 /// How long the driver may take to end.
 const DRAIN_DRIVER: Duration = Duration::from_secs(3);
+const UNREGISTER_WITHIN: Duration = Duration::from_secs(2);
 /// How often the card is renewed and idle shards are looked for.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
 /// How often a node looks whether its data directory is still there.
@@ -197,7 +199,7 @@ impl Member {
             housekeeping.spawn(messages::follow_peers(
                 service.clone(),
                 view.transport.clone(),
-                view.replicator.watch(),
+                view.greeter.connections(),
             ));
         }
         if let Some((calls, to_driver)) = shipped {
@@ -207,7 +209,7 @@ impl Member {
         }
         if let Some(gossip) = view.gossip.read().clone() {
             housekeeping.spawn(follow_leavers(gossip.clone(), view.replicator.clone()));
-            housekeeping.spawn(follow_voters(gossip, view.replicator.clone()));
+            housekeeping.spawn(follow_voters(node.clone(), gossip, service.clone(), view.replicator.clone()));
         }
         Ok(Self { view, service, _housekeeping: housekeeping })
     }
@@ -309,7 +311,11 @@ impl Member {
         async move {
             let _guard = guard;
             let mut status = view.replicator.watch();
-            drop(tokio::time::timeout(config.timeout_default, status.wait_for(|status| status.health().is_ok())).await);
+            // Only its first comparison tells an observer that it is still a member.
+            let has_vote = view.greeter.membership().has_vote(&view.node);
+            let takes_writes =
+                |status: &QuorumStatus| status.health().is_ok() && (has_vote || status.not_compared.is_none());
+            drop(tokio::time::timeout(config.timeout_default, status.wait_for(takes_writes)).await);
             let _ = tokio::time::timeout(config.timeout_max, view.replayed()).await;
         }
     }
@@ -341,6 +347,8 @@ impl Member {
         if tokio::time::timeout(DRAIN_DRIVER, self.view.replicator.retire()).await.is_err() {
             tracing::warn!("updates under way did not end in time; what became of them is unknown");
         }
+        // An observer that gets no answer is struck off later, as one that has vanished.
+        let _ = tokio::time::timeout(UNREGISTER_WITHIN, self.view.replicator.unregister()).await;
     }
 
     /// Closes every connection and every file, after [`Member::leave`]. Until then this node still answers its peers.
@@ -480,12 +488,14 @@ async fn follow_leavers(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) 
     }
 }
 
-/// Has the current voters dialled.
-async fn follow_voters(gossip: Arc<Gossip>, replicator: Arc<QuorumReplicator>) {
+/// Tells the gossip and the relay of messages who votes.
+async fn follow_voters(node: NodeId, gossip: Arc<Gossip>, service: Arc<Service>, replicator: Arc<QuorumReplicator>) {
     let mut membership = replicator.membership();
     loop {
-        let voters = membership.borrow_and_update().voter_names();
-        gossip.set_voters(voters);
+        let known = membership.borrow_and_update().clone();
+        gossip.set_observers(known.observer_count());
+        gossip.set_voters(known.voter_names());
+        service.messages.set_voters(&node, known.voter_names()).await;
         if membership.changed().await.is_err() {
             return;
         }
@@ -512,7 +522,7 @@ async fn keep_house(view: Arc<NodeView>) {
         ready.set(if view.ready().is_ok() { 1.0 } else { 0.0 });
         show_votes(&view);
         for link in view.transport.links() {
-            let peer = link.node.as_str().to_owned();
+            let Some(peer) = view.greeter.metric_label(&link.node) else { continue };
             let seconds = link.round_trip.as_secs_f64();
             metrics::gauge!(telemetry::PEER_ROUND_TRIP, "peer" => peer).set(seconds);
         }

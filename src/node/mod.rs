@@ -183,7 +183,7 @@ impl Node {
 
     async fn start_as(start: Start, setup: Setup, surroundings: Surroundings) -> Result<Self, Error> {
         let memory = setup.memory_bounds();
-        let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, traces, backup, .. } = setup;
+        let Setup { config, quorum_reads, shard_limits, org_metrics_max, browser, tls, traces, backup, .. } = setup;
         let metrics = admin::install_metrics()?;
         let gate = Gate::with_quorum_reads(config.access.clone(), config.limits.clone(), quorum_reads)?;
         let offer = Offer::within(surroundings.open_files_max)?;
@@ -226,7 +226,8 @@ impl Node {
             exporter
         });
         let warm_up = member.warm_up();
-        let server = api::serve(socket, member.service()).await?;
+        let mut server = api::serve(socket, member.service()).await?;
+        server.set_tls(tls);
         member.mind(server.obstacle());
         let socket = Some(config.socket.path.clone());
         let admin =

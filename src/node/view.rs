@@ -182,6 +182,15 @@ impl Observe for NodeView {
         let links = self.transport.links();
         let gossiped = self.gossip.read().as_ref().map(|gossip| gossip.peers()).unwrap_or_default();
         let mut nodes: Vec<_> = status.peers.iter().map(|peer| self.peer(peer, &links, &gossiped)).collect();
+        if !membership.has_vote(&self.node) {
+            // Observers are not connected with each other, and in a large fleet they hear no gossip of each other.
+            for other in nodes.iter_mut().filter(|node| node.role == Role::Observer) {
+                other.live |= gossiped.iter().any(|peer| peer.live && peer.node == other.node);
+            }
+            if membership.observer_count() > gossip::MESH_OBSERVERS_MAX {
+                nodes.retain(|node| node.live || node.role != Role::Observer);
+            }
+        }
         nodes.push(self.me(&status));
         nodes.sort_by(|a, b| a.node.cmp(&b.node));
         let shown = ClusterStatus {

@@ -160,6 +160,11 @@ pub enum Seen {
 }
 
 impl Doubt {
+    /// The next look takes roots that move as no reason to compare, however long they have done so.
+    pub(crate) fn excuse_moving(&mut self) {
+        self.since = None;
+    }
+
     /// Looks at both roots, none where one is not known, about once a second. Rows are compared where both roots
     /// differ and stand still; where they have not been the same for long; and where the last comparison found the peer not
     /// `in_step`: each time after a pause that grows as long as it comes to nothing.

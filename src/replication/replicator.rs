@@ -128,6 +128,14 @@ pub trait Replicator: Send + Sync + 'static {
     #[doc(hidden)]
     async fn caught_up(&self) {}
 
+    /// Sends the commits at once that are being gathered for this peer: it waits for one of them.
+    #[doc(hidden)]
+    fn flush_to(&self, _peer: &crate::types::NodeId) {}
+
+    /// Returns once every subscriber has been given the commits that the store shows.
+    #[doc(hidden)]
+    fn wait_for_subscribers(&self) {}
+
     /// Has the shard's deletions forgotten that are older than `grace`, if this node is the one that sees to that. Nobody waits for it.
     #[doc(hidden)]
     fn collect_early(&self, _shard: &ShardId, _grace: Duration) {}

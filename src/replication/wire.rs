@@ -42,6 +42,12 @@ impl Batch {
         self.encode_behind(Vec::with_capacity(bytes))
     }
 
+    /// For its receiver to send on to other observers. It stands behind an empty batch, where otherwise a reading does.
+    pub(crate) fn encode_for_relay(&self) -> Result<Bytes, Malformed> {
+        let empty = Self { messages: Vec::new(), bundles: Vec::new(), ..*self };
+        self.encode_behind(empty.encode(0)?.into())
+    }
+
     pub(super) fn encode_behind(&self, mut encoded: Vec<u8>) -> Result<Bytes, Malformed> {
         self.pack(&mut PackedWriter(&mut encoded)).map_err(Malformed::because)?;
         Ok(encoded.into())

@@ -284,7 +284,7 @@ fn oddity(secret: &[u8]) -> Option<String> {
 }
 
 impl PemFile {
-    fn read(what: &'static str, path: &Path, kept: Kept) -> Result<Self, Error> {
+    pub(super) fn read(what: &'static str, path: &Path, kept: Kept) -> Result<Self, Error> {
         let held = read(what, path, PEM_BYTES_MAX, kept)?;
         // Between its sections PEM may have any bytes.
         let decoded = text::decode(&held).map(|text| text.as_bytes().to_vec());
@@ -304,14 +304,14 @@ impl PemFile {
         PrivateKeyDer::from_pem_slice(&self.held).map_err(|error| self.bad(what, error.to_string()))
     }
 
-    fn bad(&self, what: &'static str, reason: String) -> Error {
+    pub(super) fn bad(&self, what: &'static str, reason: String) -> Error {
         Error::Pem { what, path: self.path.clone(), reason }
     }
 }
 
 /// Which users may see what a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kept {
+pub(super) enum Kept {
     Open,
     Secret,
 }

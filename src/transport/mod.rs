@@ -16,6 +16,7 @@ mod certificate;
 mod dialer;
 mod identity;
 pub mod memory;
+pub(crate) mod port_identity;
 mod queue;
 pub mod quic;
 mod refusal;
@@ -205,6 +206,11 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Queues a protocol message; returns at once.
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError>;
+
+    /// [`Transport::send`] to one of so many `peers` that share the room of one queue.
+    fn send_sharing(&self, to: &NodeId, message: Bytes, _peers: usize) -> Result<(), SendError> {
+        self.send(to, message)
+    }
 
     /// Queues a gossip message for the node that lives at `to`: where the peer's packets come from, or where it was found
     /// when this node dialled; dropped where no connection leads there yet.

@@ -35,6 +35,11 @@ impl SendQueue {
 
     /// Queues a message, or says at once why not.
     pub(super) fn push(&self, message: Bytes) -> Result<(), SendError> {
+        self.push_sharing(message, 1)
+    }
+
+    /// The same for one of so many `queues` that share the bound on bytes.
+    pub(super) fn push_sharing(&self, message: Bytes, queues: usize) -> Result<(), SendError> {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(SendError::TooLarge);
         }
@@ -44,7 +49,7 @@ impl SendQueue {
                 return Err(SendError::NotConnected);
             }
             // An empty queue takes any message, or a large one could never go.
-            let is_too_much = waiting.bytes > 0 && waiting.bytes + message.len() > self.bytes_max;
+            let is_too_much = waiting.bytes > 0 && waiting.bytes + message.len() > self.bytes_max / queues.max(1);
             if waiting.messages.len() >= LANE_MESSAGES_MAX || is_too_much {
                 self.dropped.increment(1);
                 return Err(SendError::QueueFull);

@@ -9,7 +9,8 @@ const SEEDS_FOR_THE_RARE: u64 = 150;
 /// What `cargo test` does.
 const SHORT: Tier = Tier { seeds: 6, seeds_twice: 1, checks: &[Check::Determinism, Check::Seeds] };
 /// What `--ignored` and `--include-ignored` do.
-const LONG: Tier = Tier { seeds: 40, seeds_twice: 6, checks: &[Check::Determinism, Check::Bugs, Check::Seeds] };
+const LONG: Tier =
+    Tier { seeds: 40, seeds_twice: 6, checks: &[Check::Determinism, Check::Bugs, Check::Seeds, Check::Fleet] };
 /// The harness's flags that mean nothing here, and those of them that take a value.
 const FLAGS: &[&str] = &["--nocapture", "--no-capture", "--show-output", "--report-time", "-q", "--quiet"];
 const VALUED: &[&str] = &["--test-threads", "--format", "--color", "--logfile", "-Z"];
@@ -19,6 +20,8 @@ pub(crate) enum Check {
     Seeds,
     Determinism,
     Bugs,
+    /// In this very process, so it comes last.
+    Fleet,
 }
 
 impl Check {
@@ -27,6 +30,7 @@ impl Check {
             Self::Seeds => "seeds",
             Self::Determinism => "determinism",
             Self::Bugs => "bugs",
+            Self::Fleet => "fleet",
         }
     }
 }

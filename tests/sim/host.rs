@@ -63,8 +63,12 @@ impl Host {
 
     /// One tick of the world's time passes: everything runs that is due before its end.
     pub(crate) fn pass(&mut self) {
-        let drift = (TICK.as_nanos() as i64) * self.drift_ppm / MILLION;
-        self.local += Duration::from_nanos((TICK.as_nanos() as i64 + drift) as u64);
+        self.pass_for(TICK);
+    }
+
+    pub(crate) fn pass_for(&mut self, time: Duration) {
+        let drift = (time.as_nanos() as i64) * self.drift_ppm / MILLION;
+        self.local += Duration::from_nanos((time.as_nanos() as i64 + drift) as u64);
         let Some(process) = self.process.as_mut().filter(|_| !self.stopped) else { return };
         let due = whole_ticks(self.local) - process.at;
         if due.is_zero() {

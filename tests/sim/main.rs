@@ -5,6 +5,7 @@
 //! cargo test --test sim                                # a few seeds, and that one repeats
 //! cargo test --test sim -- --ignored                   # 40 seeds, and that planted bugs are found
 //! cargo test --test sim -- seeds --seeds 5000 --from 1000    # --until-failure: no further than the first that fails
+//! OBSERVERS=500 cargo test --test sim -- fleet         # a Deployment of that size, with rollouts
 //! SEED=7 cargo test --test sim                         # one world, with its story
 //! BUG=local-reads SEED=7 cargo test --test sim         # one with something wrong in it (bugs.rs)
 //! ```
@@ -27,6 +28,7 @@ mod depot;
 #[allow(dead_code, reason = "its own tests use all of it")]
 mod disk;
 mod faults;
+mod fleet;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/history.rs"]
 mod history;
@@ -108,6 +110,7 @@ fn check_one(check: Check, arguments: &Arguments, known: &mut Vec<Report>) -> bo
         Check::Seeds => seeds(arguments, std::mem::take(known)),
         Check::Determinism => determinism(arguments, known),
         Check::Bugs => every_bug_is_found(),
+        Check::Fleet => fleet::holds(arguments.from),
     });
     println!("test {} ... {} ({:.1} s)\n", check.name(), if passed { "ok" } else { "FAILED" }, took.as_secs_f64());
     passed

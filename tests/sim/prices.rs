@@ -39,13 +39,19 @@ pub(crate) async fn subscribe(own: u32, node: RespInMemory) {
     reader.ask(DATABASE).await;
     subscriber.ask("SUBSCRIBE prices").await;
     while let Said::Words(message) = subscriber.hear("a message").await {
-        let (key, sent) = message[2].split_once(' ').expect("a key and a time");
-        let took = story::now() - Duration::from_millis(sent.parse().expect("a time"));
-        let read = reader.ask(&format!("EXISTS {key}")).await;
-        tell!("heard of {key} after {took:?}, and read {read:?}");
-        if took < PROMISED_WITHIN && read == Said::Words(vec!["0".to_owned()]) {
-            story::fail(format!("a message has overtaken the write of {key}: it came after {took:?}"));
-        }
+        let key = check_written(&message[2], &mut reader).await;
         sometimes!(!key.starts_with(&format!("price:{own}:")), "a message was heard on another node");
     }
+}
+
+/// Returns the key of a message that names one, and the time at which it was sent.
+pub(crate) async fn check_written<'a>(message: &'a str, reader: &mut Redis) -> &'a str {
+    let (key, sent) = message.split_once(' ').expect("a key and a time");
+    let took = story::now() - Duration::from_millis(sent.parse().expect("a time"));
+    let read = reader.ask(&format!("EXISTS {key}")).await;
+    tell!("heard of {key} after {took:?}, and read {read:?}");
+    if took < PROMISED_WITHIN && read == Said::Words(vec!["0".to_owned()]) {
+        story::fail(format!("a message has overtaken the write of {key}: it came after {took:?}"));
+    }
+    key
 }

@@ -108,7 +108,13 @@ pub(crate) struct Program {
 /// Every second start of a process keeps so few rows in memory that it has to read its files.
 const CACHE_OF_FEW_ROWS: &str = "1KiB";
 
-fn config(name: &NodeId, voters: &[NodeId], boot: u64, grace: Option<Duration>, factor: Option<usize>) -> Config {
+pub(crate) fn config(
+    name: &NodeId,
+    voters: &[NodeId],
+    boot: u64,
+    grace: Option<Duration>,
+    factor: Option<usize>,
+) -> Config {
     // Addresses are given in the order of joining, whatever the names.
     let seeds = (1..=voters.len()).map(|n| format!("10.0.0.{n}:7117")).collect();
     let overrides = Overrides::default()

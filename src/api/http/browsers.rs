@@ -12,9 +12,9 @@ use crate::api::ApiError;
 const SITE: &str = "sec-fetch-site";
 
 /// Refuses what a page may have sent, unless the node `has_page` and that one did. For requests without a known token.
-pub(super) fn check(headers: &HeaderMap, has_page: bool) -> Result<(), ApiError> {
+pub(super) fn check(headers: &HeaderMap, has_page: bool, is_tls: bool) -> Result<(), ApiError> {
     let is_of_page = headers.contains_key(ORIGIN) || headers.get(SITE).is_some_and(|site| site != "none");
-    if is_of_page && !(has_page && is_same_origin(headers)) {
+    if is_of_page && !(has_page && is_same_origin(headers, is_tls)) {
         return Err(ApiError::Forbidden("a web page's request to the TCP port takes a token".to_owned()));
     }
     check_host(headers)
@@ -31,9 +31,10 @@ pub(super) fn check_host(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// By `Host`, not by the port that the node listens on: a forwarded port has another number.
-fn is_same_origin(headers: &HeaderMap) -> bool {
+fn is_same_origin(headers: &HeaderMap, is_tls: bool) -> bool {
     let Some(host) = headers.get(HOST) else { return false };
-    let is_host = |origin: &HeaderValue| origin.as_bytes().strip_prefix(b"http://") == Some(host.as_bytes());
+    let scheme = if is_tls { "https://" } else { "http://" };
+    let is_host = |origin: &HeaderValue| origin.as_bytes().strip_prefix(scheme.as_bytes()) == Some(host.as_bytes());
     headers.get_all(ORIGIN).iter().all(is_host) && headers.get_all(SITE).iter().all(|site| site == "same-origin")
 }
 
@@ -65,8 +66,10 @@ mod tests {
         ] {
             let given = [("host", host), ("origin", origin), (SITE, site)].into_iter().filter(|(_, v)| !v.is_empty());
             let headers = given.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-            assert_eq!(check(&headers, true).is_ok(), is_own, "{headers:?}");
-            assert!(check(&headers, false).is_err(), "{headers:?}");
+            assert_eq!(check(&headers, true, false).is_ok(), is_own, "{headers:?}");
+            assert!(check(&headers, false, false).is_err(), "{headers:?}");
+            let is_own_over_tls = origin.starts_with("https") || (is_own && origin.is_empty());
+            assert_eq!(check(&headers, true, true).is_ok(), is_own_over_tls, "{headers:?}");
         }
     }
 }

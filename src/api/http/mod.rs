@@ -191,7 +191,7 @@ async fn route(guest: &Guest, backlog: Arc<Backlog>, mut request: Request<Incomi
             return Ok(browsers::check_host(request.headers()).map(|()| page::answer()).into_response());
         }
         if !caller.has_known_token()
-            && let Err(why) = browsers::check(request.headers(), caller.has_page())
+            && let Err(why) = browsers::check(request.headers(), caller.has_page(), caller.presence().is_over_tls())
         {
             return Ok(why.into_response());
         }

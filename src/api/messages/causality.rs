@@ -107,6 +107,14 @@ impl RecentCommits {
         versions.iter().rev().take(new).chain(older).filter(is_due).take_while(fits).cloned().collect()
     }
 
+    /// Has a peer's commits go ahead of the messages that this node forwards. Those that its copy [shows](Self::shown) are among its own.
+    pub(super) fn adopt(&self, versions: &[KeyVersion], replicator: &dyn Replicator) {
+        replicator.wait_for_subscribers();
+        for version in versions.iter().rev().filter(|KeyVersion(shard, ..)| !replicator.holds(shard)) {
+            self.ring.lock().push(version.clone());
+        }
+    }
+
     /// Waits until this node's local reads show a peer's commits.
     pub(super) async fn shown(&self, versions: &[KeyVersion], store: &Store, replicator: &dyn Replicator) {
         // The first read of any other shard fetches it from a majority.

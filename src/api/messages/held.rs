@@ -50,9 +50,8 @@ impl HeldMessages {
 
     pub(super) fn push(&mut self, item: RelayItem, arrived: Duration, steps: &mut Vec<RelayStep>) {
         let org = match &item {
-            RelayItem::Message(message) => Some(&message.channel.scope.org),
             RelayItem::Commits(versions) => versions.first().map(KeyVersion::org),
-            _ => None,
+            other => other.message().map(|message| &message.channel.scope.org),
         };
         let Some(queue) = org.and_then(|org| self.by_org.get_mut(org)) else { return self.pass(item, arrived, steps) };
         (queue.bytes, self.bytes) = (queue.bytes + item.weight(), self.bytes + item.weight());
@@ -62,7 +61,7 @@ impl HeldMessages {
         {
             steps.push(RelayStep::Early);
             let items = self.take(&largest.clone()).map(|(item, _)| item);
-            steps.extend(items.filter(|item| matches!(item, RelayItem::Message(_))).map(RelayStep::TakeIn));
+            steps.extend(items.filter(|item| item.message().is_some()).map(RelayStep::TakeIn));
         }
     }
 

@@ -1,19 +1,21 @@
 //! Where the publishers, subscribers and peers of one node meet.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::causality::RecentCommits;
+use super::duplicates::{DuplicateFilter, MessageId};
 use super::mailbox::{Delivery, Mailbox, Posted, Publication};
 use super::outlet::{Outlet, RelayItem};
-use super::remote::RemoteTopics;
-use super::table::{Audience, By, Topic, TopicEntry, TopicTable};
-use crate::api::admission::budget::{Budget, ITEM_STEPS, SLICE_STEPS, Slice, copy_steps};
+use super::remote::{CountOf, RemoteTopics};
+use super::routes::{Routes, Subscribed};
+use super::table::{By, Topic, TopicEntry};
+use crate::api::admission::budget::{ITEM_STEPS, Slice, copy_steps};
 use crate::api::admission::pool::Pool;
 use crate::api::admission::pools::Pools;
 use crate::api::error::ApiError;
@@ -21,8 +23,6 @@ use crate::memory::MemoryBounds;
 use crate::store::Store;
 use crate::types::{NodeId, ShardId};
 
-/// What the patterns may take over one message.
-const MATCH_STEPS_MAX: usize = 8 * SLICE_STEPS;
 /// How many patterns of a namespace may be the same up to their first wildcard: each is tried on each such message.
 const PATTERNS_ALIKE_MAX: usize = 4096;
 /// How many topics are looked at under the lock at once.
@@ -33,40 +33,14 @@ const CHANGE_STEPS: usize = 8 * ITEM_STEPS;
 #[derive(Debug)]
 pub(crate) struct Hub {
     routes: RwLock<Routes>,
+    /// Of the last message. Held while the next goes into the outlets, so that all have the same order.
+    last: Mutex<MessageId>,
+    duplicates: Mutex<DuplicateFilter>,
     /// Of the messages in all mailboxes.
     bytes: Arc<Pool>,
     /// Of the messages that wait for one peer.
     outlet_bytes_max: usize,
     pub(super) commits: Arc<RecentCommits>,
-}
-
-/// Under one lock, so that a peer hears of the changes of a topic in their order.
-#[derive(Debug)]
-struct Routes {
-    table: TopicTable<Arc<Mailbox>>,
-    remote: RemoteTopics,
-    outlets: BTreeMap<NodeId, Arc<Outlet>>,
-}
-
-impl Routes {
-    fn matching(&self, channel: &Topic, slice: &mut Slice) -> Result<Vec<TopicEntry<'_, Arc<Mailbox>>>, ApiError> {
-        let budget = Budget::of_steps(MATCH_STEPS_MAX);
-        let found = self.table.matching(channel, &budget);
-        slice.spend(MATCH_STEPS_MAX - budget.steps_left());
-        found.map_err(|_| {
-            ApiError::TooLarge(format!(
-                "the subscribed patterns take more than {MATCH_STEPS_MAX} steps over this channel's name, so nothing was published: \
-                 use a shorter name, or fewer or simpler patterns"
-            ))
-        })
-    }
-
-    fn change_local(&mut self, topic: &Topic, change: impl FnOnce(&mut Vec<Arc<Mailbox>>)) {
-        let count = self.table.change(topic, |audience| change(&mut audience.local));
-        for outlet in self.outlets.values() {
-            outlet.put(RelayItem::subscribers(topic, count));
-        }
-    }
 }
 
 pub(in crate::api) struct Published {
@@ -80,9 +54,10 @@ pub(in crate::api) struct Published {
 impl Hub {
     pub(in crate::api) fn new(pools: &Pools, memory: &MemoryBounds) -> Arc<Self> {
         let remote = RemoteTopics::new(Arc::clone(&pools.peer_subscriptions));
-        let routes = Routes { table: TopicTable::new(), remote, outlets: BTreeMap::new() };
         Arc::new(Self {
-            routes: RwLock::new(routes),
+            routes: RwLock::new(Routes::new(remote)),
+            last: Mutex::new(MessageId { origin: rand::random(), ..MessageId::default() }),
+            duplicates: Mutex::default(),
             bytes: Arc::clone(&pools.mailboxes),
             outlet_bytes_max: memory.peer_messages,
             commits: Arc::default(),
@@ -92,17 +67,17 @@ impl Hub {
     pub(in crate::api) fn publish(&self, message: Publication, slice: &mut Slice) -> Result<Published, ApiError> {
         let routes = self.routes.read();
         let found = routes.matching(&message.channel, slice)?;
-        let (mut subscribers, mut is_crowded) = (0, false);
+        let (mut id, mut is_crowded) = (self.last.lock(), false);
+        id.number += 1;
         for (peer, outlet) in &routes.outlets {
-            let there = found.iter().flat_map(|(_, audience)| &audience.remote).filter(|(node, _)| node == peer);
-            let there = there.map(|(_, count)| *count as usize).sum();
-            if there > 0 || routes.remote.wants_all(peer) {
-                is_crowded |= outlet.put_message(message.clone(), there);
-                subscribers += there;
+            if let Some(deliveries) = routes.deliveries_through(peer, &found) {
+                is_crowded |= outlet.put_message(message.clone(), *id, deliveries);
+                slice.spend(deliveries * ITEM_STEPS);
             }
         }
-        slice.spend(subscribers * ITEM_STEPS);
-        subscribers += self.post(message, &found, slice);
+        drop(id);
+        self.post(message, &found, slice);
+        let subscribers = found.iter().map(|(_, audience)| routes.count(audience)).sum();
         Ok(Published { subscribers, is_crowded })
     }
 
@@ -119,11 +94,11 @@ impl Hub {
 
     /// How many subscribers a message would reach now.
     pub(in crate::api) fn reach(&self, channel: &Topic, slice: &mut Slice) -> Result<usize, ApiError> {
-        Ok(self.routes.read().matching(channel, slice)?.iter().map(|(_, audience)| audience.count()).sum())
+        let routes = self.routes.read();
+        Ok(routes.matching(channel, slice)?.iter().map(|(_, audience)| routes.count(audience)).sum())
     }
 
-    /// Returns the number of deliveries.
-    fn post(&self, message: Publication, found: &[TopicEntry<'_, Arc<Mailbox>>], slice: &mut Slice) -> usize {
+    fn post(&self, message: Publication, found: &Subscribed<'_>, slice: &mut Slice) {
         let deliveries: usize = found.iter().map(|(_, audience)| audience.local.len()).sum();
         slice.spend((1 + deliveries) * (ITEM_STEPS + copy_steps(message.payload.len())));
         let posted = Posted::new(message, deliveries, &self.bytes);
@@ -133,7 +108,6 @@ impl Hub {
                 mailbox.put(Delivery { posted: Arc::clone(&posted), pattern });
             }
         }
-        deliveries
     }
 
     /// For a mailbox that is not subscribed to the topic yet.
@@ -169,7 +143,8 @@ impl Hub {
 
     /// Of exactly this channel or pattern, on all nodes.
     pub(in crate::api) fn subscribers(&self, topic: &Topic) -> usize {
-        self.routes.read().table.get(topic).map_or(0, Audience::count)
+        let routes = self.routes.read();
+        routes.table.get(topic).map_or(0, |audience| routes.count(audience))
     }
 
     /// Those that have subscribers on some node. The lock is taken for a page at a time.
@@ -178,7 +153,7 @@ impl Hub {
         let mut next = Some(Bound::Included(first.clone()));
         let pages = std::iter::from_fn(move || {
             let mut page = Vec::new();
-            next = self.visit(next.take()?.as_ref(), |topic, _| page.push(topic.clone()));
+            next = self.visit(next.take()?.as_ref(), |_, (topic, _)| page.push(topic.clone()));
             Some(page)
         });
         pages.flatten().take_while(move |topic| topic.is_beside(&first))
@@ -190,9 +165,7 @@ impl Hub {
     /// Takes the place of the outlet that the peer had.
     pub(super) fn open(&self, peer: &NodeId, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Arc<Outlet> {
         let outlet = Arc::new(Outlet::new(self.outlet_bytes_max, commits));
-        if let Some(before) = self.routes.write().outlets.insert(peer.clone(), Arc::clone(&outlet)) {
-            before.close();
-        }
+        self.routes.write().open(peer, Arc::clone(&outlet));
         outlet
     }
 
@@ -202,59 +175,114 @@ impl Hub {
     }
 
     /// Tells a new outlet of a page of this node's subscriptions. Returns where to go on.
-    pub(super) fn introduce(&self, outlet: &Outlet, from: Bound<&Topic>) -> Option<Bound<Topic>> {
-        self.visit(from, |topic, audience| {
-            if !audience.local.is_empty() {
-                outlet.put(RelayItem::subscribers(topic, audience.local.len()));
-            }
-        })
+    pub(super) fn introduce(&self, peer: &NodeId, outlet: &Arc<Outlet>, from: Bound<&Topic>) -> Option<Bound<Topic>> {
+        self.visit(from, |routes, entry| routes.introduce(peer, outlet, entry))
     }
 
     fn visit(
         &self,
         from: Bound<&Topic>,
-        mut visit: impl FnMut(&Topic, &Audience<Arc<Mailbox>>),
+        mut visit: impl FnMut(&Routes, TopicEntry<'_, Arc<Mailbox>>),
     ) -> Option<Bound<Topic>> {
         let routes = self.routes.read();
         let mut entries = routes.table.from(from);
-        entries.by_ref().take(PAGE_TOPICS).for_each(|(topic, audience)| visit(topic, audience));
+        entries.by_ref().take(PAGE_TOPICS).for_each(|entry| visit(&routes, entry));
         entries.next().map(|(topic, _)| Bound::Included(topic.clone()))
     }
 
-    pub(super) fn take_in(&self, peer: &NodeId, item: RelayItem, slice: &mut Slice) {
-        let outlet = || self.routes.read().outlets.get(peer).cloned();
+    pub(crate) async fn set_voters(&self, me: &NodeId, voters: Vec<NodeId>) {
+        let mut next = self.routes.write().set_voters(me, voters).then_some(Bound::Unbounded);
+        while let Some(from) = next {
+            next = self.visit(from.as_ref(), |routes, (topic, audience)| {
+                if !audience.remote.is_empty() {
+                    routes.tell_observers(topic, routes.outlets.iter().filter(|(_, outlet)| outlet.is_current()));
+                }
+            });
+            tokio::task::yield_now().await;
+        }
+    }
+
+    pub(super) fn forwards_for(&self, peer: &NodeId) -> bool {
+        self.routes.read().forwards_for(peer)
+    }
+
+    /// Takes in what has come `now` from `peer`, on the `call` of this number.
+    pub(super) fn take_in(&self, now: Duration, peer: &NodeId, call: u32, item: RelayItem, slice: &mut Slice) {
         match item {
             RelayItem::Message(message) => {
                 if let Ok(found) = self.routes.read().matching(&message.channel, slice) {
                     self.post(message, &found, slice);
                 }
             }
-            RelayItem::Subscribers(topic, count) => {
-                slice.spend(CHANGE_STEPS + topic.weight());
-                self.set_remote(peer, &topic, count);
+            RelayItem::Numbered(message, id) => self.receive(now, peer, call, message, id, slice),
+            RelayItem::Subscribers(topic, count) => self.set_remote(peer, CountOf::Peer, &topic, count, slice),
+            RelayItem::OtherObservers(topic, count) => {
+                self.set_remote(peer, CountOf::OtherObservers, &topic, count, slice);
             }
-            RelayItem::Mark(mark) => outlet().iter().for_each(|outlet| outlet.put(RelayItem::Confirmed(mark))),
-            RelayItem::Confirmed(mark) => outlet().iter().for_each(|outlet| outlet.confirm(mark)),
-            // The relay has waited for them.
-            RelayItem::Commits(_) => {}
+            RelayItem::Overflow(is_so) => self.routes.write().set_overflowing(peer, is_so),
+            RelayItem::Confirmed(mark) => {
+                self.routes.read().outlets.get(peer).into_iter().for_each(|outlet| outlet.confirm(mark));
+            }
+            // The relay sees to these.
+            RelayItem::Mark(_) | RelayItem::Commits(_) => {}
         }
     }
 
-    fn set_remote(&self, peer: &NodeId, topic: &Topic, count: u32) {
-        let Routes { table, remote, .. } = &mut *self.routes.write();
-        remote.set(table, peer, topic, count);
+    fn receive(&self, now: Duration, peer: &NodeId, call: u32, message: Publication, id: MessageId, slice: &mut Slice) {
+        let routes = self.routes.read();
+        let Ok(found) = routes.matching(&message.channel, slice) else { return };
+        // Never a second time, as two nodes may each take the other for an observer.
+        if id.call == 0 && routes.forwards_for(peer) {
+            for (other, outlet) in routes.observers().filter(|(other, _)| *other != peer) {
+                if let Some(deliveries) = routes.deliveries_at(other, &found) {
+                    outlet.put_message(message.clone(), MessageId { call, ..id }, deliveries);
+                    slice.spend(ITEM_STEPS);
+                }
+            }
+        }
+        // Only for messages with a subscriber here: all paths bring those. Held, or the next one could pass it on another path.
+        if found.iter().any(|(_, audience)| !audience.local.is_empty()) {
+            let mut duplicates = self.duplicates.lock();
+            if duplicates.is_new(now, peer, id, &message.channel.scope.org) {
+                self.post(message, &found, slice);
+            }
+        }
+    }
+
+    /// Tells the peer that all before its mark is taken in: here, and by the observers that it was forwarded to.
+    pub(super) async fn confirm(&self, peer: &NodeId, mark: u64) {
+        let others: Vec<_> = {
+            let routes = self.routes.read();
+            let others = routes.observers().filter(|(other, _)| *other != peer && routes.forwards_for(peer));
+            others.map(|(_, outlet)| Arc::clone(outlet)).collect()
+        };
+        join_all(others.iter().map(|outlet| outlet.flush())).await;
+        self.routes.read().outlets.get(peer).into_iter().for_each(|outlet| outlet.put(RelayItem::Confirmed(mark)));
+    }
+
+    fn set_remote(&self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32, slice: &mut Slice) {
+        let mut routes = self.routes.write();
+        slice.spend(CHANGE_STEPS + topic.weight() + routes.outlets.len() * ITEM_STEPS);
+        routes.set_remote(peer, of, topic, count);
     }
 
     /// Forgets the subscribers of a peer whose stream has ended.
     pub(super) async fn forget(&self, peer: &NodeId) {
-        self.routes.write().remote.forget_unlisted(peer);
-        let mut next = Some(Bound::Unbounded);
+        self.routes.write().forget(peer);
+        self.duplicates.lock().end_paths(peer);
+        let (mut next, mut slice) = (Some(Bound::Unbounded), Slice::default());
         while let Some(from) = next {
-            let mut topics = Vec::new();
-            next = self.visit(from.as_ref(), |topic, audience| {
-                topics.extend(audience.remote.iter().any(|(node, _)| node == peer).then(|| topic.clone()));
+            let mut counted = Vec::new();
+            next = self.visit(from.as_ref(), |_, (topic, audience)| {
+                for (of, counts) in [(CountOf::Peer, &audience.remote), (CountOf::OtherObservers, &audience.forwarded)]
+                {
+                    counted.extend(counts.contains_key(peer).then(|| (of, topic.clone())));
+                }
             });
-            topics.iter().for_each(|topic| self.set_remote(peer, topic, 0));
+            for (of, topic) in counted {
+                self.set_remote(peer, of, &topic, 0, &mut slice);
+                slice.pause(0).await;
+            }
             tokio::task::yield_now().await;
         }
     }
@@ -276,14 +304,15 @@ mod tests {
             hub.publish(Publication { channel: topic(name), payload: "m".into() }, &mut Slice::default()).unwrap();
             !outlet.take().unwrap().is_empty()
         };
+        let subscribe = |name, count| hub.set_remote(&peer, CountOf::Peer, &topic(name), count, &mut Slice::default());
         for name in ["1", "2", "3", "3"] {
-            hub.set_remote(&peer, &topic(name), 1);
+            subscribe(name, 1);
         }
         assert_eq!((pools.peer_subscriptions.taken(), hub.subscribers(&topic("3"))), (2 * 1_025, 0));
         assert!(is_sent("3"));
-        hub.set_remote(&peer, &topic("3"), 0);
+        subscribe("3", 0);
         assert!(is_sent("2") && !is_sent("3"));
-        hub.set_remote(&peer, &topic("4"), 1);
+        subscribe("4", 1);
         hub.forget(&peer).await;
         assert!(pools.peer_subscriptions.taken() == 0 && !is_sent("4"));
     }

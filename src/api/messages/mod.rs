@@ -7,8 +7,12 @@
 //!
 //! Nodes tell each other how many subscribers they have of each channel and pattern, so a message goes only where it is wanted. A
 //! client hears that it is subscribed once the peers know: it may then ask for a reply that another node publishes.
+//!
+//! Observers are not connected with each other. Every voter forwards between them, and tells each how many subscribers the others have.
+//! So a message comes by several paths, and the loss of a voter loses none.
 
 mod causality;
+mod duplicates;
 mod held;
 mod hub;
 mod mailbox;
@@ -16,6 +20,7 @@ mod outlet;
 mod queue;
 mod relay;
 mod remote;
+mod routes;
 mod table;
 
 pub(crate) use hub::Hub;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use super::causality::{KeyVersion, RecentCommits};
+use super::duplicates::MessageId;
 use super::mailbox::Publication;
 use super::queue::WeighedQueue;
 use super::table::Topic;
@@ -31,6 +32,7 @@ const CONFIRM_WITHIN: Duration = Duration::from_millis(500);
 /// What nodes tell each other. A list of them in MessagePack is one answer of the call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum RelayItem {
+    /// From an older node, or for one.
     Message(Publication),
     /// So many connections of the sender are subscribed now.
     Subscribers(Topic, u32),
@@ -39,6 +41,11 @@ pub(super) enum RelayItem {
     Confirmed(u64),
     /// Of one org. To be shown by the receiver's copy before it delivers the org's messages that follow.
     Commits(Vec<KeyVersion>),
+    Numbered(Publication, MessageId),
+    /// The sender, a voter, forwards the receiver's messages to so many subscribers now.
+    OtherObservers(Topic, u32),
+    /// Whether there are topics beyond those, for which the sender has no room.
+    Overflow(bool),
 }
 
 impl RelayItem {
@@ -46,11 +53,18 @@ impl RelayItem {
         Self::Subscribers(topic.clone(), u32::try_from(count).unwrap_or(u32::MAX))
     }
 
+    pub(super) fn message(&self) -> Option<&Publication> {
+        match self {
+            Self::Message(message) | Self::Numbered(message, _) => Some(message),
+            _ => None,
+        }
+    }
+
     pub(super) fn weight(&self) -> usize {
         match self {
-            Self::Message(message) => message.weight(),
-            Self::Subscribers(topic, _) => size_of::<Self>() + topic.name.len(),
-            Self::Mark(_) | Self::Confirmed(_) => size_of::<Self>(),
+            Self::Message(message) | Self::Numbered(message, _) => message.weight(),
+            Self::Subscribers(topic, _) | Self::OtherObservers(topic, _) => size_of::<Self>() + topic.name.len(),
+            Self::Mark(_) | Self::Confirmed(_) | Self::Overflow(_) => size_of::<Self>(),
             Self::Commits(versions) => versions.iter().map(KeyVersion::weight).sum(),
         }
     }
@@ -74,6 +88,8 @@ struct Items {
     /// Of the messages since the last confirmation.
     deliveries: usize,
     marks: u64,
+    /// Something has been put in since the last mark.
+    is_unmarked: bool,
     /// How many commits there were when each org's were last listed.
     listed: KeyMap<Org, u64>,
     is_closed: bool,
@@ -82,6 +98,11 @@ struct Items {
 impl Outlet {
     pub(super) fn new(bytes_max: usize, commits: Option<(Arc<RecentCommits>, Arc<Store>)>) -> Self {
         Self { bytes_max, commits, ..Self::default() }
+    }
+
+    /// False for a peer that knows only plain messages, its sender's own subscribers, and marks.
+    pub(super) fn is_current(&self) -> bool {
+        self.commits.is_some()
     }
 
     pub(super) fn is_crowded(&self) -> bool {
@@ -93,11 +114,14 @@ impl Outlet {
     }
 
     /// For a message with so many subscribers at the peer. True where its publisher should [flush](Self::flush).
-    pub(super) fn put_message(&self, message: Publication, deliveries: usize) -> bool {
+    pub(super) fn put_message(&self, message: Publication, id: MessageId, deliveries: usize) -> bool {
         let waiting = &mut *self.waiting.lock();
         // Under the same lock, or another publisher's message would get ahead of them.
         self.put_commits(waiting, &message.channel.scope.org);
-        self.put_into(waiting, RelayItem::Message(message));
+        self.put_into(
+            waiting,
+            if self.is_current() { RelayItem::Numbered(message, id) } else { RelayItem::Message(message) },
+        );
         waiting.deliveries += deliveries;
         waiting.queue.bytes() > CROWDED_BYTES || waiting.deliveries >= CROWDED_DELIVERIES
     }
@@ -117,9 +141,10 @@ impl Outlet {
 
     fn put_into(&self, waiting: &mut Items, item: RelayItem) {
         waiting.is_closed |= waiting.queue.bytes() > CLOSED_TIMES * self.bytes_max;
-        if matches!(item, RelayItem::Message(_)) && waiting.queue.bytes() > self.bytes_max {
+        if item.message().is_some() && waiting.queue.bytes() > self.bytes_max {
             metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
         } else if !waiting.is_closed {
+            waiting.is_unmarked |= !matches!(item, RelayItem::Mark(_) | RelayItem::Confirmed(_));
             waiting.queue.push(item.weight(), item);
             self.bell.notify_one();
         }
@@ -141,8 +166,10 @@ impl Outlet {
     pub(super) async fn flush(&self) {
         let mark = {
             let waiting = &mut *self.waiting.lock();
-            waiting.marks += 1;
-            self.put_into(waiting, RelayItem::Mark(waiting.marks));
+            if std::mem::take(&mut waiting.is_unmarked) {
+                waiting.marks += 1;
+                self.put_into(waiting, RelayItem::Mark(waiting.marks));
+            }
             waiting.marks
         };
         let mut confirmed = self.confirmed.subscribe();

@@ -24,14 +24,13 @@ use crate::types::NodeId;
 use crate::{messagepack, telemetry};
 
 /// The request, with the version of its answers: a text in MessagePack.
-const REQUEST: &[u8] = b"\xaamessages 2";
-/// Of nodes that know no [`RelayItem::Commits`], and for those.
+const REQUEST: &[u8] = b"\xaamessages 3";
+/// Of nodes that know no [`RelayItem::Commits`] nor what follows them, and for those.
 const OLDER_REQUEST: &[u8] = b"\xaamessages 1";
 /// Before a peer that refused is called again. It may have been upgraded by then.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
-/// The least and the most time between two looks for new peers.
-const LOOK_PAUSE_MIN: Duration = Duration::from_millis(5);
-const LOOK_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The least time between two looks for new peers.
+const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Answers the calls for messages, and hands all others on, until the transport ends. Commits are remembered from the call on.
 pub(crate) fn serve_peers(
@@ -53,7 +52,7 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
             streams.spawn(async move {
                 tokio::select! {
                     biased;
-                    _ = stream(&hub, &outlet, &call.answers) => {}
+                    _ = stream(&hub, &call.node, &outlet, &call.answers) => {}
                     () = call.answers.closed() => {}
                 }
                 hub.close(&outlet);
@@ -64,11 +63,11 @@ async fn answer_calls(service: Arc<Service>, mut calls: mpsc::Receiver<Call>, ot
     }
 }
 
-async fn stream(hub: &Hub, outlet: &Outlet, answers: &mpsc::Sender<Bytes>) -> Option<()> {
+async fn stream(hub: &Hub, peer: &NodeId, outlet: &Arc<Outlet>, answers: &mpsc::Sender<Bytes>) -> Option<()> {
     let mut unintroduced = Some(Bound::Unbounded);
     loop {
         if !outlet.is_crowded() {
-            unintroduced = unintroduced.and_then(|from| hub.introduce(outlet, from.as_ref()));
+            unintroduced = unintroduced.and_then(|from| hub.introduce(peer, outlet, from.as_ref()));
         }
         let batch = outlet.take()?;
         if !batch.is_empty() {
@@ -94,10 +93,14 @@ pub(crate) async fn follow_peers<T>(
         for link in transport.links().into_iter().filter(|link| called.insert(link.node.clone())) {
             calls.spawn(follow(Arc::clone(&service), Arc::clone(&transport), link.node));
         }
-        tokio::time::sleep(LOOK_PAUSE_MIN).await;
+        tokio::time::sleep(LOOK_PAUSE).await;
         tokio::select! {
-            Some(Ok(peer)) = calls.join_next() => drop(called.remove(&peer)),
-            news = tokio::time::timeout(LOOK_PAUSE_MAX, news.changed()) => if matches!(news, Ok(Err(_))) { return },
+            Some(ended) = calls.join_next() => {
+                for peer in std::iter::once(ended).chain(std::iter::from_fn(|| calls.try_join_next())).flatten() {
+                    called.remove(&peer);
+                }
+            }
+            news = news.changed() => if news.is_err() { return },
         }
     }
 }
@@ -127,9 +130,16 @@ struct StreamEnd {
 async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Result<Bytes, CallError>>) -> StreamEnd {
     let (mut held, mut waits) = (HeldMessages::new(service.memory().peer_messages / 4), FuturesUnordered::new());
     let (mut slice, mut steps, mut end, mut is_open) = (Slice::default(), Vec::new(), StreamEnd::default(), true);
+    let (hub, call) = (&service.messages, rand::random_range(1..=u32::MAX));
+    // One mark is being confirmed at most. The latest stands for all that have come meanwhile.
+    let (mut confirming, mut mark) = (FuturesUnordered::new(), None);
     loop {
+        if confirming.is_empty() {
+            confirming.extend(mark.take().map(|mark| hub.confirm(peer, mark)));
+        }
         tokio::select! {
             biased;
+            Some(()) = confirming.next(), if is_open => {}
             Some(wait) = waits.next() => held.release(&wait, &mut steps),
             answer = answers.recv(), if is_open => match answer.and_then(Result::ok).map(|answer| messagepack::decode::<Vec<RelayItem>>(&answer)) {
                 Some(Ok(batch)) => {
@@ -141,10 +151,12 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
             },
             else => return end,
         }
+        let now = service.monotonic();
         for step in steps.drain(..) {
             match step {
-                RelayStep::TakeIn(item) => service.messages.take_in(peer, item, &mut slice),
-                RelayStep::Wait(wait) => waits.push(wait_for_commits(service, wait)),
+                RelayStep::TakeIn(RelayItem::Mark(number)) => mark = Some(number),
+                RelayStep::TakeIn(item) => hub.take_in(now, peer, call, item, &mut slice),
+                RelayStep::Wait(wait) => waits.push(wait_for_commits(service, peer, wait)),
                 RelayStep::Early => metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1),
             }
             slice.pause(0).await;
@@ -152,10 +164,13 @@ async fn listen(service: &Service, peer: &NodeId, mut answers: mpsc::Receiver<Re
     }
 }
 
-async fn wait_for_commits(service: &Service, wait: CommitWait) -> CommitWait {
+async fn wait_for_commits(service: &Service, peer: &NodeId, wait: CommitWait) -> CommitWait {
     let shown = service.messages.commits.shown(&wait.versions, service.store(), &*service.replicator);
     if tokio::time::timeout((wait.arrived + WAIT_MAX).saturating_sub(service.monotonic()), shown).await.is_err() {
         metrics::counter!(telemetry::PUBLISHED_EARLY).increment(1);
+    }
+    if service.messages.forwards_for(peer) {
+        service.messages.commits.adopt(&wait.versions, &*service.replicator);
     }
     wait
 }
@@ -174,14 +189,15 @@ mod tests {
         const PUBLISHERS: usize = 16;
         let memory = MemoryBounds::UNLIMITED;
         let (hub, (answers, mut batches)) = (Hub::new(&Pools::new(&memory), &memory), mpsc::channel(PUBLISHERS));
-        let outlet = hub.open(&NodeId::parse("b").unwrap(), None);
+        let peer = NodeId::parse("b").unwrap();
+        let outlet = hub.open(&peer, None);
         let channel = Topic::new(ShardId::parse("acme", "a").unwrap(), By::Channel, Bytes::new());
         tokio::spawn(async move {
             for _ in 0..PUBLISHERS {
                 let (outlet, message) = (outlet.clone(), Publication { channel: channel.clone(), payload: "m".into() });
-                tokio::spawn(async move { outlet.put_message(message, 1) });
+                tokio::spawn(async move { outlet.put_message(message, Default::default(), 1) });
             }
-            stream(&hub, &outlet, &answers).await
+            stream(&hub, &peer, &outlet, &answers).await
         });
         let mut sizes = Vec::new();
         while sizes.iter().sum::<usize>() < PUBLISHERS {

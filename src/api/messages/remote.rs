@@ -7,9 +7,16 @@ use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use super::table::{Topic, TopicTable};
+use super::table::{Audience, Topic, TopicTable};
 use crate::api::admission::pool::Pool;
 use crate::types::NodeId;
+
+/// Whose subscribers a peer has counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum CountOf {
+    Peer,
+    OtherObservers,
+}
 
 #[derive(Debug)]
 pub(super) struct RemoteTopics {
@@ -28,11 +35,15 @@ impl RemoteTopics {
         self.unlisted.contains_key(peer)
     }
 
+    pub(super) fn wanting_all(&self) -> impl Iterator<Item = &NodeId> {
+        self.unlisted.keys()
+    }
+
     /// The peer has so many subscribers of the topic now. A topic counts once, however many peers have it.
-    pub(super) fn set<C>(&mut self, table: &mut TopicTable<C>, peer: &NodeId, topic: &Topic, count: u32) {
-        let is_counted = |table: &TopicTable<C>| table.get(topic).is_some_and(|audience| !audience.remote.is_empty());
+    pub(super) fn set<C>(&mut self, table: &mut TopicTable<C>, peer: &NodeId, of: CountOf, topic: &Topic, count: u32) {
+        let is_counted = |table: &TopicTable<C>| table.get(topic).is_some_and(Audience::has_remote);
         let (was_counted, hash) =
-            (is_counted(table), self.hasher.hash_one((&topic.scope, topic.by as u8, &topic.name)));
+            (is_counted(table), self.hasher.hash_one((of, &topic.scope, topic.by as u8, &topic.name)));
         // By this pool alone: a topic would stay unlisted long after a burst of requests has ended.
         if count > 0 && !was_counted && self.pool.taken() + topic.weight() > self.pool.max() {
             self.unlisted.entry(peer.clone()).or_default().insert(hash);
@@ -42,8 +53,9 @@ impl RemoteTopics {
             self.forget_unlisted(peer);
         }
         table.change(topic, |audience| {
-            audience.remote.retain(|(node, _)| node != peer);
-            audience.remote.extend((count > 0).then(|| (peer.clone(), count)));
+            let counts = if of == CountOf::Peer { &mut audience.remote } else { &mut audience.forwarded };
+            counts.remove(peer);
+            counts.extend((count > 0).then(|| (peer.clone(), count)));
         });
         match (was_counted, is_counted(table)) {
             (false, true) => self.pool.add(topic.weight()),

@@ -50,13 +50,19 @@ impl Topic {
 #[derive(Debug)]
 pub(super) struct Audience<C> {
     pub(super) local: Vec<C>,
-    pub(super) remote: Vec<(NodeId, u32)>,
+    pub(super) remote: BTreeMap<NodeId, u32>,
+    /// By voter: how many the other observers have.
+    pub(super) forwarded: BTreeMap<NodeId, u32>,
     glob: Option<Box<Glob>>,
 }
 
 impl<C> Audience<C> {
-    pub(super) fn count(&self) -> usize {
-        self.local.len() + self.remote.iter().map(|(_, count)| *count as usize).sum::<usize>()
+    pub(super) fn has_remote(&self) -> bool {
+        !self.remote.is_empty() || !self.forwarded.is_empty()
+    }
+
+    pub(super) fn at(&self, peer: &NodeId) -> usize {
+        self.remote.get(peer).map_or(0, |count| *count as usize)
     }
 }
 
@@ -85,12 +91,13 @@ impl<C> TopicTable<C> {
     /// Returns how many local subscribers the topic has then. One without any subscriber is forgotten.
     pub(super) fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience<C>)) -> usize {
         let glob = || (topic.by == By::Pattern).then(|| Box::new(Glob::new(&topic.name)));
-        let empty = || Audience { local: Vec::new(), remote: Vec::new(), glob: glob() };
+        let empty =
+            || Audience { local: Vec::new(), remote: BTreeMap::new(), forwarded: BTreeMap::new(), glob: glob() };
         let before = self.topics.len();
         let audience = self.topics.entry(topic.clone()).or_insert_with(empty);
         change(audience);
         let local = audience.local.len();
-        if audience.count() == 0 {
+        if local == 0 && !audience.has_remote() {
             self.topics.remove(topic);
         }
         if topic.by == By::Pattern {

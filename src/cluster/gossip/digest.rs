@@ -14,6 +14,7 @@
 //!
 //! Every message is one that chitchat itself might send: nodes that leave all to it understand.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Heartbeat, NodeState, Serializable};
@@ -41,7 +42,7 @@ const NO_NEWS: u8 = 0;
 pub(super) struct Greeting<'a> {
     /// The cluster that it is for, where it says so: a SYN does.
     pub(super) cluster: Option<String>,
-    entries: Vec<(ChitchatId, &'a [u8])>,
+    entries: Vec<(ChitchatId, Cow<'a, [u8]>)>,
     news: &'a [u8],
 }
 
@@ -71,7 +72,7 @@ impl<'a> Greeting<'a> {
             let id = ChitchatId::deserialize(&mut rest)?;
             Heartbeat::deserialize(&mut rest)?;
             <[u8; 16]>::deserialize(&mut rest)?;
-            entries.push((id, start.get(..start.len() - rest.len()).unwrap_or_default()));
+            entries.push((id, start.get(..start.len() - rest.len()).unwrap_or_default().into()));
         }
         if kind == SYN {
             return Ok(Self { cluster: Some(String::deserialize(&mut rest)?), entries, news: &[NO_NEWS] });
@@ -97,9 +98,16 @@ impl<'a> Greeting<'a> {
         });
     }
 
+    /// Keeps the exchange to the nodes `in_scope`: of all others the peer seems to know just what is `known` here.
+    pub(super) fn narrow(&mut self, known: &BTreeMap<ChitchatId, NodeState>, in_scope: impl Fn(&ChitchatId) -> bool) {
+        self.entries.retain(|(id, _)| in_scope(id));
+        let others = known.iter().filter(|(id, _)| !in_scope(id));
+        self.entries.extend(others.map(|(id, state)| (id.clone(), entry(id, state).into())));
+    }
+
     /// The message for chitchat: always a SYN-ACK.
     pub(super) fn into_message(self) -> anyhow::Result<ChitchatMessage> {
-        let entries = self.entries.iter().map(|(_, entry)| *entry);
+        let entries = self.entries.iter().map(|(_, entry)| &**entry);
         ChitchatMessage::deserialize(&mut &syn_ack(entries, self.news)[..])
     }
 }
@@ -108,6 +116,12 @@ impl<'a> Greeting<'a> {
 pub(super) fn answer<'a>(known: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>) -> Vec<u8> {
     let entries: Vec<_> = known.map(|(id, state)| entry(id, state)).collect();
     syn_ack(entries.iter().map(Vec::as_slice), &[NO_NEWS])
+}
+
+/// Opens an exchange with what is `known` here.
+pub(super) fn syn<'a>(known: impl Iterator<Item = (&'a ChitchatId, &'a NodeState)>, cluster: &str) -> Vec<u8> {
+    let entries: Vec<_> = known.map(|(id, state)| entry(id, state)).collect();
+    with_digest(SYN, entries.iter().map(Vec::as_slice), &cluster.serialize_to_vec())
 }
 
 fn entry(id: &ChitchatId, state: &NodeState) -> Vec<u8> {
@@ -120,12 +134,16 @@ fn entry(id: &ChitchatId, state: &NodeState) -> Vec<u8> {
 }
 
 fn syn_ack<'a>(entries: impl Iterator<Item = &'a [u8]>, news: &[u8]) -> Vec<u8> {
+    with_digest(SYN_ACK, entries, news)
+}
+
+fn with_digest<'a>(kind: u8, entries: impl Iterator<Item = &'a [u8]>, rest: &[u8]) -> Vec<u8> {
     let (mut body, mut count) = (Vec::new(), 0_u16);
     for entry in entries.take(INCARNATIONS_MAX) {
         body.extend_from_slice(entry);
         count += 1;
     }
-    [&HEAD[..], &[SYN_ACK], &count.to_le_bytes(), &body, news].concat()
+    [&HEAD[..], &[kind], &count.to_le_bytes(), &body, rest].concat()
 }
 
 #[cfg(test)]

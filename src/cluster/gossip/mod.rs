@@ -8,7 +8,7 @@
 //!
 //! chitchat spreads each node's [`Card`] and tells live nodes from silent ones. It is never asked to find anyone: this
 //! room gossips to every connected peer, and connects to every address that a seed or another node's gossip names, so that one
-//! seed is enough and a node that moved is found again.
+//! seed is enough and a node that moved is found again. A large fleet gossips as a star (`star.rs`).
 //!
 //! Absent on purpose: nothing here decides anything. A card is hearsay, good for dialling and for showing.
 
@@ -16,6 +16,7 @@ mod card;
 mod dial;
 mod digest;
 mod socket;
+mod star;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +37,8 @@ use self::dial::DialList;
 pub use self::dial::{ADDRESSES_PER_SEED_MAX, Dns, LOOKUP_INTERVAL, Resolve};
 pub use self::digest::GOSSIP_BYTES_MAX;
 use self::socket::{GossipLine, SocketOpener};
+pub(crate) use self::star::MESH_OBSERVERS_MAX;
+use self::star::Star;
 use super::status::Vitals;
 use crate::transport::{Link, Transport};
 use crate::types::NodeId;
@@ -150,6 +153,7 @@ struct Said {
     vitals: Option<String>,
     left: bool,
     voters: BTreeSet<NodeId>,
+    observers: usize,
 }
 
 impl Gossip {
@@ -173,7 +177,8 @@ impl Gossip {
     ) -> Result<Arc<Self>, Error> {
         check(&config)?;
         let (sender, peers) = watch::channel(Arc::default());
-        let said = Said { card, vitals: None, left: false, voters: config.voters.iter().cloned().collect() };
+        let said =
+            Said { card, vitals: None, left: false, voters: config.voters.iter().cloned().collect(), observers: 0 };
         let shared = Arc::new(GossipState {
             line: Arc::new(GossipLine::new(config.cluster_id.clone(), transport.clone(), inbox)),
             dialer: DialList::new(transport.clone(), config.advertise),
@@ -195,8 +200,17 @@ impl Gossip {
 
     /// Says this of the node from now on; only what changed travels, at once. Made to be called about once a second.
     pub fn say(&self, card: Card) {
-        self.shared.said.lock().card = card;
-        self.shared.changed.notify_one();
+        let mut said = self.shared.said.lock();
+        said.card = card;
+        // In a star it travels with the next interval's gossip.
+        if said.observers <= MESH_OBSERVERS_MAX {
+            self.shared.changed.notify_one();
+        }
+    }
+
+    /// So many members have no vote.
+    pub(crate) fn set_observers(&self, observers: usize) {
+        self.shared.said.lock().observers = observers;
     }
 
     /// Dials these from now on, where their cards say they are.
@@ -296,7 +310,14 @@ async fn look_up_seeds(shared: Arc<GossipState>, resolver: Arc<dyn Resolve>, sto
 async fn supervise(shared: Arc<GossipState>, first: ChitchatHandle, stop: CancellationToken) {
     let mut handle = first;
     for restart in 1..1 << RESTART_BITS {
-        let session = GossipSession { shared: shared.clone(), handle, malformed: HashSet::new(), turn: 0 };
+        let session = GossipSession {
+            shared: shared.clone(),
+            handle,
+            malformed: HashSet::new(),
+            turn: 0,
+            intervals: rand::random::<u8>().into(),
+            voters_at: Vec::new(),
+        };
         let reason = match tokio::spawn(session.run(stop.clone())).await {
             Ok(Ok(())) => return,
             Ok(Err(reason)) => reason,
@@ -350,6 +371,15 @@ impl GossipState {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExchangeCause {
+    Interval,
+    /// This node has something new to say.
+    Said,
+    /// Another has said something new.
+    Heard,
+}
+
 /// One life of chitchat's server.
 struct GossipSession {
     shared: Arc<GossipState>,
@@ -358,6 +388,10 @@ struct GossipSession {
     malformed: HashSet<(ChitchatId, Version)>,
     /// Whose turn it is to be told of a change, among those that are heard.
     turn: usize,
+    /// Counts from a random number on, so that observers which have started together do not gossip together.
+    intervals: usize,
+    /// The voters' addresses, as the observers of a star were told last.
+    voters_at: Vec<SocketAddr>,
 }
 
 impl GossipSession {
@@ -368,17 +402,18 @@ impl GossipSession {
         let mut heard = self.handle.chitchat().lock().await.live_nodes_watcher();
         let mut terminated = std::pin::pin!(self.handle.termination_watcher());
         loop {
-            let said = tokio::select! {
+            let is_star = self.shared.said.lock().observers > MESH_OBSERVERS_MAX;
+            let cause = tokio::select! {
                 () = stop.cancelled() => break,
                 ended = &mut terminated => {
                     return Err(ended.err().map_or_else(|| "it stopped".to_owned(), |e| format!("{e:#}")));
                 }
-                () = self.shared.changed.notified() => true,
-                _ = ticks.tick() => false,
+                () = self.shared.changed.notified() => ExchangeCause::Said,
+                _ = ticks.tick() => ExchangeCause::Interval,
                 // An error would mean that the server is gone, which the branch above tells with the reason.
-                Ok(()) = heard.changed() => false,
+                Ok(()) = heard.changed(), if !is_star => ExchangeCause::Heard,
             };
-            self.exchange(said).await;
+            self.exchange(cause).await;
         }
         // Whatever error it ends with, it has ended.
         let _ = self.handle.shutdown().await;
@@ -386,7 +421,7 @@ impl GossipSession {
     }
 
     /// Passes on what this node says and takes in what the others said.
-    async fn exchange(&mut self, at_once: bool) {
+    async fn exchange(&mut self, cause: ExchangeCause) {
         let said = self.shared.said.lock().clone();
         let chitchat = self.handle.chitchat();
         let mut chitchat = chitchat.lock().await;
@@ -400,12 +435,23 @@ impl GossipSession {
             chitchat.self_node_state().set(card::VITALS, vitals);
         }
         let view = self.view(&chitchat, &said.voters);
-        drop(chitchat);
-
         self.shared.line.set_names(view.names);
         let voters = view.peers.iter().filter(|peer| said.voters.contains(&peer.node));
-        self.shared.dialer.set_voters(voters.map(|peer| peer.address));
-        self.gossip_to_the_unheard(&view.peers, at_once);
+        let voters_at: Vec<_> = voters.map(|peer| peer.address).collect();
+        self.shared.dialer.set_voters(voters_at.iter().copied());
+        let has_moved = self.voters_at != voters_at;
+        self.voters_at = voters_at;
+        let star = (said.observers > MESH_OBSERVERS_MAX)
+            .then(|| Star { me: self.shared.config.node.clone(), voters: said.voters });
+        self.shared.line.set_star(star.clone());
+        match star {
+            Some(star) => {
+                let is_urgent = has_moved || (said.left && cause == ExchangeCause::Said);
+                self.gossip_in_star(&star, &view.peers, cause, is_urgent, &chitchat);
+            }
+            None => self.gossip_to_the_unheard(&view.peers, cause == ExchangeCause::Said),
+        }
+        drop(chitchat);
         self.shared.peers.send_if_modified(|peers| {
             let changed = **peers != view.peers;
             if changed {
@@ -418,17 +464,33 @@ impl GossipSession {
     /// chitchat picks among the nodes it knows to be live; those that are connected but not yet (or no longer) heard
     /// from are greeted from here, and so are others when there is something to say `at_once`.
     fn gossip_to_the_unheard(&mut self, peers: &[Peer], at_once: bool) {
-        let is_heard = |link: &Link| {
-            let found = peers.binary_search_by(|peer| peer.node.cmp(&link.node));
-            found.is_ok_and(|at| peers.get(at).is_some_and(|peer| peer.live))
-        };
-        let (heard, mut greeted): (Vec<_>, Vec<_>) = self.shared.transport.links().into_iter().partition(is_heard);
+        let (heard, mut greeted): (Vec<_>, Vec<_>) =
+            self.shared.transport.links().into_iter().partition(|link| is_heard(link, peers));
         if at_once {
             greeted.extend(in_turn(heard, ENTRIES_AT_ONCE_MAX / (peers.len() + 1), &mut self.turn));
         }
         for link in greeted {
             // It fails only when the server has ended, which `run` notices.
             let _ = self.handle.gossip(link.addr);
+        }
+    }
+
+    /// Every peer is told at once of what `is_urgent`.
+    fn gossip_in_star(
+        &mut self,
+        star: &Star,
+        peers: &[Peer],
+        cause: ExchangeCause,
+        is_urgent: bool,
+        chitchat: &Chitchat,
+    ) {
+        let (links, is_interval) = (self.shared.transport.links(), cause == ExchangeCause::Interval);
+        self.intervals += usize::from(is_interval);
+        let voter = star.voter_due(self.intervals, |voter| links.iter().any(|link| link.node == *voter));
+        let is_due =
+            |link: &Link| star.is_among_voters(&link.node) || voter == Some(&link.node) || !is_heard(link, peers);
+        for link in links.iter().filter(|link| is_urgent || (is_interval && is_due(link))) {
+            self.shared.line.greet(link, star.scope(&link.node).as_deref(), chitchat);
         }
     }
 
@@ -483,6 +545,11 @@ impl GossipSession {
         beside_cards.retain(|node, _| latest.contains_key(node));
         GossipView { peers: latest.into_values().map(|(_, _, peer)| peer).collect(), names }
     }
+}
+
+fn is_heard(link: &Link, peers: &[Peer]) -> bool {
+    let found = peers.binary_search_by(|peer| peer.node.cmp(&link.node));
+    found.is_ok_and(|at| peers.get(at).is_some_and(|peer| peer.live))
 }
 
 /// The next `most` of `all`, at least one, from the one whose `turn` it is.

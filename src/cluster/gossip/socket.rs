@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use chitchat::{Chitchat, ChitchatMessage, Deserializable, Serializable};
+use chitchat::{Chitchat, ChitchatId, ChitchatMessage, Deserializable, NodeState, Serializable};
 use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::sync::{SetOnce, mpsc};
@@ -15,8 +15,9 @@ use tokio::sync::{SetOnce, mpsc};
 use super::super::hello::CLUSTER_ID_BYTES_MAX;
 use super::PEERS_MAX;
 use super::digest::{self, GOSSIP_BYTES_MAX, Greeting, Unfit};
+use super::star::Star;
 use crate::telemetry;
-use crate::transport::Transport;
+use crate::transport::{Link, Transport};
 use crate::types::NodeId;
 
 /// How many other clusters, and how many nodes too many, are named in the log.
@@ -37,6 +38,8 @@ pub(super) struct GossipLine {
     inbox: tokio::sync::Mutex<mpsc::Receiver<(SocketAddr, Bytes)>>,
     /// Whose an advertised address is. A connection may come from another address than the one its node advertises.
     names: Mutex<HashMap<SocketAddr, NodeId>>,
+    /// None while every node hears of every other.
+    star: Mutex<Option<Star>>,
     /// What is ignored, by the reason, to log each once.
     told: Mutex<BTreeSet<(Ignored, String)>>,
     malformed: AtomicU64,
@@ -54,6 +57,7 @@ impl GossipLine {
             transport,
             inbox: tokio::sync::Mutex::new(inbox),
             names: Mutex::default(),
+            star: Mutex::default(),
             told: Mutex::default(),
             malformed: AtomicU64::new(0),
             malformed_counter: metrics::counter!(telemetry::MESSAGES_MALFORMED),
@@ -63,6 +67,15 @@ impl GossipLine {
     /// Replaces what is known of advertised addresses.
     pub(super) fn set_names(&self, names: HashMap<SocketAddr, NodeId>) {
         *self.names.lock() = names;
+    }
+
+    pub(super) fn set_star(&self, star: Option<Star>) {
+        *self.star.lock() = star;
+    }
+
+    /// Opens an exchange about the nodes of `scope`, or about all.
+    pub(super) fn greet(&self, link: &Link, scope: Option<&[NodeId]>, chitchat: &Chitchat) {
+        self.send_over(link.addr, digest::syn(known(chitchat, scope), &self.cluster_id));
     }
 
     /// Counts something that could not be read.
@@ -84,8 +97,13 @@ impl GossipLine {
     }
 
     fn send(&self, to: SocketAddr, message: Vec<u8>) {
+        // In a star chitchat only answers, and that goes where the question came from.
+        self.send_over(if self.star.lock().is_some() { to } else { self.route(to) }, message);
+    }
+
+    fn send_over(&self, to: SocketAddr, message: Vec<u8>) {
         // Gossip is sent again and again, to everyone: what is lost here is of no consequence.
-        if let Err(error) = self.transport.gossip(self.route(to), Bytes::from(message)) {
+        if let Err(error) = self.transport.gossip(to, Bytes::from(message)) {
             tracing::trace!(%to, %error, "gossip not sent");
         }
     }
@@ -118,14 +136,19 @@ impl GossipLine {
         mut greeting: Greeting<'_>,
         chitchat: &Chitchat,
     ) -> anyhow::Result<Option<ChitchatMessage>> {
+        let scope = self.star.lock().as_ref().and_then(|star| {
+            let link = self.transport.links().into_iter().find(|link| link.addr == from);
+            link.map_or(Some(Vec::new()), |link| star.scope(&link.node))
+        });
         if let Some(cluster) = &greeting.cluster {
             if *cluster != self.cluster_id {
                 self.tell_stranger(from, cluster);
                 return Ok(None);
             }
-            let forgotten: HashSet<_> = chitchat.scheduled_for_deletion_nodes().collect();
-            let known = chitchat.node_states().iter().filter(|(id, _)| !forgotten.contains(id));
-            self.send(from, digest::answer(known));
+            self.send(from, digest::answer(known(chitchat, scope.as_deref())));
+        }
+        if let Some(scope) = &scope {
+            greeting.narrow(chitchat.node_states(), |id| is_among(id, scope));
         }
         greeting.fit(chitchat.node_states(), |node, unfit| match unfit {
             Unfit::Name => self.count_malformed(),
@@ -157,6 +180,20 @@ impl GossipLine {
             );
         }
     }
+}
+
+fn is_among(id: &ChitchatId, nodes: &[NodeId]) -> bool {
+    nodes.iter().any(|node| node.as_str() == &*id.node_id)
+}
+
+/// What a digest names.
+fn known<'a>(
+    chitchat: &'a Chitchat,
+    scope: Option<&[NodeId]>,
+) -> impl Iterator<Item = (&'a ChitchatId, &'a NodeState)> {
+    let in_scope = move |id: &ChitchatId| scope.is_none_or(|scope| is_among(id, scope));
+    let forgotten: HashSet<_> = chitchat.scheduled_for_deletion_nodes().filter(|id| in_scope(id)).collect();
+    chitchat.node_states().iter().filter(move |(id, _)| in_scope(id) && !forgotten.contains(id))
 }
 
 /// Opens a [`GossipLine`]'s socket for one life of chitchat.
@@ -196,7 +233,10 @@ struct GossipSocket {
 #[async_trait]
 impl chitchat::transport::Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        self.line.send(to, message.serialize_to_vec());
+        // In a star chitchat does not choose with whom to gossip.
+        if !matches!(message, ChitchatMessage::Syn { .. }) || self.line.star.lock().is_none() {
+            self.line.send(to, message.serialize_to_vec());
+        }
         Ok(())
     }
 

@@ -56,6 +56,11 @@ impl PatchLink {
         self.lacked.truncate(BATCH_MESSAGES_MAX);
     }
 
+    /// The next batch tells the peer to compare rows, if it knows patches.
+    pub(in crate::replication) fn note_missed(&mut self) {
+        self.has_missed |= self.is_agreed;
+    }
+
     pub(in crate::replication) fn has_to_tell(&self) -> bool {
         !self.lacked.is_empty() || self.has_missed
     }

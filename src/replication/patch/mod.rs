@@ -59,7 +59,7 @@ impl AnyMessage {
         }
     }
 
-    fn weight(&self) -> usize {
+    pub(in crate::replication) fn weight(&self) -> usize {
         match self {
             Self::OfKey(message) => message.weight(),
             Self::OfBundle(message) => message.weight(),

@@ -169,8 +169,9 @@ impl Copies {
     }
 
     /// Forgets what nodes follow that are no members any more, and what was expected of the change that has begun, or another.
-    pub(super) fn on_membership(&self, before: &Membership, now: &Membership) {
-        self.followed.write().retain(|node, _| now.members().iter().any(|member| member.node == *node));
+    pub(super) fn on_membership(&self, before: &Membership, now: &Membership, is_connected: impl Fn(&NodeId) -> bool) {
+        // One that is connected is about to be a member.
+        self.followed.write().retain(|node, _| !now.members_named(node).is_empty() || is_connected(node));
         if now.epoch() != before.epoch() {
             *self.expected.write() = None;
         }
@@ -197,7 +198,7 @@ impl Holding<'_> {
 
     /// True where that peer is.
     pub(super) fn is_of(&self, peer: &NodeId, shard: &ShardId) -> bool {
-        let mut slots = self.membership.members().iter().filter(|member| member.node == *peer).map(|m| m.replica());
+        let mut slots = self.membership.members_named(peer).iter().map(|member| member.replica());
         shard.is_system()
             || slots.any(|slot| self.membership.is_replica(shard, slot))
             || self.copies.is_followed_by(peer, shard)
@@ -207,10 +208,9 @@ impl Holding<'_> {
     pub(super) fn is_even(&self, peer: &NodeId) -> bool {
         let membership = &self.membership;
         let votes = |slot: usize| membership.old_voters().contains(&slot) && membership.will_vote(slot);
-        let mut members = membership.members().iter();
         membership.is_everywhere()
             && self.me.is_some_and(votes)
-            && members.any(|member| member.node == *peer && votes(member.replica()))
+            && membership.voters().any(|member| member.node == *peer && votes(member.replica()))
     }
 
     pub(super) fn replicates(&self, slot: Option<usize>, shard: &ShardId) -> bool {

@@ -55,6 +55,7 @@ impl Driver {
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut slow_tick = tokio::time::interval(SLOW_TICK);
         slow_tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut pace = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         while !self.core.is_finished() {
             tokio::select! {
                 Some(event) = self.written.recv() => {
@@ -69,6 +70,10 @@ impl Driver {
                 _ = tick.tick(), if self.core.is_busy() => {
                     let now = self.core.now();
                     self.core.on_tick(now);
+                }
+                () = &mut pace, if self.core.has_paced() => {
+                    let now = self.core.now();
+                    pace.set(tokio::time::sleep(self.core.flush_paced(now)));
                 }
                 _ = slow_tick.tick() => {
                     let now = self.core.now();

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::clock::{Clock, Lead};
 use crate::cluster::founding::{Founding, founding};
 use crate::cluster::hello::{self, Hello, Local, Refusal};
-use crate::cluster::membership::Membership;
+use crate::cluster::membership::{Member, Membership, OBSERVERS_MAX};
 use crate::cluster::memory::{Figures, PeerMemory, Standing, self_standing};
 use crate::cluster::protocol::{ProtocolLevel, Spoken};
 use crate::cluster::timekeeping::Reading;
@@ -20,6 +21,9 @@ use crate::replication::journal::Header;
 use crate::replication::wire;
 use crate::transport;
 use crate::types::{Ballot, NodeId, Slot, StorageId};
+
+/// So many observers get series of their own in the metrics. Each pod of a Deployment has a new name, and series stay.
+const LABELLED_OBSERVERS_MAX: usize = 8;
 
 /// Says and judges hellos for one node.
 #[derive(Debug)]
@@ -30,6 +34,8 @@ pub struct Greeter {
     clock: Arc<dyn Clock>,
     /// [`GreeterState::protocol_level`], which requests read without the lock.
     protocol_level: AtomicU16,
+    /// Changes when a peer connects.
+    connections: watch::Sender<()>,
     state: Mutex<GreeterState>,
 }
 
@@ -44,6 +50,8 @@ struct GreeterState {
     connected: BTreeMap<NodeId, (StorageId, Spoken)>,
     /// Those of them that are new, as they said.
     new: BTreeSet<NodeId>,
+    /// See [`Greeter::metric_label`].
+    labelled: BTreeSet<NodeId>,
     /// This disk votes only by a configuration that the cluster has written down.
     needs_configuration: bool,
     /// What a peer said that this disk has lost.
@@ -60,17 +68,40 @@ struct GreeterState {
 
 impl GreeterState {
     fn go_by(&mut self, membership: Membership) {
-        for member in membership.members() {
-            if let Some(disk) = membership.newest_disk(&member.node).filter(|_| member.node != self.local.node) {
-                self.unsaved |= self.memory.expect(&member.node, disk);
+        let is_connected = |node: &NodeId| self.connected.contains_key(node);
+        self.memory = self.memory.only(|node| is_connected(node) || !membership.members_named(node).is_empty());
+        self.unsaved |= !membership.voters().eq(self.local.membership.voters());
+        for Member { node, .. } in membership.members().iter().filter(|member| member.node != self.local.node) {
+            let has_vote = membership.has_vote(node);
+            if (has_vote || is_connected(node) || self.memory.remembered(node).is_some())
+                && let Some(disk) = membership.newest_disk(node)
+            {
+                self.unsaved |= self.memory.expect(node, disk) && has_vote;
             }
         }
         // Founders and newcomers are connected before their disks are remembered.
         for (peer, (disk, spoken)) in &self.connected {
-            self.unsaved |= self.memory.spoke(peer, *disk, *spoken);
+            self.unsaved |= self.memory.spoke(peer, *disk, *spoken) && membership.has_vote(peer);
         }
         self.require(membership.protocol_level());
         self.local.membership = membership;
+    }
+
+    /// What a restart has to know. Observers promise nothing, and are too many for the node header.
+    fn memory_to_save(&self) -> PeerMemory {
+        self.memory.only(|node| self.local.membership.has_vote(node))
+    }
+
+    fn check_room_for(&self, peer: &NodeId) -> Result<(), String> {
+        let Local { node, membership, .. } = &self.local;
+        let voters = membership.voters().filter(|voter| self.connected.contains_key(&voter.node)).count();
+        if self.connected.len() < voters + OBSERVERS_MAX
+            || self.connected.contains_key(peer)
+            || membership.has_vote(peer)
+        {
+            return Ok(());
+        }
+        Err(format!("{OBSERVERS_MAX} observers are connected to {node}, as many as a cluster may have: stop some"))
     }
 
     /// Speaks nothing below `level` from now on. Earlier builds read that in the hello, and refuse this node in turn.
@@ -121,6 +152,7 @@ impl Greeter {
             unsaved: false,
             connected,
             new: BTreeSet::new(),
+            labelled: BTreeSet::new(),
             needs_configuration: header.needs_configuration(),
             accused: None,
             displaced,
@@ -137,6 +169,7 @@ impl Greeter {
             level_epoch: header.level(),
             clock,
             protocol_level,
+            connections: watch::Sender::new(()),
             state: Mutex::new(state),
         }
     }
@@ -189,14 +222,18 @@ impl Greeter {
         older.map(|(peer, _)| peer.clone()).collect()
     }
 
-    /// The last hello that this node has seen of each member, and its own.
+    /// The last hello that this node has seen of each voter and each connected observer, and its own.
     pub(super) fn spoken(&self) -> Vec<(NodeId, StorageId, Spoken)> {
         let state = self.state.lock();
         let of = |node: &NodeId| {
             if *node == state.local.node {
                 return Some((state.mine.storage_id, Spoken(self.boot, state.local.versions.max)));
             }
-            state.connected.get(node).copied().or_else(|| state.memory.spoken(node))
+            state
+                .connected
+                .get(node)
+                .copied()
+                .or_else(|| state.memory.spoken(node).filter(|_| state.local.membership.has_vote(node)))
         };
         let nodes = state.local.membership.members().iter().map(|member| &member.node);
         nodes.filter_map(|node| of(node).map(|(disk, spoken)| (node.clone(), disk, spoken))).collect()
@@ -275,13 +312,12 @@ impl Greeter {
     /// What must be written down before votes of newly met peers count; `None` where all of it is.
     pub(super) fn take_unsaved(&self) -> Option<PeerMemory> {
         let mut state = self.state.lock();
-        std::mem::take(&mut state.unsaved).then(|| state.memory.clone())
+        std::mem::take(&mut state.unsaved).then(|| state.memory_to_save())
     }
 
-    /// All that is remembered of the peers, if it differs from `saved`.
+    /// All that is remembered of the voters, if it differs from `saved`.
     pub(super) fn memory_unless(&self, saved: Option<&PeerMemory>) -> Option<PeerMemory> {
-        let state = self.state.lock();
-        (saved != Some(&state.memory)).then(|| state.memory.clone())
+        Some(self.state.lock().memory_to_save()).filter(|memory| saved != Some(memory))
     }
 
     /// Whether `peer`'s votes count.
@@ -305,12 +341,18 @@ impl Greeter {
     pub(super) fn met(&self, peer: &NodeId, hello: &Hello) {
         let (mut state, spoken) = (self.state.lock(), Spoken(hello.boot, hello.versions.max));
         state.connected.insert(peer.clone(), (hello.storage_id, spoken));
-        state.unsaved |= state.memory.spoke(peer, hello.storage_id, spoken);
+        state.unsaved |= state.memory.spoke(peer, hello.storage_id, spoken) && state.local.membership.has_vote(peer);
         if hello.is_new {
             state.new.insert(peer.clone());
         } else {
             state.new.remove(peer);
         }
+        self.connections.send_replace(());
+    }
+
+    /// Changes when a peer connects.
+    pub(crate) fn connections(&self) -> watch::Receiver<()> {
+        self.connections.subscribe()
     }
 
     /// What is to be done for the cluster to be founded, by a first voter on a new disk; none where this is not one.
@@ -320,6 +362,15 @@ impl Greeter {
         let new_disk =
             |peer: &NodeId| state.connected.get(peer).filter(|_| state.new.contains(peer)).map(|(disk, _)| *disk);
         state.is_new().then(|| founding(membership, (node, state.mine.storage_id), new_disk))
+    }
+
+    /// The peer's name in the metrics. Only voters and the first few observers have one.
+    pub(crate) fn metric_label(&self, peer: &NodeId) -> Option<String> {
+        let mut state = self.state.lock();
+        let has_one = state.local.membership.has_vote(peer)
+            || state.labelled.contains(peer)
+            || (state.labelled.len() < LABELLED_OBSERVERS_MAX && state.labelled.insert(peer.clone()));
+        has_one.then(|| peer.as_str().to_owned())
     }
 
     /// The disk with which `peer` is connected; none where it is not.
@@ -375,6 +426,7 @@ impl transport::Greeter for Greeter {
             ));
         }
         hello::judge(&state.local, &theirs, peer).map_err(|refusal| refusal.to_string())?;
+        state.check_room_for(peer)?;
         if let Some(lead) = state.lead_to_keep.filter(|_| theirs.versions.max < hello::VERSION_WITH_STEADY_TIME) {
             return Err(format!(
                 "{peer} runs an earlier version, which goes by the date, and the cluster's time is {} s off that since clocks were set: \
@@ -407,7 +459,7 @@ impl transport::Greeter for Greeter {
         }
         // A peer whose disk forgot may talk, so that it learns why; its votes do not count.
         let observed = state.memory.observe(peer, &theirs.figures());
-        state.unsaved |= observed.changed_durably;
+        state.unsaved |= observed.changed_durably && state.local.membership.has_vote(peer);
         Ok(())
     }
 }
@@ -490,6 +542,30 @@ mod tests {
         let another =
             |first: Membership| first.with_disks(|_| Some(StorageId(8))).register(&b, StorageId(9)).unwrap().unwrap();
         assert_eq!(standing(another, false), Standing::Good);
+    }
+
+    /// Every pod that a Deployment ever had stayed in the node header. After some hundreds it was full, and the voters stopped voting.
+    #[test]
+    fn observers_do_not_fill_the_node_header_or_the_metrics() {
+        let (dir, a) = (tempfile::tempdir().unwrap(), NodeId::parse("a").unwrap());
+        let (mut journal, _) = Journal::open(JournalConfig::at(dir.path()), 1).unwrap();
+        let first = crate::cluster::membership::fixtures::cluster(3, None);
+        let local =
+            |node| Local { versions: PROTOCOL_VERSIONS, cluster: "x".to_owned(), node, membership: first.clone() };
+        let of = |node| Greeter::new(local(node), journal.header(), Ballot::ZERO, 1, OsClock::shared());
+        let (greeter, pod) = (of(a.clone()), |n| NodeId::parse(&format!("web-7d9c5b6f44-{n:05}")).unwrap());
+        for pod in (0..OBSERVERS_MAX).map(pod) {
+            let hello = of(pod.clone()).hello(&a);
+            greeter.check(&pod, &hello).unwrap();
+            greeter.met(&pod, &Hello::decode(&hello).unwrap());
+        }
+        let check = |node: NodeId| greeter.check(&node, &of(node.clone()).hello(&a));
+        assert!(check(pod(OBSERVERS_MAX)).is_err() && check(NodeId::parse("b").unwrap()).is_ok());
+        assert_eq!((0..OBSERVERS_MAX).filter_map(|n| greeter.metric_label(&pod(n))).count(), LABELLED_OBSERVERS_MAX);
+        journal.header_mut().set_peers(greeter.memory_unless(None).unwrap()).unwrap();
+        greeter.lost(&pod(0));
+        greeter.set_membership(first);
+        assert_eq!(greeter.disk_of(&pod(0)), None);
     }
 
     /// An empty disk that says that it is new has promised nothing to nodes that are new too, and has forgotten what it promised to

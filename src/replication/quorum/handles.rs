@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::copies::{Copies, Holding};
 use super::greeter::Greeter;
@@ -19,6 +19,9 @@ use crate::replication::wire::Malformed;
 use crate::store::{self, Store, Subscriber};
 use crate::transport::{CallError, Transport};
 use crate::types::{Ballot, ShardId, Slot};
+
+/// With so many observers at once a node compares its rows.
+const OBSERVER_COMPARISONS_MAX: usize = 2;
 
 pub(super) type Subscribers = Arc<RwLock<Vec<Arc<dyn Subscriber>>>>;
 
@@ -41,6 +44,7 @@ pub(super) struct Handles {
     pub(super) progress: watch::Sender<Option<ChangeStatus>>,
     /// Held by the comparison that fetches rows.
     pub(super) fetching: Arc<tokio::sync::Mutex<()>>,
+    pub(super) observer_comparisons: Arc<Semaphore>,
     /// The shard of each that fetches some at this moment: peers that ask what is here wait for them.
     pub(super) fetches: watch::Sender<Vec<ShardId>>,
     /// The shards whose file failed here.
@@ -71,6 +75,7 @@ impl Handles {
             copies: Arc::default(),
             level_with: Arc::default(),
             progress: watch::Sender::default(),
+            observer_comparisons: Arc::new(Semaphore::new(OBSERVER_COMPARISONS_MAX)),
             fetching: Arc::default(),
             fetches: watch::Sender::default(),
             lost: watch::Sender::default(),

@@ -114,6 +114,7 @@ pub(super) enum Input {
         result: Result<(), store::Error>,
     },
     Avoid(Vec<NodeId>),
+    FlushTo(NodeId),
     Retire(oneshot::Sender<()>),
     Close(oneshot::Sender<()>),
 }

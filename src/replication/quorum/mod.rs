@@ -66,7 +66,7 @@ use self::input::Input;
 use self::lag::Lag;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
-use self::voters::{changes, protocol_level, scan};
+use self::voters::{changes, protocol_level, registrar, scan};
 use super::journal::{Journal, JournalWriter, Recovered};
 use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};
 use crate::clock::{Clock, HybridClock, Lead, SteadyClock};
@@ -120,6 +120,7 @@ pub struct QuorumReplicator {
     orders: mpsc::Sender<changes::VoterOrder>,
     greeter: Arc<Greeter>,
     raises: mpsc::Sender<protocol_level::RaiseOrder>,
+    leaves: mpsc::Sender<oneshot::Sender<()>>,
     copies: Arc<Copies>,
     first_copies: mpsc::Sender<used_shards::CopyOrder>,
     scrubs: mpsc::Sender<scrub::ScrubOrder>,
@@ -133,6 +134,7 @@ struct HelperChannels {
     wanted: mpsc::Receiver<level::LevelOrder>,
     ordered: mpsc::Receiver<changes::VoterOrder>,
     raise_orders: mpsc::Receiver<protocol_level::RaiseOrder>,
+    leave_orders: mpsc::Receiver<oneshot::Sender<()>>,
     wanted_copies: mpsc::Receiver<used_shards::CopyOrder>,
     scrub_orders: mpsc::Receiver<scrub::ScrubOrder>,
     scrub_shown: watch::Sender<ScrubStatus>,
@@ -201,6 +203,7 @@ impl QuorumReplicator {
         let (levels, wanted) = mpsc::channel(level::WANTED_MAX);
         let (orders, ordered) = mpsc::channel(changes::ORDERS_MAX);
         let (raises, raise_orders) = mpsc::channel(protocol_level::ORDERS_MAX);
+        let (leaves, leave_orders) = mpsc::channel(1);
         let (first_copies, wanted_copies) = mpsc::channel(used_shards::WANTED_MAX);
         let (scrubs, scrub_orders) = mpsc::channel(scrub::ORDERS_MAX);
         let scrub_shown = watch::Sender::new(ScrubStatus::every(scrub.every));
@@ -216,6 +219,7 @@ impl QuorumReplicator {
             orders,
             greeter: handles.greeter.clone(),
             raises,
+            leaves,
             copies: handles.copies.clone(),
             first_copies,
             scrubs,
@@ -223,7 +227,7 @@ impl QuorumReplicator {
             scrub_changed: Arc::default(),
             early_collections: Arc::default(),
         });
-        (this, HelperChannels { wanted, ordered, raise_orders, wanted_copies, scrub_orders, scrub_shown })
+        (this, HelperChannels { wanted, ordered, raise_orders, leave_orders, wanted_copies, scrub_orders, scrub_shown })
     }
 
     fn spawn_helpers(
@@ -234,9 +238,14 @@ impl QuorumReplicator {
         calls: mpsc::Receiver<Call>,
         leads: watch::Receiver<Lead>,
     ) -> JoinSet<()> {
-        let HelperChannels { wanted, ordered, raise_orders, wanted_copies, scrub_orders, scrub_shown } = channels;
+        let HelperChannels { wanted, ordered, raise_orders, leave_orders, wanted_copies, scrub_orders, scrub_shown } =
+            channels;
         let mut helpers = JoinSet::new();
-        helpers.spawn(serve::serve(calls, handles.clone()));
+        let (registrar, member_orders) = mpsc::channel(registrar::ORDERS_MAX);
+        helpers.spawn(serve::serve(calls, handles.clone(), registrar));
+        helpers.spawn(registrar::serve(member_orders, handles.clone()));
+        helpers.spawn(registrar::strike_vanished(handles.clone()));
+        helpers.spawn(registrar::leave(leave_orders, handles.clone()));
         helpers.spawn(level::serve(wanted, handles.clone()));
         helpers.spawn(scan::follow(handles.clone()));
         helpers.spawn(changes::serve(ordered, handles.clone()));
@@ -265,6 +274,15 @@ impl QuorumReplicator {
         if self.inputs.send(Input::Retire(done)).await.is_ok() {
             // An error means that it has ended altogether.
             let _ = retired.await;
+        }
+    }
+
+    /// Has an observer struck off the list of members, after [`QuorumReplicator::retire`].
+    pub(crate) async fn unregister(&self) {
+        let (done, left) = oneshot::channel();
+        if self.leaves.try_send(done).is_ok() {
+            // It is dropped when that is over, done or not.
+            let _ = left.await;
         }
     }
 
@@ -472,6 +490,17 @@ impl Replicator for QuorumReplicator {
     fn holds(&self, shard: &ShardId) -> bool {
         let is_replica = |slot: Slot| self.membership.borrow().is_replica(shard, slot.replica());
         self.copies.holds(shard) || self.greeter.slot().is_some_and(is_replica)
+    }
+
+    fn flush_to(&self, peer: &NodeId) {
+        if !self.membership.borrow().has_vote(peer) {
+            // If there is no room, they leave with the next batch.
+            let _ = self.inputs.try_send(Input::FlushTo(peer.clone()));
+        }
+    }
+
+    fn wait_for_subscribers(&self) {
+        drop(self.subscribers.write());
     }
 
     fn collect_early(&self, shard: &ShardId, grace: Duration) {

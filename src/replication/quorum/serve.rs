@@ -1,20 +1,24 @@
 //! Answering peers that compare their rows with this node's: see `catch_up/rows.rs`, which asks.
 
-use tokio::sync::mpsc;
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use super::Input;
 use super::catch_up::level::settle;
 use super::catch_up::rows::{fetches_ended, own_digest};
 use super::catch_up::{level, roots};
 use super::garbage::floors;
-use super::handles::{Handles, HelperError, LevelWith, PRINTS_MAX, blocking};
+use super::handles::{Handles, HelperError, LevelWith, PRINTS_MAX, blocking, connected};
 use super::parcels::ParcelPiece;
 use super::scrub::{PAGE_BYTES_MAX, PAGE_ROWS_MAX};
 use super::voters::changes;
 use super::voters::protocol_level::{CensusRequest, HellosSeen};
 use super::voters::recovery::GivenUp;
+use super::voters::registrar::{self, MemberRequest, Registrar};
 use super::voters::scan::settle_inherited;
 use crate::cluster::membership::Membership;
+use crate::cluster::observers::MemberChange;
 use crate::replication::repair::KEYS_PER_REQUEST_MAX;
 use crate::replication::wire::{
     self, Answer, PAIRS_PER_ANSWER_MAX, ROWS_BYTES_PER_ANSWER, ROWS_PER_ANSWER_MAX, Request, SHARDS_PER_ANSWER_MAX,
@@ -25,18 +29,30 @@ use crate::store::digest::{Buckets, Fingerprint};
 use crate::transport::{Call, CallError};
 use crate::types::{Ballot, Key, ShardId};
 
-/// Calls served at once, over all peers.
+/// Calls of one kind that are served at once. The others wait, as many for each peer as the transport lets it make.
 const CALLS_MAX: usize = 16;
 
+/// Voters and observers have one each, so that a fleet that fetches its copies keeps no voter from catching up.
+struct CallPermits {
+    /// A peer fetches rows while its listing goes on. With one pool for both, listings would wait for each other for good.
+    listings: Semaphore,
+    others: Semaphore,
+}
+
+impl CallPermits {
+    fn new() -> Arc<Self> {
+        Arc::new(Self { listings: Semaphore::new(CALLS_MAX), others: Semaphore::new(CALLS_MAX) })
+    }
+}
+
 /// Serves peers that catch up, until the transport ends.
-pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles) {
-    let at_once = std::sync::Arc::new(tokio::sync::Semaphore::new(CALLS_MAX));
+pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles, registrar: Registrar) {
+    let (of_voters, of_observers) = (CallPermits::new(), CallPermits::new());
     while let Some(call) = calls.recv().await {
-        let Ok(permit) = at_once.clone().acquire_owned().await else { return };
-        let handles = handles.clone();
+        let permits = if handles.membership.borrow().has_vote(&call.node) { &of_voters } else { &of_observers };
+        let (permits, handles, registrar) = (Arc::clone(permits), handles.clone(), registrar.clone());
         tokio::spawn(async move {
-            let _permit = permit;
-            let last = match answer(&call, &handles).await {
+            let last = match answer(&call, &handles, &permits, &registrar).await {
                 Ok(()) => Answer::Done,
                 Err(error) => Answer::Failed(error.to_string()),
             };
@@ -46,11 +62,30 @@ pub(super) async fn serve(mut calls: mpsc::Receiver<Call>, handles: Handles) {
     }
 }
 
-async fn answer(call: &Call, handles: &Handles) -> Result<(), HelperError> {
+async fn permit<'a>(call: &Call, pool: &'a Semaphore) -> Result<SemaphorePermit<'a>, HelperError> {
+    tokio::select! {
+        biased;
+        permit = pool.acquire() => permit.map_err(|_| HelperError::Stopping),
+        () = call.answers.closed() => Err(HelperError::TurnedAway),
+    }
+}
+
+async fn answer(
+    call: &Call,
+    handles: &Handles,
+    permits: &CallPermits,
+    registrar: &Registrar,
+) -> Result<(), HelperError> {
     let manager = &handles.manager;
     let request = match wire::decode(&call.request) {
         Ok(request) => request,
-        Err(malformed) => return answer_later_kinds(call, handles, malformed).await,
+        Err(malformed) => return answer_later_kinds(call, handles, permits, registrar, malformed).await,
+    };
+    let _permit = match request {
+        // The registrar has a bound of its own.
+        Request::Register(_) => None,
+        Request::Pairs(..) | Request::Raised(_) => Some(permit(call, &permits.listings).await?),
+        _ => Some(permit(call, &permits.others).await?),
     };
     match request {
         Request::Shards => {
@@ -84,9 +119,9 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), HelperError> {
             meet(call, handles).await
         }
         Request::Root => say(call, &Answer::Root(roots::shared(handles, &call.node).await?.0)).await,
-        Request::Register(disk) => {
-            changes::register(handles, &call.node, disk).await.map_err(|why| HelperError::Change(why.to_string()))
-        }
+        Request::Register(disk) => changes::register(handles, registrar, &call.node, disk)
+            .await
+            .map_err(|why| HelperError::Change(why.to_string())),
         Request::DiskOf(node) => say(call, &Answer::Disk(handles.greeter.connected(&node))).await,
         Request::Refuse(collection) => say(call, &Answer::Refused(floors::refuse(handles, &collection).await?)).await,
         Request::Old(collection, above) => {
@@ -99,7 +134,22 @@ async fn answer(call: &Call, handles: &Handles) -> Result<(), HelperError> {
 }
 
 /// Answers the requests that versions after the first have brought.
-async fn answer_later_kinds(call: &Call, handles: &Handles, malformed: wire::Malformed) -> Result<(), HelperError> {
+async fn answer_later_kinds(
+    call: &Call,
+    handles: &Handles,
+    permits: &CallPermits,
+    registrar: &Registrar,
+    malformed: wire::Malformed,
+) -> Result<(), HelperError> {
+    match wire::decode(&call.request) {
+        Ok(MemberRequest::Present) => return say(call, &connected(handles).await).await,
+        Ok(MemberRequest::Leave(disk)) => {
+            let left = registrar::order(registrar, MemberChange::Leave(call.node.clone(), disk)).await;
+            return left.map_err(|why| HelperError::Change(why.to_string()));
+        }
+        Err(_) => {}
+    }
+    let _permit = permit(call, &permits.others).await?;
     if let Ok(part) = wire::decode(&call.request) {
         return piece(call, handles, part).await;
     }

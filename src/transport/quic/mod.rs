@@ -130,7 +130,11 @@ impl Transport for QuicTransport {
     }
 
     fn send(&self, to: &NodeId, message: Bytes) -> Result<(), SendError> {
-        self.shared.registry.get(to).ok_or(SendError::NotConnected)?.queue(Lane::Protocol).push(message)
+        self.send_sharing(to, message, 1)
+    }
+
+    fn send_sharing(&self, to: &NodeId, message: Bytes, peers: usize) -> Result<(), SendError> {
+        self.shared.registry.get(to).ok_or(SendError::NotConnected)?.queue(Lane::Protocol).push_sharing(message, peers)
     }
 
     fn gossip(&self, to: SocketAddr, message: Bytes) -> Result<(), SendError> {

@@ -59,6 +59,7 @@ async fn answer(context: Context, Call { node, request, answers }: Call) -> Opti
         Ok(ended) => with_heartbeat(&context.shared.executor, &answers, ended).await?.ok()?,
         Err(answer) => return tell(&answers, answer).await,
     };
+    context.guest.service().replicator.flush_to(&node);
     let answer = match ended {
         Ok(()) => HomeAnswer::SeeReceipt,
         Err(ShipmentError::Closed) => HomeAnswer::Closed,
@@ -100,6 +101,7 @@ async fn grant_lease(
         _ = &mut refused => return None,
         waited = with_heartbeat(&shared.executor, answers, granted.notified()) => waited?,
     }
+    service.replicator.flush_to(origin);
     tell(answers, HomeAnswer::Granted).await?;
     tokio::select! {
         () = answers.closed() => {}

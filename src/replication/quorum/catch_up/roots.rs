@@ -1,7 +1,7 @@
 //! Whether the rows of two nodes are the same that do not hold the same shards: the root that each gossips says nothing of
 //! that. So each asks the other for the root of the shards that both hold, and compares rows where it differs from its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -12,8 +12,12 @@ use crate::replication::quorum::handles::{Handles, HelperError, blocking};
 use crate::store::digest::{Root, Summary};
 use crate::types::{NodeId, ShardId};
 
-/// How often a peer is asked.
+/// How often a voter is asked.
 const ASK_EVERY: Duration = Duration::from_secs(2);
+/// In each of those rounds a voter asks so many observers, and is asked by about as many.
+const OBSERVERS_PER_ROUND: usize = 4;
+/// But an observer asks some voter at least once in so many rounds.
+const ROUNDS_APART_MAX: usize = 5;
 /// How long one may take to answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,13 +38,10 @@ fn of_both(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: &NodeId
 
 /// Asks all peers with whom the root of everything tells nothing, again and again. Ends with the driver.
 pub(in crate::replication::quorum) async fn ask(handles: Handles) {
-    loop {
+    // From a random round on, so that observers which have started together do not ask together.
+    for round in usize::from(rand::random::<u8>()).. {
         tokio::time::sleep(ASK_EVERY).await;
-        let uneven: Vec<NodeId> = {
-            let holding = handles.holding();
-            let links = handles.transport.links().into_iter().map(|link| link.node);
-            links.filter(|peer| !holding.is_even(peer)).collect()
-        };
+        let uneven = due(&handles, round);
         if uneven.is_empty() {
             continue;
         }
@@ -49,6 +50,24 @@ pub(in crate::replication::quorum) async fn ask(handles: Handles) {
             Err(error) => tracing::debug!(%error, "what is held here could not be summed up"),
         }
     }
+}
+
+/// The peers to ask in this round. The cost of a round hardly grows with the fleet.
+fn due(handles: &Handles, round: usize) -> Vec<NodeId> {
+    let holding = handles.holding();
+    let links = handles.transport.links().into_iter().map(|link| link.node);
+    let uneven: BTreeSet<NodeId> = links.filter(|peer| !holding.is_even(peer)).collect();
+    let (voters, observers): (Vec<_>, Vec<_>) = uneven.into_iter().partition(|peer| holding.membership.has_vote(peer));
+    let period = holding.membership.observer_count().div_ceil(OBSERVERS_PER_ROUND).max(1);
+    let is_voter = holding.me.is_some_and(|me| holding.membership.is_voter(me));
+    let period_of_voters = if is_voter { 1 } else { period.min(ROUNDS_APART_MAX * voters.len()) };
+    // Each peer once in its period, at even distances.
+    let spread = |peers: Vec<NodeId>, period: usize| {
+        let count = peers.len();
+        let is_due = move |(place, _): &(usize, NodeId)| place * period / count == round % period;
+        peers.into_iter().enumerate().filter(is_due).map(|(_, peer)| peer)
+    };
+    spread(voters, period_of_voters).chain(spread(observers, period)).collect()
 }
 
 async fn ask_one(handles: &Handles, shards: &BTreeMap<ShardId, Summary>, peer: &NodeId) {

@@ -56,8 +56,12 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
     if is_level {
         tokio::time::sleep(NEWCOMER_FIRST).await;
     }
+    // An observer seldom has anything new, and a fleet of them must not keep the comparisons with voters waiting.
+    let is_observer = !handles.membership.borrow().has_vote(&node);
+    let handles = if is_observer { handles.with_own_turn() } else { handles };
     let ended = |outcome| metrics::counter!(telemetry::COMPARISONS, "outcome" => outcome).increment(1);
     loop {
+        let permit = if is_observer { handles.observer_comparisons.acquire().await.ok() } else { None };
         let began = handles.clock.monotonic();
         let mut with = With::new(&node, &handles);
         let compared = with.compare(async |rows| {
@@ -77,6 +81,7 @@ pub(in crate::replication::quorum) async fn catch_up(peer: usize, node: NodeId, 
                 tracing::warn!(peer = %node, %error, "comparing rows failed; it is tried again");
             }
         }
+        drop(permit);
         tokio::time::sleep(RETRY).await;
     }
 }

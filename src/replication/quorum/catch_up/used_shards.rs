@@ -1,6 +1,6 @@
 //! Getting a copy of each shard that is used here, keeping it whole, and giving it up once it is of no more use.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ pub(in crate::replication::quorum) const WANTED_MAX: usize = 4096;
 const FETCHES_MAX: usize = 8;
 /// How long a reader waits for a first copy.
 const FETCH_WITHIN: Duration = Duration::from_secs(30);
+/// How long one fetch may keep others waiting. The next keeps its rows, but compares all of them again.
+const TURN_MAX: Duration = Duration::from_secs(600);
 
 /// How long until what could not be given up is looked at again.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
@@ -92,7 +94,9 @@ pub(in crate::replication::quorum) async fn fetch(
     let (reply, answer) = oneshot::channel();
     to.try_send(CopyOrder { shard: shard.clone(), reply: Some(reply) })
         .map_err(|_| busy("too many shards are waited for that this node has no copy of yet; try again"))?;
-    answer.await.unwrap_or_else(|_| Err(busy("this node is shutting down")))
+    let answer =
+        tokio::time::timeout(FETCH_WITHIN, answer).await.map_err(|_| Rejection::no_copy_within(shard, FETCH_WITHIN))?;
+    answer.unwrap_or_else(|_| Err(busy("this node is shutting down")))
 }
 
 /// Has the first copy of a shard fetched; nobody waits.
@@ -104,22 +108,25 @@ pub(in crate::replication::quorum) fn prefetch(to: &mpsc::Sender<CopyOrder>, sha
 /// Fetches first copies. Ends with the driver.
 pub(in crate::replication::quorum) async fn serve(mut wanted: mpsc::Receiver<CopyOrder>, handles: Handles) {
     let mut waiting: HashMap<ShardId, Vec<CopyReply>> = HashMap::new();
-    let mut fetching = FuturesUnordered::new();
+    let (mut queued, mut fetching, handles) = (VecDeque::new(), FuturesUnordered::new(), &handles);
     loop {
+        while fetching.len() < FETCHES_MAX
+            && let Some(shard) = queued.pop_front()
+        {
+            fetching.push(async move { (first_copy(&shard, handles).await, shard) });
+        }
         tokio::select! {
-            next = wanted.recv(), if fetching.len() < FETCHES_MAX => {
+            next = wanted.recv(), if queued.len() < WANTED_MAX => {
                 let Some(CopyOrder { shard, reply }) = next else { return };
                 let is_new = !waiting.contains_key(&shard);
-                waiting.entry(shard.clone()).or_default().extend(reply);
-                if is_new {
-                    let handles = handles.clone();
-                    fetching.push(async move {
-                        let fetched = first_copy(&shard, &handles).await;
-                        (shard, fetched)
-                    });
+                let readers = waiting.entry(shard.clone()).or_default();
+                if readers.len() == readers.capacity() {
+                    readers.retain(|reader| !reader.is_closed());
                 }
+                readers.extend(reply);
+                queued.extend(is_new.then_some(shard));
             },
-            Some((shard, fetched)) = fetching.next() => {
+            Some((fetched, shard)) = fetching.next() => {
                 for reply in waiting.remove(&shard).unwrap_or_default() {
                     // A caller that has gone needs no answer.
                     let _ = reply.send(fetched.clone());
@@ -149,13 +156,13 @@ pub(in crate::replication::quorum) async fn follow(
                     return;
                 }
                 let before = std::mem::replace(&mut known, changes.borrow_and_update().clone());
-                handles.copies.on_membership(&before, &known);
+                handles.copies.on_membership(&before, &known, |node| handles.greeter.connected(node).is_some());
                 handles.copies.set_replicates_all(&handles.holding());
                 if !known.follows_on(&before) {
                     keep_for_now(&handles).await;
                 }
                 // It may replicate other shards than before: every peer is asked to tell of all that is followed.
-                if !handles.copies.holds_every_shard() {
+                if known.epoch() != before.epoch() && !handles.copies.holds_every_shard() {
                     tell_all(&handles, &handles.followed()).await;
                 }
             }
@@ -176,8 +183,8 @@ async fn first_copy(shard: &ShardId, handles: &Handles) -> Result<(), Rejection>
     if !handles.copies.use_from_now_on(shard) {
         return Err(Rejection::Busy(format!("{USED_MAX} shards are used on this node already; try again later")));
     }
-    let made = tokio::time::timeout(FETCH_WITHIN, make_whole(shard, handles)).await;
-    made.map_err(|_| Rejection::no_copy_within(shard, FETCH_WITHIN))??;
+    let made = tokio::time::timeout(TURN_MAX, make_whole(shard, handles)).await;
+    made.map_err(|_| Rejection::no_copy_within(shard, TURN_MAX))??;
     handles.copies.set_whole(shard);
     Ok(())
 }

@@ -77,6 +77,7 @@ impl Core {
         ended: Option<(OpId, Transacted)>,
     ) {
         self.traced.on_chosen(|id| ended.as_ref().is_some_and(|(chosen, _)| *chosen == id));
+        self.members.have_bundle_relayed(now, &bundle);
         let (mut for_replicas, mut for_copies) = (None, None);
         for to in self.members.told_of(&bundle.shard, &self.rounds) {
             let shard = bundle.shard.clone();
@@ -90,7 +91,7 @@ impl Core {
                 true => for_replicas.get_or_insert_with(|| self.patch_bundle(&message)),
                 false => for_copies.get_or_insert_with(|| self.patch_for_copies(&message)),
             };
-            self.members.send_patched_bundle(now, to, message, patched.as_ref());
+            self.members.announce_bundle_to(now, to, message, patched.as_ref());
         }
         self.settle_bundle(now, bundle, ended);
     }
@@ -157,10 +158,7 @@ impl Core {
 
     /// A majority has noted it, says another node.
     fn told_of_bundle(&mut self, now: Now, from: usize, bundle: Bundle) {
-        for to in self.members.not_told_by(from, &bundle.shard) {
-            let body = BundleBody::Chosen(bundle.clone());
-            self.members.send_bundle(now, to, BundleMessage { shard: bundle.shard.clone(), body });
-        }
+        self.members.pass_on_bundle(now, from, &bundle);
         let ended = self.rounds.on_settled_elsewhere(now, &bundle);
         self.traced.on_chosen(|id| ended.as_ref().is_some_and(|(chosen, _)| *chosen == id));
         self.settle_bundle(now, bundle, ended);

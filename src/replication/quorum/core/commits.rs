@@ -122,6 +122,6 @@ impl Core {
                 self.on_batch(now, from, batch);
             }
         }
-        self.members.spread_configuration(now);
+        self.members.spread_configuration(now, &former);
     }
 }

@@ -73,6 +73,7 @@ impl Core {
                 members.enforce_protocol_level(files);
             }
             Input::Avoid(nodes) => members.avoid(&nodes),
+            Input::FlushTo(node) => members.flush_to(now, &node),
             Input::Retire(done) => requests.retire(done),
             Input::Close(done) => requests.close(done),
         }

@@ -4,6 +4,7 @@
 use super::members::IS_FULL;
 use super::{Core, Effect, Task};
 use crate::clock::Now;
+use crate::messagepack;
 use crate::replication::patch;
 use crate::replication::quorum::traced::RoundMessage;
 use crate::replication::register::{Address, Body, Learned, Message, OpId, Record, Refusal};
@@ -22,6 +23,7 @@ impl Core {
                 let Some(slot) = self.members.on_down(&node) else { return };
                 self.requests.home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
+                self.members.compare_after_loss_of(slot, &self.files);
             }
             Event::Message { node, message } => match patch::open(&message) {
                 Ok((enclosure, mut batch)) => {
@@ -36,7 +38,10 @@ impl Core {
                         None => self.on_guest(now, &node, batch),
                     }
                     if is_empty && enclosure.is_none() {
-                        self.members.hear_reading(&node, &message, &mut self.rounds);
+                        match messagepack::decode_second(&message).zip(self.members.slot_of(&node)) {
+                            Some((relayed, from)) => self.members.relay(now, from, relayed),
+                            None => self.members.hear_reading(&node, &message, &mut self.rounds),
+                        }
                     }
                 }
                 Err(malformed) => {
@@ -54,10 +59,17 @@ impl Core {
             batch = rest;
         }
         self.members.judge_promptness(from, &batch.messages, &self.rounds);
+        let mut bundles = batch.bundles.into_iter().peekable();
         for message in batch.messages {
+            // A record that came before the bundles that it builds on would leave a gap.
+            while let Body::Chosen { record } = &message.body
+                && let Some(earlier) = bundles.next_if(|bundle| bundle.ballot() < record.ballot)
+            {
+                self.receive_bundle(now, from, earlier);
+            }
             self.receive(now, from, message);
         }
-        for message in batch.bundles {
+        for message in bundles {
             self.receive_bundle(now, from, message);
         }
     }
@@ -142,7 +154,12 @@ impl Core {
                     self.members.send(now, from, answer);
                 }
             }
+            Body::Chosen { .. } if !self.wants(&message.address) => {}
             Body::Chosen { record } => {
+                if !self.is_told_of(&message.address.shard) {
+                    // No Commit need have come before.
+                    self.rounds.observe(now, record.ballot);
+                }
                 if self.rounds.has_room(&self.files) && self.files.fits(&message.address.shard, [&record.op]) {
                     self.install(now, &message.address, record, stored);
                 } else {
@@ -205,8 +222,7 @@ impl Core {
     }
 
     fn on_commit(&mut self, now: Now, from: usize, address: Address, ballot: Ballot, stored: &Stored) {
-        // The sender has not heard yet that the shard is not used here any more.
-        if !self.is_told_of(&address.shard) && !self.handles.copies.is_used(&address.shard) {
+        if !self.wants(&address) {
             return;
         }
         self.members.pass_on(now, from, &address, ballot);
@@ -221,6 +237,15 @@ impl Core {
             }
             Learned::Missing => self.members.send(now, from, Message { address, body: Body::Pull { ballot } }),
         }
+    }
+
+    /// Whether to take in what is chosen there. The sender may not have heard yet that the shard is not used here any more.
+    fn wants(&self, address: &Address) -> bool {
+        // An observer that has itself struck off keeps its slot on its disk. So it takes local writes if it starts again without peers.
+        if self.requests.is_leaving() && self.members.is_configuration(address) {
+            return self.rounds.is_replica(self.members.me(), &address.shard);
+        }
+        self.is_told_of(&address.shard) || self.handles.copies.is_used(&address.shard)
     }
 
     /// Whether this node is told of all that is chosen in the shard, used here or not.

@@ -148,6 +148,16 @@ impl Core {
         self.rounds.proposer().is_busy() || self.members.holds_back()
     }
 
+    /// Whether announcements wait for [`Core::flush_paced`].
+    pub(super) fn has_paced(&self) -> bool {
+        self.members.has_paced()
+    }
+
+    /// Returns the pause before the next call.
+    pub(super) fn flush_paced(&mut self, now: Now) -> Duration {
+        self.members.flush_paced(now)
+    }
+
     /// True where the node's readiness may have changed since the last call.
     pub(super) fn take_news(&mut self) -> bool {
         self.members.take_news() | self.files.take_news()
@@ -276,7 +286,7 @@ impl Core {
             Action::Ask { ballot, message } => self.ask(now, ballot, &message, None),
             Action::Chosen { address, record, announce, decisions } => {
                 if announce {
-                    self.members.announce(now, &address, record.ballot, &self.rounds);
+                    self.members.announce(now, &address, &record, &self.rounds);
                 }
                 self.traced.on_chosen(|id| decisions.iter().any(|(chosen, _)| *chosen == id));
                 self.metrics.folded.record(decisions.len() as f64);

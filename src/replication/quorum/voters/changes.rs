@@ -17,12 +17,14 @@ use tokio::task::JoinSet;
 
 use super::recovery::recover;
 use super::register::{REGISTER_TIMEOUT, Registered, decree, read, say, unavailable, write};
+use super::registrar::{self, Registrar};
 use super::scan::{self, ASK_TIMEOUT};
 use crate::clock::Clock as _;
 use crate::cluster::change::{ChangeError, Refused, VoterChange};
 use crate::cluster::founding::Founding;
 use crate::cluster::hello::Refusal;
 use crate::cluster::membership::{FIRST_EPOCH, Membership, names};
+use crate::cluster::observers::MemberChange;
 use crate::cluster::status::RECOVER;
 use crate::replication::quorum::catch_up;
 use crate::replication::quorum::catch_up::rows::With;
@@ -39,8 +41,6 @@ const RECOVERY_SHOWN: Duration = Duration::from_secs(2);
 const PRECEDENCE: Duration = Duration::from_secs(2);
 /// How long a disk must be away, and its node there with another, before that takes its place.
 const LOST_FOR: Duration = Duration::from_secs(2);
-/// How long an observer may be away before it is struck off the list; it registers anew where it comes back.
-const ABSENT_FOR: Duration = Duration::from_secs(600);
 /// How long one may take to say with which disk another is connected: the node that asked for a slot waits.
 const TWIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -60,8 +60,13 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Vot
     let mut due = Due::default();
     let mut begun: Option<tokio::task::JoinHandle<()>> = None;
     let mut recovering = JoinSet::<(oneshot::Sender<_>, _)>::new();
+    let mut installed = handles.membership.subscribe();
     loop {
+        // Nothing is due on an observer until the configuration changes.
+        let known = installed.borrow_and_update().clone();
+        let is_observer = handles.me().is_some_and(|me| !known.is_voter(me));
         tokio::select! {
+            _ = installed.changed(), if is_observer => {}
             Some(ended) = recovering.join_next() => if let Ok((reply, recovered)) = ended {
                 if Result::is_ok(&recovered) {
                     look.reset_after(RECOVERY_SHOWN);
@@ -94,7 +99,7 @@ pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<Vot
                     Err(why) => drop(reply.send(Err(why))),
                 },
             },
-            _ = look.tick(), if recovering.is_empty() => due.look(&handles).await,
+            _ = look.tick(), if recovering.is_empty() && !is_observer => due.look(&handles).await,
         }
     }
 }
@@ -110,8 +115,6 @@ enum Chore {
     Finish(u64),
     /// Putting a new disk in a lost one's place.
     Replace(VoterChange),
-    /// Striking an observer off the list that has not been seen for long.
-    Strike(VoterChange),
     /// Writing down which disks the voters of epoch 1 have.
     Bind,
 }
@@ -150,7 +153,6 @@ impl Due {
         let patience = match task {
             Chore::Finish(_) => Duration::ZERO,
             Chore::Replace(_) | Chore::Bind => LOST_FOR,
-            Chore::Strike(_) => ABSENT_FOR,
         };
         let is_mine = membership.is_voter(me)
             && now.saturating_sub(since) >= patience + PRECEDENCE * u32::try_from(rank).unwrap_or(u32::MAX);
@@ -161,9 +163,7 @@ impl Due {
             Chore::Finish(_) => finish(handles, &membership).await,
             // It could not end, and would stand in the way of every other. `status` says what is missing.
             Chore::Replace(change) if cannot_end(&membership, change, &connected) => Ok(()),
-            Chore::Replace(change) | Chore::Strike(change) => {
-                write(handles, |now| now.begin(change).map_err(refused(change))).await.map(drop)
-            }
+            Chore::Replace(change) => write(handles, |now| now.begin(change).map_err(refused(change))).await.map(drop),
             Chore::Bind => write(handles, |now| Ok(Some(now.clone()))).await.map(drop),
         };
         if let Err(error) = done {
@@ -187,10 +187,7 @@ fn task(membership: &Membership, connected: &BTreeSet<usize>) -> Option<Chore> {
     let is_unbound = membership.voters().any(|voter| voter.storage_id.is_none());
     let all_there = membership.voters().all(|voter| connected.contains(&voter.replica()));
     let several = membership.members().len() > 1;
-    if is_unbound && all_there && several && membership.epoch() >= FIRST_EPOCH {
-        return Some(Chore::Bind);
-    }
-    membership.absent_observer(|slot| connected.contains(&slot)).map(Chore::Strike)
+    (is_unbound && all_there && several && membership.epoch() >= FIRST_EPOCH).then_some(Chore::Bind)
 }
 
 /// Writes down the first configuration, where that is for this node to do and none of the others has heard of one since they
@@ -265,11 +262,12 @@ async fn refuse_twin(handles: &Handles, node: &NodeId, disk: StorageId) -> Resul
 /// Gives another node's disk a slot.
 pub(in crate::replication::quorum) async fn register(
     handles: &Handles,
+    registrar: &Registrar,
     node: &NodeId,
     disk: StorageId,
 ) -> Result<(), ChangeError> {
     refuse_twin(handles, node, disk).await?;
-    write(handles, |now| now.register(node, disk).map_err(unavailable)).await.map(drop)
+    registrar::order(registrar, MemberChange::Join(node.clone(), disk)).await
 }
 
 /// True where the change is to be made, false where all is as wished.

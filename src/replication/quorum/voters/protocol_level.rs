@@ -98,10 +98,11 @@ async fn raise(handles: &Handles, level: ProtocolLevel) -> Result<(), Rejection>
     }
     if !matches!(handles.ask(|reply| Input::RaiseIfLone(level, reply)).await, Ok(Some(true))) {
         let census = take_census(handles, level).await?;
-        let raised = |now: &Membership| Ok(check(&census, nodes(now), level).is_ok().then(|| now.raised_to(level)));
+        let raised =
+            |now: &Membership| Ok(check(&census, nodes(now, &census), level).is_ok().then(|| now.raised_to(level)));
         let written = write(handles, raised).await.map_err(|why| Rejection::NoQuorum(why.to_string()))?;
         if written.protocol_level() < level {
-            return check(&census, nodes(&written), level);
+            return check(&census, nodes(&written, &census), level);
         }
     }
     tracing::info!(%level, "the protocol level is raised for good: builds that do not know it can no longer run here");
@@ -113,7 +114,7 @@ async fn take_census(handles: &Handles, level: ProtocolLevel) -> Result<VersionC
     let (membership, me, mut census) = (handles.greeter.membership(), handles.greeter.node(), VersionCensus::default());
     HellosSeen::here(handles).add_to(&mut census, &membership);
     let slot_of = |node: &NodeId| membership.slot_of(node, handles.greeter.connected(node)?);
-    let others = nodes(&membership).into_iter().filter(|node| **node != me);
+    let others = membership.members().iter().map(|member| &member.node).filter(|node| **node != me);
     let (connected, away): (BTreeSet<_>, BTreeSet<_>) = others.partition(|node| slot_of(node).is_some());
     check(&census, connected, level)?;
     if away.is_empty() {
@@ -130,15 +131,19 @@ async fn take_census(handles: &Handles, level: ProtocolLevel) -> Result<VersionC
         seen.add_to(&mut census, &membership);
         heard.insert(slot);
         // A voter that has just died is not waited for.
-        if membership.quorums().is_met(|slot| heard.contains(&slot)) && check(&census, away.clone(), level).is_ok() {
+        if membership.quorums().is_met(|slot| heard.contains(&slot))
+            && check(&census, nodes(&membership, &census), level).is_ok()
+        {
             break;
         }
     }
     Ok(census)
 }
 
-fn nodes(membership: &Membership) -> BTreeSet<&NodeId> {
-    membership.members().iter().map(|member| &member.node).collect()
+/// The voters, and the observers that some node is connected to. One that has vanished most likely never comes back.
+fn nodes<'a>(membership: &'a Membership, census: &VersionCensus) -> BTreeSet<&'a NodeId> {
+    let nodes = membership.members().iter().map(|member| &member.node);
+    nodes.filter(|node| membership.has_vote(node) || census.has(node)).collect()
 }
 
 /// Refuses unless all of `nodes` have shown that they know `level`.

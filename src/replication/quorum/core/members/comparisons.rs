@@ -42,6 +42,14 @@ impl Members {
         }
     }
 
+    /// A voter is gone, and with it the commits that it had not sent to this observer yet. The other voters have them.
+    pub(crate) fn compare_after_loss_of(&mut self, lost: usize, files: &Files) {
+        let membership = self.membership().clone();
+        if membership.is_voter(lost) && self.me.is_some_and(|me| !membership.is_voter(me)) {
+            membership.voters().for_each(|voter| self.catch_up(voter.replica(), voter.node.clone(), files));
+        }
+    }
+
     pub(crate) fn stop_comparing(&mut self) {
         self.peers.values_mut().for_each(PeerState::stop_comparing);
     }
@@ -121,7 +129,7 @@ impl Members {
     pub(crate) fn look(&mut self, now: Now, mine: Option<Root>, theirs: &[(NodeId, Option<Root>)], files: &Files) {
         let even: Vec<NodeId> = {
             let holding = self.handles.holding();
-            self.peers.values().map(|peer| peer.node.clone()).filter(|node| holding.is_even(node)).collect()
+            self.voting_peers().map(|(_, peer)| peer.node.clone()).filter(|node| holding.is_even(node)).collect()
         };
         for node in even {
             let theirs = theirs.iter().find(|(of, _)| *of == node).and_then(|(_, root)| *root);
@@ -136,6 +144,10 @@ impl Members {
         let is_comparing = peer.comparing.as_ref().is_some_and(|task| !task.is_finished());
         if is_comparing || peer.level == Level::No {
             return;
+        }
+        // Under load the observer looks for what it has missed, and the voters ask each other.
+        if peer.is_observer {
+            peer.doubt.excuse_moving();
         }
         match peer.doubt.look(now.monotonic, peer.in_step, mine, theirs) {
             Seen::Same => {

@@ -3,7 +3,7 @@
 //! Votes count among those of one epoch only. A batch of an older epoch is answered with the newer configuration; of one of
 //! a later, the votes wait until this node has that too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::peer::{Level, LinkState, PeerState};
@@ -22,6 +22,10 @@ const EARLY_BATCHES_MAX: usize = 256;
 /// Bytes of them.
 const EARLY_BYTES_MAX: usize = 32 << 20;
 
+/// What a slow tick sends of a configuration to the observers that it does not concern. Telling each of every other that comes or goes
+/// would make a rollout cost the cube of the fleet.
+const UNCONCERNED_BYTES_MAX: usize = 32 << 10;
+
 /// How long until a node is told the same again.
 const TELL_AGAIN: Duration = Duration::from_millis(200);
 
@@ -35,11 +39,14 @@ pub(super) struct Configuration {
     early: Vec<(NodeId, Batch)>,
     /// The row that each was told of last, zero where it was asked for its own, and when.
     told: BTreeMap<NodeId, (Ballot, Duration)>,
+    /// The observers that are yet to be told, in turn, and the row at the beginning of their turns.
+    untold: (VecDeque<NodeId>, Option<Ballot>),
 }
 
 impl Configuration {
     pub(super) fn new(membership: Membership, row: Option<StoredRow>) -> Self {
-        Self { address: configuration_address(), membership, row, early: Vec::new(), told: BTreeMap::new() }
+        let untold = (VecDeque::new(), row.as_ref().map(|row| row.ballot));
+        Self { address: configuration_address(), membership, row, early: Vec::new(), told: BTreeMap::new(), untold }
     }
 
     /// Whether to tell a node now: not the same twice in a row. One that cannot take a configuration in, as its disk is full,
@@ -106,9 +113,11 @@ impl Members {
 
     /// The first step of installing a configuration: no vote of the old epoch leaves after it.
     pub(crate) fn begin_install(&mut self, now: Now, membership: Membership, rounds: &mut Rounds) -> Former {
-        // What was asked under the old epoch leaves as such.
-        self.flush(now);
         let epoch = membership.epoch();
+        if epoch != self.epoch() {
+            // What was asked under the old epoch leaves as such.
+            self.flush(now);
+        }
         let former = std::mem::replace(&mut self.configuration.membership, membership);
         let was_new = self.handles.greeter.founding().is_some();
         self.handles.greeter.set_membership(self.membership().clone());
@@ -127,26 +136,28 @@ impl Members {
     /// Returns the slots of the peers that are members no more.
     pub(crate) fn meet_members(&mut self, now: Now, rounds: &mut Rounds, files: &mut Files) -> Vec<usize> {
         let (membership, me) = (self.configuration.membership.clone(), self.config.node.clone());
-        let mut before = std::mem::take(&mut self.peers);
+        let is_gone =
+            |slot: &usize, peer: &mut PeerState| membership.member(*slot).is_none_or(|now| now.node != peer.node);
+        let mut gone: Vec<_> = self.peers.extract_if(.., is_gone).collect();
+        gone.iter_mut().for_each(|(_, peer)| peer.down());
+        let (observers, mut unmet) = (membership.observer_count(), Vec::new());
         for member in membership.members().iter().filter(|member| member.node != me) {
             let connected = self.connected.get(&member.node).copied();
             // Its node may have come with another disk than it had, or than was thought.
             let disk = connected.filter(|disk| membership.slot_of(&member.node, *disk) == Some(member.slot));
-            let kept = before.remove(&member.replica());
-            let mut peer =
-                kept.filter(|peer| peer.node == member.node).unwrap_or_else(|| PeerState::new(member.node.clone()));
-            if disk.is_none() {
-                peer.down();
-            }
-            // One that had forgotten is another one by now, where it is a member.
-            let is_unmet = matches!(peer.link, LinkState::Down | LinkState::Forgot);
-            self.peers.insert(member.replica(), peer);
-            if let Some(disk) = disk.filter(|_| is_unmet) {
-                self.connect(now, &member.node, disk, None, rounds, files);
+            let peer = self.peers.entry(member.replica()).or_insert_with(|| PeerState::new(member.node.clone()));
+            peer.set_role(!membership.is_voter(member.replica()), observers, &self.handles.greeter);
+            match disk {
+                None if peer.is_live() => peer.down(),
+                // One that had forgotten is another one by now, where it is a member.
+                Some(disk) if matches!(peer.link, LinkState::Down | LinkState::Forgot) => {
+                    unmet.push((&member.node, disk));
+                }
+                _ => {}
             }
         }
-        before.values_mut().for_each(PeerState::down);
-        before.into_keys().collect()
+        unmet.into_iter().for_each(|(node, disk)| self.connect(now, node, disk, None, rounds, files));
+        gone.into_iter().map(|(slot, _)| slot).collect()
     }
 
     /// The last step: rounds, helpers and comparisons go by the new configuration. Returns the batches that waited for it.
@@ -159,6 +170,7 @@ impl Members {
     ) -> Vec<(NodeId, Batch)> {
         let epoch = self.epoch();
         let is_new_epoch = epoch != former.membership.epoch();
+        let former_slot = self.me;
         self.find_own_slot(rounds);
         if is_new_epoch {
             rounds.set_electorate(now, self.membership());
@@ -171,6 +183,9 @@ impl Members {
         self.handles.membership.send_replace(self.membership().clone());
         if let Some(came) = came {
             self.compare_what_came(came, files);
+        } else if self.me.is_some() && self.me != former_slot {
+            // Only members are told of commits.
+            self.compare_anew(files);
         }
         // A lone node has no peer to compare with.
         self.see_whether_level(files);
@@ -244,9 +259,33 @@ impl Members {
         }
     }
 
-    /// Tells every connected node: the configuration's writer may be gone before it has told all.
-    pub(crate) fn spread_configuration(&mut self, now: Now) {
-        for node in self.connected.keys().cloned().collect::<Vec<_>>() {
+    /// Tells every connected node that the change concerns: the configuration's writer may be gone before it has told all.
+    pub(crate) fn spread_configuration(&mut self, now: Now, Former { membership: former, .. }: &Former) {
+        let (next, me) = (self.membership(), &self.config.node);
+        let is_changed = |node: &NodeId| next.members_named(node) != former.members_named(node);
+        let concerns_all =
+            next.epoch() != former.epoch() || next.protocol_level() != former.protocol_level() || is_changed(me);
+        let is_concerned =
+            |node: &&NodeId| concerns_all || is_changed(node) || (next.has_vote(node) && next.has_vote(me));
+        for node in self.connected.keys().filter(is_concerned).cloned().collect::<Vec<_>>() {
+            self.tell_configuration(now, &node);
+        }
+    }
+
+    /// A voter tells the other nodes by and by.
+    pub(super) fn tell_some_observers(&mut self, now: Now) {
+        let Some(row) = self.configuration.row.as_ref().filter(|_| self.membership().has_vote(&self.config.node))
+        else {
+            return;
+        };
+        let (ballot, most) = (row.ballot, UNCONCERNED_BYTES_MAX.div_ceil(row.op.weight().max(1)));
+        let Configuration { told, untold: (untold, begun_with), .. } = &mut self.configuration;
+        if untold.is_empty() && begun_with.replace(ballot) != Some(ballot) {
+            untold.extend(self.connected.keys().cloned());
+        }
+        let is_due =
+            |node: &NodeId| self.connected.contains_key(node) && told.get(node).is_none_or(|(told, _)| *told != ballot);
+        for node in std::iter::from_fn(|| untold.pop_front()).filter(is_due).take(most).collect::<Vec<_>>() {
             self.tell_configuration(now, &node);
         }
     }

@@ -82,7 +82,7 @@ impl Members {
     /// their systems' clocks, not by what they correct them to: else nodes that were wrong together would stay so together.
     pub(super) fn correct_date(&mut self, now: Now, rounds: &mut Rounds) {
         let QuorumConfig { max_skew, .. } = self.config;
-        let voters = self.peers.iter().filter(|(slot, _)| self.membership().is_voter(**slot));
+        let voters = self.voting_peers();
         let skews: Vec<i64> = voters.filter_map(|(_, peer)| peer.system_skew_now(now.monotonic)).collect();
         let quorum = majority(self.membership().voters().count());
         let is_voter = self.me.is_some_and(|me| self.membership().is_voter(me));

@@ -28,7 +28,7 @@ impl Members {
         // The transport has decoded it before it said that the peer is there.
         let Ok(hello) = Hello::decode(said) else { return };
         self.connected.insert(node.clone(), hello.storage_id);
-        self.patching.extend((hello.versions.max >= VERSION_WITH_PATCHES).then(|| node.clone()));
+        self.versions.insert(node.clone(), hello.versions.max);
         self.handles.greeter.met(node, &hello);
         self.enforce_protocol_level(files);
         rounds.on_peer_up(node, hello.versions);
@@ -37,11 +37,14 @@ impl Members {
         let now = self.now(rounds);
         self.configuration.reconnected(node);
         self.see_epoch(now, node, hello.epoch);
-        if hello.slot.is_none() || hello.versions.min < self.membership().protocol_level().0 {
-            // Slots are given and the protocol level is raised within an epoch.
+        let has_slot = hello.slot.is_some() && hello.slot == self.membership().slot_of(node, hello.storage_id);
+        if !has_slot || hello.versions.min < self.membership().protocol_level().0 {
+            // Slots are given and taken, and the protocol level is raised within an epoch.
             self.tell_configuration(now, node);
         }
         self.connect(now, node, hello.storage_id, Some(hello.wall), rounds, files);
+        // The hello that it got may have had no reading.
+        self.tell_time_to([node]);
         let known: Vec<_> = self.unmet.extract_if(.., |(unmet, _)| unmet == node).collect();
         for (_, met) in known {
             self.meet(node, met, rounds, files);
@@ -72,7 +75,9 @@ impl Members {
         let standing = self.handles.greeter.standing(node);
         let Some(peer) = self.peers.get_mut(&index) else { return };
         peer.storage_id = Some(disk);
-        peer.patches.agree(self.patching.contains(node));
+        (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
+        peer.patches.agree(peer.version >= VERSION_WITH_PATCHES);
+        peer.label_metrics(&self.handles.greeter);
         if let Some(wall) = wall {
             peer.hear_date(self.time.date.at(now.monotonic), wall, 0);
         }
@@ -98,7 +103,8 @@ impl Members {
     pub(crate) fn on_down(&mut self, node: &NodeId) -> Option<usize> {
         let slot = self.slot_of(node);
         self.connected.remove(node);
-        self.patching.remove(node);
+        self.versions.remove(node);
+        self.configuration.reconnected(node);
         self.handles.greeter.lost(node);
         self.handles.arrivals.forget(node);
         self.time.lose(node);

@@ -1,15 +1,15 @@
-//! Messages on their way to the members, this node included, and which members are told of a chosen record.
+//! Messages on their way to the members, this node included.
 
 use std::sync::Arc;
 
+use super::Members;
 use super::peer::{PeerState, Stamp};
-use super::{Members, Rounds};
 use crate::clock::Now;
 use crate::replication::patch::{AnyMessage, PatchedMessage};
-use crate::replication::register::{Address, Body, BundleMessage, Message, Record};
+use crate::replication::register::{BundleMessage, Message, Record};
 use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
-use crate::types::{Ballot, Kind, NodeId, ShardId, Value};
+use crate::types::{Ballot, Kind, NodeId, Value};
 
 impl Members {
     pub(crate) fn send(&mut self, now: Now, to: usize, message: Message) {
@@ -107,6 +107,13 @@ impl Members {
         self.peers.values_mut().for_each(|peer| peer.flush_due(now.monotonic, stamp, &*self.handles.transport));
     }
 
+    pub(crate) fn flush_to(&mut self, now: Now, node: &NodeId) {
+        let stamp = self.stamp(now);
+        if let Some(peer) = self.slot_of(node).and_then(|slot| self.peers.get_mut(&slot)) {
+            peer.flush(stamp, &*self.handles.transport);
+        }
+    }
+
     /// True while something is held back that has to leave soon.
     pub(crate) fn holds_back(&self) -> bool {
         self.peers.values().any(PeerState::holds_back)
@@ -117,48 +124,11 @@ impl Members {
         self.peers.values_mut().flat_map(PeerState::take_unsent).collect()
     }
 
-    /// Tells the peers that hold the shard of what this node had chosen.
-    pub(crate) fn announce(&mut self, now: Now, address: &Address, ballot: Ballot, rounds: &Rounds) {
-        for to in self.told_of(&address.shard, rounds) {
-            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
-        }
-    }
-
     /// Holds nothing back this time, if clients of other nodes may be blocked until they hear of this node's `record`.
     pub(crate) fn hurry_for(&mut self, record: &Record, stored: &Stored) {
         if may_wake(&record.op, record.ballot, stored.row.as_ref()) {
             self.peers.values_mut().for_each(|peer| peer.is_urgent = true);
         }
-    }
-
-    /// The peers that are told of all that is chosen in the shard.
-    pub(crate) fn told_of(&self, shard: &ShardId, rounds: &Rounds) -> Vec<usize> {
-        let (electors, copies) = (rounds.proposer().electors(shard), &self.handles.copies);
-        let holds = |(slot, peer): (&usize, &PeerState)| {
-            let holds =
-                shard.is_system() || electors.replicas.contains(slot) || copies.is_followed_by(&peer.node, shard);
-            holds.then_some(*slot)
-        };
-        self.peers.iter().filter_map(holds).collect()
-    }
-
-    /// Tells observers of what another observer had chosen.
-    pub(crate) fn pass_on(&mut self, now: Now, from: usize, address: &Address, ballot: Ballot) {
-        for to in self.not_told_by(from, &address.shard) {
-            self.send(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
-        }
-    }
-
-    /// The observers that this node tells of what `from` had chosen: they are not connected with each other.
-    pub(crate) fn not_told_by(&self, from: usize, shard: &ShardId) -> Vec<usize> {
-        let membership = self.membership();
-        let observes = |slot: &usize| !membership.is_voter(*slot);
-        if !observes(&from) || !self.is_home(shard, |peer| peer.votes()) {
-            return Vec::new();
-        }
-        let follows = |node: &NodeId| self.handles.copies.is_followed_by(node, shard);
-        let others = self.peers.iter().filter(|(slot, peer)| **slot != from && observes(slot) && follows(&peer.node));
-        others.map(|(slot, _)| *slot).collect()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The cluster as this node sees it: the configuration, its own place in it, each peer's link, rows and clock, and the messages
 //! that wait for each member. It tells [`Rounds`] whom to ask, and has [`Files`] write down what a restart must know.
 
+mod announcements;
 mod comparisons;
 mod configuration;
 mod date;
@@ -12,7 +13,7 @@ mod room;
 mod spares;
 mod time;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use metrics::Gauge;
@@ -25,7 +26,7 @@ pub(in crate::replication::quorum) use self::time::Time;
 use super::files::Files;
 use super::rounds::Rounds;
 use crate::clock::Now;
-use crate::cluster::membership::Membership;
+use crate::cluster::membership::{Member, Membership};
 use crate::cluster::memory::PeerMemory;
 use crate::replication::quorum::handles::Handles;
 use crate::replication::quorum::{Installed, QuorumConfig};
@@ -45,8 +46,8 @@ pub(super) struct Members {
     peers: BTreeMap<usize, PeerState>,
     /// The connected nodes, members or not, and their disks.
     connected: BTreeMap<NodeId, StorageId>,
-    /// Those of them that restore patches.
-    patching: BTreeSet<NodeId>,
+    /// The newest version of the protocol that each of them speaks.
+    versions: BTreeMap<NodeId, u16>,
     /// Nodes that compare rows with this one before the driver has heard of their connection; bounded by the calls served at once.
     unmet: Vec<(NodeId, oneshot::Sender<()>)>,
     /// Messages of this node to itself.
@@ -66,13 +67,18 @@ impl Members {
     pub(crate) fn new(config: QuorumConfig, installed: Installed, time: Time, handles: Handles) -> Self {
         let Installed { membership, row } = installed;
         let others = membership.members().iter().filter(|member| member.node != config.node);
+        let new_peer = |member: &Member| {
+            let mut peer = PeerState::new(member.node.clone());
+            peer.set_role(!membership.is_voter(member.replica()), membership.observer_count(), &handles.greeter);
+            peer
+        };
         Self {
             me: handles.me(),
             barred: None,
-            peers: others.map(|member| (member.replica(), PeerState::new(member.node.clone()))).collect(),
+            peers: others.map(|member| (member.replica(), new_peer(member))).collect(),
             configuration: Configuration::new(membership, row),
             connected: BTreeMap::new(),
-            patching: BTreeSet::new(),
+            versions: BTreeMap::new(),
             unmet: Vec::new(),
             local: VecDeque::new(),
             local_bundles: VecDeque::new(),
@@ -145,6 +151,7 @@ impl Members {
         }
         self.ask_all_promptly();
         self.note_votes();
+        self.tell_some_observers(now);
         self.correct_date(now, rounds);
         self.keep_time(rounds);
         self.peers_live.set(self.live().count() as f64);

@@ -7,7 +7,8 @@ use metrics::{Counter, Gauge, Histogram};
 use tokio::task::AbortHandle;
 
 use crate::clock::Now;
-use crate::replication::patch::{PatchLink, PatchedMessage};
+use crate::replication::patch::{AnyMessage, PatchLink, PatchedMessage};
+use crate::replication::quorum::greeter::Greeter;
 use crate::replication::quorum::parcels::{Courier, PARCEL_BYTES_MIN};
 use crate::replication::register::{Body, BundleMessage, Message};
 use crate::replication::repair::Doubt;
@@ -43,6 +44,13 @@ pub(super) const TIME_IS_GOOD_FOR: Duration = Duration::from_secs(5);
 pub(super) struct PeerState {
     pub(super) node: NodeId,
     pub(super) link: LinkState,
+    pub(super) is_observer: bool,
+    /// So many peers share the room of one queue with it, itself included.
+    sharing: usize,
+    /// The newest that it speaks.
+    pub(super) version: u16,
+    /// By the monotonic clock.
+    pub(super) connected_at: Duration,
     pub(super) level: Level,
     /// The last comparison found the same rows on both.
     pub(super) in_step: bool,
@@ -71,6 +79,10 @@ pub(super) struct PeerState {
     pub(super) is_spare: bool,
     outbox: Vec<Message>,
     bundles: Vec<BundleMessage>,
+    /// How many of those two only tell a copy what is chosen.
+    pub(super) announcements: usize,
+    /// What it is to relay to other observers, and its bytes.
+    for_relay: (Vec<AnyMessage>, usize),
     pub(super) patches: PatchLink,
     /// From the first large message on, until the connection ends.
     courier: Option<Courier>,
@@ -114,9 +126,14 @@ pub(super) enum LinkState {
 
 impl PeerState {
     pub(super) fn new(node: NodeId) -> Self {
-        let label = node.as_str().to_owned();
         Self {
             link: LinkState::Down,
+            is_observer: false,
+            sharing: 1,
+            version: 0,
+            connected_at: Duration::ZERO,
+            announcements: 0,
+            for_relay: (Vec::new(), 0),
             level: Level::No,
             in_step: false,
             doubt: Doubt::default(),
@@ -141,12 +158,30 @@ impl PeerState {
             is_urgent: false,
             outbox_bytes: 0,
             batch_messages: metrics::histogram!(telemetry::PEER_BATCH),
-            skew_seconds: metrics::gauge!(telemetry::CLOCK_SKEW, "peer" => label.clone()),
-            dropped: metrics::counter!(telemetry::MESSAGES_DROPPED, "peer" => label),
+            skew_seconds: Gauge::noop(),
+            dropped: Counter::noop(),
             patches_sent: metrics::counter!(telemetry::PATCHES_SENT),
             patches_lacked: metrics::counter!(telemetry::PATCHES_LACKED),
             node,
         }
+    }
+
+    /// All `observers` together may have as much waiting as one voter.
+    pub(super) fn set_role(&mut self, is_observer: bool, observers: usize, greeter: &Greeter) {
+        (self.is_observer, self.sharing) = (is_observer, if is_observer { observers } else { 1 });
+        if !is_observer {
+            self.label_metrics(greeter);
+        }
+    }
+
+    pub(super) fn label_metrics(&mut self, greeter: &Greeter) {
+        (self.skew_seconds, self.dropped) = match greeter.metric_label(&self.node) {
+            Some(label) => (
+                metrics::gauge!(telemetry::CLOCK_SKEW, "peer" => label.clone()),
+                metrics::counter!(telemetry::MESSAGES_DROPPED, "peer" => label),
+            ),
+            None => (Gauge::noop(), metrics::counter!(telemetry::MESSAGES_DROPPED)),
+        };
     }
 
     pub(super) fn is_live(&self) -> bool {
@@ -183,6 +218,7 @@ impl PeerState {
         note_unsent(&self.outbox, &mut self.unsent);
         self.outbox.clear();
         self.bundles.clear();
+        (self.announcements, self.for_relay) = Default::default();
         self.patches = PatchLink::default();
         self.courier = None;
         self.held_since = None;
@@ -212,14 +248,16 @@ impl PeerState {
         if self.link == LinkState::Down {
             return note_unsent(&[message], &mut self.unsent);
         }
-        if self.is_blocked && (!is_told_once(&message) || self.outbox.len() >= UNTOLD_COMMITS_MAX) {
+        let message = if self.is_blocked { without_record(message) } else { message };
+        if self.is_blocked && (!is_told_once(&message) || self.outbox.len() >= self.untold_max()) {
+            self.note_missed(is_told_once(&message));
             note_unsent(&[message], &mut self.unsent);
             return self.dropped.increment(1);
         }
         self.outbox_bytes += message.weight();
         self.patches.offer(self.outbox.len(), patched);
         self.outbox.push(message);
-        if self.outbox_bytes >= BATCH_BYTES || self.outbox.len() >= wire::BATCH_MESSAGES_MAX {
+        if self.outbox_bytes >= self.batch_bytes() || self.outbox.len() >= wire::BATCH_MESSAGES_MAX {
             self.flush(stamp, transport);
         }
     }
@@ -240,19 +278,68 @@ impl PeerState {
             let courier = self.courier.get_or_insert_with(|| Courier::start(self.node.clone(), Arc::clone(transport)));
             return courier.send(Batch { bundles: vec![message], ..stamp.batch(Vec::new()) });
         }
-        let has_room = self.bundles.len() < UNTOLD_COMMITS_MAX && self.outbox_bytes < UNTOLD_BUNDLES_BYTES_MAX;
+        let has_room =
+            self.bundles.len() < self.untold_max() && self.outbox_bytes < UNTOLD_BUNDLES_BYTES_MAX / self.sharing;
         if !has_room {
             self.flush(stamp, &**transport);
         }
         if self.is_blocked && (message.is_of_epoch() || !has_room) {
+            self.note_missed(!message.is_of_epoch());
             return self.dropped.increment(1);
         }
         self.outbox_bytes += bytes;
         self.patches.offer(self.bundles.len(), patched);
         self.bundles.push(message);
-        if self.outbox_bytes >= BATCH_BYTES {
+        if self.outbox_bytes >= self.batch_bytes() {
             self.flush(stamp, &**transport);
         }
+    }
+
+    /// An empty queue takes any batch, so those of a fleet are small.
+    fn batch_bytes(&self) -> usize {
+        BATCH_BYTES / self.sharing.min(32)
+    }
+
+    fn untold_max(&self) -> usize {
+        UNTOLD_COMMITS_MAX / self.sharing
+    }
+
+    /// A replica has voted for what it is not told of, and settles it. An observer has to be told to compare rows.
+    fn note_missed(&mut self, is_chosen: bool) {
+        if is_chosen && self.is_observer {
+            self.patches.note_missed();
+        }
+    }
+
+    /// It leaves behind the next batch.
+    pub(super) fn queue_for_relay(&mut self, message: AnyMessage) {
+        let (messages, bytes) = &mut self.for_relay;
+        if *bytes >= PARCEL_BYTES_MIN || messages.len() >= UNTOLD_COMMITS_MAX {
+            return self.dropped.increment(1);
+        }
+        *bytes += message.weight();
+        self.outbox_bytes += message.weight();
+        messages.push(message);
+    }
+
+    fn flush_for_relay(&mut self, stamp: Stamp, transport: &dyn Transport) {
+        let mut relayed = stamp.batch(Vec::new());
+        for message in std::mem::take(&mut self.for_relay).0 {
+            match message {
+                AnyMessage::OfKey(message) => relayed.messages.push(message),
+                AnyMessage::OfBundle(message) => relayed.bundles.push(message),
+            }
+        }
+        if !relayed.encode_for_relay().is_ok_and(|bytes| transport.send(&self.node, bytes).is_ok()) {
+            self.dropped.increment((relayed.messages.len() + relayed.bundles.len()) as u64);
+        }
+    }
+
+    /// Whether all that waits for it leaves at the pace of [announcements](super::announcements).
+    pub(super) fn is_paced(&self) -> bool {
+        self.is_observer
+            && !self.is_blocked
+            && (1..=self.announcements).contains(&(self.outbox.len() + self.bundles.len()))
     }
 
     /// Drops what asks for a vote, or is one, and could not leave in its epoch.
@@ -274,6 +361,9 @@ impl PeerState {
 
     /// Sends what waits. Where no client waits for any of it, it waits a moment for company.
     pub(super) fn flush_due(&mut self, now: Duration, stamp: Stamp, transport: &dyn Transport) {
+        if self.is_paced() {
+            return;
+        }
         let may_wait = |message: &Message| match message.body {
             Body::Prepare { .. } | Body::Accept { .. } => self.is_spare,
             _ => is_told_once(message),
@@ -301,11 +391,12 @@ impl PeerState {
         }
         let messages = std::mem::take(&mut self.outbox);
         let bytes = self.outbox_bytes + (messages.len() + 1) * LINEAGE_BYTES;
-        (self.outbox_bytes, self.held_since) = (0, None);
+        (self.outbox_bytes, self.held_since, self.announcements) = (0, None, 0);
         let mut batch = Batch { bundles: std::mem::take(&mut self.bundles), ..stamp.batch(messages) };
         let encoded = self.patches.encode(&batch, bytes).map_err(|malformed| malformed.to_string());
-        let send =
-            |(bytes, patches)| transport.send(&self.node, bytes).map(|()| patches).map_err(|error| error.to_string());
+        let send = |(bytes, patches)| {
+            transport.send_sharing(&self.node, bytes, self.sharing).map(|()| patches).map_err(|error| error.to_string())
+        };
         match encoded.and_then(send) {
             Ok(patches) => {
                 self.patches.on_sent();
@@ -314,14 +405,18 @@ impl PeerState {
                 self.outbox = batch.messages;
                 self.outbox.clear();
                 self.outbox.shrink_to(KEPT_MESSAGES_MAX);
+                if !self.for_relay.0.is_empty() {
+                    self.flush_for_relay(stamp, transport);
+                }
             }
             Err(reason) => {
                 note_unsent(&batch.messages, &mut self.unsent);
                 let all = batch.messages.len();
                 // Rounds that needed the others begin again by their own deadline. Commits wait for a queue with room;
                 // a peer that hears of one pulls the record if it lacks it.
-                batch.messages.retain(is_told_once);
-                batch.messages.truncate(UNTOLD_COMMITS_MAX);
+                batch.messages = batch.messages.into_iter().map(without_record).filter(is_told_once).collect();
+                self.note_missed(batch.messages.len() > self.untold_max());
+                batch.messages.truncate(self.untold_max());
                 let dropped = all - batch.messages.len();
                 self.dropped.increment(dropped as u64);
                 tracing::debug!(peer = %self.node, dropped, reason, "messages dropped");
@@ -341,6 +436,14 @@ fn note_unsent(messages: &[Message], unsent: &mut Vec<u64>) {
         Body::Propose { id, .. } => Some(id),
         _ => None,
     }));
+}
+
+/// Names a chosen record by its ballot. The peer pulls it if it lacks it.
+pub(super) fn without_record(message: Message) -> Message {
+    match message.body {
+        Body::Chosen { record } => Message { address: message.address, body: Body::Commit { ballot: record.ballot } },
+        _ => message,
+    }
 }
 
 /// What is chosen is told once, and nobody asks for it.

@@ -30,6 +30,11 @@ impl Members {
         peers.chain(self.active_slot()).collect()
     }
 
+    /// The other voters, in reach or not.
+    pub(super) fn voting_peers(&self) -> impl Iterator<Item = (usize, &PeerState)> {
+        self.membership().voters().filter_map(|voter| Some((voter.replica(), self.peers.get(&voter.replica())?)))
+    }
+
     /// Whether this is a peer whose votes can be had now.
     pub(crate) fn peer_votes(&self, slot: usize) -> bool {
         self.peers.get(&slot).is_some_and(PeerState::votes)
@@ -75,9 +80,12 @@ impl Members {
     /// True where this node, of the replicas of a shard, is the one that does once what all of them could; a hint. `is_fit` says
     /// which others could.
     pub(super) fn is_home(&self, shard: &ShardId, is_fit: impl Fn(&PeerState) -> bool) -> bool {
-        let is_fit = |member: &Member| self.peers.get(&member.replica()).is_none_or(&is_fit);
-        let home = Key::parse(ALL_KEYS).ok().and_then(|key| self.membership().home(shard, &key, is_fit));
-        home.is_some_and(|home| self.me == Some(home.replica()))
+        let home = self.home_of(shard, |member| self.peers.get(&member.replica()).is_none_or(&is_fit));
+        home.is_some() && home == self.me
+    }
+
+    pub(super) fn home_of(&self, shard: &ShardId, is_fit: impl Fn(&Member) -> bool) -> Option<usize> {
+        self.membership().home(shard, &Key::parse(ALL_KEYS).ok()?, is_fit).map(Member::replica)
     }
 
     /// The key's home proposer, unless that is this node. A node whose own ballots are too far ahead passes itself over.

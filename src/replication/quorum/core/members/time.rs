@@ -70,8 +70,6 @@ impl Time {
 
     pub(super) fn meet(&mut self, node: &NodeId, versions: Versions) {
         self.lose(node);
-        // The hello that it got may have had no reading.
-        self.told = None;
         if versions.max < VERSION_WITH_STEADY_TIME {
             self.older.insert(node.clone());
         }
@@ -145,7 +143,11 @@ impl Members {
         };
         for (node, (reading, at)) in &self.time.heard {
             let passed = now.monotonic.saturating_sub(*at);
-            let list = if is_voter(self.slot_of(node)) { &mut seen.voters } else { &mut seen.observers };
+            let list = if self.membership().has_vote(node) && is_voter(self.slot_of(node)) {
+                &mut seen.voters
+            } else {
+                &mut seen.observers
+            };
             list.extend((passed <= TIME_IS_GOOD_FOR).then(|| reading.after(passed)));
         }
         seen
@@ -153,11 +155,16 @@ impl Members {
 
     pub(super) fn tell_time(&mut self) {
         let date = self.time.date.now();
+        self.time.told = Some((self.time.keeper.reading(date), date.monotonic));
+        self.tell_time_to(self.connected.keys());
+    }
+
+    pub(super) fn tell_time_to<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) {
+        let date = self.time.date.now();
         let reading = self.time.keeper.reading(date);
-        self.time.told = Some((reading, date.monotonic));
         let Ok(batch) = wire::encode(&self.stamp(date).batch(Vec::new())) else { return };
         let message = wire::with_reading(&batch, reading);
-        for node in self.connected.keys() {
+        for node in nodes {
             // A peer whose queue is full hears the next one.
             let _ = self.handles.transport.send(node, message.clone());
         }

@@ -1,0 +1,125 @@
+//! Picks each message once, and in its order, though it comes by several paths. Pure.
+//!
+//! Each path keeps the order of an org's messages. So a message is new if its number is the highest so far.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{KeyMap, NodeId, Org};
+
+/// How long a path counts as working after its last message: as long as the next one may wait for commits on its two legs.
+const WORKS_FOR: Duration = super::causality::WAIT_MAX.saturating_mul(2);
+/// No copy of a message comes so much later than another.
+const REMEMBERED_FOR: Duration = Duration::from_secs(600);
+/// Pairs of publishing node and org. Beyond it, the half that has been silent longest is forgotten.
+const SOURCES_MAX: usize = 32_768;
+
+/// Tells the copies of one message.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct MessageId {
+    /// A random number of the publisher's process.
+    pub(super) origin: u64,
+    /// Rises with each message of that process.
+    pub(super) number: u64,
+    /// The number of the call on which a voter has got it. Messages are lost between two calls.
+    pub(super) call: u32,
+}
+
+#[derive(Debug)]
+struct MessagePath {
+    peer: NodeId,
+    call: u32,
+    /// The number of its last message, and when that came.
+    last: u64,
+    at: Duration,
+}
+
+#[derive(Debug, Default)]
+struct MessageSource {
+    delivered: u64,
+    at: Duration,
+    paths: Vec<MessagePath>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct DuplicateFilter {
+    sources: KeyMap<(u64, Org), MessageSource>,
+    swept: Duration,
+}
+
+impl DuplicateFilter {
+    /// Whether to deliver a message that has come from `peer`.
+    pub(super) fn is_new(&mut self, now: Duration, peer: &NodeId, id: MessageId, org: &Org) -> bool {
+        self.sweep(now);
+        let MessageSource { delivered, at, paths } = self.sources.entry((id.origin, org.clone())).or_default();
+        let before = paths.iter().position(|path| path.peer == *peer).map(|place| paths.swap_remove(place));
+        let is_in_step = |path: &MessagePath| path.last <= *delivered;
+        // A path that has just begun lacks the messages before, which may still be on their way on another.
+        let leaves_gap = !before.is_some_and(|path| path.call == id.call && is_in_step(&path))
+            && paths.iter().any(|other| is_in_step(other) && now < other.at + WORKS_FOR);
+        paths.push(MessagePath { peer: peer.clone(), call: id.call, last: id.number, at: now });
+        let is_new = id.number > *delivered && !leaves_gap;
+        (*delivered, *at) = (if is_new { id.number } else { *delivered }, now);
+        is_new
+    }
+
+    /// The call to `peer` has ended.
+    pub(super) fn end_paths(&mut self, peer: &NodeId) {
+        self.sources.values_mut().for_each(|source| source.paths.retain(|path| path.peer != *peer));
+    }
+
+    fn sweep(&mut self, now: Duration) {
+        let silent_since = if self.sources.len() >= SOURCES_MAX {
+            let mut times: Vec<_> = self.sources.values().map(|source| source.at).collect();
+            *times.select_nth_unstable(SOURCES_MAX / 2).1
+        } else if now >= self.swept + REMEMBERED_FOR {
+            now - REMEMBERED_FOR
+        } else {
+            return;
+        };
+        self.sources.retain(|_, source| source.at > silent_since);
+        self.swept = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What is delivered, for every order in which the two paths can bring their messages after the first of path 0.
+    fn deliveries(paths: [&[u64]; 2]) -> impl Iterator<Item = Vec<u64>> {
+        let steps = paths[0].len() + paths[1].len();
+        let is_possible = move |order: &u32| order & 1 == 0 && order.count_ones() as usize == paths[1].len();
+        (0..1 << steps).filter(is_possible).map(move |order| {
+            let (mut filter, mut left) = (DuplicateFilter::default(), paths.map(<[u64]>::iter));
+            let arrive = |step| {
+                let path = (order >> step & 1) as usize;
+                let (peer, number) = (NodeId::parse(["a", "b"][path]).unwrap(), *left[path].next().unwrap());
+                let id = MessageId { number, ..MessageId::default() };
+                filter.is_new(Duration::ZERO, &peer, id, &Org::parse("acme").unwrap()).then_some(number)
+            };
+            (0..steps).filter_map(arrive).collect()
+        })
+    }
+
+    #[test]
+    fn all_come_once_and_in_order_if_one_path_brings_all() {
+        const ALL: [u64; 6] = [2, 3, 5, 6, 9, 10];
+        for cut in 1..=ALL.len() {
+            let (ends, begins) = ALL.split_at(cut);
+            for paths in [[&ALL[..], ends], [ends, &ALL], [&ALL, begins]] {
+                deliveries(paths).for_each(|delivered| assert_eq!(delivered, ALL, "{paths:?}"));
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_path_takes_over_from_one_that_has_ended_or_is_silent() {
+        let ([a, b], org) = (["a", "b"].map(|name| NodeId::parse(name).unwrap()), Org::parse("acme").unwrap());
+        let (mut filter, id) = (DuplicateFilter::default(), |number| MessageId { number, ..MessageId::default() });
+        assert!(filter.is_new(Duration::ZERO, &a, id(1), &org) && filter.is_new(WORKS_FOR, &b, id(5), &org));
+        filter.end_paths(&b);
+        assert!(filter.is_new(WORKS_FOR, &a, MessageId { call: 1, ..id(9) }, &org));
+    }
+}

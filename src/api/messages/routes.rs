@@ -1,0 +1,174 @@
+//! Where a message goes, and which peers are told of a subscription.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::mailbox::Mailbox;
+use super::outlet::{Outlet, RelayItem};
+use super::remote::{CountOf, RemoteTopics};
+use super::table::{Audience, Topic, TopicEntry, TopicTable};
+use crate::api::admission::budget::{Budget, SLICE_STEPS, Slice};
+use crate::api::error::ApiError;
+use crate::types::NodeId;
+
+/// What the patterns may take over one message.
+const MATCH_STEPS_MAX: usize = 8 * SLICE_STEPS;
+
+pub(super) type Subscribed<'a> = [TopicEntry<'a, Arc<Mailbox>>];
+
+/// Under one lock, so that a peer hears of the changes of a topic in their order.
+#[derive(Debug)]
+pub(super) struct Routes {
+    pub(super) table: TopicTable<Arc<Mailbox>>,
+    pub(super) outlets: BTreeMap<NodeId, Arc<Outlet>>,
+    remote: RemoteTopics,
+    voters: Vec<NodeId>,
+    is_voter: bool,
+    /// The voters that have no room for all of their observers' topics, and so want every message.
+    overflowing: BTreeSet<NodeId>,
+    /// This node is one of those, as the observers were told last.
+    is_overflowing: bool,
+}
+
+impl Routes {
+    pub(super) fn new(remote: RemoteTopics) -> Self {
+        let (outlets, voters, overflowing) = Default::default();
+        Self { table: TopicTable::new(), outlets, remote, voters, is_voter: false, overflowing, is_overflowing: false }
+    }
+
+    /// False if these are the voters already. Otherwise every topic is to be [counted anew](Self::tell_observers).
+    pub(super) fn set_voters(&mut self, me: &NodeId, voters: Vec<NodeId>) -> bool {
+        let is_news = self.voters != voters;
+        (self.is_voter, self.voters) = (voters.contains(me), voters);
+        self.tell_overflow();
+        is_news
+    }
+
+    /// Whether this node forwards between this peer and the other observers.
+    pub(super) fn forwards_for(&self, peer: &NodeId) -> bool {
+        self.is_voter && !self.voters.contains(peer)
+    }
+
+    /// The outlets of the observers that can tell the copies of a message.
+    pub(super) fn observers(&self) -> impl Iterator<Item = (&NodeId, &Arc<Outlet>)> {
+        self.outlets.iter().filter(|(peer, outlet)| outlet.is_current() && !self.voters.contains(peer))
+    }
+
+    pub(super) fn matching(
+        &self,
+        channel: &Topic,
+        slice: &mut Slice,
+    ) -> Result<Vec<TopicEntry<'_, Arc<Mailbox>>>, ApiError> {
+        let budget = Budget::of_steps(MATCH_STEPS_MAX);
+        let found = self.table.matching(channel, &budget);
+        slice.spend(MATCH_STEPS_MAX - budget.steps_left());
+        found.map_err(|_| {
+            ApiError::TooLarge(format!(
+                "the subscribed patterns take more than {MATCH_STEPS_MAX} steps over this channel's name, so nothing was published: \
+                 use a shorter name, or fewer or simpler patterns"
+            ))
+        })
+    }
+
+    pub(super) fn change_local(&mut self, topic: &Topic, change: impl FnOnce(&mut Vec<Arc<Mailbox>>)) {
+        let count = self.table.change(topic, |audience| change(&mut audience.local));
+        for outlet in self.outlets.values() {
+            outlet.put(RelayItem::subscribers(topic, count));
+        }
+    }
+
+    /// The subscribers on all nodes. Each voter counts all observers, also those that this node is connected to.
+    pub(super) fn count(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
+        let forwarded = audience.forwarded.values().max().filter(|_| !self.is_voter).map_or(0, |count| *count as usize);
+        audience.local.len() + self.on_voters(audience) + self.on_observers(audience).max(forwarded)
+    }
+
+    fn on_voters(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
+        self.voters.iter().map(|voter| audience.at(voter)).sum()
+    }
+
+    fn on_observers(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
+        audience.remote.values().map(|count| *count as usize).sum::<usize>() - self.on_voters(audience)
+    }
+
+    /// How many subscribers of a message the peer has, if it is to get it.
+    pub(super) fn deliveries_at(&self, peer: &NodeId, found: &Subscribed<'_>) -> Option<usize> {
+        let there = found.iter().map(|(_, audience)| audience.at(peer)).sum();
+        (there > 0 || self.remote.wants_all(peer)).then_some(there)
+    }
+
+    /// The same for a message of this node's own, which the peer may have to forward.
+    pub(super) fn deliveries_through(&self, peer: &NodeId, found: &Subscribed<'_>) -> Option<usize> {
+        let forwarded: usize = found
+            .iter()
+            .filter_map(|(_, audience)| audience.forwarded.values().max())
+            .map(|count| *count as usize)
+            .sum();
+        let is_forwarded = (forwarded > 0 || !self.overflowing.is_empty()) && !self.is_voter;
+        let there = self.deliveries_at(peer, found);
+        if is_forwarded { Some(there.unwrap_or(0) + forwarded) } else { there }
+    }
+
+    pub(super) fn set_remote(&mut self, peer: &NodeId, of: CountOf, topic: &Topic, count: u32) {
+        self.remote.set(&mut self.table, peer, of, topic, count);
+        if of == CountOf::Peer && self.forwards_for(peer) {
+            self.tell_observers(topic, self.observers().filter(|(other, _)| *other != peer));
+            self.tell_overflow();
+        }
+    }
+
+    /// Tells these peers to how many subscribers this node forwards their messages.
+    pub(super) fn tell_observers<'a>(&self, topic: &Topic, told: impl Iterator<Item = (&'a NodeId, &'a Arc<Outlet>)>) {
+        let audience = self.table.get(topic);
+        let all = audience.map_or(0, |audience| self.on_observers(audience));
+        for (peer, outlet) in told {
+            let others = audience.filter(|_| self.forwards_for(peer)).map_or(0, |audience| all - audience.at(peer));
+            outlet.put(RelayItem::OtherObservers(topic.clone(), u32::try_from(others).unwrap_or(u32::MAX)));
+        }
+    }
+
+    /// Tells a new outlet of one topic.
+    pub(super) fn introduce(
+        &self,
+        peer: &NodeId,
+        outlet: &Arc<Outlet>,
+        (topic, audience): TopicEntry<'_, Arc<Mailbox>>,
+    ) {
+        if !audience.local.is_empty() {
+            outlet.put(RelayItem::subscribers(topic, audience.local.len()));
+        }
+        if self.forwards_for(peer) && outlet.is_current() && self.on_observers(audience) > 0 {
+            self.tell_observers(topic, std::iter::once((peer, outlet)));
+        }
+    }
+
+    /// Takes the place of the outlet that the peer had.
+    pub(super) fn open(&mut self, peer: &NodeId, outlet: Arc<Outlet>) {
+        if self.is_overflowing && outlet.is_current() {
+            outlet.put(RelayItem::Overflow(true));
+        }
+        if let Some(before) = self.outlets.insert(peer.clone(), outlet) {
+            before.close();
+        }
+    }
+
+    fn tell_overflow(&mut self) {
+        let is_so = self.remote.wanting_all().any(|peer| self.forwards_for(peer));
+        if std::mem::replace(&mut self.is_overflowing, is_so) != is_so {
+            let told = self.outlets.values().filter(|outlet| outlet.is_current());
+            told.for_each(|outlet| outlet.put(RelayItem::Overflow(is_so)));
+        }
+    }
+
+    pub(super) fn set_overflowing(&mut self, voter: &NodeId, is_so: bool) {
+        self.overflowing.remove(voter);
+        self.overflowing.extend(is_so.then(|| voter.clone()));
+    }
+
+    /// Forgets what the peer has said beside its topics.
+    pub(super) fn forget(&mut self, peer: &NodeId) {
+        self.remote.forget_unlisted(peer);
+        self.overflowing.remove(peer);
+        self.tell_overflow();
+    }
+}

@@ -1,0 +1,39 @@
+//! Gossip in a large fleet. Pure.
+//!
+//! If every node heard of every other, the voters' work would grow with the square of the fleet. So there an observer gossips seldom,
+//! and only of itself and the voters. The voters gossip of everybody among themselves.
+
+use std::collections::BTreeSet;
+
+use crate::types::NodeId;
+
+/// Up to so many observers, every node hears of every other.
+pub(crate) const MESH_OBSERVERS_MAX: usize = 8;
+/// An observer gossips once in so many intervals. chitchat takes a node for dead after about twelve.
+const OBSERVER_INTERVALS: usize = 8;
+
+#[derive(Debug, Clone)]
+pub(super) struct Star {
+    pub(super) me: NodeId,
+    pub(super) voters: BTreeSet<NodeId>,
+}
+
+impl Star {
+    pub(super) fn is_among_voters(&self, peer: &NodeId) -> bool {
+        self.voters.contains(&self.me) && self.voters.contains(peer)
+    }
+
+    /// The nodes that an exchange with `peer` is about. None for all.
+    pub(super) fn scope(&self, peer: &NodeId) -> Option<Vec<NodeId>> {
+        (!self.is_among_voters(peer)).then(|| self.voters.iter().chain([&self.me, peer]).cloned().collect())
+    }
+
+    /// The voter that this observer gossips with in the interval of this number, if any.
+    pub(super) fn voter_due(&self, interval: usize, is_connected: impl Fn(&NodeId) -> bool) -> Option<&NodeId> {
+        if self.voters.contains(&self.me) || !interval.is_multiple_of(OBSERVER_INTERVALS) {
+            return None;
+        }
+        let connected: Vec<_> = self.voters.iter().filter(|voter| is_connected(voter)).collect();
+        connected.get((interval / OBSERVER_INTERVALS).checked_rem(connected.len())?).copied()
+    }
+}

@@ -1,0 +1,81 @@
+//! The members of a configuration, indexed by slot and by name. Pure.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{NodeId, Slot, StorageId};
+
+/// A node on one disk, and the number it proposes under.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    pub node: NodeId,
+    /// Its number among the replicas and in its ballots.
+    pub slot: Slot,
+    /// Its data directory; none in epoch 1 as long as nobody has written down with which it came.
+    pub storage_id: Option<StorageId>,
+}
+
+impl Member {
+    /// Its slot, as what names it among the replicas.
+    #[must_use]
+    pub fn replica(&self) -> usize {
+        self.slot.replica()
+    }
+
+    /// True for this node on this disk.
+    #[must_use]
+    pub fn is(&self, node: &NodeId, disk: StorageId) -> bool {
+        self.node == *node && self.storage_id.is_none_or(|known| known == disk)
+    }
+}
+
+/// In the order of their slots. Cheap to clone and to search, as that is done for single messages and commands.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct MemberList {
+    by_slot: Arc<[Member]>,
+    /// Those of one name in the order of their slots.
+    by_name: Arc<[Member]>,
+}
+
+impl From<Vec<Member>> for MemberList {
+    fn from(mut members: Vec<Member>) -> Self {
+        members.sort_by(|a, b| (&a.node, a.slot).cmp(&(&b.node, b.slot)));
+        let by_name = members.as_slice().into();
+        members.sort_unstable_by_key(|member| member.slot);
+        Self { by_slot: members.into(), by_name }
+    }
+}
+
+impl Deref for MemberList {
+    type Target = [Member];
+
+    fn deref(&self) -> &[Member] {
+        &self.by_slot
+    }
+}
+
+impl MemberList {
+    pub(super) fn with_slot(&self, slot: usize) -> Option<&Member> {
+        self.by_slot.get(self.by_slot.binary_search_by_key(&slot, Member::replica).ok()?)
+    }
+
+    /// The disks of one node.
+    pub(super) fn named(&self, node: &NodeId) -> &[Member] {
+        let (_, from) = self.by_name.split_at(self.by_name.partition_point(|member| member.node < *node));
+        from.split_at(from.iter().take_while(|member| member.node == *node).count()).0
+    }
+
+    pub(super) fn edit(&mut self, edit: impl FnOnce(&mut Vec<Member>)) {
+        let mut members = self.by_name.to_vec();
+        edit(&mut members);
+        *self = members.into();
+    }
+
+    pub(super) fn retain(&mut self, keep: impl Fn(&Member) -> bool) {
+        if !self.iter().all(&keep) {
+            self.edit(|members| members.retain(keep));
+        }
+    }
+}

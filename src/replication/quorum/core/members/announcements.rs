@@ -1,0 +1,175 @@
+//! How the nodes that hold a shard learn what is chosen in it.
+//!
+//! ```text
+//!   a voter's write      proposer ──► replicas: the ballot
+//!                                 └─► copies: the record
+//!   an observer's write  proposer ──► replicas: the ballot
+//!                                 └─► one replica, the relay ──► other observers: the record
+//! ```
+//!
+//! A packet costs far more than a record in it. So announcements to observers are *paced*: after one batch to each, the next waits
+//! the longer the more observers there are. What is lost here is found by comparing rows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::peer::PeerState;
+use super::{Members, Rounds};
+use crate::clock::Now;
+use crate::cluster::hello::VERSION_WITH_RELAYS;
+use crate::replication::patch::{AnyMessage, PatchedMessage};
+use crate::replication::quorum::parcels::PARCEL_BYTES_MIN;
+use crate::replication::register::{Address, Body, Bundle, BundleBody, BundleMessage, Message, Record};
+use crate::replication::wire::Batch;
+use crate::types::{Ballot, ShardId};
+
+/// A copy pulls a larger record when it is ready for it.
+const PUSHED_BYTES_MAX: usize = 32 << 10;
+/// So a node sends a thousand batches a second at most, up to a hundred observers.
+const PAUSE_PER_OBSERVER: Duration = Duration::from_millis(1);
+/// Half of the time in which a copy expects the bundles that a gap names.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// A replica that has not answered for so long may be dead, and is no relay.
+const RELAY_SILENCE_MAX: Duration = Duration::from_millis(100);
+/// So long after a replica's start, the other observers have dialled it too.
+const RELAY_AGE_MIN: Duration = Duration::from_secs(15);
+
+impl Members {
+    /// The peers that are told of all that is chosen in the shard.
+    pub(crate) fn told_of(&self, shard: &ShardId, rounds: &Rounds) -> Vec<usize> {
+        let (electors, copies) = (rounds.proposer().electors(shard), &self.handles.copies);
+        let holds = |(slot, peer): &(&usize, &PeerState)| {
+            peer.is_live()
+                && (shard.is_system() || electors.replicas.contains(slot) || copies.is_followed_by(&peer.node, shard))
+        };
+        self.peers.iter().filter(holds).map(|(slot, _)| *slot).collect()
+    }
+
+    /// Tells the peers that hold the shard of what this node had chosen.
+    pub(crate) fn announce(&mut self, now: Now, address: &Address, record: &Record, rounds: &Rounds) {
+        let commit = || Message { address: address.clone(), body: Body::Commit { ballot: record.ballot } };
+        let for_copies = || match record.op.weight() {
+            ..=PUSHED_BYTES_MAX => Message { address: address.clone(), body: Body::Chosen { record: record.clone() } },
+            _ => commit(),
+        };
+        self.have_relayed(now, &address.shard, || AnyMessage::OfKey(for_copies()));
+        let electors = rounds.proposer().electors(&address.shard);
+        for to in self.told_of(&address.shard, rounds) {
+            if electors.replicas.contains(&to) {
+                self.send(now, to, commit());
+            } else if !self.is_configuration(address) {
+                self.announce_to(now, to, for_copies());
+            }
+        }
+    }
+
+    fn announce_to(&mut self, now: Now, to: usize, message: Message) {
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        peer.announcements += 1;
+        let message = if peer.version < VERSION_WITH_RELAYS { super::peer::without_record(message) } else { message };
+        self.send(now, to, message);
+    }
+
+    pub(crate) fn announce_bundle_to(
+        &mut self,
+        now: Now,
+        to: usize,
+        message: BundleMessage,
+        patched: Option<&Arc<PatchedMessage>>,
+    ) {
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        peer.announcements += 1;
+        self.send_patched_bundle(now, to, message, patched);
+    }
+
+    /// Before this node tells the replicas of its settled bundle.
+    pub(crate) fn have_bundle_relayed(&mut self, now: Now, bundle: &Bundle) {
+        if !is_parcel(bundle) {
+            self.have_relayed(now, &bundle.shard, || AnyMessage::OfBundle(chosen(bundle)));
+        }
+    }
+
+    /// Observers are not connected with each other. So one that writes hands what the others are to hear to a replica.
+    fn have_relayed(&mut self, now: Now, shard: &ShardId, message: impl FnOnce() -> AnyMessage) {
+        if shard.is_system() || self.me.is_none_or(|me| self.membership().is_voter(me)) {
+            return;
+        }
+        let rank = |slot: usize| {
+            let peer = self.peers.get(&slot).filter(|peer| peer.votes() && peer.version >= VERSION_WITH_RELAYS)?;
+            let is_heard = peer.answered.is_some_and(|at| at + RELAY_SILENCE_MAX >= now.monotonic);
+            Some((is_heard, !peer.is_leaving, now.monotonic.saturating_sub(peer.connected_at).min(RELAY_AGE_MIN)))
+        };
+        let replicas = self.voting_peers().filter(|(slot, _)| self.membership().is_replica(shard, *slot));
+        let Some(best) = replicas.filter_map(|(slot, _)| rank(slot)).max() else { return };
+        // Most often all observers choose the same, so their writes share its batches and keep their order.
+        let relay = self.home_of(shard, |member| rank(member.replica()) == Some(best));
+        if let Some(peer) = relay.and_then(|relay| self.peers.get_mut(&relay)) {
+            peer.queue_for_relay(message());
+        }
+    }
+
+    /// Sends the other observers what `from` has handed to this node.
+    pub(crate) fn relay(&mut self, now: Now, from: usize, batch: Batch) {
+        for message in batch.messages.iter().filter(|one| matches!(one.body, Body::Commit { .. } | Body::Chosen { .. }))
+        {
+            for to in self.other_followers(from, &message.address.shard) {
+                self.announce_to(now, to, message.clone());
+            }
+        }
+        for message in batch.bundles.into_iter().filter(|one| matches!(one.body, BundleBody::Chosen(_))) {
+            for to in self.other_followers(from, &message.shard) {
+                self.announce_bundle_to(now, to, message.clone(), None);
+            }
+        }
+    }
+
+    /// The shard's home relays the commit of an observer that is too old to ask for that.
+    pub(crate) fn pass_on(&mut self, now: Now, from: usize, address: &Address, ballot: Ballot) {
+        for to in self.told_by_home(from, &address.shard, || false) {
+            self.announce_to(now, to, Message { address: address.clone(), body: Body::Commit { ballot } });
+        }
+    }
+
+    /// It does so for a bundle too, and for one that is too large to be handed over a second time.
+    pub(crate) fn pass_on_bundle(&mut self, now: Now, from: usize, bundle: &Bundle) {
+        for to in self.told_by_home(from, &bundle.shard, || is_parcel(bundle)) {
+            self.announce_bundle_to(now, to, chosen(bundle), None);
+        }
+    }
+
+    fn told_by_home(&self, from: usize, shard: &ShardId, is_too_large: impl FnOnce() -> bool) -> Vec<usize> {
+        let has_no_relay =
+            |peer: &PeerState| peer.is_observer && (peer.version < VERSION_WITH_RELAYS || is_too_large());
+        let is_due = self.peers.get(&from).is_some_and(has_no_relay) && self.is_home(shard, PeerState::votes);
+        if is_due { self.other_followers(from, shard) } else { Vec::new() }
+    }
+
+    fn other_followers(&self, from: usize, shard: &ShardId) -> Vec<usize> {
+        let follows = |peer: &PeerState| {
+            peer.is_observer && peer.is_live() && self.handles.copies.is_followed_by(&peer.node, shard)
+        };
+        self.peers.iter().filter(|(slot, peer)| **slot != from && follows(peer)).map(|(slot, _)| *slot).collect()
+    }
+
+    pub(crate) fn has_paced(&self) -> bool {
+        self.peers.values().any(PeerState::is_paced)
+    }
+
+    /// Sends the observers their announcements. Returns how long the next ones have to wait.
+    pub(crate) fn flush_paced(&mut self, now: Now) -> Duration {
+        let (stamp, mut pause) = (self.stamp(now), Duration::ZERO);
+        for peer in self.peers.values_mut().filter(|peer| peer.is_paced()) {
+            peer.flush(stamp, &*self.handles.transport);
+            pause += PAUSE_PER_OBSERVER;
+        }
+        pause.min(PAUSE_MAX)
+    }
+}
+
+fn is_parcel(bundle: &Bundle) -> bool {
+    bundle.cost() >= PARCEL_BYTES_MIN
+}
+
+fn chosen(bundle: &Bundle) -> BundleMessage {
+    BundleMessage { shard: bundle.shard.clone(), body: BundleBody::Chosen(bundle.clone()) }
+}

@@ -1,0 +1,135 @@
+//! Keeps the list of observers: gives slots, and strikes off those that leave or have vanished.
+//!
+//! All that is asked meanwhile goes into one write, so a fleet that starts or ends at once does not contend for the register.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+
+use super::register::{unavailable, write};
+use crate::clock::Clock as _;
+use crate::cluster::change::ChangeError;
+use crate::cluster::membership::{MEMBERS_MAX, Member, Membership};
+use crate::cluster::observers::{Absences, MemberChange};
+use crate::replication::quorum::catch_up::rows::With;
+use crate::replication::quorum::handles::{Handles, connected};
+use crate::replication::wire;
+use crate::types::{NodeId, StorageId};
+
+/// Each member may have one waiting.
+pub(in crate::replication::quorum) const ORDERS_MAX: usize = MEMBERS_MAX;
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How long a voter may take to answer.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after a write, for each member. A write costs as much as the list is long.
+const PAUSE_PER_MEMBER: Duration = Duration::from_micros(500);
+
+pub(in crate::replication::quorum) type Registrar = mpsc::Sender<MemberOrder>;
+type MemberOrder = (MemberChange, oneshot::Sender<Result<(), ChangeError>>);
+
+/// The request of a call. Versions before 9 refuse it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::replication::quorum) enum MemberRequest {
+    /// Strike me off, on this disk.
+    Leave(StorageId),
+    /// Answered by the slots of the connected members.
+    Present,
+}
+
+/// Waits until the change is written.
+pub(in crate::replication::quorum) async fn order(
+    registrar: &Registrar,
+    change: MemberChange,
+) -> Result<(), ChangeError> {
+    let busy = || unavailable("too many nodes join and leave at once, or this one is shutting down");
+    let (reply, done) = oneshot::channel();
+    registrar.try_send((change, reply)).map_err(|_| busy())?;
+    done.await.map_err(|_| busy())?
+}
+
+/// Ends with the driver.
+pub(in crate::replication::quorum) async fn serve(mut orders: mpsc::Receiver<MemberOrder>, handles: Handles) {
+    let mut waiting = Vec::new();
+    while orders.recv_many(&mut waiting, ORDERS_MAX).await > 0 {
+        let (changes, replies): (Vec<_>, Vec<_>) = waiting.drain(..).unzip();
+        let known = handles.greeter.membership();
+        let mut absent = Vec::new();
+        if known.members().len() + changes.len() > MEMBERS_MAX
+            && let Some(present) = present_anywhere(&handles, &known).await
+        {
+            absent.extend(known.observers().filter(|member| !present.contains(&member.replica())).cloned());
+        }
+        let written = write(&handles, |now| Ok(Some(now.with_changes(&changes, &absent)))).await;
+        for (change, reply) in changes.iter().zip(replies) {
+            // A node that has gone needs no answer.
+            let _ = reply.send(written.clone().and_then(|written| check(change, &written)));
+        }
+        tokio::time::sleep(PAUSE_PER_MEMBER.mul_f64(known.members().len() as f64)).await;
+    }
+}
+
+fn check(change: &MemberChange, written: &Membership) -> Result<(), ChangeError> {
+    match change {
+        _ if change.is_done_in(written) => Ok(()),
+        MemberChange::Join(..) => Err(unavailable(format!("a cluster has {MEMBERS_MAX} members at most; stop some"))),
+        MemberChange::Leave(node, _) => Err(unavailable(format!("{node} has a vote"))),
+    }
+}
+
+/// Strikes off the observers that no voter has seen for long. Ends with the driver.
+pub(in crate::replication::quorum) async fn strike_vanished(handles: Handles) {
+    let mut absences = Absences::default();
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let (known, now) = (handles.greeter.membership(), handles.clock.monotonic());
+        if !handles.me().is_some_and(|me| known.is_voter(me)) {
+            absences = Absences::default();
+            continue;
+        }
+        if absences.overdue(now, &known, &connected(&handles).await).is_empty() {
+            continue;
+        }
+        let Some(present) = present_anywhere(&handles, &known).await else { continue };
+        let gone = absences.overdue(now, &known, &present);
+        match write(&handles, |now| Ok(Some(now.without_observers(|member| gone.contains(member))))).await {
+            Ok(_) => tracing::info!(observers = gone.len(), "observers that have vanished are struck off the list"),
+            Err(error) => tracing::warn!(%error, "striking observers off the list; it is tried again"),
+        }
+    }
+}
+
+/// The members that this node or a voter in reach is connected to. None if one of those voters is silent.
+async fn present_anywhere(handles: &Handles, membership: &Membership) -> Option<BTreeSet<usize>> {
+    let mut present = connected(handles).await;
+    let is_other = |voter: &&Member| present.contains(&voter.replica()) && handles.me() != Some(voter.replica());
+    let ask = |voter: &Member| tokio::time::timeout(ASK_TIMEOUT, present_at(voter.node.clone(), handles));
+    let asked: Vec<_> = membership.voters().filter(is_other).map(ask).collect();
+    for slots in join_all(asked).await {
+        present.extend(slots.ok()??);
+    }
+    Some(present)
+}
+
+async fn present_at(voter: NodeId, handles: &Handles) -> Option<Vec<usize>> {
+    let mut answers = handles.transport.call(&voter, wire::encode(&MemberRequest::Present).ok()?).await.ok()?;
+    // An older voter cannot tell.
+    Some(wire::decode(&answers.recv().await?.ok()?).unwrap_or_default())
+}
+
+/// Has this node struck off the list once it `ends`, unless it has a vote. If that fails it counts as vanished.
+pub(in crate::replication::quorum) async fn leave(mut ends: mpsc::Receiver<oneshot::Sender<()>>, handles: Handles) {
+    let Some(_done) = ends.recv().await else { return };
+    let membership = handles.greeter.membership();
+    if membership.has_vote(&handles.greeter.node()) || handles.me().is_none() {
+        return;
+    }
+    let request = MemberRequest::Leave(handles.greeter.figures().storage_id);
+    for voter in membership.voter_names() {
+        if let Ok(Ok(())) = tokio::time::timeout(ASK_TIMEOUT, With::new(&voter, &handles).tell(&request)).await {
+            return tracing::info!("this observer has left the list of members");
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The certificate that the clients' TCP port shows. Its files are read as those of the peers' certificates are.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustls::ServerConfig;
+use rustls::crypto::ring;
+
+use super::certificate::expiry_of;
+use super::identity::{Error, Kept, PRIVATE_KEY_FILE, PemFile};
+
+const CERTIFICATE_FILE: &str = "certificate file";
+
+/// `socket.tls`: PEM files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PortIdentity {
+    /// The node's certificate first, then those that lead to its authority.
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+}
+
+/// What the files hold.
+#[derive(PartialEq, Eq)]
+pub(crate) struct PortPem {
+    cert: PemFile,
+    key: PemFile,
+}
+
+impl PortIdentity {
+    /// Blocking.
+    pub(crate) fn read(&self) -> Result<PortPem, Error> {
+        Ok(PortPem {
+            cert: PemFile::read(CERTIFICATE_FILE, &self.cert, Kept::Open)?,
+            key: PemFile::read(PRIVATE_KEY_FILE, &self.key, Kept::Secret)?,
+        })
+    }
+}
+
+impl PortPem {
+    /// For TLS 1.2 and 1.3, with the certificate's end in Unix seconds. Fails if the key is not the certificate's.
+    pub(crate) fn configure(&self) -> Result<(ServerConfig, Option<i64>), Error> {
+        let (chain, key) = (self.cert.certificates(CERTIFICATE_FILE)?, self.key.private_key(PRIVATE_KEY_FILE)?);
+        let expires = chain.first().and_then(expiry_of);
+        let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        match builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key) {
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                Err(self.key.bad(PRIVATE_KEY_FILE, "it is not the key of the first certificate in cert".to_owned()))
+            }
+            config => Ok((config?, expires)),
+        }
+    }
+}
