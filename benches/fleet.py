@@ -34,7 +34,7 @@ WRITES, RATE, VALUE = 1_000, 200, "x" * 200
 VOTERS = ["a", "b", "c"]
 # Rows reach their files within this time, and comparisons with newcomers end.
 SETTLE_SECONDS = 6
-START_SECONDS = 300
+START_SECONDS = 60
 
 
 class Node:

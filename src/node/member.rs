@@ -234,7 +234,7 @@ impl Member {
             // Twice in a row: one listing may miss both a new segment and the old one that goes.
             let (first, mut misses) = (view.greeter.figures().position, 0);
             while misses < 2 {
-                tokio::time::sleep(DIRECTORY_LOOK).await;
+                view.replicator.idle.sleep(DIRECTORY_LOOK).await;
                 let (disk, path, has_batches) =
                     (disk.clone(), data_dir.clone(), view.greeter.figures().position > first);
                 let is_gone = blocking::spawn(move || journal::is_gone(&*disk, &path, has_batches)).await;
@@ -493,7 +493,6 @@ async fn follow_voters(node: NodeId, gossip: Arc<Gossip>, service: Arc<Service>,
     let mut membership = replicator.membership();
     loop {
         let known = membership.borrow_and_update().clone();
-        gossip.set_observers(known.observer_count());
         gossip.set_voters(known.voter_names());
         service.messages.set_voters(&node, known.voter_names()).await;
         if membership.changed().await.is_err() {
@@ -514,11 +513,8 @@ fn show_votes(view: &NodeView) {
 
 /// Renews the card, has the peers' compared with it, closes idle shards, shows round trips.
 async fn keep_house(view: Arc<NodeView>) {
-    let mut tick = tokio::time::interval(HOUSEKEEPING);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let ready = metrics::gauge!(telemetry::READY);
     loop {
-        tick.tick().await;
         ready.set(if view.ready().is_ok() { 1.0 } else { 0.0 });
         show_votes(&view);
         for link in view.transport.links() {
@@ -529,6 +525,7 @@ async fn keep_house(view: Arc<NodeView>) {
         if let Some(gossip) = view.gossip.read().clone() {
             let card = view.card();
             let root = card.root;
+            gossip.set_observers(view.greeter.observers_expected());
             gossip.say(card);
             let peers = gossip.peers();
             for peer in &peers {
@@ -543,5 +540,6 @@ async fn keep_house(view: Arc<NodeView>) {
         if evicting.await.is_err() {
             tracing::error!("closing idle shards panicked; they stay open");
         }
+        view.replicator.idle.sleep(HOUSEKEEPING).await;
     }
 }

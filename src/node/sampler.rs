@@ -59,7 +59,7 @@ impl Sampler {
             if let Some(gossip) = view.gossip.read().as_ref().filter(|_| turn.is_multiple_of(turns)) {
                 gossip.set_vitals(&vitals);
             }
-            tokio::time::sleep(SAMPLE_EVERY).await;
+            view.replicator.idle.sleep(SAMPLE_EVERY).await;
         }
     }
 

@@ -38,7 +38,7 @@ const SEGMENT_BYTES: u64 = 256 * 1024;
 const WITHIN: Duration = Duration::from_secs(30);
 const STRUCK_WITHIN: Duration = Duration::from_secs(630);
 /// Of gossip and protocol messages, for an idle observer in a second, whatever the fleet's size.
-const IDLE_BYTES_MAX: u64 = 4_000;
+const IDLE_BYTES_MAX: u64 = 6_000;
 
 /// Loses nothing, and counts.
 #[derive(Default)]

@@ -208,7 +208,7 @@ impl Gossip {
         }
     }
 
-    /// So many members have no vote.
+    /// So many nodes have no vote.
     pub(crate) fn set_observers(&self, observers: usize) {
         self.shared.said.lock().observers = observers;
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 use super::core::Core;
+use super::idle::{IDLE_TICK, IdleTimer};
 use super::input::Input;
 use super::lag::Lag;
 use super::status::QuorumStatus;
@@ -23,6 +24,8 @@ const YIELDS_MAX: usize = 4;
 const TICK: Duration = Duration::from_millis(2);
 /// How often the rest is looked after.
 const SLOW_TICK: Duration = Duration::from_millis(100);
+/// After so many with nothing to do, an observer is idle.
+const QUIET_TICKS_MIN: usize = 20;
 
 pub(super) struct Driver {
     core: Core,
@@ -31,6 +34,9 @@ pub(super) struct Driver {
     written: mpsc::UnboundedReceiver<WriterEvent>,
     shown: watch::Sender<QuorumStatus>,
     lag: Lag,
+    idle: IdleTimer,
+    /// Slow ticks since the last request, write to the journal, or change of the status.
+    quiet_ticks: usize,
     /// Inputs since the last batches went out.
     taken: usize,
 }
@@ -44,8 +50,9 @@ impl Driver {
         written: mpsc::UnboundedReceiver<WriterEvent>,
         shown: watch::Sender<QuorumStatus>,
         lag: Lag,
+        idle: IdleTimer,
     ) -> Self {
-        let mut driver = Self { core, inbox, events, written, shown, lag, taken: 0 };
+        let mut driver = Self { core, inbox, events, written, shown, lag, idle, quiet_ticks: 0, taken: 0 };
         driver.show();
         driver
     }
@@ -56,31 +63,39 @@ impl Driver {
         let mut slow_tick = tokio::time::interval(SLOW_TICK);
         slow_tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut pace = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut is_idle = false;
         while !self.core.is_finished() {
             tokio::select! {
-                Some(event) = self.written.recv() => {
-                    let now = self.core.now();
-                    self.core.on_writer(now, event);
-                }
-                Some(event) = self.events.recv() => {
-                    let now = self.core.now();
-                    self.core.on_event(now, event);
-                }
-                Some(input) = self.inbox.recv() => self.take(input),
-                _ = tick.tick(), if self.core.is_busy() => {
-                    let now = self.core.now();
-                    self.core.on_tick(now);
-                }
-                () = &mut pace, if self.core.has_paced() => {
-                    let now = self.core.now();
-                    pace.set(tokio::time::sleep(self.core.flush_paced(now)));
-                }
-                _ = slow_tick.tick() => {
-                    let now = self.core.now();
-                    self.core.on_slow_tick(now, self.inbox.len() + self.events.len());
-                    self.show();
-                }
-            }
+                            Some(event) = self.written.recv() => {
+                                let now = self.core.now();
+                                self.core.on_writer(now, event);
+            self.quiet_ticks = 0;
+                            }
+                            Some(event) = self.events.recv() => {
+                                let now = self.core.now();
+                                self.core.on_event(now, event);
+                            }
+                            Some(input) = self.inbox.recv() => self.take(input),
+                            _ = tick.tick(), if self.core.is_busy() => {
+                                let now = self.core.now();
+                                self.core.on_tick(now);
+                            }
+                            () = &mut pace, if self.core.has_paced() => {
+                                let now = self.core.now();
+                                pace.set(tokio::time::sleep(self.core.flush_paced(now)));
+                            }
+                            _ = slow_tick.tick() => {
+                                let now = self.core.now();
+                                self.core.on_slow_tick(now, self.inbox.len() + self.events.len());
+                                self.show();
+                                self.quiet_ticks = if self.core.may_be_idle(&self.shown.borrow()) { self.quiet_ticks + 1 } else { 0 };
+                                is_idle = self.quiet_ticks >= QUIET_TICKS_MIN;
+                                self.idle.tick(is_idle);
+                                if is_idle {
+                                    slow_tick.reset_after(IDLE_TICK);
+                                }
+                            }
+                        }
             self.take_what_waits();
             for _ in 0..YIELDS_MAX {
                 if self.core.under_way() < CROWD || self.has_half() {
@@ -94,8 +109,15 @@ impl Driver {
             }
             let now = self.core.now();
             self.core.pump(now);
-            if self.core.take_news() {
+            let has_news = self.core.take_news();
+            if has_news {
                 self.show();
+            }
+            if has_news || self.core.under_way() > 0 {
+                self.quiet_ticks = 0;
+            }
+            if is_idle && self.quiet_ticks == 0 {
+                slow_tick.reset_immediately();
             }
             if self.has_half() && !self.inbox.is_empty() {
                 // The transport sends this half before the other is begun.
@@ -103,6 +125,11 @@ impl Driver {
             }
             self.taken = 0;
         }
+        self.finish().await;
+    }
+
+    async fn finish(mut self) {
+        self.idle.tick(false);
         // What still comes is refused, not left without an answer, which would mean "unknown".
         self.inbox.close();
         while let Ok(input) = self.inbox.try_recv() {
@@ -140,6 +167,7 @@ impl Driver {
             any = true;
             let now = self.core.now();
             self.core.on_writer(now, event);
+            self.quiet_ticks = 0;
         }
         for _ in 0..TAKEN_AT_ONCE {
             // Each has a time of its own: what came before it may have set the clock right.

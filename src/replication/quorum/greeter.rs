@@ -92,10 +92,14 @@ impl GreeterState {
         self.memory.only(|node| self.local.membership.has_vote(node))
     }
 
+    fn connected_without_vote(&self) -> usize {
+        let voters = self.local.membership.voter_names();
+        self.connected.len() - voters.iter().filter(|voter| self.connected.contains_key(*voter)).count()
+    }
+
     fn check_room_for(&self, peer: &NodeId) -> Result<(), String> {
         let Local { node, membership, .. } = &self.local;
-        let voters = membership.voters().filter(|voter| self.connected.contains_key(&voter.node)).count();
-        if self.connected.len() < voters + OBSERVERS_MAX
+        if self.connected_without_vote() < OBSERVERS_MAX
             || self.connected.contains_key(peer)
             || membership.has_vote(peer)
         {
@@ -362,6 +366,16 @@ impl Greeter {
         let new_disk =
             |peer: &NodeId| state.connected.get(peer).filter(|_| state.new.contains(peer)).map(|(disk, _)| *disk);
         state.is_new().then(|| founding(membership, (node, state.mine.storage_id), new_disk))
+    }
+
+    /// The observers, with those that have yet to join. A node that has yet to do so itself may be one of very many.
+    pub(crate) fn observers_expected(&self) -> usize {
+        let state = self.state.lock();
+        let Local { node, membership, .. } = &state.local;
+        if state.slot().is_none() && !membership.has_vote(node) {
+            return OBSERVERS_MAX;
+        }
+        membership.observer_count().max(state.connected_without_vote())
     }
 
     /// The peer's name in the metrics. Only voters and the first few observers have one.

@@ -9,6 +9,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::copies::{Copies, Holding};
 use super::greeter::Greeter;
+use super::idle::IdleTimer;
 use super::input::Input;
 use super::parcels::{Arrivals, StrayPiece};
 use crate::clock::SteadyClock;
@@ -53,6 +54,7 @@ pub(super) struct Handles {
     pub(super) suspects: Arc<Mutex<Suspects>>,
     /// Large messages that peers are sending.
     pub(super) arrivals: Arc<Arrivals>,
+    pub(super) idle: IdleTimer,
 }
 
 impl Handles {
@@ -81,6 +83,7 @@ impl Handles {
             lost: watch::Sender::default(),
             suspects: Arc::default(),
             arrivals: Arc::default(),
+            idle: IdleTimer::default(),
         }
     }
 

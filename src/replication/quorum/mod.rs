@@ -20,7 +20,7 @@
 //!   scrub          reads all rows through for what was changed in the files
 //!   catch_up       rows that a peer has and this node missed; copies of shards, and keeping them level
 //!   core           the driver's own: rounds, journal, what waits for which peer
-//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status`, `lag` and `traced`
+//!   handles        what all of them share; beside it `input`, `copies`, `greeter`, `parcels`, `config`, `status`, `lag`, `idle` and `traced`
 //! ```
 //!
 //! Absent on purpose: a leader, and any decision by gossip or by who happens to be alive.
@@ -33,6 +33,7 @@ mod driver;
 mod garbage;
 mod greeter;
 mod handles;
+mod idle;
 mod input;
 mod lag;
 mod lead;
@@ -62,6 +63,7 @@ use self::driver::Driver;
 use self::garbage::{collect, expire};
 pub use self::greeter::Greeter;
 use self::handles::{Handles, Subscribers};
+use self::idle::IdleTimer;
 use self::input::Input;
 use self::lag::Lag;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
@@ -127,6 +129,7 @@ pub struct QuorumReplicator {
     scrubbed: watch::Receiver<ScrubStatus>,
     scrub_changed: Arc<scrub::Changed>,
     early_collections: Arc<collect::EarlyOrders>,
+    pub(crate) idle: IdleTimer,
 }
 
 /// The helpers' ends of the channels of a [`QuorumReplicator`].
@@ -185,7 +188,7 @@ impl QuorumReplicator {
         // 5. The helpers, now that what was chosen is there to be compared. Then the driver.
         let helpers = this.spawn_helpers(&config, handles, channels, calls, leads);
         core.bar_at_start(damage);
-        let driver = Driver::new(core, inbox, events, written, shown, lag);
+        let driver = Driver::new(core, inbox, events, written, shown, lag, this.idle.clone());
         tokio::spawn(async move {
             driver.run().await;
             // They end with it.
@@ -226,6 +229,7 @@ impl QuorumReplicator {
             scrubbed: scrub_shown.subscribe(),
             scrub_changed: Arc::default(),
             early_collections: Arc::default(),
+            idle: handles.idle.clone(),
         });
         (this, HelperChannels { wanted, ordered, raise_orders, leave_orders, wanted_copies, scrub_orders, scrub_shown })
     }
@@ -259,8 +263,8 @@ impl QuorumReplicator {
         helpers.spawn(garbage::orphans::sweep_orphans(handles.clone()));
         helpers.spawn(lost::regain_lost(handles.clone()));
         helpers.spawn(lead::save(handles.manager.clone(), leads));
-        helpers.spawn(room::look(handles.manager.clone()));
-        helpers.spawn(room::shrink(handles.manager.clone()));
+        helpers.spawn(room::look(handles.manager.clone(), handles.idle.clone()));
+        helpers.spawn(room::shrink(handles.manager.clone(), handles.idle.clone()));
         helpers.spawn(collect::collect_early(handles.clone(), self.early_collections.clone()));
         helpers.spawn(collect::collect(handles, config.tombstone_grace));
         helpers

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::idle::IdleTimer;
 use crate::blocking;
 use crate::store::{Room, Store};
 
@@ -18,9 +19,9 @@ pub(super) async fn keep_margin(manager: Arc<Store>, segment_bytes: u64) {
 }
 
 /// Looks how much there is, until the driver ends.
-pub(super) async fn look(manager: Arc<Store>) {
+pub(super) async fn look(manager: Arc<Store>, idle: IdleTimer) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        idle.sleep(LOOK_EVERY).await;
         let manager = Arc::clone(&manager);
         if blocking::spawn(move || manager.look_at_room()).await.is_err() {
             return;
@@ -29,7 +30,7 @@ pub(super) async fn look(manager: Arc<Store>) {
 }
 
 /// Has files give room back, until the driver ends: all of them once room gets tight, and then those that are written.
-pub(super) async fn shrink(manager: Arc<Store>) {
+pub(super) async fn shrink(manager: Arc<Store>, idle: IdleTimer) {
     let mut has_listed = false;
     loop {
         let manager = Arc::clone(&manager);
@@ -40,7 +41,7 @@ pub(super) async fn shrink(manager: Arc<Store>) {
         let Ok((listed, has_more)) = shrunk.await else { return };
         has_listed = listed;
         if !has_more {
-            tokio::time::sleep(SHRINK_EVERY).await;
+            idle.sleep(SHRINK_EVERY).await;
         }
     }
 }

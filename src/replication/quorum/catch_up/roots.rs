@@ -40,7 +40,7 @@ fn of_both(shards: &BTreeMap<ShardId, Summary>, handles: &Handles, peer: &NodeId
 pub(in crate::replication::quorum) async fn ask(handles: Handles) {
     // From a random round on, so that observers which have started together do not ask together.
     for round in usize::from(rand::random::<u8>()).. {
-        tokio::time::sleep(ASK_EVERY).await;
+        handles.idle.sleep(ASK_EVERY).await;
         let uneven = due(&handles, round);
         if uneven.is_empty() {
             continue;

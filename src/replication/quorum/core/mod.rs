@@ -148,6 +148,14 @@ impl Core {
         self.rounds.proposer().is_busy() || self.members.holds_back()
     }
 
+    /// Whether this is an observer on which nothing waits for a slow tick.
+    pub(super) fn may_be_idle(&self, status: &QuorumStatus) -> bool {
+        self.members.me().is_some_and(|me| !self.members.membership().is_voter(me))
+            && status.ready().is_ok()
+            && status.pending + status.outbox.entries == 0
+            && !self.rounds.has_torn()
+    }
+
     /// Whether announcements wait for [`Core::flush_paced`].
     pub(super) fn has_paced(&self) -> bool {
         self.members.has_paced()

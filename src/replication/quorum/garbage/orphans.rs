@@ -65,7 +65,7 @@ pub(in crate::replication::quorum) async fn sweep_orphans(handles: Handles) {
             plan.update(planned, handles.manager.take_shards_to_sweep());
         }
         let Some(shard) = plan.begin() else {
-            tokio::time::sleep(LOOK_EVERY).await;
+            handles.idle.sleep(LOOK_EVERY).await;
             continue;
         };
         let turn = turn(&handles, &shard).await.unwrap_or_else(|error| {

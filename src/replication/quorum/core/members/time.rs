@@ -23,6 +23,8 @@ use crate::types::{Ballot, NodeId};
 
 /// How often each peer is told the time, however idle the cluster is.
 const TELL_EVERY: Duration = Duration::from_secs(1);
+/// The same between a voter and an observer. Less than [`TIME_IS_GOOD_FOR`] even if it is done a tick late.
+const TELL_OBSERVERS_EVERY: Duration = Duration::from_millis(2_500);
 
 /// What the driver knows of time.
 pub(in crate::replication::quorum) struct Time {
@@ -35,6 +37,8 @@ pub(in crate::replication::quorum) struct Time {
     older: BTreeSet<NodeId>,
     /// What the peers were told last, and when.
     told: Option<(Reading, Duration)>,
+    /// When that was last told to all of them.
+    told_all: Duration,
     /// For the task that writes it down.
     lead: watch::Sender<Lead>,
     ahead_of_date: Option<Duration>,
@@ -60,6 +64,7 @@ impl Time {
             heard,
             older,
             told: None,
+            told_all: Duration::ZERO,
             lead,
             ahead_of_date: None,
             is_too_far_ahead: false,
@@ -126,8 +131,14 @@ impl Members {
         let is_ahead = rounds.proposer().overshoot(now).is_some();
         self.handles.manager.set_time(0, if is_ahead { Ballot(seen.horizon) } else { rounds.proposer().reached() });
         self.show_lead(reading.lead, seen.horizon.saturating_sub(date.wall));
-        if self.time.told.is_none_or(|(told, at)| is_news(told, reading) || now.monotonic >= at + TELL_EVERY) {
+        let is_due = self.time.told.is_some_and(|(_, at)| now.monotonic >= at + TELL_EVERY);
+        if self.time.told.is_none_or(|(told, _)| is_news(told, reading))
+            || (is_due && now.monotonic >= self.time.told_all + TELL_OBSERVERS_EVERY)
+        {
             self.tell_time();
+        } else if is_due && self.membership().has_vote(&self.config.node) {
+            self.time.told = Some((reading, now.monotonic));
+            self.tell_time_to(self.connected.keys().filter(|node| self.membership().has_vote(node)));
         }
     }
 
@@ -156,6 +167,7 @@ impl Members {
     pub(super) fn tell_time(&mut self) {
         let date = self.time.date.now();
         self.time.told = Some((self.time.keeper.reading(date), date.monotonic));
+        self.time.told_all = date.monotonic;
         self.tell_time_to(self.connected.keys());
     }
 

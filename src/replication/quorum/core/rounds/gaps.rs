@@ -93,6 +93,10 @@ impl Rounds {
         self.torn.older.remove(node);
     }
 
+    pub(crate) fn has_torn(&self) -> bool {
+        !self.torn.by_shard.is_empty()
+    }
+
     /// The cluster's own shard has no transactions. Beside an older node, copies would be torn all the time.
     fn minds_gaps(&self, shard: &ShardId) -> bool {
         !shard.is_system() && self.torn.older.is_empty()

@@ -1,0 +1,31 @@
+//! An idle observer does its periodic work seldom, and all of it in one wake-up. Waking costs more than that work, and a fleet pays it
+//! in every pod.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+/// The driver's slow tick while the node is idle.
+pub(super) const IDLE_TICK: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct IdleTimer(watch::Sender<bool>);
+
+impl IdleTimer {
+    /// At each slow tick, and when the node gets something to do.
+    pub(super) fn tick(&self, is_idle: bool) {
+        self.0.send_replace(is_idle);
+    }
+
+    /// Sleeps for `period`. On an idle observer it sleeps until the next tick instead, or until there is something to do.
+    pub(crate) async fn sleep(&self, period: Duration) {
+        let mut ticks = self.0.subscribe();
+        let is_idle = *ticks.borrow_and_update();
+        if is_idle {
+            // The sender is this one's own.
+            let _ = ticks.changed().await;
+        } else {
+            tokio::time::sleep(period).await;
+        }
+    }
+}
