@@ -60,6 +60,12 @@ impl GracefulStream {
         self.socket.is_tls.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
+    /// The client has said within TLS that it sends no more. From now on the socket tells the same.
+    pub(super) fn note_end_of_input(&self) {
+        // Fails only if the client has gone.
+        let _ = SockRef::from(&self.socket).shutdown(Shutdown::Read);
+    }
+
     fn poll_stop(&mut self, context: &mut Context<'_>) {
         if !self.socket.is_deaf() && Pin::new(&mut self.stop).poll(context).is_ready() {
             self.socket.end_input();

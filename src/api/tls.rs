@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -120,12 +120,18 @@ impl AsyncRead for ClientStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buf),
-            Self::Tls { stream, .. } => match ready!(Pin::new(stream).poll_read(context, buf)) {
-                // Most clients close without TLS' last word, and a node that stops ends the input itself. Both dialects tell a
-                // request that is cut short.
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
-                read => Poll::Ready(read),
-            },
+            Self::Tls { stream, .. } => {
+                let room = buf.remaining();
+                match ready!(Pin::new(&mut *stream).poll_read(context, buf)) {
+                    // Most clients close without a close_notify, and a node that stops ends the input itself. Both dialects tell a
+                    // request that is cut short.
+                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
+                    // Others send one, and keep the connection open. They too must be given no job.
+                    Ok(()) if room > 0 && buf.remaining() == room => stream.get_ref().0.note_end_of_input(),
+                    read => read?,
+                }
+                Poll::Ready(Ok(()))
+            }
         }
     }
 }
@@ -172,6 +178,15 @@ impl AsyncWrite for ClientStream {
             let _ = Pin::new(stream).poll_flush(context);
         }
         Pin::new(self.socket()).poll_shutdown(context)
+    }
+}
+
+/// Without a close_notify, OpenSSL reports an error in place of the end of its input.
+impl Drop for ClientStream {
+    fn drop(&mut self) {
+        if !self.is_plain() {
+            let _ = Pin::new(self).poll_shutdown(&mut Context::from_waker(Waker::noop()));
+        }
     }
 }
 

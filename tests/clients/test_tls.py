@@ -1,5 +1,6 @@
 """The TCP port with TLS, as OpenSSL's clients use it."""
 
+import contextlib
 import http.client
 import os
 import socket
@@ -83,13 +84,22 @@ def test_a_pipeline_that_is_sent_whole_before_any_reply_is_read(node):
     assert pipeline.execute() == texts
 
 
-def test_a_blocked_client_that_has_left_takes_nothing(node):
+def notify_of_close(worker):
+    """As asyncio does: the connection itself stays open."""
+    worker.setblocking(False)
+    with contextlib.suppress(ssl.SSLError):
+        worker.unwrap()
+
+
+@pytest.mark.parametrize("leave", [ssl.SSLSocket.close, notify_of_close])
+def test_a_blocked_client_that_has_left_takes_nothing(node, leave):
     client = node.redis()
     with node.context().wrap_socket(node.plain(), server_hostname="127.0.0.1") as worker:
         worker.sendall(b"BLPOP jobs 0\r\n")
         until(lambda: client.info("clients")["blocked_clients"] == 1)
-    until(lambda: client.info("clients")["blocked_clients"] == 0)
-    assert client.rpush("jobs", "job") == client.llen("jobs") == 1
+        leave(worker)
+        until(lambda: client.info("clients")["blocked_clients"] == 0)
+        assert client.rpush("jobs", "job") == client.llen("jobs") == 1
 
 
 @pytest.mark.parametrize("request_", [b"SET k v\r\n", b"PUT /v1/kv/_/default/k HTTP/1.1\r\nhost: localhost\r\n\r\n"])

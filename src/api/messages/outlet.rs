@@ -88,6 +88,8 @@ struct Items {
     /// Of the messages since the last confirmation.
     deliveries: usize,
     marks: u64,
+    /// So many other outlets share its bound.
+    sharing: usize,
     /// Something has been put in since the last mark.
     is_unmarked: bool,
     /// How many commits there were when each org's were last listed.
@@ -103,6 +105,15 @@ impl Outlet {
     /// False for a peer that knows only plain messages, its sender's own subscribers, and marks.
     pub(super) fn is_current(&self) -> bool {
         self.commits.is_some()
+    }
+
+    pub(super) fn share_with(&self, others: usize) {
+        self.waiting.lock().sharing = others;
+    }
+
+    /// Publishers pause well before it.
+    fn share(&self, waiting: &Items) -> usize {
+        (self.bytes_max / (1 + waiting.sharing)).max(self.bytes_max.min(4 * CROWDED_BYTES))
     }
 
     pub(super) fn is_crowded(&self) -> bool {
@@ -127,7 +138,8 @@ impl Outlet {
     }
 
     fn put_commits(&self, waiting: &mut Items, org: &Org) {
-        let Some((recent, store)) = self.commits.as_ref().filter(|_| waiting.queue.bytes() <= self.bytes_max) else {
+        let Some((recent, store)) = self.commits.as_ref().filter(|_| waiting.queue.bytes() <= self.share(waiting))
+        else {
             return;
         };
         if waiting.listed.len() >= ORGS_MAX && !waiting.listed.contains_key(org) {
@@ -140,8 +152,8 @@ impl Outlet {
     }
 
     fn put_into(&self, waiting: &mut Items, item: RelayItem) {
-        waiting.is_closed |= waiting.queue.bytes() > CLOSED_TIMES * self.bytes_max;
-        if item.message().is_some() && waiting.queue.bytes() > self.bytes_max {
+        waiting.is_closed |= waiting.queue.bytes() > CLOSED_TIMES * self.share(waiting);
+        if item.message().is_some() && waiting.queue.bytes() > self.share(waiting) {
             metrics::counter!(telemetry::PUBLISHED_DROPPED).increment(1);
         } else if !waiting.is_closed {
             waiting.is_unmarked |= !matches!(item, RelayItem::Mark(_) | RelayItem::Confirmed(_));

@@ -41,7 +41,16 @@ impl Routes {
         let is_news = self.voters != voters;
         (self.is_voter, self.voters) = (voters.contains(me), voters);
         self.tell_overflow();
+        self.share_bounds();
         is_news
+    }
+
+    /// The observers' outlets share the bound of one.
+    fn share_bounds(&self) {
+        let others = self.observers().count().saturating_sub(1);
+        for (peer, outlet) in &self.outlets {
+            outlet.share_with(if self.voters.contains(peer) { 0 } else { others });
+        }
     }
 
     /// Whether this node forwards between this peer and the other observers.
@@ -150,6 +159,7 @@ impl Routes {
         if let Some(before) = self.outlets.insert(peer.clone(), outlet) {
             before.close();
         }
+        self.share_bounds();
     }
 
     fn tell_overflow(&mut self) {

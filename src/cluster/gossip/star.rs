@@ -9,7 +9,7 @@ use crate::types::NodeId;
 
 /// Up to so many observers, every node hears of every other.
 pub(crate) const MESH_OBSERVERS_MAX: usize = 8;
-/// An observer gossips once in so many intervals. chitchat takes a node for dead after about twelve.
+/// An observer gossips once in so many intervals. chitchat's failure detector adapts to any pause below twenty.
 const OBSERVER_INTERVALS: usize = 8;
 
 #[derive(Debug, Clone)]

@@ -157,6 +157,10 @@ impl Copies {
         }
     }
 
+    pub(super) fn follows_any(&self, node: &NodeId) -> bool {
+        self.followed.read().get(node).is_some_and(|known| known.is_everything || !known.shards.is_empty())
+    }
+
     /// True where the peer has asked to be told of the shard.
     pub(super) fn is_followed_by(&self, node: &NodeId, shard: &ShardId) -> bool {
         let followed = self.followed.read();

@@ -66,36 +66,27 @@ impl Driver {
         let mut is_idle = false;
         while !self.core.is_finished() {
             tokio::select! {
-                            Some(event) = self.written.recv() => {
-                                let now = self.core.now();
-                                self.core.on_writer(now, event);
-            self.quiet_ticks = 0;
-                            }
-                            Some(event) = self.events.recv() => {
-                                let now = self.core.now();
-                                self.core.on_event(now, event);
-                            }
-                            Some(input) = self.inbox.recv() => self.take(input),
-                            _ = tick.tick(), if self.core.is_busy() => {
-                                let now = self.core.now();
-                                self.core.on_tick(now);
-                            }
-                            () = &mut pace, if self.core.has_paced() => {
-                                let now = self.core.now();
-                                pace.set(tokio::time::sleep(self.core.flush_paced(now)));
-                            }
-                            _ = slow_tick.tick() => {
-                                let now = self.core.now();
-                                self.core.on_slow_tick(now, self.inbox.len() + self.events.len());
-                                self.show();
-                                self.quiet_ticks = if self.core.may_be_idle(&self.shown.borrow()) { self.quiet_ticks + 1 } else { 0 };
-                                is_idle = self.quiet_ticks >= QUIET_TICKS_MIN;
-                                self.idle.tick(is_idle);
-                                if is_idle {
-                                    slow_tick.reset_after(IDLE_TICK);
-                                }
-                            }
-                        }
+                Some(event) = self.written.recv() => self.take_written(event),
+                Some(event) = self.events.recv() => {
+                    let now = self.core.now();
+                    self.core.on_event(now, event);
+                }
+                Some(input) = self.inbox.recv() => self.take(input),
+                _ = tick.tick(), if self.core.is_busy() => {
+                    let now = self.core.now();
+                    self.core.on_tick(now);
+                }
+                () = &mut pace, if self.core.has_paced() => {
+                    let now = self.core.now();
+                    pace.set(tokio::time::sleep(self.core.flush_paced(now)));
+                }
+                _ = slow_tick.tick() => {
+                    is_idle = self.on_slow_tick();
+                    if is_idle {
+                        slow_tick.reset_after(IDLE_TICK);
+                    }
+                }
+            }
             self.take_what_waits();
             for _ in 0..YIELDS_MAX {
                 if self.core.under_way() < CROWD || self.has_half() {
@@ -116,7 +107,7 @@ impl Driver {
             if has_news || self.core.under_way() > 0 {
                 self.quiet_ticks = 0;
             }
-            if is_idle && self.quiet_ticks == 0 {
+            if self.quiet_ticks == 0 && std::mem::take(&mut is_idle) {
                 slow_tick.reset_immediately();
             }
             if self.has_half() && !self.inbox.is_empty() {
@@ -139,6 +130,23 @@ impl Driver {
         let Self { core, written, .. } = self;
         drop(written);
         let _ = crate::blocking::spawn(move || core.finish()).await;
+    }
+
+    /// True if the node is idle.
+    fn on_slow_tick(&mut self) -> bool {
+        let now = self.core.now();
+        self.core.on_slow_tick(now, self.inbox.len() + self.events.len());
+        self.show();
+        self.quiet_ticks = if self.core.may_be_idle(&self.shown.borrow()) { self.quiet_ticks + 1 } else { 0 };
+        let is_idle = self.quiet_ticks >= QUIET_TICKS_MIN;
+        self.idle.tick(is_idle);
+        is_idle
+    }
+
+    fn take_written(&mut self, event: WriterEvent) {
+        let now = self.core.now();
+        self.core.on_writer(now, event);
+        self.quiet_ticks = 0;
     }
 
     fn show(&mut self) {
@@ -165,9 +173,7 @@ impl Driver {
         let mut any = false;
         while let Ok(event) = self.written.try_recv() {
             any = true;
-            let now = self.core.now();
-            self.core.on_writer(now, event);
-            self.quiet_ticks = 0;
+            self.take_written(event);
         }
         for _ in 0..TAKEN_AT_ONCE {
             // Each has a time of its own: what came before it may have set the clock right.

@@ -23,7 +23,7 @@ impl Core {
                 let Some(slot) = self.members.on_down(&node) else { return };
                 self.requests.home_lost(now, slot, &mut self.members, &mut self.rounds, &mut self.files);
                 self.members.update_reachable(&mut self.rounds);
-                self.members.compare_after_loss_of(slot, &self.files);
+                self.members.repair_after_loss_of(now, slot);
             }
             Event::Message { node, message } => match patch::open(&message) {
                 Ok((enclosure, mut batch)) => {

@@ -150,7 +150,7 @@ impl Core {
 
     /// Whether this is an observer on which nothing waits for a slow tick.
     pub(super) fn may_be_idle(&self, status: &QuorumStatus) -> bool {
-        self.members.me().is_some_and(|me| !self.members.membership().is_voter(me))
+        self.members.is_observer()
             && status.ready().is_ok()
             && status.pending + status.outbox.entries == 0
             && !self.rounds.has_torn()
@@ -241,6 +241,7 @@ impl Core {
         if rounds.has_room(files) && files.take_missed() {
             members.compare_anew(files);
         }
+        members.compare_if_missed(files);
         rounds.on_slow_tick(now);
         members.on_slow_tick(now, rounds);
         members.save_figures(Some(now), files);

@@ -132,7 +132,7 @@ impl Core {
         members.tell_lacked(from, lacked);
         members.send_whole(now, from, &enclosure.lacked);
         if enclosure.has_missed {
-            files.note_missed();
+            members.on_told_of_missed(files);
         }
     }
 }

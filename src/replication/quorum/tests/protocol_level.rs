@@ -57,7 +57,7 @@ async fn a_node_that_never_met_a_dead_voter_raises_the_level_by_what_restarted_o
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_older_observer_holds_the_level_back_until_it_is_removed_and_is_refused_then() {
+async fn an_older_observer_holds_the_level_back_while_it_is_connected_and_is_refused_then() {
     let (cluster, dir) = (Cluster::start().await, tempfile::tempdir().unwrap());
     let (a, older) = (&cluster.nodes[0], cluster.start_older(dir.path(), "d").await);
     a.sees("d", true).await;
@@ -68,9 +68,6 @@ async fn an_older_observer_holds_the_level_back_until_it_is_removed_and_is_refus
     older.ready().await;
     older.stop().await;
     a.sees("d", false).await;
-    a.is_held_back_by("d speaks version 3;").await;
-    a.replicator.change(VoterChange::Remove(node("d"))).await.unwrap();
-    a.status_is("without d", |status| status.peers.len() == 2).await;
     a.replicator.raise_protocol(LEVEL).await.unwrap();
     cluster.start_older(dir.path(), "d").await.refuses_for_the_level().await;
 }

@@ -91,7 +91,7 @@ impl Members {
 
     /// Observers are not connected with each other. So one that writes hands what the others are to hear to a replica.
     fn have_relayed(&mut self, now: Now, shard: &ShardId, message: impl FnOnce() -> AnyMessage) {
-        if shard.is_system() || self.me.is_none_or(|me| self.membership().is_voter(me)) {
+        if shard.is_system() || !self.is_observer() {
             return;
         }
         let rank = |slot: usize| {
@@ -110,6 +110,9 @@ impl Members {
 
     /// Sends the other observers what `from` has handed to this node.
     pub(crate) fn relay(&mut self, now: Now, from: usize, batch: Batch) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.relayed_at = Some(now.monotonic);
+        }
         for message in batch.messages.iter().filter(|one| matches!(one.body, Body::Commit { .. } | Body::Chosen { .. }))
         {
             for to in self.other_followers(from, &message.address.shard) {

@@ -1,5 +1,7 @@
 //! Comparisons of rows with each peer, and what came of them: whether this node is level with it, and in step.
 
+use std::time::Duration;
+
 use tokio::task::Id;
 
 use super::peer::{Level, LinkState, PeerState};
@@ -10,6 +12,9 @@ use crate::replication::quorum::catch_up::rows::catch_up;
 use crate::replication::repair::Seen;
 use crate::store::digest::Root;
 use crate::types::NodeId;
+
+/// A connection that has fallen silent ends well within this time.
+const LOSS_NOTICED_WITHIN: Duration = Duration::from_secs(10);
 
 impl Members {
     /// Compares rows with a peer's from now on, in place of what was under way with it.
@@ -42,11 +47,39 @@ impl Members {
         }
     }
 
-    /// A voter is gone, and with it the commits that it had not sent to this observer yet. The other voters have them.
-    pub(crate) fn compare_after_loss_of(&mut self, lost: usize, files: &Files) {
-        let membership = self.membership().clone();
-        if membership.is_voter(lost) && self.me.is_some_and(|me| !membership.is_voter(me)) {
-            membership.voters().for_each(|voter| self.catch_up(voter.replica(), voter.node.clone(), files));
+    /// A peer is gone, and with it the commits that were on their way to observers. The other voters have those.
+    pub(crate) fn repair_after_loss_of(&mut self, now: Now, lost: usize) {
+        if self.is_observer() {
+            self.has_missed |= self.membership().is_voter(lost);
+        } else if self
+            .peers
+            .get(&lost)
+            .and_then(|peer| peer.relayed_at)
+            .is_some_and(|at| at + LOSS_NOTICED_WITHIN >= now.monotonic)
+        {
+            self.peers.values_mut().for_each(|peer| peer.note_missed(true));
+        }
+    }
+
+    /// A peer says that commits for this node were lost.
+    pub(crate) fn on_told_of_missed(&mut self, files: &mut Files) {
+        if self.is_observer() {
+            (self.has_missed, self.has_news) = (true, true);
+        } else {
+            files.note_missed();
+        }
+    }
+
+    /// An observer stays ready meanwhile, as a whole fleet may be told at once. It lets a comparison end before it begins the next.
+    pub(crate) fn compare_if_missed(&mut self, files: &Files) {
+        if !self.has_missed {
+            return;
+        }
+        let voters: Vec<_> =
+            self.voting_peers().map(|(slot, peer)| (slot, peer.node.clone(), peer.is_comparing())).collect();
+        if voters.iter().all(|(.., is_comparing)| !is_comparing) {
+            self.has_missed = false;
+            voters.into_iter().for_each(|(slot, node, _)| self.catch_up(slot, node, files));
         }
     }
 
@@ -141,8 +174,7 @@ impl Members {
     pub(crate) fn look_at(&mut self, now: Now, node: &NodeId, mine: Option<Root>, theirs: Option<Root>, files: &Files) {
         let Some(index) = self.slot_of(node) else { return };
         let Some(peer) = self.peers.get_mut(&index) else { return };
-        let is_comparing = peer.comparing.as_ref().is_some_and(|task| !task.is_finished());
-        if is_comparing || peer.level == Level::No {
+        if peer.is_comparing() || peer.level == Level::No {
             return;
         }
         // Under load the observer looks for what it has missed, and the voters ask each other.

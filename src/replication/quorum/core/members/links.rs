@@ -78,6 +78,8 @@ impl Members {
         (peer.version, peer.connected_at) = (self.versions.get(node).copied().unwrap_or(0), now.monotonic);
         peer.patches.agree(peer.version >= VERSION_WITH_PATCHES);
         peer.label_metrics(&self.handles.greeter);
+        // It has asked to be told of commits before it was a member here.
+        peer.note_missed(wall.is_none() && self.handles.copies.follows_any(node));
         if let Some(wall) = wall {
             peer.hear_date(self.time.date.at(now.monotonic), wall, 0);
         }

@@ -61,6 +61,8 @@ pub(super) struct Members {
     time: Time,
     peers_live: Gauge,
     has_news: bool,
+    /// This observer has to compare rows with the voters.
+    has_missed: bool,
 }
 
 impl Members {
@@ -88,6 +90,7 @@ impl Members {
             time,
             peers_live: metrics::gauge!(telemetry::PEERS_LIVE),
             has_news: false,
+            has_missed: false,
             config,
             handles,
         }
@@ -110,6 +113,10 @@ impl Members {
 
     pub(crate) fn me(&self) -> Option<usize> {
         self.me
+    }
+
+    pub(crate) fn is_observer(&self) -> bool {
+        self.me.is_some_and(|me| !self.membership().is_voter(me))
     }
 
     /// This node's slot, unless it is barred.

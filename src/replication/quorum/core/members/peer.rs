@@ -51,6 +51,8 @@ pub(super) struct PeerState {
     pub(super) version: u16,
     /// By the monotonic clock.
     pub(super) connected_at: Duration,
+    /// When this node last relayed a write of its.
+    pub(super) relayed_at: Option<Duration>,
     pub(super) level: Level,
     /// The last comparison found the same rows on both.
     pub(super) in_step: bool,
@@ -132,6 +134,7 @@ impl PeerState {
             sharing: 1,
             version: 0,
             connected_at: Duration::ZERO,
+            relayed_at: None,
             announcements: 0,
             for_relay: (Vec::new(), 0),
             level: Level::No,
@@ -226,6 +229,10 @@ impl PeerState {
         self.outbox_bytes = 0;
     }
 
+    pub(super) fn is_comparing(&self) -> bool {
+        self.comparing.as_ref().is_some_and(|task| !task.is_finished())
+    }
+
     pub(super) fn stop_comparing(&mut self) {
         if let Some(task) = self.comparing.take() {
             task.abort();
@@ -305,7 +312,7 @@ impl PeerState {
     }
 
     /// A replica has voted for what it is not told of, and settles it. An observer has to be told to compare rows.
-    fn note_missed(&mut self, is_chosen: bool) {
+    pub(super) fn note_missed(&mut self, is_chosen: bool) {
         if is_chosen && self.is_observer {
             self.patches.note_missed();
         }
@@ -324,14 +331,15 @@ impl PeerState {
 
     fn flush_for_relay(&mut self, stamp: Stamp, transport: &dyn Transport) {
         let mut relayed = stamp.batch(Vec::new());
-        for message in std::mem::take(&mut self.for_relay).0 {
+        for message in self.for_relay.0.iter().cloned() {
             match message {
                 AnyMessage::OfKey(message) => relayed.messages.push(message),
                 AnyMessage::OfBundle(message) => relayed.bundles.push(message),
             }
         }
-        if !relayed.encode_for_relay().is_ok_and(|bytes| transport.send(&self.node, bytes).is_ok()) {
-            self.dropped.increment((relayed.messages.len() + relayed.bundles.len()) as u64);
+        // Otherwise they leave behind the next batch.
+        if relayed.encode_for_relay().is_ok_and(|bytes| transport.send(&self.node, bytes).is_ok()) {
+            self.for_relay = Default::default();
         }
     }
 
