@@ -62,9 +62,11 @@ fn raise_file_limit() {
 }
 
 async fn serve_until_told(setup: Setup, reader: SetupReader, exit_with_parent: bool) -> Result<(), Failure> {
+    // For all starts: a signal in the pause between two must not be lost.
+    let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
     raise_file_limit();
     let mut start = Node::start_with(setup.clone()).boxed_local();
-    while serve(start, &setup, reader.clone(), exit_with_parent).await? == StopCause::StartsOver {
+    while serve(start, &setup, reader.clone(), &mut stop, exit_with_parent).await? == StopCause::StartsOver {
         tokio::time::sleep(START_OVER_PAUSE).await;
         start = Node::start_over_with(setup.clone()).boxed_local();
     }
@@ -84,9 +86,9 @@ async fn serve(
     start: LocalBoxFuture<'_, Result<Node, outrigger::node::Error>>,
     Setup { config, listen, .. }: &Setup,
     reader: SetupReader,
+    stop: &mut Signals,
     exit_with_parent: bool,
 ) -> Result<StopCause, Failure> {
-    let mut stop = Signals::of(&[Signal::TERM, Signal::INT])?;
     let parent = cli::parent_gone(exit_with_parent);
 
     let (name, socket) = (config.node.name.clone(), config.socket.path.clone());
@@ -128,8 +130,15 @@ async fn serve(
         error!(node = %name, %reason, "failed");
     }
     info!(node = %name, "draining; a second signal ends the process at once");
+    let is_told = ended == StopCause::Told && failed.is_none();
+    let drain = async {
+        if is_told {
+            node.hand_over().await;
+        }
+        tokio::time::timeout(DRAIN_WITHIN, node.drain()).await
+    };
     tokio::select! {
-        drained = tokio::time::timeout(DRAIN_WITHIN, node.drain()) => match drained {
+        drained = drain => match drained {
             Ok(()) => info!(node = %name, "stopped"),
             Err(_) => warn!(node = %name, "not drained within {DRAIN_WITHIN:?}; nothing acknowledged is lost"),
         },

@@ -115,6 +115,8 @@ metrics_table! {
     JOINT, Gauge, "outrigger_joint", "1 while a change of voters is under way, 0 otherwise.";
     MEMBERS, Gauge, "outrigger_members", "Members of the cluster, voters and observers.";
     VOTERS, Gauge, "outrigger_voters", "Voters; while a change is under way, those of before and those of after.";
+    VOTERS_LIVE, Gauge, "outrigger_voters_live", "Voters that this node is connected to, itself included.";
+    VOTERS_MISMATCH, Gauge, "outrigger_voters_mismatch", "1 while the voters are not the pods of this node's StatefulSet, or that cannot be read.";
     VOTES, Gauge, "outrigger_votes", "1 where this node's disk has a vote that counts, 0 where it has none.";
     STORED_KEYS, Gauge, "outrigger_stored_keys", "Keys in this node's shard files, as last counted.";
     STORED_BYTES, Gauge, "outrigger_stored_bytes", "Size of this node's shard files and their logs, as last counted.";

@@ -261,6 +261,17 @@ pub struct Vitals {
     pub outbox_writes: u64,
 }
 
+/// How the voters compare with the pods of the answering node's `StatefulSet`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Scaling {
+    /// How many pods it is to have; absent if it was not read.
+    pub replicas: Option<u64>,
+    /// How the voters differ from those pods, or why it cannot be read.
+    pub mismatch: Option<String>,
+}
+
 /// All of the answer to `GET /v1/cluster`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -277,13 +288,16 @@ pub struct ClusterReport {
     /// Of each node that tells them. Those of a node that is away are its last.
     #[serde(default)]
     pub vitals: BTreeMap<NodeId, Vitals>,
+    /// Absent unless the answering node follows a `StatefulSet`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scaling: Option<Scaling>,
 }
 
 impl ClusterReport {
     #[doc(hidden)]
     #[must_use]
     pub fn new(status: ClusterStatus, versions: BTreeMap<NodeId, String>) -> Self {
-        Self { status, versions, protocol_level: None, vitals: BTreeMap::new() }
+        Self { status, versions, protocol_level: None, vitals: BTreeMap::new(), scaling: None }
     }
 }
 

@@ -7,6 +7,7 @@ use outrigger::cluster::status::ClusterStatus;
 use outrigger::types::NodeId;
 
 use super::change::{Wait, carry_out, recover, spread, under_way};
+use super::check::Check;
 use super::failure::Failure;
 use super::global::Global;
 use super::output;
@@ -34,6 +35,7 @@ EXAMPLES
   outrigger cluster replication-factor 3
                                          each shard on three voters, which its
                                          name picks; `all` for every voter
+  outrigger cluster check --within 2m    after an installation or an upgrade
   outrigger cluster recover --force      a majority of the voters, or of a
                                          shard's replicas, is lost for good")]
 pub(super) struct Cluster {
@@ -95,6 +97,11 @@ EXAMPLES
         #[command(flatten)]
         wait: Wait,
     },
+    /// Check that all voters are there, then write, read and delete a key
+    ///
+    /// In Kubernetes the voters must also be the pods. The key is in the namespace `outrigger-check`, unless --org and --ns name
+    /// another shard. Exit status 69 comes with the first thing that is wrong.
+    Check(Check),
     /// Go on without disks or files that are lost for good
     ///
     /// Acknowledged writes that only they had are lost, and so may be parts of transactions. First take
@@ -124,6 +131,7 @@ impl Cluster {
                 carry_out(client, &VoterChange::Replace { node, with }, &wait).await?
             }
             What::ReplicationFactor { factor, wait } => carry_out(client, &factor, &wait).await?,
+            What::Check(check) => return check.run(global).await,
             What::Recover { .. } => recover(client, &global.client()?.build()).await?,
         };
         if json {

@@ -16,8 +16,8 @@ use super::output;
 
 /// How long a node may take to say how it is. Shorter than what container runtimes leave a check.
 const WITHIN: Duration = Duration::from_secs(3);
-/// The most of a reason that is read from the admin port, in bytes.
-const REASON_BYTES_MAX: usize = 4096;
+/// The most that is read from the admin port, in bytes: the status of the largest cluster.
+const ANSWER_BYTES_MAX: usize = 4 << 20;
 
 /// Say whether a node serves, in one line: exit 0, also where the cluster is degraded, or 69 with the reason
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ impl Health {
     }
 }
 
-async fn ask_port(admin: &str, path: &str) -> Result<String, Failure> {
+pub(super) async fn ask_port(admin: &str, path: &str) -> Result<String, Failure> {
     let why = match tokio::time::timeout(WITHIN, ask_admin(admin, path)).await {
         Ok(Ok((StatusCode::OK, said))) => return Ok(said),
         Ok(Ok((status, said))) => format!("{admin} answers {}: {said}", status.as_u16()),
@@ -109,7 +109,7 @@ async fn ask_admin(admin: &str, path: &str) -> anyhow::Result<(StatusCode, Strin
     let request = Request::get(path).header(header::HOST, admin).body(Empty::<Bytes>::new())?;
     let answer = sender.send_request(request).await?;
     let status = answer.status();
-    let body = Limited::new(answer.into_body(), REASON_BYTES_MAX).collect().await;
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
     connection.abort();
     let body = body.map_err(|why| anyhow::anyhow!("{why}"))?.to_bytes();
     Ok((status, String::from_utf8_lossy(&body).split_whitespace().collect::<Vec<_>>().join(" ")))

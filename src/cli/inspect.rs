@@ -76,7 +76,10 @@ impl Status {
 }
 
 /// Whether there is a quorum, and what is amiss.
-pub(super) fn render_heading(ClusterReport { status, protocol_level, .. }: &ClusterReport, colours: bool) -> String {
+pub(super) fn render_heading(
+    ClusterReport { status, protocol_level, scaling, .. }: &ClusterReport,
+    colours: bool,
+) -> String {
     let voting = |node: &&NodeStatus| node.live && node.role == Role::Voter && status.voters.contains(&node.node);
     let live = status.nodes.iter().filter(voting).count();
     let needed = majority(status.voters.len());
@@ -105,6 +108,9 @@ pub(super) fn render_heading(ClusterReport { status, protocol_level, .. }: &Clus
     }
     if let Some(reason) = &status.unready {
         let _ = writeln!(out, "{}", paint(&format!("not ready: {reason}"), Tone::Bad, colours));
+    }
+    if let Some(mismatch) = scaling.as_ref().and_then(|scaling| scaling.mismatch.as_ref()) {
+        let _ = writeln!(out, "{}", paint(mismatch, Tone::Bad, colours));
     }
     for note in &status.notes {
         let _ = writeln!(out, "{}", paint(&format!("note: {note}"), Tone::Odd, colours));

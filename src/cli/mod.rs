@@ -7,6 +7,7 @@
 //!   lock      a command that runs once at a time
 //!   scrub     files read through        drop    all keys of a shard deleted
 //!   cluster   who votes, on how many replicas each shard is      migrate   on which one is      change    carries these out
+//!   check     whether the whole cluster is in order
 //!   backup    restore    manifest: what a backup says of itself
 //!   move_keys rows that Redis clients wrote before 0.1.0, into the clients' shard
 //!   bench     load on the socket, and what came of it
@@ -19,6 +20,7 @@
 mod backup;
 mod bench;
 mod change;
+mod check;
 mod cluster;
 mod completions;
 mod data;
@@ -52,6 +54,7 @@ pub(crate) mod workers;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use rustix::process::Signal;
 
 pub(crate) use failure::Failure;
 use global::Global;
@@ -175,6 +178,11 @@ impl ServeCommand<'_> {
             // A node that could never make one should not start as if it did.
             outrigger::backup::Repository::open(&backup.to, backup.key_file.as_deref())?;
         }
+        if setup.config.is_alone() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+            tracing::warn!(
+                "this node has no peers, so its pod shares no data with any other; the Helm chart makes a cluster"
+            );
+        }
         Ok(setup)
     }
 
@@ -233,6 +241,12 @@ fn command() -> clap::Command {
 /// Runs every command but `serve`.
 pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
     let CommandLine { global, command } = command_line;
+    match &command {
+        // These end their children first.
+        Command::Dev(_) | Command::Lock(_) => {}
+        Command::Bench(_) => signals::exit_as_init(&[Signal::TERM])?,
+        _ => signals::exit_as_init(&[Signal::TERM, Signal::INT])?,
+    }
     global.log.install("warn")?;
     variables::warn_of_unknown(&global.client);
     match &command {

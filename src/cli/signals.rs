@@ -63,6 +63,17 @@ pub(super) async fn end_of_init() -> Option<Signal> {
     Some(Signals(caught).next().await)
 }
 
+/// Has `signals` end process 1 of a container as they end any other. A thread waits for them, as a command may be blocked in a read.
+pub(super) fn exit_as_init(signals: &[Signal]) -> Result<(), Failure> {
+    if !getpid().is_init() {
+        return Ok(());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().map_err(Failure::other)?;
+    let mut caught = runtime.block_on(async { Signals::of(signals) })?;
+    let wait = move || std::process::exit(128 + runtime.block_on(caught.next()).as_raw());
+    std::thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop).map_err(Failure::other)
+}
+
 /// Has none of them end or stop this process. A handler of tokio stays for the life of the process.
 pub(super) fn withstand() {
     if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_io().build() {

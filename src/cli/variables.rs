@@ -21,7 +21,12 @@ pub(super) fn warn_of_unknown(options: &ClientOptions) {
 /// None where nothing is wrong with it.
 fn advice(name: &str, options: &ClientOptions) -> Option<String> {
     // The configuration checks its own, and `lock` sets some for its command.
-    if READ.contains(&name) || name.starts_with('_') || name.starts_with("LOCK_") || is_service_link(name) {
+    if READ.contains(&name)
+        || name == "STATEFUL_SET"
+        || name.starts_with('_')
+        || name.starts_with("LOCK_")
+        || is_service_link(name)
+    {
         return None;
     }
     match name {

@@ -6,6 +6,7 @@
 //!   change       PURE: from one epoch to the next
 //!   recovery     PURE: the same without disks that are lost for good
 //!   founding     PURE: whether first voters on new disks are a new cluster
+//!   wanted       PURE: from the voters that there are to the pods of a StatefulSet
 //!   placement    PURE: which voters replicate which shard
 //!   hello        PURE: what two nodes say first, and whether they may go on
 //!   protocol     PURE: which version of the protocol all members speak
@@ -32,3 +33,4 @@ mod quorums;
 pub(crate) mod recovery;
 pub mod status;
 pub(crate) mod timekeeping;
+pub(crate) mod wanted;

@@ -42,7 +42,13 @@ pub trait Observe: Send + Sync + 'static {
         let mut report = ClusterReport::new(status, self.versions());
         report.protocol_level = self.protocol_level();
         report.vitals = self.vitals();
+        report.scaling = self.scaling();
         report
+    }
+
+    /// How the voters compare with the pods, if this node follows a `StatefulSet`.
+    fn scaling(&self) -> Option<Scaling> {
+        None
     }
 
     /// Load and resources of each node that tells them.

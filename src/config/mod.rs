@@ -13,6 +13,7 @@
 mod access;
 mod cgroup;
 mod error;
+mod kubernetes;
 mod layers;
 mod render;
 mod settings;
@@ -33,6 +34,7 @@ pub use crate::backup::{BackupConfig, Location};
 pub use crate::replication::journal::Durability;
 pub use crate::transport::tls::Identity;
 pub use error::ConfigError;
+pub(crate) use kubernetes::StatefulSet;
 pub use layers::{Environment, KEYS, KeyKind, KeySpec, Overrides};
 pub use settings::{
     AdminConfig, ClusterConfig, NodeConfig, PeerConfig, REPLIES_BYTES_LIMIT, SEEDS_MAX, SOCKET_PATH_BYTES_MAX,
@@ -103,6 +105,8 @@ pub struct Setup {
     pub browser: bool,
     /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::start_with`.
     pub memory_max: Option<u64>,
+    /// What `OUTRIGGER_STATEFUL_SET` names.
+    pub(crate) stateful_set: Option<StatefulSet>,
     /// `[traces]`, where that is switched on.
     pub(crate) traces: Option<TraceSettings>,
     /// `[backup]`, where it names a place: for `Node::start_with`.
@@ -119,6 +123,7 @@ impl From<Config> for Setup {
             shard_limits: Vec::new(),
             browser: false,
             memory_max: None,
+            stateful_set: None,
             traces: None,
             backup: None,
         }
@@ -143,6 +148,7 @@ impl Setup {
             quorum_reads: validate::quorum_reads(&layers)?,
             shard_limits: access::shard_limits(&layers)?,
             browser: validate::browser(&layers, &config.access)?,
+            stateful_set: kubernetes::stateful_set(environment)?,
             traces: traces::settings(&layers, environment)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,
             backup: validate::backup(&layers)?,

@@ -10,7 +10,18 @@ use crate::api::limits::{OrgLimit, ShardLimit};
 use crate::traces::{MILLION, TraceSettings};
 
 pub(super) fn to_toml(
-    Setup { config, listen, org_metrics_max, quorum_reads, shard_limits, browser, memory_max, traces, backup }: &Setup,
+    Setup {
+        config,
+        listen,
+        org_metrics_max,
+        quorum_reads,
+        shard_limits,
+        browser,
+        memory_max,
+        traces,
+        backup,
+        stateful_set: _,
+    }: &Setup,
 ) -> String {
     let mut out = String::new();
     let mut section = |name: &str, lines: &[(&str, String)]| {

@@ -12,6 +12,8 @@ use tokio::task::JoinSet;
 use super::Error;
 use super::directory::{is_marked, mark, reset_key};
 use super::files::{self, Offer};
+use super::kubernetes::PodResolver;
+use super::scaling::PodScaling;
 use super::view::{NodeView, ReplayProgress};
 use crate::api::{Peers, Service, ServiceConfig, messages};
 use crate::backup::{BackupConfig, Keeper, KeeperParts};
@@ -20,7 +22,7 @@ use crate::cluster::gossip::{self, Gossip};
 use crate::cluster::hello::{Local, PROTOCOL_VERSIONS};
 use crate::cluster::membership::Membership;
 use crate::cluster::status::{Govern, Observe, Role};
-use crate::config::Config;
+use crate::config::{Config, StatefulSet};
 use crate::disk::{self, Disk, OsDisk};
 use crate::memory::MemoryBounds;
 use crate::replication::journal::{self, Journal, JournalConfig};
@@ -95,13 +97,14 @@ impl Member {
     /// Opens the data, replays the journal and joins the others. Returns before a quorum answers; see
     /// [`Member::wait_ready`].
     pub async fn start(config: &Config, surroundings: Surroundings) -> Result<Self, Error> {
-        Self::start_as(Start::First, config, MemoryBounds::UNLIMITED, surroundings).await
+        Self::start_as(Start::First, config, MemoryBounds::UNLIMITED, None, surroundings).await
     }
 
     pub(super) async fn start_as(
         start: Start,
         config: &Config,
         memory: MemoryBounds,
+        set: Option<StatefulSet>,
         surroundings: Surroundings,
     ) -> Result<Self, Error> {
         let Surroundings { clock, disk, network, segment_bytes, open_files_max } = surroundings;
@@ -180,11 +183,13 @@ impl Member {
             replay: ReplayProgress::default(),
             draining: AtomicBool::new(false),
             backups: Arc::default(),
+            scaling: set.clone().map(|set| PodScaling::new(set, node)),
             obstacle: parking_lot::RwLock::new(None),
         });
         if !config.is_alone() {
             let gossip = gossip_config(config, &view, since_ms);
-            let gossip = Gossip::start(gossip, view.transport.clone(), gossip_inbox, view.card()).await?;
+            let (transport, pods) = (view.transport.clone(), PodResolver::new(set, view.replicator.watch()));
+            let gossip = Gossip::start_with_resolver(gossip, transport, gossip_inbox, view.card(), pods).await?;
             *view.gossip.write() = Some(gossip);
         }
 
@@ -500,6 +505,8 @@ fn show_votes(view: &NodeView) {
     metrics::gauge!(telemetry::VOTES).set(f64::from(u8::from(role == Role::Voter)));
     metrics::gauge!(telemetry::MEMBERS).set(membership.members().len() as f64);
     metrics::gauge!(telemetry::VOTERS).set(membership.voters().count() as f64);
+    let others = view.replicator.watch().borrow().peers.iter().filter(|peer| peer.live && peer.is_voter).count();
+    metrics::gauge!(telemetry::VOTERS_LIVE).set((others + usize::from(role == Role::Voter)) as f64);
 }
 
 /// Renews the card, has the peers' compared with it, closes idle shards, shows round trips.

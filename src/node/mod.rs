@@ -10,10 +10,12 @@
 
 mod directory;
 mod files;
+mod kubernetes;
 mod member;
 mod readings;
 mod rules;
 mod sampler;
+mod scaling;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -193,7 +195,7 @@ impl Node {
             tracing::info!(bytes, connections, open_shards, "the bounds on memory derive from [node] memory_max");
         }
         let disk = Arc::clone(&surroundings.disk);
-        let member = Member::start_as(start, &config, memory, surroundings).await?;
+        let member = Member::start_as(start, &config, memory, setup.stateful_set, surroundings).await?;
         let keeper = match backup {
             Some(backup) => Some(member.keep_backups(backup).await),
             None => None,
@@ -233,6 +235,7 @@ impl Node {
             Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics.clone()).await?;
         let mut following = JoinSet::new();
         following.spawn(warm_up);
+        following.extend(member.view.scaling.clone().map(|scaling| scaling.run(member.view.replicator.clone())));
         following.spawn(api::quota::watch_caches(member.service()));
         following.spawn(api::quota::report_use(member.service(), Arc::clone(&gate)));
         member.view.readings.lock().orgs_max = org_metrics_max;
@@ -271,6 +274,13 @@ impl Node {
     #[must_use]
     pub fn admin_addr(&self) -> SocketAddr {
         self.admin.local_addr()
+    }
+
+    /// In a pod of a `StatefulSet` that is scaled down, serves on until the votes are changed. To be called before [`Node::drain`].
+    pub async fn hand_over(&self) {
+        if let Some(scaling) = &self.member.view.scaling {
+            scaling.hand_over(&*self.member.view).await;
+        }
     }
 
     /// Stops: ends the connections of Redis clients, refuses new writes, finishes what is in flight (bounded), leaves, and closes every file.

@@ -9,12 +9,13 @@ use async_trait::async_trait;
 use tokio::sync::watch;
 
 use super::readings::Readings;
+use super::scaling::PodScaling;
 use crate::backup::BackupNews;
 use crate::cluster::change::{ChangeError, VoterChange};
 use crate::cluster::gossip::{self, Card, Gossip};
 use crate::cluster::hello::PROTOCOL_VERSIONS;
 use crate::cluster::membership::Membership;
-use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role, Vitals};
+use crate::cluster::status::{ClusterStatus, Govern, NodeStatus, Observe, OutboxFigures, Pin, Role, Scaling, Vitals};
 use crate::replication::QuorumReplicator;
 use crate::replication::quorum::{Greeter, PeerStatus, QuorumStatus};
 use crate::store::Store;
@@ -35,6 +36,7 @@ pub(super) struct NodeView {
     pub(super) replay: ReplayProgress,
     pub(super) draining: AtomicBool,
     pub(super) backups: Arc<BackupNews>,
+    pub(super) scaling: Option<Arc<PodScaling>>,
     /// Why nobody gets in by the socket, where there is one.
     pub(super) obstacle: parking_lot::RwLock<Option<watch::Receiver<Option<String>>>>,
 }
@@ -162,6 +164,7 @@ fn pin(shard: &ShardId, nodes: Vec<NodeId>) -> Pin {
 #[async_trait]
 impl Govern for NodeView {
     async fn change(&self, change: VoterChange) -> Result<(), ChangeError> {
+        self.scaling.iter().try_for_each(|scaling| scaling.check_change(&change))?;
         self.replicator.change(change).await
     }
 
@@ -236,6 +239,10 @@ impl Observe for NodeView {
         vitals
     }
 
+    fn scaling(&self) -> Option<Scaling> {
+        self.scaling.as_ref()?.status()
+    }
+
     fn measured_metrics(&self) -> String {
         self.readings.lock().metrics()
     }
@@ -269,6 +276,7 @@ impl Observe for NodeView {
             .map_err(|why| self.with_refusal(&status, why))
             .and(self.replay.check(self.manager.is_overloaded()))
             .and(self.backups.check_filled())
+            .and(self.scaling.iter().try_for_each(|scaling| scaling.check_ready(&self.greeter)))
     }
 
     fn notes(&self) -> Vec<String> {

@@ -15,7 +15,7 @@ fn unit(metric: &Metric) -> &'static str {
     match name.rsplit('_').next().unwrap_or_default() {
         "seconds" => "seconds",
         "bytes" => "bytes",
-        "ready" | "joint" | "votes" | "outdated" | "holder" => "0 or 1",
+        "ready" | "joint" | "votes" | "outdated" | "holder" | "mismatch" => "0 or 1",
         _ => "number",
     }
 }

@@ -64,6 +64,7 @@ const PURE: &[&str] = &[
     "src/cluster/protocol.rs",
     "src/cluster/quorums.rs",
     "src/cluster/recovery.rs",
+    "src/cluster/wanted.rs",
     "src/store/feed/alarms.rs",
     "src/store/feed/ring.rs",
     "src/store/digest.rs",

@@ -14,6 +14,8 @@ use crate::transport::{Transport, canonical};
 
 /// How often the seeds' names are looked up: a pod that moved is found within this time.
 pub const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+/// In seconds, between the first lookups while one fails: pods that start together get their names within moments.
+pub(super) const EARLY_PAUSES: [u64; 8] = [1, 1, 1, 2, 2, 2, 4, 4];
 /// How long one lookup may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many addresses of one seed are dialled, the lowest first.
@@ -76,6 +78,10 @@ impl DialList {
         futures_util::future::join_all(lookups).await;
     }
 
+    pub(super) fn has_failing_seed(&self) -> bool {
+        !self.book.lock().failing.is_empty()
+    }
+
     fn resolved(&self, seed: &str, found: Vec<SocketAddr>) {
         let addresses: BTreeSet<_> = found.into_iter().map(canonical).collect();
         let addresses: BTreeSet<_> = addresses.into_iter().take(ADDRESSES_PER_SEED_MAX).collect();
@@ -93,7 +99,11 @@ impl DialList {
     fn failed(&self, seed: &str, reason: String) {
         let mut book = self.book.lock();
         if book.failing.get(seed) != Some(&reason) {
-            tracing::warn!(seed, reason, "could not look the seed up; it will be tried again, check [peer] seeds");
+            tracing::warn!(
+                seed,
+                reason,
+                "could not look the seed up; it will be tried again. If its node has run for a minute, check [peer] seeds"
+            );
             book.failing.insert(seed.to_owned(), reason);
         }
     }

@@ -283,10 +283,14 @@ fn check(config: &Config) -> Result<(), Error> {
 async fn look_up_seeds(shared: Arc<GossipState>, resolver: Arc<dyn Resolve>, stop: CancellationToken) {
     let mut ticks = tokio::time::interval(shared.config.lookup_interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut early_pauses = dial::EARLY_PAUSES.into_iter();
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let looked_up = stop.run_until_cancelled(shared.dialer.look_up(&shared.config.seeds, &*resolver)).await;
         if looked_up.is_none() {
             return;
+        }
+        if let Some(pause) = early_pauses.next().filter(|_| shared.dialer.has_failing_seed()) {
+            ticks.reset_after(Duration::from_secs(pause).min(shared.config.lookup_interval));
         }
     }
 }

@@ -66,6 +66,7 @@ use self::input::Input;
 use self::lag::Lag;
 pub use self::status::{OutboxStatus, PeerStatus, QuorumStatus};
 pub use self::voters::installed::{Installed, StartError};
+pub(crate) use self::voters::reconcile::Reconciler;
 use self::voters::{changes, protocol_level, scan};
 use super::journal::{Journal, JournalWriter, Recovered};
 use super::register::{Acceptor, AcceptorConfig, Address, LocalWrite, Proposer, ProposerConfig, Restored};

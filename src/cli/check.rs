@@ -1,0 +1,94 @@
+//! `cluster check`: whether the whole cluster is in order. It is what `helm test` runs.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use clap::Args;
+use outrigger::client::Client;
+use outrigger::clock::OsClock;
+use outrigger::cluster::status::{ClusterReport, NodeStatus};
+
+use super::failure::Failure;
+use super::global::Global;
+use super::health::ask_port;
+use super::output::{self, tell};
+
+/// Of the key that is written, unless `--ns` names another.
+const NAMESPACE: &str = "outrigger-check";
+const RETRY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(super) struct Check {
+    /// Wait for as long, as in 2m, until all is in order
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, default_value = "0s", hide_default_value = true)]
+    within: Duration,
+    /// Also ask each voter, at this admin port, whether it is ready and the voters are the pods
+    #[arg(long, value_name = "PORT")]
+    admin_port: Option<u16>,
+}
+
+impl Check {
+    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (org, namespace) = (global.client.org.as_deref(), global.client.ns.as_deref());
+        let client = global.client()?.shard(org.unwrap_or_default(), namespace.unwrap_or(NAMESPACE))?.build();
+        let clock = OsClock::shared();
+        let (began, mut shown) = (clock.monotonic(), String::new());
+        loop {
+            match self.attempt(&client).await {
+                Ok(report) if global.client.json => return output::print_json(&report),
+                Ok(report) => {
+                    let voters: Vec<_> = report.status.voters.iter().map(ToString::to_string).collect();
+                    let line = format!("in order: voters {}; a key was written, read and deleted\n", voters.join(", "));
+                    return Ok(output::print(&line)?);
+                }
+                Err(why) if clock.monotonic().saturating_sub(began) >= self.within => return Err(why),
+                Err(why) if why.message() == shown => {}
+                Err(why) => {
+                    why.message().clone_into(&mut shown);
+                    tell(&format!("waiting: {shown}\n"));
+                }
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn attempt(&self, client: &Client) -> Result<ClusterReport, Failure> {
+        let report = client.cluster_report().await?;
+        let status = &report.status;
+        if let Some(port) = self.admin_port {
+            // They come first: without a quorum they know more of the cause than a node that could not join.
+            for voter in status.nodes.iter().filter(|node| status.voters.contains(&node.node)) {
+                ask_voter(voter, port).await?;
+            }
+        }
+        judge(&report)?;
+        let key = format!("check-{:016x}", rand::random::<u64>());
+        client.put(&key, "written").await?;
+        let read = client.get(&key).await;
+        client.del(&key).await?;
+        read?.map(|_| report).ok_or_else(|| Failure::Other(format!("the key {key} was written and cannot be read")))
+    }
+}
+
+async fn ask_voter(voter: &NodeStatus, port: u16) -> Result<(), Failure> {
+    // One without an address is not connected, which the asked node reports.
+    let Some(peer) = voter.address.as_ref().and_then(|address| address.parse::<SocketAddr>().ok()) else {
+        return Ok(());
+    };
+    let json = ask_port(&SocketAddr::new(peer.ip(), port).to_string(), "/status.json").await;
+    let report = json.and_then(|json| serde_json::from_str(&json).map_err(Failure::other));
+    judge(&report.map_err(|failure| failure.map(|why| format!("{}: {why}", voter.node)))?)
+}
+
+/// Fails with the first thing that is wrong in one node's view.
+fn judge(ClusterReport { status, scaling, .. }: &ClusterReport) -> Result<(), Failure> {
+    let faults = [
+        scaling.as_ref().and_then(|scaling| scaling.mismatch.as_deref()),
+        scaling.as_ref().filter(|scaling| scaling.replicas.is_none()).map(|_| "its StatefulSet is yet to be read"),
+        status.unready.as_deref(),
+        status.degraded.as_deref(),
+        status.joint.then_some("a change of voters is under way"),
+    ];
+    let first = faults.into_iter().flatten().next();
+    first.map_or(Ok(()), |fault| Err(Failure::Unavailable(format!("{}: {fault}", status.node))))
+}

@@ -1,0 +1,117 @@
+//! The two things that a node reads from Kubernetes' API: the replicas of its `StatefulSet`, and the address of a pod of it that DNS
+//! does not know yet.
+
+use std::error::Error;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::{Request, StatusCode, header};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::cluster::gossip::{Dns, Resolve};
+use crate::cluster::wanted::ordinal;
+use crate::config::StatefulSet;
+use crate::replication::quorum::QuorumStatus;
+
+/// Read for each request, as the kubelet renews the token.
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// More than etcd stores of one object by default.
+const ANSWER_BYTES_MAX: usize = 2 << 20;
+
+type RequestError = Box<dyn Error + Send + Sync>;
+
+/// How many pods the set is to have.
+pub(super) async fn replicas(set: &StatefulSet) -> Result<usize, String> {
+    let scale = get(set, "apis/apps/v1", &format!("statefulsets/{}/scale", set.name)).await?;
+    // The API leaves a 0 out.
+    let replicas = scale.get("spec").and_then(|spec| spec.get("replicas").map_or(Some(0), Value::as_u64));
+    replicas.and_then(|replicas| replicas.try_into().ok()).ok_or_else(|| "the answer is no Scale".to_owned())
+}
+
+/// DNS, and the API for a seed `POD.SERVICE:PORT` that DNS lacks. Pods that start together ask for each other a moment too early, and
+/// most clusters cache "no such name" for 30 s.
+pub(super) struct PodResolver {
+    set: Option<StatefulSet>,
+    status: watch::Receiver<QuorumStatus>,
+}
+
+#[async_trait]
+impl Resolve for PodResolver {
+    async fn resolve(&self, seed: &str) -> io::Result<Vec<SocketAddr>> {
+        match Dns.resolve(seed).await {
+            Err(error) => self.ask_api(seed).await.map(|address| vec![address]).ok_or(error),
+            found => found,
+        }
+    }
+}
+
+impl PodResolver {
+    pub(super) fn new(set: Option<StatefulSet>, status: watch::Receiver<QuorumStatus>) -> Arc<Self> {
+        Arc::new(Self { set, status })
+    }
+
+    async fn ask_api(&self, seed: &str) -> Option<SocketAddr> {
+        // A node that serves hears of the others by gossip.
+        let set = self.set.as_ref().filter(|_| self.status.borrow().health().is_err())?;
+        let (pod, port) = (seed.split_once('.')?.0, seed.rsplit_once(':')?.1.parse().ok()?);
+        ordinal(&set.name, pod)?;
+        let found = get(set, "api/v1", &format!("pods/{pod}")).await;
+        let found = found.inspect_err(|why| tracing::debug!(pod, why, "asking Kubernetes for an address")).ok()?;
+        Some(SocketAddr::new(found.pointer("/status/podIP")?.as_str()?.parse::<IpAddr>().ok()?, port))
+    }
+}
+
+/// An object of this pod's namespace.
+async fn get(set: &StatefulSet, group: &str, object: &str) -> Result<Value, String> {
+    let (host, port) =
+        set.api_server.as_ref().ok_or("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set")?;
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(request(host, *port, group, object))).await;
+    let why = match answer {
+        Ok(Ok((StatusCode::OK, body))) => return serde_json::from_slice(&body).map_err(|why| why.to_string()),
+        Ok(Ok((StatusCode::FORBIDDEN, _))) => format!("forbidden; let the pod's service account get {object}"),
+        Ok(Ok((status, _))) => format!("{status} for {object}"),
+        Ok(Err(why)) => why.to_string(),
+        Err(_) => format!("no answer within {REQUEST_TIMEOUT:?}; does a policy for egress keep this pod from it?"),
+    };
+    Err(format!("asking the API server at {host} port {port}: {why}"))
+}
+
+async fn request(host: &str, port: u16, group: &str, object: &str) -> Result<(StatusCode, Bytes), RequestError> {
+    let read = |file| {
+        let path = format!("{SERVICE_ACCOUNT}/{file}");
+        std::fs::read_to_string(&path).map_err(|why| format!("{path}: {why}"))
+    };
+    let [namespace, token, authority] =
+        crate::blocking::spawn(move || ["namespace", "token", "ca.crt"].map(read)).await?;
+    let request = Request::get(format!("/{group}/namespaces/{}/{object}", namespace?.trim()))
+        .header(header::HOST, "kubernetes.default.svc")
+        .header(header::USER_AGENT, concat!("outrigger/", env!("CARGO_PKG_VERSION")))
+        .header(header::AUTHORIZATION, format!("Bearer {}", token?.trim()))
+        .body(Empty::<Bytes>::new())?;
+
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authority?.as_bytes()).flatten());
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = tls.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+    let stream = TcpStream::connect((host, port)).await?;
+    stream.set_nodelay(true)?;
+    let stream = TlsConnector::from(Arc::new(tls)).connect(ServerName::try_from(host.to_owned())?, stream).await?;
+
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    Ok((head.status, Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes()))
+}

@@ -1,0 +1,79 @@
+//! What changes for a node whose voters are the pods of a `StatefulSet`: who may get a vote, when it is ready, and when it stops.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::kubernetes;
+use crate::cluster::change::{ChangeError, VoterChange};
+use crate::cluster::status::{Observe, Role, Scaling};
+use crate::cluster::wanted::ordinal;
+use crate::config::StatefulSet;
+use crate::replication::QuorumReplicator;
+use crate::replication::quorum::{Greeter, Reconciler};
+use crate::types::NodeId;
+
+/// How long a scale-down may keep a node from stopping. As a rule the pod's grace period ends before.
+const HAND_OVER_WITHIN: Duration = Duration::from_secs(3600);
+/// How long the voters may take to show the last epoch in their gossip, and how often that is looked at.
+const EPOCH_SHOWN_WITHIN: Duration = Duration::from_secs(5);
+const EPOCH_LOOK: Duration = Duration::from_millis(100);
+
+pub(super) struct PodScaling {
+    set: StatefulSet,
+    /// None in any other pod, which stays an observer.
+    reconciler: Option<Reconciler>,
+}
+
+impl PodScaling {
+    pub(super) fn new(set: StatefulSet, node: &NodeId) -> Arc<Self> {
+        let reconciler = Reconciler::new(&set.name, node);
+        if reconciler.is_none() {
+            tracing::info!("{node} is no pod of StatefulSet {}: it is an observer, and needs those pods", set.name);
+        }
+        Arc::new(Self { set, reconciler })
+    }
+
+    pub(super) async fn run(self: Arc<Self>, replicator: Arc<QuorumReplicator>) {
+        if let Some(reconciler) = &self.reconciler {
+            reconciler.run(&replicator, || kubernetes::replicas(&self.set)).await;
+        }
+    }
+
+    pub(super) fn status(&self) -> Option<Scaling> {
+        self.reconciler.as_ref().map(Reconciler::scaling)
+    }
+
+    /// Refuses a vote to a node that is no pod of the set.
+    pub(super) fn check_change(&self, change: &VoterChange) -> Result<(), ChangeError> {
+        let (VoterChange::Add(node) | VoterChange::Replace { with: Some(node), .. }) = change else { return Ok(()) };
+        let set = &self.set.name;
+        let why = || format!("cannot {change}: only pods of StatefulSet {set} vote; scale that instead");
+        ordinal(set, node.as_str()).map(drop).ok_or_else(|| ChangeError::Unavailable(why()))
+    }
+
+    /// Budgets and rollouts count a ready pod as a vote.
+    pub(super) fn check_ready(&self, greeter: &Greeter) -> Result<(), String> {
+        let votes = || greeter.slot().is_some_and(|slot| greeter.membership().old_voters().contains(&slot.replica()));
+        let Some(status) = self.status().filter(|_| !votes()) else { return Ok(()) };
+        Err(format!("this pod has no vote{}", status.mismatch.map_or_else(String::new, |why| format!(": {why}"))))
+    }
+
+    /// Waits until no scale-down needs this node.
+    pub(super) async fn hand_over(&self, view: &dyn Observe) {
+        let Some(reconciler) = &self.reconciler else { return };
+        if tokio::time::timeout(HAND_OVER_WITHIN, reconciler.depart()).await.is_err() {
+            return tracing::warn!("the scale-down did not end in time; this node stops all the same");
+        }
+        // A voter that has missed the end of the joint epoch would need this node to learn of it.
+        let is_behind = || {
+            let now = view.cluster();
+            now.nodes.iter().any(|node| node.live && node.role == Role::Voter && node.epoch < Some(now.epoch))
+        };
+        let shown = async {
+            while is_behind() {
+                tokio::time::sleep(EPOCH_LOOK).await;
+            }
+        };
+        let _ = tokio::time::timeout(EPOCH_SHOWN_WITHIN, shown).await;
+    }
+}
