@@ -1,6 +1,6 @@
 apiVersion: v2
 name: outrigger
-description: State beside each pod of a StatefulSet, as local SQLite files replicated to a quorum of the pods; no database to run
+description: State beside each pod, as local SQLite files replicated to a quorum; no database to run
 type: application
 version: 0.2.0
 appVersion: "0.2.0"

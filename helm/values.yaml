@@ -3,9 +3,12 @@
 nameOverride: ""
 fullnameOverride: ""
 
-# How many pods, each with a node of the cluster beside the application. Three survive the loss of one, five of two; an even
-# number survives no more than the odd one below it. May change, but not to fewer than half of those at the installation.
+# How many pods the StatefulSet has. Each is a voter. Three survive the loss of one, five of two; an even
+# number survives no more than the odd one below it. 0 parks the cluster: come back with as many as there were.
 replicas: 3
+
+# Renders what the chart refuses because it would stop the cluster, such as two pods without volumes (templates/checks.yaml).
+skipChecks: false
 
 image:
   repository: outrigger
@@ -51,6 +54,52 @@ application:
 # More volumes of the pod, for the application.
 extraVolumes: []
 
+# Observers are nodes without a vote, on an emptyDir: the sidecars of Deployments, Jobs and DaemonSets.
+observers:
+  # true: `application` runs as a Deployment, and the StatefulSet holds the voters alone.
+  enabled: false
+  # Not set in the Deployment while `autoscaling` is on.
+  replicas: 2
+  autoscaling:
+    enabled: false
+    minReplicas: 2
+    maxReplicas: 10
+    # Of application.resources.requests.cpu, which has to be set.
+    targetCPUUtilizationPercentage: 80
+    # As in a HorizontalPodAutoscaler. Any metrics replace the target above.
+    metrics: []
+    behavior: {}
+  # As in a Deployment.
+  strategy: {}
+  # Added to the values of the same names below.
+  podLabels: {}
+  podAnnotations: {}
+  # Empty: the values of the same names below; of `affinity` only nodeAffinity.
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  # Observers do not share the voters' account, which may have the backups' role.
+  serviceAccount:
+    # Empty: one is made, if serviceAccount.create is true.
+    existingName: ""
+    annotations: {}
+  # Of every observer: in that Deployment, in your own chart, or injected.
+  sidecar:
+    # As sidecar.startApplicationWhen. A new observer has nothing to read until it has joined.
+    startApplicationWhen: ready
+    # Empty: requests of 10m and 64Mi, and the limits of sidecar.resources.
+    resources: {}
+    # Of sidecar.env, observers get only the settings of [access], [limits], [store], [timeouts] and [cluster].
+    env: []
+    volumeMounts: []
+    # For the copies of the shards that the pod uses. Empty: no limit.
+    emptyDirSizeLimit: ""
+
+# Adds an observer to each new pod of this namespace that has the label `outrigger/inject: RELEASE`. The cluster needs
+# MutatingAdmissionPolicy, and you the right to make one.
+injection:
+  enabled: false
+
 cluster:
   # Nodes of clusters with different ids refuse each other. Empty: the release's full name at the installation; it stays.
   id: ""
@@ -74,12 +123,13 @@ identity:
     issuerGroup: cert-manager.io
     duration: 2160h
 
-# With the number of pods changes who votes: a new pod is made a voter before its application starts, and before pods go they are
-# voters no more (templates/_scaling.tpl, templates/scale-down.yaml). On by default, as every step is one the cluster itself refuses
-# where it would cost the majority, and as pods whose number changes behind its back would.
+# Votes follow pods: the nodes read the StatefulSet's replicas from Kubernetes, and change the voters themselves.
 scaling:
   # false: pods beyond the founders only hold a copy, and nothing is done before pods go. All is up to you and `outrigger cluster`.
   enabled: true
+  # true: Helm hooks change the voters instead, for images before 0.2.0 and pods that cannot reach the API server. Empty: true if
+  # the image's tag is such a version, or if the pods run with hooks and keep their image. The three values below are for hooks.
+  hooks: null
   # How many pods there were before this upgrade. Empty: asked of Kubernetes. Only for rendering without it.
   previousReplicas: null
   # Runs `outrigger cluster remove` in a pod that stays, before pods go. kubectl has to be within one minor version of the cluster.
@@ -87,6 +137,14 @@ scaling:
   kubectlImage: ""
   # How long taking votes away may take; shorter than `helm upgrade --timeout`, 5 minutes by default.
   timeoutSeconds: 270
+
+rbac:
+  # The Role that lets nodes read the StatefulSet's scale. false: grant what templates/rbac.yaml has yourself.
+  create: true
+
+test:
+  # How long `helm test` waits for the cluster to be in order; shorter than its --timeout, 5 minutes by default.
+  timeoutSeconds: 120
 
 # More of outrigger.toml, as in {store: {idle_evict_after: 1h}, timeouts: {propose: 1s}}; every value a string.
 # {cluster: {replication_factor: "3"}} counts at the installation only; later `outrigger cluster replication-factor` changes it
@@ -128,9 +186,11 @@ backup:
 # A TCP port on 127.0.0.1 for the pod's own containers, such as 6379. The application finds it in REDIS_URL. 0: none.
 # The image of the first release does not know it.
 redisPort: 0
-# Opens that port to pods without a sidecar, such as those of a Deployment or a Job. It takes a rule with tokens, and has no TLS.
+# Opens that port to pods without a sidecar, which so need not hold the cluster's key. It takes a rule with tokens.
 redisService:
   enabled: false
+  # A Secret of yours with tls.crt and tls.key, for rediss:// and https://. A renewal needs no restart. Empty: no TLS.
+  tlsSecret: ""
   # Whom the NetworkPolicy lets in, as NetworkPolicyPeers. Empty: the pods of this namespace.
   from: []
 
@@ -178,6 +238,7 @@ tolerations: []
 affinity: {}
 priorityClassName: ""
 # Longer than the application takes to end, and then the node's drain, which begins only after that and takes a second or two.
+# A scale-down has as long to change the voters.
 terminationGracePeriodSeconds: 60
 
 podSecurityContext:
@@ -222,7 +283,7 @@ monitoring:
   podMonitor: { enabled: false, interval: 15s, labels: {} }
   prometheusRule: { enabled: false, labels: {} }
   dashboard: { enabled: false, labels: { grafana_dashboard: "1" } }
-  # The label `job` that Prometheus gives these pods. Empty: what the PodMonitor makes it.
+  # The label `job` that Prometheus gives the voters. Empty: what the PodMonitor makes it. Observers have it with `-observers`.
   job: ""
   # Where docs/operations.md can be read in a browser. Each alert gets a runbook_url that leads to its section. Empty: none.
   runbookUrl: ""

@@ -40,8 +40,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $value }} nodes of @JOB@ vote, and fewer are there'
-          description: Pods went without their votes being taken away, as with `kubectl scale`. The cluster can lose fewer nodes than it seems.
+          description: Pods went without their votes being taken away. The cluster can lose fewer nodes than it seems.
           runbook: docs/operations.md#outriggervotergone
+      - alert: OutriggerVotersMismatch
+        expr: max(outrigger_voters_mismatch{job="@JOB@"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The voters of @JOB@ are not its pods
+          description: Or a node cannot read the StatefulSet. `outrigger status` says which. The cluster may survive less than it seems.
+          runbook: docs/operations.md#outriggervotersmismatch
+      - alert: OutriggerObserversNotReady
+        expr: count(max_over_time(outrigger_ready{job="@JOB@-observers"}[5m]) == 0 and outrigger_ready offset 5m)
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $value }} observers of @JOB@ do not serve'
+          description: Their applications cannot write. No vote is missing for it.
+          runbook: docs/operations.md#outriggerobserversnotready
       - alert: OutriggerChangeStuck
         expr: max(outrigger_joint{job="@JOB@"}) == 1
         for: 15m
@@ -59,7 +75,10 @@ groups:
           description: All pods are gone, or Prometheus does not find them.
           runbook: docs/operations.md#outriggernotscraped
       - alert: OutriggerPeersMissing
-        expr: outrigger_peers_live{job="@JOB@"} < scalar(count(up{job="@JOB@"} == 1)) - 1
+        # Observers are peers too, and would hide a missing voter from the first comparison.
+        expr: >-
+          outrigger_peers_live{job="@JOB@"} < scalar(count(up{job="@JOB@"} == 1)) - 1
+          or outrigger_voters_live{job="@JOB@"} - 1 < scalar(sum(outrigger_votes{job="@JOB@"})) - 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -110,7 +129,7 @@ groups:
           runbook: docs/operations.md#outriggerbacklog
       - alert: OutriggerErrors
         expr: >-
-          sum by (pod, error) (rate(outrigger_request_errors_total{job="@JOB@", error=~"busy|disk-full|internal|no-quorum|unhealthy"}[5m])) > 0.1
+          sum by (pod, error) (rate(outrigger_request_errors_total{job=~"@JOB@(-observers)?", error=~"busy|disk-full|internal|no-quorum|unhealthy"}[5m])) > 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -142,7 +161,7 @@ groups:
           description: The clocks of a majority were ahead once. The cluster serves; versions are not to be read as dates.
           runbook: docs/operations.md#outriggeraheadoftime
       - alert: OutriggerCertificateEnds
-        expr: outrigger_certificate_expiry_timestamp_seconds{job="@JOB@"} - time() < 3 * 86400
+        expr: outrigger_certificate_expiry_timestamp_seconds{job=~"@JOB@(-observers)?"} - time() < 3 * 86400
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -150,7 +169,7 @@ groups:
           description: It has not been renewed. Without a valid one a node makes no new connections.
           runbook: docs/operations.md#outriggercertificateends
       - alert: OutriggerIdentityOutdated
-        expr: outrigger_identity_outdated{job="@JOB@"} == 1
+        expr: outrigger_identity_outdated{job=~"@JOB@(-observers)?"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -158,7 +177,7 @@ groups:
           description: It goes on with the former ones, and would not start with those that are there. Its log says why.
           runbook: docs/operations.md#outriggeridentityoutdated
       - alert: OutriggerAccessOutdated
-        expr: outrigger_access_outdated{job="@JOB@"} == 1
+        expr: outrigger_access_outdated{job=~"@JOB@(-observers)?"} == 1
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -166,7 +185,7 @@ groups:
           description: The former rules of access and limits still count. Its log says why.
           runbook: docs/operations.md#outriggeraccessoutdated
       - alert: OutriggerOutboxStuck
-        expr: outrigger_outbox_oldest_seconds{job="@JOB@"} > 60
+        expr: outrigger_outbox_oldest_seconds{job=~"@JOB@(-observers)?"} > 60
         for: 5m
         labels: { severity: warning }
         annotations:

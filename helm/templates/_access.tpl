@@ -2,7 +2,7 @@
 Rules of access. `helm upgrade --reuse-values` brings no defaults for values that the release's chart lacked, hence `(.Values.access).rules`.
 */}}
 
-{{/* As JSON: the user and group of the sidecar, and so of outrigger-join, the job that scales down, and `kubectl exec`. */}}
+{{/* As JSON: the user and group of the sidecar, and so of the hooks and of `kubectl exec`. */}}
 {{- define "outrigger.administrator" -}}
 {{- $context := mergeOverwrite (deepCopy .Values.podSecurityContext) .Values.containerSecurityContext -}}
 {{- if kindIs "invalid" $context.runAsGroup -}}

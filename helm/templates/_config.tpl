@@ -65,6 +65,12 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
 {{- $host := empty ($.Values.redisService).enabled | ternary "127.0.0.1" $.Values.bindAddress -}}
 {{- $_ := set $own.socket "listen" (printf "%s:%d" $host (int .)) -}}
 {{- end -}}
+{{- if (.Values.redisService).tlsSecret -}}
+{{- if not .Values.redisService.enabled -}}
+{{- fail "redisService.tlsSecret: want redisService.enabled beside it: without that the port is for the pod's own containers" -}}
+{{- end -}}
+{{- $_ := set $own.socket "tls" (dict "cert" "/etc/outrigger/tls/tls.crt" "key" "/etc/outrigger/tls/tls.key") -}}
+{{- end -}}
 {{- if and (eq (toString ((.Values.config).socket).browser) "true") (not .Values.redisPort) -}}
 {{- fail "config.socket.browser: want redisPort beside it, as in 6379: the page is served on that port" -}}
 {{- end -}}

@@ -52,7 +52,7 @@
 {{- end -}}
 {{- end -}}
 
-{{/* On every pod with the sidecar; the Service, the NetworkPolicy and the PodDisruptionBudget go by them. */}}
+{{/* On every voter's pod; the Service, the NetworkPolicy and the PodDisruptionBudget go by them. */}}
 {{- define "outrigger.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "outrigger.name" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -77,4 +77,18 @@ annotations:
 {{/* The label `job` of these pods' metrics. */}}
 {{- define "outrigger.job" -}}
 {{- default (printf "%s/%s" .Release.Namespace (include "outrigger.fullname" .)) .Values.monitoring.job -}}
+{{- end -}}
+
+{{/* Lines of a pod's spec that say where it runs. Takes values, not a scope. */}}
+{{- define "outrigger.scheduling" -}}
+{{- range $key, $value := pick . "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" "affinity" }}
+{{- if $value }}
+{{ toYaml (dict $key $value) }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The same for pods that do not vote. The voters' anti-affinity could leave them no machine. */}}
+{{- define "outrigger.nonVoterScheduling" -}}
+{{- include "outrigger.scheduling" (set (omit .Values "affinity") "affinity" (pick (.Values.affinity | default dict) "nodeAffinity")) -}}
 {{- end -}}

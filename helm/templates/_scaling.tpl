@@ -1,15 +1,37 @@
 {{/*
-Every pod's node votes. The founders do from the beginning; a pod beyond them starts as an observer and is made a voter here, once
-its sidecar is started and before its application is. `cluster add` waits for its turn where several pods come at once, since voters
-change one at a time, and returns when the vote is this disk's.
+How votes follow pods. The nodes see to it: each reads the StatefulSet's replicas from the API (rbac.yaml).
 
-The template is every pod's, so the founders run it too, and so does a pod that is started again. Of a node that votes already nothing is
-asked. With no majority in reach it ends after 5 s all the same, so that an application which may read without one
-(`sidecar.startApplicationWhen: live`) starts. The other way round nothing that merely stops or restarts takes a vote away: that is for
-scale-down.yaml alone.
+Images before 0.2.0 cannot. For them there are hooks: outrigger-join below, and scale-down.yaml. Not empty if those are used. An image is
+known as old by its tag, or because it runs with hooks now.
+*/}}
+{{- define "outrigger.usesHooks" -}}
+{{- if kindIs "bool" .Values.scaling.hooks -}}
+{{- ternary "true" "" .Values.scaling.hooks -}}
+{{- else if and (not .Values.image.digest) (regexMatch "^v?0\\.[01]\\.[0-9]+" .Values.image.tag) -}}
+true
+{{- else if or .Values.image.digest .Values.image.tag -}}
+{{- if eq (include "outrigger.runningHookImage" .) (include "outrigger.image" .) }}true{{ end -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "outrigger.runningHookImage" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "outrigger.workloadName" .) -}}
+{{- range .spec.template.spec.initContainers -}}
+{{- if eq .name "outrigger-join" }}{{ .image }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Not empty if the nodes read from Kubernetes' API. */}}
+{{- define "outrigger.readsApi" -}}
+{{- if and .Values.scaling.enabled (not (include "outrigger.usesHooks" .)) }}true{{ end -}}
+{{- end -}}
+
+{{/*
+With hooks, a pod asks for its vote before its application starts. If it has one, this ends within 5 s, even without a majority.
 */}}
 {{- define "outrigger.join" -}}
-{{- if .Values.scaling.enabled }}
+{{- if and .Values.scaling.enabled (include "outrigger.usesHooks" .) }}
 - name: outrigger-join
   image: {{ include "outrigger.image" . }}
   imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -18,7 +40,7 @@ scale-down.yaml alone.
     - name: NODE
       valueFrom: { fieldRef: { fieldPath: metadata.name } }
     {{- include "outrigger.applicationEnv" . | nindent 4 }}
-  resources: { requests: { cpu: 10m, memory: 16Mi }, limits: { memory: 64Mi } }
+  resources: {{- toYaml .Values.sidecar.resources | nindent 4 }}
   securityContext: {{- toYaml .Values.containerSecurityContext | nindent 4 }}
   volumeMounts: {{- include "outrigger.applicationVolumeMounts" . | nindent 4 }}
 {{- end }}

@@ -20,18 +20,26 @@ dependency and `workload: {create: false, name: NAME}` among its values:
         volumes: {{- include "outrigger.volumes" .Subcharts.outrigger | nindent 8 }}
     volumeClaimTemplates: {{- include "outrigger.volumeClaimTemplates" .Subcharts.outrigger | nindent 4 }}
 
-Pods are started in parallel: none is ready before a majority is there.
+Pods are started in parallel: none is ready before a majority is there. For Deployments, Jobs and DaemonSets see _observer.tpl.
 */}}
 
 {{/* For initContainers, first in the list: the native sidecar, and what follows it. */}}
 {{- define "outrigger.sidecar" -}}
+{{ include "outrigger.node" . }}
+  restartPolicy: Always
+{{- include "outrigger.join" . }}
+{{- end -}}
+
+{{/* The container of a node, voter or observer. */}}
+{{- define "outrigger.node" -}}
+{{- /* An observer's pod is anybody's, and may have a port named admin. */ -}}
+{{- $prefix := empty .IsObserver | ternary "" "outrigger-" -}}
 - name: outrigger
   image: {{ include "outrigger.image" . }}
   imagePullPolicy: {{ .Values.image.pullPolicy }}
-  restartPolicy: Always
   args:
     - serve
-    - --config=/etc/outrigger/config/outrigger.toml
+    - --config=/etc/outrigger/config/{{ empty .IsObserver | ternary "outrigger" "observer" }}.toml
     - --log-format={{ .Values.log.format }}
     - --log-level={{ .Values.log.level }}
   env:
@@ -41,6 +49,9 @@ Pods are started in parallel: none is ready before a majority is there.
       valueFrom: { configMapKeyRef: { name: {{ include "outrigger.foundingName" . }}, key: id } }
     - name: OUTRIGGER__CLUSTER__VOTERS
       valueFrom: { configMapKeyRef: { name: {{ include "outrigger.foundingName" . }}, key: voters } }
+    {{- if include "outrigger.readsApi" . }}
+    - { name: OUTRIGGER_STATEFUL_SET, value: {{ include "outrigger.workloadName" . | quote }} }
+    {{- end }}
     # What the node tells its peers to dial; they hear of another one when the pod is started elsewhere.
     - name: POD_IP
       valueFrom: { fieldRef: { fieldPath: status.podIP } }
@@ -64,23 +75,23 @@ Pods are started in parallel: none is ready before a majority is there.
     - secretRef: { name: {{ quote . }} }
   {{- end }}
   ports:
-    - { name: peer, containerPort: 7117, protocol: UDP }
-    - { name: admin, containerPort: 9464, protocol: TCP }
+    - { name: {{ $prefix }}peer, containerPort: 7117, protocol: UDP }
+    - { name: {{ $prefix }}admin, containerPort: 9464, protocol: TCP }
   # The containers after this one wait for it. The journal is replayed before the port opens, hence the patience.
   startupProbe:
-    httpGet: { path: {{ eq .Values.sidecar.startApplicationWhen "ready" | ternary "/readyz" "/livez" }}, port: admin }
+    httpGet: { path: {{ eq .Values.sidecar.startApplicationWhen "ready" | ternary "/readyz" "/livez" }}, port: {{ $prefix }}admin }
     periodSeconds: 1
     {{- /* A restart would have a new cluster read all its backups again: a day for that. */}}
     failureThreshold: {{ and (.Values.backup).restoreIfNew (eq .Values.sidecar.startApplicationWhen "ready") | empty | ternary 600 86400 }}
   readinessProbe:
-    httpGet: { path: /readyz, port: admin }
+    httpGet: { path: /readyz, port: {{ $prefix }}admin }
     periodSeconds: 3
     timeoutSeconds: 3
     failureThreshold: 2
   # Both doors: a process whose socket nobody gets in by is of no use to the application. Errors are answers, so that a node
   # without a quorum, or with more clients than it takes, is left alone. Earlier images pass over the query.
   livenessProbe:
-    httpGet: { path: "/livez?socket", port: admin }
+    httpGet: { path: "/livez?socket", port: {{ $prefix }}admin }
     periodSeconds: 10
     timeoutSeconds: 5
     failureThreshold: 6
@@ -91,6 +102,12 @@ Pods are started in parallel: none is ready before a majority is there.
     - { name: {{ include "outrigger.dataVolumeName" . }}, mountPath: /var/lib/outrigger }
     - { name: outrigger-config, mountPath: /etc/outrigger/config, readOnly: true }
     - { name: outrigger-identity, mountPath: /etc/outrigger/identity, readOnly: true }
+    {{- if include "outrigger.readsApi" . }}
+    - { name: outrigger-api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
+    {{- end }}
+    {{- if (.Values.redisService).tlsSecret }}
+    - { name: outrigger-tls, mountPath: /etc/outrigger/tls, readOnly: true }
+    {{- end }}
     {{- if (.Values.access).tokensSecret }}
     - { name: outrigger-tokens, mountPath: /etc/outrigger/tokens, readOnly: true }
     {{- end }}
@@ -100,7 +117,6 @@ Pods are started in parallel: none is ready before a majority is there.
     {{- with .Values.sidecar.volumeMounts }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-{{- include "outrigger.join" . }}
 {{- end -}}
 
 {{- define "outrigger.podLabels" -}}
@@ -175,6 +191,19 @@ outrigger-data
   # 0440
   secret: { secretName: {{ include "outrigger.secretName" . }}, defaultMode: 288 }
   {{- end }}
+{{- if include "outrigger.readsApi" . }}
+# What Kubernetes would mount into every container, for the node's alone.
+- name: outrigger-api
+  projected:
+    sources:
+      - serviceAccountToken: { path: token }
+      - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
+      - downwardAPI: { items: [{ path: namespace, fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } }] }
+{{- end }}
+{{- with (.Values.redisService).tlsSecret }}
+- name: outrigger-tls
+  secret: { secretName: {{ quote . }}, defaultMode: 288 }
+{{- end }}
 {{- with (.Values.access).tokensSecret }}
 - name: outrigger-tokens
   secret: { secretName: {{ quote . }}, defaultMode: 288 }

@@ -14,7 +14,7 @@ metadata:
   {{- end }}
 spec:
   type: {{ default "ClusterIP" $service.type }}
-  selector: {{- include "outrigger.selectorLabels" . | nindent 4 }}
+  selector: {{- include (empty (.Values.observers).enabled | ternary "outrigger.selectorLabels" "outrigger.deploymentSelectorLabels") . | nindent 4 }}
   ports:
     {{- with $service.ports }}
     {{- toYaml . | nindent 4 }}

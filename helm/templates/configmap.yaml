@@ -7,3 +7,5 @@ metadata:
 data:
   outrigger.toml: |
     {{- include "outrigger.toml" . | nindent 4 }}
+  observer.toml: |
+    {{- include "outrigger.asObserver" (list . "outrigger.toml") | nindent 4 }}

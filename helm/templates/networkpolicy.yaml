@@ -10,10 +10,15 @@ spec:
     matchLabels: {{- include "outrigger.selectorLabels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    # Peers, among themselves.
+    # Voters, observers, and the observer of `helm test`.
     - from:
         - podSelector:
             matchLabels: {{- include "outrigger.selectorLabels" . | nindent 14 }}
+        - podSelector:
+            matchLabels: {{- include "outrigger.observerPodLabels" . | nindent 14 }}
+        - podSelector:
+            matchLabels:
+              outrigger/test-of: {{ include "outrigger.fullname" . }}
       ports:
         - { port: 7117, protocol: UDP }
     # The admin port asks for no password: Prometheus, and the pod of `helm test`.
@@ -26,7 +31,7 @@ spec:
         {{- end }}
       ports:
         - { port: 9464, protocol: TCP }
-    {{- with .Values.application.ports }}
+    {{- with and (not (.Values.observers).enabled) .Values.application.ports }}
     # The application's own.
     - ports:
         {{- range . }}
@@ -42,4 +47,38 @@ spec:
     {{- with .Values.networkPolicy.extraIngress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+{{- if (.Values.observers).enabled }}
+---
+# For this chart's Deployment alone. A policy for other observers' pods would close the ports of their applications.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "outrigger.fullname" . }}-app
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "outrigger.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "outrigger.deploymentSelectorLabels" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{- include "outrigger.selectorLabels" . | nindent 14 }}
+      ports:
+        - { port: 7117, protocol: UDP }
+    {{- with .Values.networkPolicy.prometheus }}
+    - from: {{- toYaml . | nindent 8 }}
+      ports:
+        - { port: 9464, protocol: TCP }
+    {{- end }}
+    {{- with .Values.application.ports }}
+    - ports:
+        {{- range . }}
+        - { port: {{ .containerPort }}, protocol: {{ default "TCP" .protocol }} }
+        {{- end }}
+    {{- end }}
+    {{- with .Values.networkPolicy.extraIngress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- if .Values.scaling.enabled }}
+{{- if and .Values.scaling.enabled .Values.replicas (include "outrigger.usesHooks" .) }}
 {{- $name := printf "%s-scale-down" (include "outrigger.fullname" .) }}
 {{- $stays := printf "%s-0" (include "outrigger.workloadName" .) }}
 {{- /* An upgrade that takes no pods away asks nothing of the cluster: it may be the one that repairs it. A rollback goes by what was
@@ -60,22 +60,18 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 3
+  ttlSecondsAfterFinished: 86400
   activeDeadlineSeconds: {{ .Values.scaling.timeoutSeconds }}
   template:
     metadata:
-      labels:
-        app.kubernetes.io/component: scale-down
+      labels: {{- toYaml (merge (dict "app.kubernetes.io/component" "scale-down") .Values.podLabels) | nindent 8 }}
+      annotations: {{- toYaml .Values.podAnnotations | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
-      restartPolicy: OnFailure
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        seccompProfile: { type: RuntimeDefault }
+      # With OnFailure, Kubernetes would delete the failed pod and its log.
+      restartPolicy: Never
+      {{- include "outrigger.nonVoterScheduling" . | nindent 6 }}
+      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
       containers:
         - name: remove
           {{- $server := semver .Capabilities.KubeVersion.Version }}
@@ -93,6 +89,6 @@ spec:
             - {{ include "outrigger.workloadName" . }}-{{ .Values.replicas }}
             - --and-higher
             - --within={{ .Values.scaling.timeoutSeconds }}s
-          resources: { requests: { cpu: 10m, memory: 32Mi }, limits: { memory: 128Mi } }
+          resources: {{- toYaml .Values.sidecar.resources | nindent 12 }}
           securityContext: {{- toYaml .Values.containerSecurityContext | nindent 12 }}
 {{- end }}

@@ -21,60 +21,30 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
+        {{- if not (.Values.observers).enabled }}
         kubectl.kubernetes.io/default-container: application
+        {{- $skip := "eks.amazonaws.com/skip-containers" }}
+        {{- if and (hasPrefix "s3:" ((.Values.backup).to | default "")) (not .Values.backup.credentialsSecret) (not (hasKey (.Values.podAnnotations | default dict) $skip)) }}
+        # EKS would give the backups' role to every container.
+        {{ $skip }}: application,outrigger-join
+        {{- end }}
+        {{- end }}
         {{- include "outrigger.podAnnotations" . | nindent 8 }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
       {{- include "outrigger.podSpec" . | nindent 6 }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.affinity }}
-      affinity: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "outrigger.scheduling" .Values | nindent 6 }}
+      {{- if (.Values.observers).enabled }}
+      containers:
+        {{- include "outrigger.node" . | nindent 8 }}
+      {{- else }}
       initContainers:
         {{- include "outrigger.sidecar" . | nindent 8 }}
       containers:
-        {{- with .Values.application }}
-        - name: application
-          image: {{ default (include "outrigger.image" $) .image }}
-          imagePullPolicy: {{ .imagePullPolicy }}
-          {{- with .command }}
-          command: {{- toYaml . | nindent 12 }}
-          {{- end }}
-          {{- /* Under rules of access the placeholder prints no client's data into the log. */}}
-          {{- $watch := empty ($.Values.access).rules | ternary (list "watch") (list "watch" "--ns=placeholder") }}
-          {{- with (or .args (and (not .image) (not .command) $watch)) }}
-          args: {{- toYaml . | nindent 12 }}
-          {{- end }}
-          env:
-            {{- include "outrigger.applicationEnv" $ | nindent 12 }}
-            {{- with .env }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-          {{- range $key := list "envFrom" "ports" "resources" "livenessProbe" "readinessProbe" "startupProbe" }}
-          {{- with index $.Values.application $key }}
-          {{ $key }}: {{- toYaml . | nindent 12 }}
-          {{- end }}
-          {{- end }}
-          securityContext: {{- include "outrigger.applicationSecurityContext" $ | nindent 12 }}
-          volumeMounts:
-            {{- include "outrigger.applicationVolumeMounts" $ | nindent 12 }}
-            {{- with .volumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-        {{- end }}
+        {{- include "outrigger.application" . | nindent 8 }}
+      {{- end }}
       volumes:
         {{- include "outrigger.volumes" . | nindent 8 }}
         {{- with .Values.extraVolumes }}

@@ -43,7 +43,33 @@ fine:
   - { series: 'kubelet_volume_stats_capacity_bytes{namespace="prod", persistentvolumeclaim="outrigger-data-app-outrigger-0"}', values: '100x60' }
   - { series: 'outrigger_access_outdated{job="J", pod="p-0"}', values: '0x60' }
   - { series: 'outrigger_outbox_oldest_seconds{job="J", pod="p-0"}', values: '1x60' }
+  # Observers have no vote, and take a moment to join.
+  - { series: 'outrigger_votes{job="prod/app-outrigger-observers", pod="web"}', values: '0x60' }
+  - { series: 'outrigger_ready{job="prod/app-outrigger-observers", pod="web"}', values: '_x17 0x3 1x40' }
 cases:
+  - alert: OutriggerVotersMismatch
+    series:
+      - { series: 'outrigger_voters_mismatch{job="J", pod="p-1"}', values: '0x10 1x60' }
+    quiet: 15m
+    fires: 17m
+    labels: { severity: warning }
+    summary: The voters of J are not its pods
+  - alert: OutriggerObserversNotReady
+    series:
+      - { series: 'outrigger_ready{job="prod/app-outrigger-observers", pod="web"}', values: '1x10 0x60' }
+    quiet: 14m
+    fires: 18m
+    labels: { severity: warning }
+    summary: 1 observers of J do not serve
+  # Twenty observers are connected, and one voter is not.
+  - alert: OutriggerPeersMissing
+    series:
+      - { series: 'outrigger_peers_live{job="J", pod="p-0"}', values: '21x60' }
+      - { series: 'outrigger_voters_live{job="J", pod="p-0"}', values: '3x10 2x60' }
+    quiet: 15m
+    fires: 17m
+    labels: { severity: warning, job: J, pod: p-0 }
+    summary: Node p-0 is connected to 1 peers only
   - alert: OutriggerNoQuorum
     series:
       - { series: 'outrigger_ready{job="J", pod="p-1"}', values: '1x10 0x60' }

@@ -11,6 +11,8 @@ from helm_python import chart as sdk
 HERE = pathlib.Path(__file__).parent
 ROOT = HERE.parent.parent
 CHART = ROOT / "helm"
+# An image that cannot follow its StatefulSet, so that hooks change the voters.
+OLD_IMAGE = {"image": {"tag": "0.1.0"}}
 MONITORED = {"monitoring": {name: {"enabled": True} for name in ("podMonitor", "prometheusRule", "dashboard")}}
 
 
@@ -40,7 +42,7 @@ class Manifests:
 
     def sidecar(self):
         spec = self.one("StatefulSet")["spec"]["template"]["spec"]
-        return next(made for made in spec["initContainers"] if made["name"] == "outrigger")
+        return next(made for made in spec.get("initContainers", []) + spec["containers"] if made["name"] == "outrigger")
 
     def toml(self):
         found = [made["data"]["outrigger.toml"] for made in self.of("ConfigMap") if "outrigger.toml" in made["data"]]

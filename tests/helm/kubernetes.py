@@ -10,7 +10,7 @@ import urllib.parse
 import yaml
 
 KINDS = {
-    "v1": [("ConfigMap", "configmaps"), ("Secret", "secrets"), ("Service", "services"), ("ServiceAccount", "serviceaccounts"), ("Pod", "pods")],
+    "v1": [("ConfigMap", "configmaps"), ("Secret", "secrets"), ("Service", "services"), ("ServiceAccount", "serviceaccounts"), ("Pod", "pods"), ("PersistentVolumeClaim", "persistentvolumeclaims")],
     "apps/v1": [("StatefulSet", "statefulsets")],
     "batch/v1": [("Job", "jobs")],
     "policy/v1": [("PodDisruptionBudget", "poddisruptionbudgets")],

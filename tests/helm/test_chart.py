@@ -14,7 +14,7 @@ import jsonschema
 import kubernetes_validate
 import pytest
 import yaml
-from conftest import CHART, HERE, MONITORED, ROOT, merged, render
+from conftest import CHART, HERE, MONITORED, OLD_IMAGE, ROOT, merged, render
 from helm_python import chart as sdk
 from helm_python.errors import HelmError
 
@@ -26,11 +26,12 @@ FOREIGN = {path.stem: json.loads(path.read_text()) for path in (HERE / "schemas"
 
 # Each switch's other positions; what is not listed stays as it is by default.
 SWITCHES = [
-    [{}, {"replicas": 1}, {"replicas": 2}, {"replicas": 7}],
+    [{}, {"replicas": 1}, {"replicas": 2, "skipChecks": True}, {"replicas": 7}],
     [{}, {"persistence": {"enabled": False}}, {"persistence": {"storageClassName": "fast"}}],
     [{}, {"identity": {"type": "certManager", "certManager": {"issuerName": "ca"}}}, {"identity": {"secret": {"existingName": "mine"}}}],
     [{}, {"networkPolicy": {"enabled": False}}, {"networkPolicy": {"prometheus": []}}],
     [{}, MONITORED],
+    [{}, OLD_IMAGE, {"observers": {"enabled": True, "autoscaling": {"enabled": True}}}],
     [{}, {"serviceAccount": {"create": False}}],
     [{}, {"bindAddress": "[::]"}],
     [{}, {"scaling": {"enabled": False}}, {"scaling": {"previousReplicas": 9}, "cluster": {"initialReplicas": 2}}],
@@ -66,7 +67,7 @@ def validate(made):
     if made["kind"] in FOREIGN:
         jsonschema.validate(made, FOREIGN[made["kind"]])
         return
-    for version in VERSIONS:
+    for version in VERSIONS[made["kind"].startswith("MutatingAdmissionPolicy") :]:
         digest = hashlib.sha256((version + json.dumps(made, sort_keys=True)).encode()).digest()
         if digest not in VALIDATED:
             kubernetes_validate.validate(made, version, strict=True)
@@ -98,15 +99,16 @@ def check(manifests):
             mounted = {mount["name"] for mount in container.get("volumeMounts", [])}
             claims = {claim["metadata"]["name"] for claim in made["spec"].get("volumeClaimTemplates") or []}
             assert mounted <= {volume["name"] for volume in spec.get("volumes", [])} | claims
-    for made in manifests.of("StatefulSet"):
-        labels = made["spec"]["template"]["metadata"]["labels"]
-        selectors = [made["spec"]["selector"]["matchLabels"]]
-        selectors += [service["spec"]["selector"] for service in manifests.of("Service")]
-        selectors += [budget["spec"]["selector"]["matchLabels"] for budget in manifests.of("PodDisruptionBudget")]
-        selectors += [policy["spec"]["podSelector"]["matchLabels"] for policy in manifests.of("NetworkPolicy")]
-        selectors += [monitor["spec"]["selector"]["matchLabels"] for monitor in manifests.of("PodMonitor")]
-        for selector in selectors:
-            assert selector.items() <= labels.items()
+    # Whatever selects pods means the voters or the observers, and never both.
+    voters = manifests.one("StatefulSet")["spec"]["template"]["metadata"]["labels"]
+    observers = [made["spec"]["template"]["metadata"]["labels"] for made in manifests.of("Deployment")]
+    for made in manifests.objects:
+        selector = made.get("spec", {}).get("selector") or made.get("spec", {}).get("podSelector")
+        if selector and made["kind"] != "DaemonSet":
+            selector = selector.get("matchLabels", selector)
+            of_observers = "outrigger/observer-of" in selector
+            assert (selector.items() <= voters.items()) != of_observers
+            assert all((selector.items() <= labels.items()) == of_observers for labels in observers)
 
 
 def test_lint():
@@ -212,18 +214,18 @@ def test_the_budget_keeps_a_majority_whichever_pods_vote(replicas):
 def test_the_network_policy_lets_in_peers_prometheus_and_the_applications_clients():
     values = {"application": {"ports": [{"containerPort": 8080}, {"containerPort": 53, "protocol": "UDP"}]}}
     peers, admin, application = render(values).one("NetworkPolicy")["spec"]["ingress"]
-    assert peers["ports"] == [{"port": 7117, "protocol": "UDP"}] and len(peers["from"]) == 1
-    assert peers["from"][0].keys() == {"podSelector"}
+    assert peers["ports"] == [{"port": 7117, "protocol": "UDP"}] and len(peers["from"]) == 3
+    assert all(peer.keys() == {"podSelector"} for peer in peers["from"])
     assert admin["ports"] == [{"port": 9464, "protocol": "TCP"}]
     assert admin["from"][0] == {"podSelector": {"matchLabels": {"outrigger/test-of": "app-outrigger"}}}
     assert admin["from"][1] == {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
     assert application == {"ports": [{"port": 8080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}]}
     nobody = render({"networkPolicy": {"prometheus": []}}).one("NetworkPolicy")["spec"]["ingress"]
-    assert [len(rule["from"]) for rule in nobody] == [1, 1], "an empty list would let everybody in"
+    assert [len(rule["from"]) for rule in nobody] == [3, 1], "an empty list would let everybody in"
 
 
 def test_the_sidecar_is_native_and_first():
-    first, then = render().one("StatefulSet")["spec"]["template"]["spec"]["initContainers"]
+    first, then = render(OLD_IMAGE).one("StatefulSet")["spec"]["template"]["spec"]["initContainers"]
     assert first["name"] == "outrigger" and first["restartPolicy"] == "Always" and first["startupProbe"]
     assert then["name"] == "outrigger-join" and "restartPolicy" not in then
     assert then["args"] == ["cluster", "add", "$(NODE)", "--within=270s"]
@@ -233,7 +235,7 @@ def test_the_sidecar_is_native_and_first():
 
 
 def hooks(values):
-    job = render(values, upgrade=True).one("Job")
+    job = render(merged(OLD_IMAGE, values), upgrade=True).one("Job")
     assert job["spec"]["activeDeadlineSeconds"] < 300, "Helm gives up before the job does"
     return job["metadata"]["annotations"]["helm.sh/hook"].split(",")
 
@@ -258,7 +260,7 @@ def test_a_chart_of_ones_own_adds_the_sidecar(tmp_path):
     check(manifests)
     spec = manifests.one("StatefulSet")["spec"]["template"]["spec"]
     ours = render({"workload": {"name": "shop"}}).one("StatefulSet")["spec"]["template"]["spec"]
-    assert [container["name"] for container in spec["initContainers"]] == ["outrigger", "outrigger-join"]
+    assert [container["name"] for container in spec["initContainers"]] == ["outrigger"]
     assert spec["initContainers"] == ours["initContainers"] and spec["volumes"] == ours["volumes"]
     assert manifests.one("ConfigMap", "app-outrigger-founding")["data"]["voters"] == "shop-0,shop-1,shop-2"
     assert manifests.one("Service")["metadata"]["name"] == manifests.one("StatefulSet")["spec"]["serviceName"]
@@ -360,7 +362,7 @@ def test_the_service_has_the_ports_of_the_sidecar_by_number() -> None:
 
 
 def test_kubectl_can_be_named_and_the_version_of_a_vendor_is_read() -> None:
-    job = render({"scaling": {"kubectlImage": "mine:1"}}).one("Job")
+    job = render({"scaling": {"hooks": True, "kubectlImage": "mine:1"}}).one("Job")
     assert job["spec"]["template"]["spec"]["containers"][0]["image"] == "mine:1"
     assert sdk.lint(CHART, {}, strict=True, kube_version="v1.29.7-eks-a18cd3a")["errors"] == []
 

@@ -20,7 +20,7 @@ import threading
 import time
 
 import pytest
-from conftest import render
+from conftest import OLD_IMAGE, render
 from test_chart import pod_environment
 
 PATIENCE = 60
@@ -84,7 +84,8 @@ class Pods:
     """A StatefulSet of the rendered chart, and the names that its headless Service would answer with."""
 
     def __init__(self, work, program, values):
-        self.values = values
+        # There is no API server here, so hooks change the voters. tests/kubernetes has nodes that do it themselves.
+        self.values = values = {**OLD_IMAGE, **values}
         self.work, self.program = work, program
         self.manifests = render(values)
         spec = self.manifests.one("StatefulSet")["spec"]

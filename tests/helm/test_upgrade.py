@@ -5,7 +5,7 @@ import copy
 import json
 
 import pytest
-from conftest import CHART
+from conftest import CHART, OLD_IMAGE
 from helm_python.config import Config
 from helm_python.errors import HelmError
 from kubernetes import Kubernetes
@@ -82,27 +82,27 @@ def taken_away(cluster):
 
 
 def test_votes_are_taken_away_before_pods_go(helm, cluster):
-    helm.install(CHART, "app", {"replicas": 5})
+    helm.install(CHART, "app", {**OLD_IMAGE, "replicas": 5})
     assert SCALE_DOWN not in cluster.log
     cluster.log.clear()
-    helm.upgrade(CHART, "app", {"replicas": 3})
+    helm.upgrade(CHART, "app", {**OLD_IMAGE, "replicas": 3})
     assert taken_away(cluster) == "app-outrigger-3"
     assert cluster.get(*STATEFUL_SET)["spec"]["replicas"] == 3
     # By none that leaves the pods where they are, or brings more.
-    for values in ({"replicas": 3, "image": {"tag": "0.2.0"}}, {"replicas": 4}):
+    for values in ({**OLD_IMAGE, "replicas": 3, "image": {"tag": "0.1.1"}}, {**OLD_IMAGE, "replicas": 4}):
         cluster.log.clear()
         helm.upgrade(CHART, "app", values)
         assert taken_away(cluster) is None
     # Where another tool made more pods of them meanwhile, these are what counts.
     cluster.get(*STATEFUL_SET)["spec"]["replicas"] = 6
     cluster.log.clear()
-    helm.upgrade(CHART, "app", {"replicas": 5})
+    helm.upgrade(CHART, "app", {**OLD_IMAGE, "replicas": 5})
     assert taken_away(cluster) == "app-outrigger-5"
 
 
 def test_a_rollback_takes_votes_away_too(helm, cluster):
-    helm.install(CHART, "app", {"replicas": 3})
-    helm.upgrade(CHART, "app", {"replicas": 5})
+    helm.install(CHART, "app", {**OLD_IMAGE, "replicas": 3})
+    helm.upgrade(CHART, "app", {**OLD_IMAGE, "replicas": 5})
     cluster.log.clear()
     helm.rollback("app", version=1)
     assert taken_away(cluster) == "app-outrigger-3"
@@ -145,3 +145,38 @@ def test_a_release_that_goes_leaves_what_its_volumes_need(helm, cluster):
     assert cluster.get("Secret", "app-outrigger-key")["data"] == key
     helm.upgrade(CHART, "app", {"replicas": 5})
     assert voters(cluster) == "app-outrigger-0,app-outrigger-1,app-outrigger-2"
+
+
+def test_hooks_stay_for_as_long_as_the_image_that_ran_with_them(helm, cluster):
+    old, new = ({"image": {"digest": "sha256:" + digit * 64}} for digit in "01")
+    helm.install(CHART, "app", {**old, "replicas": 5, "scaling": {"hooks": True}})
+    helm.upgrade(CHART, "app", old)
+    assert taken_away(cluster) == "app-outrigger-3"
+    with pytest.raises(HelmError, match="Lower it in the next one"):
+        helm.upgrade(CHART, "app", {**new, "replicas": 1})
+    cluster.log.clear()
+    for replicas in (3, 1):
+        helm.upgrade(CHART, "app", {**new, "replicas": replicas})
+    helm.rollback("app")
+    assert taken_away(cluster) is None
+
+
+@pytest.mark.parametrize(
+    ("values", "words"),
+    [
+        ({"replicas": 1}, "only 0 of the pods that would stay"),
+        ({"replicas": 2}, "only 1 of the pods that would stay"),
+        ({"workload": {"name": "other"}}, "workload.name"),
+        ({"identity": {"type": "certManager", "certManager": {"issuerName": "ca"}}}, "identity.type"),
+        ({"injection": {"enabled": True}}, "has no MutatingAdmissionPolicy"),
+    ],
+)
+def test_what_this_cluster_cannot_take_is_refused_before_anything_is_applied(helm, cluster, values, words):
+    helm.install(CHART, "app", {})
+    for name in ("app-outrigger-1", "app-outrigger-2"):
+        ready = {"conditions": [{"type": "Ready", "status": "True"}]}
+        cluster.objects["Pod", name] = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "status": ready}
+    cluster.log.clear()
+    with pytest.raises(HelmError, match=words):
+        helm.upgrade(CHART, "app", values)
+    assert not cluster.log

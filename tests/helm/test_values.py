@@ -87,6 +87,11 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
         ({"limits": {"orgs": [{"org": "*", "bytes_max": "much"}]}}, "bytes_max"),
         ({"application": {"service": {"enabled": True}}}, "application.ports"),
         ({"redisService": {"enabled": True}}, "redisPort"),
+        ({"redisService": {"tlsSecret": "tls"}}, "redisService.enabled"),
+        ({"replicas": 2, "persistence": {"enabled": False}}, "end the quorum"),
+        ({"replicas": 0, "cluster": {"initialReplicas": 3}, "persistence": {"enabled": False}}, "deletes all data"),
+        ({"observers": {"enabled": True}, "image": {"tag": "0.1.0"}}, "0.2.0 or later"),
+        ({"observers": {"enabled": True, "autoscaling": {"enabled": True, "minReplicas": 11}}}, "maxReplicas"),
         ({**OPEN, **RULED}, "token_file"),
         ({**OPEN, **rules({"token_file": "/t", **READ}, {"anyone": True, **READ})}, "anyone"),
         ({"backup": {"to": "gs://bucket"}}, "to"),
@@ -101,7 +106,7 @@ def test_what_would_fail_later_is_refused_by_name(values: Values, word: str) -> 
 
 def test_every_key_of_the_program_is_in_the_schema_or_set_by_the_chart() -> None:
     keys = re.findall(r'^    \w+\("([\w.]+)"', (ROOT / "src/config/layers.rs").read_text(), re.M)
-    own = r"(node|peer|access|limits|backup)\.|socket\.(path|mode|listen)|cluster\.(id|voters|key_file|tls)|admin\.listen"
+    own = r"(node|peer|access|limits|backup)\.|socket\.(path|mode|listen|tls)|cluster\.(id|voters|key_file|tls)|admin\.listen"
     sections = json.loads((CHART / "values.schema.json").read_text())["properties"]["config"]["properties"]
     named = {f"{name}.{key}" for name, section in sections.items() for key in section["properties"]}
     assert named == {key for key in keys if not re.match(own, key)}

@@ -1,34 +1,51 @@
+{{- $name := include "outrigger.fullname" . }}
 apiVersion: v1
 kind: Pod
 metadata:
-  name: {{ include "outrigger.fullname" . }}-health
+  name: {{ $name }}-health
   namespace: {{ .Release.Namespace }}
-  labels:
-    app.kubernetes.io/component: test
-    # The NetworkPolicy lets this pod in.
-    outrigger/test-of: {{ include "outrigger.fullname" . }}
+  # The NetworkPolicy lets this pod in by `outrigger/test-of`.
+  labels: {{- toYaml (merge (dict "app.kubernetes.io/component" "test" "outrigger/test-of" $name) .Values.podLabels) | nindent 4 }}
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    # It stays until the next test, for `helm test --logs`.
+    helm.sh/hook-delete-policy: before-hook-creation
+    {{- with .Values.podAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   restartPolicy: Never
-  automountServiceAccountToken: false
-  enableServiceLinks: false
-  {{- with .Values.imagePullSecrets }}
-  imagePullSecrets: {{- toYaml . | nindent 4 }}
-  {{- end }}
-  securityContext:
-    runAsNonRoot: true
-    runAsUser: 65532
-    runAsGroup: 65532
-    seccompProfile: { type: RuntimeDefault }
+  {{- include "outrigger.observerPodSpec" . | nindent 2 }}
+  {{- include "outrigger.nonVoterScheduling" . | nindent 2 }}
+  {{- if and .Values.replicas (include "outrigger.usesHooks" .) }}
   containers:
-    # Is every node ready, as its peers reach it?
+    # All that an image before 0.2.0 can ask: is every node ready?
     {{- range until (int .Values.replicas) }}
     - name: node-{{ . }}
       image: {{ include "outrigger.image" $ }}
       imagePullPolicy: {{ $.Values.image.pullPolicy }}
       args: [health, "--admin={{ include "outrigger.workloadName" $ }}-{{ . }}.{{ include "outrigger.serviceName" $ }}:9464"]
-      resources: { requests: { cpu: 10m, memory: 16Mi }, limits: { memory: 64Mi } }
+      resources: {{- toYaml $.Values.sidecar.resources | nindent 8 }}
       securityContext: {{- toYaml $.Values.containerSecurityContext | nindent 8 }}
     {{- end }}
+  {{- else }}
+  {{- /* It writes through an observer that has no other client, and so needs no rules and no tokens. */}}
+  {{- $values := deepCopy (omit .Values "access") }}
+  {{- $env := list (dict "name" "OUTRIGGER__ACCESS__RULES" "value" "[]") }}
+  {{- $_ := unset $values.sidecar "env" }}
+  {{- $_ = set $values.log "level" "error" }}
+  {{- $_ = set $values "observers" (dict "sidecar" (dict "startApplicationWhen" "live" "env" $env "resources" .Values.sidecar.resources)) }}
+  {{- $scope := dict "Values" $values "Release" .Release "Chart" .Chart }}
+  initContainers: {{- include "outrigger.observerSidecar" $scope | nindent 4 }}
+  containers:
+    - name: check
+      image: {{ include "outrigger.image" . }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      args: [cluster, check, --admin-port=9464, --within={{ (.Values.test).timeoutSeconds | default 120 }}s]
+      env: {{- include "outrigger.applicationEnv" . | nindent 8 }}
+      terminationMessagePolicy: FallbackToLogsOnError
+      resources: {{- toYaml .Values.sidecar.resources | nindent 8 }}
+      securityContext: {{- toYaml .Values.containerSecurityContext | nindent 8 }}
+      volumeMounts: {{- include "outrigger.applicationVolumeMounts" . | nindent 8 }}
+  volumes: {{- include "outrigger.observerVolumes" $scope | nindent 4 }}
+  {{- end }}

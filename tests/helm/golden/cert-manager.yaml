@@ -1,5 +1,6 @@
 apiVersion: v1
 data:
+  observer.toml: "[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
   outrigger.toml: "[admin]\n  listen = \"[::]:9464\"\n\n[cluster]\n  [cluster.tls]\n    ca = \"/etc/outrigger/identity/ca.crt\"\n    cert = \"/etc/outrigger/identity/tls.crt\"\n    key = \"/etc/outrigger/identity/tls.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"[::]:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
@@ -53,6 +54,12 @@ spec:
           app.kubernetes.io/instance: app
           app.kubernetes.io/name: outrigger
           outrigger/cluster: app-outrigger
+    - podSelector:
+        matchLabels:
+          outrigger/observer-of: app-outrigger
+    - podSelector:
+        matchLabels:
+          outrigger/test-of: app-outrigger
     ports:
     - port: 7117
       protocol: UDP
@@ -94,30 +101,9 @@ spec:
       app.kubernetes.io/name: outrigger
       outrigger/cluster: app-outrigger
 ---
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
-    outrigger/cluster: app-outrigger
-  name: app-outrigger-scale-down
-  namespace: prod
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
@@ -125,34 +111,31 @@ metadata:
     app.kubernetes.io/version: 0.2.0
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
-  name: app-outrigger-scale-down
+  name: app-outrigger-nodes
   namespace: prod
 rules:
 - apiGroups:
-  - ''
+  - apps
   resourceNames:
-  - app-outrigger-0
+  - app-outrigger
   resources:
-  - pods
+  - statefulsets/scale
   verbs:
   - get
 - apiGroups:
   - ''
   resourceNames:
   - app-outrigger-0
+  - app-outrigger-1
+  - app-outrigger-2
   resources:
-  - pods/exec
+  - pods
   verbs:
-  - create
   - get
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
@@ -160,77 +143,19 @@ metadata:
     app.kubernetes.io/version: 0.2.0
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
-  name: app-outrigger-scale-down
+  name: app-outrigger-nodes
   namespace: prod
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: app-outrigger-scale-down
+  name: app-outrigger-nodes
 subjects:
 - kind: ServiceAccount
-  name: app-outrigger-scale-down
+  name: app-outrigger
   namespace: prod
----
-apiVersion: batch/v1
-kind: Job
-metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
-    outrigger/cluster: app-outrigger
-  name: app-outrigger-scale-down
+- kind: ServiceAccount
+  name: app-outrigger-observer
   namespace: prod
-spec:
-  activeDeadlineSeconds: 270
-  backoffLimit: 3
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/component: scale-down
-    spec:
-      containers:
-      - args:
-        - exec
-        - --namespace=prod
-        - app-outrigger-0
-        - --container=outrigger
-        - --
-        - /usr/bin/outrigger
-        - cluster
-        - remove
-        - app-outrigger-3
-        - --and-higher
-        - --within=270s
-        command:
-        - kubectl
-        image: registry.k8s.io/kubectl:v1.36.0
-        name: remove
-        resources:
-          limits:
-            memory: 128Mi
-          requests:
-            cpu: 10m
-            memory: 32Mi
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-      restartPolicy: OnFailure
-      securityContext:
-        runAsGroup: 65532
-        runAsNonRoot: true
-        runAsUser: 65532
-        seccompProfile:
-          type: RuntimeDefault
-      serviceAccountName: app-outrigger-scale-down
 ---
 apiVersion: v1
 kind: Service
@@ -273,6 +198,20 @@ metadata:
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
+  namespace: prod
+---
+apiVersion: v1
+automountServiceAccountToken: false
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
+    outrigger/cluster: app-outrigger
+  name: app-outrigger-observer
   namespace: prod
 ---
 apiVersion: apps/v1
@@ -350,6 +289,8 @@ spec:
             configMapKeyRef:
               key: voters
               name: app-outrigger-founding
+        - name: OUTRIGGER_STATEFUL_SET
+          value: app-outrigger
         - name: POD_IP
           valueFrom:
             fieldRef:
@@ -410,36 +351,9 @@ spec:
         - mountPath: /etc/outrigger/identity
           name: outrigger-identity
           readOnly: true
-      - args:
-        - cluster
-        - add
-        - $(NODE)
-        - --within=270s
-        env:
-        - name: NODE
-          valueFrom:
-            fieldRef:
-              fieldPath: metadata.name
-        - name: OUTRIGGER_SOCKET
-          value: /run/outrigger/outrigger.sock
-        image: outrigger:0.2.0
-        imagePullPolicy: IfNotPresent
-        name: outrigger-join
-        resources:
-          limits:
-            memory: 64Mi
-          requests:
-            cpu: 10m
-            memory: 16Mi
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - mountPath: /run/outrigger
-          name: outrigger-socket
+        - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+          name: outrigger-api
+          readOnly: true
       securityContext:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
@@ -491,6 +405,22 @@ spec:
             csi.cert-manager.io/key-encoding: PKCS8
             csi.cert-manager.io/key-usages: digital signature,server auth,client auth
         name: outrigger-identity
+      - name: outrigger-api
+        projected:
+          sources:
+          - serviceAccountToken:
+              path: token
+          - configMap:
+              items:
+              - key: ca.crt
+                path: ca.crt
+              name: kube-root-ca.crt
+          - downwardAPI:
+              items:
+              - fieldRef:
+                  apiVersion: v1
+                  fieldPath: metadata.namespace
+                path: namespace
   volumeClaimTemplates:
   - metadata:
       name: outrigger-data
@@ -506,7 +436,7 @@ kind: Pod
 metadata:
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-delete-policy: before-hook-creation
   labels:
     app.kubernetes.io/component: test
     outrigger/test-of: app-outrigger
@@ -516,64 +446,174 @@ spec:
   automountServiceAccountToken: false
   containers:
   - args:
-    - health
-    - --admin=app-outrigger-0.app-outrigger-peers:9464
+    - cluster
+    - check
+    - --admin-port=9464
+    - --within=120s
+    env:
+    - name: OUTRIGGER_SOCKET
+      value: /run/outrigger/outrigger.sock
     image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
-    name: node-0
+    name: check
     resources:
       limits:
-        memory: 64Mi
+        memory: 1Gi
       requests:
-        cpu: 10m
-        memory: 16Mi
+        cpu: 100m
+        memory: 128Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
         drop:
         - ALL
       readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=app-outrigger-1.app-outrigger-peers:9464
-    image: outrigger:0.2.0
-    imagePullPolicy: IfNotPresent
-    name: node-1
-    resources:
-      limits:
-        memory: 64Mi
-      requests:
-        cpu: 10m
-        memory: 16Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=app-outrigger-2.app-outrigger-peers:9464
-    image: outrigger:0.2.0
-    imagePullPolicy: IfNotPresent
-    name: node-2
-    resources:
-      limits:
-        memory: 64Mi
-      requests:
-        cpu: 10m
-        memory: 16Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
+    terminationMessagePolicy: FallbackToLogsOnError
+    volumeMounts:
+    - mountPath: /run/outrigger
+      name: outrigger-socket
   enableServiceLinks: false
+  initContainers:
+  - args:
+    - serve
+    - --config=/etc/outrigger/config/observer.toml
+    - --log-format=json
+    - --log-level=error
+    env:
+    - name: OUTRIGGER__NODE__NAME
+      valueFrom:
+        fieldRef:
+          fieldPath: metadata.name
+    - name: OUTRIGGER__CLUSTER__ID
+      valueFrom:
+        configMapKeyRef:
+          key: id
+          name: app-outrigger-founding
+    - name: OUTRIGGER__CLUSTER__VOTERS
+      valueFrom:
+        configMapKeyRef:
+          key: voters
+          name: app-outrigger-founding
+    - name: OUTRIGGER_STATEFUL_SET
+      value: app-outrigger
+    - name: POD_IP
+      valueFrom:
+        fieldRef:
+          fieldPath: status.podIP
+    - name: OUTRIGGER_SOCKET
+      value: /run/outrigger/outrigger.sock
+    - name: OUTRIGGER__ACCESS__RULES
+      value: '[]'
+    image: outrigger:0.2.0
+    imagePullPolicy: IfNotPresent
+    livenessProbe:
+      failureThreshold: 6
+      httpGet:
+        path: /livez?socket
+        port: outrigger-admin
+      periodSeconds: 10
+      timeoutSeconds: 5
+    name: outrigger
+    ports:
+    - containerPort: 7117
+      name: outrigger-peer
+      protocol: UDP
+    - containerPort: 9464
+      name: outrigger-admin
+      protocol: TCP
+    readinessProbe:
+      failureThreshold: 2
+      httpGet:
+        path: /readyz
+        port: outrigger-admin
+      periodSeconds: 3
+      timeoutSeconds: 3
+    resources:
+      limits:
+        memory: 1Gi
+      requests:
+        cpu: 100m
+        memory: 128Mi
+    restartPolicy: Always
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+      runAsGroup: 65531
+      runAsNonRoot: true
+      runAsUser: 65532
+      seccompProfile:
+        type: RuntimeDefault
+    startupProbe:
+      failureThreshold: 600
+      httpGet:
+        path: /livez
+        port: outrigger-admin
+      periodSeconds: 1
+    volumeMounts:
+    - mountPath: /run/outrigger
+      name: outrigger-socket
+    - mountPath: /var/lib/outrigger
+      name: outrigger-data
+    - mountPath: /etc/outrigger/config
+      name: outrigger-config
+      readOnly: true
+    - mountPath: /etc/outrigger/identity
+      name: outrigger-identity
+      readOnly: true
+    - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+      name: outrigger-api
+      readOnly: true
   restartPolicy: Never
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
     runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
     seccompProfile:
       type: RuntimeDefault
+  serviceAccountName: app-outrigger-observer
+  terminationGracePeriodSeconds: 60
+  volumes:
+  - emptyDir:
+      medium: Memory
+      sizeLimit: 1Mi
+    name: outrigger-socket
+  - configMap:
+      name: app-outrigger
+    name: outrigger-config
+  - csi:
+      driver: csi.cert-manager.io
+      readOnly: true
+      volumeAttributes:
+        csi.cert-manager.io/common-name: ${POD_NAME}
+        csi.cert-manager.io/dns-names: ${POD_NAME}
+        csi.cert-manager.io/duration: 2160h
+        csi.cert-manager.io/fs-group: '65532'
+        csi.cert-manager.io/issuer-group: cert-manager.io
+        csi.cert-manager.io/issuer-kind: Issuer
+        csi.cert-manager.io/issuer-name: outrigger-ca
+        csi.cert-manager.io/key-encoding: PKCS8
+        csi.cert-manager.io/key-usages: digital signature,server auth,client auth
+    name: outrigger-identity
+  - name: outrigger-api
+    projected:
+      sources:
+      - serviceAccountToken:
+          path: token
+      - configMap:
+          items:
+          - key: ca.crt
+            path: ca.crt
+          name: kube-root-ca.crt
+      - downwardAPI:
+          items:
+          - fieldRef:
+              apiVersion: v1
+              fieldPath: metadata.namespace
+            path: namespace
+  - emptyDir: {}
+    name: outrigger-data

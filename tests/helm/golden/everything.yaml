@@ -1,5 +1,6 @@
 apiVersion: v1
 data:
+  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
   outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n  max_skew = \"5s\"\n  replication_factor = \"3\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"shop-peers:7117\", \"shop-0.shop-peers:7117\", \"shop-1.shop-peers:7117\", \"shop-2.shop-peers:7117\", \"shop-3.shop-peers:7117\", \"shop-4.shop-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n\n[store]\n  idle_evict_after = \"1h\"\n\n[timeouts]\n  propose = \"1s\"\n"
 kind: ConfigMap
 metadata:
@@ -69,6 +70,12 @@ spec:
           app.kubernetes.io/instance: app
           app.kubernetes.io/name: outrigger
           outrigger/cluster: shop
+    - podSelector:
+        matchLabels:
+          outrigger/observer-of: shop
+    - podSelector:
+        matchLabels:
+          outrigger/test-of: shop
     ports:
     - port: 7117
       protocol: UDP
@@ -146,6 +153,28 @@ spec:
       outrigger/cluster: shop
 ---
 apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
+    outrigger/cluster: shop
+    release: prometheus
+  name: shop-observers
+  namespace: prod
+spec:
+  podMetricsEndpoints:
+  - interval: 15s
+    path: /metrics
+    port: outrigger-admin
+  selector:
+    matchLabels:
+      outrigger/observer-of: shop
+---
+apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   labels:
@@ -199,11 +228,29 @@ spec:
         severity: warning
     - alert: OutriggerVoterGone
       annotations:
-        description: Pods went without their votes being taken away, as with `kubectl scale`. The cluster can lose fewer nodes than it seems.
+        description: Pods went without their votes being taken away. The cluster can lose fewer nodes than it seems.
         runbook: docs/operations.md#outriggervotergone
         summary: '{{ $value }} nodes of prod/shop vote, and fewer are there'
       expr: max(outrigger_voters{job="prod/shop"}) > count(up{job="prod/shop"})
       for: 15m
+      labels:
+        severity: warning
+    - alert: OutriggerVotersMismatch
+      annotations:
+        description: Or a node cannot read the StatefulSet. `outrigger status` says which. The cluster may survive less than it seems.
+        runbook: docs/operations.md#outriggervotersmismatch
+        summary: The voters of prod/shop are not its pods
+      expr: max(outrigger_voters_mismatch{job="prod/shop"}) == 1
+      for: 5m
+      labels:
+        severity: warning
+    - alert: OutriggerObserversNotReady
+      annotations:
+        description: Their applications cannot write. No vote is missing for it.
+        runbook: docs/operations.md#outriggerobserversnotready
+        summary: '{{ $value }} observers of prod/shop do not serve'
+      expr: count(max_over_time(outrigger_ready{job="prod/shop-observers"}[5m]) == 0 and outrigger_ready offset 5m)
+      for: 1m
       labels:
         severity: warning
     - alert: OutriggerChangeStuck
@@ -229,7 +276,7 @@ spec:
         description: More nodes than that run. The network between them is cut, or they refuse each other.
         runbook: docs/operations.md#outriggerpeersmissing
         summary: Node {{ $labels.pod }} is connected to {{ $value }} peers only
-      expr: outrigger_peers_live{job="prod/shop"} < scalar(count(up{job="prod/shop"} == 1)) - 1
+      expr: outrigger_peers_live{job="prod/shop"} < scalar(count(up{job="prod/shop"} == 1)) - 1 or outrigger_voters_live{job="prod/shop"} - 1 < scalar(sum(outrigger_votes{job="prod/shop"})) - 1
       for: 5m
       labels:
         severity: warning
@@ -283,7 +330,7 @@ spec:
         description: '{{ $value | humanize }} requests a second.'
         runbook: docs/operations.md#outriggererrors
         summary: Node {{ $labels.pod }} answers {{ $labels.error }}
-      expr: sum by (pod, error) (rate(outrigger_request_errors_total{job="prod/shop", error=~"busy|disk-full|internal|no-quorum|unhealthy"}[5m])) > 0.1
+      expr: sum by (pod, error) (rate(outrigger_request_errors_total{job=~"prod/shop(-observers)?", error=~"busy|disk-full|internal|no-quorum|unhealthy"}[5m])) > 0.1
       for: 5m
       labels:
         severity: warning
@@ -319,7 +366,7 @@ spec:
         description: It has not been renewed. Without a valid one a node makes no new connections.
         runbook: docs/operations.md#outriggercertificateends
         summary: The certificate of node {{ $labels.pod }} ends in {{ $value | humanizeDuration }}
-      expr: outrigger_certificate_expiry_timestamp_seconds{job="prod/shop"} - time() < 3 * 86400
+      expr: outrigger_certificate_expiry_timestamp_seconds{job=~"prod/shop(-observers)?"} - time() < 3 * 86400
       for: 5m
       labels:
         severity: warning
@@ -328,7 +375,7 @@ spec:
         description: It goes on with the former ones, and would not start with those that are there. Its log says why.
         runbook: docs/operations.md#outriggeridentityoutdated
         summary: Node {{ $labels.pod }} cannot use its changed key or certificate files
-      expr: outrigger_identity_outdated{job="prod/shop"} == 1
+      expr: outrigger_identity_outdated{job=~"prod/shop(-observers)?"} == 1
       for: 5m
       labels:
         severity: warning
@@ -337,7 +384,7 @@ spec:
         description: The former rules of access and limits still count. Its log says why.
         runbook: docs/operations.md#outriggeraccessoutdated
         summary: Node {{ $labels.pod }} cannot use its changed configuration
-      expr: outrigger_access_outdated{job="prod/shop"} == 1
+      expr: outrigger_access_outdated{job=~"prod/shop(-observers)?"} == 1
       for: 10m
       labels:
         severity: warning
@@ -346,7 +393,7 @@ spec:
         description: It is on that node's disk alone. A full outbox refuses further local writes.
         runbook: docs/operations.md#outriggeroutboxstuck
         summary: A local write has waited on {{ $labels.pod }} for {{ $value | humanizeDuration }}
-      expr: outrigger_outbox_oldest_seconds{job="prod/shop"} > 60
+      expr: outrigger_outbox_oldest_seconds{job=~"prod/shop(-observers)?"} > 60
       for: 5m
       labels:
         severity: warning
@@ -419,30 +466,9 @@ spec:
       labels:
         severity: warning
 ---
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
-    outrigger/cluster: shop
-  name: shop-scale-down
-  namespace: prod
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
@@ -450,34 +476,33 @@ metadata:
     app.kubernetes.io/version: 0.2.0
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
-  name: shop-scale-down
+  name: shop-nodes
   namespace: prod
 rules:
 - apiGroups:
-  - ''
+  - apps
   resourceNames:
-  - shop-0
+  - shop
   resources:
-  - pods
+  - statefulsets/scale
   verbs:
   - get
 - apiGroups:
   - ''
   resourceNames:
   - shop-0
+  - shop-1
+  - shop-2
+  - shop-3
+  - shop-4
   resources:
-  - pods/exec
+  - pods
   verbs:
-  - create
   - get
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-weight: '-1'
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
@@ -485,79 +510,19 @@ metadata:
     app.kubernetes.io/version: 0.2.0
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
-  name: shop-scale-down
+  name: shop-nodes
   namespace: prod
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: shop-scale-down
+  name: shop-nodes
 subjects:
 - kind: ServiceAccount
-  name: shop-scale-down
+  name: shop
   namespace: prod
----
-apiVersion: batch/v1
-kind: Job
-metadata:
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-  labels:
-    app.kubernetes.io/instance: app
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: outrigger
-    app.kubernetes.io/version: 0.2.0
-    helm.sh/chart: outrigger-0.2.0
-    outrigger/cluster: shop
-  name: shop-scale-down
+- kind: ServiceAccount
+  name: shop-observer
   namespace: prod
-spec:
-  activeDeadlineSeconds: 270
-  backoffLimit: 3
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/component: scale-down
-    spec:
-      containers:
-      - args:
-        - exec
-        - --namespace=prod
-        - shop-0
-        - --container=outrigger
-        - --
-        - /usr/bin/outrigger
-        - cluster
-        - remove
-        - shop-5
-        - --and-higher
-        - --within=270s
-        command:
-        - kubectl
-        image: registry.k8s.io/kubectl:v1.36.0
-        name: remove
-        resources:
-          limits:
-            memory: 128Mi
-          requests:
-            cpu: 10m
-            memory: 32Mi
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-      imagePullSecrets:
-      - name: pull
-      restartPolicy: OnFailure
-      securityContext:
-        runAsGroup: 65532
-        runAsNonRoot: true
-        runAsUser: 65532
-        seccompProfile:
-          type: RuntimeDefault
-      serviceAccountName: shop-scale-down
 ---
 apiVersion: v1
 data:
@@ -621,6 +586,20 @@ metadata:
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
   name: shop
+  namespace: prod
+---
+apiVersion: v1
+automountServiceAccountToken: false
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
+    outrigger/cluster: shop
+  name: shop-observer
   namespace: prod
 ---
 apiVersion: apps/v1
@@ -741,6 +720,8 @@ spec:
             configMapKeyRef:
               key: voters
               name: shop-founding
+        - name: OUTRIGGER_STATEFUL_SET
+          value: shop
         - name: POD_IP
           valueFrom:
             fieldRef:
@@ -803,38 +784,11 @@ spec:
         - mountPath: /etc/outrigger/identity
           name: outrigger-identity
           readOnly: true
+        - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+          name: outrigger-api
+          readOnly: true
         - mountPath: /backups
           name: backups
-      - args:
-        - cluster
-        - add
-        - $(NODE)
-        - --within=270s
-        env:
-        - name: NODE
-          valueFrom:
-            fieldRef:
-              fieldPath: metadata.name
-        - name: OUTRIGGER_SOCKET
-          value: /run/outrigger/outrigger.sock
-        image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-        imagePullPolicy: IfNotPresent
-        name: outrigger-join
-        resources:
-          limits:
-            memory: 64Mi
-          requests:
-            cpu: 10m
-            memory: 16Mi
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - mountPath: /run/outrigger
-          name: outrigger-socket
       nodeSelector:
         disk: ssd
       priorityClassName: high
@@ -882,6 +836,22 @@ spec:
         secret:
           defaultMode: 288
           secretName: shop-key
+      - name: outrigger-api
+        projected:
+          sources:
+          - serviceAccountToken:
+              path: token
+          - configMap:
+              items:
+              - key: ca.crt
+                path: ca.crt
+              name: kube-root-ca.crt
+          - downwardAPI:
+              items:
+              - fieldRef:
+                  apiVersion: v1
+                  fieldPath: metadata.namespace
+                path: namespace
       - emptyDir: {}
         name: cache
       - name: backups
@@ -905,112 +875,193 @@ kind: Pod
 metadata:
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-delete-policy: before-hook-creation
+    team: shop
   labels:
     app.kubernetes.io/component: test
     outrigger/test-of: shop
+    tier: web
   name: shop-health
   namespace: prod
 spec:
+  affinity:
+    nodeAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        nodeSelectorTerms:
+        - matchExpressions:
+          - key: disk
+            operator: In
+            values:
+            - ssd
   automountServiceAccountToken: false
   containers:
   - args:
-    - health
-    - --admin=shop-0.shop-peers:9464
+    - cluster
+    - check
+    - --admin-port=9464
+    - --within=120s
+    env:
+    - name: OUTRIGGER_SOCKET
+      value: /run/outrigger/outrigger.sock
     image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
     imagePullPolicy: IfNotPresent
-    name: node-0
+    name: check
     resources:
       limits:
-        memory: 64Mi
+        memory: 1Gi
       requests:
-        cpu: 10m
-        memory: 16Mi
+        cpu: 100m
+        memory: 128Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
         drop:
         - ALL
       readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=shop-1.shop-peers:9464
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    name: node-1
-    resources:
-      limits:
-        memory: 64Mi
-      requests:
-        cpu: 10m
-        memory: 16Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=shop-2.shop-peers:9464
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    name: node-2
-    resources:
-      limits:
-        memory: 64Mi
-      requests:
-        cpu: 10m
-        memory: 16Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=shop-3.shop-peers:9464
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    name: node-3
-    resources:
-      limits:
-        memory: 64Mi
-      requests:
-        cpu: 10m
-        memory: 16Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
-  - args:
-    - health
-    - --admin=shop-4.shop-peers:9464
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    name: node-4
-    resources:
-      limits:
-        memory: 64Mi
-      requests:
-        cpu: 10m
-        memory: 16Mi
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
+    terminationMessagePolicy: FallbackToLogsOnError
+    volumeMounts:
+    - mountPath: /run/outrigger
+      name: outrigger-socket
   enableServiceLinks: false
   imagePullSecrets:
   - name: pull
+  initContainers:
+  - args:
+    - serve
+    - --config=/etc/outrigger/config/observer.toml
+    - --log-format=text
+    - --log-level=error
+    env:
+    - name: OUTRIGGER__NODE__NAME
+      valueFrom:
+        fieldRef:
+          fieldPath: metadata.name
+    - name: OUTRIGGER__CLUSTER__ID
+      valueFrom:
+        configMapKeyRef:
+          key: id
+          name: shop-founding
+    - name: OUTRIGGER__CLUSTER__VOTERS
+      valueFrom:
+        configMapKeyRef:
+          key: voters
+          name: shop-founding
+    - name: OUTRIGGER_STATEFUL_SET
+      value: shop
+    - name: POD_IP
+      valueFrom:
+        fieldRef:
+          fieldPath: status.podIP
+    - name: OUTRIGGER_SOCKET
+      value: /run/outrigger/outrigger.sock
+    - name: OUTRIGGER__ACCESS__RULES
+      value: '[]'
+    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+    imagePullPolicy: IfNotPresent
+    livenessProbe:
+      failureThreshold: 6
+      httpGet:
+        path: /livez?socket
+        port: outrigger-admin
+      periodSeconds: 10
+      timeoutSeconds: 5
+    name: outrigger
+    ports:
+    - containerPort: 7117
+      name: outrigger-peer
+      protocol: UDP
+    - containerPort: 9464
+      name: outrigger-admin
+      protocol: TCP
+    readinessProbe:
+      failureThreshold: 2
+      httpGet:
+        path: /readyz
+        port: outrigger-admin
+      periodSeconds: 3
+      timeoutSeconds: 3
+    resources:
+      limits:
+        memory: 1Gi
+      requests:
+        cpu: 100m
+        memory: 128Mi
+    restartPolicy: Always
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+      runAsGroup: 65531
+      runAsNonRoot: true
+      runAsUser: 65532
+      seccompProfile:
+        type: RuntimeDefault
+    startupProbe:
+      failureThreshold: 600
+      httpGet:
+        path: /livez
+        port: outrigger-admin
+      periodSeconds: 1
+    volumeMounts:
+    - mountPath: /run/outrigger
+      name: outrigger-socket
+    - mountPath: /var/lib/outrigger
+      name: outrigger-data
+    - mountPath: /etc/outrigger/config
+      name: outrigger-config
+      readOnly: true
+    - mountPath: /etc/outrigger/identity
+      name: outrigger-identity
+      readOnly: true
+    - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
+      name: outrigger-api
+      readOnly: true
+  nodeSelector:
+    disk: ssd
+  priorityClassName: high
   restartPolicy: Never
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
     runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
     seccompProfile:
       type: RuntimeDefault
+  serviceAccountName: shop-observer
+  terminationGracePeriodSeconds: 60
+  tolerations:
+  - key: dedicated
+    operator: Exists
+  volumes:
+  - emptyDir:
+      medium: Memory
+      sizeLimit: 1Mi
+    name: outrigger-socket
+  - configMap:
+      name: shop
+    name: outrigger-config
+  - name: outrigger-identity
+    secret:
+      defaultMode: 288
+      secretName: shop-key
+  - name: outrigger-api
+    projected:
+      sources:
+      - serviceAccountToken:
+          path: token
+      - configMap:
+          items:
+          - key: ca.crt
+            path: ca.crt
+          name: kube-root-ca.crt
+      - downwardAPI:
+          items:
+          - fieldRef:
+              apiVersion: v1
+              fieldPath: metadata.namespace
+            path: namespace
+  - emptyDir: {}
+    name: outrigger-data

@@ -1,5 +1,6 @@
 apiVersion: v1
 data:
+  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
   outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
@@ -263,7 +264,7 @@ kind: Pod
 metadata:
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-delete-policy: before-hook-creation
   labels:
     app.kubernetes.io/component: test
     outrigger/test-of: app-outrigger
@@ -273,28 +274,143 @@ spec:
   automountServiceAccountToken: false
   containers:
   - args:
-    - health
-    - --admin=app-outrigger-0.app-outrigger-peers:9464
+    - cluster
+    - check
+    - --admin-port=9464
+    - --within=120s
+    env:
+    - name: OUTRIGGER_SOCKET
+      value: /run/outrigger/outrigger.sock
     image: outrigger:0.2.0
     imagePullPolicy: IfNotPresent
-    name: node-0
+    name: check
     resources:
       limits:
-        memory: 64Mi
+        memory: 1Gi
       requests:
-        cpu: 10m
-        memory: 16Mi
+        cpu: 100m
+        memory: 128Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
         drop:
         - ALL
       readOnlyRootFilesystem: true
+    terminationMessagePolicy: FallbackToLogsOnError
+    volumeMounts:
+    - mountPath: /run/outrigger
+      name: outrigger-socket
   enableServiceLinks: false
+  initContainers:
+  - args:
+    - serve
+    - --config=/etc/outrigger/config/observer.toml
+    - --log-format=json
+    - --log-level=error
+    env:
+    - name: OUTRIGGER__NODE__NAME
+      valueFrom:
+        fieldRef:
+          fieldPath: metadata.name
+    - name: OUTRIGGER__CLUSTER__ID
+      valueFrom:
+        configMapKeyRef:
+          key: id
+          name: app-outrigger-founding
+    - name: OUTRIGGER__CLUSTER__VOTERS
+      valueFrom:
+        configMapKeyRef:
+          key: voters
+          name: app-outrigger-founding
+    - name: POD_IP
+      valueFrom:
+        fieldRef:
+          fieldPath: status.podIP
+    - name: OUTRIGGER_SOCKET
+      value: /run/outrigger/outrigger.sock
+    - name: OUTRIGGER__ACCESS__RULES
+      value: '[]'
+    image: outrigger:0.2.0
+    imagePullPolicy: IfNotPresent
+    livenessProbe:
+      failureThreshold: 6
+      httpGet:
+        path: /livez?socket
+        port: outrigger-admin
+      periodSeconds: 10
+      timeoutSeconds: 5
+    name: outrigger
+    ports:
+    - containerPort: 7117
+      name: outrigger-peer
+      protocol: UDP
+    - containerPort: 9464
+      name: outrigger-admin
+      protocol: TCP
+    readinessProbe:
+      failureThreshold: 2
+      httpGet:
+        path: /readyz
+        port: outrigger-admin
+      periodSeconds: 3
+      timeoutSeconds: 3
+    resources:
+      limits:
+        memory: 1Gi
+      requests:
+        cpu: 100m
+        memory: 128Mi
+    restartPolicy: Always
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+      runAsGroup: 65531
+      runAsNonRoot: true
+      runAsUser: 65532
+      seccompProfile:
+        type: RuntimeDefault
+    startupProbe:
+      failureThreshold: 600
+      httpGet:
+        path: /livez
+        port: outrigger-admin
+      periodSeconds: 1
+    volumeMounts:
+    - mountPath: /run/outrigger
+      name: outrigger-socket
+    - mountPath: /var/lib/outrigger
+      name: outrigger-data
+    - mountPath: /etc/outrigger/config
+      name: outrigger-config
+      readOnly: true
+    - mountPath: /etc/outrigger/identity
+      name: outrigger-identity
+      readOnly: true
   restartPolicy: Never
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
     runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
     seccompProfile:
       type: RuntimeDefault
+  serviceAccountName: default
+  terminationGracePeriodSeconds: 60
+  volumes:
+  - emptyDir:
+      medium: Memory
+      sizeLimit: 1Mi
+    name: outrigger-socket
+  - configMap:
+      name: app-outrigger
+    name: outrigger-config
+  - name: outrigger-identity
+    secret:
+      defaultMode: 288
+      secretName: app-outrigger-key
+  - emptyDir: {}
+    name: outrigger-data

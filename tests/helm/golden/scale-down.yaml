@@ -1,5 +1,6 @@
 apiVersion: v1
 data:
+  observer.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
   outrigger.toml: "[admin]\n  listen = \"0.0.0.0:9464\"\n\n[cluster]\n  key_file = \"/etc/outrigger/identity/cluster.key\"\n\n[node]\n  data_dir = \"/var/lib/outrigger\"\n\n[peer]\n  listen = \"0.0.0.0:7117\"\n  seeds = [\"app-outrigger-peers:7117\", \"app-outrigger-0.app-outrigger-peers:7117\", \"app-outrigger-1.app-outrigger-peers:7117\", \"app-outrigger-2.app-outrigger-peers:7117\", \"app-outrigger-3.app-outrigger-peers:7117\", \"app-outrigger-4.app-outrigger-peers:7117\"]\n\n[socket]\n  mode = \"0660\"\n  path = \"/run/outrigger/outrigger.sock\"\n"
 kind: ConfigMap
 metadata:
@@ -53,6 +54,12 @@ spec:
           app.kubernetes.io/instance: app
           app.kubernetes.io/name: outrigger
           outrigger/cluster: app-outrigger
+    - podSelector:
+        matchLabels:
+          outrigger/observer-of: app-outrigger
+    - podSelector:
+        matchLabels:
+          outrigger/test-of: app-outrigger
     ports:
     - port: 7117
       protocol: UDP
@@ -191,6 +198,7 @@ spec:
   backoffLimit: 3
   template:
     metadata:
+      annotations: {}
       labels:
         app.kubernetes.io/component: scale-down
     spec:
@@ -213,24 +221,27 @@ spec:
         name: remove
         resources:
           limits:
-            memory: 128Mi
+            memory: 1Gi
           requests:
-            cpu: 10m
-            memory: 32Mi
+            cpu: 100m
+            memory: 128Mi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
             drop:
             - ALL
           readOnlyRootFilesystem: true
-      restartPolicy: OnFailure
+      restartPolicy: Never
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
         runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
       serviceAccountName: app-outrigger-scale-down
+  ttlSecondsAfterFinished: 86400
 ---
 apiVersion: v1
 data:
@@ -292,6 +303,20 @@ metadata:
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: app-outrigger
   name: app-outrigger
+  namespace: prod
+---
+apiVersion: v1
+automountServiceAccountToken: false
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
+    outrigger/cluster: app-outrigger
+  name: app-outrigger-observer
   namespace: prod
 ---
 apiVersion: apps/v1
@@ -446,10 +471,10 @@ spec:
         name: outrigger-join
         resources:
           limits:
-            memory: 64Mi
+            memory: 1Gi
           requests:
-            cpu: 10m
-            memory: 16Mi
+            cpu: 100m
+            memory: 128Mi
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:
@@ -515,7 +540,7 @@ kind: Pod
 metadata:
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-delete-policy: before-hook-creation
   labels:
     app.kubernetes.io/component: test
     outrigger/test-of: app-outrigger
@@ -532,10 +557,10 @@ spec:
     name: node-0
     resources:
       limits:
-        memory: 64Mi
+        memory: 1Gi
       requests:
-        cpu: 10m
-        memory: 16Mi
+        cpu: 100m
+        memory: 128Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -550,10 +575,10 @@ spec:
     name: node-1
     resources:
       limits:
-        memory: 64Mi
+        memory: 1Gi
       requests:
-        cpu: 10m
-        memory: 16Mi
+        cpu: 100m
+        memory: 128Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -568,10 +593,10 @@ spec:
     name: node-2
     resources:
       limits:
-        memory: 64Mi
+        memory: 1Gi
       requests:
-        cpu: 10m
-        memory: 16Mi
+        cpu: 100m
+        memory: 128Mi
     securityContext:
       allowPrivilegeEscalation: false
       capabilities:
@@ -581,8 +606,12 @@ spec:
   enableServiceLinks: false
   restartPolicy: Never
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
     runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
     seccompProfile:
       type: RuntimeDefault
+  serviceAccountName: app-outrigger-observer
+  terminationGracePeriodSeconds: 60

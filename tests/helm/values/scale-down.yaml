@@ -1,4 +1,4 @@
-# Five pods become three.
+# Five pods become three, by hooks.
 replicas: 3
 cluster: { initialReplicas: 5 }
-scaling: { previousReplicas: 5 }
+scaling: { hooks: true, previousReplicas: 5 }

@@ -1,0 +1,37 @@
+{{/* The application's container, in the StatefulSet or in the Deployment. */}}
+{{- define "outrigger.application" -}}
+{{- with .Values.application -}}
+- name: application
+  image: {{ default (include "outrigger.image" $) .image }}
+  imagePullPolicy: {{ .imagePullPolicy }}
+  {{- with .command }}
+  command: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- /* Under rules of access the placeholder prints no client's data into the log. */}}
+  {{- $watch := empty ($.Values.access).rules | ternary (list "watch") (list "watch" "--ns=placeholder") }}
+  {{- with (or .args (and (not .image) (not .command) $watch)) }}
+  args: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  env:
+    {{- include "outrigger.applicationEnv" $ | nindent 4 }}
+    {{- with .env }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  {{- range $key := list "envFrom" "ports" "resources" "livenessProbe" "readinessProbe" "startupProbe" }}
+  {{- with index $.Values.application $key }}
+  {{ $key }}: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- end }}
+  {{- $context := include "outrigger.applicationSecurityContext" $ | fromYaml }}
+  {{- /* The placeholder gets in by the sidecar's rule of access. */}}
+  {{- if and ($.Values.observers).enabled ($.Values.access).rules (not (or .image .command .args)) }}
+  {{- $_ := set $context "runAsGroup" (include "outrigger.asObserver" (list $ "outrigger.administrator") | fromJson).gid }}
+  {{- end }}
+  securityContext: {{- toYaml $context | nindent 4 }}
+  volumeMounts:
+    {{- include "outrigger.applicationVolumeMounts" $ | nindent 4 }}
+    {{- with .volumeMounts }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end }}
+{{- end -}}

@@ -1,0 +1,87 @@
+{{/*
+The sidecar for a Deployment, a Job or a DaemonSet: an observer, which has no vote and keeps its copies in an emptyDir. With this chart as
+a dependency, which runs the voters:
+
+  template:
+    metadata:
+      labels: {{- include "outrigger.observerPodLabels" .Subcharts.outrigger | nindent 8 }}
+      annotations: {{- include "outrigger.observerPodAnnotations" .Subcharts.outrigger | nindent 8 }}
+    spec:
+      {{- include "outrigger.observerPodSpec" .Subcharts.outrigger | nindent 6 }}
+      initContainers: {{- include "outrigger.observerSidecar" .Subcharts.outrigger | nindent 8 }}
+      containers:
+        - name: app
+          env: {{- include "outrigger.applicationEnv" .Subcharts.outrigger | nindent 12 }}
+          volumeMounts: {{- include "outrigger.applicationVolumeMounts" .Subcharts.outrigger | nindent 12 }}
+      volumes: {{- include "outrigger.observerVolumes" .Subcharts.outrigger | nindent 8 }}
+
+A pod that leaves `outrigger.observerPodSpec` out needs an `fsGroup`, of any number.
+*/}}
+
+{{- define "outrigger.observerSidecar" -}}
+{{ include "outrigger.asObserver" (list . "outrigger.node") }}
+  restartPolicy: Always
+{{- end -}}
+
+{{- define "outrigger.observerVolumes" -}}
+{{ include "outrigger.asObserver" (list . "outrigger.volumes") }}
+{{- end -}}
+
+{{/* None of the voters' labels: their Services and their budget must not count these pods. */}}
+{{- define "outrigger.observerPodLabels" -}}
+outrigger/observer-of: {{ include "outrigger.fullname" . }}
+{{- end -}}
+
+{{- define "outrigger.observerPodAnnotations" -}}
+{{ include "outrigger.asObserver" (list . "outrigger.podAnnotations") }}
+{{- end -}}
+
+{{- define "outrigger.observerPodSpec" -}}
+serviceAccountName: {{ include "outrigger.observerServiceAccountName" . }}
+automountServiceAccountToken: false
+enableServiceLinks: false
+terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- end -}}
+
+{{/* Not the voters', which may have the backups' role. */}}
+{{- define "outrigger.observerServiceAccountName" -}}
+{{- $made := empty .Values.serviceAccount.create | ternary "default" (printf "%s-observer" (include "outrigger.fullname" .)) -}}
+{{- default $made ((.Values.observers).serviceAccount).existingName -}}
+{{- end -}}
+
+{{/* Of the pods of this chart's own Deployment. */}}
+{{- define "outrigger.deploymentSelectorLabels" -}}
+app.kubernetes.io/name: {{ include "outrigger.name" . }}
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{ include "outrigger.observerPodLabels" . }}
+{{- end -}}
+
+{{/* Takes a scope and the name of a template, and renders that with an observer's values. */}}
+{{- define "outrigger.asObserver" -}}
+{{- $scope := first . -}}
+{{- $values := deepCopy (omit $scope.Values "backup" "redisService") -}}
+{{- $own := ($values.observers).sidecar | default dict -}}
+{{- /* An observer makes no backups and gets no credentials. But its first write would keep a new cluster from filling itself, so it
+has to wait as the voters do. The path is never opened. */ -}}
+{{- if and ($scope.Values.backup).to $scope.Values.backup.restoreIfNew -}}
+{{- $_ := set $values "backup" (dict "to" "/the-voters-backups" "restoreIfNew" true) -}}
+{{- end -}}
+{{- $env := list -}}
+{{- range $values.sidecar.env -}}
+{{- if regexMatch "^OUTRIGGER__(ACCESS|LIMITS|STORE|TIMEOUTS|CLUSTER)__" .name -}}
+{{- $env = append $env . -}}
+{{- end -}}
+{{- end -}}
+{{- $resources := dict "requests" (dict "cpu" "10m" "memory" "64Mi") "limits" (($values.sidecar.resources).limits | default dict) -}}
+{{- $_ := set $values "sidecar" (dict
+  "startApplicationWhen" ($own.startApplicationWhen | default "ready")
+  "resources" ($own.resources | default $resources)
+  "env" (concat $env ($own.env | default list))
+  "volumeMounts" $own.volumeMounts) -}}
+{{- $_ = set $values "persistence" (dict "emptyDirSizeLimit" $own.emptyDirSizeLimit) -}}
+{{- /* The pod's user is anybody's, and many images run as 65532:65532. A group of its own keeps the chart's rule of access to the sidecar. */ -}}
+{{- $context := mergeOverwrite (pick $values.podSecurityContext "runAsNonRoot" "runAsUser" "seccompProfile") $values.containerSecurityContext -}}
+{{- $_ = set $values "containerSecurityContext" (set $context "runAsGroup" 65531) -}}
+{{- include (last .) (dict "Values" $values "Release" $scope.Release "Chart" $scope.Chart "IsObserver" true) -}}
+{{- end -}}

@@ -1,0 +1,60 @@
+{{- /* Renders nothing. Refuses what would stop the cluster or lose its data. What is looked up is not checked by `helm template`. */ -}}
+{{- $replicas := int .Values.replicas }}
+{{- $founders := int (include "outrigger.initialReplicas" .) }}
+{{- $workload := include "outrigger.workloadName" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $usesHooks := include "outrigger.usesHooks" . }}
+{{- $founding := lookup "v1" "ConfigMap" $namespace (include "outrigger.foundingName" .) }}
+{{- $running := lookup "apps/v1" "StatefulSet" $namespace $workload }}
+
+{{- if not $founders }}
+{{- fail "replicas: got 0 for a new cluster, want 1 or more, or cluster.initialReplicas beside it" }}
+{{- end }}
+{{- if and $founding (ne $founding.data.voters (include "outrigger.voters" .)) }}
+{{- fail (printf "workload.name: got %q, want the name of the pods that founded this cluster: %s" $workload $founding.data.voters) }}
+{{- end }}
+{{- if and $usesHooks (or (.Values.observers).enabled (.Values.injection).enabled) }}
+{{- fail (printf "image: got %s, which runs with scaling.hooks; observers and injection want 0.2.0 or later. If it is that, set scaling.hooks=false" (include "outrigger.image" .)) }}
+{{- end }}
+
+{{- if not .Values.skipChecks }}
+{{- $override := "skipChecks=true overrides this" }}
+{{- if and (not .Values.persistence.enabled) (eq $replicas 2) }}
+{{- fail (printf "replicas: got 2 without persistence, want 1, or 3 or more: the first pod to be replaced would end the quorum for good. %s" $override) }}
+{{- end }}
+{{- if and (not .Values.persistence.enabled) (eq $replicas 0) }}
+{{- fail (printf "replicas: got 0 without persistence, which deletes all data. %s" $override) }}
+{{- end }}
+
+{{- if and $founding (not $running) $replicas (lt $replicas $founders) }}
+{{- if not (lookup "v1" "PersistentVolumeClaim" $namespace (printf "%s-%s-0" (include "outrigger.dataVolumeName" .) $workload)) }}
+{{- fail (printf "replicas: got %d, want %d: ConfigMap %s is left from a cluster of that size, and new volumes would wait for all its pods. To start over, delete that ConfigMap. %s" $replicas $founders $founding.metadata.name $override) }}
+{{- end }}
+{{- end }}
+
+{{- if $running }}
+{{- range $running.spec.template.spec.volumes }}
+{{- if and (eq .name "outrigger-identity") $running.spec.replicas (ne (hasKey . "csi") (eq $.Values.identity.type "certManager")) }}
+{{- fail (printf "identity.type: got %s, want the one that the pods run with: old and new pods would refuse each other. %s" $.Values.identity.type $override) }}
+{{- end }}
+{{- end }}
+
+{{- if and (include "outrigger.readsApi" .) $replicas (lt $replicas (int $running.spec.replicas)) }}
+{{- if not (contains "OUTRIGGER_STATEFUL_SET" (toJson $running.spec.template)) }}
+{{- fail (printf "replicas: got %d, want %d for this upgrade: the pods that run now would go with their votes. Lower it in the next one. %s" $replicas (int $running.spec.replicas) $override) }}
+{{- end }}
+{{- $staying := 0 }}
+{{- $going := 0 }}
+{{- range $number := until (int $running.spec.replicas) }}
+{{- range ((lookup "v1" "Pod" $namespace (printf "%s-%d" $workload $number)).status).conditions }}
+{{- if and (eq .type "Ready") (eq .status "True") }}
+{{- if lt $number $replicas }}{{ $staying = add1 $staying }}{{ else }}{{ $going = add1 $going }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and $going (le (mul 2 $staying) $replicas) }}
+{{- fail (printf "replicas: got %d, but only %d of the pods that would stay are ready, which is no majority. Repair them first. %s" $replicas $staying $override) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

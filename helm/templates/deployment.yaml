@@ -1,0 +1,78 @@
+{{- if (.Values.observers).enabled }}
+{{- $observers := .Values.observers }}
+{{- $name := printf "%s-app" (include "outrigger.fullname" .) }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "outrigger.labels" . | nindent 4 }}
+spec:
+  {{- if not ($observers.autoscaling).enabled }}
+  replicas: {{ dig "replicas" 2 $observers }}
+  {{- end }}
+  {{- with $observers.strategy }}
+  strategy: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  selector:
+    matchLabels: {{- include "outrigger.deploymentSelectorLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "outrigger.deploymentSelectorLabels" . | nindent 8 }}
+        {{- with merge dict ($observers.podLabels | default dict) .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      annotations:
+        kubectl.kubernetes.io/default-container: application
+        {{- include "outrigger.observerPodAnnotations" . | nindent 8 }}
+        {{- with merge dict ($observers.podAnnotations | default dict) .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      {{- include "outrigger.observerPodSpec" . | nindent 6 }}
+      {{- $scheduling := include "outrigger.nonVoterScheduling" . | fromYaml }}
+      {{- range $key, $value := include "outrigger.scheduling" $observers | fromYaml }}
+      {{- $_ := set $scheduling $key $value }}
+      {{- end }}
+      {{- include "outrigger.scheduling" $scheduling | nindent 6 }}
+      initContainers:
+        {{- include "outrigger.observerSidecar" . | nindent 8 }}
+      containers:
+        {{- include "outrigger.application" . | nindent 8 }}
+      volumes:
+        {{- include "outrigger.observerVolumes" . | nindent 8 }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+{{- if ($observers.autoscaling).enabled }}
+{{- $scaling := merge dict $observers.autoscaling (dict "minReplicas" 2 "maxReplicas" 10 "targetCPUUtilizationPercentage" 80) }}
+{{- if gt (int $scaling.minReplicas) (int $scaling.maxReplicas) }}
+{{- fail (printf "observers.autoscaling.maxReplicas: got %d, want minReplicas (%d) or more" (int $scaling.maxReplicas) (int $scaling.minReplicas)) }}
+{{- end }}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "outrigger.labels" . | nindent 4 }}
+spec:
+  scaleTargetRef: { apiVersion: apps/v1, kind: Deployment, name: {{ $name }} }
+  minReplicas: {{ $scaling.minReplicas }}
+  maxReplicas: {{ $scaling.maxReplicas }}
+  metrics:
+    {{- with $scaling.metrics }}
+    {{- toYaml . | nindent 4 }}
+    {{- else }}
+    - type: ContainerResource
+      containerResource:
+        name: cpu
+        container: application
+        target: { type: Utilization, averageUtilization: {{ $scaling.targetCPUUtilizationPercentage }} }
+    {{- end }}
+  {{- with $scaling.behavior }}
+  behavior: {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,8 @@
+apiVersion: v2
+name: shop
+description: A chart of one's own that adds the sidecar to a Job and a DaemonSet
+version: 0.1.0
+dependencies:
+  - name: outrigger
+    version: 0.2.0
+    repository: file://../../../helm

@@ -1,0 +1,88 @@
+"""Which pod gets what: observers, the test and the job, beside the voters."""
+
+import json
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+from conftest import CHART, HERE, OLD_IMAGE, merged, render
+from test_chart import check, pod_environment
+
+Values = dict[str, Any]
+OBSERVERS = {"observers": {"enabled": True}}
+SKIP = "eks.amazonaws.com/skip-containers"
+
+
+def test_observers_get_none_of_the_voters_credentials(program: str, tmp_path: Path) -> None:
+    values = {
+        "backup": {"to": "s3://private", "credentialsSecret": "private", "keySecret": "private", "restoreIfNew": True},
+        "serviceAccount": {"name": "private", "annotations": {"role": "private"}},
+        "sidecar": {"env": [{"name": "AWS_SECRET_ACCESS_KEY", "value": "private"}]},
+        "redisPort": 6379,
+        "redisService": {"enabled": True, "tlsSecret": "private"},
+        "access": {"tokensSecret": "tokens", "rules": [{"token_file": "acme", "orgs": ["acme"], "allow": "write"}]},
+    }
+    manifests = render(merged(OBSERVERS, values))
+    check(manifests)
+    toml = manifests.one("ConfigMap", "app-outrigger")["data"]["observer.toml"]
+    account = manifests.one("ServiceAccount", "app-outrigger-observer")
+    assert "private" not in json.dumps([toml, account, manifests.one("Deployment"), manifests.one("Pod")])
+    (tmp_path / "toml").write_text(toml)
+    environment = pod_environment(render(), "web-x", "10.0.0.7")
+    read = tomllib.loads(subprocess.check_output([program, "check-config", tmp_path / "toml"], env=environment, text=True))
+    assert read["socket"]["listen"] == "127.0.0.1:6379" and "tls" not in read["socket"]
+    # Or its application's first write would keep a new cluster from being restored.
+    assert read["backup"]["restore_if_new"]
+
+
+def test_the_applications_service_and_ports_go_with_it_to_the_deployment() -> None:
+    application = {"ports": [{"containerPort": 8080}], "service": {"enabled": True}}
+    manifests = render({**OBSERVERS, "application": application})
+    assert "outrigger/observer-of" in manifests.one("Service", "app-outrigger")["spec"]["selector"]
+    assert ["8080" in json.dumps(policy) for policy in manifests.of("NetworkPolicy")] == [False, True]
+    assert manifests.one("StatefulSet")["spec"]["template"]["spec"]["containers"] == [manifests.sidecar()]
+
+
+@pytest.mark.parametrize(("given", "replicas"), [({}, 2), ({"replicas": 0}, 0), ({"autoscaling": {"enabled": True}}, None)])
+def test_an_upgrade_leaves_the_replicas_to_an_autoscaler(given: Values, replicas: int | None) -> None:
+    assert render(merged(OBSERVERS, {"observers": given})).one("Deployment")["spec"].get("replicas") == replicas
+
+
+def test_a_chart_of_ones_own_adds_observers(tmp_path: Path) -> None:
+    own = shutil.copytree(HERE / "observer-chart", tmp_path / "shop")
+    shutil.copytree(CHART, own / "charts/outrigger")
+    manifests = render(chart=own)
+    check(manifests)
+    ours = render(OBSERVERS).one("Deployment")["spec"]["template"]["spec"]["initContainers"]
+    for kind in ("Job", "DaemonSet"):
+        assert manifests.one(kind)["spec"]["template"]["spec"]["initContainers"] == ours
+
+
+@pytest.mark.parametrize("way", [{}, OBSERVERS, OLD_IMAGE])
+def test_every_pod_passes_the_same_taints_and_quotas(way: Values) -> None:
+    """The test and the job stayed pending on tainted machines, and a quota on limits.cpu let no pod be made."""
+    placed = {"tolerations": [{"operator": "Exists"}], "nodeSelector": {"disk": "ssd"}, "priorityClassName": "high"}
+    limited = {"resources": {"limits": {"cpu": "2"}}}
+    values = {"sidecar": limited, "application": limited, "podLabels": {"a": "b"}, "podAnnotations": {"a": "b"}}
+    manifests = render(merged(way, placed, values, {"podSecurityContext": {"runAsUser": 7}}))
+    templates = [made["spec"]["template"] for made in manifests.objects if "template" in made.get("spec", {})]
+    for pod in [manifests.one("Pod"), *templates]:
+        spec = pod["spec"]
+        assert placed.items() <= spec.items() and spec["securityContext"]["runAsUser"] == 7
+        assert pod["metadata"]["labels"]["a"] == pod["metadata"]["annotations"]["a"] == "b"
+        assert {one["resources"]["limits"]["cpu"] for one in spec.get("initContainers", []) + spec["containers"]} == {"2"}
+
+
+def test_the_application_gets_neither_the_backups_role_nor_the_nodes_token() -> None:
+    def pod(values: Values) -> Values:
+        return render(values).one("StatefulSet")["spec"]["template"]
+
+    backed_up = {"backup": {"to": "s3://backups"}}
+    assert "application" in pod(backed_up)["metadata"]["annotations"][SKIP].split(",")
+    assert pod({**backed_up, "podAnnotations": {SKIP: ""}})["metadata"]["annotations"][SKIP] == ""
+    assert SKIP not in pod({})["metadata"]["annotations"]
+    assert "outrigger-api" not in json.dumps(pod({})["spec"]["containers"])
+    assert all(rule["verbs"] == ["get"] and rule["resourceNames"] for rule in render().one("Role")["rules"])
