@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use crate::common::{Cluster, PATIENCE};
 use crate::operator::done;
 
-/// Procedures that need Kubernetes, and the tests of tests/helm that do what they say.
+/// Procedures that need Kubernetes, and the tests of tests/helm and tests/kubernetes that do what they say.
 const BY_THE_CHART: [(&str, &[&str]); 5] = [
     (
         "Install",
@@ -20,9 +20,9 @@ const BY_THE_CHART: [(&str, &[&str]); 5] = [
             "test_pods_that_lose_their_emptydir_one_after_the_other_lose_nothing",
         ],
     ),
-    ("Scale", &["test_three_pods_become_five_and_three_again", "test_a_rollback_takes_votes_away_too"]),
+    ("Scale", &["test_votes_follow_pods_through_upgrades_rollbacks_and_kubectl_scale", "test_a_rollback_takes_votes_away_too"]),
+    ("Uninstall", &["test_uninstall_and_start_over_from_rendered_manifests"]),
     ("Replace a node", &["test_pods_that_lose_their_emptydir_one_after_the_other_lose_nothing"]),
-    ("A majority of the voters is lost", &["test_three_pods_become_five_and_three_again"]),
 ];
 
 pub(crate) fn read(file: &str) -> String {
@@ -116,6 +116,7 @@ impl Step {
 fn untried(page: &str) -> Vec<String> {
     let here = ["files", "recovery", "routine"].map(|file| read(&format!("tests/operations/{file}.rs"))).concat();
     let chart = ["chart", "pods", "upgrade"].map(|file| read(&format!("tests/helm/test_{file}.py"))).concat();
+    let chart = chart + &read("tests/kubernetes/test_voters.py");
     let is_tried = |(heading, code): &(String, Vec<String>)| {
         let is_there = |test: &&str| chart.contains(&format!("def {test}("));
         let by_chart = BY_THE_CHART.iter().any(|(of, tests)| of == heading && tests.iter().all(is_there));

@@ -1,0 +1,108 @@
+"""Votes follow pods, and no acknowledged write is lost on the way."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+from installation import CHART, ROOT, SET, CommandFailed, Installation, until, writing
+
+
+def test_votes_follow_pods_through_upgrades_rollbacks_and_kubectl_scale(app: Installation) -> None:
+    app.install(writing())
+    # It failed unless one had waited for the pods.
+    assert f"voters {SET}-0, {SET}-1, {SET}-2; a key was written" in app.test()
+
+    # A scale-down that Kubernetes refused left three pods with one vote, and one lost disk then lost a write.
+    with pytest.raises(CommandFailed, match="Forbidden"):
+        app.upgrade("replicas=1,persistence.size=30Gi")
+    app.helm("rollback", "app", "1")
+    app.settled(3)
+    assert app.status()["epoch"] == 1
+    disk = app.status()["nodes"][0]["storage_id"]
+    app.kubectl("delete", "pvc", f"outrigger-data-{SET}-0", "--wait=false")
+    app.kubectl("delete", "pod", f"{SET}-0")
+    app.settled(3)
+    assert app.status()["nodes"][0]["storage_id"] != disk
+    app.nothing_is_lost()
+
+    # A majority goes at once, which ended the quorum.
+    for replicas in (5, 2):
+        app.scale(replicas)
+        app.settled(replicas)
+        app.nothing_is_lost()
+
+    # The one pod that stays is told to stop at the same moment.
+    app.scale(3)
+    app.settled(3)
+    app.upgrade("replicas=1,podLabels.round=2", *force_conflicts(app))
+    app.settled(1)
+    app.nothing_is_lost()
+
+
+def force_conflicts(app: Installation) -> list[str]:
+    """Helm 4 leaves `replicas` to kubectl once that has set it."""
+    return [] if app.helm("version", "--short").startswith("v3") else ["--force-conflicts"]
+
+
+def test_too_few_pods_are_red_and_a_rollback_needs_no_quorum(app: Installation) -> None:
+    app.install(writing())
+    app.settled(3)
+    app.nothing_is_lost()
+    app.upgrade("replicas=0")
+    app.rolled_out(0)
+    app.upgrade("replicas=1,test.timeoutSeconds=5")
+    until("status names the way out", lambda: "scale to 3 replicas first" in app.outrigger("status"))
+    metrics = app.kubectl("get", "--raw", f"/api/v1/namespaces/{app.namespace}/pods/{SET}-0:9464/proxy/metrics")
+    assert "\noutrigger_voters_mismatch 1" in metrics
+    with pytest.raises(CommandFailed, match="waiting: "):
+        app.test()
+    app.helm("rollback", "app", "1")
+    app.settled(3)
+    app.nothing_is_lost()
+
+    # Nodes that cannot read the StatefulSet say so, and serve on.
+    app.upgrade("rbac.create=false")
+    until("status names the right", lambda: f"get statefulsets/{SET}/scale" in app.outrigger("status"))
+    with pytest.raises(CommandFailed, match="votes do not follow pods"):
+        app.outrigger("cluster", "check", "--admin-port=9464")
+    app.nothing_is_lost()
+
+
+def test_uninstall_and_start_over_from_rendered_manifests(app: Installation, tmp_path: Path) -> None:
+    # The placeholder ignored SIGTERM as process 1: its pod would outlast the test's patience.
+    app.install({"replicas": 2, "terminationGracePeriodSeconds": 3600})
+    app.settled(2)
+    app.helm("uninstall", "app")
+    until("the pods are gone", lambda: not app.pods())
+    app.kubectl("delete", "pvc", "-l", f"outrigger/cluster={SET}")
+    with pytest.raises(CommandFailed, match="To start over, delete that ConfigMap"):
+        app.install({"replicas": 1})
+    app.kubectl("delete", f"configmap/{SET}-founding", f"secret/{SET}-key", f"pod/{SET}-health", "--ignore-not-found")
+
+    app.kubectl("create", "secret", "generic", "key", "--from-literal=cluster.key=a-key-for-this-test-alone")
+    values = {**writing(), "cluster": {"initialReplicas": 1}, "identity": {"secret": {"existingName": "key"}}}
+    for replicas in (3, 1):
+        rendered = app.helm("template", "app", CHART, "--no-hooks", "-f", "-", given={**values, "replicas": replicas})
+        (tmp_path / "app.yaml").write_text(rendered)
+        app.kubectl("apply", "-f", tmp_path / "app.yaml")
+        app.settled(replicas)
+        app.nothing_is_lost()
+
+
+@pytest.mark.skipif("RELEASED_COMMIT" not in os.environ, reason="tests/released/run builds the released program")
+def test_the_upgrade_from_the_released_chart_gives_a_lost_vote_back(app: Installation, tmp_path: Path) -> None:
+    archive = subprocess.check_output(["git", "archive", os.environ["RELEASED_COMMIT"], "helm"], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
+    app.install({**writing(), "cluster": {"initialReplicas": 1}}, tmp_path / "helm")
+    app.settled(3)
+    app.nothing_is_lost()
+    # As a failed scale-down of that chart left it.
+    app.outrigger("cluster", "remove", f"{SET}-2", "--within=2m")
+    with pytest.raises(CommandFailed, match="Lower it in the next one"):
+        app.upgrade("replicas=1")
+    app.upgrade("replicas=3")
+    app.settled(3)
+    assert app.status()["scaling"] == {"replicas": 3, "mismatch": None}
+    assert "in order" in app.test()
+    app.nothing_is_lost()
