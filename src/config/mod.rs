@@ -27,6 +27,7 @@ use std::path::Path;
 
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
 use crate::traces::TraceSettings;
+use crate::transport::port_identity::PortIdentity;
 
 pub use crate::api::access::{Rule, ShardPattern};
 pub use crate::api::limits::{OrgLimit, ShardLimit};
@@ -103,6 +104,8 @@ pub struct Setup {
     pub shard_limits: Vec<ShardLimit>,
     /// `socket.browser`, whether the TCP port serves the key browser: for `Node::start_with`.
     pub browser: bool,
+    /// `socket.tls`, the certificate of the TCP port.
+    pub(crate) tls: Option<PortIdentity>,
     /// `node.memory_max` in bytes, or else the limit of the process's control group: for `Node::start_with`.
     pub memory_max: Option<u64>,
     /// What `OUTRIGGER_STATEFUL_SET` names.
@@ -122,6 +125,7 @@ impl From<Config> for Setup {
             quorum_reads: Vec::new(),
             shard_limits: Vec::new(),
             browser: false,
+            tls: None,
             memory_max: None,
             stateful_set: None,
             traces: None,
@@ -149,6 +153,7 @@ impl Setup {
             shard_limits: access::shard_limits(&layers)?,
             browser: validate::browser(&layers, &config.access)?,
             stateful_set: kubernetes::stateful_set(environment)?,
+            tls: validate::port_identity(&layers, &config.access)?,
             traces: traces::settings(&layers, environment)?,
             org_metrics_max: validate::org_metrics_max(&layers)?,
             backup: validate::backup(&layers)?,

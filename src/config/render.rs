@@ -17,6 +17,7 @@ pub(super) fn to_toml(
         quorum_reads,
         shard_limits,
         browser,
+        tls,
         memory_max,
         traces,
         backup,
@@ -43,6 +44,8 @@ pub(super) fn to_toml(
         ("replies_total_size_max", text(size(config.socket.replies_total_size_max))),
     ];
     socket.extend(listen.map(|address| ("listen", text(address))));
+    socket
+        .extend(tls.as_ref().map(|tls| ("tls", format!("{{ cert = {}, key = {} }}", path(&tls.cert), path(&tls.key)))));
     socket.extend(browser.then(|| ("browser", true.to_string())));
     socket.extend((!quorum_reads.is_empty()).then(|| ("quorum_reads", list(quorum_reads))));
     section("socket", &socket);
