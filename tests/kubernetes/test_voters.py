@@ -35,7 +35,7 @@ def test_votes_follow_pods_through_upgrades_rollbacks_and_kubectl_scale(app: Ins
     # The one pod that stays is told to stop at the same moment.
     app.scale(3)
     app.settled(3)
-    app.upgrade("replicas=1,podLabels.round=2", *force_conflicts(app))
+    app.upgrade("replicas=1,podLabels.round=second", *force_conflicts(app))
     app.settled(1)
     app.nothing_is_lost()
 

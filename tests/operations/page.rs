@@ -20,7 +20,13 @@ const BY_THE_CHART: [(&str, &[&str]); 5] = [
             "test_pods_that_lose_their_emptydir_one_after_the_other_lose_nothing",
         ],
     ),
-    ("Scale", &["test_votes_follow_pods_through_upgrades_rollbacks_and_kubectl_scale", "test_a_rollback_takes_votes_away_too"]),
+    (
+        "Scale",
+        &[
+            "test_votes_follow_pods_through_upgrades_rollbacks_and_kubectl_scale",
+            "test_a_rollback_takes_votes_away_too",
+        ],
+    ),
     ("Uninstall", &["test_uninstall_and_start_over_from_rendered_manifests"]),
     ("Replace a node", &["test_pods_that_lose_their_emptydir_one_after_the_other_lose_nothing"]),
 ];

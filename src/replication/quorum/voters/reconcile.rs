@@ -22,6 +22,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(500);
 const PRECEDENCE: Duration = Duration::from_secs(2);
 /// How long a pod whose vote was taken by hand, or by a hook, waits before it asks again: it may be about to go.
 const REMOVED_PAUSE: Duration = Duration::from_secs(20);
+/// After so many failed reads in a row, a voter that is told to stop goes by the replicas that it read last.
+const FAILED_READS_MAX: usize = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Departure {
@@ -42,6 +44,7 @@ pub(crate) struct Reconciler {
 struct RoundMemory {
     /// As last read.
     replicas: usize,
+    failed_reads: usize,
     /// The change that is due, and for how long it has been.
     due: Option<(VoterChange, Duration)>,
     has_voted: bool,
@@ -106,6 +109,7 @@ impl Reconciler {
         let peers = replicator.status().peers.into_iter().filter(|peer| peer.live && !peer.forgot);
         let connected: BTreeSet<_> = peers.map(|peer| peer.slot).chain(slot).collect();
         memory.replicas = *read.as_ref().unwrap_or(&memory.replicas);
+        memory.failed_reads = if read.is_ok() { 0 } else { memory.failed_reads.saturating_add(1) };
         let wanted =
             WantedVoters { set: &self.set, replicas: memory.replicas, membership: &membership, connected: &connected };
         self.show(&read, &wanted);
@@ -127,7 +131,7 @@ impl Reconciler {
             }
             memory.due = Some((change, waited + BUSY_PAUSE));
         }
-        wanted.must_stay(me) || memory.awaits_vote
+        wanted.must_stay(me) || memory.awaits_vote || (votes && (1..FAILED_READS_MAX).contains(&memory.failed_reads))
     }
 
     fn show(&self, read: &Result<usize, String>, wanted: &WantedVoters<'_>) {
