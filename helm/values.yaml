@@ -87,7 +87,7 @@ observers:
   sidecar:
     # As sidecar.startApplicationWhen. A new observer has nothing to read until it has joined.
     startApplicationWhen: ready
-    # Empty: requests of 10m and 64Mi, and the limits of sidecar.resources.
+    # Empty: requests of 50m and 64Mi, and the limits of sidecar.resources. On a busy machine the request is all the CPU it gets.
     resources: {}
     # Of sidecar.env, observers get only the settings of [access], [limits], [store], [timeouts] and [cluster].
     env: []

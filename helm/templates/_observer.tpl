@@ -73,7 +73,7 @@ has to wait as the voters do. The path is never opened. */ -}}
 {{- $env = append $env . -}}
 {{- end -}}
 {{- end -}}
-{{- $resources := dict "requests" (dict "cpu" "10m" "memory" "64Mi") "limits" (($values.sidecar.resources).limits | default dict) -}}
+{{- $resources := dict "requests" (dict "cpu" "50m" "memory" "64Mi") "limits" (($values.sidecar.resources).limits | default dict) -}}
 {{- $_ := set $values "sidecar" (dict
   "startApplicationWhen" ($own.startApplicationWhen | default "ready")
   "resources" ($own.resources | default $resources)

@@ -28,7 +28,7 @@ def test_a_deployment_scales_and_rolls_out_and_no_vote_is_touched(app: Installat
         app.nothing_is_lost(pods)
         until("each hears all", lambda: all(app.recorded(f"heard-{pod}") >= set(pods) for pod in pods))
 
-    app.install({**writing(pause=2), "observers": {"enabled": True}})
+    app.install({**writing(pause=3), "observers": {"enabled": True}})
     all_hear_each_other(2)
     app.scale(20, DEPLOYMENT)
     all_hear_each_other(20)
