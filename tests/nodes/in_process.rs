@@ -60,7 +60,7 @@ pub(crate) fn client(dir: &Path, name: &str) -> Client {
 #[tokio::test(flavor = "multi_thread")]
 async fn whole_nodes_in_one_process() {
     let _alone = ALONE.lock().await;
-    three_nodes_agree_over_quic_and_outlive_one().await;
+    Box::pin(three_nodes_agree_over_quic_and_outlive_one()).await;
     a_node_is_not_ready_while_another_has_its_socket().await;
     Box::pin(rejected_and_busy_over_the_socket()).await;
 }
