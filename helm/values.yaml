@@ -264,7 +264,7 @@ topologySpread:
   zone: ScheduleAnyway
 
 # Lets one pod be evicted at a time, whatever their number: that holds at every moment of a change of voters, which no number made of
-# `replicas` would. The next drain waits until that pod is back. Not made below three pods: there none can be lost, and a budget that
+# `replicas` would. The next drain waits until that pod is back. No limit below three pods: there none can be lost, and a budget that
 # said so would keep machines from ever being drained.
 podDisruptionBudget:
   enabled: true

@@ -180,3 +180,11 @@ def test_what_this_cluster_cannot_take_is_refused_before_anything_is_applied(hel
     with pytest.raises(HelmError, match=words):
         helm.upgrade(CHART, "app", values)
     assert not cluster.log
+
+
+def test_a_scale_down_deletes_no_object(helm, cluster):
+    """After a failed upgrade to one pod, Helm 3 could not roll back: it missed the budget in that release."""
+    helm.install(CHART, "app", {})
+    helm.upgrade(CHART, "app", {"replicas": 1})
+    assert not [entry for entry in cluster.log if entry[0] == "DELETE"]
+    assert cluster.get("PodDisruptionBudget", "app-outrigger")["spec"]["maxUnavailable"] == "100%"

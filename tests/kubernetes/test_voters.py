@@ -53,9 +53,9 @@ def test_too_few_pods_are_red_and_a_rollback_needs_no_quorum(app: Installation) 
     app.rolled_out(0)
     app.upgrade("replicas=1,test.timeoutSeconds=5")
     until("status names the way out", lambda: "scale to 3 replicas first" in app.outrigger("status"))
-    metrics = app.kubectl("get", "--raw", f"/api/v1/namespaces/{app.namespace}/pods/{SET}-0:9464/proxy/metrics")
-    assert "\noutrigger_voters_mismatch 1" in metrics
-    with pytest.raises(CommandFailed, match="waiting: "):
+    metrics = f"/api/v1/namespaces/{app.namespace}/pods/{SET}-0:9464/proxy/metrics"
+    until("the alert's metric is set", lambda: "\noutrigger_voters_mismatch 1" in app.kubectl("get", "--raw", metrics))
+    with pytest.raises(CommandFailed, match=f"outrigger: {SET}-.*(voters|quorum)"):
         app.test()
     app.helm("rollback", "app", "1")
     app.settled(3)
