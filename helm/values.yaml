@@ -110,17 +110,21 @@ limits:
 
 # Backups that the cluster makes of itself (README.md, Backups).
 backup:
-  # s3://bucket/prefix; or the path of a volume that all pods share, from `extraVolumes` and `sidecar.volumeMounts`. Empty: none.
+  # s3://, gs:// or az://bucket/prefix; or the path of a volume that all pods share, from `extraVolumes` and `sidecar.volumeMounts`. Empty: none.
   to: ""
   every: 1h
   # How far back a restore can go.
   keep: 30d
   # A cluster that has never held a key fills itself from there, and serves only then.
   restoreIfNew: false
+  # How often the cluster reads back all of its latest backup. Empty: daily.
+  verifyEvery: ""
+  # Ask the metadata service for credentials, as Workload Identity on GKE needs.
+  instanceCredentials: false
   # The store's URL. Empty: Amazon's.
   endpoint: ""
   region: ""
-  # A Secret of yours with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Empty: a role from `serviceAccount.annotations`, or `sidecar.env`.
+  # A Secret of yours with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or another cloud's variables. Empty: a role from `serviceAccount.annotations`, or `sidecar.env`.
   credentialsSecret: ""
   # A Secret of yours whose `backup.key` encrypts the backups. Keep a copy elsewhere. Empty: not encrypted.
   keySecret: ""

@@ -72,6 +72,7 @@ pub mod telemetry;
 mod traces;
 #[doc(hidden)]
 pub mod transport;
+mod web;
 
 #[doc(inline)]
 pub use outrigger_client::{self as client, Client, token, types};

@@ -82,7 +82,7 @@ enum StopCause {
 
 async fn serve(
     start: LocalBoxFuture<'_, Result<Node, outrigger::node::Error>>,
-    Setup { config, listen, .. }: &Setup,
+    Setup { config, listen, backup, .. }: &Setup,
     reader: SetupReader,
     exit_with_parent: bool,
 ) -> Result<StopCause, Failure> {
@@ -128,8 +128,13 @@ async fn serve(
         error!(node = %name, %reason, "failed");
     }
     info!(node = %name, "draining; a second signal ends the process at once");
+    let mut unshipped = backup.as_ref().map(|_| "a second signal came first".to_owned());
+    let drain = async {
+        unshipped = node.finish_backups().await.err();
+        tokio::time::timeout(DRAIN_WITHIN, node.drain()).await
+    };
     tokio::select! {
-        drained = tokio::time::timeout(DRAIN_WITHIN, node.drain()) => match drained {
+        drained = drain => match drained {
             Ok(()) => info!(node = %name, "stopped"),
             Err(_) => warn!(node = %name, "not drained within {DRAIN_WITHIN:?}; nothing acknowledged is lost"),
         },
@@ -138,5 +143,11 @@ async fn serve(
             ended = StopCause::Told;
         }
     }
-    failed.map_or(Ok(ended), |reason| Err(Failure::Other(format!("node {name} failed: {reason}"))))
+    match (failed, unshipped) {
+        (Some(reason), _) => Err(Failure::Other(format!("node {name} failed: {reason}"))),
+        (None, Some(why)) if ended == StopCause::Told => Err(Failure::NotInTime(format!(
+            "the backups may lack the last writes of node {name}: {why}. Keep the disks until the cluster has made another backup"
+        ))),
+        (None, _) => Ok(ended),
+    }
 }

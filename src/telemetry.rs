@@ -93,6 +93,8 @@ metrics_table! {
     BACKUP_LAST, Gauge, "outrigger_backup_last_success_timestamp_seconds", "When the cluster's last good backup ended, in Unix seconds; 0 before the first. Only with backup.to.";
     BACKUP_SHIPPED, Gauge, "outrigger_backup_shipped_timestamp_seconds", "Up to when the cluster's changes are in its backups, in Unix seconds; 0 before the first backup that has rows.";
     BACKUP_INTERVAL, Gauge, "outrigger_backup_interval_seconds", "What backup.every is set to.";
+    BACKUP_VERIFIED, Gauge, "outrigger_backup_verified_timestamp_seconds", "When the cluster last read back all of its latest backup and found it sound, in Unix seconds; 0 before the first time.";
+    BACKUP_VERIFY_INTERVAL, Gauge, "outrigger_backup_verify_interval_seconds", "What backup.verify_every is set to.";
     BACKUP_HOLDER, Gauge, "outrigger_backup_holder", "1 on the node that makes the cluster's backups, 0 on the others.";
     BACKUP_UPLOADED, Counter, "outrigger_backup_uploaded_bytes_total", "Bytes of rows that this node's finished backups uploaded.";
     OPEN_SHARDS, Gauge, "outrigger_open_shards", "Shards held open.";

@@ -121,13 +121,20 @@ pub enum Error {
 
 /// Reads a file of tokens: at least one.
 pub fn read_file(path: &Path) -> Result<Vec<Token>, Error> {
-    Ok(read_lines(path)?.into_iter().map(|line| line.token).collect())
+    Ok(read_lines(path, FILE_TOKENS_MAX)?.into_iter().map(|line| line.token).collect())
+}
+
+/// As many as the file has room for: the keys of backups add up over the years.
+#[doc(hidden)]
+pub fn read_keys(path: &Path) -> Result<Vec<Token>, Error> {
+    Ok(read_lines(path, usize::MAX)?.into_iter().map(|line| line.token).collect())
 }
 
 /// All that a node takes by this file.
 #[doc(hidden)]
 pub fn read_digests(path: &Path) -> Result<Vec<TokenDigest>, Error> {
-    let spellings = read_lines(path)?.into_iter().flat_map(|line| [Some(line.token), line.verbatim]).flatten();
+    let spellings =
+        read_lines(path, FILE_TOKENS_MAX)?.into_iter().flat_map(|line| [Some(line.token), line.verbatim]).flatten();
     Ok(spellings.map(|token| TokenDigest::of(token.reveal().as_bytes())).collect())
 }
 
@@ -139,7 +146,7 @@ struct TokenLine {
     verbatim: Option<Token>,
 }
 
-fn read_lines(path: &Path) -> Result<Vec<TokenLine>, Error> {
+fn read_lines(path: &Path, tokens_max: usize) -> Result<Vec<TokenLine>, Error> {
     let unreadable = |source| Error::Unreadable { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
     // Of what was opened, not of what the name may lead to by now.
@@ -149,10 +156,10 @@ fn read_lines(path: &Path) -> Result<Vec<TokenLine>, Error> {
     }
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    parse_file(&bytes).map_err(|what| Error::Malformed { path: path.to_owned(), what })
+    parse_file(&bytes, tokens_max).map_err(|what| Error::Malformed { path: path.to_owned(), what })
 }
 
-fn parse_file(bytes: &[u8]) -> Result<Vec<TokenLine>, String> {
+fn parse_file(bytes: &[u8], tokens_max: usize) -> Result<Vec<TokenLine>, String> {
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("larger than {FILE_BYTES_MAX} bytes"));
     }
@@ -167,8 +174,8 @@ fn parse_file(bytes: &[u8]) -> Result<Vec<TokenLine>, String> {
     }
     match tokens.len() {
         0 => Err("there is no token in it".to_owned()),
-        1..=FILE_TOKENS_MAX => Ok(tokens),
-        count => Err(format!("{count} tokens, more than {FILE_TOKENS_MAX}")),
+        count if count <= tokens_max => Ok(tokens),
+        count => Err(format!("{count} tokens, more than {tokens_max}")),
     }
 }
 
@@ -229,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_file_has_one_token_per_line() {
-        let lines = parse_file(format!("# old\n\n{ONE}\r\n  {ONE}ffff  \n").as_bytes()).unwrap();
+        let lines = parse_file(format!("# old\n\n{ONE}\r\n  {ONE}ffff  \n").as_bytes(), FILE_TOKENS_MAX).unwrap();
         let tokens: Vec<_> = lines.into_iter().map(|line| line.token).collect();
         assert_eq!(tokens, [Token::parse(ONE).unwrap(), Token::parse(&format!("{ONE}ffff")).unwrap()]);
         for (text, why) in [
@@ -240,7 +247,7 @@ mod tests {
             ("x".repeat(TOKEN_BYTES_MAX + 1), "line 1"),
             (format!("{ONE}\n").repeat(FILE_TOKENS_MAX + 1), "more than 64"),
         ] {
-            let error = parse_file(text.as_bytes()).unwrap_err();
+            let error = parse_file(text.as_bytes(), FILE_TOKENS_MAX).unwrap_err();
             assert!(error.contains(why), "{error}");
             assert!(!error.contains("short") && !error.contains(ONE), "{error} gives a secret away");
         }

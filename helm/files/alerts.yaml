@@ -191,6 +191,16 @@ groups:
           summary: The backups of {{ $labels.job }} lack the changes of the last {{ $value | humanizeDuration }}
           description: These writes would be lost with the cluster. `outrigger status` on any node says why.
           runbook: docs/operations.md#outriggerchangesnotshipped
+      - alert: OutriggerBackupNotVerified
+        expr: >-
+          time() - max by (job) (outrigger_backup_verified_timestamp_seconds{job="@JOB@"})
+          > 2 * max by (job) (outrigger_backup_verify_interval_seconds{job="@JOB@"})
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: The latest backup of {{ $labels.job }} has not been read back whole for too long
+          description: It may not restore. `outrigger status` on any node says why.
+          runbook: docs/operations.md#outriggerbackupnotverified
       - alert: OutriggerMessagesMalformed
         expr: increase(outrigger_peer_messages_malformed_total{job="@JOB@"}[10m]) > 0
         labels: { severity: warning }

@@ -79,6 +79,8 @@ immutable ConfigMap that the pods read and every later upgrade looks up.
 {{- if (.Values.backup).to -}}
 {{- $backup := pick .Values.backup "to" "every" "keep" -}}
 {{- $_ := set $backup "restore_if_new" (default false .Values.backup.restoreIfNew) -}}
+{{- with .Values.backup.verifyEvery }}{{ $_ := set $backup "verify_every" . }}{{ end -}}
+{{- with .Values.backup.instanceCredentials }}{{ $_ := set $backup "instance_credentials" . }}{{ end -}}
 {{- $_ := set $own "backup" $backup -}}
 {{- else if (.Values.backup).restoreIfNew -}}
 {{- fail "backup.restoreIfNew: got true, want backup.to beside it, to restore from" -}}

@@ -1,134 +1,238 @@
-//! Which backup a restore begins with, and which changes follow it.
+//! Which backups a restore begins with. A history that cannot be read stops it only if that may hold a newer state.
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::error::BackupError;
-use super::format::{BackupId, BackupManifest, BackupName, SegmentName, SegmentNumber, show_date};
-use super::repository::Repository;
+use super::format::{BackupId, BackupName, histories, show_date};
+use super::lineage::joined;
+use super::point::RestorePoint;
+use super::precedence::{self, OfferedState, covers};
+use super::repository::{REQUESTS_MAX, Repository};
+use crate::types::ShardId;
 
-/// The most histories that are chosen from without one being named.
-const HISTORIES_MAX: usize = 64;
-/// The most segments after one backup: three weeks' worth.
-const SEGMENTS_MAX: usize = 1 << 20;
+/// How many pages of a place without backups are searched for signs that it is the wrong one.
+const SEARCHED_PAGES_MAX: usize = 10;
 
-/// A backup, and the changes that lead from it to a moment.
-#[derive(Debug)]
-pub struct RestorePoint {
-    pub name: BackupName,
-    pub manifest: BackupManifest,
-    /// The moment that was asked for, in Unix milliseconds; none for the latest.
-    pub(super) at: Option<i64>,
-    /// The last of them may reach beyond it.
-    pub(super) segments: Vec<SegmentName>,
-    /// The segment that should come next is gone, and later ones are there.
-    pub(super) hole: Option<SegmentNumber>,
+/// What is asked for. The default is the latest state of all shards.
+#[derive(Debug, Clone, Default)]
+pub struct RestoreTarget {
+    pub history: Option<BackupId>,
+    /// In Unix milliseconds.
+    pub at: Option<i64>,
+    /// An org, or `org/namespace`.
+    pub only: Option<String>,
+    /// Whether to go on without objects that cannot be read.
+    pub skips_damaged: bool,
 }
 
-impl RestorePoint {
-    /// Up to when it has what was written, in Unix milliseconds.
-    #[must_use]
-    pub fn reach(&self) -> i64 {
-        let shipped = self.segments.last().map_or(0, |segment| segment.millis);
-        shipped.max(self.name.run.millis()).min(self.at.unwrap_or(i64::MAX))
+/// Where each shard comes from.
+#[derive(Debug)]
+pub struct RestorePlan {
+    pub base: RestorePoint,
+    /// Backups of fewer shards, which count before the base. The narrowest is first.
+    pub partial: Vec<RestorePoint>,
+    /// A line for each backup that was not used, though it might have been.
+    pub passed_over: Vec<String>,
+    pub(super) target: RestoreTarget,
+    /// No history that was looked at has a later date.
+    pub(super) latest_date: i64,
+}
+
+impl RestorePlan {
+    pub(super) fn points(&self) -> impl Iterator<Item = &RestorePoint> {
+        self.partial.iter().chain([&self.base])
     }
 
-    /// Whether `other` tells the same story further: of the same cluster, or of one that filled itself from this one's last state.
-    fn yields_to(&self, other: &Self) -> bool {
-        let (mine, theirs) = (&self.manifest, &other.manifest);
-        let is_among = |disks: &[u64]| mine.disks.iter().any(|disk| disks.contains(disk));
-        let is_later = (other.reach(), other.name) > (self.reach(), self.name);
-        mine.only == theirs.only
-            && ((is_among(&theirs.disks) && is_later)
-                || (is_among(&theirs.follows) && self.reach() <= other.name.history.millis()))
+    /// The history of a cluster that is filled from this. Its id is above all dates before, whatever the clocks say.
+    pub(super) fn successor(&self, now: i64, chance: u32) -> BackupId {
+        BackupId::new(now.max(self.latest_date + 1), chance)
+    }
+
+    /// Those by which a cluster that is filled from this knows its ancestors.
+    pub(super) fn disks(&self) -> Vec<u64> {
+        self.points()
+            .flat_map(|point| [&point.manifest.disks, &point.manifest.follows])
+            .fold(Vec::new(), |all, more| joined(&all, more))
+    }
+
+    pub(super) fn takes(&self, shard: &ShardId, from: &RestorePoint) -> bool {
+        let shard = shard.to_string();
+        let source = self.points().find(|point| covers(point.manifest.only.as_deref(), Some(&shard)));
+        covers(self.target.only.as_deref(), Some(&shard)) && source.is_some_and(|source| source.name == from.name)
+    }
+}
+
+/// What one history has for a target.
+struct HistoryOffer {
+    /// The backup to begin with.
+    name: BackupName,
+    /// Why its manifest cannot be read.
+    fault: Option<BackupError>,
+    /// Of that backup, or else of an earlier one. Without shards, as there may be many histories.
+    point: Option<RestorePoint>,
+    keys: u64,
+}
+
+impl HistoryOffer {
+    fn reach(&self) -> i64 {
+        let reach = self.point.as_ref().map_or(0, RestorePoint::reach);
+        if self.fault.is_some() { reach.max(self.name.ended) } else { reach }
+    }
+
+    fn state(&self) -> Option<OfferedState<'_>> {
+        Some(OfferedState { name: self.name, manifest: &self.point.as_ref()?.manifest, reach: self.reach() })
+    }
+
+    fn shown(&self) -> String {
+        let cluster = self.point.as_ref().map_or("", |point| &point.manifest.cluster);
+        format!("{} (cluster {cluster:?}, {} keys, until {})", self.name.history, self.keys, show_date(self.reach()))
     }
 }
 
 impl Repository {
-    /// The latest state up to `at`, of `history` or of the only cluster whose backups are here. A cluster that has never held a key
-    /// does not count. Of several others none is preferred: the newest may be a stranger, and the oldest out of date.
-    pub async fn choose(&self, history: Option<BackupId>, at: Option<i64>) -> Result<RestorePoint, BackupError> {
+    /// The newest state of each shard of `target`. A cluster that has never held a key does not count.
+    pub async fn choose(&self, target: RestoreTarget) -> Result<RestorePlan, BackupError> {
         let mut names = self.backups().await?;
-        names.retain(|name| history.is_none_or(|history| name.history == history));
-        let first = names.iter().map(|name| name.ended).min();
-        names.retain(|name| at.is_none_or(|at| name.ended <= at));
-        let latest: Vec<_> =
-            names.chunk_by(|a, b| a.history == b.history).filter_map(|all| all.last().copied()).collect();
-        if latest.len() > HISTORIES_MAX {
-            return Err(BackupError::Failed(format!("{} has many histories: name one with --history", self.place)));
+        names.retain(|name| target.history.is_none_or(|history| name.history == history));
+        let asked: Vec<_> = histories(&names).map(|names| self.offer(names, target.at)).collect();
+        let offers: Vec<_> = stream::iter(asked).buffered(REQUESTS_MAX).try_collect().await?;
+        let dates =
+            offers.iter().flatten().flat_map(|offer| [offer.reach(), offer.name.ended, offer.name.history.millis()]);
+        let latest_date = dates.max().unwrap_or_default();
+        let (mut offers, unread): (Vec<_>, Vec<_>) =
+            offers.into_iter().flatten().partition(|offer| offer.point.is_some());
+        offers.retain(|offer| offer.fault.is_some() || offer.state().is_some_and(|state| !state.manifest.is_blank));
+
+        let states: Vec<_> = offers.iter().filter_map(HistoryOffer::state).collect();
+        let shown =
+            |places: &[usize]| -> Vec<_> { places.iter().filter_map(|at| Some(offers.get(*at)?.shown())).collect() };
+        let decided = precedence::decide(&states, target.only.as_deref(), target.at.is_some()).map_err(|rivals| {
+            let (place, all) = (&self.place, shown(&rivals).join(", "));
+            BackupError::Failed(format!(
+                "{place} has the backups of several clusters: {all}; restore one with --history"
+            ))
+        })?;
+        let strangers = shown(&decided.strangers).into_iter();
+        let mut passed_over: Vec<_> =
+            strangers.map(|it| format!("history {it} is passed over: it is another cluster's")).collect();
+        let mut partial = Vec::new();
+        for place in decided.taken {
+            if let Some(offer) = offers.get_mut(place) {
+                partial.extend(self.take(offer, &mut passed_over).await?);
+            }
         }
-        let mut points = Vec::new();
-        for name in latest {
-            let point = self.point(name, at).await?;
-            points.extend((!point.manifest.is_blank).then_some(point));
+        let base = partial.pop();
+        for offer in unread.into_iter().rev() {
+            passed_over.extend(pass_over(offer, base.as_ref())?);
         }
-        if points.iter().any(|point| point.manifest.only.is_none()) {
-            points.retain(|point| point.manifest.only.is_none());
+        match base {
+            Some(base) => Ok(RestorePlan { base, partial, passed_over, target, latest_date }),
+            None => Err(self.nothing_for(&target, &names).await),
         }
-        let yields: Vec<bool> = points.iter().map(|point| points.iter().any(|other| point.yields_to(other))).collect();
-        let mut points: Vec<_> = points.into_iter().zip(yields).filter(|(_, yields)| !yields).map(|(p, _)| p).collect();
-        if points.len() > 1 {
-            return Err(self.ambiguous(&points));
-        }
-        points.pop().ok_or_else(|| {
-            let why = match first {
-                None => "has no finished backup".to_owned(),
-                Some(first) if names.is_empty() => {
-                    format!("has no backup that old: its first is of {}", show_date(first))
-                }
-                Some(_) => "has only backups of clusters without a key".to_owned(),
-            };
-            let of = history.map_or_else(String::new, |history| format!(", history {history},"));
-            BackupError::NoBackup(format!("{}{of} {why}", self.place))
-        })
     }
 
-    fn ambiguous(&self, points: &[RestorePoint]) -> BackupError {
-        let told = |point: &RestorePoint| {
-            let (history, cluster, (keys, _)) = (point.name.history, &point.manifest.cluster, point.manifest.size());
-            format!("{history} (cluster {cluster:?}, {keys} keys, until {})", show_date(point.reach()))
+    async fn offer(&self, names: &[BackupName], at: Option<i64>) -> Result<Option<HistoryOffer>, BackupError> {
+        let mut best: Option<HistoryOffer> = None;
+        for start in precedence::starts(names, at) {
+            let Some(names @ [.., name]) = names.get(..=start) else { continue };
+            let (found, fault) = self.last_readable(names).await?;
+            let mut offer = HistoryOffer { name: *name, fault, point: None, keys: 0 };
+            if let Some((name, mut manifest)) = found {
+                (offer.keys, manifest.shards) = (manifest.size().0, Vec::new());
+                offer.point = Some(self.follow(name, manifest, at).await?);
+            }
+            // If a date has come twice, its second time counts.
+            best = best.filter(|best| best.reach() > offer.reach().max(name.ended)).or(Some(offer));
+        }
+        Ok(best)
+    }
+
+    /// The offer's point with its shards. An earlier backup stands in for a damaged one if its changes lead past that.
+    async fn take(
+        &self,
+        offer: &mut HistoryOffer,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<RestorePoint>, BackupError> {
+        let Some(point) = offer.point.take() else { return Ok(None) };
+        if let Some(fault) = offer.fault.take() {
+            if !(point.name.ended..=point.reach()).contains(&offer.name.ended) {
+                let advice = format!("{} takes the backup before", point.flags_for(point.reach()));
+                return Err(if point.manifest.is_blank { fault } else { fault.advise(&advice) });
+            }
+            notes.push(format!("{fault}; the backup before it and the changes since then are used instead"));
+        }
+        Ok(Some(RestorePoint { manifest: self.manifest(point.name).await?, ..point }))
+    }
+
+    async fn nothing_for(&self, target: &RestoreTarget, names: &[BackupName]) -> BackupError {
+        let why = match (names.iter().map(|name| name.ended).min(), &target.only) {
+            (None, _) => "has no finished backup".to_owned(),
+            (Some(first), _) if target.at.is_some_and(|at| at < first) => {
+                format!("has no backup that old: its first is of {}", show_date(first))
+            }
+            (Some(_), Some(only)) => format!("has no backup of {only}"),
+            (Some(_), None) => "has only backups of clusters without a key".to_owned(),
         };
-        let (place, all) = (&self.place, points.iter().map(told).collect::<Vec<_>>().join(", "));
-        BackupError::Failed(format!("{place} has the backups of several clusters: {all}; restore one with --history"))
-    }
-
-    /// This backup, with the changes after it up to `at`.
-    pub async fn point(&self, name: BackupName, at: Option<i64>) -> Result<RestorePoint, BackupError> {
-        let advice = format!("--at {} takes the backup before", show_date(name.ended - 1));
-        let manifest = self.manifest(name).await.map_err(|error| error.advise(&advice))?;
-        let mut next = manifest.changes;
-        let mut point = RestorePoint { name, manifest, at, segments: Vec::new(), hole: None };
-        while let Some(mut wanted) = next.take() {
-            let folder = wanted.folder(name.history);
-            for segment in self.segments_in(folder.clone()).await? {
-                if segment.place < wanted {
-                    continue;
-                }
-                if segment.place > wanted {
-                    point.hole = Some(wanted);
-                    return Ok(point);
-                }
-                point.segments.push(segment);
-                if at.is_some_and(|at| segment.millis >= at) || point.segments.len() == SEGMENTS_MAX {
-                    return Ok(point);
-                }
-                wanted = wanted.next();
-            }
-            next = Some(wanted).filter(|wanted| wanted.folder(name.history) != folder);
-            // The end of a folder may be missing too. One that is listed again has what was written meanwhile.
-            if next.is_none() && !self.segments_in(wanted.in_next_folder().folder(name.history)).await?.is_empty() {
-                let is_there = self.segments_in(folder).await?.iter().any(|segment| segment.place == wanted);
-                (next, point.hole) = if is_there { (Some(wanted), None) } else { (None, Some(wanted)) };
-            }
-        }
-        Ok(point)
-    }
-
-    async fn segments_in(&self, folder: String) -> Result<Vec<SegmentName>, BackupError> {
-        let (mut list, mut segments) = (self.objects.list(folder), Vec::new());
-        while segments.len() < SEGMENTS_MAX
-            && let Some(page) = list.page().await?
+        if target.history.is_none()
+            && (names.is_empty() || (target.at.is_none() && target.only.is_none()))
+            && let Err(error) = self.check_unused().await
         {
-            segments.extend(page.iter().filter_map(|(name, _)| SegmentName::parse(name)));
+            return error;
         }
-        segments.sort();
-        Ok(segments)
+        let of = target.history.map_or_else(String::new, |history| format!(", history {history},"));
+        BackupError::NoBackup(format!("{}{of} {why}", self.place))
+    }
+
+    /// For a place that shows no backup: fails if there may be some all the same.
+    async fn check_unused(&self) -> Result<(), BackupError> {
+        let place = &self.place;
+        if self.objects.list("rows/".to_owned()).page().await?.is_some_and(|page| !page.is_empty()) {
+            return Err(BackupError::Failed(format!(
+                "{place} has no finished backup, but rows of one: its manifests in backups/ are lost, or it was broken off"
+            )));
+        }
+        self.check_place().await
+    }
+
+    /// For a place that shows no backup: fails if it is not there, or another one seems to be meant.
+    pub async fn check_place(&self) -> Result<(), BackupError> {
+        self.objects.check_present().await?;
+        let mut list = self.objects.list(String::new());
+        for _ in 0..SEARCHED_PAGES_MAX {
+            let page = list.page().await?.unwrap_or_default();
+            if let Some(why) = page.iter().find_map(|object| misplaced(&self.place, &object.name)) {
+                return Err(BackupError::Failed(why));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What the object `name` shows to be wrong with `place`.
+fn misplaced(place: &str, name: &str) -> Option<String> {
+    let whole = format!("{place}/{name}");
+    if let Some((folder, "_manifest.json" | "manifest.json")) = whole.rsplit_once('/') {
+        return Some(format!("{folder} is a plain backup and no repository: `outrigger restore {folder}` restores it"));
+    }
+    let (root, rest) = whole.rsplit_once("/backups/")?;
+    let is_elsewhere = root != place && BackupName::parse(&format!("backups/{rest}")).is_some();
+    is_elsewhere.then(|| format!("{place} has no backups, but {root} has: name that place, or an empty one"))
+}
+
+/// The note on a history of which no manifest can be read. An error unless it is older than `base`.
+fn pass_over(offer: HistoryOffer, base: Option<&RestorePoint>) -> Result<Option<String>, BackupError> {
+    let (name, Some(fault)) = (offer.name, offer.fault) else { return Ok(None) };
+    let Some(base) = base else { return Err(fault) };
+    let is_ancestor = base.manifest.ancestors.iter().any(|it| it.history == name.history && name.run <= it.run);
+    // The id of a successor's history is above all dates before it, even if clocks were wrong.
+    let date = |history: BackupId, date: i64| if base.at.is_none() { date.max(history.millis()) } else { date };
+    let reaches_target = base.at.is_none_or(|at| at == base.reach());
+    let is_misdated = reaches_target && base.manifest.misdated.contains(&name.run);
+    if is_ancestor && reaches_target {
+        Ok(None)
+    } else if is_misdated || date(name.history, name.ended) < date(base.name.history, base.reach()) {
+        Ok(Some(format!("the older history {} is passed over: {fault}", name.history)))
+    } else {
+        Err(fault.advise(&format!("{} restores an older state", base.flags_for(base.reach()))))
     }
 }

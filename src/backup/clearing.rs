@@ -3,35 +3,123 @@
 //! The newest backup that ended before that time stays, as the changes after it build on it. So the last one never goes. Manifests go
 //! first: whatever breaks off, each that is left is whole. Nothing goes that is younger than the oldest backup that stays, and so
 //! nothing of a backup under way.
+//!
+//! Age is counted in running time, so no date deletes anything. An ancestor's history goes the same way, and all of it once its
+//! successor has a backup that old.
 
 use std::collections::HashSet;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::error::BackupError;
-use super::format::{BackupId, BackupName, ChunkName, SegmentName};
+use super::format::{
+    AncestorHistory, BackupId, BackupManifest, BackupName, ChunkName, SegmentName, SegmentNumber, histories,
+};
 use super::repository::{REQUESTS_MAX, Repository};
 
 impl Repository {
-    /// Keeps what a restore of `history` to `since` or later takes. Returns how many objects went.
-    pub(super) async fn clear_away(&self, history: BackupId, since: i64) -> Result<usize, BackupError> {
-        let mut names = self.backups().await?;
-        names.retain(|name| name.history == history);
-        let (expired, kept) = names.split_at(names.iter().rposition(|name| name.ended <= since).unwrap_or(0));
-        let runs: HashSet<BackupId> = kept.iter().map(|name| name.run).collect();
-        let Some(first_run) = runs.iter().min().copied() else { return Ok(0) };
-        // A backup has older chunks only through its parent.
-        let (mut needed, mut first_segment) = (HashSet::new(), None);
-        for name in kept.iter().filter(|name| !runs.contains(&name.parent)) {
-            let manifest = self.manifest(*name).await?;
-            needed.extend(manifest.chunks().map(|chunk| chunk.name));
-            first_segment = first_segment.into_iter().chain(manifest.changes).min();
+    /// Keeps what a restore to the last `keep` milliseconds before the running time `now` takes. Returns how many objects went.
+    pub(super) async fn clear_away(
+        &self,
+        history: BackupId,
+        ancestors: &[AncestorHistory],
+        now: i64,
+        keep: i64,
+    ) -> Result<usize, BackupError> {
+        let names = self.backups().await?;
+        let of = |history| {
+            histories(&names).find(|all| all.first().is_some_and(|it| it.history == history)).unwrap_or_default()
+        };
+        let (mut successor, mut steps) = (of(history), Vec::new());
+        for ancestor in ancestors.iter().rev() {
+            let (names, keep) = (of(ancestor.history), keep.max(ancestor.keep.unwrap_or_default()));
+            let Some(last) = names.last().filter(|last| last.run == ancestor.run) else { continue };
+            let is_superseded = self.oldest_needed(successor, now - keep).await?.is_some();
+            let has_expired = ancestor.keep.is_some() && names.get(1).is_some_and(|it| it.run.millis() <= now - keep);
+            if (is_superseded || (has_expired && !ancestor.is_blank))
+                && !self.has_changes_after(*last, history.millis()).await?
+            {
+                steps.push((names, keep, is_superseded));
+            }
+            // What is superseded by this one's successor has no need of this one either.
+            if !ancestor.is_blank && !is_superseded {
+                successor = names;
+            }
         }
+        let mut count = 0;
+        for (names, keep, is_superseded) in steps.into_iter().rev().chain([(of(history), keep, false)]) {
+            count +=
+                if is_superseded { self.delete_history(names).await? } else { self.trim(names, now, keep).await? };
+        }
+        Ok(count)
+    }
+
+    async fn has_changes_after(&self, last: BackupName, date: i64) -> Result<bool, BackupError> {
+        let Some(manifest) = self.if_readable(last).await? else { return Ok(false) };
+        Ok(self.follow(last, manifest, None).await?.reach() > date)
+    }
+
+    async fn if_readable(&self, name: BackupName) -> Result<Option<BackupManifest>, BackupError> {
+        match self.manifest(name).await {
+            Err(error) if error.is_unreadable() => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
+    /// The place of the newest backup that had ended by the running time `since`.
+    async fn oldest_needed(&self, names: &[BackupName], since: i64) -> Result<Option<usize>, BackupError> {
+        let Some((place, name)) = names.iter().enumerate().rfind(|(_, name)| name.run.millis() <= since) else {
+            return Ok(None);
+        };
+        // The id of a node's last backup tells its order alone.
+        let manifest = self.if_readable(*name).await?.filter(|it| it.changes != Some(SegmentNumber::NONE));
+        let has_ended =
+            manifest.is_some_and(|it| name.ended.saturating_sub(it.began(*name)) <= since - name.run.millis());
+        Ok(if has_ended { Some(place) } else { place.checked_sub(1) })
+    }
+
+    async fn trim(&self, names: &[BackupName], now: i64, keep: i64) -> Result<usize, BackupError> {
+        let (expired, kept) = names.split_at(self.oldest_needed(names, now - keep).await?.unwrap_or(0));
+        let Some(&BackupName { history, run: mut first_run, .. }) = kept.first() else { return Ok(0) };
         let mut count = self.delete_all(expired.iter().map(BackupName::to_string).collect()).await?;
+        let (mut needed, mut first_segment, mut first_date) = (HashSet::new(), None, i64::MAX);
+        // A backup has older chunks only through its parent.
+        let mut known = HashSet::new();
+        for name in kept {
+            if !known.contains(&name.parent) {
+                let manifest = match self.manifest(*name).await {
+                    // It may be thawed. The store archives within `keep`, and no backup builds on what is archived.
+                    Err(BackupError::Archived(_)) => {
+                        first_run = first_run.min(BackupId::new(name.run.millis() - keep, 0));
+                        first_date = first_date.min(name.ended - keep);
+                        continue;
+                    }
+                    Err(BackupError::Damaged { .. }) if kept.first() != Some(name) => continue,
+                    // What it needs is unknown until it has expired itself.
+                    Err(error) if error.is_unreadable() => return Ok(count),
+                    read => read?,
+                };
+                needed.extend(manifest.chunks().map(|chunk| chunk.name));
+                first_segment = first_segment.into_iter().chain(manifest.changes).min();
+            }
+            known.insert(name.run);
+        }
         let chunk = |name: &str| ChunkName::parse(name).map(|chunk| (chunk.run < first_run, needed.contains(&chunk)));
         count += self.delete_old(ChunkName::folder(history), chunk).await?;
-        let segment = |name: &str| Some((SegmentName::parse(name)?.place < first_segment?, false));
+        let segment = |name: &str| {
+            SegmentName::parse(name).zip(first_segment).map(|(it, first)| (it.place < first, it.millis >= first_date))
+        };
         Ok(count + self.delete_old(format!("changes/{history}/"), segment).await?)
+    }
+
+    /// Its last manifest goes last: by that it is found again if this breaks off.
+    async fn delete_history(&self, names: &[BackupName]) -> Result<usize, BackupError> {
+        let Some((last, earlier)) = names.split_last() else { return Ok(0) };
+        let mut count = self.delete_all(earlier.iter().map(BackupName::to_string).collect()).await?;
+        for folder in ["rows", "changes", "backups"] {
+            count += self.delete_old(format!("{folder}/{}/", last.history), |_| Some((true, false))).await?;
+        }
+        Ok(count)
     }
 
     /// `judge` says of a name whether it is old, and whether it is needed all the same. The old ones come first in a list.
@@ -43,7 +131,7 @@ impl Repository {
         let (mut list, mut count) = (self.objects.list(folder), 0);
         while let Some(page) = list.page().await? {
             let (mut unneeded, mut is_last) = (Vec::new(), false);
-            for (name, _) in page {
+            for name in page.into_iter().map(|object| object.name) {
                 match judge(name.trim_end_matches(".partial")) {
                     Some((true, false)) => unneeded.push(name),
                     Some((false, _)) => is_last = true,

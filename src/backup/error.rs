@@ -9,15 +9,24 @@ pub enum BackupError {
     /// A variable or a file of the settings cannot be used.
     #[error("{0}")]
     Settings(String),
-    /// The store did not answer, or said to try later.
+    /// The store did not answer.
     #[error("{0}")]
     Unreachable(String),
+    /// The store said to try later.
+    #[error("{0}")]
+    Busy(String),
+    /// An object is there, and cannot be read now.
+    #[error("{0}")]
+    Archived(String),
     /// The store, a disk or the cluster would not do it.
     #[error("{0}")]
     Failed(String),
     /// The key does not fit.
     #[error("{0}")]
     Key(String),
+    /// A newer version wrote the object.
+    #[error("{0}")]
+    Format(String),
     /// An object is not what was written, or is gone.
     #[error("{object} is damaged: {why}")]
     Damaged { object: String, why: String },
@@ -35,10 +44,24 @@ impl BackupError {
         Self::Failed(why.to_string())
     }
 
-    /// Adds the way out to the news of damage.
+    /// Whether one object is at fault, and another upload of its rows would help.
+    pub(super) fn is_unsound(&self) -> bool {
+        matches!(self, Self::Damaged { .. } | Self::Archived(_))
+    }
+
+    /// Whether one object cannot be read, while others may.
+    #[must_use]
+    pub fn is_unreadable(&self) -> bool {
+        self.is_unsound() || matches!(self, Self::Key(_) | Self::Format(_))
+    }
+
+    /// Adds the way out if an object cannot be read.
     pub(super) fn advise(self, advice: &str) -> Self {
         match self {
             Self::Damaged { object, why } => Self::Damaged { object, why: format!("{why}; {advice}") },
+            Self::Archived(why) => Self::Archived(format!("{why}; {advice}")),
+            Self::Key(why) => Self::Key(format!("{why}; {advice}")),
+            Self::Format(why) => Self::Format(format!("{why}; {advice}")),
             other => other,
         }
     }

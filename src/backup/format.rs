@@ -6,8 +6,11 @@
 //!   changes/<history>/<term>/<n / 1000>/<n>-<ms>  a segment: what changed, in slices of a tenth of a second
 //! ```
 //!
-//! A *history* is the backups of one cluster, which nobody else writes or clears away. A *run* makes one backup. It refers to the
+//! A *history* is the backups of one cluster, which nobody else writes. A *run* makes one backup. It refers to the
 //! chunks of its *parent*, the backup before, where their rows are still the same. A *term* is one node's unbroken record of changes.
+//!
+//! `<ended>` and `<ms>` are dates, and as wrong as the clocks were. Order and age go by the ids of runs and terms instead. These hold the
+//! cluster's *running time*: it begins as the date, counts on by the monotonic clock, and passes to a cluster that fills itself.
 //!
 //! No name is used twice and no object is changed. So an object that no backup needs is never needed again, and a node that wakes
 //! up late and deletes it does no harm. Each object is MessagePack within a [seal](super::seal).
@@ -26,8 +29,6 @@ use crate::types::{Expiry, Key, Kind, ShardId, Value};
 pub(super) const CHUNK_ROWS_MAX: usize = 65_536;
 /// The most shards of a backup.
 pub(super) const SAVED_SHARDS_MAX: usize = 1 << 18;
-/// The most disks by which a manifest knows its cluster.
-pub(super) const DISKS_MAX: usize = 1024;
 const SEGMENTS_PER_FOLDER: u64 = 1000;
 /// The latest time that a name can hold, in the year 2286.
 const MILLIS_MAX: i64 = 9_999_999_999_999;
@@ -41,7 +42,7 @@ impl BackupId {
         Self(millis.clamp(0, MILLIS_MAX), chance)
     }
 
-    /// When it began, in Unix milliseconds.
+    /// When it began, in milliseconds.
     #[must_use]
     pub fn millis(self) -> i64 {
         self.0
@@ -69,13 +70,13 @@ pub fn show_date(millis: i64) -> String {
     humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + since).to_string()
 }
 
-/// The name of a manifest. Those of one history sort by their end.
+/// The name of a manifest. Those of one history sort in the order in which they began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
     pub history: BackupId,
+    pub run: BackupId,
     /// In Unix milliseconds.
     pub ended: i64,
-    pub run: BackupId,
     /// The default where it has none.
     pub(super) parent: BackupId,
 }
@@ -100,6 +101,11 @@ impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "backups/{}/{:013}-{}-{}", self.history, self.ended, self.run, self.parent)
     }
+}
+
+/// Sorted names, history by history.
+pub(super) fn histories(names: &[BackupName]) -> impl DoubleEndedIterator<Item = &[BackupName]> {
+    names.chunk_by(|a, b| a.history == b.history)
 }
 
 /// The name of a chunk within its history.
@@ -132,6 +138,9 @@ pub(super) struct SegmentNumber {
 }
 
 impl SegmentNumber {
+    /// Of a scheduled backup that no changes follow. It comes before all others.
+    pub(super) const NONE: Self = Self { term: BackupId(0, 0), number: 0 };
+
     pub(super) fn next(self) -> Self {
         Self { number: self.number.saturating_add(1), ..self }
     }
@@ -166,7 +175,17 @@ impl SegmentName {
     }
 }
 
-/// One backup.
+/// A history that its successor clears away in time.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct AncestorHistory {
+    pub(super) history: BackupId,
+    /// Its last. With a later one its cluster lives on, and it is left alone.
+    pub(super) run: BackupId,
+    pub(super) keep: Option<i64>,
+    pub(super) is_blank: bool,
+}
+
+/// One backup. The first version wrote no fields that have a default here, and restores without reading them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct BackupManifest {
     pub cluster: String,
@@ -179,6 +198,18 @@ pub struct BackupManifest {
     pub(super) disks: Vec<u64>,
     /// Those of the clusters that this one filled itself from.
     pub(super) follows: Vec<u64>,
+    /// The histories of those clusters, and earlier ones that never had a key. Sorted.
+    #[serde(default)]
+    pub(super) ancestors: Vec<AncestorHistory>,
+    /// The last runs of other histories that were there when it began, though their dates are later.
+    #[serde(default)]
+    pub(super) misdated: Vec<BackupId>,
+    /// The date, in Unix milliseconds.
+    #[serde(default)]
+    pub(super) began: Option<i64>,
+    /// `backup.keep`, in milliseconds.
+    #[serde(default)]
+    pub(super) keep: Option<i64>,
     /// Neither it nor a backup before it has a key.
     pub(super) is_blank: bool,
     /// The first segment that may have what it lacks; none for a backup that was taken by hand.
@@ -192,6 +223,11 @@ impl BackupManifest {
     #[must_use]
     pub fn is_scheduled(&self) -> bool {
         self.changes.is_some()
+    }
+
+    /// The first version had that date in the run's id.
+    pub(super) fn began(&self, name: BackupName) -> i64 {
+        self.began.unwrap_or(name.run.millis())
     }
 
     pub(super) fn chunks(&self) -> impl Iterator<Item = &SavedChunk> {

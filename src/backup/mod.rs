@@ -1,11 +1,11 @@
-//! Backups in a *repository*: a directory, or a prefix in a store that speaks S3. `format.rs` draws what lies there.
+//! Backups in a *repository*: a directory, or a prefix in a bucket. `format.rs` draws what lies there.
 //!
 //! ```text
 //!   keeper (the node with the lease) ─┐                                    ┌─► keeper/fill: a new cluster
 //!                                     ├─► run ─► repository ─► staging ────┤
 //!   `outrigger backup` ───────────────┘            │ seal                  └─► `outrigger restore`
 //!                                                  ▼
-//!                                          objects: S3, directory
+//!                                          objects: bucket, directory
 //! ```
 //!
 //! The plain directory of SQLite files that `outrigger backup DIR` writes is another thing, and lies in `cli/`.
@@ -15,25 +15,34 @@ mod clearing;
 mod error;
 mod format;
 mod keeper;
+mod lineage;
 mod objects;
 mod packer;
 mod place;
+mod point;
+mod precedence;
 mod repository;
 mod run;
 mod scratch;
 mod seal;
+mod slips;
 mod staging;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod verify;
 
-pub use choice::RestorePoint;
+pub use choice::{RestorePlan, RestoreTarget};
 pub use error::BackupError;
 pub use format::{BackupId, BackupManifest, BackupName, show_date};
-pub(crate) use keeper::{BackupNews, Keeper, KeeperParts};
+pub(crate) use keeper::{BackupNews, Keeper, KeeperParts, give_up_fill};
+pub use lineage::Maker;
+pub use objects::StorePatience;
 pub use packer::ChunkPacker;
 pub use place::{BackupConfig, Location};
+pub use point::RestorePoint;
 pub use repository::Repository;
-pub use run::{BackupRun, Maker, RunFigures};
+pub use run::{BackupRun, RunFigures};
+pub use slips::slip_in_place;
 pub use staging::Staged;
 pub use tree::SavedTree;

@@ -21,6 +21,10 @@ pub struct BackupConfig {
     pub key_file: Option<PathBuf>,
     /// Whether a cluster that has never held a key fills itself from there.
     pub restore_if_new: bool,
+    /// How often all of the latest state is read back.
+    pub verify_every: Duration,
+    /// Whether the machine's metadata service is asked if no variable gives credentials.
+    pub instance_credentials: bool,
 }
 
 /// Where a repository of backups lies.
@@ -34,13 +38,28 @@ pub enum Location {
         /// Empty, or with a slash at its end.
         prefix: String,
     },
+    /// `gs://bucket/prefix`
+    Google {
+        /// The bucket's name.
+        bucket: String,
+        /// Empty, or with a slash at its end.
+        prefix: String,
+    },
+    /// `az://container/prefix`
+    Azure {
+        /// The container's name.
+        container: String,
+        /// Empty, or with a slash at its end.
+        prefix: String,
+    },
     /// A path, with `file://` before it or without.
     Directory(PathBuf),
 }
 
 impl Location {
     /// What [`Location::parse`] takes, for errors.
-    pub const WANTED: &str = "s3://bucket/prefix, file:///path or a directory's path";
+    pub const WANTED: &str =
+        "s3://bucket/prefix, gs://bucket/prefix, az://container/prefix, file:///path or a directory's path";
 
     /// None where it is neither a bucket nor a path.
     #[must_use]
@@ -49,7 +68,11 @@ impl Location {
             return None;
         }
         let path = match text.split_once("://") {
-            Some(("s3", rest)) => return Self::in_bucket(rest),
+            Some(("s3", rest)) => return Self::in_bucket(rest).map(|(bucket, prefix)| Self::S3 { bucket, prefix }),
+            Some(("gs", rest)) => return Self::in_bucket(rest).map(|(bucket, prefix)| Self::Google { bucket, prefix }),
+            Some(("az", rest)) => {
+                return Self::in_bucket(rest).map(|(container, prefix)| Self::Azure { container, prefix });
+            }
             Some(("file", path)) => path,
             Some(_) => return None,
             None => text,
@@ -57,7 +80,7 @@ impl Location {
         (!path.is_empty()).then(|| Self::Directory(path.into()))
     }
 
-    fn in_bucket(text: &str) -> Option<Self> {
+    fn in_bucket(text: &str) -> Option<(String, String)> {
         let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
         let is_bucket = bucket.len() <= 255
             && bucket.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -65,16 +88,19 @@ impl Location {
         let folders = prefix.split('/').filter(|folder| !folder.is_empty());
         let is_prefix = prefix.len() <= PREFIX_BYTES_MAX && folders.clone().all(|folder| !matches!(folder, "." | ".."));
         let prefix = folders.flat_map(|folder| [folder, "/"]).collect();
-        (is_bucket && is_prefix).then(|| Self::S3 { bucket: bucket.to_owned(), prefix })
+        (is_bucket && is_prefix).then(|| (bucket.to_owned(), prefix))
     }
 }
 
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::S3 { bucket, prefix } => f.write_str(format!("s3://{bucket}/{prefix}").trim_end_matches('/')),
-            Self::Directory(path) => path.display().fmt(f),
-        }
+        let url = match self {
+            Self::S3 { bucket, prefix } => format!("s3://{bucket}/{prefix}"),
+            Self::Google { bucket, prefix } => format!("gs://{bucket}/{prefix}"),
+            Self::Azure { container, prefix } => format!("az://{container}/{prefix}"),
+            Self::Directory(path) => return path.display().fmt(f),
+        };
+        f.write_str(url.trim_end_matches('/'))
     }
 }
 
@@ -88,7 +114,7 @@ mod tests {
         assert_eq!(shown("s3://b/a//c d/").as_deref(), Some("s3://b/a/c d"));
         assert_eq!(shown("s3://b").as_deref(), Some("s3://b"));
         assert_eq!(shown("file:///mnt/b").as_deref(), Some("/mnt/b"));
-        for wrong in ["", "s3://", "s3:///a", "s3://user:secret@b/a", "s3://b/../a", "gs://b/a", "file://", "a\nb"] {
+        for wrong in ["", "s3://", "s3:///a", "s3://user:secret@b/a", "s3://b/../a", "gcs://b/a", "file://", "a\nb"] {
             assert_eq!(shown(wrong), None, "{wrong}");
         }
     }

@@ -7,14 +7,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::{BackupError, elsewhere};
-use super::format::{BackupId, BackupManifest, BackupName, ChunkRows, SavedChunk};
-use super::objects::ObjectStore;
+use super::format::{BackupId, BackupManifest, BackupName, ChunkRows, SavedChunk, SegmentNumber};
+use super::objects::{ObjectStore, StorePatience};
 use super::place::Location;
 use super::seal::Keyring;
 use crate::messagepack;
 
-/// The most backups of a repository: one a minute for two years.
-const BACKUPS_MAX: usize = 1 << 20;
+/// How many manifests in a row may be damaged before a history counts as unreadable.
+const DAMAGED_MANIFESTS_MAX: usize = 16;
 /// Requests to the store that one piece of work has under way.
 pub(super) const REQUESTS_MAX: usize = 4;
 
@@ -27,10 +27,28 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Reads the key file and the `AWS_` variables. Asks the store nothing yet. Blocking.
-    pub fn open(location: &Location, key_file: Option<&Path>) -> Result<Arc<Self>, BackupError> {
-        let (objects, keys) = (ObjectStore::new(location)?, Arc::new(Keyring::read(key_file)?));
+    /// Reads the key file and the cloud's variables. Asks the store nothing yet. Blocking.
+    pub fn open(
+        location: &Location,
+        key_file: Option<&Path>,
+        instance_credentials: bool,
+    ) -> Result<Arc<Self>, BackupError> {
+        let (objects, keys) = (ObjectStore::new(location, instance_credentials)?, Arc::new(Keyring::read(key_file)?));
         Ok(Arc::new(Self { objects, keys, place: location.to_string() }))
+    }
+
+    /// The same, waiting for a store that is away.
+    #[must_use]
+    pub fn with_patience(&self, patience: StorePatience) -> Arc<Self> {
+        let mut objects = self.objects.clone();
+        objects.patience = Arc::new(patience);
+        Arc::new(Self { objects, keys: Arc::clone(&self.keys), place: self.place.clone() })
+    }
+
+    /// Why a request is waiting to be tried again, if one is.
+    #[must_use]
+    pub fn waits_for(&self) -> Option<String> {
+        self.objects.patience.waits_for()
     }
 
     /// Whether a directory has been used as a repository. Blocking.
@@ -41,14 +59,11 @@ impl Repository {
         ["backups", "rows"].into_iter().any(has_one)
     }
 
-    /// All finished backups, sorted by history and end.
+    /// All finished backups, sorted by history and run.
     pub async fn backups(&self) -> Result<Vec<BackupName>, BackupError> {
         let (mut list, mut names) = (self.objects.list("backups/".to_owned()), Vec::new());
         while let Some(page) = list.page().await? {
-            names.extend(page.iter().filter_map(|(name, _)| BackupName::parse(name)));
-            if names.len() > BACKUPS_MAX {
-                return Err(BackupError::Failed(format!("{} has more than {BACKUPS_MAX} backups", self.place)));
-            }
+            names.extend(page.iter().filter_map(|object| BackupName::parse(&object.name)));
         }
         names.sort();
         Ok(names)
@@ -57,6 +72,23 @@ impl Repository {
     /// What one of them consists of.
     pub async fn manifest(&self, name: BackupName) -> Result<BackupManifest, BackupError> {
         self.read(name.to_string()).await
+    }
+
+    /// The last of `names` whose manifest is sound; and what is wrong with the very last, if it is not that one.
+    pub(super) async fn last_readable(
+        &self,
+        names: &[BackupName],
+    ) -> Result<(Option<(BackupName, BackupManifest)>, Option<BackupError>), BackupError> {
+        let mut fault = None;
+        for name in names.iter().rev().take(DAMAGED_MANIFESTS_MAX) {
+            match self.manifest(*name).await {
+                Ok(manifest) => return Ok((Some((*name, manifest)), fault)),
+                Err(error) if error.is_unsound() => fault = fault.or(Some(error)),
+                Err(error) if error.is_unreadable() => return Ok((None, fault.or(Some(error)))),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((None, fault))
     }
 
     pub(super) async fn chunk(&self, history: BackupId, chunk: &SavedChunk) -> Result<ChunkRows, BackupError> {
@@ -90,6 +122,10 @@ impl Repository {
         let (keys, own) = (Arc::clone(&self.keys), name.clone());
         let seal = move || keys.seal(&own, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, has_pages);
         self.objects.put(&name, elsewhere(seal).await?).await
+    }
+
+    pub(super) fn missing_segment(&self, history: BackupId, place: SegmentNumber) -> BackupError {
+        self.damaged(&format!("{}{:010}", place.folder(history), place.number), "it is missing")
     }
 
     pub(super) fn damaged(&self, name: &str, why: &str) -> BackupError {

@@ -1,68 +1,22 @@
 //! Making one backup: shard by shard, then the manifest.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use rand::seq::IteratorRandom as _;
 
 use super::error::{BackupError, elsewhere};
 use super::format::{
-    BackupId, BackupManifest, BackupName, ChunkName, DISKS_MAX, SAVED_SHARDS_MAX, SavedChunk, SavedShard, SegmentNumber,
+    BackupId, BackupManifest, BackupName, ChunkName, SAVED_SHARDS_MAX, SavedShard, SegmentNumber, histories,
 };
+use super::lineage::Maker;
 use super::packer::{ChunkPacker, Packing, Spooled};
 use super::repository::{REQUESTS_MAX, Repository};
-use crate::cluster::status::ClusterStatus;
+use super::verify::unless_unsound;
 use crate::types::ShardId;
-
-/// How many chunks of the backup before are read back, chosen by chance. Of all others the size is compared.
-const READ_BACK_CHUNKS_MAX: usize = 8;
-/// Between further attempts at a chunk: hours of uploads must not be lost to seconds without the store.
-const UPLOAD_PAUSES: [Duration; 4] =
-    [Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(8), Duration::from_secs(15)];
-
-/// Who makes a backup, and of what.
-#[derive(Debug)]
-pub struct Maker {
-    /// Without shards yet.
-    pub(super) manifest: BackupManifest,
-    /// Where it is known. Otherwise the cluster's disks tell.
-    pub(super) history: Option<BackupId>,
-}
-
-impl Maker {
-    /// `only` is the org or shard that the backup is limited to.
-    #[must_use]
-    pub fn of(status: ClusterStatus, only: Option<String>) -> Self {
-        let disks = status.nodes.iter().filter_map(|node| Some(node.storage_id?.0)).collect();
-        let (cluster, node, version) = (status.cluster, status.node.to_string(), status.version);
-        Self { manifest: BackupManifest { cluster, node, version, only, disks, ..Default::default() }, history: None }
-    }
-
-    /// The history that its backups go on with: one of this cluster, of the same shards, made in the same way; or a new one.
-    pub(super) async fn find_history(
-        &self,
-        repository: &Repository,
-        is_scheduled: bool,
-        now: i64,
-    ) -> Result<BackupId, BackupError> {
-        for name in repository.backups().await?.chunk_by(|a, b| a.history == b.history).filter_map(<[_]>::last).rev() {
-            let found = match repository.manifest(*name).await {
-                Err(BackupError::Damaged { .. }) => continue,
-                found => found?,
-            };
-            let is_alike = found.is_scheduled() == is_scheduled && found.only == self.manifest.only;
-            if is_alike && found.disks.iter().any(|disk| self.manifest.disks.contains(disk)) {
-                return Ok(name.history);
-            }
-        }
-        Ok(BackupId::new(now, rand::random()))
-    }
-}
 
 /// How far a backup is.
 #[derive(Debug, Clone, Copy, Default)]
@@ -80,6 +34,8 @@ pub struct RunFigures {
 pub struct BackupRun {
     repository: Arc<Repository>,
     packing: Arc<Packing>,
+    /// The history's last backup when this one began. It is the parent, if it could be read.
+    pub(super) latest: Option<BackupName>,
     parent: Option<BackupName>,
     /// The parent's shards, without the chunks that were found damaged.
     before: HashMap<ShardId, SavedShard>,
@@ -91,31 +47,37 @@ impl BackupRun {
     /// `now` is the date in Unix milliseconds. Chunks that wait for the store lie in `scratch`.
     pub async fn begin(
         repository: Arc<Repository>,
-        maker: Maker,
+        mut maker: Maker,
         scratch: PathBuf,
         now: i64,
     ) -> Result<Self, BackupError> {
         let history = match maker.history {
             Some(history) => history,
-            None => maker.find_history(&repository, false, now).await?,
+            None => maker.locate(&repository, false, now).await?,
         };
-        let mut manifest = BackupManifest { is_blank: true, ..maker.manifest };
-        let latest = repository.backups().await?.into_iter().rfind(|name| name.history == history);
+        let mut manifest = BackupManifest { is_blank: true, began: Some(now), ..maker.manifest };
+        let heads: Vec<_> = histories(&repository.backups().await?).filter_map(<[_]>::last).copied().collect();
+        let head_of = |history| heads.iter().find(|head| head.history == history).copied();
+        manifest.ancestors.retain(|ancestor| head_of(ancestor.history).is_some());
+        manifest.misdated =
+            heads.iter().filter(|head| head.ended.max(head.history.millis()) > now).map(|head| head.run).collect();
+        let latest = head_of(history);
         let (mut parent, mut before) = (None, Vec::new());
         if let Some(name) = latest {
             manifest.is_blank = false;
-            if let Some(found) = unless_damaged(repository.manifest(name).await)? {
+            if let Some(found) = unless_unsound(repository.manifest(name).await)? {
                 manifest.is_blank = found.is_blank;
-                manifest.disks = joined(&manifest.disks, &found.disks);
-                (parent, before) = (Some(name), sound_part(&repository, history, found).await?);
+                (parent, before) = (Some(name), repository.sound_part(history, found, maker.is_thorough).await?);
             }
         }
         // After the latest, whatever the clocks say.
-        let run = BackupId::new(latest.map_or(now, |name| now.max(name.ended + 1)), rand::random());
+        let earliest = latest.map_or(0, |name| name.run.millis() + 1);
+        let run = BackupId::new(maker.running_time.unwrap_or(now).max(earliest), rand::random());
         let keys = Arc::clone(&repository.keys);
         Ok(Self {
             repository,
             packing: Arc::new(Packing { keys, history, run, scratch, next_number: AtomicU64::new(0) }),
+            latest,
             parent,
             before: before.into_iter().map(|saved| (saved.shard.clone(), saved)).collect(),
             manifest: Mutex::new(manifest),
@@ -155,18 +117,22 @@ impl BackupRun {
     async fn upload(&self, name: ChunkName, spooled: Spooled) -> Result<(), BackupError> {
         let object = elsewhere(move || spooled.read()).await?;
         let bytes = object.len() as u64;
-        let (name, mut pauses) = (name.within(self.packing.history), UPLOAD_PAUSES.into_iter());
-        while let Err(error) = self.repository.objects.put(&name, object.clone()).await {
-            let pause = pauses.next().filter(|_| matches!(error, BackupError::Unreachable(_)));
-            tokio::time::sleep(pause.ok_or(error)?).await;
-        }
+        self.repository.objects.put(&name.within(self.packing.history), object).await?;
         self.figures.lock().uploaded_bytes += bytes;
         Ok(())
     }
 
+    pub(super) fn unchanged(&self, shard: &ShardId, sum: u64) -> Option<&SavedShard> {
+        self.before.get(shard).filter(|saved| saved.sum == Some(sum))
+    }
+
+    pub(super) fn parent_shards(&self) -> usize {
+        self.before.len()
+    }
+
     /// Takes the shard over from the backup before, if it had this sum there.
     pub(super) fn carry_over(&self, shard: &ShardId, sum: u64, position: u64) -> Result<bool, BackupError> {
-        let Some(saved) = self.before.get(shard).filter(|saved| saved.sum == Some(sum)) else { return Ok(false) };
+        let Some(saved) = self.unchanged(shard, sum) else { return Ok(false) };
         self.note(SavedShard { position, ..saved.clone() }).map(|()| true)
     }
 
@@ -201,9 +167,12 @@ impl BackupRun {
         let mut manifest = BackupManifest { changes, ..self.manifest.lock().clone() };
         manifest.shards.sort_by(|a, b| a.shard.cmp(&b.shard));
         let parent = self.parent.map(|parent| parent.run).unwrap_or_default();
-        let name = BackupName { history, ended: now.max(run.millis()), run, parent };
+        manifest.began = manifest.began.min(Some(now));
+        let name = BackupName { history, ended: now, run, parent };
         let has_pages = manifest.has_pages();
         self.repository.write(name.to_string(), manifest, has_pages).await?;
+        // The credentials may lack the right to read, or the store may archive at once.
+        self.repository.manifest(name).await?;
         // A node that stood still for long may find that another has cleared away what it built on.
         if let Some(parent) = self.parent
             && !self.repository.backups().await?.contains(&parent)
@@ -215,53 +184,4 @@ impl BackupRun {
         }
         Ok(name)
     }
-}
-
-/// The disks of both, those of `first` before all.
-pub(super) fn joined(first: &[u64], second: &[u64]) -> Vec<u64> {
-    let mut seen = HashSet::new();
-    first.iter().chain(second).copied().filter(|disk| seen.insert(*disk)).take(DISKS_MAX).collect()
-}
-
-fn unless_damaged<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
-    match read {
-        Err(error @ BackupError::Damaged { .. }) => {
-            tracing::warn!(%error, "this backup does not build on a damaged object");
-            Ok(None)
-        }
-        read => read.map(Some),
-    }
-}
-
-/// The shards of a backup with those of their chunks that can be built on. Otherwise damage would pass on to all later backups.
-async fn sound_part(
-    repository: &Repository,
-    history: BackupId,
-    of: BackupManifest,
-) -> Result<Vec<SavedShard>, BackupError> {
-    let mut unsound: HashMap<ChunkName, u64> = of.chunks().map(|chunk| (chunk.name, chunk.bytes)).collect();
-    let mut list = repository.objects.list(ChunkName::folder(history));
-    while let Some(page) = list.page().await? {
-        for (name, bytes) in page.iter().filter_map(|(name, bytes)| Some((ChunkName::parse(name)?, bytes))) {
-            if unsound.get(&name) == Some(bytes) {
-                unsound.remove(&name);
-            }
-        }
-    }
-    if !unsound.is_empty() {
-        tracing::warn!(chunks = unsound.len(), "chunks of the backup before are missing or of another size");
-    }
-    let sample: Vec<&SavedChunk> = of.chunks().sample(&mut rand::rng(), READ_BACK_CHUNKS_MAX);
-    for chunk in sample {
-        if unless_damaged(repository.chunk(history, chunk).await)?.is_none() {
-            unsound.insert(chunk.name, chunk.bytes);
-        }
-    }
-    let mut shards = of.shards;
-    for saved in &mut shards {
-        let count = saved.chunks.len();
-        saved.chunks.retain(|chunk| !unsound.contains_key(&chunk.name));
-        saved.sum = saved.sum.filter(|_| saved.chunks.len() == count);
-    }
-    Ok(shards)
 }

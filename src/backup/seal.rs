@@ -65,7 +65,7 @@ impl Keyring {
     pub(super) fn read(file: Option<&Path>) -> Result<Self, BackupError> {
         let Some(file) = file else { return Ok(Self::default()) };
         let lines =
-            token::read_file(file).map_err(|why| BackupError::Settings(format!("the key of backups: {why}")))?;
+            token::read_keys(file).map_err(|why| BackupError::Settings(format!("the key of backups: {why}")))?;
         Ok(Self(lines.iter().map(|line| SealKey::new(line.reveal().as_bytes())).collect()))
     }
 
@@ -134,7 +134,7 @@ impl Keyring {
                 let why = format!(
                     "{place}/{name} has format {format}, and this version reads up to {FORMAT_PAGES}: take a newer one"
                 );
-                return Err(BackupError::Failed(why));
+                return Err(BackupError::Format(why));
             }
             _ => return Err(damaged("it is no object of a backup")),
         };

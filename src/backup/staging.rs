@@ -10,12 +10,14 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-use super::choice::RestorePoint;
+use super::choice::RestorePlan;
 use super::error::{BackupError, elsewhere};
 use super::format::{BackupId, ChangeSlice, ChunkRows, SAVED_SHARDS_MAX, SavedChunk, SavedRow, SegmentName, show_date};
+use super::point::RestorePoint;
 use super::repository::{REQUESTS_MAX, Repository};
 use super::scratch;
 use super::tree::SavedTree;
+use crate::collections;
 use crate::types::{Expiry, Key, Kind, ShardId, Value};
 
 /// The most rows of a page, and the bytes after which no further one joins it.
@@ -23,6 +25,8 @@ const PAGE_ROWS_MAX: usize = 1024;
 const PAGE_BYTES_SOFT_MAX: usize = 1024 * 1024;
 /// A state that is older than the moment asked for by more milliseconds is reported as that.
 const GAP_MILLIS_MIN: i64 = 1000;
+/// Skipped objects that are named.
+const SKIPPED_NAMED_MAX: usize = 100;
 
 const SCHEMA: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;
     CREATE TABLE kv (shard INTEGER, key TEXT, value BLOB, type TEXT, expires INTEGER, PRIMARY KEY (shard, key)); BEGIN";
@@ -35,6 +39,8 @@ pub struct Staged {
     pub moment: i64,
     /// A line for each way in which they fall short of what was asked for.
     pub lacks: Vec<String>,
+    /// How many objects were skipped as damaged.
+    pub skipped: usize,
     file: Arc<Mutex<StagingFile>>,
 }
 
@@ -93,50 +99,90 @@ impl StagingFile {
 }
 
 impl Staged {
-    /// Reads the shards of `point` that are `wanted` into a file in `scratch`. `percent` says how far that is.
+    /// Reads the shards of `plan` into a file in `scratch`. `percent` says how far that is.
     pub async fn read(
         repository: &Repository,
-        point: &RestorePoint,
-        wanted: &(dyn Fn(&ShardId) -> bool + Sync),
+        plan: &RestorePlan,
         scratch: &Path,
         percent: &AtomicU64,
     ) -> Result<Self, BackupError> {
-        let (history, directory) = (point.name.history, scratch.to_owned());
-        if let Some(hole) = point.hole {
-            let name = format!("{}{:010}", hole.folder(history), hole.number);
-            return Err(repository.damaged(&name, "it is missing").advise(&advice(point, point.segments.last())));
-        }
+        let directory = scratch.to_owned();
         let file = Arc::new(Mutex::new(elsewhere(move || StagingFile::new(directory)).await?));
-        let mut staged = Self { shards: Vec::new(), moment: point.name.run.millis(), lacks: Vec::new(), file };
+        let mut staged = Self { shards: Vec::new(), moment: 0, lacks: Vec::new(), skipped: 0, file };
         let mut chunks = Vec::new();
-        for saved in point.manifest.shards.iter().filter(|saved| wanted(&saved.shard)) {
-            chunks.extend(saved.chunks.iter().map(|chunk| (saved.shard.clone(), chunk.clone())));
+        for point in plan.points() {
+            if let Some(hole) = point.hole {
+                staged.end_before(
+                    plan,
+                    point,
+                    point.segments.last(),
+                    repository.missing_segment(point.name.history, hole),
+                )?;
+            }
+            for saved in point.manifest.shards.iter().filter(|saved| plan.takes(&saved.shard, point)) {
+                chunks
+                    .extend(saved.chunks.iter().map(|chunk| (point.name.history, saved.shard.clone(), chunk.clone())));
+            }
         }
-        let (all, mut done) = (chunks.len() + point.segments.len(), 0);
+        let (all, mut done) = (chunks.len() + plan.base.segments.len(), 0);
         let mut count = || {
             done += 1;
             percent.store((done * 100 / all) as u64, Ordering::Relaxed);
         };
-        let read = |(shard, chunk)| read_chunk(repository, history, shard, chunk);
+        let read = |(history, shard, chunk)| read_chunk(repository, history, shard, chunk);
         let mut chunks = stream::iter(chunks).map(read).buffered(REQUESTS_MAX);
         while let Some(read) = chunks.next().await {
-            let advice = "--list shows earlier backups for --at, and --org and --ns restore the other shards";
-            staged.apply(vec![read.map_err(|error| error.advise(advice))?]).await?;
+            match read {
+                Ok(rows) => staged.apply(vec![rows]).await?,
+                Err(error) => staged.skip(
+                    plan,
+                    error,
+                    "--skip-damaged restores all other rows, and --list shows earlier backups for --at",
+                )?,
+            }
             count();
         }
-        staged.replay(repository, point, wanted, count).await?;
+        // Only scheduled backups have changes, and those are of all shards.
+        staged.replay(repository, plan, count).await?;
         let file = Arc::clone(&staged.file);
         staged.shards = elsewhere(move || file.lock().count().map_err(unusable)).await?;
         Ok(staged)
     }
 
+    /// Goes on without an object if the plan allows that.
+    fn skip(&mut self, plan: &RestorePlan, error: BackupError, advice: &str) -> Result<(), BackupError> {
+        if !plan.target.skips_damaged || !error.is_unreadable() {
+            return Err(error.advise(advice));
+        }
+        self.skipped += 1;
+        self.lacks.extend((self.skipped <= SKIPPED_NAMED_MAX).then(|| error.to_string()));
+        Ok(())
+    }
+
+    /// Whether the changes may end with the segment `last`, as the next one cannot be read.
+    fn end_before(
+        &mut self,
+        plan: &RestorePlan,
+        point: &RestorePoint,
+        last: Option<&SegmentName>,
+        error: BackupError,
+    ) -> Result<(), BackupError> {
+        if point.at == Some(point.name.ended) && error.is_unreadable() {
+            self.lacks.push(format!("each shard is as the backup read it, without later changes: {error}"));
+            return Ok(());
+        }
+        let flags = point.flags_for(last.map_or(0, |last| last.millis));
+        self.skip(plan, error, &format!("{flags} restores what came before it"))
+    }
+
     async fn replay(
         &mut self,
         repository: &Repository,
-        point: &RestorePoint,
-        wanted: &(dyn Fn(&ShardId) -> bool + Sync),
+        plan: &RestorePlan,
         mut count: impl FnMut(),
     ) -> Result<(), BackupError> {
+        let (point, wanted) = (&plan.base, |shard: &ShardId| plan.takes(shard, &plan.base));
+        self.moment = point.manifest.began(point.name);
         let positions: BTreeMap<_, _> =
             point.manifest.shards.iter().map(|saved| (&saved.shard, saved.position)).collect();
         let (at, history) = (point.at.unwrap_or(i64::MAX), point.name.history);
@@ -145,9 +191,16 @@ impl Staged {
         let mut segments = stream::iter(point.segments.clone()).map(read).buffered(2);
         let (mut last, mut behind) = (None, Vec::new());
         for name in &point.segments {
-            let Some(slices) = segments.next().await else { break };
+            let slices = match segments.next().await {
+                Some(Ok(slices)) => slices,
+                Some(Err(error)) => {
+                    self.end_before(plan, point, last, error)?;
+                    break;
+                }
+                None => break,
+            };
             let mut changes = Vec::new();
-            for slice in slices.map_err(|error| error.advise(&advice(point, last)))? {
+            for slice in slices {
                 if slice.millis > at {
                     self.moment = self.moment.max(slice.unchanged_until.min(at));
                     break;
@@ -205,6 +258,33 @@ impl Staged {
         Ok(page)
     }
 
+    /// Checks each row as a restore would, large collections with all their pages. `rows` counts them. Blocking.
+    pub fn check(&self, rows: &AtomicU64) -> Result<(), BackupError> {
+        for (shard, _) in &self.shards {
+            let mut page = self.page(shard, None)?;
+            while let Some(last) = page.last().map(|(key, _)| key.clone()) {
+                for (key, value) in page {
+                    let unfit = |why| BackupError::Failed(format!("shard {shard}, key {:?}: {why}", key.as_str()));
+                    self.check_value(shard, value).map_err(unfit)?;
+                    rows.fetch_add(1, Ordering::Relaxed);
+                }
+                page = self.page(shard, Some(&last))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_value(&self, shard: &ShardId, value: Value) -> Result<(), BackupError> {
+        if !value.is_paged() {
+            return collections::check(value.kind(), &value.into_bytes()).map_err(BackupError::failed);
+        }
+        let (tree, mut next) = (self.tree(shard, value), Some(0));
+        while let Some(start) = next {
+            next = tree.portion(start)?.1;
+        }
+        Ok(())
+    }
+
     /// The collection of which a row of `shard` is the head.
     #[must_use]
     pub fn tree(&self, shard: &ShardId, head: Value) -> SavedTree {
@@ -229,10 +309,4 @@ async fn read_chunk(
     let read = repository.chunk(history, &chunk).await;
     let ChunkRows(rows) = read.map_err(|error| error.advise(&format!("it has rows of {shard}")))?;
     Ok((shard, rows))
-}
-
-/// The way around a segment that cannot be read, of which `last` is the one before.
-fn advice(point: &RestorePoint, last: Option<&SegmentName>) -> String {
-    let before = last.map(|last| last.millis).filter(|millis| *millis >= point.name.ended);
-    format!("--at {} restores what came before it", show_date(before.unwrap_or(point.name.ended - 1)))
 }

@@ -33,7 +33,7 @@ use super::{output, progress};
 /// With --consistency local it needs no other node, and saves whatever this one has, the readable rows of a damaged file too.
 /// Shards that are left out, or may lack something, are named here and in the manifest. The exit status is then 3.
 ///
-/// With s3:// or file:// it adds a backup to a repository instead, of which only what has changed is uploaded. S3 takes its
+/// With s3://, gs://, az:// or file:// it adds a backup to a repository instead, of which only what has changed is uploaded. S3 takes its
 /// address and credentials from AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -58,7 +58,7 @@ pub(super) struct Backup {
 const FINISHING_MAX: usize = 16;
 
 /// The exit status of a backup that is finished and can be restored, but lacks something.
-const INCOMPLETE: u8 = 3;
+pub(super) const INCOMPLETE: u8 = 3;
 
 /// Why a shard is not in the backup.
 enum Unsaved {

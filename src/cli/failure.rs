@@ -19,7 +19,7 @@ pub(crate) enum Failure {
     Unavailable(String),
     /// 1
     Other(String),
-    /// 75: another has what was waited for.
+    /// 75: another has what was waited for, or a node's last writes were not shipped.
     NotInTime(String),
     /// The status of a command that was run, which has said itself what was wrong.
     Command(u8),

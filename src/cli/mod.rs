@@ -173,7 +173,7 @@ impl ServeCommand<'_> {
         let setup = self.flags.configuration(self.global.socket.clone())?;
         if let Some(backup) = &setup.backup {
             // A node that could never make one should not start as if it did.
-            outrigger::backup::Repository::open(&backup.to, backup.key_file.as_deref())?;
+            outrigger::backup::Repository::open(&backup.to, backup.key_file.as_deref(), backup.instance_credentials)?;
         }
         Ok(setup)
     }

@@ -1,18 +1,20 @@
-//! `backup` and `restore` where the place is a repository: in S3, or in a directory that `[backup]` or `file://` has filled.
+//! `backup` and `restore` where the place is a repository: in a bucket, or in a directory that `[backup]` or `file://` has filled.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use outrigger::backup::{
-    BackupError, BackupId, BackupName, BackupRun, ChunkPacker, Location, Maker, Repository, RestorePoint, RunFigures,
-    Staged, show_date,
+    BackupError, BackupId, BackupName, BackupRun, ChunkPacker, Location, Maker, Repository, RestorePlan, RunFigures,
+    Staged, StorePatience, show_date, slip_in_place,
 };
 use outrigger::client::Client;
 use outrigger::clock::OsClock;
@@ -28,6 +30,8 @@ use super::selection::Selection;
 
 /// Manifests that a list reads at once.
 const READS_MAX: usize = 4;
+/// How long a store that has answered before is waited for.
+const STORE_AWAY_MAX: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Options for a repository")]
@@ -38,13 +42,16 @@ pub(super) struct RepositoryOptions {
     /// Where rows lie on their way [default: TMPDIR, or the working directory where that cannot be written]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
+    /// Ask the machine's metadata service if no variable gives credentials [also: OUTRIGGER__BACKUP__INSTANCE_CREDENTIALS]
+    #[arg(long)]
+    instance_credentials: bool,
 }
 
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
         match error {
             BackupError::Settings(why) => Self::Configuration(why),
-            BackupError::Unreachable(why) => Self::Unavailable(why),
+            BackupError::Unreachable(why) | BackupError::Busy(why) => Self::Unavailable(why),
             other => Self::other(other),
         }
     }
@@ -52,6 +59,15 @@ impl From<BackupError> for Failure {
 
 /// The repository that `place` names as a URL. None where it is a path.
 pub(super) fn named(place: &Path) -> Result<Option<Location>, Failure> {
+    match place.to_str().and_then(slip_in_place) {
+        Some(want) => {
+            Err(Failure::Usage(format!("that is no place: want {want}; a folder of just that name takes ./ before it")))
+        }
+        None => of_url(place),
+    }
+}
+
+fn of_url(place: &Path) -> Result<Option<Location>, Failure> {
     let Some(text) = place.to_str().filter(|text| text.contains("://")) else { return Ok(None) };
     Location::parse(text)
         .map(Some)
@@ -61,7 +77,13 @@ pub(super) fn named(place: &Path) -> Result<Option<Location>, Failure> {
 /// The same, or the repository that is found in that directory.
 pub(super) fn found(place: &Path) -> Result<Option<Location>, Failure> {
     let is_one = || !place.join(MANIFEST).exists() && Repository::is_at(place);
-    Ok(named(place)?.or_else(|| is_one().then(|| Location::Directory(place.to_owned()))))
+    // What was once written to a misspelt place can be read.
+    let url = if place.exists() {
+        of_url(place)?
+    } else {
+        of_url(place)?.map_or_else(|| named(place), |url| Ok(Some(url)))?
+    };
+    Ok(url.or_else(|| is_one().then(|| Location::Directory(place.to_owned()))))
 }
 
 /// Reads `--at`, to Unix milliseconds.
@@ -104,10 +126,14 @@ impl RepositoryOptions {
         Err(Failure::Usage("--key-file and --scratch are for a repository: name one with s3:// or file://".to_owned()))
     }
 
-    pub(super) fn open(&self, location: &Location) -> Result<Arc<Repository>, Failure> {
+    pub(super) fn open(&self, location: &Location, retry_for: Option<Duration>) -> Result<Arc<Repository>, Failure> {
         let of_node =
             || std::env::var_os("OUTRIGGER__BACKUP__KEY_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
-        Ok(Repository::open(location, self.key_file.clone().or_else(of_node).as_deref())?)
+        let of_instance = self.instance_credentials
+            || std::env::var("OUTRIGGER__BACKUP__INSTANCE_CREDENTIALS").is_ok_and(|text| text == "true");
+        let repository = Repository::open(location, self.key_file.clone().or_else(of_node).as_deref(), of_instance)?;
+        Ok(repository
+            .with_patience(retry_for.map_or_else(|| StorePatience::once_answered(STORE_AWAY_MAX), StorePatience::of)))
     }
 
     /// In a pod only the volumes can be written, and the working directory is one.
@@ -121,12 +147,13 @@ impl RepositoryOptions {
         if global.is_local() {
             return Err(Failure::Usage("--consistency local saves to a plain directory alone: name one".to_owned()));
         }
-        let (clock, selection, repository) = (OsClock::shared(), Selection::of(global)?, self.open(location)?);
+        let (clock, selection, repository) = (OsClock::shared(), Selection::of(global)?, self.open(location, None)?);
         let (client, scratch, began, date_began) =
             (global.client()?.build(), self.scratch(), clock.monotonic(), date());
         let shards = selection.to_back_up(client.copyable(selection.org()).await?.shards)?;
         let (maker, count) = (Maker::of(client.cluster().await?, selection.name()), shards.len() as u64);
-        let run = BackupRun::begin(repository, maker, scratch.clone(), date_began).await?;
+        let begun = BackupRun::begin(Arc::clone(&repository), maker, scratch.clone(), date_began);
+        let run = show(&repository, || "backup: checking the backup before".to_owned(), begun).await?;
         let saved = futures_util::stream::iter(shards).map(async |shard| {
             let saved = save(&client, &run, &shard, &scratch).await;
             saved.map_err(|why| why.map(|why| format!("shard {shard}: {why}")))
@@ -135,8 +162,8 @@ impl RepositoryOptions {
             let RunFigures { shards, uploaded_bytes, .. } = run.figures();
             format!("backup: {shards} of {}, {} uploaded", output::count(count, "shard"), output::bytes(uploaded_bytes))
         };
-        progress::show(line, saved.buffer_unordered(jobs).try_collect::<()>()).await?;
-        let BackupName { history, ended, .. } = run.finish(date()).await?;
+        show(&repository, line, saved.buffer_unordered(jobs).try_collect::<()>()).await?;
+        let BackupName { history, ended, .. } = show(&repository, line, run.finish(date())).await?;
         let RunFigures { shards, keys, bytes, uploaded_bytes } = run.figures();
         let seconds = clock.monotonic().saturating_sub(began).as_secs_f64();
         let summary = if global.client.json {
@@ -152,17 +179,41 @@ impl RepositoryOptions {
         output::print_line(&summary)
     }
 
-    /// Reads and checks the selected shards of `point`.
-    pub(super) async fn stage(
-        &self,
-        repository: &Repository,
-        point: &RestorePoint,
-        selection: &Selection,
-    ) -> Result<Staged, Failure> {
-        let (percent, scratch, wanted) = (AtomicU64::new(0), self.scratch(), |shard: &ShardId| selection.has(shard));
+    /// Reads and checks the objects of `plan`.
+    pub(super) async fn stage(&self, repository: &Repository, plan: &RestorePlan) -> Result<Staged, Failure> {
+        let (percent, scratch) = (AtomicU64::new(0), self.scratch());
         let line = || format!("restore: reading the backup, {}%", percent.load(Ordering::Relaxed));
-        Ok(progress::show(line, Staged::read(repository, point, &wanted, &scratch, &percent)).await?)
+        Ok(show(repository, line, Staged::read(repository, plan, &scratch, &percent)).await?)
     }
+}
+
+/// Shows the progress of `work`, and why it waits for the store if it does.
+pub(super) fn show<T>(
+    repository: &Repository,
+    line: impl Fn() -> String,
+    work: impl Future<Output = T>,
+) -> impl Future<Output = T> {
+    let line = move || repository.waits_for().map_or_else(&line, |why| format!("{}; trying again: {why}", line()));
+    progress::show(line, Box::pin(work))
+}
+
+/// Checks every row of `staged`, and prints what a restore would bring.
+pub(super) async fn verify(staged: Staged, about: &str, json: bool) -> Result<(), Failure> {
+    staged.lacks.iter().for_each(|lack| super::failure::complain(&format!("in this backup, {lack}")));
+    let (shards, moment, checked) = (staged.shards.len() as u64, show_date(staged.moment), Arc::new(AtomicU64::new(0)));
+    let (rows, counted) = (staged.shards.iter().map(|(_, keys)| keys).sum(), Arc::clone(&checked));
+    let line = || format!("restore: checking {} of {}", checked.load(Ordering::Relaxed), output::count(rows, "row"));
+    progress::show(line, tokio::task::spawn_blocking(move || staged.check(&counted)))
+        .await
+        .map_err(Failure::other)??;
+    if json {
+        return output::print_json(&json!({ "verified": true, "moment": moment, "shards": shards, "rows": rows }));
+    }
+    output::print_line(&format!(
+        "{}, {} can be restored: {about}",
+        output::count(shards, "shard"),
+        output::count(rows, "row")
+    ))
 }
 
 /// A file that goes with this.
@@ -210,19 +261,25 @@ fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
 
 /// Prints the backups of the repository, and up to when the changes after each history's last one are recorded.
 pub(super) async fn list(repository: &Repository, history: Option<BackupId>, json: bool) -> Result<(), Failure> {
-    let mut names = repository.backups().await?;
+    let line = || "restore: listing the backups".to_owned();
+    let mut names = show(repository, line, repository.backups()).await?;
+    if names.is_empty() {
+        repository.check_place().await?;
+    }
     names.retain(|name| history.is_none_or(|history| name.history == history));
     let next = names.iter().skip(1).map(Some).chain([None]);
     let lines = futures_util::stream::iter(names.iter().zip(next)).map(async |(name, next)| {
-        let until = next.filter(|next| next.history == name.history).map(|next| next.ended);
+        let until = next.filter(|next| next.history == name.history && next.ended >= name.ended).map(|next| next.ended);
         (name, repository.point(*name, until).await)
     });
     let (mut lines, mut rows) = (lines.buffered(READS_MAX), Vec::new());
-    while let Some((name, point)) = lines.next().await {
+    // By history: how many cannot be read, and why the last cannot.
+    let mut unread = BTreeMap::new();
+    while let Some((name, point)) = show(repository, line, lines.next()).await {
         let (history, ended) = (name.history.to_string(), show_date(name.ended));
         let point = match point {
-            Err(damage @ BackupError::Damaged { .. }) => {
-                super::failure::complain(&damage.to_string());
+            Err(error) if error.is_unreadable() => {
+                unread.insert(name.history, (unread.get(&name.history).map_or(1, |(count, _)| count + 1), error));
                 continue;
             }
             point => point?,
@@ -239,6 +296,15 @@ pub(super) async fn list(repository: &Repository, history: Option<BackupId>, jso
             let until = until.unwrap_or_else(|| "-".to_owned());
             rows.push((vec![history, cluster, ended, until, keys.to_string(), output::bytes(bytes)], Tone::Plain));
         }
+    }
+    for (history, (count, why)) in &unread {
+        super::failure::complain(&format!(
+            "{} of history {history} cannot be read: {why}",
+            output::count(*count, "backup")
+        ));
+    }
+    if !names.is_empty() && unread.values().map(|(count, _)| count).sum::<u64>() == names.len() as u64 {
+        return Err(Failure::other("none of the backups can be read"));
     }
     if !json {
         let heads = ["HISTORY", "CLUSTER", "BACKUP", "CHANGES UNTIL", ">KEYS", ">SIZE"];

@@ -93,6 +93,8 @@ pub const KEYS: &[KeySpec] = &[
     text("backup.keep", None),
     text("backup.key_file", None),
     text("backup.restore_if_new", None),
+    text("backup.verify_every", None),
+    text("backup.instance_credentials", None),
 ];
 
 const ENVIRONMENT_PREFIX: &str = "OUTRIGGER__";

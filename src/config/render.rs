@@ -72,10 +72,13 @@ pub(super) fn to_toml(
     if let Some(traces) = traces {
         section("traces", &show_traces(traces));
     }
-    if let Some(BackupConfig { to, every, keep, key_file, restore_if_new }) = backup {
+    if let Some(BackupConfig { to, every, keep, key_file, restore_if_new, verify_every, instance_credentials }) = backup
+    {
         let mut lines = vec![("to", text(to)), ("every", duration(*every)), ("keep", duration(*keep))];
         lines.extend(key_file.as_deref().map(|file| ("key_file", path(file))));
         lines.push(("restore_if_new", restore_if_new.to_string()));
+        lines.push(("verify_every", duration(*verify_every)));
+        lines.push(("instance_credentials", instance_credentials.to_string()));
         section("backup", &lines);
     }
     out

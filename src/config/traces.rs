@@ -4,17 +4,22 @@
 
 use super::ConfigError;
 use super::layers::{Environment, Layers};
-use crate::traces::{CollectorUrl, MILLION, TraceSettings, resource_attributes};
+use crate::traces::{CollectorHeaders, CollectorUrl, MILLION, TraceSettings, resource_attributes};
 
 const SERVICE_NAME_BYTES_MAX: usize = 255;
 
 pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Option<TraceSettings>, ConfigError> {
-    let want = "the http:// URL of an OTLP/HTTP collector, as in \"http://localhost:4318\"; https is not supported";
+    let want = "the http:// or https:// URL of an OTLP/HTTP collector, as in \"http://localhost:4318\"";
     let named = layers.optional("traces.endpoint", want, CollectorUrl::parse)?;
     let collector = named.or_else(|| match environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
         Some(url) => CollectorUrl::parse(url),
         None => CollectorUrl::below(environment.get("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or("http://localhost:4318")),
     });
+    let of_exporter = |name: &str| {
+        ["TRACES_", ""].into_iter().find_map(|signal| environment.get(&format!("OTEL_EXPORTER_OTLP_{signal}{name}")))
+    };
+    let headers = CollectorHeaders::parse(of_exporter("HEADERS").unwrap_or_default());
+    let authorities = of_exporter("CERTIFICATE").map(str::to_owned);
 
     let fits = |name: &&str| (1..=SERVICE_NAME_BYTES_MAX).contains(&name.len());
     let mut resource = environment.get("OTEL_RESOURCE_ATTRIBUTES").and_then(resource_attributes).unwrap_or_default();
@@ -34,7 +39,14 @@ pub(super) fn settings(layers: &Layers, environment: &Environment) -> Result<Opt
         return Err(layers.wrong("traces.ratio", want));
     }
     let per_million = (ratio * f64::from(MILLION)).round() as u32;
-    Ok(layers.switch("traces.enabled")?.then_some(TraceSettings { collector, service_name, resource, per_million }))
+    Ok(layers.switch("traces.enabled")?.then_some(TraceSettings {
+        collector,
+        headers,
+        authorities,
+        service_name,
+        resource,
+        per_million,
+    }))
 }
 
 #[cfg(test)]
@@ -56,7 +68,7 @@ mod tests {
     #[test]
     fn injected_variables_switch_nothing_on_and_stop_no_start() {
         assert_eq!(load(&[(BASE, "http://otel:4318"), ("OTEL_TRACES_EXPORTER", "otlp")]).unwrap().traces, None);
-        for unusable in ["https://otel", "otel:4317", "http://me:secret@otel", "http://otel:99999", "\u{fffd}"] {
+        for unusable in ["grpc://otel", "otel:4317", "http://me:secret@otel", "http://otel:99999", "\u{fffd}"] {
             assert_eq!(collector(&[ON, (BASE, unusable), ("OTEL_SERVICE_NAME", &"n".repeat(999))]), None, "{unusable}");
         }
     }
@@ -84,7 +96,7 @@ mod tests {
 
     #[test]
     fn wrong_keys_are_refused_and_right_ones_read_back() {
-        for (name, value) in [("ENDPOINT", "https://a"), ("RATIO", "1.5"), ("RATIO", "NaN"), ("ENABLED", "yes")] {
+        for (name, value) in [("ENDPOINT", "grpc://a"), ("RATIO", "1.5"), ("RATIO", "NaN"), ("ENABLED", "yes")] {
             let refusal = load(&[(&format!("OUTRIGGER__TRACES__{name}"), value)]).unwrap_err().to_string();
             assert!(refusal.contains(&format!("traces.{}: got \"{value}\"", name.to_lowercase())), "{refusal}");
         }

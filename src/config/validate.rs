@@ -14,7 +14,7 @@ use super::{
     SEEDS_MAX, SOCKET_PATH_BYTES_MAX, SocketConfig, StoreConfig, TimeoutConfig,
 };
 use crate::api::access::{RULE_ITEMS_MAX, Rule, ShardPattern, may_listen};
-use crate::backup::{BackupConfig, Location};
+use crate::backup::{BackupConfig, Location, Repository, slip_in_place};
 use crate::cluster::hello::CLUSTER_ID_BYTES_MAX;
 use crate::cluster::membership::VOTERS_MAX;
 use crate::memory::{MEMORY_BYTES_MIN, MemoryBounds};
@@ -125,7 +125,41 @@ pub(super) fn backup(layers: &Layers) -> Result<Option<BackupConfig>, ConfigErro
     if restore_if_new && to.is_none() {
         return Err(layers.wrong("backup.restore_if_new", "backup.to beside it, to restore from"));
     }
-    Ok(to.map(|to| BackupConfig { to, every, keep, key_file, restore_if_new }))
+    let verify_every = layers.duration("backup.verify_every", "1d", SECOND..=YEAR)?;
+    let instance_credentials = layers.switch("backup.instance_credentials")?;
+    let Some(to) = to else { return Ok(None) };
+    check_backup_place(layers, &to)?;
+    if keep < every {
+        let every = humantime::format_duration(every);
+        let want = format!("at least backup.every, which is {every}; m means minutes, and six months are \"180d\"");
+        return Err(layers.wrong("backup.keep", &want));
+    }
+    Ok(Some(BackupConfig { to, every, keep, key_file, restore_if_new, verify_every, instance_credentials }))
+}
+
+/// Refuses a place that would hardly outlive this machine, or is not what it seems.
+fn check_backup_place(layers: &Layers, to: &Location) -> Result<(), ConfigError> {
+    let wrong = |want| Err(layers.wrong("backup.to", want));
+    if let Some(want) = layers.parsed("backup.to", "", "", |text| Some(slip_in_place(text)))? {
+        return wrong(want);
+    }
+    // A directory that has backups already stays in use.
+    let path = match to {
+        Location::Directory(path) if !Repository::is_at(path) => path,
+        _ => return Ok(()),
+    };
+    if !["/", ".", ".."].iter().any(|start| path.starts_with(start)) {
+        return wrong(
+            "s3://bucket/prefix or the like, file:///path with three slashes, or a path that begins with / or ./",
+        );
+    }
+    let [path, data] = [path, &layers.path("node.data_dir", "./outrigger-data")?].map(std::path::absolute);
+    match (path, data) {
+        (Ok(path), Ok(data)) if path.strip_prefix(&data).is_ok_and(|rest| !rest.starts_with("..")) => {
+            wrong("a place outside node.data_dir, which backups are to outlive")
+        }
+        _ => Ok(()),
+    }
 }
 
 fn socket(layers: &Layers, memory: &MemoryBounds) -> Result<SocketConfig, ConfigError> {

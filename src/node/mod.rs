@@ -34,7 +34,7 @@ pub use crate::api::PortError;
 
 use crate::admin::{self, Admin};
 use crate::api::{self, Gate, Server};
-use crate::backup::Keeper;
+use crate::backup::{Keeper, give_up_fill};
 use crate::clock::OsClock;
 use crate::cluster::gossip;
 use crate::cluster::membership::InvalidMembership;
@@ -150,6 +150,7 @@ pub struct Node {
     gate: Arc<Gate>,
     exporter: Option<Exporter>,
     keeper: Option<Keeper>,
+    is_stopping: bool,
     /// Ends with the node.
     following: JoinSet<()>,
 }
@@ -194,6 +195,7 @@ impl Node {
         }
         let disk = Arc::clone(&surroundings.disk);
         let member = Member::start_as(start, &config, memory, surroundings).await?;
+        let may_fill = backup.as_ref().is_some_and(|backup| backup.restore_if_new);
         let keeper = match backup {
             Some(backup) => Some(member.keep_backups(backup).await),
             None => None,
@@ -233,6 +235,9 @@ impl Node {
             Admin::start_beside(socket, config.admin.listen, offer.probes, member.view(), metrics.clone()).await?;
         let mut following = JoinSet::new();
         following.spawn(warm_up);
+        if !may_fill {
+            following.spawn(give_up_fill(member.view.manager.clone(), member.view.replicator.clone()));
+        }
         following.spawn(api::quota::watch_caches(member.service()));
         following.spawn(api::quota::report_use(member.service(), Arc::clone(&gate)));
         member.view.readings.lock().orgs_max = org_metrics_max;
@@ -241,7 +246,7 @@ impl Node {
         following.spawn(sampler::show_pools(member.service()));
         following.spawn(sampler::count_stored(member.view.clone()));
         following.spawn(member.watch_directory(disk, config.node.data_dir.clone()));
-        Ok(Self { member, server, admin, gate, exporter, keeper, following })
+        Ok(Self { member, server, admin, gate, exporter, keeper, is_stopping: false, following })
     }
 
     /// Serves clients over TCP too. Returns the address, with the port that the system chose for a 0.
@@ -273,13 +278,23 @@ impl Node {
         self.admin.local_addr()
     }
 
+    /// The first step of [`Node::drain`], for a caller that wants its outcome: ends the connections of Redis clients and, with
+    /// [`Setup::backup`], refuses writes and has the last ones shipped. It takes about 20 s at most. An error says why the backups
+    /// may lack writes that this node has acknowledged.
+    pub async fn finish_backups(&mut self) -> Result<(), String> {
+        if !std::mem::replace(&mut self.is_stopping, true) {
+            self.member.become_unready();
+            self.server.dismiss_redis_clients(LAME_DUCK, DRAIN_CONNECTIONS).await;
+        }
+        let Some(keeper) = self.keeper.take() else { return Ok(()) };
+        self.member.refuse_writes();
+        keeper.stop().await
+    }
+
     /// Stops: ends the connections of Redis clients, refuses new writes, finishes what is in flight (bounded), leaves, and closes every file.
-    pub async fn drain(self) {
-        self.member.become_unready();
-        self.server.dismiss_redis_clients(LAME_DUCK, DRAIN_CONNECTIONS).await;
-        if let Some(keeper) = self.keeper {
-            self.member.refuse_writes();
-            keeper.stop().await;
+    pub async fn drain(mut self) {
+        if let Err(why) = self.finish_backups().await {
+            tracing::warn!("the backups may lack this node's last writes: {why}");
         }
         self.member.leave().await;
         self.server.shutdown(DRAIN_CONNECTIONS).await;

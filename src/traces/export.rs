@@ -4,22 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT};
+use hyper::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER};
 use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use metrics::Counter;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::otlp::{self, AttributeValue, PartialSuccess, SpanRecord};
-use super::retry_after;
-use super::settings::{CollectorUrl, TraceSettings};
+use super::settings::{CollectorHeaders, CollectorUrl, TraceSettings};
 use super::span::Tracer;
 use crate::clock::Clock;
 use crate::telemetry;
+use crate::web::{self, WebClient, WebError, retry_after};
 
 /// The most spans of one request to the collector. Encoding them takes about a millisecond.
 const BATCH_SPANS_MAX: usize = 1_024;
@@ -49,10 +46,19 @@ impl Exporter {
     pub(crate) fn start(settings: TraceSettings, node: &str, clock: Arc<dyn Clock>) -> Option<(Arc<Tracer>, Self)> {
         let Some(url) = settings.collector else {
             tracing::warn!(
-                "no traces are sent: OTEL_EXPORTER_OTLP_TRACES_ENDPOINT or OTEL_EXPORTER_OTLP_ENDPOINT is no plain http:// URL; set traces.endpoint"
+                "no traces are sent: OTEL_EXPORTER_OTLP_TRACES_ENDPOINT or OTEL_EXPORTER_OTLP_ENDPOINT is no http:// or https:// URL; set traces.endpoint"
             );
             return None;
         };
+        let Some(headers) = settings.headers else {
+            tracing::warn!(
+                "no traces are sent: OTEL_EXPORTER_OTLP_TRACES_HEADERS or OTEL_EXPORTER_OTLP_HEADERS is malformed; want name=value,name=value"
+            );
+            return None;
+        };
+        let authorities = settings.authorities.filter(|_| url.to_string().starts_with("https"));
+        let client = WebClient::new("OTEL_EXPORTER_OTLP_CERTIFICATE", authorities.as_deref());
+        let client = client.inspect_err(|why| tracing::warn!("no traces are sent: {why}")).ok()?;
         tracing::info!(collector = %url, "traces are sent");
         let mut resource = settings.resource;
         let own = [
@@ -64,6 +70,8 @@ impl Exporter {
         let (tracer, ended) = Tracer::new(Arc::clone(&clock), settings.per_million);
         let poster = SpanPoster {
             url,
+            headers,
+            client,
             resource: resource.into_iter().map(|(name, value)| (name, AttributeValue::Text(value.into()))).collect(),
             clock,
             logged: None,
@@ -85,9 +93,7 @@ impl Exporter {
 #[derive(Debug, thiserror::Error)]
 enum PostError {
     #[error("{0}")]
-    Connect(#[from] std::io::Error),
-    #[error("{0}")]
-    Http(#[from] hyper::Error),
+    Web(#[from] WebError),
     #[error("{0}")]
     Request(#[from] hyper::http::Error),
     #[error("no answer within {POST_WITHIN:?}")]
@@ -100,7 +106,7 @@ impl PostError {
     /// As OTLP/HTTP has it. A collector that is late may have taken the batch, and needs no more work.
     fn is_passing(&self) -> bool {
         match self {
-            Self::Connect(_) | Self::Http(_) => true,
+            Self::Web(_) => true,
             Self::Refused { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
             Self::Request(_) | Self::Late => false,
         }
@@ -117,6 +123,8 @@ impl PostError {
 
 struct SpanPoster {
     url: CollectorUrl,
+    headers: CollectorHeaders,
+    client: WebClient,
     resource: Vec<(String, AttributeValue)>,
     clock: Arc<dyn Clock>,
     logged: Option<Duration>,
@@ -174,17 +182,14 @@ impl SpanPoster {
 
     /// On a connection of its own: no state outlives a collector's restart or change of address.
     async fn post(&self, body: Bytes) -> Result<PartialSuccess, PostError> {
-        let request = Request::post(&self.url.path)
-            .header(HOST, &self.url.address)
+        let mut request = Request::post(self.url.to_string())
             .header(CONTENT_TYPE, "application/x-protobuf")
-            .header(USER_AGENT, concat!("outrigger/", env!("CARGO_PKG_VERSION")))
             .header(CONNECTION, "close")
-            .body(Full::new(body))?;
-        let stream = TcpStream::connect(&self.url.address).await?;
-        stream.set_nodelay(true)?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-        let (head, body) = sender.send_request(request).await?.into_parts();
+            .body(body)?;
+        for (name, value) in &self.headers.0 {
+            request.headers_mut().entry(name).or_insert_with(|| value.clone());
+        }
+        let (head, body) = self.client.send(request).await?.into_parts();
         if !head.status.is_success() {
             let asked = head
                 .headers
@@ -196,8 +201,8 @@ impl SpanPoster {
             });
         }
         // The batch was taken, so a body that cannot be read is no reason to send it again.
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        Ok(body.map(|body| PartialSuccess::decode(&body.to_bytes())).unwrap_or_default())
+        let body = web::read_body(body, ANSWER_BYTES_MAX).await;
+        Ok(body.map(|body| PartialSuccess::decode(&body)).unwrap_or_default())
     }
 
     fn may_log(&mut self) -> bool {

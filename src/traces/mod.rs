@@ -10,14 +10,13 @@
 mod context;
 mod export;
 mod otlp;
-mod retry_after;
 mod settings;
 mod span;
 
 use std::pin::Pin;
 
 pub(crate) use self::export::Exporter;
-pub(crate) use self::settings::{CollectorUrl, MILLION, TraceSettings, resource_attributes};
+pub(crate) use self::settings::{CollectorHeaders, CollectorUrl, MILLION, TraceSettings, resource_attributes};
 pub(crate) use self::span::{SpanParent, TraceSpan, Tracer};
 
 tokio::task_local! {

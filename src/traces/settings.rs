@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use hyper::Uri;
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::{HeaderMap, Uri};
 use percent_encoding::percent_decode_str;
 
 pub(crate) const MILLION: u32 = 1_000_000;
@@ -17,6 +18,10 @@ const RESOURCE_BYTES_MAX: usize = 16 * 1024;
 pub(crate) struct TraceSettings {
     /// None where only a variable of OpenTelemetry names one, and that cannot be used.
     pub(crate) collector: Option<CollectorUrl>,
+    /// None if their variable is malformed.
+    pub(crate) headers: Option<CollectorHeaders>,
+    /// The file of the authorities to trust, in place of the usual ones.
+    pub(crate) authorities: Option<String>,
     pub(crate) service_name: String,
     /// What else the collector is told about this process.
     pub(crate) resource: BTreeMap<String, String>,
@@ -35,26 +40,40 @@ pub(crate) fn resource_attributes(text: &str) -> Option<BTreeMap<String, String>
     pairs.filter(|pair| !pair.trim().is_empty()).map(pair).collect()
 }
 
-/// Where spans are posted.
+/// What each request to the collector carries. `Debug` hides the values.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct CollectorUrl {
-    /// `host:port`.
-    pub(super) address: String,
-    pub(super) path: String,
+pub(crate) struct CollectorHeaders(pub(super) HeaderMap);
+
+impl CollectorHeaders {
+    /// Reads `OTEL_EXPORTER_OTLP_HEADERS`, which has the form of the resource's attributes.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let header = |(name, value): (String, String)| {
+            let mut value = HeaderValue::try_from(value).ok()?;
+            value.set_sensitive(true);
+            Some((HeaderName::try_from(name).ok()?, value))
+        };
+        resource_attributes(text)?.into_iter().map(header).collect::<Option<_>>().map(Self)
+    }
 }
 
+/// Where spans are posted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CollectorUrl(String);
+
 impl CollectorUrl {
-    /// An `http://` URL without user, password or query. Without a path it means the usual one.
+    /// An `http://` or `https://` URL without user, password or query. Without a path it means the usual one.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let url: Uri = text.parse().ok()?;
         let host = url.host().filter(|host| !host.is_empty())?;
+        let scheme = url.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))?;
         let port = match url.authority()?.as_str().strip_prefix(host)? {
+            "" if scheme == "https" => 443,
             "" => 80,
             _ => url.port_u16().filter(|port| *port > 0)?,
         };
-        let is_plain = url.scheme_str() == Some("http") && url.query().is_none() && !text.contains('@');
+        let is_plain = url.query().is_none() && !text.contains('@');
         let path = if url.path() == "/" { TRACES_PATH } else { url.path() };
-        is_plain.then(|| Self { address: format!("{host}:{port}"), path: path.to_owned() })
+        is_plain.then(|| Self(format!("{scheme}://{host}:{port}{path}")))
     }
 
     /// Of the URL that a collector has for all kinds of signals.
@@ -65,6 +84,6 @@ impl CollectorUrl {
 
 impl fmt::Display for CollectorUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http://{}{}", self.address, self.path)
+        f.write_str(&self.0)
     }
 }

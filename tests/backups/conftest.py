@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from servers import S3, Site
+from stand_in import StandIn
 
 
 @pytest.fixture(scope="session")
@@ -27,3 +28,12 @@ def site(s3: S3) -> Iterator[Site]:
         site = Site(Path(directory), s3)
         yield site
         site.close()
+
+
+@pytest.fixture
+def store(site: Site) -> Iterator[StandIn]:
+    """Takes the place of the S3 server."""
+    with StandIn() as store:
+        site.endpoint = store.url
+        yield store
+        store.shutdown()

@@ -139,6 +139,12 @@ class Node:
             self.process.wait()
         self.process = None
 
+    def stop(self) -> int:
+        assert self.process
+        self.process.terminate()
+        status, self.process = self.process.wait(PATIENCE_SECONDS), None
+        return status
+
     def log(self) -> str:
         return (self.directory / "log").read_text()
 
@@ -179,10 +185,11 @@ class Site:
     def __init__(self, directory: Path, s3: S3) -> None:
         self.directory, self.wire = directory, Wire(s3.port)
         self.nodes: list[Node] = []
+        self.endpoint = self.wire.url
 
     def cluster(self, size: int = 1, more: dict[str, str] | None = None, **backup: str) -> list[Node]:
         """Starts nodes with these keys of [backup], and does not wait for them."""
-        environment = CREDENTIALS | {"AWS_ENDPOINT_URL": self.wire.url, "OUTRIGGER__TIMEOUTS__PROPOSE": "60s"}
+        environment = CREDENTIALS | {"AWS_ENDPOINT_URL": self.endpoint, "OUTRIGGER__TIMEOUTS__PROPOSE": "60s"}
         environment |= {f"OUTRIGGER__BACKUP__{key.upper()}": value for key, value in backup.items()} | (more or {})
         nodes = [Node(self.directory / f"n{len(self.nodes) + number}", dict(environment)) for number in range(size)]
         self.nodes += nodes

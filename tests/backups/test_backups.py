@@ -1,11 +1,8 @@
 """What was backed up is what is restored, whatever fails in between."""
 
-import http.server
 import os
 import signal
-import threading
 import time
-import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
@@ -65,7 +62,6 @@ def test_by_hand_with_types_keys_and_damage(site: Site, s3: S3) -> None:
     refused(target, 1, "no key was given", *restore)
     refused(target, 1, "another key", *restore, f"--key-file={secret(site.directory / 'other', 'e1' * 32)}")
     refused(target, 1, "SignatureDoesNotMatch", *restore, key, AWS_SECRET_ACCESS_KEY="wrong")
-    refused(target, 64, "AWS_ACCESS_KEY_ID", *restore, key, AWS_ACCESS_KEY_ID="")
     refused(target, 69, "AWS_CA_BUNDLE", *restore, key, AWS_ENDPOINT_URL=s3.https)
     refused(target, 1, "no backup that old", *restore, key, "--at=2001-01-01T00:00:00Z")
     newest = s3.objects("hand/rows")[-1]
@@ -210,33 +206,3 @@ def test_shards_of_other_voters_go_to_a_directory_and_old_backups_go_away(site: 
     for node in nodes:
         node.kill()
     assert target.objects("restore", str(place), "--yes")[0]["unchanged"] == 13
-
-
-def test_a_web_identity_is_exchanged_for_a_key_and_lists_have_pages(site: Site) -> None:
-    asked = []
-
-    class Mock(http.server.BaseHTTPRequestHandler):
-        def answer(self, text: str) -> None:
-            self.send_response(200)
-            self.end_headers()
-            self.wfile.write(text.encode())
-
-        def do_POST(self) -> None:
-            form = urllib.parse.parse_qs(self.rfile.read(int(self.headers["content-length"])).decode())
-            asked.append((form["RoleArn"], form["WebIdentityToken"]))
-            self.answer("<AccessKeyId>id</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>")
-
-        def do_GET(self) -> None:
-            assert "Credential=id/" in self.headers["authorization"] and self.headers["x-amz-security-token"] == "t"
-            token = urllib.parse.parse_qs(urllib.parse.urlparse(self.path).query).get("continuation-token")
-            asked.append(token)
-            more = "false" if token else "true"
-            self.answer(f"<IsTruncated>{more}</IsTruncated><NextContinuationToken>a+b=</NextContinuationToken>")
-
-    with http.server.HTTPServer(("127.0.0.1", 0), Mock) as mock:
-        threading.Thread(target=mock.serve_forever, daemon=True).start()
-        environment = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{mock.server_port}", "AWS_ROLE_ARN": "arn:role/x"}
-        environment["AWS_WEB_IDENTITY_TOKEN_FILE"] = secret(site.directory / "token", "a.b+c\n")
-        assert Node(site.directory / "client", environment).objects("restore", "s3://tests/x", "--list") == []
-        mock.shutdown()
-    assert asked == [(["arn:role/x"], ["a.b+c"]), None, ["a+b="]]

@@ -14,6 +14,8 @@ fine:
   - { series: 'outrigger_backup_interval_seconds{job="J", pod="p-0"}', values: '300x60' }
   - { series: 'outrigger_backup_last_success_timestamp_seconds{job="J", pod="p-0"}', values: '0+60x60' }
   - { series: 'outrigger_backup_last_success_timestamp_seconds{job="J", pod="p-1"}', values: '0x60' }
+  - { series: 'outrigger_backup_verify_interval_seconds{job="J", pod="p-0"}', values: '300x60' }
+  - { series: 'outrigger_backup_verified_timestamp_seconds{job="J", pod="p-0"}', values: '0+60x60' }
   - { series: 'outrigger_backup_shipped_timestamp_seconds{job="J", pod="p-0"}', values: '0+60x60' }
   # One change, and a disk that is replaced within minutes.
   - { series: 'outrigger_joint{job="J", pod="p-0"}', values: '0x10 1x5 0x10 1x5 0x30' }
@@ -208,6 +210,12 @@ cases:
     fires: 19m
     labels: { severity: warning, job: J }
     summary: The backups of J lack the changes of the last 14m 0s
+  - alert: OutriggerBackupNotVerified
+    series: [{ series: 'outrigger_backup_verified_timestamp_seconds{job="J", pod="p-0"}', values: '0+60x5 300x55' }]
+    quiet: 45m
+    fires: 47m
+    labels: { severity: warning, job: J }
+    summary: The latest backup of J has not been read back whole for too long
   - alert: OutriggerMessagesMalformed
     series: [{ series: 'outrigger_peer_messages_malformed_total{job="J", pod="p-0"}', values: '0x10 1x60' }]
     quiet: 10m

@@ -72,7 +72,7 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
         ({"config": {"store": {"value_sizemax": "1MiB"}}}, "value_sizemax"),
         ({"config": {"timeouts": {"proposal": "1s"}}}, "proposal"),
         ({"config": {"socket": {"browser": True}}}, "redisPort"),
-        ({"config": {"traces": {"endpoint": "https://otel"}}}, "endpoint"),
+        ({"config": {"traces": {"endpoint": "grpc://otel"}}}, "endpoint"),
         ({"config": {"traces": {"ratio": "2"}}}, "ratio"),
         (rules(READ), "uid"),
         (rules({"uid": 1}), "allow"),
@@ -89,7 +89,7 @@ def test_the_charts_rule_fits_the_sidecar_and_not_the_application(values: Values
         ({"redisService": {"enabled": True}}, "redisPort"),
         ({**OPEN, **RULED}, "token_file"),
         ({**OPEN, **rules({"token_file": "/t", **READ}, {"anyone": True, **READ})}, "anyone"),
-        ({"backup": {"to": "gs://bucket"}}, "to"),
+        ({"backup": {"to": "s3:/bucket"}}, "to"),
         ({"backup": {"restoreIfNew": True}}, "backup.to"),
         ({"monitoring": {"runbookUrl": "docs/operations.md"}}, "runbookUrl"),
     ],
@@ -114,6 +114,7 @@ def test_backups_get_their_credentials_and_their_key(program: str, tmp_path: Pat
     environment = pod_environment(manifests, "app-outrigger-0", "10.0.0.7")
     read = tomllib.loads(subprocess.check_output([program, "check-config", tmp_path / "pod.toml"], env=environment, text=True))
     key_file = Path(read["backup"].pop("key_file"))
+    assert (read["backup"].pop("verify_every"), read["backup"].pop("instance_credentials")) == ("1day", False)
     assert read["backup"] == {"to": "s3://backups/shop", "every": "1h", "keep": "30days", "restore_if_new": True}
     assert (environment["AWS_ENDPOINT_URL_S3"], environment["AWS_REGION"]) == ("https://s3.example", "eu-west-1")
     sidecar = manifests.sidecar()

@@ -7,6 +7,7 @@ import itertools
 import os
 import re
 import secrets
+import ssl
 import subprocess
 import threading
 import time
@@ -40,8 +41,13 @@ def attributes(of: Span) -> dict[str, str | int]:
 
 
 class Collector(http.server.ThreadingHTTPServer):
-    def __init__(self) -> None:
+    def __init__(self, certificate: Path | None) -> None:
         super().__init__(("127.0.0.1", 0), Receiver)
+        if certificate:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(certificate, certificate.with_name("key.pem"))
+            self.socket = context.wrap_socket(self.socket, server_side=True)
+        self.authorization = None
         self.posts, self.spans, self.resources = [], [], []
         self.statuses, self.answers = [], threading.Event()
         self.rejected, self.retry_after, self.times = 0, None, []
@@ -72,6 +78,7 @@ class Receiver(http.server.BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body, collector = self.rfile.read(int(self.headers["content-length"])), self.server
         collector.posts.append((self.path, self.headers["content-type"], body))
+        collector.authorization = self.headers["authorization"]
         collector.times.append(time.monotonic())
         collector.answers.wait()
         status = collector.statuses.pop(0) if collector.statuses else 200
@@ -118,10 +125,12 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def running(home: Path, nodes: int, **traces: str) -> Iterator[Cluster]:
-    collector = Collector()
+def running(home: Path, nodes: int, certificate: Path | None = None, **traces: str) -> Iterator[Cluster]:
+    collector = Collector(certificate)
     variables = {f"OUTRIGGER__TRACES__{key.upper()}": value for key, value in traces.items()} | {
-        "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.server_port}",
+        "OTEL_EXPORTER_OTLP_ENDPOINT": f"{'https' if certificate else 'http'}://127.0.0.1:{collector.server_port}",
+        "OTEL_EXPORTER_OTLP_CERTIFICATE": str(certificate or ""),
+        "OTEL_EXPORTER_OTLP_HEADERS": "Authorization=Basic%20dGVzdA==",
         "OTEL_SERVICE_NAME": "shop",
         "OTEL_RESOURCE_ATTRIBUTES": "k8s.pod.name=shop%2D0,service.instance.id=theirs",
         "OUTRIGGER__TIMEOUTS__PROPOSE": "60s",
@@ -283,3 +292,13 @@ def test_injected_variables_switch_nothing_on(tmp_path: Path) -> None:
     with running(tmp_path, 1) as one:
         one.ask("PUT", "/v1/kv/acme/shop/k")
     assert not one.collector.posts
+
+
+def test_spans_go_over_tls_with_the_headers(tmp_path_factory: pytest.TempPathFactory) -> None:
+    home = tmp_path_factory.mktemp("c")
+    make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=otel -keyout key.pem"
+    make += " -out cert.pem -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    subprocess.run(make.split(), cwd=home, check=True, capture_output=True)
+    with running(home, 1, home / "cert.pem", enabled="true") as cluster:
+        assert cluster.collector.root(cluster.ask("PUT", "/v1/kv/acme/shop/k", "v")).name == "PUT /v1/kv"
+        assert cluster.collector.authorization == "Basic dGVzdA=="

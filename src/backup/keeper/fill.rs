@@ -9,18 +9,21 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::lease::{BackupLease, Filling};
+use super::lease::{BackupLease, Filling, Ledger};
 use super::parts::{FAILING_MAX, KeeperParts, with_progress};
 use crate::api::command::{Address, Consistency, Get, Write};
 use crate::api::{ApiError, Destination, Upload, is_lock};
-use crate::backup::choice::RestorePoint;
+use crate::backup::choice::{RestorePlan, RestoreTarget};
 use crate::backup::error::{BackupError, elsewhere};
 use crate::backup::format::{BackupId, show_date};
+use crate::backup::objects::StorePatience;
+use crate::backup::point::RestorePoint;
 use crate::backup::repository::Repository;
-use crate::backup::run::joined;
 use crate::backup::staging::Staged;
 use crate::backup::tree::SavedTree;
 use crate::collections;
+use crate::replication::QuorumReplicator;
+use crate::store::Store;
 use crate::store::update::{Change, Condition, Update};
 use crate::types::{Expiry, Key, ShardId, Value};
 
@@ -29,6 +32,8 @@ const WRITES_AT_ONCE: usize = 256;
 const UPLOADS_AT_ONCE: usize = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// How long a fill that has begun waits for the store before it begins again.
+const STORE_AWAY_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Whether this node has a file of a client's shard, be it empty by now.
 pub(super) async fn has_shards(parts: &KeeperParts) -> Result<bool, BackupError> {
@@ -36,67 +41,128 @@ pub(super) async fn has_shards(parts: &KeeperParts) -> Result<bool, BackupError>
     elsewhere(move || Ok(store.all_shards().map_err(BackupError::failed)?.iter().any(|shard| !shard.is_system()))).await
 }
 
+/// For a node that starts without `restore_if_new`: ends for good a fill that is under way once the node has caught up.
+pub(crate) async fn give_up_fill(store: Arc<Store>, replicator: Arc<QuorumReplicator>) {
+    while replicator.watch().wait_for(|status| status.ready().is_ok()).await.is_ok() {
+        match Ledger::read(&store).await {
+            Ok((ledger @ Ledger { filling: Filling::From { .. }, .. }, Some(version))) => {
+                // The holder finds its lease gone, and stops.
+                let ended = Ledger { filling: Filling::Over, holder: None, failure: None, ..ledger };
+                if ended.replace(&*replicator, version).await.is_some() {
+                    tracing::warn!(
+                        "backup.restore_if_new is off, so the fill is given up; rows that it has written stay"
+                    );
+                    return;
+                }
+            }
+            Ok(_) => return,
+            Err(_) => {}
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+}
+
+/// What an operator can do about a fill that fails.
+pub(super) fn way_out(parts: &KeeperParts) -> String {
+    let key = parts.config.key_file.as_ref().map_or_else(String::new, |file| format!(" --key-file {}", file.display()));
+    let credentials = if parts.config.instance_credentials { " --instance-credentials" } else { "" };
+    format!(
+        "it is tried again. To give it up, restart the nodes with backup.restore_if_new = false; flags named here are for \
+         `outrigger restore {}{key}{credentials}` after that",
+        parts.config.to
+    )
+}
+
 /// Returns once the cluster has nothing more to restore.
-pub(super) async fn settle(
-    parts: &KeeperParts,
-    repository: &Repository,
-    lease: &BackupLease,
-) -> Result<(), BackupError> {
-    let filling = lease.ledger.lock().filling;
-    let point = match filling {
+pub(super) async fn settle(parts: &KeeperParts, lease: &BackupLease) -> Result<(), BackupError> {
+    let Ledger { filling, filling_partial, .. } = lease.ledger.lock().clone();
+    match filling {
         Filling::Over => return Ok(()),
         Filling::Undecided if !parts.config.restore_if_new => return Ok(()),
-        Filling::Undecided => decide(parts, repository).await?,
-        Filling::From { history, at } => Some(repository.choose(Some(history), Some(at)).await?),
-    };
-    if let Some(point) = point {
-        let (history, at) = (point.name.history, point.reach().max(point.name.ended));
-        lease.ledger.lock().filling = Filling::From { history, at };
-        lease.save().await.map_err(BackupError::failed)?;
-        fill(parts, repository, lease, &point).await?;
-        let mut ledger = lease.ledger.lock();
-        ledger.follows = joined(&point.manifest.disks, &point.manifest.follows);
-        ledger.history = Some(BackupId::new(parts.date().max(at), rand::random()));
+        _ => {}
+    }
+    let anywhere = parts.service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
+    let has_rows = !anywhere.is_empty() || has_shards(parts).await?;
+    if has_rows && filling == Filling::Undecided {
+        tracing::info!("this cluster has held keys, so restore_if_new restores nothing");
+    } else {
+        let repository = parts.open_repository().await?;
+        // Until the first row is written, a mended repository or another `backup.to` counts.
+        let chosen = match filling {
+            Filling::From { history, at } if has_rows => agreed_plan(&repository, (history, at), filling_partial).await,
+            _ => repository.choose(RestoreTarget::default()).await,
+        };
+        match chosen {
+            Err(BackupError::NoBackup(why)) if filling == Filling::Undecided => {
+                tracing::warn!("this new cluster begins empty: {why}");
+            }
+            plan => {
+                carry_out(parts, &repository.with_patience(StorePatience::of(STORE_AWAY_MAX)), lease, &plan?).await?;
+            }
+        }
     }
     {
         let mut ledger = lease.ledger.lock();
-        (ledger.filling, ledger.failure) = (Filling::Over, None);
+        (ledger.filling, ledger.filling_partial, ledger.failure) = (Filling::Over, Vec::new(), None);
     }
     lease.save().await.map_err(BackupError::failed)
 }
 
-async fn decide(parts: &KeeperParts, repository: &Repository) -> Result<Option<RestorePoint>, BackupError> {
-    let anywhere = parts.service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
-    if !anywhere.is_empty() || has_shards(parts).await? {
-        tracing::info!("this cluster has held keys, so restore_if_new restores nothing");
-        return Ok(None);
+async fn agreed_plan(
+    repository: &Repository,
+    base: (BackupId, i64),
+    partial: Vec<(BackupId, i64)>,
+) -> Result<RestorePlan, BackupError> {
+    let choose =
+        |(history, at)| repository.choose(RestoreTarget { history: Some(history), at: Some(at), ..Default::default() });
+    let mut plan = choose(base).await?;
+    for source in partial {
+        let found = choose(source).await?;
+        plan.latest_date = plan.latest_date.max(found.latest_date);
+        plan.partial.push(found.base);
     }
-    match repository.choose(None, None).await {
-        Err(BackupError::NoBackup(why)) => {
-            tracing::info!("this new cluster begins empty: {why}");
-            Ok(None)
-        }
-        chosen => chosen.map(Some),
+    Ok(plan)
+}
+
+async fn carry_out(
+    parts: &KeeperParts,
+    repository: &Repository,
+    lease: &BackupLease,
+    plan: &RestorePlan,
+) -> Result<(), BackupError> {
+    let source = |point: &RestorePoint| (point.name.history, point.reach().max(point.name.ended));
+    {
+        let (mut ledger, (history, at)) = (lease.ledger.lock(), source(&plan.base));
+        (ledger.filling, ledger.filling_partial) =
+            (Filling::From { history, at }, plan.partial.iter().map(source).collect());
     }
+    lease.save().await.map_err(BackupError::failed)?;
+    plan.passed_over.iter().for_each(|note| tracing::warn!("{note}"));
+    fill(parts, repository, lease, plan).await?;
+    let mut ledger = lease.ledger.lock();
+    (ledger.follows, ledger.running_time) = (plan.disks(), 0);
+    ledger.history = Some(plan.successor(parts.date(), rand::random()));
+    Ok(())
 }
 
 async fn fill(
     parts: &KeeperParts,
     repository: &Repository,
     lease: &BackupLease,
-    point: &RestorePoint,
+    plan: &RestorePlan,
 ) -> Result<(), BackupError> {
-    tracing::info!(from = %parts.config.to, backup = %point.name, "this new cluster fills itself");
+    tracing::info!(from = %parts.config.to, backup = %plan.base.name, "this new cluster fills itself");
     let (read, written, rows) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(1));
     let tell = || {
         // Reading counts as a tenth of the work.
         let [read, written, rows] = [&read, &written, &rows].map(|count| count.load(Ordering::Relaxed));
         let percent = read / 10 + 90 * written / rows.max(1);
-        lease.ledger.lock().filled_percent = percent;
-        tracing::info!(percent, written, "the cluster is being filled");
+        let (mut ledger, waits_for) = (lease.ledger.lock(), repository.waits_for());
+        tracing::info!(percent, written, waits_for, "the cluster is being filled");
+        (ledger.filled_percent, ledger.failure) = (percent, waits_for);
     };
     let work = async {
-        let staged = Arc::new(Staged::read(repository, point, &|_| true, &parts.scratch(), &read).await?);
+        let staged = Arc::new(Staged::read(repository, plan, &parts.scratch(), &read).await?);
         rows.store(staged.shards.iter().map(|(_, keys)| keys).sum(), Ordering::Relaxed);
         for (shard, _) in &staged.shards {
             write_shard(parts, &staged, shard, &written).await?;

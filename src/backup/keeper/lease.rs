@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::parts::KeeperParts;
+use super::parts::{KeeperParts, millis};
 use crate::backup::error::{BackupError, elsewhere};
 use crate::backup::format::BackupId;
 use crate::clock::Clock;
@@ -23,6 +23,8 @@ pub(super) const LEASE: Duration = Duration::from_secs(10);
 /// How often it writes.
 pub(super) const RENEW_EVERY: Duration = Duration::from_secs(2);
 const KEY: &str = "backup";
+/// A node that stops writes this key to have the holder ship at once.
+pub(super) const FLUSH_KEY: &str = "backup-flush";
 
 /// Whether the cluster has to fill itself from the backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -46,15 +48,25 @@ pub(super) struct Ledger {
     /// Whether that node has `restore_if_new`, and so decides on `filling`.
     pub(super) holder_decides: bool,
     pub(super) filling: Filling,
+    /// Backups of fewer shards that the fill takes too, by history and date.
+    pub(super) filling_partial: Vec<(BackupId, i64)>,
     pub(super) filled_percent: u64,
     pub(super) history: Option<BackupId>,
     /// The disks of the clusters that this one filled itself from.
     pub(super) follows: Vec<u64>,
     pub(super) backed_up: i64,
     pub(super) shipped: i64,
+    pub(super) verified: i64,
+    /// That of the history's last backup.
+    pub(super) run: Option<BackupId>,
+    /// In milliseconds; 0 until a holder has found it.
+    pub(super) running_time: i64,
+    /// All that was acknowledged before this flush request is in the repository.
+    pub(super) answered: Option<Ballot>,
     /// Why the last backup, or filling, failed.
     pub(super) failure: Option<String>,
     pub(super) shipping_failure: Option<String>,
+    pub(super) verifying_failure: Option<String>,
 }
 
 impl Ledger {
@@ -69,6 +81,15 @@ impl Ledger {
         Ok((Self::of(&row)?, Some(row.upd)))
     }
 
+    pub(super) fn has_answered(&self, request: Option<Ballot>) -> bool {
+        request.is_some() && self.answered >= request
+    }
+
+    /// Writes it without holding the lease, if the key still has this version.
+    pub(super) async fn replace(&self, replicator: &dyn Replicator, version: Ballot) -> Option<Ballot> {
+        put(replicator, KEY, Condition::UpdIs(version), serde_json::to_vec(self).ok()?).await
+    }
+
     fn of(row: &Row) -> Result<Self, BackupError> {
         let unread =
             |why| BackupError::Failed(format!("this version cannot read the cluster's record of backups: {why}"));
@@ -78,6 +99,19 @@ impl Ledger {
 
 fn key() -> Result<Key, BackupError> {
     Key::parse(KEY).map_err(BackupError::failed)
+}
+
+/// The request's version; none if it may not have been written.
+pub(super) async fn request_flush(replicator: &dyn Replicator) -> Option<Ballot> {
+    put(replicator, FLUSH_KEY, Condition::Always, rand::random::<u64>().to_string().into_bytes()).await
+}
+
+async fn put(replicator: &dyn Replicator, key: &str, condition: Condition, value: Vec<u8>) -> Option<Ballot> {
+    let (key, update) = (Key::parse(key).ok()?, Update { condition, change: Change::Put(value.into()) });
+    match replicator.propose(Proposal { shard: ShardId::system(), key, update, timeout: Some(LEASE / 2) }).await {
+        Decision::Accept(outcome) if outcome.verdict == Verdict::Written => Some(outcome.after?.upd),
+        _ => None,
+    }
 }
 
 /// Why the lease was not written.
@@ -99,6 +133,8 @@ pub(super) struct BackupLease {
     version: tokio::sync::Mutex<Option<Ballot>>,
     /// When the last write that succeeded was begun, by the monotonic clock.
     confirmed: Mutex<Duration>,
+    /// Up to when the ledger's running time is counted, in milliseconds of that clock.
+    counted: Mutex<i64>,
 }
 
 impl BackupLease {
@@ -106,7 +142,16 @@ impl BackupLease {
         let (holder, holder_decides) = ((node, rand::random()), parts.config.restore_if_new);
         let ledger = Mutex::new(Ledger { holder: Some(holder.clone()), holder_decides, ..ledger });
         let (replicator, clock) = (parts.replicator.clone(), parts.store.clock());
-        Self { replicator, clock, holder, ledger, version: version.into(), confirmed: Mutex::default() }
+        let counted = Mutex::new(millis(clock.monotonic()));
+        Self { replicator, clock, holder, counted, ledger, version: version.into(), confirmed: Mutex::default() }
+    }
+
+    /// Brings the ledger's running time up to now, and to `at_least`.
+    pub(super) fn running_time(&self, at_least: i64) -> i64 {
+        let (mut ledger, now) = (self.ledger.lock(), millis(self.clock.monotonic()));
+        let passed = now - std::mem::replace(&mut *self.counted.lock(), now);
+        ledger.running_time = at_least.max(if ledger.running_time == 0 { 0 } else { ledger.running_time + passed });
+        ledger.running_time
     }
 
     /// For how long this node may have been cut off, or standing still.
@@ -119,6 +164,7 @@ impl BackupLease {
         let unconfirmed = |why: &dyn std::fmt::Display| LeaseError::Unconfirmed(why.to_string());
         let mut version = self.version.lock().await;
         let began = self.clock.monotonic();
+        self.running_time(0);
         // Twice: the write before may have happened, though its answer never came.
         for _ in 0..2 {
             let value = serde_json::to_vec(&*self.ledger.lock()).map_err(|why| unconfirmed(&why))?;

@@ -4,27 +4,31 @@
 //!   take the lease ─► fill a new cluster ─► term ─► term ─► …      until it is lost, or all fails for a minute
 //! ```
 
+mod dates;
 mod fill;
 mod lease;
 mod parts;
 mod shipper;
+mod snapshot;
+mod stop;
 mod tap;
 mod term;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use metrics::gauge;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use self::fill::give_up_fill;
 use self::lease::{BackupLease, Filling, LEASE, LeaseError, Ledger, RENEW_EVERY};
 pub(crate) use self::parts::{BackupNews, KeeperParts};
 use self::tap::ChangeTap;
 use self::term::Term;
-use super::error::{BackupError, elsewhere};
-use super::repository::Repository;
-use super::run::Maker;
+use super::error::BackupError;
 use crate::cluster::status::Role;
 use crate::replication::Replicator as _;
 use crate::telemetry;
@@ -34,48 +38,114 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How long a node leaves the lease to others after it has failed, at first and at most.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How long a node that stops waits for its last requests, and then for its last changes to be shipped.
-const DRAINED_WITHIN: Duration = Duration::from_secs(1);
-const STOPPED_WITHIN: Duration = Duration::from_secs(4);
+/// How long a node that stops tries to get its last changes shipped, and then to hand the lease on.
+const SHIPPED_WITHIN: Duration = Duration::from_secs(15);
+const RELEASED_WITHIN: Duration = Duration::from_secs(2);
+/// How long a node that stops right after its start looks for a majority.
+const JOINED_WITHIN: Duration = Duration::from_secs(1);
 
 /// A node's part in the cluster's backups. Dropping it is as abrupt as a crash.
 pub(crate) struct Keeper {
-    parts: Arc<KeeperParts>,
-    stop: CancellationToken,
+    state: Arc<KeeperState>,
     task: AbortOnDropHandle<()>,
+}
+
+struct KeeperState {
+    parts: KeeperParts,
+    tap: Arc<ChangeTap>,
+    /// The node waits for its last changes to be shipped.
+    stopping: CancellationToken,
+    /// It waits for others no longer: a tenure ends, and none begins.
+    stop: CancellationToken,
+    /// The ledger at the end of this node's last tenure, which it may have been unable to write.
+    last_ledger: Mutex<Option<Ledger>>,
+    /// Whether `stop` has ended a term with all changes shipped.
+    is_flushed: AtomicBool,
+    /// Whether this node had all rows of all shards when it last had a majority; none if it never had one.
+    had_everything: Mutex<Option<bool>>,
 }
 
 impl Keeper {
     /// To be called before clients are let in: a write to a new cluster would make it an established one.
     pub(crate) async fn start(parts: KeeperParts) -> Self {
-        let (tap, parts, stop) = (Arc::new(ChangeTap::of(&parts.store)), Arc::new(parts), CancellationToken::new());
+        let tap = Arc::new(ChangeTap::of(&parts.store));
         parts.replicator.subscribe(tap.clone());
         let may_be_new = parts.config.restore_if_new && !fill::has_shards(&parts).await.unwrap_or(false);
         show(&parts, &Ledger::read(&parts.store).await.unwrap_or_default().0, may_be_new);
-        let (own, stopped) = (Arc::clone(&parts), stop.clone());
+        let (stopping, stop, last_ledger, is_flushed, had_everything) = Default::default();
+        let state = Arc::new(KeeperState { parts, tap, stopping, stop, last_ledger, is_flushed, had_everything });
+        let own = Arc::clone(&state);
         let task = tokio::spawn(async move {
             tokio::select! {
                 () = keep_showing(&own, may_be_new) => {}
-                () = Box::pin(contend(&own, &tap, &stopped)) => {}
+                () = Box::pin(contend(&own)) => {}
             }
         });
-        Self { parts, stop, task: AbortOnDropHandle::new(task) }
+        Self { state, task: AbortOnDropHandle::new(task) }
     }
 
-    /// Ships the last changes and hands the lease on. The node refuses writes by now.
-    pub(crate) async fn stop(self) {
-        // Requests that take longer are in the next holder's backup.
-        let _ = tokio::time::timeout(DRAINED_WITHIN, self.parts.service.drained()).await;
-        self.stop.cancel();
-        if tokio::time::timeout(STOPPED_WITHIN, self.task).await.is_err() {
-            tracing::warn!("the last changes were not shipped in time; the next backup has them");
+    /// Has the last changes shipped, and hands the lease on. The node refuses writes by now. An error says why some may be missing.
+    pub(crate) async fn stop(mut self) -> Result<(), String> {
+        let shipped = tokio::time::timeout(SHIPPED_WITHIN, Box::pin(self.ship_last())).await;
+        self.state.stop.cancel();
+        if !self.task.is_finished() {
+            // Otherwise the others wait until the lease has run out.
+            let _ = tokio::time::timeout(RELEASED_WITHIN, &mut self.task).await;
+        }
+        let notes: String = self.state.parts.news.notes.lock().iter().flat_map(|note| ["; ", note]).collect();
+        let shipped = shipped.map_err(|_| format!("they were not shipped within {SHIPPED_WITHIN:?}{notes}"))?;
+        shipped.map_err(|error| error.to_string())
+    }
+
+    async fn ship_last(&mut self) -> Result<(), BackupError> {
+        let KeeperState { parts, tap, stopping, stop, last_ledger, is_flushed, had_everything } = &*self.state;
+        stopping.cancel();
+        if parts.news.check_filled().is_err() {
+            return Ok(());
+        }
+        if had_everything.lock().is_none() {
+            drop(
+                tokio::time::timeout(JOINED_WITHIN, parts.replicator.watch().wait_for(|it| it.no_quorum.is_none()))
+                    .await,
+            );
+        }
+        parts.with_majority(parts.service.drained()).await;
+        let is_untouched = || tap.requests().last_change.is_none() && parts.replicator.status().outbox.entries == 0;
+        if is_untouched() && parts.replicator.holds_every_shard() && !fill::has_shards(parts).await? {
+            return Ok(());
+        }
+        if parts.with_majority(Box::pin(stop::await_shipping(parts, tap))).await.is_some() {
+            return Ok(());
+        }
+        stop.cancel();
+        (&mut self.task).await.map_err(BackupError::failed)?;
+        let (stored, me) = (Ledger::read(&parts.store).await?.0, parts.observe.cluster().node.to_string());
+        let ledger = match &stored.holder {
+            Some((holder, _)) if *holder == me => {
+                Ledger { holder: None, ..last_ledger.lock().take().unwrap_or(stored) }
+            }
+            _ => stored,
+        };
+        let had_everything = *had_everything.lock();
+        let is_done = is_flushed.load(Ordering::Relaxed) || ledger.has_answered(tap.requests().covering);
+        if !is_done && (had_everything.is_some() || !is_untouched()) {
+            Box::pin(stop::last_backup(parts, tap, &ledger, had_everything == Some(true))).await?;
+        }
+        match parts.replicator.status().outbox.entries {
+            0 => Ok(()),
+            keys => Err(BackupError::Failed(format!("local writes to {keys} keys have reached no majority"))),
         }
     }
 }
 
-async fn keep_showing(parts: &KeeperParts, may_be_new: bool) {
+async fn keep_showing(state: &KeeperState, may_be_new: bool) {
+    let parts = &state.parts;
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
+        let status = parts.replicator.status();
+        if status.no_quorum.is_none() {
+            *state.had_everything.lock() = Some(status.ready().is_ok() && parts.replicator.holds_every_shard());
+        }
         match Ledger::read(&parts.store).await {
             Ok((ledger, _)) => show(parts, &ledger, may_be_new),
             Err(error) => *parts.news.notes.lock() = vec![format!("backups: {error}")],
@@ -88,7 +158,13 @@ fn show(parts: &KeeperParts, ledger: &Ledger, may_be_new: bool) {
     gauge!(telemetry::BACKUP_LAST).set(ledger.backed_up as f64 / 1000.0);
     gauge!(telemetry::BACKUP_SHIPPED).set(ledger.shipped as f64 / 1000.0);
     gauge!(telemetry::BACKUP_INTERVAL).set(parts.config.every.as_secs_f64());
-    let failures = [("backups", &ledger.failure), ("shipping changes", &ledger.shipping_failure)];
+    gauge!(telemetry::BACKUP_VERIFIED).set(ledger.verified as f64 / 1000.0);
+    gauge!(telemetry::BACKUP_VERIFY_INTERVAL).set(parts.config.verify_every.as_secs_f64());
+    let failures = [
+        ("backups", &ledger.failure),
+        ("shipping changes", &ledger.shipping_failure),
+        ("verifying backups", &ledger.verifying_failure),
+    ];
     let note = |(what, why): (&str, &Option<String>)| Some(format!("{what}: {}", why.as_ref()?));
     *parts.news.notes.lock() = failures.into_iter().filter_map(note).collect();
     let (from, percent) = (&parts.config.to, ledger.filled_percent);
@@ -100,19 +176,20 @@ fn show(parts: &KeeperParts, ledger: &Ledger, may_be_new: bool) {
         Filling::Undecided | Filling::Over => None,
     };
     parts.service.set_filling(obstacle.is_some());
-    let failure = ledger.failure.as_ref().map_or_else(String::new, |why| format!("; {why}"));
+    let failure = ledger.failure.as_ref().map_or_else(String::new, |why| format!("; {why}; {}", fill::way_out(parts)));
     parts.news.obstacle.send_replace(obstacle.map(|obstacle| obstacle + &failure));
 }
 
 /// Takes the lease whenever it is free, until the node stops.
-async fn contend(parts: &KeeperParts, tap: &Arc<ChangeTap>, stop: &CancellationToken) {
+async fn contend(state: &KeeperState) {
+    let KeeperState { parts, stopping, stop, .. } = state;
     let mut pause = PAUSE_MIN;
-    while let Some(lease) = stop.run_until_cancelled(take_lease(parts)).await {
+    while let Some(lease) = stop.run_until_cancelled(take_lease(parts, stopping)).await {
         tracing::info!(to = %parts.config.to, "this node makes the cluster's backups");
         gauge!(telemetry::BACKUP_HOLDER).set(1.0);
         let backed_up = lease.ledger.lock().backed_up;
         let ended = tokio::select! {
-            ended = Box::pin(hold(parts, &lease, tap, stop)) => ended,
+            ended = Box::pin(hold(state, &lease)) => ended,
             why = keep_renewing(&lease) => Err(BackupError::failed(why)),
         };
         gauge!(telemetry::BACKUP_HOLDER).set(0.0);
@@ -120,13 +197,15 @@ async fn contend(parts: &KeeperParts, tap: &Arc<ChangeTap>, stop: &CancellationT
             tracing::warn!(%error, "this node leaves the backups to the others for now");
             lease.ledger.lock().failure = Some(error.to_string());
         }
-        lease.release().await;
+        *state.last_ledger.lock() = Some(lease.ledger.lock().clone());
+        parts.with_majority(lease.release()).await;
         pause = if lease.ledger.lock().backed_up == backed_up { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
-        stop.run_until_cancelled(tokio::time::sleep(pause)).await;
+        stop.run_until_cancelled(tokio::time::sleep(PAUSE_MIN)).await;
+        stopping.run_until_cancelled(tokio::time::sleep(pause - PAUSE_MIN)).await;
     }
 }
 
-async fn take_lease(parts: &KeeperParts) -> BackupLease {
+async fn take_lease(parts: &KeeperParts, stopping: &CancellationToken) -> BackupLease {
     gauge!(telemetry::BACKUP_HOLDER).set(0.0);
     let me = parts.observe.cluster().node.to_string();
     let mut seen: (Option<Ballot>, Duration) = (None, parts.monotonic());
@@ -138,7 +217,9 @@ async fn take_lease(parts: &KeeperParts) -> BackupLease {
         if version != seen.0 || !is_ready {
             seen = (version, parts.monotonic());
         }
-        let is_free = ledger.holder.as_ref().is_none_or(|(node, _)| *node == me) || parts.since(seen.1) >= LEASE;
+        // A node that stops cannot wait that long for a holder that has died.
+        let silence_max = if stopping.is_cancelled() { LEASE / 2 } else { LEASE };
+        let is_free = ledger.holder.as_ref().is_none_or(|(node, _)| *node == me) || parts.since(seen.1) >= silence_max;
         // While a changed configuration is rolled out, the holder may not know that this node waits for its word.
         let is_free =
             is_free || (parts.config.restore_if_new && !ledger.holder_decides && ledger.filling == Filling::Undecided);
@@ -165,25 +246,30 @@ async fn keep_renewing(lease: &BackupLease) -> LeaseError {
 }
 
 /// One tenure's work. Ends well only when the node stops.
-async fn hold(
-    parts: &KeeperParts,
-    lease: &BackupLease,
-    tap: &Arc<ChangeTap>,
-    stop: &CancellationToken,
-) -> Result<(), BackupError> {
+async fn hold(state: &KeeperState, lease: &BackupLease) -> Result<(), BackupError> {
+    let KeeperState { parts, tap, stop, .. } = state;
     let prepare = async {
-        let config = parts.config.clone();
-        let repository = elsewhere(move || Repository::open(&config.to, config.key_file.as_deref())).await?;
-        fill::settle(parts, &repository, lease).await?;
-        // Also where the history is known: a node that lacks the key must find out before it ships a change.
-        let found = Maker::of(parts.observe.cluster(), None).find_history(&repository, true, parts.date()).await?;
-        let history = *lease.ledger.lock().history.get_or_insert(found);
-        Ok::<_, BackupError>((repository, history))
+        fill::settle(parts, lease).await?;
+        let (repository, known) = (parts.open_repository().await?, lease.ledger.lock().clone());
+        // Also if the history is known: a node that lacks the key must find out before it ships a change.
+        let mut maker = parts.maker(known.history, &known.follows);
+        let history = maker.locate(&repository, true, parts.date()).await?;
+        let (last, reached) = maker.resume(&repository).await?;
+        lease.running_time(reached.unwrap_or(if known.running_time == 0 { parts.date() } else { 0 }));
+        let run = last.map(|last| last.run);
+        if run < known.run {
+            repository.objects.check_present().await?;
+            tracing::warn!(to = %parts.config.to, "the cluster's last backup is not there: it was deleted, backup.to has changed, or the voters do not share that place");
+        }
+        let mut ledger = lease.ledger.lock();
+        (ledger.history, ledger.run) = (Some(history), run);
+        Ok::<_, BackupError>((repository, Mutex::new(maker), history))
     };
     let Some(prepared) = stop.run_until_cancelled(Box::pin(prepare)).await else { return Ok(()) };
-    let (repository, history) = prepared?;
+    let (repository, maker, history) = prepared?;
     while !stop.is_cancelled() {
-        Term::begin(parts, &repository, lease, tap, history).run(stop).await?;
+        let is_flushed = Term::begin(parts, &repository, lease, tap, &maker, history).run(stop).await?;
+        state.is_flushed.store(is_flushed && stop.is_cancelled(), Ordering::Relaxed);
     }
     Ok(())
 }

@@ -7,7 +7,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::api::Service;
+use crate::backup::error::{BackupError, elsewhere};
+use crate::backup::format::BackupId;
+use crate::backup::lineage::Maker;
 use crate::backup::place::BackupConfig;
+use crate::backup::repository::Repository;
 use crate::cluster::status::Observe;
 use crate::replication::QuorumReplicator;
 use crate::store::{OWN_DIRECTORY, Store};
@@ -52,9 +56,36 @@ impl KeeperParts {
         self.monotonic().saturating_sub(then)
     }
 
+    pub(super) async fn open_repository(&self) -> Result<Arc<Repository>, BackupError> {
+        let config = self.config.clone();
+        elsewhere(move || Repository::open(&config.to, config.key_file.as_deref(), config.instance_credentials)).await
+    }
+
+    pub(super) fn maker(&self, history: Option<BackupId>, follows: &[u64]) -> Maker {
+        let mut maker = Maker { history, ..Maker::of(self.observe.cluster(), None) };
+        (maker.manifest.follows, maker.manifest.keep) = (follows.to_vec(), Some(millis(self.config.keep)));
+        maker
+    }
+
+    /// None if this node has no majority, or loses it before `work` ends.
+    pub(super) async fn with_majority<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut status = self.replicator.watch();
+        let lost =
+            async { drop(status.wait_for(|status| status.no_quorum.is_some() || status.barred.is_some()).await) };
+        tokio::select! {
+            biased;
+            () = lost => None,
+            done = work => Some(done),
+        }
+    }
+
     pub(super) fn scratch(&self) -> PathBuf {
         self.store.root_dir().join(OWN_DIRECTORY)
     }
+}
+
+pub(super) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Has `tell` say how far `work` is, now and then, until it has ended.

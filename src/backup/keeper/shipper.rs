@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::dates::TermDates;
 use super::lease::{BackupLease, RENEW_EVERY};
-use super::parts::{FAILING_MAX, KeeperParts};
+use super::parts::{FAILING_MAX, KeeperParts, millis};
 use super::tap::ChangeTap;
 use crate::backup::error::BackupError;
 use crate::backup::format::{BackupId, ChangeSlice, SegmentName, SegmentNumber};
@@ -34,6 +35,7 @@ pub(super) struct Shipper<'a> {
     lease: &'a BackupLease,
     tap: &'a ChangeTap,
     history: BackupId,
+    dates: Mutex<TermDates>,
     queue: Mutex<SliceQueue>,
     /// The segment that the store has not confirmed. It is sent again with the same slices. Locked while it is sent.
     unconfirmed: tokio::sync::Mutex<Option<(SegmentName, Arc<Vec<ChangeSlice>>)>>,
@@ -63,13 +65,31 @@ impl<'a> Shipper<'a> {
         history: BackupId,
     ) -> Self {
         tap.open();
-        let now = parts.date();
-        // Terms are cleared away in their order, so this one comes after the last backup's, whatever the clocks say.
-        let term = BackupId::new(now.max(lease.ledger.lock().backed_up + 1), rand::random());
+        let mut dates = TermDates::default();
+        let now = dates.at(parts.date(), millis(parts.monotonic()));
+        let term = BackupId::new(lease.running_time(0), rand::random());
         let next = SegmentNumber { term, number: 0 };
         let (slices, held) = Default::default();
         let queue = SliceQueue { slices, bytes: 0, next, cut: now, sliced: now, held, shipped: now, has_backup: false };
-        Self { parts, repository, lease, tap, history, queue: Mutex::new(queue), unconfirmed: None.into() }
+        Self {
+            parts,
+            repository,
+            lease,
+            tap,
+            history,
+            dates: dates.into(),
+            queue: Mutex::new(queue),
+            unconfirmed: None.into(),
+        }
+    }
+
+    /// In Unix milliseconds, by the clocks as they were when the term began.
+    pub(super) fn date(&self) -> i64 {
+        self.dates.lock().at(self.parts.date(), millis(self.parts.monotonic()))
+    }
+
+    pub(super) fn were_clocks_set(&self) -> bool {
+        self.dates.lock().were_clocks_set
     }
 
     /// The segment that has whatever is committed from now on, or an earlier one.
@@ -122,13 +142,13 @@ impl<'a> Shipper<'a> {
         }
     }
 
-    /// Ships all that has been committed, if this node still holds the lease.
-    pub(super) async fn flush(&self) -> Result<(), BackupError> {
-        self.lease.save().await.map_err(BackupError::failed)?;
+    /// Ships what has been committed here, and says whether that was all. It takes no lease: no other node writes to this term.
+    pub(super) async fn flush(&self) -> Result<bool, BackupError> {
         self.cut(true);
+        let is_all = self.tap.is_open() && self.queue.lock().held.is_empty();
         // The first may only send again what was broken off.
         self.ship().await?;
-        self.ship().await
+        self.ship().await.map(|()| is_all)
     }
 
     fn cut(&self, is_last: bool) {
@@ -139,7 +159,7 @@ impl<'a> Shipper<'a> {
         if (is_in_doubt || queue.bytes >= SLICES_BYTES_SOFT_MAX) && !is_last {
             return;
         }
-        let (before, holds_all) = (self.parts.date().max(queue.cut), replicator.holds_every_shard());
+        let (before, holds_all) = (self.date().max(queue.cut), replicator.holds_every_shard());
         let mut whole = HashSet::new();
         for shard in if holds_all { Vec::new() } else { self.tap.shards() } {
             replicator.want_copy(&shard);
@@ -152,11 +172,11 @@ impl<'a> Shipper<'a> {
         queue.held.retain(|(shard, _)| left.remove(shard));
         queue.held.extend(left.into_iter().map(|shard| (shard, cut)));
         queue.cut = before;
-        if shards.is_empty() && !is_last && before - queue.sliced < IDLE_MILLIS {
+        if shards.is_empty() && (is_in_doubt || (!is_last && before - queue.sliced < IDLE_MILLIS)) {
             return;
         }
         // Rounded up, and read afterwards: a restore must never have what came after its moment.
-        let millis = (self.parts.date() + 1).max(queue.sliced);
+        let millis = (self.date() + 1).max(queue.sliced + 1);
         let behind = queue.held.iter().filter(|(_, since)| millis - since > BEHIND_MILLIS);
         let behind = behind.map(|(shard, _)| shard.clone()).collect();
         queue.slices.push(ChangeSlice { unchanged_until, millis, shards, behind });

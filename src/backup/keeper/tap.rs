@@ -1,4 +1,4 @@
-//! Collects what is committed on this node, for the holder of the lease. On other nodes it costs a look at a flag.
+//! Collects what is committed on this node, for the holder of the lease. Other nodes only note that there was a change.
 //!
 //! The feed of watchers would not do: it is for shards that are named beforehand, and does not tell where a transaction ends.
 
@@ -8,11 +8,12 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+use super::lease::FLUSH_KEY;
 use crate::backup::format::SavedRow;
 use crate::clock::Lead;
 use crate::memory::MemoryBounds;
 use crate::store::{Frame, Store, Subscriber};
-use crate::types::{Key, ShardId, Value};
+use crate::types::{Ballot, Key, ShardId, Value};
 
 /// What a change takes in memory beside its key and value, roughly.
 const CHANGE_OVERHEAD_BYTES: usize = 160;
@@ -26,6 +27,30 @@ pub(super) struct ChangeTap {
     store: Weak<Store>,
     is_open: AtomicBool,
     tapped: Mutex<Tapped>,
+    requests: Mutex<FlushRequests>,
+}
+
+/// The flush requests that were committed here since the node started, by their versions.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct FlushRequests {
+    pub(super) latest: Option<Ballot>,
+    /// The first one after the last change.
+    pub(super) covering: Option<Ballot>,
+    /// The highest version of a change.
+    pub(super) last_change: Option<Ballot>,
+}
+
+impl FlushRequests {
+    fn note(&mut self, frame: &Frame) {
+        let version = Some(frame.upd);
+        if !frame.shard.is_system() {
+            (self.covering, self.last_change) = (None, self.last_change.max(version));
+        } else if frame.key.as_str() == FLUSH_KEY {
+            self.latest = self.latest.max(version);
+            // A request that was slow to arrive may have been answered before that change.
+            self.covering = self.covering.or(version.filter(|_| version > self.last_change));
+        }
+    }
 }
 
 #[derive(Default)]
@@ -43,8 +68,8 @@ fn cost(key: &Key, value: Option<&Value>) -> usize {
 
 impl Default for ChangeTap {
     fn default() -> Self {
-        let (store, is_open, tapped) = Default::default();
-        Self { bytes_max: MemoryBounds::UNLIMITED.backup_changes, store, is_open, tapped }
+        let (store, is_open, tapped, requests) = Default::default();
+        Self { bytes_max: MemoryBounds::UNLIMITED.backup_changes, store, is_open, tapped, requests }
     }
 }
 
@@ -78,6 +103,10 @@ impl ChangeTap {
     /// The store has every change up to this one, as it is told first.
     pub(super) fn position(&self) -> u64 {
         self.tapped.lock().position
+    }
+
+    pub(super) fn requests(&self) -> FlushRequests {
+        *self.requests.lock()
     }
 
     pub(super) fn shards(&self) -> Vec<ShardId> {
@@ -116,6 +145,7 @@ impl Subscriber for ChangeTap {
     }
 
     fn on_commit_together(&self, frames: &[Frame]) {
+        frames.iter().for_each(|frame| self.requests.lock().note(frame));
         let Some(first) = frames.first().filter(|first| self.is_open() && !first.shard.is_system()) else { return };
         let frames: Vec<_> = frames.iter().filter(|frame| !self.is_overtaken(frame)).collect();
         if frames.is_empty() {
@@ -141,7 +171,6 @@ impl Subscriber for ChangeTap {
 mod tests {
     use super::*;
     use crate::store::update::Op;
-    use crate::types::Ballot;
 
     fn frame(namespace: &str, key: &str, op: Op) -> Frame {
         let (shard, key) = (ShardId::parse("acme", namespace).unwrap(), Key::parse(key).unwrap());

@@ -2,75 +2,134 @@
 //!
 //! Each shard is read as of one moment, whose position in the tap is noted. A restore replays the changes after that position.
 
-use std::collections::{BTreeMap, HashSet};
-use std::ops::ControlFlow;
+use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::lease::{BackupLease, Filling};
-use super::parts::{FAILING_MAX, KeeperParts, with_progress};
+use super::parts::{FAILING_MAX, KeeperParts, millis, with_progress};
 use super::shipper::Shipper;
+use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
 use super::tap::ChangeTap;
 use crate::api::command::Consistency;
-use crate::backup::error::{BackupError, elsewhere};
-use crate::backup::format::{BackupId, BackupName, SavedRow, SegmentNumber};
-use crate::backup::packer::ChunkPacker;
+use crate::backup::choice::RestoreTarget;
+use crate::backup::error::BackupError;
+use crate::backup::format::{BackupId, BackupName, SegmentNumber};
+use crate::backup::lineage::{Maker, joined};
+use crate::backup::objects::StorePatience;
 use crate::backup::repository::Repository;
-use crate::backup::run::{BackupRun, Maker, RunFigures};
-use crate::clock::Lead;
+use crate::backup::run::{BackupRun, RunFigures};
 use crate::replication::Replicator as _;
-use crate::store::Shard;
-use crate::store::digest::{Sum, Summary};
 use crate::telemetry;
 use crate::types::ShardId;
 
-/// Shards that are fetched, read or written at once. One of them is read at a time.
-const SHARDS_AT_ONCE: usize = 4;
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// How often the voters are asked for new shards, where this node does not replicate all.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a holder that replicates every shard compares them with the others before it answers a flush request.
+const LEVELLING_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct Term<'a> {
     parts: &'a KeeperParts,
-    repository: &'a Arc<Repository>,
+    /// It waits for the store, unlike the shipper's.
+    repository: Arc<Repository>,
     lease: &'a BackupLease,
     tap: &'a Arc<ChangeTap>,
-    history: BackupId,
+    maker: &'a Mutex<Maker>,
     shipper: Shipper<'a>,
     /// The shards whose changes have to go on reaching this node.
     followed: Mutex<HashSet<ShardId>>,
-    reading: Semaphore,
+    /// A restore would find the changes up to this position of the tap, once they are shipped.
+    restorable_until: Mutex<Option<u64>>,
 }
 
 impl<'a> Term<'a> {
     pub(super) fn begin(
         parts: &'a KeeperParts,
-        repository: &'a Arc<Repository>,
+        repository: &'a Repository,
         lease: &'a BackupLease,
         tap: &'a Arc<ChangeTap>,
+        maker: &'a Mutex<Maker>,
         history: BackupId,
     ) -> Self {
         let shipper = Shipper::new(parts, repository, lease, tap, history);
-        Self { parts, repository, lease, tap, history, shipper, followed: Mutex::default(), reading: Semaphore::new(1) }
+        let repository = repository.with_patience(StorePatience::of(FAILING_MAX / 2));
+        Self {
+            parts,
+            repository,
+            lease,
+            tap,
+            maker,
+            shipper,
+            followed: Mutex::default(),
+            restorable_until: None.into(),
+        }
     }
 
-    /// Ends well where the record of changes has broken off, or the node stops.
-    pub(super) async fn run(&self, stop: &CancellationToken) -> Result<(), BackupError> {
+    /// Ends well if the record of changes has broken off, clocks were set, or the node stops. True if the repository then has all
+    /// that was committed here.
+    pub(super) async fn run(&self, stop: &CancellationToken) -> Result<bool, BackupError> {
         tokio::select! {
             error = self.shipper.run() => return Err(error),
-            ended = Box::pin(self.keep_schedule()) => return ended,
+            ended = Box::pin(self.keep_schedule()) => ended?,
             () = self.follow() => {}
+            () = Box::pin(self.answer_requests()) => {}
             () = stop.cancelled() => {}
         }
-        self.shipper.flush().await
+        self.persist(|| self.flush()).await
+    }
+
+    fn is_restorable(&self) -> bool {
+        self.tap.is_open() && *self.restorable_until.lock() >= Some(self.tap.position())
+    }
+
+    async fn flush(&self) -> Result<bool, BackupError> {
+        Ok(self.is_restorable() && self.shipper.flush().await?)
+    }
+
+    fn is_flush_requested(&self) -> bool {
+        self.tap.requests().latest > self.lease.ledger.lock().answered
+    }
+
+    /// Ships at once for nodes that stop. Never ends.
+    async fn answer_requests(&self) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            if !self.is_flush_requested() || !self.is_restorable() {
+                continue;
+            }
+            let request = self.tap.requests().latest;
+            // A replica of every shard is sent every commit. To compare only makes up for one that was lost.
+            let holds_all = self.parts.replicator.holds_every_shard();
+            let levelled =
+                tokio::time::timeout(if holds_all { LEVELLING_MAX } else { FAILING_MAX }, self.level()).await;
+            match levelled.map_or(holds_all, |levelled| levelled.is_ok()) && self.flush().await.unwrap_or(false) {
+                true => self.lease.ledger.lock().answered = request,
+                false => tokio::time::sleep(5 * LOOK_EVERY).await,
+            }
+            // The next renewal tries again.
+            let _ = self.lease.save().await;
+        }
+    }
+
+    /// Fetches all that any node has acknowledged.
+    async fn level(&self) -> Result<(), BackupError> {
+        let KeeperParts { service, replicator, .. } = self.parts;
+        let shards = service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
+        let levelled = stream::iter(shards).map(|shard| async move {
+            if !replicator.has_copy(&shard) {
+                replicator.fetch_copy(&shard).await?;
+            }
+            replicator.catch_up(&shard).await
+        });
+        levelled.buffer_unordered(SHARDS_AT_ONCE).try_collect().await.map_err(BackupError::failed)
     }
 
     /// Tries a step until it succeeds, or has been failing for too long.
@@ -80,7 +139,12 @@ impl<'a> Term<'a> {
     ) -> Result<T, BackupError> {
         let mut failing_since = None;
         loop {
-            let error = match step().await {
+            let tell = || {
+                if let Some(why) = self.repository.waits_for() {
+                    self.lease.ledger.lock().failure = Some(why);
+                }
+            };
+            let error = match with_progress(RETRY_AFTER, tell, Box::pin(step())).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
@@ -96,26 +160,79 @@ impl<'a> Term<'a> {
     }
 
     async fn keep_schedule(&self) -> Result<(), BackupError> {
+        let (parts, mut is_repair) = (self.parts, false);
         loop {
-            let (began, position) = (self.parts.monotonic(), self.tap.position());
-            let is_blank = self.back_up().await?;
+            let began = parts.monotonic();
+            let name = self.back_up(is_repair).await?;
             // Under more writes than the store takes, backups would otherwise follow each other without a rest.
-            let rested = self.parts.monotonic() + self.parts.since(began).min(self.parts.config.every);
+            let rested = parts.monotonic() + parts.since(began).min(parts.config.every);
+            let (mut was_repair, mut may_verify) = (std::mem::take(&mut is_repair), true);
             loop {
+                // What a flush request or a restore waits for comes before the reading.
+                if may_verify && self.is_verification_due() {
+                    let verified = tokio::select! {
+                        verified = Box::pin(self.verify(name)) => verified,
+                        () = self.until_backup_is_needed() => Ok(()),
+                    };
+                    may_verify = verified.is_ok();
+                    is_repair = verified.is_err_and(|error| error.is_unreadable());
+                    // If a repair has not helped, the next one waits for the schedule.
+                    if is_repair && !was_repair {
+                        break;
+                    }
+                    was_repair = false;
+                }
                 tokio::time::sleep(LOOK_EVERY).await;
+                if self.shipper.were_clocks_set() {
+                    tracing::warn!("the clocks were set; a backup with the new date follows");
+                    return Ok(());
+                }
                 if !self.tap.is_open() {
                     tracing::warn!(
                         "the record of changes broke off, as they came too fast or this node missed some; a backup follows"
                     );
-                    tokio::time::sleep(rested.saturating_sub(self.parts.monotonic())).await;
+                    while parts.monotonic() < rested && !self.is_flush_requested() {
+                        tokio::time::sleep(LOOK_EVERY).await;
+                    }
                     return Ok(());
                 }
-                // No restore chooses a blank backup, so the first key needs another.
-                if self.parts.since(began) >= self.parts.config.every || (is_blank && self.tap.position() > position) {
+                if parts.since(began) >= parts.config.every || !self.is_restorable() {
                     break;
                 }
             }
         }
+    }
+
+    async fn until_backup_is_needed(&self) {
+        while self.is_restorable() && !self.shipper.were_clocks_set() {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Also if the last one has a date that is yet to come.
+    fn is_verification_due(&self) -> bool {
+        let age = self.shipper.date() - self.lease.ledger.lock().verified;
+        !(-millis(RETRY_AFTER)..millis(self.parts.config.verify_every)).contains(&age)
+    }
+
+    /// Reads back the latest state, which begins with the backup `name`.
+    async fn verify(&self, name: BackupName) -> Result<(), BackupError> {
+        let objects = AtomicU64::new(0);
+        let tell = || tracing::info!(objects = objects.load(Ordering::Relaxed), "the backups are being verified");
+        let verified = with_progress(PROGRESS_EVERY, tell, async {
+            // A new cluster can name no history.
+            if self.parts.config.restore_if_new && *self.restorable_until.lock() == Some(u64::MAX) {
+                self.repository.choose(RestoreTarget::default()).await?;
+            }
+            self.repository.verify(name, self.shipper.next_segment(), &objects).await
+        });
+        let (verified, now) = (verified.await, self.shipper.date());
+        let mut ledger = self.lease.ledger.lock();
+        ledger.verifying_failure = verified.as_ref().err().map(ToString::to_string);
+        verified.inspect_err(|error| tracing::warn!(%error, "the latest state cannot be restored"))?;
+        tracing::info!(%name, objects = objects.into_inner(), "the latest state was read back, and is sound");
+        ledger.verified = now;
+        Ok(())
     }
 
     /// Sees to it that this node hears of the changes of all shards. Never ends.
@@ -141,13 +258,17 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Makes one backup, and clears away. True where the cluster has never held a key.
-    async fn back_up(&self) -> Result<bool, BackupError> {
+    /// Makes one backup, and clears away.
+    async fn back_up(&self, is_thorough: bool) -> Result<BackupName, BackupError> {
         let (parts, first_segment, began) = (self.parts, self.shipper.next_segment(), self.parts.monotonic());
-        let (run, shards, position, summaries) = self.persist(|| self.prepare()).await?;
-        let (run, summaries, of) = (&run, &summaries, shards.len());
-        let saved =
-            stream::iter(shards).map(|shard| self.persist(move || self.save(run, shard.clone(), summaries, position)));
+        let position = self.tap.position();
+        let saver = &self.persist(|| self.prepare(is_thorough)).await?;
+        let (run, of) = (&saver.run, saver.shards.len());
+        let saved = stream::iter(saver.shards.clone()).map(|shard| async move {
+            self.persist(|| saver.save(shard.clone())).await?;
+            self.followed.lock().insert(shard);
+            Ok::<_, BackupError>(())
+        });
         let tell = || {
             let RunFigures { shards, keys, uploaded_bytes, .. } = run.figures();
             tracing::info!(shards, of, keys, uploaded_bytes, "a backup is under way");
@@ -158,19 +279,31 @@ impl<'a> Term<'a> {
             (run.figures(), parts.since(began).as_secs_f64());
         tracing::info!(to = %parts.config.to, %name, shards, keys, bytes, uploaded_bytes, seconds, "backup made");
         metrics::counter!(telemetry::BACKUP_UPLOADED).increment(uploaded_bytes);
+        // No restore chooses a blank backup, so the first key needs another.
+        *self.restorable_until.lock() = Some(if run.is_blank() { position } else { u64::MAX });
         if !run.is_blank() {
             self.shipper.on_backup();
         }
         {
             let mut ledger = self.lease.ledger.lock();
-            (ledger.backed_up, ledger.failure) = (name.ended, None);
+            (ledger.backed_up, ledger.run, ledger.failure) = (name.ended, Some(name.run), None);
+            if run.parent_shards() == 0 && !run.is_blank() {
+                // What was verified is of another place, or had no rows.
+                ledger.verified = 0;
+            }
             if !run.is_blank() {
                 // For nodes that get `restore_if_new` later, and have no shard to tell by.
                 ledger.filling = Filling::Over;
             }
         }
-        let keep = i64::try_from(parts.config.keep.as_millis()).unwrap_or(i64::MAX);
-        match self.repository.clear_away(self.history, name.ended.min(parts.date()).saturating_sub(keep)).await {
+        self.clear_away(name).await;
+        Ok(name)
+    }
+
+    async fn clear_away(&self, last: BackupName) {
+        let (ancestors, now) =
+            (self.maker.lock().manifest.ancestors.clone(), self.lease.running_time(last.run.millis() + 2));
+        match self.repository.clear_away(last.history, &ancestors, now, millis(self.parts.config.keep)).await {
             Ok(0) => {}
             Ok(objects) => tracing::info!(objects, "old backups were cleared away"),
             Err(error) => {
@@ -178,80 +311,21 @@ impl<'a> Term<'a> {
                 self.lease.ledger.lock().failure = Some(format!("clearing away: {error}"));
             }
         }
-        Ok(run.is_blank())
     }
 
-    /// Begins a backup. Returns it with the shards to save, a position of the tap, and what the shards held after that.
-    async fn prepare(&self) -> Result<(BackupRun, Vec<ShardId>, u64, BTreeMap<ShardId, Summary>), BackupError> {
-        let parts = self.parts;
-        let mut maker = Maker { history: Some(self.history), ..Maker::of(parts.observe.cluster(), None) };
-        maker.manifest.follows.clone_from(&self.lease.ledger.lock().follows);
-        let run = BackupRun::begin(Arc::clone(self.repository), maker, parts.scratch(), parts.date()).await?;
-        let shards = parts.service.shards_to_copy(None, Consistency::Quorum).await.map_err(BackupError::failed)?;
-        let (store, position) = (Arc::clone(&parts.store), self.tap.position());
-        Ok((run, shards, position, elsewhere(move || store.summaries().map_err(BackupError::failed)).await?))
+    async fn prepare(&self, is_thorough: bool) -> Result<ShardSaver<'a>, BackupError> {
+        let maker = {
+            let mut maker = self.maker.lock();
+            maker.manifest.disks = joined(&self.parts.maker(None, &[]).manifest.disks, &maker.manifest.disks);
+            Maker { running_time: Some(self.lease.running_time(0)), is_thorough, ..maker.clone() }
+        };
+        ShardSaver::begin(self.parts, self.tap, &self.repository, maker, Consistency::Quorum, self.shipper.date()).await
     }
 
     /// With the changes up to now, all its shards are of one moment.
     async fn finish(&self, run: &BackupRun, first_segment: SegmentNumber) -> Result<BackupName, BackupError> {
+        self.lease.save().await.map_err(BackupError::failed)?;
         self.shipper.flush().await?;
-        run.finish_before(Some(first_segment), self.parts.date()).await
+        run.finish_before(Some(first_segment), self.shipper.date()).await
     }
-
-    /// `summaries` were taken after `position`.
-    async fn save(
-        &self,
-        run: &BackupRun,
-        id: ShardId,
-        summaries: &BTreeMap<ShardId, Summary>,
-        position: u64,
-    ) -> Result<(), BackupError> {
-        let KeeperParts { store, replicator, .. } = self.parts;
-        let of_shard = |why: &dyn std::fmt::Display| BackupError::Failed(format!("shard {id}: {why}"));
-        if !replicator.has_copy(&id) {
-            replicator.fetch_copy(&id).await.map_err(|why| of_shard(&why))?;
-        }
-        self.followed.lock().insert(id.clone());
-        if store.is_lacking(&id) {
-            return Err(of_shard(&"its file failed on this node, which has not got all rows back yet"));
-        }
-        // Rows with the same versions are saved differently under another key, or once clocks were set.
-        let lead = store.lead();
-        let marked = |sum: Sum| sum.live ^ self.repository.keys.id() ^ lead.seconds().cast_unsigned();
-        if let Some(summary) = summaries.get(&id)
-            && run.carry_over(&id, marked(summary.sum), position)?
-        {
-            return Ok(());
-        }
-        replicator.catch_up(&id).await.map_err(|why| of_shard(&why))?;
-        let turn = self.reading.acquire().await.map_err(BackupError::failed)?;
-        store.mended(&id, MENDED_TIMEOUT).await.map_err(|why| of_shard(&why))?;
-        let Some(shard) = store.find(&id).await.map_err(|why| of_shard(&why))? else { return Ok(()) };
-        let (packer, tap, wanted) = (run.packer(&id), Arc::clone(self.tap), CancellationToken::new());
-        let _ends_with_this = wanted.clone().drop_guard();
-        let read = elsewhere(move || pack(&shard, packer, &tap, lead, &wanted)).await;
-        let (packer, sum, position) = read.map_err(|why| of_shard(&why))?;
-        drop(turn);
-        run.save_as_of(id, packer, Some(marked(sum)), position).await
-    }
-}
-
-/// Hands all rows of one moment to `packer`. Returns their sum, and the tap's position at that moment. Blocking.
-fn pack(
-    shard: &Shard,
-    mut packer: ChunkPacker,
-    tap: &ChangeTap,
-    lead: Lead,
-    wanted: &CancellationToken,
-) -> Result<(ChunkPacker, Sum, u64), BackupError> {
-    let (mut position, mut sum, mut packed) = (0, Sum::default(), Ok(()));
-    let walked = shard.walk_all_as_of(&mut || position = tap.position(), |item| {
-        sum = sum.plus(Sum::of(item.key.as_str(), item.upd, true));
-        packed = match wanted.is_cancelled() {
-            true => Err(BackupError::failed("the backup was broken off")),
-            false => packer.add(SavedRow::new(item.key, Some(item.value.unwrap_or_default()), lead)),
-        };
-        if packed.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    });
-    walked.map_err(BackupError::failed).and(packed).map(|()| (packer, sum, position))
 }

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use super::{ObjectPage, PAGE_NAMES_MAX};
+use super::{ListedObject, ObjectPage, PAGE_NAMES_MAX};
 use crate::backup::error::BackupError;
 use crate::backup::seal::OBJECT_BYTES_MAX;
 use crate::disk::{self, OsDisk};
@@ -12,23 +12,52 @@ use crate::disk::{self, OsDisk};
 /// How many folders deep the deepest object lies.
 const FOLDERS_MAX: usize = 4;
 
+/// The errors of a share that is away may pass.
+fn failed(doing: &str, path: &Path, error: &io::Error) -> BackupError {
+    use io::ErrorKind::{HostUnreachable, NetworkDown, NotConnected, StaleNetworkFileHandle, TimedOut};
+    let failed = BackupError::file(doing, path, error);
+    match error.kind() {
+        HostUnreachable | NetworkDown | NotConnected | StaleNetworkFileHandle | TimedOut => {
+            BackupError::Unreachable(failed.to_string())
+        }
+        _ => failed,
+    }
+}
+
+fn not_there(path: &Path) -> BackupError {
+    let path = path.display();
+    BackupError::Unreachable(format!("{path} is out of reach: there is no such directory; mount its share, or make it"))
+}
+
+/// The first backup makes the directory, but the one above it has to be there.
+pub(super) fn check_present(root: &Path) -> Result<(), BackupError> {
+    let has_parent = root.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir());
+    if root.is_dir() || (has_parent && !root.is_symlink()) { Ok(()) } else { Err(not_there(root)) }
+}
+
 pub(super) fn put(path: &Path, object: &[u8]) -> Result<(), BackupError> {
     let (folder, draft) = (path.parent().unwrap_or(path), path.with_extension("partial"));
     let made = disk::create_directory(&*OsDisk::shared(), folder);
     made.and_then(|()| disk::replace_file(path, &draft, object)).map_err(|error| {
         // It may never have been made.
         let _ = fs::remove_file(&draft);
-        BackupError::file("write", path, &error)
+        failed("write", path, &error)
     })
 }
 
-pub(super) fn get(path: &Path) -> Result<Option<Vec<u8>>, BackupError> {
-    let mut object = Vec::new();
+pub(super) fn get(root: &Path, name: &str) -> Result<Option<Vec<u8>>, BackupError> {
+    let (path, mut object) = (&root.join(name), Vec::new());
     // One that is longer fails its check.
     match File::open(path).and_then(|file| file.take(OBJECT_BYTES_MAX as u64).read_to_end(&mut object)) {
         Ok(_) => Ok(Some(object)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(BackupError::file("read", path, &error)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            if root.join("backups").is_dir() {
+                Ok(None)
+            } else {
+                Err(not_there(root))
+            }
+        }
+        Err(error) => Err(failed("read", path, &error)),
     }
 }
 
@@ -39,20 +68,20 @@ pub(super) fn delete(root: &Path, name: &str) -> Result<(), BackupError> {
     {
         return Err(BackupError::file("remove", &path, &error));
     }
-    // Folders go as far as they are empty, up to that of the history.
-    let folders = Path::new(name).ancestors().skip(1).take_while(|folder| folder.components().count() > 2);
+    // Folders go as far as they are empty, that of the history too.
+    let folders = Path::new(name).ancestors().skip(1).take_while(|folder| folder.components().count() > 1);
     let _ = folders.into_iter().try_for_each(|folder| fs::remove_dir(root.join(folder)));
     Ok(())
 }
 
 pub(super) fn list(root: &Path, folder: &str, after: &str) -> Result<ObjectPage, BackupError> {
     let mut objects = Vec::new();
-    walk(root, folder, after, &mut objects).map_err(|error| BackupError::file("list", &root.join(folder), &error))?;
-    let next = objects.last().filter(|_| objects.len() == PAGE_NAMES_MAX).map(|(name, _)| name.clone());
+    walk(root, folder, after, &mut objects).map_err(|error| failed("list", &root.join(folder), &error))?;
+    let next = objects.last().filter(|_| objects.len() == PAGE_NAMES_MAX).map(|last| last.name.clone());
     Ok(ObjectPage { objects, next })
 }
 
-fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<(String, u64)>) -> io::Result<()> {
+fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<ListedObject>) -> io::Result<()> {
     let entries = match fs::read_dir(root.join(folder)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
@@ -60,18 +89,24 @@ fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<(String, u64)>
     let mut names = Vec::new();
     for entry in entries {
         let entry = entry?;
-        let slash = if entry.file_type()?.is_dir() { "/" } else { "" };
+        let kind = entry.file_type()?;
+        let slash = if kind.is_dir() || (kind.is_symlink() && entry.path().is_dir()) { "/" } else { "" };
         names.extend(entry.file_name().to_str().map(|name| format!("{folder}{name}{slash}")));
     }
+    // The root of a file system has it, closed to all but root.
+    names.retain(|name| name != "lost+found/");
     names.sort();
     for name in names {
         if objects.len() == PAGE_NAMES_MAX {
             break;
         }
         if !name.ends_with('/') {
-            // One that went meanwhile is not listed.
-            let found = (name.as_str() > after).then(|| fs::metadata(root.join(&name)).ok()).flatten();
-            objects.extend(found.map(|file| (name, file.len())));
+            match (name.as_str() > after).then(|| fs::metadata(root.join(&name))) {
+                Some(Ok(file)) => objects.push(ListedObject { name, bytes: file.len(), is_archived: false }),
+                Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                // One that went meanwhile is not listed.
+                _ => {}
+            }
         } else if name.matches('/').count() <= FOLDERS_MAX && (name.as_str() > after || after.starts_with(&name)) {
             walk(root, &name, after, objects)?;
         }
@@ -94,7 +129,7 @@ mod tests {
         let (mut found, mut next) = (Vec::new(), Some(String::new()));
         while let Some(after) = next {
             let page = list(root.path(), "rows/", &after).unwrap();
-            found.extend(page.objects.into_iter().map(|(name, _)| name));
+            found.extend(page.objects.into_iter().map(|object| object.name));
             next = page.next;
         }
         assert_eq!(found, names);

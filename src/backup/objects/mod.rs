@@ -1,81 +1,138 @@
 //! Objects by name, in a bucket or a directory. An object is there whole or not at all.
 
-mod credentials;
+mod bucket;
+mod clouds;
+mod connector;
 mod directory;
-mod http;
-mod s3;
-mod signature;
+mod patience;
 mod xml;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
+use self::bucket::CloudBucket;
+use self::clouds::CloudSettings;
+pub use self::patience::StorePatience;
 use super::error::{BackupError, elsewhere};
 use super::place::Location;
 
 /// The most names of one page.
 const PAGE_NAMES_MAX: usize = 1000;
 
-pub(super) enum ObjectStore {
-    S3(Box<s3::S3Bucket>),
+#[derive(Clone)]
+pub(super) struct ObjectStore {
+    backend: Arc<ObjectBackend>,
+    /// From then on a missing path means that a share is gone, and is not made anew on the disk beneath it.
+    has_written: Arc<AtomicBool>,
+    pub(super) patience: Arc<StorePatience>,
+}
+
+enum ObjectBackend {
+    Bucket(CloudBucket),
     Directory(PathBuf),
 }
 
-/// Some objects in the order of their names, with their sizes.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone)]
+pub(super) struct ListedObject {
+    pub(super) name: String,
+    pub(super) bytes: u64,
+    /// It cannot be read until it is thawed.
+    pub(super) is_archived: bool,
+}
+
+/// Some objects in the order of their names.
+#[derive(Debug, Clone, Default)]
 struct ObjectPage {
-    objects: Vec<(String, u64)>,
+    objects: Vec<ListedObject>,
     /// Where to go on; none at the end.
     next: Option<String>,
 }
 
 impl ObjectStore {
     /// Reads the variables of this process. Asks the store nothing yet.
-    pub(super) fn new(location: &Location) -> Result<Self, BackupError> {
+    pub(super) fn new(location: &Location, instance_credentials: bool) -> Result<Self, BackupError> {
         let variable =
             |name: &str| std::env::var(name).ok().map(|text| text.trim().to_owned()).filter(|t| !t.is_empty());
-        Ok(match location {
-            Location::S3 { bucket, prefix } => Self::S3(Box::new(s3::S3Bucket::new(bucket, prefix, &variable)?)),
-            Location::Directory(root) => Self::Directory(root.clone()),
-        })
+        let settings = CloudSettings { variable: &variable, instance_credentials };
+        let renews_keys = variable("AWS_ACCESS_KEY_ID").is_none();
+        let of = |store, prefix: &str, address_variables| {
+            let (prefix, place) = (prefix.to_owned(), location.to_string());
+            ObjectBackend::Bucket(CloudBucket { store, prefix, place, address_variables, renews_keys })
+        };
+        let backend = match location {
+            Location::S3 { bucket, prefix } => of(settings.s3(bucket)?, prefix, "AWS_REGION and AWS_ENDPOINT_URL"),
+            Location::Google { bucket, prefix } => of(settings.google(bucket)?, prefix, "GOOGLE_BASE_URL"),
+            Location::Azure { container, prefix } => {
+                of(settings.azure(container)?, prefix, "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ENDPOINT")
+            }
+            Location::Directory(root) => ObjectBackend::Directory(root.clone()),
+        };
+        Ok(Self { backend: Arc::new(backend), has_written: Arc::default(), patience: Arc::default() })
     }
 
     pub(super) async fn put(&self, name: &str, object: Bytes) -> Result<(), BackupError> {
-        match self {
-            Self::S3(bucket) => bucket.put(name, object).await,
-            Self::Directory(root) => {
-                let path = root.join(name);
-                elsewhere(move || directory::put(&path, &object)).await
+        let attempt = || async {
+            let object = object.clone();
+            match &*self.backend {
+                ObjectBackend::Bucket(bucket) => bucket.put(name, object).await,
+                ObjectBackend::Directory(root) => {
+                    if self.has_written.load(Ordering::Relaxed) {
+                        self.check_present().await?;
+                    }
+                    let written =
+                        on_disk(root, name, move |root, name| directory::put(&root.join(name), &object)).await;
+                    written.inspect(|()| self.has_written.store(true, Ordering::Relaxed))
+                }
             }
-        }
+        };
+        self.patience.retry(attempt).await
     }
 
     pub(super) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupError> {
-        match self {
-            Self::S3(bucket) => bucket.get(name).await,
-            Self::Directory(root) => {
-                let path = root.join(name);
-                elsewhere(move || directory::get(&path)).await
+        let attempt = || async {
+            match &*self.backend {
+                ObjectBackend::Bucket(bucket) => bucket.get(name).await,
+                ObjectBackend::Directory(root) => on_disk(root, name, directory::get).await,
             }
-        }
+        };
+        self.patience.retry(attempt).await
     }
 
     /// It is no error that the object is gone already.
     pub(super) async fn delete(&self, name: String) -> Result<(), BackupError> {
-        match self {
-            Self::S3(bucket) => bucket.delete(&name).await,
-            Self::Directory(root) => {
-                let root = root.clone();
-                elsewhere(move || directory::delete(&root, &name)).await
+        let attempt = || async {
+            match &*self.backend {
+                ObjectBackend::Bucket(bucket) => bucket.delete(&name).await,
+                ObjectBackend::Directory(root) => on_disk(root, &name, directory::delete).await,
             }
-        }
+        };
+        self.patience.retry(attempt).await
     }
 
-    /// All objects below `folder`, which ends with a slash.
+    /// All objects below `folder`, which is empty or ends with a slash.
     pub(super) fn list(&self, folder: String) -> ObjectList<'_> {
         ObjectList { store: self, folder, next: Some(None) }
     }
+
+    /// Fails if an empty list proves nothing. A bucket that is missing fails the list itself.
+    pub(super) async fn check_present(&self) -> Result<(), BackupError> {
+        match &*self.backend {
+            ObjectBackend::Bucket(_) => Ok(()),
+            ObjectBackend::Directory(root) => on_disk(root, "", |root, _| directory::check_present(root)).await,
+        }
+    }
+}
+
+async fn on_disk<T: Send + 'static>(
+    root: &Path,
+    name: &str,
+    work: impl FnOnce(&Path, &str) -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, BackupError> {
+    let (root, name) = (root.to_owned(), name.to_owned());
+    elsewhere(move || work(&root, &name)).await
 }
 
 /// A list under way.
@@ -87,16 +144,18 @@ pub(super) struct ObjectList<'a> {
 }
 
 impl ObjectList<'_> {
-    /// The next names and sizes.
-    pub(super) async fn page(&mut self) -> Result<Option<Vec<(String, u64)>>, BackupError> {
+    pub(super) async fn page(&mut self) -> Result<Option<Vec<ListedObject>>, BackupError> {
         let Some(from) = self.next.take() else { return Ok(None) };
-        let page = match self.store {
-            ObjectStore::S3(bucket) => bucket.list(&self.folder, from.as_deref()).await?,
-            ObjectStore::Directory(root) => {
-                let (root, folder) = (root.clone(), self.folder.clone());
-                elsewhere(move || directory::list(&root, &folder, &from.unwrap_or_default())).await?
+        let attempt = || async {
+            match &*self.store.backend {
+                ObjectBackend::Bucket(bucket) => bucket.list(&self.folder, from.clone()).await,
+                ObjectBackend::Directory(root) => {
+                    let after = from.clone().unwrap_or_default();
+                    on_disk(root, &self.folder, move |root, folder| directory::list(root, folder, &after)).await
+                }
             }
         };
+        let page = self.store.patience.retry(attempt).await?;
         self.next = page.next.map(Some);
         Ok(Some(page.objects))
     }

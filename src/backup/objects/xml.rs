@@ -1,31 +1,103 @@
-//! As much of XML as the answers of S3 and STS take: elements without attributes, found by name. Pure.
+//! What `object_store` leaves out of a store's answers: which objects are archived, and the code of a refusal. Pure.
 
-/// What stands between each `<name>` and its end.
-pub(super) fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
-    let end = format!("</{name}>");
-    xml.split(&format!("<{name}>")).skip(1).filter_map(|rest| Some(rest.split_once(&end)?.0)).collect()
+use serde::Deserialize;
+
+use super::{ListedObject, ObjectPage};
+
+/// How much of a store's own words an error repeats.
+const MESSAGE_CHARS_MAX: usize = 200;
+/// Objects of these classes have to be thawed before they can be read. Google's `ARCHIVE` and S3's `GLACIER_IR` need not.
+const ARCHIVE_CLASSES: [&str; 3] = ["GLACIER", "DEEP_ARCHIVE", "Archive"];
+
+#[derive(Deserialize)]
+enum ListDocument {
+    /// S3 and Google.
+    #[serde(rename_all = "PascalCase")]
+    ListBucketResult {
+        #[serde(default)]
+        contents: Vec<BucketEntry>,
+        #[serde(default)]
+        is_truncated: bool,
+        next_continuation_token: Option<String>,
+    },
+    /// Azure.
+    #[serde(rename_all = "PascalCase")]
+    EnumerationResults { blobs: BlobEntries, next_marker: Option<String> },
 }
 
-/// The text of the first such element.
-pub(super) fn text(xml: &str, name: &str) -> Option<String> {
-    let mut parts = elements(xml, name).first()?.split('&');
-    let mut text = parts.next()?.to_owned();
-    for part in parts {
-        let (entity, rest) = part.split_once(';')?;
-        text.push(character(entity)?);
-        text.push_str(rest);
-    }
-    Some(text)
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct BucketEntry {
+    key: String,
+    size: u64,
+    storage_class: Option<String>,
 }
 
-fn character(entity: &str) -> Option<char> {
-    let named = [("amp", '&'), ("lt", '<'), ("gt", '>'), ("quot", '"'), ("apos", '\'')];
-    match entity.strip_prefix('#') {
-        Some(number) => {
-            let (digits, radix) = number.strip_prefix('x').map_or((number, 10), |digits| (digits, 16));
-            char::from_u32(u32::from_str_radix(digits, radix).ok()?)
+#[derive(Deserialize)]
+struct BlobEntries {
+    #[serde(default, rename = "Blob")]
+    entries: Vec<BlobEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct BlobEntry {
+    name: String,
+    properties: BlobProperties,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct BlobProperties {
+    #[serde(rename = "Content-Length")]
+    size: u64,
+    access_tier: Option<String>,
+}
+
+/// None if it is no list, or one that is cut short without a way to go on. Neither may pass for "no objects".
+pub(super) fn page(answer: &[u8]) -> Option<ObjectPage> {
+    let object = |name, bytes, class: Option<String>| ListedObject {
+        name,
+        bytes,
+        is_archived: class.is_some_and(|class| ARCHIVE_CLASSES.contains(&class.as_str())),
+    };
+    let given = |token: Option<String>| token.filter(|token| !token.is_empty());
+    Some(match quick_xml::de::from_reader(answer).ok()? {
+        ListDocument::ListBucketResult { contents, is_truncated, next_continuation_token } => ObjectPage {
+            objects: contents.into_iter().map(|entry| object(entry.key, entry.size, entry.storage_class)).collect(),
+            next: if is_truncated { Some(given(next_continuation_token)?) } else { None },
+        },
+        ListDocument::EnumerationResults { blobs, next_marker } => {
+            let of_blob = |blob: BlobEntry| object(blob.name, blob.properties.size, blob.properties.access_tier);
+            ObjectPage { objects: blobs.entries.into_iter().map(of_blob).collect(), next: given(next_marker) }
         }
-        None => named.into_iter().find(|(name, _)| *name == entity).map(|(_, character)| character),
+    })
+}
+
+/// The code and message of a refusal. The rest of its body may repeat the request's secrets.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct StoreComplaint {
+    pub(super) code: String,
+    message: String,
+}
+
+impl StoreComplaint {
+    pub(super) fn of(body: &str) -> Self {
+        // STS wraps it in another element. OAuth answers in JSON.
+        let element = body.find("<Error>").and_then(|at| body.get(at..)).unwrap_or(body);
+        let Ok(json) = serde_json::from_str::<serde_json::Value>(body) else {
+            return quick_xml::de::from_str(element).unwrap_or_default();
+        };
+        let field = |name| json.get(name).and_then(|text| text.as_str()).unwrap_or_default().to_owned();
+        Self { code: field("error"), message: field("error_description") }
+    }
+
+    /// Each part with a colon before it.
+    pub(super) fn shown(&self) -> String {
+        let parts = [&self.code, &self.message].into_iter().filter(|part| !part.is_empty());
+        let chars = parts.flat_map(|part| ": ".chars().chain(part.chars()));
+        chars.map(|c| if c.is_control() { ' ' } else { c }).take(MESSAGE_CHARS_MAX).collect()
     }
 }
 
@@ -34,9 +106,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_found_and_unescaped() {
-        assert_eq!(elements("<KeyCount>2</KeyCount><Key>a</Key><Key>b</Key><Key>cut", "Key"), ["a", "b"]);
-        assert_eq!(text("<K>a&amp;b&#39;&#x22;</K>", "K").as_deref(), Some("a&b'\""));
-        assert_eq!(text("<K>a&b</K>", "K"), None);
+    fn lists_tell_what_is_archived_and_nothing_else_is_a_list() {
+        let archived = |text: &str| Some(page(text.as_bytes())?.objects.iter().map(|o| o.is_archived).collect());
+        let entry =
+            |class| format!("<Contents><Key>k</Key><Size>1</Size><StorageClass>{class}</StorageClass></Contents>");
+        let entries = ["GLACIER_IR", "DEEP_ARCHIVE", "ARCHIVE"].map(entry).concat();
+        assert_eq!(
+            archived(&format!("<ListBucketResult>{entries}</ListBucketResult>")),
+            Some(vec![false, true, false])
+        );
+        let azure = "\u{feff}<?xml version=\"1.0\"?><EnumerationResults><Blobs><Blob><Name>k</Name><Properties>\
+            <Content-Length>1</Content-Length><AccessTier>Archive</AccessTier></Properties></Blob></Blobs><NextMarker/>\
+            </EnumerationResults>";
+        assert_eq!(archived(azure), Some(vec![true]));
+        for other in ["", "<html></html>", "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>"] {
+            assert_eq!(archived(other), None, "{other}");
+        }
     }
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use outrigger::backup::{BackupId, Location, SavedTree, show_date};
+use outrigger::backup::{BackupId, Location, RestorePlan, RestoreTarget, SavedTree, Staged, show_date};
 use outrigger::client::Consistency;
 use outrigger::clock::{Clock, OsClock};
 use outrigger::types::{Expiry, Kind, ShardId};
@@ -39,6 +39,7 @@ use super::{output, progress};
 
 /// Rows left out that are named; of more only the number is told.
 const LEFT_OUT_NAMED_MAX: usize = 100;
+const RETRY_FOR: Duration = Duration::from_secs(60);
 
 /// Write the rows of a backup into this cluster
 ///
@@ -60,6 +61,7 @@ EXAMPLES
   outrigger restore /backups/monday --if-absent     only keys without a value
   outrigger --org acme --ns pay restore /backups/monday      one shard of it
   outrigger restore s3://bucket/prefix --list       what is there
+  outrigger restore s3://bucket/prefix --verify     would it work?
   outrigger restore s3://bucket/prefix --at 2027-01-31T12:00:00Z")]
 pub(super) struct Restore {
     /// The backup: a directory with a _manifest.json; or a repository, s3://bucket/prefix or its directory
@@ -73,9 +75,9 @@ pub(super) struct Restore {
     /// How many batches of rows to write at once
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=32))]
     jobs: u8,
-    /// How long to go on trying while nothing can be written, as in 30s or 5m
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = humantime::parse_duration)]
-    retry_for: Duration,
+    /// How long to go on trying while nothing can be read or written, as in 30s or 5m [default: 1m for the cluster, 15m for a store that has answered before]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    retry_for: Option<Duration>,
     #[command(flatten)]
     repository: RepositoryOptions,
     /// Restore the state of this moment, as in 2027-01-31T12:00:00Z [default: the latest]
@@ -87,6 +89,12 @@ pub(super) struct Restore {
     /// Restore nothing, and show the backups. It needs no node
     #[arg(long, conflicts_with_all = ["at", "yes", "if_absent"])]
     list: bool,
+    /// Restore nothing, but read and check all that a restore would. It needs no node
+    #[arg(long, conflicts_with_all = ["list", "yes", "if_absent"])]
+    verify: bool,
+    /// Go on without the rows of damaged objects, and end the changes before a damaged one. The exit status is then 3
+    #[arg(long, conflicts_with_all = ["list", "verify"])]
+    skip_damaged: bool,
 }
 
 /// What is about to be restored.
@@ -94,6 +102,8 @@ struct Source<F> {
     /// The first line of what is said before.
     about: String,
     lacks: Vec<String>,
+    /// No damaged object was skipped.
+    is_whole: bool,
     /// The date whose state it is; none for a plain directory.
     moment: Option<String>,
     shards: usize,
@@ -200,9 +210,11 @@ impl Restore {
             return Box::pin(self.run_on_repository(global, &location, stopwatch)).await;
         }
         self.repository.refuse()?;
-        if self.at.is_some() || self.history.is_some() || self.list {
+        if self.at.is_some() || self.history.is_some() || self.list || self.verify || self.skip_damaged {
             let dir = self.dir.display();
-            return Err(Failure::Usage(format!("--at, --history and --list are for a repository, and {dir} is none")));
+            return Err(Failure::Usage(format!(
+                "--verify, --skip-damaged, --at, --history and --list are for a repository, and {dir} is none"
+            )));
         }
         let selection = Selection::of(global)?;
         let manifest = Manifest::read(&self.dir)?;
@@ -216,6 +228,7 @@ impl Restore {
             ),
             lacks: manifest.lacks(),
             moment: None,
+            is_whole: true,
             shards: chosen.len(),
             rows: chosen.iter().map(|entry| entry.keys).sum(),
             read: move |chunks: &_, counts: &_| {
@@ -231,17 +244,35 @@ impl Restore {
         location: &Location,
         stopwatch: &dyn Clock,
     ) -> Result<(), Failure> {
-        let (selection, repository) = (Selection::of(global)?, self.repository.open(location)?);
+        let (selection, repository) = (Selection::of(global)?, self.repository.open(location, self.retry_for)?);
         if self.list {
             return repository::list(&repository, self.history, global.client.json).await;
         }
-        let point = repository.choose(self.history, self.at).await?;
-        // Before all is downloaded.
-        global.client()?.build().cluster().await?;
-        let staged = self.repository.stage(&repository, &point, &selection).await?;
-        let (cluster, ended, moment) = (&point.manifest.cluster, show_date(point.name.ended), show_date(staged.moment));
+        let target = RestoreTarget {
+            history: self.history,
+            at: self.at,
+            only: selection.name(),
+            skips_damaged: self.skip_damaged,
+        };
+        let plan =
+            repository::show(&repository, || "restore: looking for the backup".to_owned(), repository.choose(target))
+                .await?;
+        plan.passed_over.iter().for_each(|note| super::failure::complain(note));
+        if !self.verify {
+            // Before all is downloaded.
+            global.client()?.build().cluster().await?;
+        }
+        let staged = self.repository.stage(&repository, &plan).await?;
+        let (about, moment, skipped) = (describe(&plan, &staged), show_date(staged.moment), staged.skipped);
+        if let Some(failure) = selection.not_found("in this backup").filter(|_| staged.shards.is_empty()) {
+            return Err(failure.with(&format!(", of {moment}; --list shows earlier ones for --at")));
+        }
+        if self.verify {
+            return repository::verify(staged, &about, global.client.json).await;
+        }
         let source = Source {
-            about: format!("cluster {cluster:?} as of {moment}, from its backup of {ended}; all objects are sound"),
+            about,
+            is_whole: skipped == 0,
             lacks: staged.lacks.clone(),
             moment: Some(moment),
             shards: staged.shards.len(),
@@ -266,7 +297,7 @@ impl Restore {
         self.announce(&source, &cluster.cluster, cluster.node.as_str());
         output::confirm(self.yes, "restored")?;
 
-        let (counts, Source { shards, rows, moment, read, .. }) = (Arc::new(Counts::default()), source);
+        let (counts, Source { shards, rows, moment, read, is_whole, .. }) = (Arc::new(Counts::default()), source);
         let line = || {
             let of_rows =
                 format!("restore: {} of {}", counts.figures().iter().sum::<u64>(), output::count(rows, "row"));
@@ -277,7 +308,7 @@ impl Restore {
         };
         let ended = progress::show(line, self.write_all(global, read, &counts)).await;
         let took = stopwatch.now().monotonic;
-        let summary = summary((shards, rows, moment), &counts, took, ended.is_ok(), global.client.json);
+        let summary = summary((shards, rows, moment), &counts, took, ended.is_ok() && is_whole, global.client.json);
         // The figures matter most where not all is done.
         if ended.is_ok() || global.client.json {
             output::print(&summary)?;
@@ -285,7 +316,8 @@ impl Restore {
         let [written, unchanged, kept] = counts.figures();
         let so_far = format!("; of {rows} rows {written} were written, {unchanged} were there, {kept} kept");
         ended.map_err(|failure| failure.with(&so_far).with("; run it again to go on"))?;
-        counts.check_complete()
+        counts.check_complete()?;
+        if is_whole { Ok(()) } else { Err(Failure::Command(super::backup::INCOMPLETE)) }
     }
 
     /// Compares every file of the backup with the manifest.
@@ -333,8 +365,12 @@ impl Restore {
         let mut working: JoinSet<Result<(), Failure>> = JoinSet::new();
         for _ in 0..jobs {
             let builder = global.client()?.consistency(Consistency::Quorum);
-            let job =
-                RestoreJob { builder, if_absent: self.if_absent, retry_for: self.retry_for, counts: counts.clone() };
+            let job = RestoreJob {
+                builder,
+                if_absent: self.if_absent,
+                retry_for: self.retry_for.unwrap_or(RETRY_FOR),
+                counts: counts.clone(),
+            };
             let chunks = chunks.clone();
             working.spawn(async move {
                 loop {
@@ -354,6 +390,21 @@ impl Restore {
         }
         reading.await.map_err(Failure::other)?
     }
+}
+
+fn describe(plan: &RestorePlan, staged: &Staged) -> String {
+    let (cluster, ended, moment) =
+        (&plan.base.manifest.cluster, show_date(plan.base.name.ended), show_date(staged.moment));
+    let mut parts = vec![format!("cluster {cluster:?} as of {moment}, from its backup of {ended}")];
+    for point in &plan.partial {
+        let only = point.manifest.only.as_deref().unwrap_or_default();
+        parts.push(format!("{} from that of {}", only.escape_debug(), show_date(point.name.ended)));
+    }
+    parts.push(match staged.skipped {
+        0 => "all objects are sound".to_owned(),
+        skipped => format!("{} skipped", output::count(skipped as u64, "damaged object")),
+    });
+    parts.join("; ")
 }
 
 fn summary(of: (usize, u64, Option<String>), counts: &Counts, took: Duration, complete: bool, json: bool) -> String {

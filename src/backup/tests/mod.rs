@@ -1,5 +1,7 @@
 //! Repositories in a directory, without a node. `tests/backups/` has real clusters and a real S3 server.
 
+mod life;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -35,13 +37,13 @@ fn segment(number: u64) -> SegmentNumber {
 impl Site {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        Self { repository: Repository::open(&Location::Directory(dir.path().into()), None).unwrap(), dir }
+        Self { repository: Repository::open(&Location::Directory(dir.path().into()), None, false).unwrap(), dir }
     }
 
     /// A backup by the cluster with this disk, all but its manifest. Its shard has the changes up to position 5.
     async fn begin(&self, disk: u64, follows: &[u64], rows: &Content, now: i64) -> BackupRun {
         let manifest = BackupManifest { disks: vec![disk], follows: follows.to_vec(), ..Default::default() };
-        let maker = Maker { manifest, history: Some(history(disk)) };
+        let maker = Maker { manifest, history: Some(history(disk)), ..Maker::default() };
         let run = BackupRun::begin(self.repository.clone(), maker, self.dir.path().into(), now).await.unwrap();
         let mut packer = run.packer(&shard());
         for (key, value) in rows {
@@ -67,8 +69,8 @@ impl Site {
     }
 
     async fn restore(&self, at: Option<i64>) -> Result<(Content, Vec<String>), BackupError> {
-        let point = self.repository.choose(None, at).await?;
-        let staged = Staged::read(&self.repository, &point, &|_| true, self.dir.path(), &AtomicU64::new(0)).await?;
+        let plan = self.repository.choose(RestoreTarget { at, ..Default::default() }).await?;
+        let staged = Staged::read(&self.repository, &plan, self.dir.path(), &AtomicU64::new(0)).await?;
         let (mut rows, mut page) = (Content::new(), staged.page(&shard(), None)?);
         while let Some((last, _)) = page.last().cloned() {
             rows.extend(
@@ -81,7 +83,7 @@ impl Site {
 
     async fn names(&self, folder: &str) -> Vec<String> {
         let page = self.repository.objects.list(folder.to_owned()).page().await.unwrap().unwrap();
-        page.into_iter().map(|(name, _)| name).collect()
+        page.into_iter().map(|object| object.name).collect()
     }
 }
 
@@ -134,9 +136,13 @@ async fn clearing_leaves_the_last_backup_what_it_needs_and_what_is_under_way() {
     site.ship(1, 35, 2, "k", None).await;
     let under_way = site.begin(1, &[], &content(&[("k", "newest")]), 40).await;
 
-    assert_eq!(site.repository.clear_away(history(1), 19).await.unwrap(), 1, "what the dead node left");
+    assert_eq!(site.repository.clear_away(history(1), &[], 19, 0).await.unwrap(), 1, "what the dead node left");
     assert_eq!(site.restore(Some(19)).await.unwrap().0, old);
-    assert_eq!(site.repository.clear_away(history(1), i64::MAX).await.unwrap(), 4, "two manifests, a chunk, a segment");
+    assert_eq!(
+        site.repository.clear_away(history(1), &[], i64::MAX, 0).await.unwrap(),
+        4,
+        "two manifests, a chunk, a segment"
+    );
     assert!(paused.finish(50).await.is_err(), "its rows are gone");
     assert_eq!(site.restore(None).await.unwrap().0, new);
     under_way.finish(60).await.unwrap();
@@ -170,4 +176,38 @@ async fn of_several_clusters_only_a_successor_is_preferred() {
     site.back_up(1, &first, 3_000).await;
     let error = site.restore(None).await.unwrap_err().to_string();
     assert!(error.contains("several clusters") && error.contains(&history(2).to_string()), "{error}");
+}
+
+/// A damaged manifest stopped the restore, though the backup before and the changes had everything.
+#[tokio::test]
+async fn an_earlier_backup_stands_in_only_if_its_changes_lead_past_the_damaged_one() {
+    let (site, rows) = (Site::new(), content(&[("k", "old")]));
+    site.begin(1, &[], &rows, 1_000).await.finish_before(Some(segment(0)), 1_000).await.unwrap();
+    let last = site.begin(1, &[], &rows, 2_000).await.finish_before(Some(segment(0)), 2_000).await.unwrap();
+    std::fs::write(site.dir.path().join(last.to_string()), "cut off").unwrap();
+    let error = site.restore(None).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("--history {} --at {}", history(1), show_date(1_000))), "{error}");
+    site.ship(0, 3_000, 6, "k", Some("new")).await;
+    assert_eq!(site.restore(None).await.unwrap().0, content(&[("k", "new")]));
+}
+
+#[tokio::test]
+async fn a_history_that_cannot_be_read_is_passed_over_only_if_it_is_older() {
+    for (damaged, is_restored) in [(0, true), (1, false)] {
+        let (site, rows) = (Site::new(), content(&[("k", "v")]));
+        site.back_up(1, &rows, 1_500).await;
+        site.begin(2, &[1], &rows, 2_500).await.finish(2_500).await.unwrap();
+        std::fs::write(site.dir.path().join(&site.names("backups/").await[damaged]), "cut off").unwrap();
+        assert_eq!(site.restore(None).await.is_ok(), is_restored);
+    }
+}
+
+#[tokio::test]
+async fn a_share_that_is_gone_is_not_made_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = Repository::open(&Location::Directory(dir.path().join("share/shop")), None, false).unwrap();
+    repository.objects.put("rows/a", "a".into()).await.unwrap();
+    std::fs::remove_dir_all(dir.path().join("share")).unwrap();
+    assert!(matches!(repository.objects.put("rows/b", "b".into()).await, Err(BackupError::Unreachable(_))));
+    assert!(matches!(repository.objects.get("rows/a").await, Err(BackupError::Unreachable(_))));
 }

@@ -1,0 +1,121 @@
+//! Saving this node's copy of shards into a backup.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::parts::KeeperParts;
+use super::tap::ChangeTap;
+use crate::api::command::Consistency;
+use crate::backup::error::{BackupError, elsewhere};
+use crate::backup::format::SavedRow;
+use crate::backup::lineage::Maker;
+use crate::backup::packer::ChunkPacker;
+use crate::backup::repository::Repository;
+use crate::backup::run::BackupRun;
+use crate::clock::Lead;
+use crate::replication::Replicator as _;
+use crate::store::Shard;
+use crate::store::digest::{Sum, Summary};
+use crate::types::ShardId;
+
+/// Shards that are fetched, read or written at once. One of them is read at a time.
+pub(super) const SHARDS_AT_ONCE: usize = 4;
+const MENDED_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) struct ShardSaver<'a> {
+    pub(super) run: BackupRun,
+    pub(super) shards: Vec<ShardId>,
+    parts: &'a KeeperParts,
+    tap: &'a Arc<ChangeTap>,
+    consistency: Consistency,
+    key_id: u64,
+    /// A position of the tap, and what the shards held after that.
+    position: u64,
+    summaries: BTreeMap<ShardId, Summary>,
+    reading: Semaphore,
+}
+
+impl<'a> ShardSaver<'a> {
+    /// With [`Consistency::Local`] no other node is asked.
+    pub(super) async fn begin(
+        parts: &'a KeeperParts,
+        tap: &'a Arc<ChangeTap>,
+        repository: &Arc<Repository>,
+        maker: Maker,
+        consistency: Consistency,
+        now: i64,
+    ) -> Result<Self, BackupError> {
+        let run = BackupRun::begin(Arc::clone(repository), maker, parts.scratch(), now).await?;
+        let shards = parts.service.shards_to_copy(None, consistency).await.map_err(BackupError::failed)?;
+        let (store, position, key_id) = (Arc::clone(&parts.store), tap.position(), repository.keys.id());
+        let summaries = elsewhere(move || store.summaries().map_err(BackupError::failed)).await?;
+        Ok(Self { run, shards, parts, tap, consistency, key_id, position, summaries, reading: Semaphore::new(1) })
+    }
+
+    /// Rows with the same versions are saved differently under another key, or once clocks were set.
+    fn marked(&self, sum: Sum, lead: Lead) -> u64 {
+        sum.live ^ self.key_id ^ lead.seconds().cast_unsigned()
+    }
+
+    /// Whether the backup before has just what this node has.
+    pub(super) fn is_unchanged(&self) -> bool {
+        let sum = |id| Some(self.marked(self.summaries.get(id)?.sum, self.parts.store.lead()));
+        self.run.parent_shards() == self.shards.len()
+            && self.shards.iter().all(|id| sum(id).is_some_and(|sum| self.run.unchanged(id, sum).is_some()))
+    }
+
+    pub(super) async fn save(&self, id: ShardId) -> Result<(), BackupError> {
+        let (KeeperParts { store, replicator, .. }, run) = (self.parts, &self.run);
+        let of_shard = |why: &dyn std::fmt::Display| BackupError::Failed(format!("shard {id}: {why}"));
+        let asks_others = self.consistency == Consistency::Quorum;
+        if asks_others && !replicator.has_copy(&id) {
+            replicator.fetch_copy(&id).await.map_err(|why| of_shard(&why))?;
+        }
+        if store.is_lacking(&id) {
+            return Err(of_shard(&"its file failed on this node, which has not got all rows back yet"));
+        }
+        let lead = store.lead();
+        if let Some(summary) = self.summaries.get(&id)
+            && run.carry_over(&id, self.marked(summary.sum, lead), self.position)?
+        {
+            return Ok(());
+        }
+        if asks_others {
+            replicator.catch_up(&id).await.map_err(|why| of_shard(&why))?;
+        }
+        let turn = self.reading.acquire().await.map_err(BackupError::failed)?;
+        store.mended(&id, MENDED_TIMEOUT).await.map_err(|why| of_shard(&why))?;
+        let Some(shard) = store.find(&id).await.map_err(|why| of_shard(&why))? else { return Ok(()) };
+        let (packer, tap, wanted) = (run.packer(&id), Arc::clone(self.tap), CancellationToken::new());
+        let _ends_with_this = wanted.clone().drop_guard();
+        let read = elsewhere(move || pack(&shard, packer, &tap, lead, &wanted)).await;
+        let (packer, sum, position) = read.map_err(|why| of_shard(&why))?;
+        drop(turn);
+        run.save_as_of(id, packer, Some(self.marked(sum, lead)), position).await
+    }
+}
+
+/// Hands all rows of one moment to `packer`. Returns their sum, and the tap's position at that moment. Blocking.
+fn pack(
+    shard: &Shard,
+    mut packer: ChunkPacker,
+    tap: &ChangeTap,
+    lead: Lead,
+    wanted: &CancellationToken,
+) -> Result<(ChunkPacker, Sum, u64), BackupError> {
+    let (mut position, mut sum, mut packed) = (0, Sum::default(), Ok(()));
+    let walked = shard.walk_all_as_of(&mut || position = tap.position(), |item| {
+        sum = sum.plus(Sum::of(item.key.as_str(), item.upd, true));
+        packed = match wanted.is_cancelled() {
+            true => Err(BackupError::failed("the backup was broken off")),
+            false => packer.add(SavedRow::new(item.key, Some(item.value.unwrap_or_default()), lead)),
+        };
+        if packed.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    walked.map_err(BackupError::failed).and(packed).map(|()| (packer, sum, position))
+}

@@ -1,0 +1,82 @@
+//! A node that stops sees to it that what it has acknowledged is in the repository. It votes until then, so that a majority lasts.
+//!
+//! With a majority it writes a *flush request*, and waits until the holder of the lease has answered that in the ledger. It may be or
+//! become the holder itself. Without a majority, a holder ships what it has, and another node makes a last backup of its own copy.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::lease::{self, Ledger};
+use super::parts::KeeperParts;
+use super::snapshot::{SHARDS_AT_ONCE, ShardSaver};
+use super::tap::ChangeTap;
+use crate::api::command::Consistency;
+use crate::backup::error::BackupError;
+use crate::backup::format::SegmentNumber;
+
+const LOOK_EVERY: Duration = Duration::from_millis(25);
+/// A holder goes on until nothing has been written for so long: the others may be stopping too, and a successor would need a backup.
+const QUIET_FOR: Duration = Duration::from_millis(200);
+const QUIET_WAITED_FOR_MAX: Duration = Duration::from_millis(2_500);
+/// How far the dates of two nodes may differ, in milliseconds.
+const SKEW_MILLIS_MAX: i64 = 1_000;
+
+/// Returns once the holder has shipped all that this node has acknowledged. Takes a majority.
+pub(super) async fn await_shipping(parts: &KeeperParts, tap: &ChangeTap) {
+    parts.service.drained().await;
+    // An error means that the driver has ended, and with it the majority.
+    drop(parts.replicator.watch().wait_for(|status| status.outbox.entries == 0).await);
+    let (began, date, mut position) = (parts.monotonic(), parts.date(), None);
+    while tap.is_open() && position != Some(tap.position()) && parts.since(began) < QUIET_WAITED_FOR_MAX {
+        position = Some(tap.position());
+        tokio::time::sleep(QUIET_FOR).await;
+    }
+    let mut request = None;
+    loop {
+        if let Ok((ledger, _)) = Ledger::read(&parts.store).await {
+            // A holder of an earlier version keeps no running time, and answers no request.
+            let is_past = ledger.running_time == 0 && ledger.shipped > date + SKEW_MILLIS_MAX;
+            if is_past || ledger.has_answered(request) || ledger.has_answered(tap.requests().covering) {
+                return;
+            }
+        }
+        if request.is_none() {
+            request = lease::request_flush(&*parts.replicator).await;
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Backs up this node's copy without a majority, unless that could hide something newer. `ledger` is the last that it knows.
+pub(super) async fn last_backup(
+    parts: &KeeperParts,
+    tap: &Arc<ChangeTap>,
+    ledger: &Ledger,
+    has_everything: bool,
+) -> Result<(), BackupError> {
+    let alone = |why: &str| BackupError::Failed(format!("no majority is left, and {why}"));
+    if !has_everything {
+        return Err(alone("this node has no whole copy of every shard"));
+    }
+    let repository = parts.open_repository().await?;
+    let mut maker = parts.maker(ledger.history, &ledger.follows);
+    maker.locate(&repository, true, parts.date()).await?;
+    // The lowest place after the last backup: any that a holder makes comes later.
+    maker.running_time =
+        if ledger.run.is_some() { Some(0) } else { Some(ledger.running_time).filter(|time| *time > 0) };
+    let saver = ShardSaver::begin(parts, tap, &repository, maker, Consistency::Local, parts.date()).await?;
+    let knows_latest = saver.run.latest.map(|latest| latest.run) == ledger.run;
+    if !knows_latest {
+        return if saver.is_unchanged() { Ok(()) } else { Err(alone("another node has made a backup meanwhile")) };
+    }
+    if let Some((holder, _)) = &ledger.holder {
+        return Err(alone(&format!("node {holder}, which makes the backups, has not confirmed them")));
+    }
+    let saved = stream::iter(saver.shards.clone()).map(|shard| saver.save(shard));
+    saved.buffer_unordered(SHARDS_AT_ONCE).try_collect::<()>().await?;
+    let name = saver.run.finish_before(Some(SegmentNumber::NONE), parts.date()).await?;
+    tracing::info!(to = %parts.config.to, %name, "backup made of this node's copy, as it is the last to stop");
+    Ok(())
+}

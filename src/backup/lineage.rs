@@ -1,0 +1,132 @@
+//! Who makes a backup: which history it goes on with, and which histories came before that.
+
+use std::collections::HashSet;
+
+use super::error::BackupError;
+use super::format::{AncestorHistory, BackupId, BackupManifest, BackupName, histories};
+use super::repository::Repository;
+use crate::cluster::status::ClusterStatus;
+
+/// How many disks a manifest names beside those by which other histories are known.
+const RECENT_DISKS_MAX: usize = 1024;
+
+/// Who makes a backup, and of what.
+#[derive(Debug, Clone, Default)]
+pub struct Maker {
+    /// Without shards yet.
+    pub(super) manifest: BackupManifest,
+    /// If it is known. Otherwise the cluster's disks tell.
+    pub(super) history: Option<BackupId>,
+    /// The cluster's running time. A backup by hand goes by the date.
+    pub(super) running_time: Option<i64>,
+    /// Whether to read back all chunks that the backup builds on.
+    pub(super) is_thorough: bool,
+}
+
+impl Maker {
+    /// `only` is the org or shard that the backup is limited to.
+    #[must_use]
+    pub fn of(status: ClusterStatus, only: Option<String>) -> Self {
+        let disks = status.nodes.iter().filter_map(|node| Some(node.storage_id?.0)).collect();
+        let (cluster, node, version) = (status.cluster, status.node.to_string(), status.version);
+        Self {
+            manifest: BackupManifest { cluster, node, version, only, disks, ..Default::default() },
+            ..Self::default()
+        }
+    }
+
+    /// Finds its history: one of this cluster, of the same shards, made in the same way; or a new one. Fails if its key does not fit.
+    pub(super) async fn locate(
+        &mut self,
+        repository: &Repository,
+        is_scheduled: bool,
+        now: i64,
+    ) -> Result<BackupId, BackupError> {
+        let (names, mut heads, mut locked) = (repository.backups().await?, Vec::new(), Vec::new());
+        for names in histories(&names).rev() {
+            let Some(last) = names.last().copied() else { continue };
+            let (found, fault) = repository.last_readable(names).await?;
+            let is_blank = found.as_ref().is_some_and(|(name, manifest)| *name == last && manifest.is_blank);
+            heads
+                .extend(found.map(|(_, manifest)| (last, BackupManifest { shards: Vec::new(), is_blank, ..manifest })));
+            locked.extend(fault.filter(|fault| !fault.is_unsound()).map(|fault| (last, fault)));
+        }
+        let own = &self.manifest;
+        let is_kin = |found: &BackupManifest| shared_disk(found, &own.disks).is_some();
+        let is_alike = |found: &BackupManifest| found.is_scheduled() == is_scheduled && found.only == own.only;
+        let found = heads.iter().find(|(_, found)| is_kin(found) && is_alike(found)).map(|(name, _)| name.history);
+        let kin = heads.iter().filter(|(_, found)| is_kin(found)).map(|(name, _)| name.history.millis() + 1);
+        let history = self.history.or(found).unwrap_or_else(|| BackupId::new(kin.fold(now, i64::max), rand::random()));
+        // Old histories may have old keys. But a newcomer that cannot read the newest has most likely got the wrong one.
+        let is_newcomer = own.follows.is_empty() && !heads.iter().any(|(_, found)| is_kin(found));
+        let is_newest = |name: &BackupName| heads.iter().all(|(other, _)| other.ended < name.ended);
+        match locked.into_iter().find(|(name, _)| name.history == history || (is_newcomer && is_newest(name))) {
+            Some((_, fault)) => return Err(fault),
+            None => self.history = Some(history),
+        }
+        self.inherit(history, &heads, is_scheduled);
+        Ok(history)
+    }
+
+    /// After [`Maker::locate`]: the last backup of its history, and the running time that this or its predecessor had reached.
+    pub(super) async fn resume(
+        &self,
+        repository: &Repository,
+    ) -> Result<(Option<BackupName>, Option<i64>), BackupError> {
+        let names = repository.backups().await?;
+        let last_of = |history| names.iter().rfind(|name| name.history == history).copied();
+        let own = self.history.and_then(last_of);
+        let mut ancestors = self.manifest.ancestors.iter().rev().filter(|ancestor| !ancestor.is_blank);
+        let Some(last) = own.or_else(|| ancestors.find_map(|ancestor| last_of(ancestor.history))) else {
+            return Ok((None, None));
+        };
+        let reached = match repository.point(last, None).await {
+            // The first version's dates may jump within a term.
+            Ok(point) if point.manifest.began.is_some() => point.running_time(),
+            Err(error) if !error.is_unreadable() => return Err(error),
+            _ => last.run.millis(),
+        };
+        // One place stays free for the last backup of a node that stops.
+        Ok((own, Some(reached.saturating_add(2))))
+    }
+
+    /// `heads` has the last backup of each history, newest first.
+    fn inherit(&mut self, history: BackupId, heads: &[(BackupName, BackupManifest)], is_scheduled: bool) {
+        let own = &mut self.manifest;
+        if let Some((_, last)) = heads.iter().find(|(name, _)| name.history == history) {
+            own.disks = joined(&own.disks, &last.disks);
+            own.ancestors.clone_from(&last.ancestors);
+        }
+        // A backup by hand learns from the scheduled ones whom its cluster follows.
+        for (_, head) in heads.iter().filter(|(_, head)| shared_disk(head, &own.disks).is_some()) {
+            own.follows = joined(&own.follows, &head.follows);
+        }
+        for (name, head) in
+            heads.iter().filter(|(name, head)| is_scheduled && name.history < history && head.is_scheduled())
+        {
+            if head.is_blank || shared_disk(head, &own.follows).is_some() {
+                let (keep, is_blank) = (head.keep, head.is_blank);
+                own.ancestors.push(AncestorHistory { history: name.history, run: name.run, keep, is_blank });
+                own.ancestors.extend(head.ancestors.iter().filter(|_| !is_blank));
+            }
+        }
+        // The earliest sighting of each counts: a later backup shows that its cluster lives on.
+        own.ancestors.sort_by_key(|ancestor| (ancestor.history, ancestor.run));
+        own.ancestors.dedup_by_key(|ancestor| ancestor.history);
+        for disks in [&mut own.disks, &mut own.follows] {
+            let needed: Vec<_> = heads.iter().filter_map(|(_, head)| shared_disk(head, disks)).collect();
+            disks.truncate(RECENT_DISKS_MAX);
+            *disks = joined(disks, &needed);
+        }
+    }
+}
+
+fn shared_disk(manifest: &BackupManifest, disks: &[u64]) -> Option<u64> {
+    manifest.disks.iter().copied().find(|disk| disks.contains(disk))
+}
+
+/// The disks of both, those of `first` before all.
+pub(super) fn joined(first: &[u64], second: &[u64]) -> Vec<u64> {
+    let mut seen = HashSet::new();
+    first.iter().chain(second).copied().filter(|disk| seen.insert(*disk)).collect()
+}

@@ -1,0 +1,116 @@
+//! Objects in a cloud's bucket: put, get, delete and list, and what each refusal means.
+
+use std::error::Error;
+
+use bytes::Bytes;
+use object_store::list::PaginatedListOptions;
+use object_store::path::Path;
+use object_store::{ObjectStoreExt as _, RetryError};
+
+use super::ObjectPage;
+use super::clouds::CloudStore;
+use super::connector::{HostUnreachable, ListMarker};
+use super::xml::StoreComplaint;
+use crate::backup::error::BackupError;
+
+pub(super) struct CloudBucket {
+    pub(super) store: Box<dyn CloudStore>,
+    pub(super) prefix: String,
+    /// For messages: the place, and the variables that give its address.
+    pub(super) place: String,
+    pub(super) address_variables: &'static str,
+    /// Whether a key that has expired is replaced by itself.
+    pub(super) renews_keys: bool,
+}
+
+impl CloudBucket {
+    pub(super) async fn put(&self, name: &str, object: Bytes) -> Result<(), BackupError> {
+        let written = self.store.put(&self.path(name)?, object.into()).await;
+        written.map(drop).map_err(|error| self.explain("write", name, &error))
+    }
+
+    pub(super) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, BackupError> {
+        let path = self.path(name)?;
+        match async { self.store.get(&path).await?.bytes().await }.await {
+            Ok(object) => Ok(Some(object.into())),
+            Err(error) if is_no_object(&error) => Ok(None),
+            Err(error) => Err(self.explain("read", name, &error)),
+        }
+    }
+
+    pub(super) async fn delete(&self, name: &str) -> Result<(), BackupError> {
+        match self.store.delete(&self.path(name)?).await {
+            Err(error) if !is_no_object(&error) => Err(self.explain("delete", name, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn list(&self, folder: &str, from: Option<String>) -> Result<ObjectPage, BackupError> {
+        let mut options = PaginatedListOptions { page_token: from.clone(), ..Default::default() };
+        options.extensions.insert(ListMarker);
+        let prefix = format!("{}{folder}", self.prefix);
+        let listed = self.store.list_paginated(Some(prefix.as_str()).filter(|all| !all.is_empty()), options).await;
+        let page = listed.map_err(|error| self.explain("list", folder, &error))?.result.extensions.remove();
+        let fits = |page: &ObjectPage| {
+            (page.next.is_none() || page.next != from)
+                && page.objects.iter().all(|found| found.name.starts_with(&prefix))
+        };
+        let mut page = page.filter(fits).ok_or_else(|| {
+            let Self { place, address_variables, .. } = self;
+            BackupError::Failed(format!("{place} answers with no list of objects: check {address_variables}"))
+        })?;
+        page.objects.iter_mut().for_each(|object| object.name.replace_range(..self.prefix.len(), ""));
+        Ok(page)
+    }
+
+    fn path(&self, name: &str) -> Result<Path, BackupError> {
+        Path::parse(format!("{}{name}", self.prefix)).map_err(BackupError::failed)
+    }
+
+    fn explain(&self, doing: &str, name: &str, error: &object_store::Error) -> BackupError {
+        let object = format!("{}/{name}", self.place);
+        if let Some(unreachable) = cause::<HostUnreachable>(error) {
+            return BackupError::Unreachable(unreachable.to_string());
+        }
+        let check_address = format!("check {}", self.address_variables);
+        let Some(refusal) = cause::<RetryError>(error) else {
+            return BackupError::Failed(format!("cannot {doing} {object}: {error}"));
+        };
+        let Some(status) = refusal.status() else {
+            let why = refusal.source().map(ToString::to_string).unwrap_or_default();
+            return BackupError::Failed(format!("cannot {doing} {object}: {why}; {check_address}"));
+        };
+        let complaint = StoreComplaint::of(refusal.body().unwrap_or_default());
+        let said = format!("cannot {doing} {object}: {status}{}", complaint.shown());
+        let advice = match (status.as_u16(), complaint.code.as_str()) {
+            (_, "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated") => {
+                return BackupError::Archived(format!("{object} is archived: thaw it in the store first"));
+            }
+            (408 | 429 | 500 | 502.., _) | (_, "RequestTimeout" | "Throttling" | "IDPCommunicationError") => {
+                return BackupError::Busy(said);
+            }
+            (_, "ExpiredToken") if self.renews_keys => return BackupError::Busy(said),
+            (_, "RequestTimeTooSkewed") => "set the clock of this machine, or that of the store",
+            (_, "ExpiredToken" | "InvalidIdentityToken" | "invalid_client" | "invalid_grant") => {
+                "renew the credentials"
+            }
+            (400 | 501, _) if said.to_ascii_lowercase().contains("checksum") => {
+                "uploads carry a checksum unless AWS_REQUEST_CHECKSUM_CALCULATION is when_required"
+            }
+            (401 | 403, _) => "check the credentials, and that they may list, read, write and delete there",
+            (404, _) => "make the bucket first",
+            _ => &check_address,
+        };
+        BackupError::Failed(format!("{said}; {advice}"))
+    }
+}
+
+fn cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
+    std::iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
+}
+
+fn is_no_object(error: &object_store::Error) -> bool {
+    let complaint = StoreComplaint::of(cause(error).and_then(RetryError::body).unwrap_or_default());
+    matches!(error, object_store::Error::NotFound { .. })
+        && !matches!(complaint.code.as_str(), "NoSuchBucket" | "ContainerNotFound")
+}

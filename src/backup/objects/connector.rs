@@ -1,0 +1,99 @@
+//! Carries the requests of `object_store` over our HTTP client.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderValue, RETRY_AFTER};
+use hyper::{Request, Response};
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+};
+
+use super::xml;
+use crate::backup::seal::OBJECT_BYTES_MAX;
+use crate::clock::OsClock;
+use crate::web::{self, WebClient, WebError, retry_after};
+
+/// The largest answer that is no object: a page of a list, or an error.
+const XML_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The longest pause that a store can ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
+/// An empty list in the eyes of all three clouds.
+const EMPTY_LIST: &[u8] = b"<List><Blobs/></List>";
+
+/// Marks the request for a list. Its answer carries the page as an extension, if it is one.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ListMarker;
+
+#[derive(Debug, thiserror::Error)]
+#[error("{host} is out of reach: {why}")]
+pub(super) struct HostUnreachable {
+    host: String,
+    why: WebError,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct StoreConnector(pub(super) WebClient);
+
+impl HttpConnector for StoreConnector {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait]
+impl HttpService for StoreConnector {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let (head, body) = request.into_parts();
+        let host = head.uri.authority().map(ToString::to_string).unwrap_or_default();
+        let request = with_token_in_body(Request::from_parts(head, body.collect().await?.to_bytes()));
+        // Of this kind the library repeats every request. All of ours can be repeated without harm.
+        self.exchange(request)
+            .await
+            .map_err(|why| HttpError::new(HttpErrorKind::Request, HostUnreachable { host, why }))
+    }
+}
+
+impl StoreConnector {
+    async fn exchange(&self, request: Request<Bytes>) -> Result<HttpResponse, WebError> {
+        let is_list = request.extensions().get::<ListMarker>().is_some();
+        let (mut head, body) = self.0.send(request).await?.into_parts();
+        let is_success = head.status.is_success();
+        let mut body =
+            web::read_body(body, if is_success && !is_list { OBJECT_BYTES_MAX } else { XML_BYTES_MAX }).await?;
+        if is_success && is_list {
+            if let Some(page) = xml::page(&body) {
+                head.extensions.insert(page);
+            }
+            body = Bytes::from_static(EMPTY_LIST);
+        }
+        // The library insists on both. We need neither, and a gateway may drop them.
+        head.headers.entry(ETAG).or_insert(HeaderValue::from_static("\"\""));
+        head.headers.insert(CONTENT_LENGTH, body.len().into());
+        // The library does not read this one.
+        let asked = head.headers.get(RETRY_AFTER).filter(|_| matches!(head.status.as_u16(), 429 | 503));
+        if let Some(pause) =
+            asked.and_then(|text| retry_after::parse(text.to_str().ok()?, OsClock::shared().now().wall))
+        {
+            tokio::time::sleep(pause.min(RETRY_AFTER_MAX)).await;
+        }
+        Ok(Response::from_parts(head, body.into()))
+    }
+}
+
+/// The library puts a web identity's token into the URL, which servers log, and with the line break of its file.
+fn with_token_in_body(mut request: Request<Bytes>) -> Request<Bytes> {
+    let url = request.uri().to_string();
+    if let Some((address, form)) = url.split_once('?')
+        && form.starts_with("Action=AssumeRoleWithWebIdentity&")
+        && let Ok(address) = address.parse()
+    {
+        *request.uri_mut() = address;
+        *request.body_mut() = form.trim_end_matches("%0A").trim_end_matches("%0D").to_owned().into();
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+    }
+    request
+}

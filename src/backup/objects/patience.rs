@@ -1,0 +1,81 @@
+//! Waiting for a store that is slow or away, request by request: hours of work must not be lost to minutes without it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::backup::error::BackupError;
+use crate::clock::OsClock;
+
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// How long each request is tried again. By default it is not.
+#[derive(Debug, Default)]
+pub struct StorePatience {
+    limit: Duration,
+    is_in_force: AtomicBool,
+    waits_for: Mutex<Option<String>>,
+}
+
+impl StorePatience {
+    /// From the first request on.
+    #[must_use]
+    pub fn of(limit: Duration) -> Self {
+        Self { limit, is_in_force: true.into(), ..Self::default() }
+    }
+
+    /// Only once the store has answered: until then a wrong address is the likelier cause.
+    #[must_use]
+    pub fn once_answered(limit: Duration) -> Self {
+        Self { limit, ..Self::default() }
+    }
+
+    pub(in crate::backup) fn waits_for(&self) -> Option<String> {
+        self.waits_for.lock().clone()
+    }
+
+    pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, BackupError> {
+        let (stopwatch, mut pause) = (OsClock::shared(), PAUSE_MIN);
+        loop {
+            let outcome = Box::pin(attempt()).await;
+            if !matches!(outcome, Err(BackupError::Unreachable(_))) {
+                self.is_in_force.store(true, Ordering::Relaxed);
+            }
+            let left = self.limit.saturating_sub(stopwatch.monotonic());
+            let may_wait = !left.is_zero() && self.is_in_force.load(Ordering::Relaxed);
+            match outcome {
+                Err(BackupError::Unreachable(why) | BackupError::Busy(why)) if may_wait => {
+                    *self.waits_for.lock() = Some(why);
+                }
+                ended => {
+                    *self.waits_for.lock() = None;
+                    return ended;
+                }
+            }
+            tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0)).min(left)).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two seconds without the store ended a restore.
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_has_answered_is_waited_for_up_to_the_limit() {
+        let patience = StorePatience::once_answered(Duration::from_secs(900));
+        for (away_seconds, succeeds) in [(1, false), (0, true), (890, true), (910, false)] {
+            let clock = OsClock::shared();
+            let is_back = || clock.monotonic().as_secs() >= away_seconds;
+            let attempt = || async { is_back().then_some(()).ok_or(BackupError::Unreachable("away".to_owned())) };
+            assert_eq!(patience.retry(attempt).await.is_ok(), succeeds, "{away_seconds}");
+        }
+    }
+}

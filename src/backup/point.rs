@@ -1,0 +1,87 @@
+//! One backup, and the changes that follow it.
+
+use super::error::BackupError;
+use super::format::{BackupManifest, BackupName, SegmentName, SegmentNumber, show_date};
+use super::repository::Repository;
+
+/// A backup, and the changes that lead from it to a moment.
+#[derive(Debug)]
+pub struct RestorePoint {
+    pub name: BackupName,
+    pub manifest: BackupManifest,
+    /// The moment that was asked for, in Unix milliseconds; none for the latest.
+    pub(super) at: Option<i64>,
+    /// The last of them may reach beyond it.
+    pub(super) segments: Vec<SegmentName>,
+    /// The segment that should come next is gone, and later ones are there.
+    pub(super) hole: Option<SegmentNumber>,
+}
+
+impl RestorePoint {
+    /// Up to when it has what was written, in Unix milliseconds.
+    #[must_use]
+    pub fn reach(&self) -> i64 {
+        let shipped = self.segments.last().map_or(0, |segment| segment.millis);
+        shipped.max(self.manifest.began(self.name)).min(self.at.unwrap_or(i64::MAX))
+    }
+
+    /// The running time at its reach.
+    pub(super) fn running_time(&self) -> i64 {
+        self.name.run.millis().saturating_add(self.reach().saturating_sub(self.manifest.began(self.name)))
+    }
+
+    /// What `restore` takes to begin with this backup, and to end at `date`.
+    pub(super) fn flags_for(&self, date: i64) -> String {
+        format!("--history {} --at {}", self.name.history, show_date(date.max(self.name.ended)))
+    }
+}
+
+impl Repository {
+    /// This backup, with the changes after it up to `at`.
+    pub async fn point(&self, name: BackupName, at: Option<i64>) -> Result<RestorePoint, BackupError> {
+        self.follow(name, self.manifest(name).await?, at).await
+    }
+
+    pub(super) async fn follow(
+        &self,
+        name: BackupName,
+        manifest: BackupManifest,
+        at: Option<i64>,
+    ) -> Result<RestorePoint, BackupError> {
+        let mut next = manifest.changes;
+        let mut point = RestorePoint { name, manifest, at, segments: Vec::new(), hole: None };
+        while let Some(mut wanted) = next.take() {
+            let folder = wanted.folder(name.history);
+            for segment in self.segments_in(folder.clone()).await? {
+                if segment.place < wanted {
+                    continue;
+                }
+                if segment.place > wanted {
+                    point.hole = Some(wanted);
+                    return Ok(point);
+                }
+                point.segments.push(segment);
+                if at.is_some_and(|at| segment.millis >= at) {
+                    return Ok(point);
+                }
+                wanted = wanted.next();
+            }
+            next = Some(wanted).filter(|wanted| wanted.folder(name.history) != folder);
+            // The end of a folder may be missing too. One that is listed again has what was written meanwhile.
+            if next.is_none() && !self.segments_in(wanted.in_next_folder().folder(name.history)).await?.is_empty() {
+                let is_there = self.segments_in(folder).await?.iter().any(|segment| segment.place == wanted);
+                (next, point.hole) = if is_there { (Some(wanted), None) } else { (None, Some(wanted)) };
+            }
+        }
+        Ok(point)
+    }
+
+    async fn segments_in(&self, folder: String) -> Result<Vec<SegmentName>, BackupError> {
+        let (mut list, mut segments) = (self.objects.list(folder), Vec::new());
+        while let Some(page) = list.page().await? {
+            segments.extend(page.iter().filter_map(|object| SegmentName::parse(&object.name)));
+        }
+        segments.sort();
+        Ok(segments)
+    }
+}

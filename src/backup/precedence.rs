@@ -1,0 +1,95 @@
+//! Of the states that several histories offer, which a restore takes. Pure.
+
+use super::format::{BackupManifest, BackupName};
+
+/// Whether all shards of `inner` are among those of `outer`. Each is an org, `org/namespace`, or none for all shards.
+pub(super) fn covers(outer: Option<&str>, inner: Option<&str>) -> bool {
+    let is_below = |outer| inner?.strip_prefix(outer).filter(|rest| rest.is_empty() || rest.starts_with('/'));
+    outer.is_none_or(|outer| is_below(outer).is_some())
+}
+
+/// The state that one history offers.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OfferedState<'a> {
+    pub(super) name: BackupName,
+    pub(super) manifest: &'a BackupManifest,
+    /// Its date, in Unix milliseconds.
+    pub(super) reach: i64,
+}
+
+/// By their places among the offers.
+#[derive(Debug, Default)]
+pub(super) struct Precedence {
+    /// A shard comes from the first of these that covers it.
+    pub(super) taken: Vec<usize>,
+    /// Backups of a few shards by another cluster.
+    pub(super) strangers: Vec<usize>,
+}
+
+impl OfferedState<'_> {
+    fn only(&self) -> Option<&str> {
+        self.manifest.only.as_deref()
+    }
+
+    fn has_disk_among(&self, disks: &[u64]) -> bool {
+        self.manifest.disks.iter().any(|disk| disks.contains(disk))
+    }
+
+    /// Whether its cluster filled itself from `other`'s, which has written nothing since.
+    fn succeeds(&self, other: &Self) -> bool {
+        let noted = self.manifest.ancestors.iter().find(|ancestor| ancestor.history == other.name.history);
+        other.has_disk_among(&self.manifest.follows)
+            && other.reach <= self.name.history.millis()
+            && noted.is_none_or(|noted| other.name.run <= noted.run)
+    }
+}
+
+/// Takes the newest state of each shard of `wanted`. Of unrelated clusters none is preferred, as the newest may be a stranger and the
+/// oldest out of date: they are the error. `has_moment` says that the offers are for one, and not the latest.
+pub(super) fn decide(
+    offers: &[OfferedState<'_>],
+    wanted: Option<&str>,
+    has_moment: bool,
+) -> Result<Precedence, Vec<usize>> {
+    // A backup by hand is older than one that has seen it, whatever its date.
+    let date = |offer: &OfferedState<'_>| {
+        let witnesses = offers.iter().filter(|other| other.manifest.misdated.contains(&offer.name.run));
+        let seen = witnesses.map(|other| other.reach - 1).filter(|_| !offer.manifest.is_scheduled() && !has_moment);
+        (seen.fold(offer.reach, i64::min), offer.reach, offer.name)
+    };
+    let is_newer = |a: &OfferedState<'_>, b: &OfferedState<'_>| {
+        (a.has_disk_among(&b.manifest.disks) && date(a) > date(b))
+            || (a.succeeds(b) && (!has_moment || a.reach >= b.reach))
+            || (b.succeeds(a) && has_moment && a.reach > b.reach)
+    };
+    let is_relevant = |offer: &OfferedState<'_>| covers(offer.only(), wanted) || covers(wanted, offer.only());
+    let is_superseded = |offer: &OfferedState<'_>| {
+        let has_all = |other: &&OfferedState<'_>| covers(other.only(), offer.only()) || covers(other.only(), wanted);
+        offers.iter().filter(has_all).any(|other| is_newer(other, offer))
+    };
+    let mut left: Vec<_> = offers.iter().enumerate().collect();
+    left.retain(|(_, offer)| is_relevant(offer) && !is_superseded(offer));
+    // Of two that overlap, the narrower is left only if it is the newer.
+    left.sort_by_key(|(_, offer)| std::cmp::Reverse(offer.only().map(str::len)));
+    let Some((widest_place, widest)) = left.last().copied() else { return Ok(Precedence::default()) };
+    let mut precedence = Precedence::default();
+    for (place, offer) in left.iter().copied() {
+        if place == widest_place || is_newer(offer, widest) || is_newer(widest, offer) {
+            precedence.taken.push(place);
+        } else if covers(widest.only(), wanted) && !covers(offer.only(), wanted) {
+            precedence.strangers.push(place);
+        } else {
+            return Err(left.iter().map(|(place, _)| *place).collect());
+        }
+    }
+    Ok(precedence)
+}
+
+/// The backups of one history that a restore to `at` may begin with, by their places. There are several if a clock was set back.
+pub(super) fn starts(names: &[BackupName], at: Option<i64>) -> Vec<usize> {
+    let Some(at) = at else { return Vec::from_iter(names.len().checked_sub(1)) };
+    let is_start = |(place, name): &(usize, &BackupName)| {
+        name.ended <= at && names.get(place + 1).is_none_or(|next| !(name.ended..=at).contains(&next.ended))
+    };
+    names.iter().enumerate().filter(is_start).map(|(place, _)| place).collect()
+}

@@ -1,0 +1,280 @@
+//! A repository's life by a seed, beside a plain model. `tests/backups/test_life.py` plays a shorter one with real nodes.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+
+const MINUTE: i64 = 60_000;
+const KEEP: i64 = 12 * MINUTE;
+const FAR: i64 = 60 * 24 * 60 * MINUTE;
+const NAMESPACES: [&str; 2] = ["x", "xy"];
+
+/// The one key of each namespace that has it.
+type State = BTreeMap<String, String>;
+
+struct Life {
+    site: Site,
+    chance: StdRng,
+    story: Vec<String>,
+    /// The true date, and by how much the clocks are off.
+    now: i64,
+    skew: i64,
+    running_time: i64,
+    keys: Vec<String>,
+    maker: Maker,
+    next: SegmentNumber,
+    state: State,
+    /// What must be restorable: true dates, with the state and the number of the key then.
+    moments: Vec<(i64, State, usize)>,
+    key_number: usize,
+}
+
+fn id(namespace: &str) -> ShardId {
+    ShardId::parse("acme", namespace).unwrap()
+}
+
+fn maker(disk: u64, only: Option<&str>) -> Maker {
+    let only = only.map(|namespace| id(namespace).to_string());
+    Maker {
+        manifest: BackupManifest { disks: vec![disk], only, keep: Some(KEEP), ..Default::default() },
+        ..Maker::default()
+    }
+}
+
+impl Life {
+    async fn new(seed: u64) -> Self {
+        let mut life = Self {
+            site: Site::new(),
+            chance: StdRng::seed_from_u64(seed),
+            story: vec![format!("seed {seed}")],
+            now: 1_800_000_000_000,
+            skew: 0,
+            running_time: 0,
+            keys: Vec::new(),
+            maker: maker(1, None),
+            next: SegmentNumber::NONE,
+            state: content(&[("x", "first")]),
+            moments: Vec::new(),
+            key_number: 0,
+        };
+        life.change_key().await;
+        life
+    }
+
+    /// Lets a little time pass, and reads the clocks.
+    fn date(&mut self) -> i64 {
+        self.pass(10);
+        self.now + self.skew
+    }
+
+    fn pass(&mut self, millis: i64) {
+        (self.now, self.running_time) = (self.now + millis, self.running_time + millis);
+    }
+
+    async fn restart(&mut self) {
+        let (file, date) = (self.site.dir.path().join("key"), self.date());
+        std::fs::write(&file, self.keys.join("\n")).unwrap();
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+        self.site.repository =
+            Repository::open(&Location::Directory(self.site.dir.path().into()), Some(&file), false).unwrap();
+        self.maker.manifest.ancestors.clear();
+        self.maker.locate(&self.site.repository, true, date).await.unwrap();
+        let (_, reached) = self.maker.resume(&self.site.repository).await.unwrap();
+        self.running_time = self.running_time.max(reached.unwrap_or(date));
+        self.next = SegmentNumber { term: BackupId::new(self.running_time, 0), number: 0 };
+        self.back_up().await;
+    }
+
+    async fn change_key(&mut self) {
+        self.key_number += 1;
+        self.keys.insert(0, format!("{:064x}", self.key_number));
+        self.restart().await;
+    }
+
+    async fn save(&mut self, maker: Maker, only: Option<&str>, changes: Option<SegmentNumber>) -> BackupName {
+        let date = self.date();
+        let run =
+            BackupRun::begin(self.site.repository.clone(), maker, self.site.dir.path().into(), date).await.unwrap();
+        for (namespace, value) in self.state.iter().filter(|(namespace, _)| only.is_none_or(|only| only == *namespace))
+        {
+            let mut packer = run.packer(&id(namespace));
+            packer.push(Key::parse("k").unwrap(), value.clone().into_bytes().into()).unwrap();
+            run.save(id(namespace), packer).await.unwrap();
+        }
+        run.finish_before(changes, self.date()).await.unwrap()
+    }
+
+    async fn back_up(&mut self) {
+        let maker = Maker { running_time: Some(self.running_time), ..self.maker.clone() };
+        let name = self.save(maker, None, Some(self.next)).await;
+        let ancestors = &self.maker.manifest.ancestors;
+        self.site.repository.clear_away(name.history, ancestors, self.running_time, KEEP).await.unwrap();
+        self.ship("x").await;
+    }
+
+    async fn ship(&mut self, namespace: &str) {
+        let (millis, value) = (self.date(), self.state.get(namespace).map(|value| value.clone().into_bytes().into()));
+        let shards = vec![(id(namespace), vec![(1, SavedRow::new(Key::parse("k").unwrap(), value, Lead::NONE))])];
+        let slices = vec![ChangeSlice { unchanged_until: millis - 1, millis, shards, behind: Vec::new() }];
+        let name = SegmentName { place: self.next, millis }.within(self.maker.history.unwrap());
+        self.site.repository.write(name, slices, false).await.unwrap();
+        self.next = self.next.next();
+        self.moments.extend((self.skew == 0).then(|| (millis, self.state.clone(), self.key_number)));
+    }
+
+    async fn install_anew(&mut self) {
+        let plan = self.site.repository.choose(RestoreTarget::default()).await.unwrap();
+        self.maker = maker(self.maker.manifest.disks[0] + 1, None);
+        (self.maker.history, self.maker.manifest.follows) = (Some(plan.successor(self.date(), 0)), plan.disks());
+        self.running_time = 0;
+        self.restart().await;
+    }
+
+    /// Loses or spoils an object of the current history. The next backup has to make up for it.
+    async fn damage(&mut self) {
+        let folder = ["rows", "changes", "backups"][self.chance.random_range(0..3)];
+        let names = self.site.names(&format!("{folder}/{}/", self.maker.history.unwrap())).await;
+        let path = self.site.dir.path().join(names.last().unwrap());
+        let mut bytes = std::fs::read(&path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        if folder != "backups" && self.chance.random() {
+            std::fs::remove_file(path)
+        } else {
+            std::fs::write(path, bytes)
+        }
+        .unwrap();
+        self.moments.clear();
+        self.back_up().await;
+    }
+
+    async fn check(&self, at: Option<i64>, only: Option<&str>, due: &State) {
+        let (repository, mut due) = (&self.site.repository, due.clone());
+        let target = RestoreTarget { at, only: only.map(|only| id(only).to_string()), ..Default::default() };
+        let staged = async {
+            Staged::read(repository, &repository.choose(target).await?, self.site.dir.path(), &0.into()).await
+        };
+        let found = staged.await.map_err(|error| error.to_string()).map(|staged| {
+            let value = |shard| String::from_utf8_lossy(staged.page(shard, None).unwrap()[0].1.as_bytes()).into_owned();
+            staged.shards.iter().map(|(shard, _)| (shard.namespace.to_string(), value(shard))).collect()
+        });
+        due.retain(|namespace, _| only.is_none_or(|only| only == namespace));
+        assert_eq!(found, Ok(due), "at {at:?}, only {only:?}");
+    }
+
+    async fn step(&mut self) {
+        const EVENTS: [&str; 10] =
+            ["write", "delete", "backup", "by hand", "restart", "install", "key", "drop keys", "clocks", "damage"];
+        let (event, namespace) = (EVENTS[self.chance.random_range(0..10)], NAMESPACES[self.chance.random_range(0..2)]);
+        let only = self.chance.random::<bool>().then_some(namespace);
+        self.pass(MINUTE);
+        self.story.push(format!("{} (clocks {:+}): {event} {namespace} {only:?}", self.now, self.skew));
+        match event {
+            "write" | "by hand" => {
+                self.state.insert(namespace.to_owned(), self.now.to_string());
+                if event == "by hand" {
+                    self.save(maker(self.maker.manifest.disks[0], only), only, None).await;
+                    self.check(None, None, &self.state).await;
+                    self.check(None, Some(namespace), &self.state).await;
+                }
+                self.ship(namespace).await;
+            }
+            "delete" => {
+                self.state.remove("xy");
+                self.ship("xy").await;
+            }
+            "backup" => self.back_up().await,
+            "restart" => self.restart().await,
+            "install" => self.install_anew().await,
+            "key" => self.change_key().await,
+            "drop keys" => {
+                self.keys.truncate(1);
+                self.moments.retain(|(.., key)| *key == self.key_number);
+                self.restart().await;
+            }
+            "clocks" => {
+                self.skew = if self.skew == 0 { [FAR, -FAR][self.chance.random_range(0..2)] } else { 0 };
+                self.restart().await;
+            }
+            _ => self.damage().await,
+        }
+        self.check(None, only, &self.state).await;
+        self.moments.retain(|(date, ..)| *date >= self.now - KEEP);
+        if let Some((date, state, _)) = self.moments.get(self.chance.random_range(0..self.moments.len().max(1))) {
+            self.check(Some(*date), only, state).await;
+        }
+    }
+
+    /// After `keep`, nothing is left of the scheduled backups before.
+    async fn check_cleared(&mut self) {
+        self.back_up().await;
+        self.pass(KEEP + MINUTE);
+        self.back_up().await;
+        let own = self.maker.history.unwrap();
+        assert_eq!(self.site.names(&format!("backups/{own}/")).await.len(), 2);
+        assert_eq!(self.site.names(&format!("rows/{own}/")).await.len(), self.state.len());
+        assert_eq!(self.site.names("changes/").await.len(), 2);
+        self.check(None, None, &self.state).await;
+    }
+}
+
+impl Drop for Life {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.story.join("\n"));
+        }
+    }
+}
+
+/// `SEED=7` plays that one alone.
+async fn play(seeds: std::ops::Range<u64>) {
+    for seed in std::env::var("SEED").map(|seed| seed.parse().unwrap()).map_or(seeds, |seed: u64| seed..seed + 1) {
+        let mut life = Box::pin(Life::new(seed)).await;
+        for _ in 0..30 {
+            Box::pin(life.step()).await;
+        }
+        life.check_cleared().await;
+    }
+}
+
+#[tokio::test]
+async fn every_restore_agrees_with_the_model() {
+    play(0..6).await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn every_restore_agrees_with_the_model_in_more_lives() {
+    play(6..40).await;
+}
+
+/// A restore refused to choose among more than 64 histories, and a key file with more than 64 lines.
+#[tokio::test]
+#[ignore = "long"]
+async fn seventy_installations_and_keys_within_keep_are_restored_and_cleared() {
+    let mut life = Box::pin(Life::new(0)).await;
+    for number in 2..72 {
+        life.keys.insert(0, format!("{number:064x}"));
+        life.install_anew().await;
+    }
+    life.check_cleared().await;
+}
+
+#[tokio::test]
+async fn a_copy_leaves_the_history_of_a_cluster_that_lives_on() {
+    let mut life = Box::pin(Life::new(0)).await;
+    let (mut original, mut next) = (life.maker.clone(), life.next);
+    life.install_anew().await;
+    let mut switch = |life: &mut Life| {
+        std::mem::swap(&mut life.maker, &mut original);
+        std::mem::swap(&mut life.next, &mut next);
+    };
+    switch(&mut life);
+    life.ship("x").await;
+    switch(&mut life);
+    life.pass(2 * KEEP);
+    life.back_up().await;
+    assert_eq!(life.site.names(&format!("backups/{}/", original.history.unwrap())).await.len(), 1);
+}

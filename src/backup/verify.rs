@@ -1,0 +1,120 @@
+//! Reading back: what a backup is about to build on, and all that a restore would read. Neither needs room on a disk.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use rand::seq::SliceRandom as _;
+
+use super::error::{BackupError, elsewhere};
+use super::format::{
+    BackupId, BackupManifest, BackupName, ChangeSlice, ChunkName, SavedChunk, SavedRow, SavedShard, SegmentNumber,
+};
+use super::repository::{REQUESTS_MAX, Repository};
+use crate::collections;
+
+/// How many chunks of the backup before are read back, chosen by chance. If one of them is unsound, all are.
+const SAMPLE_CHUNKS_MAX: usize = 32;
+
+pub(super) fn unless_unsound<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
+    match read {
+        Err(error) if error.is_unsound() => {
+            tracing::warn!(%error, "this backup does not build on an object that cannot be read");
+            Ok(None)
+        }
+        read => read.map(Some),
+    }
+}
+
+impl Repository {
+    /// The shards of a backup with those of their chunks that can be built on. Otherwise damage would pass on to all later backups.
+    pub(super) async fn sound_part(
+        &self,
+        history: BackupId,
+        of: BackupManifest,
+        is_thorough: bool,
+    ) -> Result<Vec<SavedShard>, BackupError> {
+        let sizes: HashMap<ChunkName, u64> = of.chunks().map(|chunk| (chunk.name, chunk.bytes)).collect();
+        let (mut list, mut sound) = (self.objects.list(ChunkName::folder(history)), HashSet::new());
+        while let Some(page) = list.page().await? {
+            for object in page.iter().filter(|object| !object.is_archived) {
+                sound.extend(ChunkName::parse(&object.name).filter(|name| sizes.get(name) == Some(&object.bytes)));
+            }
+        }
+        if let chunks @ 1.. = sizes.len() - sound.len() {
+            tracing::warn!(
+                chunks,
+                "chunks of the backup before are missing, archived or of another size; they are uploaded anew"
+            );
+        }
+        // Only those that are listed: some stores answer for a missing one as if the credentials were wrong.
+        let mut sample: Vec<_> = of.chunks().filter(|chunk| sound.contains(&chunk.name)).cloned().collect();
+        sample.shuffle(&mut rand::rng());
+        let rest = sample.split_off(sample.len().min(SAMPLE_CHUNKS_MAX));
+        let mut unsound = self.unsound_among(history, sample).await?;
+        if is_thorough || !unsound.is_empty() {
+            unsound.extend(self.unsound_among(history, rest).await?);
+        }
+        let mut shards = of.shards;
+        for saved in &mut shards {
+            let count = saved.chunks.len();
+            saved.chunks.retain(|chunk| sound.contains(&chunk.name) && !unsound.contains(&chunk.name));
+            saved.sum = saved.sum.filter(|_| saved.chunks.len() == count);
+        }
+        Ok(shards)
+    }
+
+    async fn unsound_among(
+        &self,
+        history: BackupId,
+        chunks: Vec<SavedChunk>,
+    ) -> Result<HashSet<ChunkName>, BackupError> {
+        let reads = stream::iter(chunks).map(|chunk| async move {
+            let read = self.chunk(history, &chunk).await;
+            // The manifest was read, so a chunk that tells of another key or format has a damaged head.
+            let is_unsound = read.as_ref().is_err_and(BackupError::is_unreadable);
+            match unless_unsound(read) {
+                Err(error) if !is_unsound => Err(error),
+                _ => Ok(is_unsound.then_some(chunk.name)),
+            }
+        });
+        let found: Vec<_> = reads.buffer_unordered(REQUESTS_MAX).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    /// Reads and checks the backup `name` and its changes, which were written up to `end`. `objects` counts them.
+    pub(super) async fn verify(
+        &self,
+        name: BackupName,
+        end: SegmentNumber,
+        objects: &AtomicU64,
+    ) -> Result<(), BackupError> {
+        let point = self.point(name, None).await?;
+        let found_end = point.segments.last().map(|last| last.place.next()).or(point.manifest.changes);
+        if let Some(missing) = point.hole.or(found_end.filter(|found| *found < end)) {
+            return Err(self.missing_segment(name.history, missing));
+        }
+        let chunks: Vec<_> = point.manifest.chunks().cloned().collect();
+        let reads = stream::iter(chunks)
+            .map(|chunk| async move { check_rows(self.chunk(name.history, &chunk).await?.0, objects).await });
+        reads.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
+        for segment in point.segments {
+            let slices: Vec<ChangeSlice> = self.read(segment.within(name.history)).await?;
+            let rows = slices.into_iter().flat_map(|slice| slice.shards).flat_map(|(_, rows)| rows);
+            check_rows(rows.map(|(_, row)| row).collect(), objects).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn check_rows(rows: Vec<SavedRow>, objects: &AtomicU64) -> Result<(), BackupError> {
+    objects.fetch_add(1, Ordering::Relaxed);
+    elsewhere(move || {
+        let mut values = rows.iter().filter(|row| !row.is_paged()).filter_map(|row| Some((row.2, row.1.as_ref()?)));
+        let checked = values.try_for_each(|(kind, bytes)| collections::check(kind, bytes));
+        checked.map_err(|why| {
+            BackupError::Failed(format!("a row cannot be restored: {why}; `outrigger restore --verify` names it"))
+        })
+    })
+    .await
+}

@@ -1,0 +1,172 @@
+"""Stores that archive, lock, slow down or hand out keys, and places that are not what they seem."""
+
+import json
+import os
+import subprocess
+import urllib.parse
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from servers import Node, Site, secret, until
+from stand_in import Answer, Request, StandIn, refusal
+from test_backups import client, refused, rows
+
+PLACE = "s3://b/p"
+
+
+def test_object_lock_a_slow_store_and_damage(site: Site, store: StandIn) -> None:
+    node, store.has_object_lock = site.lone_node(), True
+    for namespace in "ab":
+        client(node, namespace).set("k", namespace)
+    node.objects("backup", PLACE, "--jobs=1")
+    first, second = store.names("p/rows/")
+    asked = []
+
+    def slow(request: Request) -> Answer | None:
+        asked.append(request.name)
+        return refusal(503, "SlowDown") if request.name == second and asked.count(second) < 7 else None
+
+    store.intercept = slow
+    assert node.objects("restore", PLACE, "--verify")[0]["rows"] == 2
+    assert (asked.count(first), asked.count(second)) == (1, 7)
+    for answer, status, words in [
+        (refusal(503, "SlowDown"), 69, "SlowDown"),
+        (refusal(403, "RequestTimeTooSkewed"), 1, "set the clock"),
+        (refusal(404, "NoSuchBucket"), 1, "make the bucket"),
+        ((200, b"<html>Sign in</html>"), 1, "no list of objects"),
+    ]:
+        store.intercept = lambda _, answer=answer: answer
+        refused(node, status, words, "restore", PLACE, "--list", "--retry-for=0s")
+
+    store.intercept, store.archived[first] = lambda _: None, "GLACIER"
+    refused(node, 1, "is archived", "restore", PLACE, "--verify")
+    client(node, "b").delete("k")
+    refused(node, 3, first, "restore", PLACE, "--yes", "--skip-damaged")
+    assert rows(node, "b") == {b"k": b"b"}
+    # Ceph answers so for a missing object.
+    del store.objects[second]
+    store.intercept = lambda request: refusal(403, "AccessDenied") if request.name in (first, second) else None
+    node.objects("backup", PLACE)
+    assert node.objects("restore", PLACE, "--verify")[0]["rows"] == 2
+
+
+def test_a_cluster_finds_and_mends_what_no_list_shows(site: Site, store: StandIn) -> None:
+    node = site.lone_node(to=PLACE, verify_every="1s")
+    client(node).set("k", "v")
+    node.wait_for("shipped")
+    for spoil in (
+        lambda: store.archived.update(dict.fromkeys(store.names("p/rows/"), "INTELLIGENT_TIERING")),
+        lambda: store.objects.pop(store.names("p/changes/")[-1]),
+    ):
+        before = node.metric("last_success_timestamp_seconds")
+        spoil()
+        until(lambda before=before: node.metric("last_success_timestamp_seconds") > before)
+        node.wait_for("verified")
+        assert node.objects("restore", PLACE, "--verify")[0]["rows"] == 1
+
+
+def test_a_node_that_cannot_ship_says_so(site: Site, store: StandIn) -> None:
+    node = site.lone_node(to=PLACE)
+    store.intercept = lambda _: refusal(403, "AccessDenied")
+    client(node).set("k", "v")
+    assert node.stop() == 75
+    assert "may lack the last writes" in node.log()
+
+
+@pytest.mark.parametrize("identity", ["web", "pod"])
+def test_keys_are_renewed_before_they_expire_and_outlast_their_source(site: Site, store: StandIn, identity: str) -> None:
+    node, tokens, used = site.lone_node(), [], []
+    client(node).set("k", "v")
+    node.objects("backup", PLACE)
+
+    def issue(request: Request) -> Answer | None:
+        if request.path != "/":
+            used.append(request.headers["x-amz-security-token"])
+            return None
+        tokens.append(request.headers["authorization"] or dict(urllib.parse.parse_qsl(request.body.decode()))["WebIdentityToken"])
+        if len(tokens) > 2:
+            return refusal(403, "AccessDenied")
+        ends = (datetime.now(UTC) - timedelta(seconds=1)).isoformat()
+        key = {"AccessKeyId": "id", "SecretAccessKey": "s", "Expiration": ends}
+        if identity == "pod":
+            return 200, json.dumps(key | {"Token": str(len(tokens))}).encode()
+        text = "".join(f"<{name}>{value}</{name}>" for name, value in (key | {"SessionToken": len(tokens)}).items())
+        for name in ("Credentials", "AssumeRoleWithWebIdentityResult", "AssumeRoleWithWebIdentityResponse"):
+            text = f"<{name}>{text}</{name}>"
+        return 200, text.encode()
+
+    store.intercept, file = issue, secret(site.directory / "token", "a.b+c\n" if identity == "web" else "a.b+c")
+    variables = {
+        "web": {"AWS_ROLE_ARN": "arn:role/x", "AWS_WEB_IDENTITY_TOKEN_FILE": file},
+        "pod": {"AWS_CONTAINER_CREDENTIALS_FULL_URI": store.url, "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": file},
+    }
+    node.objects("restore", PLACE, "--verify", AWS_ACCESS_KEY_ID="", **variables[identity])
+    assert (set(tokens), used[:3]) == ({"a.b+c"}, ["1", "2", "2"])
+
+
+def test_google_with_a_service_account(site: Site, store: StandIn) -> None:
+    key = subprocess.run(["openssl", "genrsa", "2048"], check=True, capture_output=True, text=True).stdout
+    account = json.dumps({"private_key": key, "private_key_id": "1", "client_email": "tests@example"}, indent=1)
+    store.intercept = lambda it: None if it.headers["authorization"].startswith("Bearer ey") else refusal(401, "No")
+    variables = {"GOOGLE_BASE_URL": store.url, "GOOGLE_SERVICE_ACCOUNT_KEY": account}
+    [node] = site.cluster(1, variables, to="gs://b/p", every="1s", keep="1s")
+    node.wait()
+    client(node).set("k", "v")
+    until(lambda: store.names("p/backups/"))
+    first = store.names("p/backups/")[0]
+    until(lambda: first not in store.objects)
+    assert node.stop() == 0
+    assert node.objects("restore", "gs://b/p", "--verify")[0]["rows"] == 1
+
+
+def test_azure_with_a_workload_identity(site: Site, store: StandIn) -> None:
+    def as_azure(request: Request) -> Answer | None:
+        if request.command == "POST":
+            assert b"client_assertion=federated" in request.body
+            return 200, b'{"access_token": "granted", "expires_in": 3600}'
+        assert request.headers["authorization"] == "Bearer granted"
+        if request.query.get("comp") != "list":
+            return None
+        blob = "<Blob><Name>{}</Name><Properties><Content-Length>{}</Content-Length></Properties></Blob>"
+        blobs = "".join(blob.format(name, len(store.objects[name])) for name in store.names(request.query["prefix"]))
+        return 200, f"<EnumerationResults><Blobs>{blobs}</Blobs><NextMarker/></EnumerationResults>".encode()
+
+    node, store.intercept = site.lone_node(), as_azure
+    node.environment |= dict.fromkeys(["AZURE_STORAGE_ENDPOINT", "AZURE_AUTHORITY_HOST"], store.url)
+    node.environment |= dict.fromkeys(["AZURE_STORAGE_ACCOUNT_NAME", "AZURE_CLIENT_ID", "AZURE_TENANT_ID"], "tests")
+    node.environment["AZURE_FEDERATED_TOKEN_FILE"] = secret(site.directory / "token", "federated")
+    client(node).set("k", "v")
+    assert [node.objects("backup", "az://b/p")[0]["uploaded_bytes"] > 0 for _ in range(2)] == [True, False]
+    assert node.objects("restore", "az://b/p", "--verify")[0]["rows"] == 1
+
+
+def test_a_new_cluster_waits_if_backups_may_be_out_of_sight(site: Site) -> None:
+    old, root = site.lone_node(), site.directory
+    client(old).set("k", "v")
+    for place in (f"{root}/plain", f"file://{root}/above/shop", f"file://{root}/headless"):
+        old.objects("backup", place)
+    os.rename(root / "headless/backups", root / "lost")
+    for place, words in {
+        "unmounted/shop": "mount its share",
+        "plain": "is a plain backup",
+        "above": f"but {root}/above/shop has",
+        "above/shop/backups": f"but {root}/above/shop has",
+        "headless": "but rows of one",
+    }.items():
+        [new] = site.cluster(to=f"{root}/{place}", restore_if_new="true")
+        until(lambda new=new: "restore_if_new = false" in new.attempt("health").stderr)
+        assert words in new.attempt("health").stderr
+        assert new.stop() == 0
+
+
+def test_slips_are_refused(site: Site) -> None:
+    node = Node(site.directory / "client", {})
+    for lines, words in {
+        'to = "s3:/backups/shop"': "s3://bucket/prefix",
+        'to = "backups/shop"': "begins with / or ./",
+        'to = "file://nas/share"': "three slashes",
+        'to = "./outrigger-data/backups"': "outside node.data_dir",
+        'to = "/mnt/b"\nkeep = "6m"': "m means minutes",
+    }.items():
+        refused(node, 64, words, "check-config", secret(site.directory / "node.toml", f"[backup]\n{lines}"))
+    refused(node, 2, "s3://bucket/prefix", "backup", "s3:backups/shop")
