@@ -3,7 +3,6 @@
 SEEDS="1 2 3" plays others, and EVENTS="stop clocks" these events alone. `src/backup/tests/life.rs` plays many more without nodes.
 """
 
-import contextlib
 import glob
 import os
 import random
@@ -13,10 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
-import redis
 from servers import Node, Site, secret, until
-from stand_in import StandIn
-from test_backups import client, rows
+from stand_in import StandIn, refusal
+from test_backups import client, holder, rows
 
 NAMESPACES = "xy"
 EVENTS = os.environ.get("EVENTS", "stop stop install key clocks by_hand archive failed_fill").split()
@@ -176,26 +174,19 @@ def test_every_restore_agrees_with_the_model(site: Site, store: StandIn, seed: s
     life.halt()
 
 
-def test_the_last_node_ships_what_it_acknowledged_while_the_others_stopped(site: Site, store: StandIn) -> None:
-    """The holder handed its lease on as the majority ended, and nobody could take it."""
-    nodes, acknowledged = site.cluster(3, to="s3://b/p"), []
+@pytest.mark.parametrize("is_holder", [True, False])
+def test_the_last_node_backs_up_its_copy_unless_another_may_go_on(site: Site, store: StandIn, is_holder: bool) -> None:
+    """The majority ended before any backup had the first key."""
+    store.intercept = lambda request: refusal(403, "AccessDenied") if "/rows/" in request.name else None
+    nodes = site.cluster(3, to="s3://b/p")
     for node in nodes:
         node.wait()
-    until(lambda: store.names("p/backups/"))
-    first, last, holder = sorted(nodes, key=lambda node: node.metric("holder"))
-
-    def count() -> None:
-        writer = redis.Redis(unix_socket_path=last.socket, username="acme/x", password="-", retry=None)
-        with contextlib.suppress(redis.RedisError):
-            while holder.process:
-                acknowledged.append(writer.incr("n"))
-                time.sleep(0.002)
-
-    assert first.stop() == 0
-    with ThreadPoolExecutor() as pool:
-        pool.submit(count)
-        until(lambda: acknowledged)
-        assert [holder.stop(), last.stop()] == [0, 0]
-    target = site.lone_node()
-    target.objects("restore", "s3://b/p", "--yes")
-    assert contents(target)["x"] >= acknowledged[-1]
+    first = holder(nodes)
+    last = next(node for node in nodes if (node is first) == is_holder)
+    client(last, "x").incr("n")
+    until(lambda: "AccessDenied" in last.attempt("status").stdout)
+    for node in set(nodes) - {last}:
+        node.kill()
+    store.intercept = lambda _: None
+    assert last.stop() == (0 if is_holder else 75)
+    assert sum(line["keys"] for line in last.objects("restore", "s3://b/p", "--list")) == int(is_holder)

@@ -92,6 +92,12 @@ impl Keeper {
             // Otherwise the others wait until the lease has run out.
             let _ = tokio::time::timeout(RELEASED_WITHIN, &mut self.task).await;
         }
+        // A holder that could not vouch for other nodes' writes may still have shipped its own.
+        let is_idle =
+            self.state.parts.service.in_flight() == 0 && self.state.parts.replicator.status().outbox.entries == 0;
+        if is_idle && self.state.is_flushed.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let notes: String = self.state.parts.news.notes.lock().iter().flat_map(|note| ["; ", note]).collect();
         let shipped = shipped.map_err(|_| format!("they were not shipped within {SHIPPED_WITHIN:?}{notes}"))?;
         shipped.map_err(|error| error.to_string())
