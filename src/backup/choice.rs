@@ -34,18 +34,11 @@ pub struct RestorePlan {
     /// A line for each backup that was not used, though it might have been.
     pub passed_over: Vec<String>,
     pub(super) target: RestoreTarget,
-    /// No history that was looked at has a later date.
-    pub(super) latest_date: i64,
 }
 
 impl RestorePlan {
     pub(super) fn points(&self) -> impl Iterator<Item = &RestorePoint> {
         self.partial.iter().chain([&self.base])
-    }
-
-    /// The history of a cluster that is filled from this. Its id is above all dates before, whatever the clocks say.
-    pub(super) fn successor(&self, now: i64, chance: u32) -> BackupId {
-        BackupId::new(now.max(self.latest_date + 1), chance)
     }
 
     /// Those by which a cluster that is filled from this knows its ancestors.
@@ -96,9 +89,6 @@ impl Repository {
         names.retain(|name| target.history.is_none_or(|history| name.history == history));
         let asked: Vec<_> = histories(&names).map(|names| self.offer(names, target.at)).collect();
         let offers: Vec<_> = stream::iter(asked).buffered(REQUESTS_MAX).try_collect().await?;
-        let dates =
-            offers.iter().flatten().flat_map(|offer| [offer.reach(), offer.name.ended, offer.name.history.millis()]);
-        let latest_date = dates.max().unwrap_or_default();
         let (mut offers, unread): (Vec<_>, Vec<_>) =
             offers.into_iter().flatten().partition(|offer| offer.point.is_some());
         offers.retain(|offer| offer.fault.is_some() || offer.state().is_some_and(|state| !state.manifest.is_blank));
@@ -126,9 +116,21 @@ impl Repository {
             passed_over.extend(pass_over(offer, base.as_ref())?);
         }
         match base {
-            Some(base) => Ok(RestorePlan { base, partial, passed_over, target, latest_date }),
+            Some(base) => Ok(RestorePlan { base, partial, passed_over, target }),
             None => Err(self.nothing_for(&target, &names).await),
         }
+    }
+
+    /// The history of a cluster that has filled itself from here. Its id is above all dates so far, whatever the clocks say.
+    pub(super) async fn successor(&self, now: i64) -> Result<BackupId, BackupError> {
+        let (names, mut date) = (self.backups().await?, now);
+        for names in histories(&names) {
+            // If clocks were set back, the highest date is not that of the last backup.
+            if let Some(offer) = self.offer(names, Some(i64::MAX)).await? {
+                date = date.max(1 + offer.reach().max(offer.name.ended).max(offer.name.history.millis()));
+            }
+        }
+        Ok(BackupId::new(date, rand::random()))
     }
 
     async fn offer(&self, names: &[BackupName], at: Option<i64>) -> Result<Option<HistoryOffer>, BackupError> {

@@ -117,9 +117,7 @@ async fn agreed_plan(
         |(history, at)| repository.choose(RestoreTarget { history: Some(history), at: Some(at), ..Default::default() });
     let mut plan = choose(base).await?;
     for source in partial {
-        let found = choose(source).await?;
-        plan.latest_date = plan.latest_date.max(found.latest_date);
-        plan.partial.push(found.base);
+        plan.partial.push(choose(source).await?.base);
     }
     Ok(plan)
 }
@@ -139,9 +137,10 @@ async fn carry_out(
     lease.save().await.map_err(BackupError::failed)?;
     plan.passed_over.iter().for_each(|note| tracing::warn!("{note}"));
     fill(parts, repository, lease, plan).await?;
+    let history = repository.successor(parts.date()).await?;
     let mut ledger = lease.ledger.lock();
     (ledger.follows, ledger.running_time) = (plan.disks(), 0);
-    ledger.history = Some(plan.successor(parts.date(), rand::random()));
+    ledger.history = Some(history);
     Ok(())
 }
 

@@ -127,8 +127,10 @@ impl Life {
 
     async fn install_anew(&mut self) {
         let plan = self.site.repository.choose(RestoreTarget::default()).await.unwrap();
+        let date = self.date();
+        let history = self.site.repository.successor(date).await.unwrap();
         self.maker = maker(self.maker.manifest.disks[0] + 1, None);
-        (self.maker.history, self.maker.manifest.follows) = (Some(plan.successor(self.date(), 0)), plan.disks());
+        (self.maker.history, self.maker.manifest.follows) = (Some(history), plan.disks());
         self.running_time = 0;
         self.restart().await;
     }
