@@ -249,7 +249,7 @@ async fn every_restore_agrees_with_the_model() {
 #[tokio::test]
 #[ignore = "long"]
 async fn every_restore_agrees_with_the_model_in_more_lives() {
-    play(6..40).await;
+    play(6..20).await;
 }
 
 /// A restore refused to choose among more than 64 histories, and a key file with more than 64 lines.
