@@ -368,6 +368,15 @@ spec:
       for: 10m
       labels:
         severity: warning
+    - alert: OutriggerBackupNotVerified
+      annotations:
+        description: It may not restore. `outrigger status` on any node says why.
+        runbook: docs/operations.md#outriggerbackupnotverified
+        summary: The latest backup of {{ $labels.job }} has not been read back whole for too long
+      expr: time() - max by (job) (outrigger_backup_verified_timestamp_seconds{job="prod/shop"}) > 2 * max by (job) (outrigger_backup_verify_interval_seconds{job="prod/shop"})
+      for: 30m
+      labels:
+        severity: warning
     - alert: OutriggerMessagesMalformed
       annotations:
         description: Nodes of versions that do not go together, or a broken network device.
