@@ -162,6 +162,8 @@ impl Repository {
                 return Err(if point.manifest.is_blank { fault } else { fault.advise(&advice) });
             }
             notes.push(format!("{fault}; the backup before it and the changes since then are used instead"));
+        } else if point.at.is_none() {
+            notes.extend(Box::pin(self.sign_of_loss(&point)).await);
         }
         Ok(Some(RestorePoint { manifest: self.manifest(point.name).await?, ..point }))
     }

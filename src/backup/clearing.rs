@@ -31,7 +31,7 @@ impl Repository {
             histories(&names).find(|all| all.first().is_some_and(|it| it.history == history)).unwrap_or_default()
         };
         let (mut successor, mut steps) = (of(history), Vec::new());
-        for ancestor in ancestors.iter().rev() {
+        for ancestor in ancestors.iter().rev().filter(|ancestor| !ancestor.is_foreign) {
             let (names, keep) = (of(ancestor.history), keep.max(ancestor.keep.unwrap_or_default()));
             let Some(last) = names.last().filter(|last| last.run == ancestor.run) else { continue };
             let is_superseded = self.oldest_needed(successor, now - keep).await?.is_some();

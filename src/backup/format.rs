@@ -183,6 +183,9 @@ pub(super) struct AncestorHistory {
     pub(super) run: BackupId,
     pub(super) keep: Option<i64>,
     pub(super) is_blank: bool,
+    /// It has another `cluster.id`, so this cluster may be a mere copy of it. It is left alone.
+    #[serde(default)]
+    pub(super) is_foreign: bool,
 }
 
 /// One backup. The first version wrote no fields that have a default here, and restores without reading them.

@@ -105,9 +105,17 @@ impl Maker {
             heads.iter().filter(|(name, head)| is_scheduled && name.history < history && head.is_scheduled())
         {
             if head.is_blank || shared_disk(head, &own.follows).is_some() {
-                let (keep, is_blank) = (head.keep, head.is_blank);
-                own.ancestors.push(AncestorHistory { history: name.history, run: name.run, keep, is_blank });
-                own.ancestors.extend(head.ancestors.iter().filter(|_| !is_blank));
+                let (keep, is_blank, is_foreign) = (head.keep, head.is_blank, head.cluster != own.cluster);
+                own.ancestors.push(AncestorHistory {
+                    history: name.history,
+                    run: name.run,
+                    keep,
+                    is_blank,
+                    is_foreign,
+                });
+                let earlier = head.ancestors.iter().filter(|_| !is_blank);
+                own.ancestors
+                    .extend(earlier.map(|it| AncestorHistory { is_foreign: is_foreign || it.is_foreign, ..*it }));
             }
         }
         // The earliest sighting of each counts: a later backup shows that its cluster lives on.

@@ -1,7 +1,7 @@
 //! One backup, and the changes that follow it.
 
 use super::error::BackupError;
-use super::format::{BackupManifest, BackupName, SegmentName, SegmentNumber, show_date};
+use super::format::{BackupManifest, BackupName, ChunkName, SegmentName, SegmentNumber, show_date};
 use super::repository::Repository;
 
 /// A backup, and the changes that lead from it to a moment.
@@ -74,6 +74,35 @@ impl Repository {
             }
         }
         Ok(point)
+    }
+
+    /// For the latest point of a history: a warning if the objects show that there may have been a later one.
+    pub(super) async fn sign_of_loss(&self, point: &RestorePoint) -> Option<String> {
+        // The id of a node's last backup lies before those of the unfinished ones that it makes up for.
+        if point.manifest.changes == Some(SegmentNumber::NONE) {
+            return None;
+        }
+        let BackupName { history, run, .. } = point.name;
+        let run_of = |name: &str| Some(ChunkName::parse(name)?.run.millis());
+        let term_of = |name: &str| Some(SegmentName::parse(name)?.place.term.millis());
+        // A scheduled backup ships a segment before its manifest.
+        let expects_changes = point.manifest.is_scheduled();
+        let sign = if self.has_later(format!("changes/{history}/"), run.millis(), term_of).await
+            || self.has_later(ChunkName::folder(history), point.running_time(), run_of).await
+        {
+            "has objects of a later backup, which is unfinished or has lost its manifest"
+        } else if expects_changes && point.segments.is_empty() && point.hole.is_none() {
+            "has nothing in changes/ for its last backup"
+        } else {
+            return None;
+        };
+        Some(format!("history {history} {sign}: writes after {} may be missing", show_date(point.reach())))
+    }
+
+    /// Whether `folder` shows an object of a running time after `time`. A store that refuses such a list must not stop a restore.
+    async fn has_later(&self, folder: String, time: i64, time_of: fn(&str) -> Option<i64>) -> bool {
+        let page = self.objects.list_after(folder, &format!("{:013}", time.saturating_add(1))).page().await;
+        page.ok().flatten().unwrap_or_default().iter().any(|object| time_of(&object.name) > Some(time))
     }
 
     async fn segments_in(&self, folder: String) -> Result<Vec<SegmentName>, BackupError> {

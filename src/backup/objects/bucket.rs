@@ -45,8 +45,14 @@ impl CloudBucket {
         }
     }
 
-    pub(super) async fn list(&self, folder: &str, from: Option<String>) -> Result<ObjectPage, BackupError> {
-        let mut options = PaginatedListOptions { page_token: from.clone(), ..Default::default() };
+    pub(super) async fn list(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+        from: Option<String>,
+    ) -> Result<ObjectPage, BackupError> {
+        let offset = after.filter(|_| from.is_none()).map(|after| format!("{}{after}", self.prefix));
+        let mut options = PaginatedListOptions { offset, page_token: from.clone(), ..Default::default() };
         options.extensions.insert(ListMarker);
         let prefix = format!("{}{folder}", self.prefix);
         let listed = self.store.list_paginated(Some(prefix.as_str()).filter(|all| !all.is_empty()), options).await;

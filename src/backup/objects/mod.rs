@@ -114,7 +114,13 @@ impl ObjectStore {
 
     /// All objects below `folder`, which is empty or ends with a slash.
     pub(super) fn list(&self, folder: String) -> ObjectList<'_> {
-        ObjectList { store: self, folder, next: Some(None) }
+        ObjectList { store: self, folder, after: None, next: Some(None) }
+    }
+
+    /// Those whose names within `folder` sort after `start`. Some stores list the earlier ones all the same.
+    pub(super) fn list_after(&self, folder: String, start: &str) -> ObjectList<'_> {
+        let after = Some(format!("{folder}{start}"));
+        ObjectList { after, ..self.list(folder) }
     }
 
     /// Fails if an empty list proves nothing. A bucket that is missing fails the list itself.
@@ -139,6 +145,7 @@ async fn on_disk<T: Send + 'static>(
 pub(super) struct ObjectList<'a> {
     store: &'a ObjectStore,
     folder: String,
+    after: Option<String>,
     /// None at the end.
     next: Option<Option<String>>,
 }
@@ -148,9 +155,9 @@ impl ObjectList<'_> {
         let Some(from) = self.next.take() else { return Ok(None) };
         let attempt = || async {
             match &*self.store.backend {
-                ObjectBackend::Bucket(bucket) => bucket.list(&self.folder, from.clone()).await,
+                ObjectBackend::Bucket(bucket) => bucket.list(&self.folder, self.after.as_deref(), from.clone()).await,
                 ObjectBackend::Directory(root) => {
-                    let after = from.clone().unwrap_or_default();
+                    let after = from.clone().or_else(|| self.after.clone()).unwrap_or_default();
                     on_disk(root, &self.folder, move |root, folder| directory::list(root, folder, &after)).await
                 }
             }

@@ -129,7 +129,9 @@ impl Life {
         let plan = self.site.repository.choose(RestoreTarget::default()).await.unwrap();
         let date = self.date();
         let history = self.site.repository.successor(date).await.unwrap();
+        let cluster = std::mem::take(&mut self.maker.manifest.cluster);
         self.maker = maker(self.maker.manifest.disks[0] + 1, None);
+        self.maker.manifest.cluster = cluster;
         (self.maker.history, self.maker.manifest.follows) = (Some(history), plan.disks());
         self.running_time = 0;
         self.restart().await;
@@ -279,4 +281,46 @@ async fn a_copy_leaves_the_history_of_a_cluster_that_lives_on() {
     life.pass(2 * KEEP);
     life.back_up().await;
     assert_eq!(life.site.names(&format!("backups/{}/", original.history.unwrap())).await.len(), 1);
+}
+
+/// A copy for tests deleted all backups of the stopped cluster that it had filled itself from.
+#[tokio::test]
+async fn a_copy_with_another_id_clears_only_its_own_histories() {
+    let mut life = Box::pin(Life::new(0)).await;
+    life.install_anew().await;
+    let originals = life.site.names("").await;
+    life.maker.manifest.cluster = "staging".to_owned();
+    life.install_anew().await;
+    let first_copy = life.maker.history.unwrap();
+    life.install_anew().await;
+    life.pass(2 * KEEP);
+    life.back_up().await;
+    let left = life.site.names("").await;
+    assert!(originals.iter().all(|name| left.contains(name)), "{left:#?}");
+    assert!(life.site.names(&format!("backups/{first_copy}/")).await.is_empty());
+}
+
+/// An older state was restored without a word.
+#[tokio::test]
+async fn a_restore_warns_if_the_last_manifest_or_its_changes_are_lost() {
+    for (is_by_hand, folder, words) in [
+        (false, "backups/", "lost its manifest"),
+        (true, "backups/", "lost its manifest"),
+        (false, "changes/", "nothing in changes/"),
+    ] {
+        let mut life = Box::pin(Life::new(0)).await;
+        if is_by_hand {
+            for value in ["second", "third"] {
+                life.state = content(&[("x", value)]);
+                life.save(maker(1, None), None, None).await;
+            }
+        } else {
+            life.restart().await;
+        }
+        let repository = &life.site.repository;
+        assert!(repository.choose(RestoreTarget::default()).await.unwrap().passed_over.is_empty());
+        repository.objects.delete(life.site.names(folder).await.pop().unwrap()).await.unwrap();
+        let notes = repository.choose(RestoreTarget::default()).await.unwrap().passed_over;
+        assert!(notes.concat().contains(words), "{folder}: {notes:?}");
+    }
 }
