@@ -19,6 +19,7 @@ pub mod cluster {
     //! Who votes.
     pub mod change;
     pub mod horizon;
+    mod member_list;
     pub mod membership;
     pub mod placement;
     pub mod protocol;
