@@ -1,7 +1,9 @@
 //! Rows that were missed while connected, and what is known of the peers' rows.
 
 use super::*;
-use crate::store::digest::Root;
+use crate::replication::wire::{Answer, Request};
+use crate::store::digest::{Buckets, Root};
+use crate::transport::CALL_ANSWERS_MAX;
 
 impl Node {
     /// Writes out what waits for its file, and sums up all rows.
@@ -79,4 +81,28 @@ async fn a_peer_that_lacks_a_row_is_not_called_in_step() {
     })
     .await;
     cluster.has_everywhere("k", "here alone").await;
+}
+
+/// Peers fetch rows in the middle of a listing. Sixteen listings held all permits, and waited for their rows for good.
+#[tokio::test(start_paused = true)]
+async fn rows_are_served_while_listings_wait_for_their_readers() {
+    let cluster = Cluster::start().await;
+    cluster.all_in_step().await;
+    let (server, upd) = (node("a"), Ballot(cluster.nodes[0].clock.now().wall));
+    // More than the channels of a call hold.
+    for n in 0..(3 * CALL_ANSWERS_MAX + 4) * wire::PAIRS_PER_ANSWER_MAX {
+        cluster.nodes[0].manager.on_commit(&frame(&n.to_string(), Op::Put("v".into()), upd));
+    }
+    cluster.nodes[0].manager.sync_all().unwrap();
+    let call = async |request: Request| {
+        let mut answers = cluster.nodes[1].transport.call(&server, wire::encode(&request).unwrap()).await.unwrap();
+        let first = tokio::time::timeout(PATIENCE, answers.recv()).await.expect("an answer");
+        (wire::decode::<Answer>(&first.unwrap().unwrap()).unwrap(), answers)
+    };
+    let mut listings = Vec::new();
+    for _ in 0..16 {
+        listings.push(call(Request::Pairs(shard(), Buckets::all())).await);
+    }
+    let (answer, _) = call(Request::Rows(shard(), vec![key("0")])).await;
+    assert!(matches!(answer, Answer::Rows(rows) if rows.len() == 1));
 }
