@@ -22,7 +22,7 @@ pub(super) struct MessageId {
     pub(super) origin: u64,
     /// Rises with each message of that process.
     pub(super) number: u64,
-    /// The number of the call on which a voter has got it. Messages are lost between two calls.
+    /// The number of the call on which a voter has got it, or 0 if it comes directly. Messages are lost between two calls.
     pub(super) call: u32,
 }
 
@@ -55,8 +55,10 @@ impl DuplicateFilter {
         let MessageSource { delivered, at, paths } = self.sources.entry((id.origin, org.clone())).or_default();
         let before = paths.iter().position(|path| path.peer == *peer).map(|place| paths.swap_remove(place));
         let is_in_step = |path: &MessagePath| path.last <= *delivered;
-        // A path that has just begun lacks the messages before, which may still be on their way on another.
-        let leaves_gap = !before.is_some_and(|path| path.call == id.call && is_in_step(&path))
+        // A path that has just begun lacks the messages before, which may still be on their way on another. The direct one waits
+        // for none: it begins when either end gets a vote, and then the voters stop forwarding.
+        let leaves_gap = id.call != 0
+            && !before.is_some_and(|path| path.call == id.call && is_in_step(&path))
             && paths.iter().any(|other| is_in_step(other) && now < other.at + WORKS_FOR);
         paths.push(MessagePath { peer: peer.clone(), call: id.call, last: id.number, at: now });
         let is_new = id.number > *delivered && !leaves_gap;
@@ -96,7 +98,7 @@ mod tests {
             let arrive = |step| {
                 let path = (order >> step & 1) as usize;
                 let (peer, number) = (NodeId::parse(["a", "b"][path]).unwrap(), *left[path].next().unwrap());
-                let id = MessageId { number, ..MessageId::default() };
+                let id = MessageId { origin: 0, number, call: 1 };
                 filter.is_new(Duration::ZERO, &peer, id, &Org::parse("acme").unwrap()).then_some(number)
             };
             (0..steps).filter_map(arrive).collect()
@@ -117,9 +119,20 @@ mod tests {
     #[test]
     fn a_new_path_takes_over_from_one_that_has_ended_or_is_silent() {
         let ([a, b], org) = (["a", "b"].map(|name| NodeId::parse(name).unwrap()), Org::parse("acme").unwrap());
-        let (mut filter, id) = (DuplicateFilter::default(), |number| MessageId { number, ..MessageId::default() });
+        let (mut filter, id) = (DuplicateFilter::default(), |number| MessageId { origin: 0, number, call: 1 });
         assert!(filter.is_new(Duration::ZERO, &a, id(1), &org) && filter.is_new(WORKS_FOR, &b, id(5), &org));
         filter.end_paths(&b);
-        assert!(filter.is_new(WORKS_FOR, &a, MessageId { call: 1, ..id(9) }, &org));
+        assert!(filter.is_new(WORKS_FOR, &a, MessageId { call: 2, ..id(9) }, &org));
+    }
+
+    /// An observer that had got a vote dropped direct messages, and waited for copies that nobody forwarded any more.
+    #[test]
+    fn the_direct_path_takes_over_at_once() {
+        let ([voter, publisher], org) =
+            (["a", "web"].map(|name| NodeId::parse(name).unwrap()), Org::parse("acme").unwrap());
+        let (mut filter, id) = (DuplicateFilter::default(), |number, call| MessageId { origin: 0, number, call });
+        assert!(filter.is_new(Duration::ZERO, &voter, id(1, 7), &org));
+        assert!(filter.is_new(Duration::ZERO, &publisher, id(2, 0), &org));
+        assert!(!filter.is_new(Duration::ZERO, &voter, id(2, 7), &org));
     }
 }

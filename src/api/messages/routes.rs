@@ -89,7 +89,10 @@ impl Routes {
     /// The subscribers on all nodes. Each voter counts all observers, also those that this node is connected to.
     pub(super) fn count(&self, audience: &Audience<Arc<Mailbox>>) -> usize {
         let forwarded = audience.forwarded.values().max().filter(|_| !self.is_voter).map_or(0, |count| *count as usize);
-        audience.local.len() + self.on_voters(audience) + self.on_observers(audience).max(forwarded)
+        // A peer's subscriptions may come before its call, without which it gets no message.
+        let reached = self.voters.iter().filter(|voter| self.outlets.contains_key(*voter));
+        let on_voters: usize = reached.map(|voter| audience.at(voter)).sum();
+        audience.local.len() + on_voters + self.on_observers(audience).max(forwarded)
     }
 
     fn on_voters(&self, audience: &Audience<Arc<Mailbox>>) -> usize {

@@ -227,10 +227,11 @@ impl Members {
     /// Under which number this node proposes, if any: its disk may be another than the one that is meant.
     pub(super) fn find_own_slot(&mut self, rounds: &mut Rounds) {
         let slot = self.handles.greeter.slot();
-        self.me = slot.map(Slot::replica);
+        let was_member = std::mem::replace(&mut self.me, slot.map(Slot::replica)).is_some();
         match slot {
             Some(slot) => rounds.set_slot(slot),
-            None => tracing::warn!("this node is no member now; it registers with a node that answers"),
+            None if was_member => tracing::warn!("this node is no member now; it registers with a node that answers"),
+            None => {}
         }
     }
 
