@@ -128,7 +128,8 @@ scaling:
   # false: pods beyond the founders only hold a copy, and nothing is done before pods go. All is up to you and `outrigger cluster`.
   enabled: true
   # true: Helm hooks change the voters instead, for images before 0.2.0 and pods that cannot reach the API server. Empty: true if
-  # the image's tag is such a version, or if the pods run with hooks and keep their image. The three values below are for hooks.
+  # the image's tag is such a version or none at all, or if the pods run with hooks and keep their image. So say false for a newer
+  # image that goes by a digest or a commit. The three values below are for hooks.
   hooks: null
   # How many pods there were before this upgrade. Empty: asked of Kubernetes. Only for rendering without it.
   previousReplicas: null

@@ -1,16 +1,17 @@
 {{/*
 How votes follow pods. The nodes see to it: each reads the StatefulSet's replicas from the API (rbac.yaml).
 
-Images before 0.2.0 cannot. For them there are hooks: outrigger-join below, and scale-down.yaml. Not empty if those are used. An image is
-known as old by its tag, or because it runs with hooks now.
+Images before 0.2.0 cannot. For them there are hooks: outrigger-join below, and scale-down.yaml. Not empty if those are used. An image whose tag
+is no version may be old, and without hooks its pods would go with their votes.
 */}}
 {{- define "outrigger.usesHooks" -}}
 {{- if kindIs "bool" .Values.scaling.hooks -}}
 {{- ternary "true" "" .Values.scaling.hooks -}}
-{{- else if and (not .Values.image.digest) (regexMatch "^v?0\\.[01]\\.[0-9]+" .Values.image.tag) -}}
+{{- else if regexMatch "^v?0\\.[01](\\.|$)" .Values.image.tag -}}
 true
 {{- else if or .Values.image.digest .Values.image.tag -}}
-{{- if eq (include "outrigger.runningHookImage" .) (include "outrigger.image" .) }}true{{ end -}}
+{{- $isNew := or (regexMatch "^v?[0-9]{1,2}\\.[0-9]+\\.[0-9]+" .Values.image.tag) (.Values.observers).enabled (.Values.injection).enabled -}}
+{{- if or (not $isNew) (eq (include "outrigger.runningHookImage" .) (include "outrigger.image" .)) }}true{{ end -}}
 {{- end -}}
 {{- end -}}
 

@@ -196,7 +196,8 @@ outrigger-data
 - name: outrigger-api
   projected:
     sources:
-      - serviceAccountToken: { path: token }
+      # The API server extends tokens of exactly this age. The kubelet renews none in a pod that is ending.
+      - serviceAccountToken: { path: token, expirationSeconds: 3607 }
       - configMap: { name: kube-root-ca.crt, items: [{ key: ca.crt, path: ca.crt }] }
       - downwardAPI: { items: [{ path: namespace, fieldRef: { apiVersion: v1, fieldPath: metadata.namespace } }] }
 {{- end }}

@@ -20,7 +20,7 @@
 {{- if not .Values.skipChecks }}
 {{- $override := "skipChecks=true overrides this" }}
 {{- if and (not .Values.persistence.enabled) (eq $replicas 2) }}
-{{- fail (printf "replicas: got 2 without persistence, want 1, or 3 or more: the first pod to be replaced would end the quorum for good. %s" $override) }}
+{{- fail (printf "replicas: got 2 without persistence, want 3 or more: the first pod to be replaced would end the quorum for good. %s" $override) }}
 {{- end }}
 {{- if and (not .Values.persistence.enabled) (eq $replicas 0) }}
 {{- fail (printf "replicas: got 0 without persistence, which deletes all data. %s" $override) }}
@@ -43,10 +43,17 @@
 {{- if not (contains "OUTRIGGER_STATEFUL_SET" (toJson $running.spec.template)) }}
 {{- fail (printf "replicas: got %d, want %d for this upgrade: the pods that run now would go with their votes. Lower it in the next one. %s" $replicas (int $running.spec.replicas) $override) }}
 {{- end }}
+{{- if and (not .Values.persistence.enabled) (le (mul 2 $replicas) (int $running.spec.replicas)) }}
+{{- fail (printf "replicas: got %d without persistence, want more than half of %d: pods that are killed before their votes are taken would end the quorum for good. %s" $replicas (int $running.spec.replicas) $override) }}
+{{- end }}
 {{- $staying := 0 }}
 {{- $going := 0 }}
 {{- range $number := until (int $running.spec.replicas) }}
-{{- range ((lookup "v1" "Pod" $namespace (printf "%s-%d" $workload $number)).status).conditions }}
+{{- $pod := lookup "v1" "Pod" $namespace (printf "%s-%d" $workload $number) }}
+{{- if and $pod.spec (not (contains "OUTRIGGER_STATEFUL_SET" (toJson $pod.spec))) }}
+{{- fail (printf "replicas: got %d, want %d until the rollout has replaced %s, which relies on hooks. %s" $replicas (int $running.spec.replicas) $pod.metadata.name $override) }}
+{{- end }}
+{{- range ($pod.status).conditions }}
 {{- if and (eq .type "Ready") (eq .status "True") }}
 {{- if lt $number $replicas }}{{ $staying = add1 $staying }}{{ else }}{{ $going = add1 $going }}{{ end }}
 {{- end }}

@@ -57,8 +57,7 @@ def commands(objects: list[dict[str, Any]], image: str) -> list[list[str]]:
 def test_the_image_of_a_release_knows_all_that_is_asked_of_it(release: Path, name: str) -> None:
     """The liveness probe had a flag that the image before did not know, so its pods were killed every minute."""
     values = yaml.safe_load((release / "values.yaml").read_text()) if name == "its own" else case(name)
-    # A digest tells no version: test_upgrade.py has how the chart then finds out.
-    values = merged(values, OLD_IMAGE, {"image": {"digest": ""}})
+    values = merged(values, OLD_IMAGE)
     manifests = render(values, upgrade=is_upgrade(values))
     sidecar = manifests.sidecar()
     for probe in ("startupProbe", "readinessProbe", "livenessProbe"):

@@ -148,7 +148,7 @@ def test_a_release_that_goes_leaves_what_its_volumes_need(helm, cluster):
 
 
 def test_hooks_stay_for_as_long_as_the_image_that_ran_with_them(helm, cluster):
-    old, new = ({"image": {"digest": "sha256:" + digit * 64}} for digit in "01")
+    old, new = ({"image": {"tag": "0.2.0", "digest": "sha256:" + digit * 64}} for digit in "01")
     helm.install(CHART, "app", {**old, "replicas": 5, "scaling": {"hooks": True}})
     helm.upgrade(CHART, "app", old)
     assert taken_away(cluster) == "app-outrigger-3"
@@ -166,6 +166,7 @@ def test_hooks_stay_for_as_long_as_the_image_that_ran_with_them(helm, cluster):
     [
         ({"replicas": 1}, "only 0 of the pods that would stay"),
         ({"replicas": 2}, "only 1 of the pods that would stay"),
+        ({"replicas": 1, "persistence": {"enabled": False}}, "want more than half of 3"),
         ({"workload": {"name": "other"}}, "workload.name"),
         ({"identity": {"type": "certManager", "certManager": {"issuerName": "ca"}}}, "identity.type"),
         ({"injection": {"enabled": True}}, "has no MutatingAdmissionPolicy"),
@@ -180,6 +181,22 @@ def test_what_this_cluster_cannot_take_is_refused_before_anything_is_applied(hel
     with pytest.raises(HelmError, match=words):
         helm.upgrade(CHART, "app", values)
     assert not cluster.log
+
+
+@pytest.mark.parametrize("image", [{"tag": "2a3430ef"}, {"tag": "0.1"}, {"digest": "sha256:" + "0" * 64}])
+def test_an_image_that_may_be_old_has_hooks(helm, cluster, image):
+    helm.install(CHART, "app", {"image": image})
+    helm.upgrade(CHART, "app", {"image": image, "replicas": 1})
+    assert taken_away(cluster) == "app-outrigger-1"
+
+
+def test_a_scale_down_is_refused_while_a_pod_still_relies_on_hooks(helm, cluster):
+    helm.install(CHART, "app", OLD_IMAGE)
+    name, spec = "app-outrigger-1", copy.deepcopy(cluster.get(*STATEFUL_SET)["spec"]["template"]["spec"])
+    cluster.objects["Pod", name] = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
+    helm.upgrade(CHART, "app", {"replicas": 3})
+    with pytest.raises(HelmError, match=f"has replaced {name}"):
+        helm.upgrade(CHART, "app", {"replicas": 1})
 
 
 def test_a_scale_down_deletes_no_object(helm, cluster):

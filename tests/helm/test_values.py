@@ -153,3 +153,8 @@ def test_every_alert_links_to_its_section() -> None:
     for rule in group["rules"]:
         assert rule["annotations"]["runbook_url"] == "https://git.example/" + rule["annotations"]["runbook"]
     assert "runbookUrl" in render(MONITORED).notes
+
+
+def test_the_test_pod_has_the_settings_that_peers_compare() -> None:
+    factor = {"name": "OUTRIGGER__CLUSTER__REPLICATION_FACTOR", "value": "3"}
+    assert factor in render({"sidecar": {"env": [factor]}}).one("Pod")["spec"]["initContainers"][0]["env"]

@@ -32,6 +32,9 @@ spec:
   {{- /* It writes through an observer that has no other client, and so needs no rules and no tokens. */}}
   {{- $values := deepCopy (omit .Values "access") }}
   {{- $env := list (dict "name" "OUTRIGGER__ACCESS__RULES" "value" "[]") }}
+  {{- range .Values.sidecar.env }}
+  {{- if hasPrefix "OUTRIGGER__CLUSTER__" .name }}{{ $env = append $env . }}{{ end }}
+  {{- end }}
   {{- $_ := unset $values.sidecar "env" }}
   {{- $_ = set $values.log "level" "error" }}
   {{- $_ = set $values "observers" (dict "sidecar" (dict "startApplicationWhen" "live" "env" $env "resources" .Values.sidecar.resources)) }}

@@ -409,6 +409,7 @@ spec:
         projected:
           sources:
           - serviceAccountToken:
+              expirationSeconds: 3607
               path: token
           - configMap:
               items:
@@ -603,6 +604,7 @@ spec:
     projected:
       sources:
       - serviceAccountToken:
+          expirationSeconds: 3607
           path: token
       - configMap:
           items:

@@ -418,6 +418,7 @@ spec:
         projected:
           sources:
           - serviceAccountToken:
+              expirationSeconds: 3607
               path: token
           - configMap:
               items:
@@ -602,6 +603,7 @@ spec:
     projected:
       sources:
       - serviceAccountToken:
+          expirationSeconds: 3607
           path: token
       - configMap:
           items:

@@ -475,9 +475,13 @@ spec:
       labels:
         severity: warning
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
+apiVersion: v1
+kind: ServiceAccount
 metadata:
+  annotations:
+    helm.sh/hook: pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-weight: '-1'
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
@@ -485,33 +489,51 @@ metadata:
     app.kubernetes.io/version: 0.2.0
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
-  name: shop-nodes
+  name: shop-scale-down
+  namespace: prod
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  annotations:
+    helm.sh/hook: pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-weight: '-1'
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
+    outrigger/cluster: shop
+  name: shop-scale-down
   namespace: prod
 rules:
 - apiGroups:
-  - apps
+  - ''
   resourceNames:
-  - shop
+  - shop-0
   resources:
-  - statefulsets/scale
+  - pods
   verbs:
   - get
 - apiGroups:
   - ''
   resourceNames:
   - shop-0
-  - shop-1
-  - shop-2
-  - shop-3
-  - shop-4
   resources:
-  - pods
+  - pods/exec
   verbs:
+  - create
   - get
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
+  annotations:
+    helm.sh/hook: pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-weight: '-1'
   labels:
     app.kubernetes.io/instance: app
     app.kubernetes.io/managed-by: Helm
@@ -519,19 +541,100 @@ metadata:
     app.kubernetes.io/version: 0.2.0
     helm.sh/chart: outrigger-0.2.0
     outrigger/cluster: shop
-  name: shop-nodes
+  name: shop-scale-down
   namespace: prod
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: shop-nodes
+  name: shop-scale-down
 subjects:
 - kind: ServiceAccount
-  name: shop
+  name: shop-scale-down
   namespace: prod
-- kind: ServiceAccount
-  name: shop-observer
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  annotations:
+    helm.sh/hook: pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  labels:
+    app.kubernetes.io/instance: app
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: outrigger
+    app.kubernetes.io/version: 0.2.0
+    helm.sh/chart: outrigger-0.2.0
+    outrigger/cluster: shop
+  name: shop-scale-down
   namespace: prod
+spec:
+  activeDeadlineSeconds: 270
+  backoffLimit: 3
+  template:
+    metadata:
+      annotations:
+        team: shop
+      labels:
+        app.kubernetes.io/component: scale-down
+        tier: web
+    spec:
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: disk
+                operator: In
+                values:
+                - ssd
+      containers:
+      - args:
+        - exec
+        - --namespace=prod
+        - shop-0
+        - --container=outrigger
+        - --
+        - /usr/bin/outrigger
+        - cluster
+        - remove
+        - shop-5
+        - --and-higher
+        - --within=270s
+        command:
+        - kubectl
+        image: registry.k8s.io/kubectl:v1.36.0
+        name: remove
+        resources:
+          limits:
+            memory: 1Gi
+          requests:
+            cpu: 100m
+            memory: 128Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+      imagePullSecrets:
+      - name: pull
+      nodeSelector:
+        disk: ssd
+      priorityClassName: high
+      restartPolicy: Never
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: shop-scale-down
+      tolerations:
+      - key: dedicated
+        operator: Exists
+  ttlSecondsAfterFinished: 86400
 ---
 apiVersion: v1
 data:
@@ -729,8 +832,6 @@ spec:
             configMapKeyRef:
               key: voters
               name: shop-founding
-        - name: OUTRIGGER_STATEFUL_SET
-          value: shop
         - name: POD_IP
           valueFrom:
             fieldRef:
@@ -793,11 +894,38 @@ spec:
         - mountPath: /etc/outrigger/identity
           name: outrigger-identity
           readOnly: true
-        - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
-          name: outrigger-api
-          readOnly: true
         - mountPath: /backups
           name: backups
+      - args:
+        - cluster
+        - add
+        - $(NODE)
+        - --within=270s
+        env:
+        - name: NODE
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.name
+        - name: OUTRIGGER_SOCKET
+          value: /run/outrigger/outrigger.sock
+        image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+        imagePullPolicy: IfNotPresent
+        name: outrigger-join
+        resources:
+          limits:
+            memory: 1Gi
+          requests:
+            cpu: 100m
+            memory: 128Mi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+        volumeMounts:
+        - mountPath: /run/outrigger
+          name: outrigger-socket
       nodeSelector:
         disk: ssd
       priorityClassName: high
@@ -845,22 +973,6 @@ spec:
         secret:
           defaultMode: 288
           secretName: shop-key
-      - name: outrigger-api
-        projected:
-          sources:
-          - serviceAccountToken:
-              path: token
-          - configMap:
-              items:
-              - key: ca.crt
-                path: ca.crt
-              name: kube-root-ca.crt
-          - downwardAPI:
-              items:
-              - fieldRef:
-                  apiVersion: v1
-                  fieldPath: metadata.namespace
-                path: namespace
       - emptyDir: {}
         name: cache
       - name: backups
@@ -905,16 +1017,11 @@ spec:
   automountServiceAccountToken: false
   containers:
   - args:
-    - cluster
-    - check
-    - --admin-port=9464
-    - --within=120s
-    env:
-    - name: OUTRIGGER_SOCKET
-      value: /run/outrigger/outrigger.sock
+    - health
+    - --admin=shop-0.shop-peers:9464
     image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
     imagePullPolicy: IfNotPresent
-    name: check
+    name: node-0
     resources:
       limits:
         memory: 1Gi
@@ -927,106 +1034,81 @@ spec:
         drop:
         - ALL
       readOnlyRootFilesystem: true
-    terminationMessagePolicy: FallbackToLogsOnError
-    volumeMounts:
-    - mountPath: /run/outrigger
-      name: outrigger-socket
+  - args:
+    - health
+    - --admin=shop-1.shop-peers:9464
+    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+    imagePullPolicy: IfNotPresent
+    name: node-1
+    resources:
+      limits:
+        memory: 1Gi
+      requests:
+        cpu: 100m
+        memory: 128Mi
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+  - args:
+    - health
+    - --admin=shop-2.shop-peers:9464
+    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+    imagePullPolicy: IfNotPresent
+    name: node-2
+    resources:
+      limits:
+        memory: 1Gi
+      requests:
+        cpu: 100m
+        memory: 128Mi
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+  - args:
+    - health
+    - --admin=shop-3.shop-peers:9464
+    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+    imagePullPolicy: IfNotPresent
+    name: node-3
+    resources:
+      limits:
+        memory: 1Gi
+      requests:
+        cpu: 100m
+        memory: 128Mi
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
+  - args:
+    - health
+    - --admin=shop-4.shop-peers:9464
+    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+    imagePullPolicy: IfNotPresent
+    name: node-4
+    resources:
+      limits:
+        memory: 1Gi
+      requests:
+        cpu: 100m
+        memory: 128Mi
+    securityContext:
+      allowPrivilegeEscalation: false
+      capabilities:
+        drop:
+        - ALL
+      readOnlyRootFilesystem: true
   enableServiceLinks: false
   imagePullSecrets:
   - name: pull
-  initContainers:
-  - args:
-    - serve
-    - --config=/etc/outrigger/config/observer.toml
-    - --log-format=text
-    - --log-level=error
-    env:
-    - name: OUTRIGGER__NODE__NAME
-      valueFrom:
-        fieldRef:
-          fieldPath: metadata.name
-    - name: OUTRIGGER__CLUSTER__ID
-      valueFrom:
-        configMapKeyRef:
-          key: id
-          name: shop-founding
-    - name: OUTRIGGER__CLUSTER__VOTERS
-      valueFrom:
-        configMapKeyRef:
-          key: voters
-          name: shop-founding
-    - name: OUTRIGGER_STATEFUL_SET
-      value: shop
-    - name: POD_IP
-      valueFrom:
-        fieldRef:
-          fieldPath: status.podIP
-    - name: OUTRIGGER_SOCKET
-      value: /run/outrigger/outrigger.sock
-    - name: OUTRIGGER__ACCESS__RULES
-      value: '[]'
-    image: registry.example/outrigger@sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
-    imagePullPolicy: IfNotPresent
-    livenessProbe:
-      failureThreshold: 6
-      httpGet:
-        path: /livez?socket
-        port: outrigger-admin
-      periodSeconds: 10
-      timeoutSeconds: 5
-    name: outrigger
-    ports:
-    - containerPort: 7117
-      name: outrigger-peer
-      protocol: UDP
-    - containerPort: 9464
-      name: outrigger-admin
-      protocol: TCP
-    readinessProbe:
-      failureThreshold: 2
-      httpGet:
-        path: /readyz
-        port: outrigger-admin
-      periodSeconds: 3
-      timeoutSeconds: 3
-    resources:
-      limits:
-        memory: 1Gi
-      requests:
-        cpu: 100m
-        memory: 128Mi
-    restartPolicy: Always
-    securityContext:
-      allowPrivilegeEscalation: false
-      capabilities:
-        drop:
-        - ALL
-      readOnlyRootFilesystem: true
-      runAsGroup: 65531
-      runAsNonRoot: true
-      runAsUser: 65532
-      seccompProfile:
-        type: RuntimeDefault
-    startupProbe:
-      failureThreshold: 600
-      httpGet:
-        path: /livez
-        port: outrigger-admin
-      periodSeconds: 1
-    volumeMounts:
-    - mountPath: /run/outrigger
-      name: outrigger-socket
-    - mountPath: /var/lib/outrigger
-      name: outrigger-data
-    - mountPath: /etc/outrigger/config
-      name: outrigger-config
-      readOnly: true
-    - mountPath: /etc/outrigger/identity
-      name: outrigger-identity
-      readOnly: true
-    - mountPath: /var/run/secrets/kubernetes.io/serviceaccount
-      name: outrigger-api
-      readOnly: true
   nodeSelector:
     disk: ssd
   priorityClassName: high
@@ -1044,33 +1126,3 @@ spec:
   tolerations:
   - key: dedicated
     operator: Exists
-  volumes:
-  - emptyDir:
-      medium: Memory
-      sizeLimit: 1Mi
-    name: outrigger-socket
-  - configMap:
-      name: shop
-    name: outrigger-config
-  - name: outrigger-identity
-    secret:
-      defaultMode: 288
-      secretName: shop-key
-  - name: outrigger-api
-    projected:
-      sources:
-      - serviceAccountToken:
-          path: token
-      - configMap:
-          items:
-          - key: ca.crt
-            path: ca.crt
-          name: kube-root-ca.crt
-      - downwardAPI:
-          items:
-          - fieldRef:
-              apiVersion: v1
-              fieldPath: metadata.namespace
-            path: namespace
-  - emptyDir: {}
-    name: outrigger-data

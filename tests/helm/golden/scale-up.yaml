@@ -399,6 +399,7 @@ spec:
         projected:
           sources:
           - serviceAccountToken:
+              expirationSeconds: 3607
               path: token
           - configMap:
               items:
@@ -583,6 +584,7 @@ spec:
     projected:
       sources:
       - serviceAccountToken:
+          expirationSeconds: 3607
           path: token
       - configMap:
           items:
