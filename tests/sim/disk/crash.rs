@@ -23,11 +23,13 @@ impl SimDisk {
         let mut state = self.shared.state.lock();
         state.advance(now);
         state.end_lives();
+        let used = state.used;
         if power_loss {
             state.lose_power();
             state.busy_until = now;
         }
         state.collect();
+        state.fit_into_quota(used);
     }
 }
 

@@ -300,6 +300,13 @@ impl State {
         self.faults.quota_pages.saturating_sub(self.used)
     }
 
+    /// A loss of power may bring back pages that were freed. No file system has given those away, so it never holds more than its size.
+    pub(super) fn fit_into_quota(&mut self, used_before: u64) {
+        if self.used > self.faults.quota_pages {
+            self.faults.quota_pages += self.used.saturating_sub(used_before);
+        }
+    }
+
     /// One change nearer to the cut, or at it.
     pub(super) fn burn_fuse(&mut self, doing: Doing) {
         match &mut self.faults.fuse {
