@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::command::{Consistency, Get};
+use super::command::{Address, Consistency, Get};
 use super::error::ApiError;
 use super::service::Service;
 use crate::store::Shard;
@@ -23,7 +23,7 @@ impl Service {
         if self.has_own(get) {
             return Ok(None);
         }
-        self.while_behind(self.timeout(get.timeout), |left| self.read_quorum(get.at.clone(), Some(left))).await
+        self.while_behind(self.timeout(get.timeout), |left| self.read_row(&get.at, Some(left))).await
     }
 
     /// What a `local` read finds once the shard's first copy is there, or what a majority tells before that.
@@ -46,7 +46,28 @@ impl Service {
         tokio::select! {
             biased;
             read = local => read,
-            Ok(row) = self.read_quorum(get.at.clone(), get.timeout) => Ok(row),
+            Ok(row) = self.read_row(&get.at, get.timeout) => Ok(row),
+        }
+    }
+
+    /// A quorum read in place of a local one, which shows stored rows only. A quorum read that shares its round with writes may find
+    /// what a later one of them overwrites. It is answered once this node has stored the round's record, so that is read instead.
+    pub(super) async fn read_row(&self, at: &Address, timeout: Option<Duration>) -> Result<Option<Row>, ApiError> {
+        let deadline = self.deadline(self.timeout(timeout));
+        loop {
+            let row = self.read_quorum(at.clone(), Some(deadline.left())).await?;
+            if !row.as_ref().is_some_and(|row| row.upd.is_overwritten()) {
+                return Ok(row);
+            }
+            // That fails while the shard's file is lost. The next round tells then.
+            if let Ok(Some(shard)) = self.store().find(&at.shard).await
+                && let Ok(stored) = shard.read_elsewhere(&at.key).await
+            {
+                return Ok(stored);
+            }
+            if deadline.left().is_zero() {
+                return Err(ApiError::Busy(format!("this node's copy of {} cannot be read yet; try again", at.shard)));
+            }
         }
     }
 

@@ -377,7 +377,7 @@ impl Service {
             Ok(row) => Ok(row),
             // A restart left the key's last write undecided; a quorum read settles it.
             Err(StoreError::Unsettled) => {
-                self.read_quorum(get.at, get.timeout).await.map_err(ApiError::timeout_as_no_quorum)
+                Box::pin(self.read_row(&get.at, get.timeout)).await.map_err(ApiError::timeout_as_no_quorum)
             }
             Err(error) => Err(ApiError::from_store(error, Written::No)),
         }

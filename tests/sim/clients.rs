@@ -392,10 +392,6 @@ async fn read_locally(
             log.shown.so_far(&node, name)
         });
         let Ok(row) = service.get(get).await else { continue };
-        // Asked of a quorum, as a restart left it open here, and answered from within a round.
-        if row.as_ref().is_some_and(|row| is_shared(row.upd.0)) {
-            continue;
-        }
         let upd = row.as_ref().map(|row| row.upd.0);
         if let Some(row) = &row {
             log.with(|log| log.acknowledged.seen(name, row.value.as_bytes(), row.upd.0));

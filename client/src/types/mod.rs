@@ -466,6 +466,12 @@ impl Ballot {
         Self((self.0 & !1) - 1)
     }
 
+    /// Whether it is such a version.
+    #[must_use]
+    pub fn is_overwritten(self) -> bool {
+        self.0 & 1 == 1
+    }
+
     /// The next one of its proposer, where no other's lies between; none where its tick has no more.
     #[must_use]
     pub fn adjacent(self) -> Option<Self> {
