@@ -28,10 +28,10 @@ use crate::replication::writes::{self, AckBy};
 use crate::replication::{LocalReplicator, Proposal, Replicator};
 use crate::store::error::Error as StoreError;
 use crate::store::feed::Feed;
-use crate::store::update::{Outcome, Row, Update};
+use crate::store::update::{Change, Outcome, Row, Update};
 use crate::store::{Rejection, Shard, Store};
 use crate::traces::Tracer;
-use crate::types::{Key, ShardId};
+use crate::types::{Key, Kind, ShardId, Value};
 
 /// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
 const BLOCKING_JOBS_MAX: usize = 16;
@@ -309,13 +309,17 @@ impl Service {
         }
     }
 
-    /// Refuses to write a collection that some member could not read, or that would be handed on later without this check.
-    pub(super) async fn allow_collections(&self, consistency: Consistency) -> Result<(), ApiError> {
-        const WHAT: &str = "a hash, list, set or sorted set";
+    /// Refuses a change to a collection that some member could not read, or that would be handed on later without this check.
+    pub(super) async fn allow_type(&self, change: &Change, consistency: Consistency) -> Result<(), ApiError> {
+        let (level, what) = match change.value().map(Value::kind) {
+            None | Some(Kind::String) => return Ok(()),
+            Some(Kind::Stream) => (ProtocolLevel::STREAMS, "a stream"),
+            Some(_) => (ProtocolLevel::TYPED_VALUES, "a hash, list, set or sorted set"),
+        };
         if consistency == Consistency::Local {
-            return Err(ApiError::Invalid(format!("{WHAT} needs a quorum: local writes take strings alone")));
+            return Err(ApiError::Invalid(format!("{what} needs a quorum: local writes take strings alone")));
         }
-        self.require_protocol(ProtocolLevel::TYPED_VALUES, WHAT).await
+        self.require_protocol(level, what).await
     }
 
     /// Asks the cluster whether collections may get pages. One that may not stays one value, as far as that goes.
@@ -423,7 +427,7 @@ impl Service {
         }
         self.check_not_draining()?;
         if update.change.brings_collection() {
-            self.allow_collections(consistency).await?;
+            self.allow_type(&update.change, consistency).await?;
         }
         let pass = self.load.enter_weighed(demand(&at, &update, consistency, timeout), found).await?;
         // After the wait, so that a drain refuses what has not begun.
@@ -442,7 +446,7 @@ impl Service {
         on_loss: OnLoss,
     ) -> Result<Outcome, ApiError> {
         if update.change.brings_collection() {
-            self.allow_collections(Consistency::Quorum).await?;
+            self.allow_type(&update.change, Consistency::Quorum).await?;
         }
         self.load.grow(pass, demand(&at, &update, Consistency::Quorum, None)).await?;
         let _token = self.begin_unless_draining()?;

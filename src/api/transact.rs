@@ -99,8 +99,8 @@ impl Service {
                 .await?;
         }
         self.load.grow(pass, demand(shard, &[], &transaction, None)).await?;
-        if transaction.then.iter().chain(&transaction.otherwise).any(|(_, change)| change.brings_collection()) {
-            self.allow_collections(Consistency::Quorum).await?;
+        for (_, change) in transaction.then.iter().chain(&transaction.otherwise) {
+            self.allow_type(change, Consistency::Quorum).await?;
         }
         // Reads go on while the node drains, as those of one key do.
         let is_read = transaction.is_read();

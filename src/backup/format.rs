@@ -25,6 +25,13 @@ use crate::clock::Lead;
 use crate::messagepack::at_most;
 use crate::types::{Expiry, Key, Kind, ShardId, Value};
 
+/// Of the repository: names, seals and what is in them.
+pub(super) const FORMAT: u8 = 1;
+/// Of an object that has pages or heads of large collections, or names chunks that do. Builds before could restore neither.
+pub(super) const FORMAT_PAGES: u8 = 2;
+/// The same for streams.
+pub(super) const FORMAT_STREAMS: u8 = 3;
+
 /// The most rows of a chunk.
 pub(super) const CHUNK_ROWS_MAX: usize = 65_536;
 /// The most shards of a backup.
@@ -237,8 +244,8 @@ impl BackupManifest {
         self.shards.iter().flat_map(|shard| &shard.chunks)
     }
 
-    pub(super) fn has_pages(&self) -> bool {
-        self.chunks().any(|chunk| chunk.internal > 0)
+    pub(super) fn format(&self) -> u8 {
+        self.chunks().map(|chunk| format_of(chunk.internal > 0, chunk.streams > 0)).fold(FORMAT, u8::max)
     }
 
     /// How many keys it has, and what its chunks take up in bytes.
@@ -273,6 +280,17 @@ pub(super) struct SavedChunk {
     /// How many rows it has beside those of `keys`: pages, and what goes with them.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) internal: u64,
+    /// How many of its keys are streams.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) streams: u64,
+}
+
+fn format_of(has_pages: bool, has_streams: bool) -> u8 {
+    match (has_pages, has_streams) {
+        (_, true) => FORMAT_STREAMS,
+        (true, false) => FORMAT_PAGES,
+        (false, false) => FORMAT,
+    }
 }
 
 fn is_zero(count: &u64) -> bool {
@@ -300,6 +318,11 @@ impl SavedRow {
         self.0.is_internal() || self.1.clone().is_some_and(|bytes| Value::from(bytes).of_kind(self.2).is_paged())
     }
 
+    /// The least format of an object that has it.
+    pub(super) fn format(&self) -> u8 {
+        format_of(self.is_paged(), self.2 == Kind::Stream)
+    }
+
     /// About what it takes in an object.
     pub(super) fn bytes(&self) -> usize {
         self.0.as_str().len() + self.1.as_ref().map_or(0, Bytes::len) + 16
@@ -320,8 +343,8 @@ pub(super) struct ChangeSlice {
 }
 
 impl ChangeSlice {
-    pub(super) fn has_pages(&self) -> bool {
-        self.shards.iter().flat_map(|(_, rows)| rows).any(|(_, row)| row.is_paged())
+    pub(super) fn format(&self) -> u8 {
+        self.shards.iter().flat_map(|(_, rows)| rows).map(|(_, row)| row.format()).fold(FORMAT, u8::max)
     }
 }
 

@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use super::error::BackupError;
-use super::format::{BackupId, CHUNK_ROWS_MAX, ChunkName, ChunkRows, SavedChunk, SavedRow};
+use super::format::{BackupId, CHUNK_ROWS_MAX, ChunkName, ChunkRows, FORMAT, SavedChunk, SavedRow};
 use super::scratch;
 use super::seal::Keyring;
 use crate::clock::Lead;
-use crate::types::{Key, Value};
+use crate::types::{Key, Kind, Value};
 
 /// The mean size of a chunk before it is compressed.
 const CHUNK_BYTES_MEAN: u64 = 256 * 1024;
@@ -105,10 +105,12 @@ impl ChunkPacker {
             return Ok(());
         }
         let name = ChunkName { run: *run, number: next_number.fetch_add(1, Ordering::Relaxed) };
-        let object = keys.seal(&name.within(*history), &content, rows.0.iter().any(SavedRow::is_paged))?;
+        let object =
+            keys.seal(&name.within(*history), &content, rows.0.iter().map(SavedRow::format).fold(FORMAT, u8::max))?;
         let internal = rows.0.iter().filter(|row| row.0.is_internal()).count() as u64;
         let (bytes, keys) = (object.len() as u64, rows.0.len() as u64 - internal);
-        self.chunks.push(SavedChunk { name, hash, bytes, keys, internal });
+        let streams = rows.0.iter().filter(|row| row.2 == Kind::Stream).count() as u64;
+        self.chunks.push(SavedChunk { name, hash, bytes, keys, internal, streams });
         let spooled = self.spool(object)?;
         self.new.push((name, spooled));
         Ok(())

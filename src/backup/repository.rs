@@ -117,10 +117,10 @@ impl Repository {
         &self,
         name: String,
         content: impl Serialize + Send + 'static,
-        has_pages: bool,
+        format: u8,
     ) -> Result<(), BackupError> {
         let (keys, own) = (Arc::clone(&self.keys), name.clone());
-        let seal = move || keys.seal(&own, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, has_pages);
+        let seal = move || keys.seal(&own, &rmp_serde::to_vec_named(&content).map_err(BackupError::failed)?, format);
         self.objects.put(&name, elsewhere(seal).await?).await
     }
 

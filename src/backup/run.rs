@@ -169,8 +169,8 @@ impl BackupRun {
         let parent = self.parent.map(|parent| parent.run).unwrap_or_default();
         manifest.began = manifest.began.min(Some(now));
         let name = BackupName { history, ended: now, run, parent };
-        let has_pages = manifest.has_pages();
-        self.repository.write(name.to_string(), manifest, has_pages).await?;
+        let format = manifest.format();
+        self.repository.write(name.to_string(), manifest, format).await?;
         // The credentials may lack the right to read, or the store may archive at once.
         self.repository.manifest(name).await?;
         // A node that stood still for long may find that another has cleared away what it built on.

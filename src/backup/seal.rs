@@ -16,13 +16,10 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::{digest, hmac};
 
 use super::error::BackupError;
+use super::format::{FORMAT, FORMAT_STREAMS};
 use crate::token;
 
 const MAGIC: &[u8; 4] = b"OGBK";
-/// Of the repository: names, seals and what is in them.
-const FORMAT: u8 = 1;
-/// Of an object that has pages or heads of large collections, or names chunks that do. Builds before could restore neither.
-const FORMAT_PAGES: u8 = 2;
 const HASHED: u8 = 0;
 const ENCRYPTED: u8 = 1;
 const HEAD_BYTES: usize = 6;
@@ -82,8 +79,7 @@ impl Keyring {
         }
     }
 
-    pub(super) fn seal(&self, name: &str, content: &[u8], has_pages: bool) -> Result<Bytes, BackupError> {
-        let format = if has_pages { FORMAT_PAGES } else { FORMAT };
+    pub(super) fn seal(&self, name: &str, content: &[u8], format: u8) -> Result<Bytes, BackupError> {
         let unsealed = |why: &str| BackupError::Failed(format!("cannot make {name}: {why}"));
         let mut body = zstd::bulk::compress(content, COMPRESSION_LEVEL).map_err(|why| unsealed(&why.to_string()))?;
         if content.len().max(body.len() + 2 * SALT_BYTES) > OBJECT_BYTES_MAX {
@@ -108,18 +104,18 @@ impl Keyring {
         let damaged = |why: &str| BackupError::Damaged { object: format!("{place}/{name}"), why: why.to_owned() };
         let unfit = |why: &str| BackupError::Key(format!("{place}/{name} {why}"));
         let body = match object.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk().copied()) {
-            Some([FORMAT | FORMAT_PAGES, HASHED]) if !self.0.is_empty() => {
+            Some([FORMAT..=FORMAT_STREAMS, HASHED]) if !self.0.is_empty() => {
                 return Err(unfit("is not encrypted, and a key was given: leave the key out, or use another prefix"));
             }
-            Some([FORMAT | FORMAT_PAGES, HASHED]) => {
+            Some([FORMAT..=FORMAT_STREAMS, HASHED]) => {
                 let (before, hash) = object.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut off"))?;
                 let body = before.get(HEAD_BYTES..).filter(|_| checksum(name, before).as_ref() == hash);
                 body.ok_or_else(|| damaged("its hash does not match"))?
             }
-            Some([FORMAT | FORMAT_PAGES, ENCRYPTED]) if self.0.is_empty() => {
+            Some([FORMAT..=FORMAT_STREAMS, ENCRYPTED]) if self.0.is_empty() => {
                 return Err(unfit("is encrypted, and no key was given: name its file (--key-file, backup.key_file)"));
             }
-            Some([FORMAT | FORMAT_PAGES, ENCRYPTED]) => {
+            Some([FORMAT..=FORMAT_STREAMS, ENCRYPTED]) => {
                 let parts = object.split_at_mut_checked(HEAD_BYTES + ID_BYTES + SALT_BYTES);
                 let (head, body) = parts.ok_or_else(|| damaged("it is cut off"))?;
                 let (before, salt) = head.split_at(HEAD_BYTES + ID_BYTES);
@@ -130,9 +126,9 @@ impl Keyring {
                 let body = key.cipher(salt).and_then(|(key, nonce)| key.open_in_place(nonce, with, body).ok());
                 &*body.ok_or_else(|| damaged("it fails authentication"))?
             }
-            Some([format, _]) if format > FORMAT_PAGES => {
+            Some([format, _]) if format > FORMAT_STREAMS => {
                 let why = format!(
-                    "{place}/{name} has format {format}, and this version reads up to {FORMAT_PAGES}: take a newer one"
+                    "{place}/{name} has format {format}, and this version reads up to {FORMAT_STREAMS}: take a newer one"
                 );
                 return Err(BackupError::Format(why));
             }
@@ -164,10 +160,10 @@ mod tests {
 
     #[test]
     fn no_changed_byte_no_cut_and_no_other_name_gets_through() {
-        for (secrets, has_pages) in [(&[][..], false), (&[], true), (&["one"], false), (&["one"], true)] {
+        for (secrets, format) in [(&[][..], 1), (&[], 2), (&["one"], 1), (&["one"], 3)] {
             let keys = keyring(secrets);
-            let object = keys.seal("a", b"content", has_pages).unwrap().to_vec();
-            assert_eq!(object[MAGIC.len()], 1 + u8::from(has_pages));
+            let object = keys.seal("a", b"content", format).unwrap().to_vec();
+            assert_eq!(object[MAGIC.len()], format);
             assert_eq!(keys.open("p", "a", object.clone()).unwrap(), b"content");
             assert!(matches!(keys.open("p", "b", object.clone()), Err(BackupError::Damaged { .. })));
             for at in 0..object.len() {
@@ -182,7 +178,7 @@ mod tests {
     #[test]
     fn any_line_decrypts_and_a_key_that_does_not_fit_is_told_from_damage() {
         let open = |sealed_by: &[&str], opened_by: &[&str]| {
-            keyring(opened_by).open("p", "a", keyring(sealed_by).seal("a", b"content", false).unwrap().to_vec())
+            keyring(opened_by).open("p", "a", keyring(sealed_by).seal("a", b"content", FORMAT).unwrap().to_vec())
         };
         assert!(open(&["old"], &["new", "old"]).is_ok());
         for unfit in [open(&["new", "old"], &["old"]), open(&["old"], &[]), open(&[], &["new"])] {

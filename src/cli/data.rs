@@ -36,7 +36,7 @@ pub(super) struct Put {
     /// The value; `-` reads standard input. So does none, but then an empty input is refused
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
-    /// The value is the JSON of a whole hash, list, set or zset
+    /// The value is the JSON of a whole hash, list, set, zset or stream
     #[arg(long = "type", value_name = "TYPE", value_parser = parse_kind)]
     kind: Option<Kind>,
     /// How long the value lives, such as 30s or 7d; for ever where this is left out
@@ -256,7 +256,7 @@ fn parse_expect(text: &str) -> Result<Expect, String> {
 }
 
 fn parse_kind(text: &str) -> Result<Kind, String> {
-    Kind::named(text.as_bytes()).ok_or_else(|| "want string, hash, list, set or zset".to_owned())
+    Kind::named(text.as_bytes()).ok_or_else(|| "want string, hash, list, set, zset or stream".to_owned())
 }
 
 fn json_item(item: &Item) -> serde_json::Value {

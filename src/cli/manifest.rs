@@ -34,8 +34,10 @@ const FORMAT: u32 = 1;
 const FORMAT_EXPIRING: u32 = 2;
 /// What both manifests say of a backup with a collection, which builds before would restore as a string.
 const FORMAT_TYPED: u32 = 3;
-/// What both say of a backup with pages of large collections, which builds before cannot put together. A higher one is refused.
+/// What both say of a backup with pages of large collections, which builds before cannot put together.
 const FORMAT_PAGES: u32 = 4;
+/// What both say of a backup with a stream. A higher one is refused.
+const FORMAT_STREAMS: u32 = 5;
 /// The rows of internal keys, which begin with a NUL.
 const INTERNAL_ROWS: &str = "kv WHERE key >= char(0) AND key < char(1)";
 /// No manifest is larger, in bytes: some hundred for each of a hundred thousand shards.
@@ -122,14 +124,15 @@ impl Manifest {
         for org in &orgs {
             OsDisk.sync_directory(org).map_err(|error| cannot("write", org, error))?;
         }
-        let format =
-            if self.has_any(directory, |file| file.prepare(&format!("SELECT 1 FROM {INTERNAL_ROWS}"))?.exists([]))? {
-                FORMAT_PAGES
-            } else if self.has_rows_in(directory, "outrigger_type")? {
-                FORMAT_TYPED
-            } else {
-                self.format
-            };
+        let format = if self.has_rows_in(directory, "outrigger_type", "type = 'stream'")? {
+            FORMAT_STREAMS
+        } else if self.has_any(directory, |file| file.prepare(&format!("SELECT 1 FROM {INTERNAL_ROWS}"))?.exists([]))? {
+            FORMAT_PAGES
+        } else if self.has_rows_in(directory, "outrigger_type", "true")? {
+            FORMAT_TYPED
+        } else {
+            self.format
+        };
         let manifest = Self { format, ..self.clone() };
         if !directory.join(MANIFEST_BEFORE).is_dir() {
             Self::write_as(&manifest.as_before(directory)?, directory, MANIFEST_BEFORE)?;
@@ -139,7 +142,7 @@ impl Manifest {
 
     /// As readers of [`MANIFEST_BEFORE`] know it: versions are numbers.
     fn as_before(&self, directory: &Path) -> Result<serde_json::Value, Failure> {
-        let format = if self.format == FORMAT && self.has_rows_in(directory, "outrigger_expiry")? {
+        let format = if self.format == FORMAT && self.has_rows_in(directory, "outrigger_expiry", "true")? {
             FORMAT_EXPIRING
         } else {
             self.format
@@ -153,9 +156,9 @@ impl Manifest {
         Ok(json)
     }
 
-    /// Whether a value in one of its files has a row in `table`.
-    fn has_rows_in(&self, directory: &Path, table: &str) -> Result<bool, Failure> {
-        let any = format!("SELECT 1 FROM {table} CROSS JOIN kv USING (key, upd)");
+    /// Whether a value in one of its files has a row in `table` that meets the `condition`.
+    fn has_rows_in(&self, directory: &Path, table: &str, condition: &str) -> Result<bool, Failure> {
+        let any = format!("SELECT 1 FROM {table} CROSS JOIN kv USING (key, upd) WHERE {condition}");
         self.has_any(directory, |file| Ok(has_table(file, table)? && file.prepare(&any)?.exists([])?))
     }
 
@@ -203,11 +206,11 @@ impl Manifest {
         }
         let unreadable = |why: serde_json::Error| Failure::Other(format!("{} cannot be read: {why}", path.display()));
         let Head { format } = serde_json::from_slice(&text).map_err(unreadable)?;
-        let known = [FORMAT, FORMAT_TYPED, FORMAT_PAGES].contains(&format)
+        let known = [FORMAT, FORMAT_TYPED, FORMAT_PAGES, FORMAT_STREAMS].contains(&format)
             || (format == FORMAT_EXPIRING && path.ends_with(MANIFEST_BEFORE));
         if !known {
             let why = format!(
-                "is of format {format}, and this version reads {FORMAT}, {FORMAT_TYPED} and {FORMAT_PAGES}: restore with the version that wrote it"
+                "is of format {format}, and this version reads {FORMAT}, {FORMAT_TYPED}, {FORMAT_PAGES} and {FORMAT_STREAMS}: restore with the version that wrote it"
             );
             return Err(Failure::Other(format!("{} {why}", path.display())));
         }

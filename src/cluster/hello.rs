@@ -20,7 +20,7 @@ pub const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// The longest cluster id, in bytes.
 pub const CLUSTER_ID_BYTES_MAX: usize = 256;
 /// What this program speaks.
-pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: VERSION_WITH_RELAYS };
+pub const PROTOCOL_VERSIONS: Versions = Versions { min: ProtocolLevel::BASE.0, max: ProtocolLevel::STREAMS.0 };
 /// From this version on a ballot tells its kind, and a row comes with its lineage: gaps can be told (rule 17).
 pub(crate) const VERSION_WITH_GAPS: u16 = 2;
 /// From this version on a node keeps the cluster's time. Its reading follows its hello, and each batch that tells only the time.

@@ -22,8 +22,10 @@ impl ProtocolLevel {
     pub(crate) const TYPED_VALUES: Self = Self(5);
     /// Collections that lie in pages, and the internal keys of these.
     pub(crate) const PAGED_VALUES: Self = Self(6);
+    /// Values that are streams.
+    pub(crate) const STREAMS: Self = Self(10);
     /// The newest that this build knows. The next is above every version that was ever spoken, or builds without it would seem to know it.
-    pub(crate) const NEWEST: Self = Self::PAGED_VALUES;
+    pub(crate) const NEWEST: Self = Self::STREAMS;
 
     /// None for the base, which is never written down: builds before levels refuse what names one.
     pub(crate) fn if_raised(self) -> Option<Self> {

@@ -8,6 +8,7 @@ use super::cells::{CELL_OVERHEAD_BYTES, Cells, CellsBuilder};
 use super::element::Element;
 use super::form::Form;
 use super::paged::{Life, PageWrites, Paged};
+use super::stream::Stream;
 use super::{Collection, Hash, List, Set, SortedSet};
 use crate::types::Kind;
 
@@ -33,6 +34,11 @@ pub struct Storing {
 }
 
 impl Form {
+    /// How many fields, elements, members or entries it has. It reads no page.
+    pub fn count(&self, kind: Kind) -> usize {
+        if kind == Kind::Stream { Stream(self.clone()).header().length } else { self.len(kind) }
+    }
+
     /// Whether it is one value, and too large for that.
     pub fn wants_pages(&self, kind: Kind, value_bytes_max: usize) -> bool {
         let max = if self.len(kind) <= FEW_ELEMENTS { FEW_ELEMENTS_BYTES_MAX } else { FLAT_BYTES_MAX };
@@ -72,6 +78,10 @@ impl Form {
 
     /// The elements from the place `start` on in the flat form, until they take more than `bytes`; and the place behind them.
     pub fn portion(&self, kind: Kind, start: usize, bytes: usize) -> (Self, usize) {
+        if kind == Kind::Stream {
+            let (portion, behind) = Stream(self.clone()).portion(start, bytes);
+            return (portion.0, behind);
+        }
         let (cells, _) = self.gather(kind, start..self.len(kind), bytes);
         let behind = start + Self::Flat(cells.clone()).len(kind);
         (assembled(kind, cells), behind)
@@ -84,7 +94,7 @@ impl Form {
             match kind {
                 Kind::Hash => [name, value].into_iter().for_each(|cell| cells.push(cell)),
                 Kind::SortedSet => cells.push_joined(&[&score.to_be_bytes(), name]),
-                Kind::List | Kind::Set | Kind::String => cells.push(name),
+                Kind::List | Kind::Set | Kind::Stream | Kind::String => cells.push(name),
             }
             if cells.bytes() > bytes_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -108,6 +118,7 @@ impl Form {
                 let scores = SortedSet(self).scores(elements.clone().map(|member| member.name));
                 elements.map(|member| Some(member.score)).eq(scores)
             }
+            Kind::Stream => Stream(self).merged(&Stream(more.clone())).is_none(),
             Kind::List | Kind::String => self
                 .len(kind)
                 .checked_sub(more.len(kind))
@@ -122,6 +133,10 @@ impl Form {
             Kind::Hash => Hash(self).with(elements.map(|field| (field.name, field.value))).0,
             Kind::Set => Set(self).with(elements.map(|member| member.name)).0,
             Kind::SortedSet => SortedSet(self).with(elements.map(|member| (member.score, member.name))).0,
+            Kind::Stream => {
+                let stream = Stream(self);
+                stream.merged(&Stream(more.clone())).unwrap_or(stream).0
+            }
             Kind::List | Kind::String => {
                 let list = List(self);
                 list.spliced(list.len()..list.len(), elements.map(|element| element.name)).0
@@ -134,6 +149,6 @@ impl Form {
 fn assembled(kind: Kind, cells: Cells) -> Form {
     match kind {
         Kind::Hash | Kind::Set => Form::default().extended(kind, &Form::Flat(cells)),
-        Kind::List | Kind::SortedSet | Kind::String => Form::Flat(cells),
+        Kind::List | Kind::SortedSet | Kind::Stream | Kind::String => Form::Flat(cells),
     }
 }

@@ -106,7 +106,7 @@ fn flat_element(kind: Kind, cells: &Cells, place: usize) -> Element<'_> {
             let (score, member) = flat_entry(cells.get(place));
             Element::scored(score, member)
         }
-        Kind::List | Kind::Set | Kind::String => Element::plain(cells.get(place)),
+        Kind::List | Kind::Set | Kind::Stream | Kind::String => Element::plain(cells.get(place)),
     }
 }
 

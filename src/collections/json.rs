@@ -2,17 +2,17 @@
 
 use std::fmt;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::cells::Cells;
+use super::json_bytes::{JsonBytes, JsonText};
+use super::stream::Stream;
 use super::{Collection as _, Form, Hash, List, Set, SortedSet};
 use crate::types::Kind;
 
-/// A hash is an object, a list or a set an array, a sorted set an array of `{"member", "score"}`.
+/// A hash is an object, a list or a set an array, a sorted set an array of `{"member", "score"}`. A stream is an object.
 ///
 /// Bytes that are not UTF-8 are `{"base64": "…"}`. That cannot be a name in an object, so a hash with such a field is an array of
 /// `[field, value]`. A score is a string: JSON has no infinity, and its readers round numbers.
@@ -22,6 +22,7 @@ pub fn to_json(kind: Kind, bytes: &Bytes) -> Vec<u8> {
     let _ = match kind {
         Kind::String => JsonBytes(bytes).serialize(&mut json),
         Kind::List | Kind::Set => json.collect_seq(cells.iter().map(JsonBytes)),
+        Kind::Stream => Stream(Form::Flat(cells)).serialize(&mut json),
         Kind::Hash => {
             let hash = Hash(Form::Flat(cells));
             let pairs = hash.pairs().map(|(field, value)| (JsonBytes(field), JsonBytes(value)));
@@ -44,6 +45,7 @@ pub fn from_json(kind: Kind, json: &[u8]) -> serde_json::Result<Bytes> {
         Kind::String => serde_json::from_slice::<JsonText>(json)?.0.into(),
         Kind::List => List::default().spliced(0..0, elements()?.iter().map(JsonText::bytes)).bytes().clone(),
         Kind::Set => Set::default().with(elements()?.iter().map(JsonText::bytes)).bytes().clone(),
+        Kind::Stream => Stream::from_json(json)?.bytes().clone(),
         Kind::Hash => {
             let JsonPairs(pairs) = serde_json::from_slice(json)?;
             Hash::default().with(pairs.iter().map(|(field, value)| (field.bytes(), value.bytes()))).bytes().clone()
@@ -54,50 +56,6 @@ pub fn from_json(kind: Kind, json: &[u8]) -> serde_json::Result<Bytes> {
         }
     };
     super::check(kind, &bytes).map(|()| bytes).map_err(de::Error::custom)
-}
-
-struct JsonBytes<'a>(&'a [u8]);
-
-impl Serialize for JsonBytes<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match std::str::from_utf8(self.0) {
-            Ok(text) => serializer.serialize_str(text),
-            Err(_) => serializer.collect_map([("base64", STANDARD.encode(self.0))]),
-        }
-    }
-}
-
-#[derive(Default)]
-struct JsonText(Vec<u8>);
-
-impl JsonText {
-    fn bytes(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl<'de> Deserialize<'de> for JsonText {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Self::default())
-    }
-}
-
-impl<'de> Visitor<'de> for JsonText {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string, or an object with base64")
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<Self, E> {
-        Ok(Self(text.into()))
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
-        let entry = map.next_entry::<String, String>()?.filter(|(name, _)| name == "base64");
-        let (_, text) = entry.ok_or_else(|| de::Error::missing_field("base64"))?;
-        STANDARD.decode(text).map(Self).map_err(de::Error::custom)
-    }
 }
 
 /// Fields and values, in their order.

@@ -1,6 +1,6 @@
-//! Hashes, lists, sets and sorted sets. Pure.
+//! Hashes, lists, sets, sorted sets and streams. Pure.
 //!
-//! Commands know the four types by their methods alone. A small collection is *flat*: the bytes of one value (`cells.rs`). A large one
+//! Commands know the types by their methods alone. A small collection is *flat*: the bytes of one value (`cells.rs`). A large one
 //! is *paged* (`paged/`). Opening a collection reads its header and nothing else. A change returns a new collection.
 //!
 //! Bytes from outside go through [`check`]. Unchecked garbage yields wrong elements, and never a panic.
@@ -11,12 +11,14 @@ mod element;
 mod form;
 mod hash;
 mod json;
+mod json_bytes;
 mod list;
 pub mod paged;
 mod portions;
 pub mod rdb;
 mod set;
 mod sorted_set;
+pub mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -34,9 +36,10 @@ pub use self::json::{from_json, to_json};
 pub use self::list::List;
 pub use self::set::Set;
 pub use self::sorted_set::SortedSet;
+use self::stream::Stream;
 use crate::types::{Kind, Value};
 
-/// What the four types have in common. The default is the empty one, which is never stored.
+/// What the types have in common. The default is the empty one, which is never stored.
 pub trait Collection: Default + Clone + 'static {
     const KIND: Kind;
 
@@ -53,7 +56,7 @@ pub trait Collection: Default + Clone + 'static {
         matches!(self.form(), Form::Paged(_))
     }
 
-    /// How many fields, elements or members it has.
+    /// How many fields, elements or members it has. Of a stream, how many cells.
     fn len(&self) -> usize {
         self.form().len(Self::KIND)
     }
@@ -91,17 +94,18 @@ pub fn check(kind: Kind, bytes: &Bytes) -> Result<(), Malformed> {
         Kind::Hash => hash::check(&cells()?),
         Kind::Set => set::check(&cells()?),
         Kind::SortedSet => sorted_set::check(&cells()?),
+        Kind::Stream => Stream(Form::Flat(cells()?)).check(),
     }
 }
 
-/// How many fields, elements or members a flat collection has.
+/// The [count](Form::count) of a flat collection.
 pub fn len(kind: Kind, bytes: &Bytes) -> usize {
-    Form::Flat(Cells::or_empty(bytes)).len(kind)
+    Form::Flat(Cells::or_empty(bytes)).count(kind)
 }
 
-/// How many fields, elements or members a collection of either form has.
+/// The [count](Form::count) of a collection of either form.
 pub fn len_of(value: &Value) -> Result<usize, Malformed> {
-    Ok(Form::without_pages(value)?.len(value.kind()))
+    Ok(Form::without_pages(value)?.count(value.kind()))
 }
 
 /// The bytes of a value, with about those of its pages.
@@ -119,6 +123,7 @@ pub fn redis_encoding(value: &Value) -> &'static str {
         |count, length| !value.is_paged() && cells.len() <= count && cells.iter().all(|cell| cell.len() <= length);
     match value.kind() {
         Kind::String => "raw",
+        Kind::Stream => "stream",
         Kind::List if value.is_paged() || value.as_bytes().len() > 8 * 1024 => "quicklist",
         Kind::Hash if !fits(2 * 512, 64) => "hashtable",
         Kind::Set if !value.is_paged() && Set(Form::Flat(cells.clone())).as_few_integers().is_some() => "intset",

@@ -1,6 +1,7 @@
 //! A large collection as a row of flat ones, each of which one transaction can add to another.
 
 use super::form::Form;
+use super::stream::Stream;
 use super::{Collection as _, Hash, Set};
 use crate::types::Kind;
 
@@ -43,8 +44,11 @@ impl Form {
         portions
     }
 
-    /// The bytes of the longest field, value, element or member of a flat one.
+    /// The bytes of the longest field, value, element, member or entry of a flat one.
     pub fn longest(&self, kind: Kind) -> usize {
+        if kind == Kind::Stream {
+            return Stream(self.clone()).longest();
+        }
         let elements = (0..self.len(kind)).map(|place| self.element(kind, place));
         elements.map(|element| element.name.len().max(element.value.len())).max().unwrap_or(0)
     }

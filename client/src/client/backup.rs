@@ -21,7 +21,7 @@ pub const COPY_BEGINS_WITHIN: Duration = Duration::from_secs(15 * 60);
 const PIECE_WITHIN: Duration = Duration::from_secs(60);
 
 /// The latest format of shard files that this client asks for.
-pub(super) const FILE_FORMAT: u32 = 3;
+pub(super) const FILE_FORMAT: u32 = 4;
 
 /// What there is to back up.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

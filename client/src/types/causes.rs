@@ -24,7 +24,12 @@ impl Causes {
         "sortstore", "sadd", "srem", "spop", "sinterstore", "sunionstore", "sdiffstore", "zadd", "zincr", "zrem",
         "zremrangebyscore", "zremrangebyrank", "zremrangebylex", "zpopmin", "zpopmax", "zinterstore", "zunionstore",
         "zdiffstore", "zrangestore", "georadiusstore", "geosearchstore", "expire", "persist", "copy_to", "rename_to", "restore",
+        "xadd", "xtrim", "xdel", "xsetid", "xgroup-create", "xgroup-destroy", "xgroup-setid", "xgroup-createconsumer",
+        "xgroup-delconsumer", Self::UNANNOUNCED,
     ];
+
+    /// Of a change for which Redis has no event, such as that of `XACK`.
+    pub const UNANNOUNCED: &str = "unannounced";
 
     /// These and the event `name`, if there is such an event.
     #[must_use]

@@ -20,6 +20,8 @@ pub enum Kind {
     /// Members in the order of their scores.
     #[serde(rename = "zset")]
     SortedSet,
+    /// Entries in the order of their ids, and the groups that read them.
+    Stream,
 }
 
 impl Kind {
@@ -32,13 +34,14 @@ impl Kind {
             Self::List => "list",
             Self::Set => "set",
             Self::SortedSet => "zset",
+            Self::Stream => "stream",
         }
     }
 
     /// The type of this name, in upper or lower case.
     #[must_use]
     pub fn named(name: &[u8]) -> Option<Self> {
-        let all = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet];
+        let all = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
         all.into_iter().find(|kind| name.eq_ignore_ascii_case(kind.name().as_bytes()))
     }
 

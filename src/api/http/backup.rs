@@ -4,7 +4,8 @@
 //! where none is named. `GET /v1/backup/{org}/{ns}?consistency=` answers with a whole SQLite database, or 404.
 //! `consistency` is `quorum` by default: the copy has every write that any node acknowledged before the request. `local`
 //! takes this node's copy, where that is sound and whole. With `salvage=true` beside it the answer is whatever the node has, and the
-//! header `Outrigger-Flaw` says what is wrong with that. A copy with pages is given only to a caller that says `format=3`.
+//! header `Outrigger-Flaw` says what is wrong with that. A copy with pages is given only to a caller that says `format=3`,
+//! and one with streams `format=4`.
 
 use std::io;
 
@@ -24,7 +25,6 @@ use crate::api::command::{Consistency, named_org};
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::blocking;
-use crate::store::ShardCopy;
 use crate::types::Flaw;
 
 /// How much of a copy is read at once.
@@ -73,10 +73,9 @@ pub(super) async fn copy(guest: Guest, request: Request) -> Result<Response, Api
     };
     let copied = copied.ok_or_else(|| ApiError::NotFound(format!("there is no shard {shard}")))?;
     // Earlier programs would leave the pages out of a repository, and say nothing.
-    if copied.copy.has_pages() && options.format < ShardCopy::FORMAT_PAGES {
-        let format = ShardCopy::FORMAT_PAGES;
+    if let Some(format) = copied.copy.format().filter(|format| *format > options.format) {
         return Err(ApiError::Invalid(format!(
-            "shard {shard} has large collections, so its file is of format {format}: back it up with an outrigger as new as this \
+            "shard {shard} has large collections or streams, so its file is of format {format}: back it up with an outrigger as new as this \
              node, or add format={format} to the request"
         )));
     }

@@ -35,7 +35,7 @@ pub(super) fn kind_of_put(in_query: Option<Kind>, headers: &HeaderMap) -> Result
     let Some(header) = headers.get(TYPE) else { return Ok(in_query.unwrap_or_default()) };
     Kind::named(header.as_bytes()).filter(|kind| in_query.is_none_or(|other| other == *kind)).ok_or_else(|| {
         ApiError::Invalid(
-            "Outrigger-Type: want string, hash, list, set or zset, and no other type in the query".to_owned(),
+            "Outrigger-Type: want string, hash, list, set, zset or stream, and no other type in the query".to_owned(),
         )
     })
 }

@@ -65,7 +65,7 @@ pub(super) async fn add(guest: Guest, request: Request) -> Result<Response, ApiE
     let PortionOptions { kind, offset, timeout } = request::query(request.uri())?;
     let upload = upload_in(request.uri(), timeout.as_deref(), &guest)?;
     if kind.is_string() {
-        return Err(ApiError::Invalid("type=string: want hash, list, set or zset".to_owned()));
+        return Err(ApiError::Invalid("type=string: want hash, list, set, zset or stream".to_owned()));
     }
     // Before the body takes up room.
     guest.check(Want::Write(&upload.shard))?;

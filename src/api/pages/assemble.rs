@@ -31,7 +31,7 @@ impl ApiError {
     pub(in crate::api) fn too_large_to_assemble(kind: Kind) -> Self {
         Self::TooLarge(format!(
             "the {kind} takes more than {ASSEMBLED_BYTES_MAX} bytes, the most that HTTP reads at once: read it in parts over the \
-             Redis protocol (HSCAN, SSCAN, ZSCAN, LRANGE)"
+             Redis protocol (HSCAN, SSCAN, ZSCAN, LRANGE, XRANGE)"
         ))
     }
 }

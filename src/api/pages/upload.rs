@@ -193,7 +193,7 @@ fn unwritten(error: ApiError) -> ApiError {
 
 /// Whether the upload has `portion` already, as its last. Refuses one that is neither that nor the next.
 fn is_repeated(staged: Form, offset: usize, kind: Kind, portion: &Form) -> Result<bool, ApiError> {
-    let (length, more) = (staged.len(kind), portion.len(kind));
+    let (length, more) = (staged.count(kind), portion.count(kind));
     // Names may have been there before.
     let fits = |added| if kind == Kind::List { added == more } else { added <= more };
     match length.checked_sub(offset) {
@@ -229,7 +229,7 @@ fn extend(
             let is_repeated = is_repeated(before.clone(), offset, kind, &form);
             reader.check()?;
             if is_repeated? {
-                return Ok((None, before.len(kind)));
+                return Ok((None, before.count(kind)));
             }
             form = before.extended(kind, &form);
         }
@@ -241,7 +241,7 @@ fn extend(
     scratch.write_pages(writes.into_iter().collect())?;
     let mut transaction = scratch.transaction();
     transaction.then.extend(scratch.page_changes());
-    Ok((Some(transaction), form.len(kind)))
+    Ok((Some(transaction), form.count(kind)))
 }
 
 /// Each step counts as one write.

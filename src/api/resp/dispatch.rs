@@ -223,7 +223,8 @@ impl Connection {
             Several::Blocking(pop) => {
                 self.count_as_worker(&pop);
                 self.reads_ahead = self.guest.presence().is_over_tcp();
-                self.start(Order::Alone, Class::Write, bytes, context.pop(pop, self.session.id));
+                let class = if pop.wait.awaited.is_read() { Class::Read } else { Class::Write };
+                self.start(Order::Alone, class, bytes, context.pop(pop, self.session.id));
             }
             Several::PutEach(pairs) if sequence.is_none() => {
                 self.start(Order::Alone, Class::Write, bytes, context.put_each(pairs));

@@ -242,7 +242,9 @@ impl Notifications {
 
 fn event_names(event: &Event) -> Vec<&'static str> {
     match &event.op {
-        Op::Put(value) if value.causes().names().next().is_some() => value.causes().names().collect(),
+        Op::Put(value) if value.causes().names().next().is_some() => {
+            value.causes().names().filter(|name| *name != Causes::UNANNOUNCED).collect()
+        }
         // Not `set`, which listeners answer with `GET`.
         Op::Put(value) if value.is_collection() => vec!["restore"],
         Op::Put(_) => vec!["set"],

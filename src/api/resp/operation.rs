@@ -5,7 +5,7 @@
 
 use std::cell::OnceCell;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -21,6 +21,7 @@ use crate::api::error::ApiError;
 use crate::api::limits::INTEGER_BYTES_MAX;
 use crate::api::pages::{PageReader, PageSupply};
 use crate::api::scratch::Scratch;
+use crate::collections::stream::StreamId;
 use crate::store::update::{Change, InvalidChange, Outcome, Update, Verdict};
 use crate::types::{KEY_BYTES_LIMIT, Key, Kind, ShardId, Value};
 
@@ -56,17 +57,43 @@ pub(super) enum Several {
     Blocking(Arc<BlockingPop>),
 }
 
+/// The most keys that one command waits for. Each takes an alarm of the feed. Celery names four for each queue.
+pub(super) const WAITED_KEYS_MAX: usize = 1_024;
+
 /// What a blocking command waits for.
 pub(super) struct Wait {
-    /// One of these has to have a value of `kind`.
+    /// One of these has to have what is `awaited`.
     pub(super) keys: Vec<Key>,
-    pub(super) kind: Kind,
+    pub(super) awaited: Awaited,
     /// Where it puts what it takes.
     pub(super) target: Option<Key>,
     /// The command that puts back what it takes. None with a `target`.
     pub(super) put_back: Option<&'static str>,
     /// None waits for ever.
     pub(super) timeout: Option<Duration>,
+}
+
+pub(super) enum Awaited {
+    /// A list or a sorted set. A try takes from one key.
+    Element(Kind),
+    /// An entry of a stream behind the id for its key. That of `$` is set when the wait begins. A try only reads.
+    EntryAfter(Arc<[OnceLock<StreamId>]>),
+    /// An entry that the group has not been given, or the end of the group. A try takes up to `count` from each key.
+    Undelivered { group: Vec<u8>, count: usize },
+}
+
+impl Awaited {
+    pub(super) fn is_element_of(&self, kind: Kind) -> bool {
+        matches!(self, Self::Element(wanted) if *wanted == kind)
+    }
+
+    pub(super) fn is_of_streams(&self) -> bool {
+        !matches!(self, Self::Element(_))
+    }
+
+    pub(super) fn is_read(&self) -> bool {
+        matches!(self, Self::EntryAfter(_))
+    }
 }
 
 pub(super) struct BlockingPop {

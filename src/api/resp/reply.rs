@@ -252,6 +252,17 @@ impl<'a> Reply<'a> {
         }
     }
 
+    /// The head of a map, which is an array of pairs in RESP2. Each begins with [`Reply::pair_of_map`].
+    pub(super) fn map_of_pairs(&mut self, count: usize) {
+        self.length(if self.version == Version::Resp2 { b'*' } else { b'%' }, count);
+    }
+
+    pub(super) fn pair_of_map(&mut self) {
+        if self.version == Version::Resp2 {
+            self.array(2);
+        }
+    }
+
     /// The head of a set; its `length` elements follow. An array in RESP2.
     pub(super) fn set(&mut self, length: usize) {
         match self.version {

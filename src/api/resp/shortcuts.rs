@@ -19,6 +19,7 @@ use super::operation::{
 use super::reply::{Reply, check_reply_bytes};
 use super::watched::Watched;
 use crate::api::admission::budget::{Budget, ITEM_STEPS, READ_STEPS, SMALL_STEPS_MAX, Slice};
+use crate::api::admission::work_memory::MemoryUse;
 use crate::api::command::{Address, Consistency};
 use crate::api::error::ApiError;
 use crate::api::scratch::Scratch;
@@ -29,6 +30,9 @@ use crate::types::{Ballot, Key, ShardId, Value};
 
 /// The most keys of one command under way at once.
 const FAN_OUT_MAX: usize = 64;
+
+/// The most keys of a query that are read at once. All of its rows together are bounded as a reply is.
+const QUERIED_AT_ONCE_MAX: usize = 16;
 
 /// What it takes to write one key of many.
 const KEY_STEPS: usize = 8 * ITEM_STEPS;
@@ -145,8 +149,14 @@ impl Context {
     }
 
     async fn rows_of(&self, keys: &[Key]) -> Result<BTreeMap<Key, Row>, ApiError> {
-        let rows = try_join_all(keys.iter().map(|key| self.get(key.clone()))).await?;
-        Ok(keys.iter().zip(rows).filter_map(|(key, row)| Some((key.clone(), row?))).collect())
+        let (mut rows, mut bytes) = (BTreeMap::new(), 0);
+        for some in keys.chunks(QUERIED_AT_ONCE_MAX) {
+            let read = try_join_all(some.iter().map(|key| self.get(key.clone()))).await?;
+            bytes += read.iter().map(|row| length_of(row.as_ref())).sum::<usize>();
+            check_reply_bytes(bytes)?;
+            rows.extend(some.iter().zip(read).filter_map(|(key, row)| Some((key.clone(), row?))));
+        }
+        Ok(rows)
     }
 
     fn scratch(&self, rows: &BTreeMap<Key, Row>) -> Scratch {
@@ -167,6 +177,7 @@ impl Context {
             let (scratch, program, supply) = (self.scratch(&rows), Arc::clone(&program), Arc::clone(&pages));
             let (version, keyspace) = (self.version, self.keyspace.clone());
             let work = move |budget: &Budget| {
+                supply.memory.hold(MemoryUse::Rows, scratch.bytes())?;
                 let mut scratch = scratch.clone();
                 let mut work = Workspace::new(&mut scratch, budget, &keyspace, &supply, None);
                 Answered::unless_stopped(version, |reply| work.command(|work| program(work, reply)))

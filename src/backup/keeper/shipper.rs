@@ -13,7 +13,7 @@ use super::lease::{BackupLease, RENEW_EVERY};
 use super::parts::{FAILING_MAX, KeeperParts, millis};
 use super::tap::ChangeTap;
 use crate::backup::error::BackupError;
-use crate::backup::format::{BackupId, ChangeSlice, SegmentName, SegmentNumber};
+use crate::backup::format::{BackupId, ChangeSlice, FORMAT, SegmentName, SegmentNumber};
 use crate::backup::repository::Repository;
 use crate::replication::Replicator as _;
 use crate::types::ShardId;
@@ -196,8 +196,8 @@ impl<'a> Shipper<'a> {
             *unconfirmed = (!slices.is_empty()).then(|| (name, Arc::new(slices)));
         }
         if let Some((name, slices)) = unconfirmed.clone() {
-            let has_pages = slices.iter().any(ChangeSlice::has_pages);
-            self.repository.write(name.within(self.history), slices, has_pages).await?;
+            let format = slices.iter().map(ChangeSlice::format).fold(FORMAT, u8::max);
+            self.repository.write(name.within(self.history), slices, format).await?;
             *unconfirmed = None;
             self.queue.lock().next = name.place.next();
         }

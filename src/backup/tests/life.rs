@@ -120,7 +120,7 @@ impl Life {
         let shards = vec![(id(namespace), vec![(1, SavedRow::new(Key::parse("k").unwrap(), value, Lead::NONE))])];
         let slices = vec![ChangeSlice { unchanged_until: millis - 1, millis, shards, behind: Vec::new() }];
         let name = SegmentName { place: self.next, millis }.within(self.maker.history.unwrap());
-        self.site.repository.write(name, slices, false).await.unwrap();
+        self.site.repository.write(name, slices, super::super::format::FORMAT).await.unwrap();
         self.next = self.next.next();
         self.moments.extend((self.skew == 0).then(|| (millis, self.state.clone(), self.key_number)));
     }

@@ -65,7 +65,7 @@ impl Site {
         let shards = vec![(shard(), vec![(position, row)])];
         let slices = vec![ChangeSlice { unchanged_until: millis - 100, millis, shards, behind: Vec::new() }];
         let name = SegmentName { place: segment(number), millis }.within(history(1));
-        self.repository.write(name, slices, false).await.unwrap();
+        self.repository.write(name, slices, super::format::FORMAT).await.unwrap();
     }
 
     async fn restore(&self, at: Option<i64>) -> Result<(Content, Vec<String>), BackupError> {

@@ -1,7 +1,7 @@
 //! Large collections: trees of *pages*, each page a row of its own under an internal key.
 //!
 //! ```text
-//!   the key's row: the head        format: 2 │ life, 8 bytes │ next page, 8 │ carried, 4 │ cells: the top node of each tree
+//!   the key's row: the head        format: 2 │ life, 8 bytes │ next page, 8 │ carried, 4 │ cells: the top node of each tree, a stream's header
 //!                                     │ changes move down when there are enough of them
 //!   a page: the root               changes │ children
 //!                                   ┌─┴─────────┐
@@ -11,7 +11,7 @@
 //!
 //! A change rewrites the head, which holds the last few. When it is full, the head and the pages that change are written by one
 //! transaction. Every node counts the cells below it, so a rank is found on one way down. A list has one tree in its own order, and a
-//! hash or a set one by name. A sorted set has one by score and one by name.
+//! hash or a set one by name. A sorted set has one by score and one by name. A stream has one by the bytes of its cells.
 //!
 //! Pages are overwritten where they lie. A pointer names the *stamp* of its page, so a reader notices any other version of it.
 
@@ -21,6 +21,7 @@ mod named;
 mod names;
 mod node;
 mod scores;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -64,6 +65,8 @@ pub struct Paged {
     tree: Tree,
     /// Of a sorted set: its members with their scores.
     by_name: Option<Tree>,
+    /// Of a stream: its first cell.
+    header: Option<Bytes>,
 }
 
 /// What to write beside a head, in the same transaction.
@@ -101,7 +104,8 @@ impl Paged {
             Ok(Tree::new(life, Rc::clone(source), top))
         };
         let by_name = (kind == Kind::SortedSet).then(|| tree(1)).transpose()?;
-        Ok(Self { tree: tree(0)?, by_name, next_page, carried, head })
+        let header = (kind == Kind::Stream).then(|| tops.shared(1));
+        Ok(Self { tree: tree(0)?, by_name, header, next_page, carried, head })
     }
 
     pub(super) fn head(&self) -> &Bytes {
@@ -109,7 +113,7 @@ impl Paged {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.tree.len()
+        usize::from(self.header.is_some()) + self.tree.len()
     }
 
     /// About what its elements take, each counted once.
@@ -127,11 +131,14 @@ impl Paged {
     }
 
     fn with_tree(&self, tree: Tree) -> Self {
-        Self { head: self.head.clone(), tree, by_name: self.by_name.clone(), ..*self }
+        Self { head: self.head.clone(), tree, by_name: self.by_name.clone(), header: self.header.clone(), ..*self }
     }
 
     pub(super) fn element(&self, kind: Kind, place: usize) -> Element<'_> {
-        element_of(kind, self.tree.get(place))
+        match (&self.header, place) {
+            (Some(header), 0) => Element::plain(header),
+            (header, _) => element_of(kind, self.tree.get(place - usize::from(header.is_some()))),
+        }
     }
 
     pub(super) fn walk(
@@ -141,7 +148,16 @@ impl Paged {
         is_reverse: bool,
         mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>,
     ) {
-        self.tree.walk(places, is_reverse, &mut |cell| visit(element_of(kind, cell)));
+        let header = self.header.as_deref().filter(|_| places.contains(&0)).map(Element::plain);
+        let [start, end] = [places.start, places.end].map(|place| place.saturating_sub(self.header.is_some().into()));
+        let mut flow = header.filter(|_| !is_reverse).map_or(ControlFlow::Continue(()), &mut visit);
+        if flow.is_continue() {
+            self.tree.walk(start..end, is_reverse, &mut |cell| {
+                flow = visit(element_of(kind, cell));
+                flow
+            });
+        }
+        let _ = header.filter(|_| is_reverse && flow.is_continue()).map(visit);
     }
 
     /// Hands `visit` elements by the CRC-32C of their names, from `start` on, until it breaks off and that checksum is done. Returns the next.
@@ -194,7 +210,7 @@ impl Paged {
             bytes
         };
         let more: usize = self.trees().filter(|_| is_carried).map(|tree| tree.top.changes.bytes()).sum();
-        head_of(self.tree.life, self.next_page, self.carried + more, self.trees().map(top))
+        head_of(self.tree.life, self.next_page, self.carried + more, self.trees().map(top), self.header.as_deref())
     }
 
     /// A head without changes, and the pages that took them.
@@ -204,7 +220,7 @@ impl Paged {
 
     fn flushed_within(&self, bounds: NodeBounds, kind: Kind, stamp: u64) -> (Bytes, PageWrites) {
         let flush = begin(kind, self.tree.life, &*self.tree.source, bounds, stamp, self.next_page);
-        finish(flush, self.trees().map(|tree| (Some(&tree.top), &tree.top.changes)))
+        finish(flush, self.trees().map(|tree| (Some(&tree.top), &tree.top.changes)), self.header.as_deref())
     }
 
     /// The head and the pages of a new life that holds these elements.
@@ -226,9 +242,11 @@ impl Paged {
             ],
             Kind::Hash | Kind::Set => vec![sorted(|element| named_cell(element.name, element.value))],
             Kind::List | Kind::String => vec![Changes::of(elements.clone().map(|element| element.name))],
+            Kind::Stream => vec![Changes::of(elements.clone().skip(1).map(|cell| cell.name))],
         };
+        let header = elements.clone().next().filter(|_| kind == Kind::Stream).map(|cell| cell.name);
         let flush = begin(kind, life, &NoPages, BOUNDS, stamp, ROOT_PAGES.len() as u64);
-        finish(flush, trees.iter().map(|cells| (None, cells)))
+        finish(flush, trees.iter().map(|cells| (None, cells)), header)
     }
 }
 
@@ -238,7 +256,7 @@ fn weight_of(Tree { top, .. }: &Tree) -> usize {
 
 fn element_of(kind: Kind, cell: &[u8]) -> Element<'_> {
     match kind {
-        Kind::List | Kind::String => Element::plain(cell),
+        Kind::List | Kind::Stream | Kind::String => Element::plain(cell),
         Kind::Hash | Kind::Set => {
             let (name, value) = name_and_value(cell);
             Element::pair(name, value)
@@ -258,6 +276,7 @@ fn begin(kind: Kind, life: Life, source: &dyn PageSource, bounds: NodeBounds, st
 fn finish<'a>(
     mut flush: Flush<'_>,
     trees: impl Iterator<Item = (Option<&'a TreeNode>, &'a Changes)>,
+    header: Option<&[u8]>,
 ) -> (Bytes, PageWrites) {
     let tops: Vec<_> = trees.zip(ROOT_PAGES).map(|((top, changes), root)| flush.tree(root, top, changes)).collect();
     let Flush { life, next_page, written, free, cut_off, .. } = flush;
@@ -266,14 +285,21 @@ fn finish<'a>(
     let notes =
         cut_off.into_iter().map(|top| (life.cut_off_key(top.page), Some(top.stamp.to_be_bytes().to_vec().into())));
     let rows = written.chain(freed).chain(notes).collect();
-    (head_of(life, next_page, 0, tops.into_iter()), PageWrites { life, rows })
+    (head_of(life, next_page, 0, tops.into_iter(), header), PageWrites { life, rows })
 }
 
-fn head_of(life: Life, next_page: u64, carried: usize, tops: impl Iterator<Item = Vec<u8>>) -> Bytes {
+fn head_of(
+    life: Life,
+    next_page: u64,
+    carried: usize,
+    tops: impl Iterator<Item = Vec<u8>>,
+    header: Option<&[u8]>,
+) -> Bytes {
     let mut head =
         [&[FORMAT][..], &life.0.to_be_bytes(), &next_page.to_be_bytes(), &narrow(carried).to_be_bytes()].concat();
     let mut cells = CellsBuilder::default();
     tops.for_each(|top| cells.push(&top));
+    header.into_iter().for_each(|header| cells.push(header));
     cells.write(&mut head);
     head.into()
 }

@@ -7,6 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
+use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamConsumer, StreamId};
 use crate::collections::{Collection, Form, Hash, List, Set, SortedSet, Storing};
 
 const TINY: NodeBounds = NodeBounds { leaf_bytes_max: 96, changes_bytes_max: 120, children_max: 4 };
@@ -158,6 +159,48 @@ fn a_paged_list_is_as_a_flat_one() {
         },
         |flat, paged, name| assert_eq!(paged.name(name.len() * 3), flat.name(name.len() * 3)),
     );
+}
+
+#[test]
+fn a_paged_stream_is_as_a_flat_one() {
+    let change = |stream: &Stream, adds, names: &[&[u8]], random: &mut StdRng| {
+        let mut edit = stream.edit();
+        let (group, last) = ([b'g', random.random_range(0..3)], stream.header().last_id.millis);
+        let any_id = |random: &mut StdRng| StreamId { millis: random.random_range(0..=last), sequence: 0 };
+        match (adds, random.random_range(0..8)) {
+            (true, 0..5) => {
+                let ids = (last + 1..).map(|millis| StreamId { millis, sequence: 0 });
+                ids.zip(names).for_each(|(id, name)| _ = edit.set_entry(id, [*name, *name].into_iter()));
+            }
+            (true, _) => {
+                edit.set_group(ConsumerGroup {
+                    name: group.to_vec(),
+                    last_delivered_id: any_id(random),
+                    entries_read: None,
+                });
+                for name in names {
+                    let consumer = name[..1].to_vec();
+                    edit.set_consumer(&group, StreamConsumer { name: consumer.clone(), seen_at: 1, active_at: None });
+                    edit.set_pending(&group, PendingEntry { id: any_id(random), consumer, ..Default::default() });
+                }
+            }
+            (false, 0) => edit.remove_group(&group),
+            (false, 1) => edit.remove_consumer(&group, b"1"),
+            (false, 2..5) => edit.trim(names.len().min(stream.header().length / 2)),
+            (false, _) => {
+                for id in names.iter().map(|_| any_id(random)) {
+                    _ = (edit.remove_pending(&group, id), edit.delete_entry(id));
+                }
+            }
+        }
+        edit.finish()
+    };
+    beside_flat(change, |flat: &Stream, paged, name| {
+        let id = StreamId::parse(name, 0).unwrap();
+        assert_eq!((paged.entries_after(id), paged.groups()), (flat.entries_after(id), flat.groups()));
+        assert_eq!(paged.pending(b"g\0", Some(&name[..1])), flat.pending(b"g\0", Some(&name[..1])));
+        assert_eq!(paged.pending_entry(b"g\x01", id), flat.pending_entry(b"g\x01", id));
+    });
 }
 
 #[test]

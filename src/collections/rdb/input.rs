@@ -8,7 +8,7 @@ pub enum Unreadable {
     /// Of the dump around the object.
     WrongChecksum,
     Malformed,
-    /// Such as a stream.
+    /// Such as a module's.
     OtherType,
     /// Reading stopped at so many bytes.
     TooLarge {

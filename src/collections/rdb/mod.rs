@@ -1,16 +1,21 @@
 //! Values as Redis' files keep them, for `DUMP` and `RESTORE`: a byte for the type, and the object.
 //!
-//! It writes the plain forms, which Redis 4 and later read. It reads those, and the packed forms of Redis 2.6 to 7.2.
+//! It writes the plain forms, which Redis 4 and later read, and streams as Redis 7.2 does. It reads those, and the packed forms of Redis 2.6 to 7.2.
 
 mod input;
+mod output;
 mod packed;
+mod stream;
 
 use bytes::Bytes;
 
 use self::input::RdbInput;
 pub use self::input::Unreadable;
+use self::output::{write_number, write_string};
 use self::packed::Unpacked;
-use super::cells::{Cells, narrow};
+use self::stream::{STREAM, STREAM_ACTIVE, STREAM_COUNTED};
+use super::cells::Cells;
+use super::stream::Stream;
 use super::{Collection, Form, Hash, List, Set, SortedSet};
 use crate::types::Kind;
 
@@ -42,13 +47,18 @@ pub fn write(kind: Kind, bytes: &Bytes) -> Vec<u8> {
         Kind::List => LIST,
         Kind::Set => SET,
         Kind::SortedSet => ZSET,
+        Kind::Stream => STREAM_ACTIVE,
     });
     if kind == Kind::String {
         write_string(bytes, &mut out);
         return out;
     }
-    write_length(super::len(kind, bytes), &mut out);
     let cells = Cells::or_empty(bytes);
+    if kind == Kind::Stream {
+        stream::write(&Stream(Form::Flat(cells)), &mut out);
+        return out;
+    }
+    write_number(super::len(kind, bytes) as u64, &mut out);
     if kind == Kind::SortedSet {
         for (score, member) in SortedSet(Form::Flat(cells)).entries() {
             write_string(member, &mut out);
@@ -60,17 +70,9 @@ pub fn write(kind: Kind, bytes: &Bytes) -> Vec<u8> {
     out
 }
 
-fn write_string(bytes: &[u8], out: &mut Vec<u8>) {
-    write_length(bytes.len(), out);
-    out.extend_from_slice(bytes);
-}
-
-fn write_length(length: usize, out: &mut Vec<u8>) {
-    match narrow(length).to_be_bytes() {
-        [0, 0, 0, low @ ..0x40] => out.push(low),
-        [0, 0, high @ ..0x40, low] => out.extend([0x40 | high, low]),
-        [a, b, c, d] => out.extend([0x80, a, b, c, d]),
-    }
+/// Whether the object is a stream in a form that can be read.
+pub fn is_stream(object: &[u8]) -> bool {
+    matches!(object, [STREAM | STREAM_COUNTED | STREAM_ACTIVE, ..])
 }
 
 /// The value in an object. Time and memory go by `bytes_max`, whatever the object claims.
@@ -88,10 +90,12 @@ pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> 
         LIST | LIST_ZIPLIST | LIST_ZIPLISTS | LIST_LISTPACKS => Kind::List,
         SET | SET_INTSET | SET_LISTPACK => Kind::Set,
         ZSET | ZSET_TEXT | ZSET_ZIPLIST | ZSET_LISTPACK => Kind::SortedSet,
+        _ if is_stream(object) => Kind::Stream,
         _ => return Err(Unreadable::OtherType),
     };
     let bytes = match kind {
         Kind::String => input.string(bytes_max)?.into_owned().into(),
+        Kind::Stream => stream::read(form, &mut input, bytes_max)?,
         _ => assemble(kind, form, &unpack(form, &mut input, Unpacked::within(kind, bytes_max, names_max))?)
             .ok_or(Unreadable::Malformed)?,
     };
@@ -132,7 +136,7 @@ fn assemble(kind: Kind, form: u8, items: &Unpacked) -> Option<Bytes> {
         _ => std::str::from_utf8(bytes).ok()?.parse().ok(),
     };
     let (bytes, width) = match kind {
-        Kind::String => return None,
+        Kind::String | Kind::Stream => return None,
         Kind::List => (List::default().spliced(0..0, items.iter()).bytes().clone(), 1),
         Kind::Set => (Set::default().with(items.iter()).bytes().clone(), 1),
         Kind::Hash => (Hash::default().with(pairs).bytes().clone(), 2),

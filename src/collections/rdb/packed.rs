@@ -26,7 +26,7 @@ impl Unpacked {
         let items_max = match kind {
             Kind::Set => names_max,
             Kind::Hash | Kind::SortedSet => names_max.saturating_mul(2),
-            Kind::List | Kind::String => usize::MAX,
+            Kind::List | Kind::Stream | Kind::String => usize::MAX,
         };
         Self { bytes: Vec::new(), bounds: vec![0], kind, stored_bytes: 0, bytes_max, items_max }
     }

@@ -42,16 +42,13 @@ static NUMBER: AtomicU64 = AtomicU64::new(0);
 pub struct ShardCopy {
     file: Box<dyn File>,
     bytes: u64,
-    has_pages: bool,
+    format: Option<i64>,
 }
 
 impl ShardCopy {
-    /// The format that a reader of a copy with pages has to know.
-    pub(crate) const FORMAT_PAGES: i64 = schema::FORMAT_PAGES;
-
-    /// Whether it has rows of internal keys.
-    pub(crate) fn has_pages(&self) -> bool {
-        self.has_pages
+    /// The format that its reader has to know, if it has pages or streams.
+    pub(crate) fn format(&self) -> Option<i64> {
+        self.format
     }
 
     /// The size of the database, in bytes.
@@ -106,8 +103,8 @@ pub(in crate::store) fn copy(shard: &Shard, is_wanted: &dyn Fn() -> bool) -> Res
     // A connection of its own: those that are lent belong to reads that take microseconds.
     let from = schema::open_reader(made.disk, shard.path())?;
     let untorn = || snapshot(shard, &from).map(|(snapshot, was_torn)| (!was_torn).then_some(snapshot));
-    let has_pages = fill(&shard.untorn(untorn)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
-    made.into_copy(has_pages)
+    let format = fill(&shard.untorn(untorn)?, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    made.into_copy(format)
 }
 
 /// Copies `shard`, also where it stays torn; true where it did.
@@ -122,8 +119,8 @@ pub(super) fn copy_even_if_torn(
     let made = Named::beside(shard.config(), &[shard.path()])?;
     let from = schema::open_reader(made.disk, shard.path())?;
     let (snapshot, was_torn) = snapshot(shard, &from)?;
-    let has_pages = fill(&snapshot, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
-    Ok((made.into_copy(has_pages)?, was_torn))
+    let format = fill(&snapshot, &made, shard.context().lead(), is_wanted).map_err(or_full)?;
+    Ok((made.into_copy(format)?, was_torn))
 }
 
 /// All of the shard at one moment, and whether it was torn then.
@@ -158,8 +155,8 @@ fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull)
 }
 
-/// Copies all pages, in one read transaction, and makes the copy do without a log. True where it has rows of internal keys.
-fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() -> bool) -> Result<bool, Error> {
+/// Copies all pages, in one read transaction, and makes the copy do without a log. Returns [`ShardCopy::format`].
+fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() -> bool) -> Result<Option<i64>, Error> {
     let failed = || Error::sqlite("copying a shard to", &to.path);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut conn = schema::open_on(to.disk, &to.path, flags).map_err(failed())?;
@@ -179,7 +176,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
     drop(backup);
     lay_over(&mut conn, overlay, gc_floor).map_err(failed())?;
     tell_dates(&conn, lead).map_err(failed())?;
-    let has_pages = queries::has_internal_keys(&conn).map_err(failed())?;
+    let format = queries::format_of_rows(&conn).map_err(failed())?;
     // That was true of this node's copy, among its peers; a node that restores it has to compare anew.
     schema::unmark_whole(&conn).map_err(failed())?;
     let mode: String = conn.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(failed())?;
@@ -187,7 +184,7 @@ fn fill(from: &Snapshot<'_>, to: &Named<'_>, lead: Lead, is_wanted: &dyn Fn() ->
         let why = format!("its journal mode stays {mode:?}, want \"delete\"");
         return Err(Error::UnusableFile { path: to.path.clone(), why });
     }
-    conn.close().map(|()| has_pages).map_err(|(_, error)| failed()(error))
+    conn.close().map(|()| format).map_err(|(_, error)| failed()(error))
 }
 
 /// A backup tells the dates at which values expire.
@@ -219,10 +216,10 @@ impl<'a> Named<'a> {
         Ok(Self { disk, path })
     }
 
-    pub(super) fn into_copy(self, has_pages: bool) -> Result<ShardCopy, Error> {
+    pub(super) fn into_copy(self, format: Option<i64>) -> Result<ShardCopy, Error> {
         let file = self.disk.open(&self.path).map_err(|source| Error::io("opening", &self.path, source))?;
         let bytes = file.bytes().map_err(|source| Error::io("looking at", &self.path, source))?;
-        Ok(ShardCopy { file, bytes, has_pages })
+        Ok(ShardCopy { file, bytes, format })
     }
 }
 

@@ -99,11 +99,11 @@ impl Shard {
             to.execute_batch("COMMIT")?;
             lay_over(&mut to, &overlay, Ballot::ZERO)?;
             tell_dates(&to, self.context().lead())?;
-            let has_pages = queries::has_internal_keys(&to)?;
-            to.close().map(|()| has_pages).map_err(|(_, error)| error)
+            let format = queries::format_of_rows(&to)?;
+            to.close().map(|()| format).map_err(|(_, error)| error)
         };
-        let has_pages = fill().map_err(Error::sqlite("copying a shard to", &made.path))?;
-        if is_wanted() { made.into_copy(has_pages) } else { Err(Error::Closed) }
+        let format = fill().map_err(Error::sqlite("copying a shard to", &made.path))?;
+        if is_wanted() { made.into_copy(format) } else { Err(Error::Closed) }
     }
 }
 

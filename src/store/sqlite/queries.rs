@@ -145,6 +145,14 @@ pub(crate) fn has_internal_keys(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare("SELECT 1 FROM kv WHERE key >= char(0) AND key < char(1)")?.exists([])
 }
 
+/// The format of shard files that it takes to back up all rows, if that is a later one than that of small collections.
+pub(crate) fn format_of_rows(conn: &Connection) -> rusqlite::Result<Option<i64>> {
+    if conn.prepare("SELECT 1 FROM outrigger_type CROSS JOIN kv USING (key, upd) WHERE type = 'stream'")?.exists([])? {
+        return Ok(Some(super::schema::FORMAT_STREAMS));
+    }
+    Ok(has_internal_keys(conn)?.then_some(super::schema::FORMAT_PAGES))
+}
+
 /// Clients' rows with a value, expired or not.
 pub(crate) fn key_count(conn: &Connection) -> rusqlite::Result<u64> {
     conn.query_row(KEY_COUNT, [], |row| row.get(0).map(i64::unsigned_abs))

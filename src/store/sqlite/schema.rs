@@ -22,8 +22,10 @@ pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 const FORMAT_STRINGS: i64 = 1;
 /// The format of a file that has held a collection, which builds before would serve as a string.
 pub(crate) const FORMAT_COLLECTIONS: i64 = 2;
-/// The format of a file that has held internal keys. A higher one is refused.
+/// The format of a file that has held internal keys.
 pub(crate) const FORMAT_PAGES: i64 = 3;
+/// The format of a file that has held a stream. A higher one is refused.
+pub(crate) const FORMAT_STREAMS: i64 = 4;
 /// A log that is used anew is cut to this size, in bytes.
 const WAL_BYTES_KEPT: i64 = 4 * 1024 * 1024;
 /// Prepared statements that a connection keeps.
@@ -272,8 +274,9 @@ fn missing_tables(conn: &Connection) -> rusqlite::Result<Vec<&'static str>> {
 
 fn check_format(conn: &Connection, path: &Path) -> Result<(), Error> {
     let format = meta(conn, "format").map_err(Error::sqlite("reading the format of", path))?;
-    if format > FORMAT_PAGES {
-        let why = format!("format {format} is newer than this version's {FORMAT_PAGES}; use the version that wrote it");
+    if format > FORMAT_STREAMS {
+        let why =
+            format!("format {format} is newer than this version's {FORMAT_STREAMS}; use the version that wrote it");
         return Err(Error::UnusableFile { path: path.to_owned(), why });
     }
     Ok(())

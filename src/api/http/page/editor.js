@@ -42,7 +42,8 @@ function fill(stored) {
   const isNew = opened.key === null, type = stored?.type ?? at("type").value;
   const putBack = readersPlace(at("value"));
   // A type without a table of its own is shown as the JSON that the node makes of it.
-  const input = COLUMNS[type] ? collectionInput(type, stored?.bytes, opened.view, onEdit) : stringInput(stored?.bytes, onEdit);
+  const input = COLUMNS[type] ? collectionInput(type, stored?.bytes, opened.view, onEdit)
+    : type === "stream" ? streamInput(stored?.bytes, opened.view, onEdit) : stringInput(stored?.bytes, onEdit);
   Object.assign(opened, { stored, type, input, rival: undefined, isEdited: false });
   at("key").replaceChildren(...(isNew ? ["New key"] : visible(opened.key)));
   at("value").replaceChildren(input.node);

@@ -19,6 +19,7 @@ const SCRIPT: &str = concat!(
     include_str!("text.js"),
     include_str!("api.js"),
     include_str!("values.js"),
+    include_str!("stream.js"),
     include_str!("editor.js"),
     include_str!("main.js"),
 );

@@ -10,7 +10,7 @@ const EDITED_CHARS_MAX = 1100 * 1024;
 const FILE_BYTES_MAX = 12 * 1024 * 1024;
 
 const COLUMNS = { hash: ["field", "value"], list: ["element"], set: ["member"], zset: ["member", "score"] };
-const TYPE_NAMES = { string: "string", hash: "hash", list: "list", set: "set", zset: "sorted set" };
+const TYPE_NAMES = { string: "string", hash: "hash", list: "list", set: "set", zset: "sorted set", stream: "stream" };
 
 /* A text area would turn \r into \n, and hide other control characters. */
 const isPlain = (datum) => typeof datum === "string" && !/[\0-\x08\x0b-\x1f\x7f]/.test(datum);

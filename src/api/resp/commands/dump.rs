@@ -141,7 +141,9 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
         work.take_time_for_many()?;
         work.budget.pay(restore_steps(dumped.len()))?;
         let MemoryBounds { transaction: max, held, .. } = *work.supply.memory_bounds();
-        work.hold(MemoryUse::Copies, UNPACKED_COPIES * max.min(UNPACKED_TIMES_MAX * dumped.len()))?;
+        // The dump of a stream names a field once for a hundred entries.
+        let unpacked = if rdb::is_stream(&dumped) { max } else { max.min(UNPACKED_TIMES_MAX * dumped.len()) };
+        work.hold(MemoryUse::Copies, UNPACKED_COPIES * unpacked)?;
         let names_max = held / HELD_ELEMENT_BYTES;
         let flat = match undump_within(&dumped, max, names_max) {
             Ok(flat) => flat,
@@ -234,7 +236,7 @@ mod tests {
         let line = |dumped: &[u8]| refusal_of(undump(dumped, 100).unwrap_err(), 100).line;
         assert_eq!(line(b""), "ERR DUMP payload version or checksum are wrong");
         assert_eq!(line(b"\x00\x01w\x06\x00\x07\xe5\xa62\xecm\xb6]"), "ERR DUMP payload version or checksum are wrong");
-        assert_eq!(line(&sealed(b"\x0f\x01\x01v")), "ERR Bad data format: this type cannot be restored here");
+        assert_eq!(line(&sealed(b"\x07\x01\x01v")), "ERR Bad data format: this type cannot be restored here");
         for object in [&b"\x00"[..], b"\x00\x02v", b"\x00\xc4v", b"\x00\xc3\x02\x03\x20\x00", b"\x00\xc3\x01\x01\x05"] {
             assert_eq!(line(&sealed(object)), "ERR Bad data format", "{object:?}");
         }

@@ -91,6 +91,7 @@ fn describe(spec: &Spec, reply: &mut Reply<'_>) {
         "list" => "@list",
         "set" => "@set",
         "sorted-set" => "@sortedset",
+        "stream" => "@stream",
         "geo" => "@geo",
         "bitmap" => "@bitmap",
         "pubsub" => "@pubsub",
@@ -118,7 +119,10 @@ fn key_specs(spec: &Spec, reply: &mut Reply<'_>) {
             reply.bulk(stage.as_bytes());
             reply.map(2);
             ["type", kind, "spec"].iter().for_each(|word| reply.bulk(word.as_bytes()));
-            reply.map(numbers.len());
+            reply.map(numbers.len() + usize::from(kind == "keyword"));
+            if kind == "keyword" {
+                ["keyword", "STREAMS"].iter().for_each(|word| reply.bulk(word.as_bytes()));
+            }
             for (name, number) in numbers {
                 reply.bulk(name.as_bytes());
                 reply.integer(*number);
@@ -137,6 +141,10 @@ fn key_specs(spec: &Spec, reply: &mut Reply<'_>) {
                 ("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]),
             ]);
         }
+        Some(MovableKeys::Streams(from)) => tell([
+            ("keyword", &[("startfrom", from as i64)]),
+            ("range", &[("lastkey", -1), ("keystep", 1), ("limit", 2)]),
+        ]),
         Some(MovableKeys::Stored(_)) => tell([("unknown", &[]); 2]),
         None => {}
     }
@@ -175,6 +183,10 @@ fn key_places(spec: &Spec, args: Args<'_>) -> Option<Vec<usize>> {
             places.extend(
                 options.take_while(|place| place + 1 < args.len()).filter(stores).last().map(|place| place + 1),
             );
+        }
+        Some(MovableKeys::Streams(from)) => {
+            let first = (from..args.len() - 2).find(|place| args.is(*place, "STREAMS"))? + 1;
+            places.extend(first..first + (args.len() - first) / 2);
         }
         None => {}
     }

@@ -1,7 +1,7 @@
 //! Commands on keys, whatever their values are. Pure.
 
 use super::introspection::help;
-use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, Spec, TWO_KEYS};
+use super::spec::{ALL_KEYS, NO_KEY, O_1, O_KEYS, ONE_KEY, SECOND_KEY, Spec, TWO_KEYS};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, database, integer, syntax};
 use crate::api::resp::keyspace::one_database;
 use crate::api::resp::operation::{Answer, Several, Tally};
@@ -24,7 +24,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     Spec::new("touch", -2, "readonly", ALL_KEYS, exists)
         .about("generic", "3.2.1", O_KEYS, "How many of the keys there are, as EXISTS does"),
     Spec::new("type", 2, "readonly", ONE_KEY, type_of)
-        .about("generic", "1.0.0", O_1, "The type of a key: string, hash, list, set, zset or none"),
+        .about("generic", "1.0.0", O_1, "The type of a key: string, hash, list, set, zset, stream or none"),
     Spec::new("rename", 3, "write", TWO_KEYS, |a, l| rename(a, l, true))
         .about("generic", "1.0.0", O_1, "Gives a key another name, whatever had it"),
     Spec::new("renamenx", 3, "write", TWO_KEYS, |a, l| rename(a, l, false))
@@ -33,26 +33,23 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("generic", "6.2.0", O_1, "Copies a value to another key"),
     Spec::new("object", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("generic", "2.2.3", "Depends on the subcommand", "Commands about how a value is kept"),
-    Spec::new("object|encoding", 3, "readonly", SECOND, |a, l| object(a, l, encoding))
+    Spec::new("object|encoding", 3, "readonly", SECOND_KEY, |a, l| object(a, l, encoding))
         .about("generic", "2.2.3", O_1, "How Redis would keep the value"),
-    Spec::new("object|freq", 3, "readonly", SECOND, |a, l| object(a, l, |_, reply| reply.error(NO_FREQUENCY)))
+    Spec::new("object|freq", 3, "readonly", SECOND_KEY, |a, l| object(a, l, |_, reply| reply.error(NO_FREQUENCY)))
         .about("generic", "4.0.0", O_1, "An error: nobody counts reads"),
     Spec::new("object|help", 2, "", NO_KEY, |_, _| Ok(help("object")))
         .about("generic", "6.2.0", O_1, "The subcommands of OBJECT"),
-    Spec::new("object|idletime", 3, "readonly", SECOND, |a, l| object(a, l, |_, reply| reply.error(NO_IDLE_TIME)))
+    Spec::new("object|idletime", 3, "readonly", SECOND_KEY, |a, l| object(a, l, |_, reply| reply.error(NO_IDLE_TIME)))
         .about("generic", "2.2.3", O_1, "An error: reads leave no trace on keys"),
-    Spec::new("object|refcount", 3, "readonly", SECOND, |a, l| object(a, l, |_, reply| reply.integer(1)))
+    Spec::new("object|refcount", 3, "readonly", SECOND_KEY, |a, l| object(a, l, |_, reply| reply.integer(1)))
         .about("generic", "2.2.3", O_1, "1 for every value"),
     Spec::new("memory", -2, "", NO_KEY, |_, _| Err(syntax()))
         .about("server", "4.0.0", "Depends on the subcommand", "Commands about the size of a value"),
     Spec::new("memory|help", 2, "", NO_KEY, |_, _| Ok(help("memory")))
         .about("server", "4.0.0", O_1, "The subcommands of MEMORY"),
-    Spec::new("memory|usage", -3, "readonly", SECOND, memory_usage)
+    Spec::new("memory|usage", -3, "readonly", SECOND_KEY, memory_usage)
         .about("server", "4.0.0", O_1, "The bytes of a key and its value"),
 ];
-
-/// The key behind a subcommand.
-const SECOND: (i64, i64, i64) = (2, 2, 1);
 
 /// The longest value that Redis keeps in one piece with its header, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;

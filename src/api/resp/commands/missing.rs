@@ -1,8 +1,7 @@
 //! The commands of Redis 7.2 that are not here, and what their errors say behind Redis' words. Pure.
 
 const TYPES: &str = "\
-    pfadd pfcount pfdebug pfmerge pfselftest xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange \
-    xread xreadgroup xrevrange xsetid xtrim";
+    pfadd pfcount pfdebug pfmerge pfselftest";
 const FUNCTIONS: &str = "\
     fcall fcall_ro function";
 const OTHERS: &str = "\
@@ -13,7 +12,7 @@ const OTHERS: &str = "\
     restore-asking save script|debug script|kill shutdown slaveof swapdb sync";
 
 const REASONS: [(&str, &str); 5] = [
-    (TYPES, "has no streams and no HyperLogLog"),
+    (TYPES, "has no HyperLogLog"),
     (FUNCTIONS, "has scripts (EVAL), but no functions"),
     ("wait waitaof", "answers a write once a majority has it, unless it is local"),
     ("config|set", "takes its settings from a file, and sends keyspace events without being asked"),

@@ -9,6 +9,8 @@ pub(super) type KeyPlaces = (i64, i64, i64);
 
 pub(super) const NO_KEY: KeyPlaces = (0, 0, 0);
 pub(super) const ONE_KEY: KeyPlaces = (1, 1, 1);
+/// The key behind a subcommand.
+pub(super) const SECOND_KEY: KeyPlaces = (2, 2, 1);
 pub(super) const TWO_KEYS: KeyPlaces = (1, 2, 1);
 pub(super) const ALL_KEYS: KeyPlaces = (1, -1, 1);
 
@@ -19,6 +21,8 @@ pub(super) enum MovableKeys {
     Counted(usize),
     /// One may follow `STORE` among the options, which begin at this place.
     Stored(usize),
+    /// They are the first half of what follows `STREAMS`, which is at this place or behind it.
+    Streams(usize),
 }
 
 /// Redis calls these commands fast.
@@ -99,6 +103,10 @@ impl Spec {
 
     pub(super) const fn may_store(self, options: usize) -> Self {
         Self { movable: Some(MovableKeys::Stored(options)), ..self }
+    }
+
+    pub(super) const fn names_streams(self, from: usize) -> Self {
+        Self { movable: Some(MovableKeys::Streams(from)), is_for_scripts: true, ..self }
     }
 
     pub(super) const fn blocking(self) -> Self {

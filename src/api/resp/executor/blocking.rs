@@ -1,31 +1,33 @@
 //! Blocking pops. One first tries its keys in order. Then it waits in their lines, and holds nothing else.
 //!
 //! A batch of this node that leaves an element serves the waiters in the same write. For elements that come any other way, a task
-//! watches each key, and queues one try for each element that it sees.
+//! watches each key, and queues one try for each element that it sees. Readers of streams wait in the same lines, and that task serves them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all};
 use tokio::sync::Notify;
 
 use super::command::{CommandResult, QueuedCommand, ended_early};
+use super::readiness::Readiness;
 use super::runner::{spawn_unless_stopped, submit};
 use super::waiters::Waiter;
+use crate::api::access::Want;
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::{ApiError, Written};
 use crate::api::presence::client_hung_up;
 use crate::api::resp::context::{Answered, Context};
-use crate::api::resp::operation::BlockingPop;
+use crate::api::resp::operation::{Awaited, BlockingPop, Program, WAITED_KEYS_MAX};
 use crate::api::resp::workers::is_outage;
-use crate::collections::Form;
+use crate::collections::stream::Stream;
+use crate::collections::{Collection as _, Form};
 use crate::replication::register::OnLoss;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
-use crate::types::{ShardId, Value};
+use crate::types::{Kind, ShardId, Value};
 
-/// The most keys that one command waits for. Each takes an alarm of the feed. Celery names four for each queue.
-const WAITED_KEYS_MAX: usize = 1_024;
 /// Up to so many keys are tried one by one. Of more, those that seem empty are read together first.
 const TRIED_KEYS_MAX: usize = 4;
 /// How long waiters are left alone after this node could not serve them.
@@ -53,7 +55,12 @@ impl Context {
         let table = &self.shared.executor.blocked;
         let (began, begun) = (self.guest.monotonic(), table.begin_pop(client, self.keyspace.shard.clone()));
         let sources = self.sources(&pop)?;
-        sources.iter().try_for_each(|at| self.check_edit(at))?;
+        if pop.wait.awaited.is_read() {
+            sources.iter().try_for_each(|at| self.guest.check(Want::Read(&at.shard)))?;
+            Box::pin(self.set_last_ids(&pop)).await?;
+        } else {
+            sources.iter().try_for_each(|at| self.check_edit(at))?;
+        }
         match self.try_in_order(&pop, &sources).await {
             Ok(Some(answered)) => return Ok(answered),
             Err(why) if !is_outage(&why) => return Err(why),
@@ -93,10 +100,49 @@ impl Context {
         Ok(Answered { has_blocked: true, is_last: is_last || answered.is_last, ..answered })
     }
 
+    /// Has each `$` of an `XREAD` stand for the last id that its stream has now.
+    async fn set_last_ids(&self, pop: &BlockingPop) -> Result<(), ApiError> {
+        let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
+        for (key, id) in pop.wait.keys.iter().zip(&**ids).filter(|(_, id)| id.get().is_none()) {
+            let value = match self.get(key.clone()).await {
+                Err(why) if is_outage(&why) => self.local_value(&self.keyspace.address(key.clone())?).await?,
+                row => row?.map(|row| row.value),
+            };
+            let form =
+                value.filter(|value| value.kind() == Kind::Stream).and_then(|value| Form::without_pages(&value).ok());
+            id.get_or_init(|| Stream::of(form.unwrap_or_default()).header().last_id);
+        }
+        Ok(())
+    }
+
+    /// One try. One that may write has its place in the schedule on return.
+    fn try_at(
+        &self,
+        source: Address,
+        pop: &Arc<BlockingPop>,
+        has_blocked: bool,
+    ) -> impl Future<Output = CommandResult> + use<> {
+        if pop.wait.awaited.is_read() {
+            return Either::Left(Box::pin(self.clone().try_to_read(Arc::clone(pop))));
+        }
+        Either::Right(submit(&QueuedCommand::pop(self.clone(), source, Arc::clone(pop), has_blocked), None))
+    }
+
+    async fn try_to_read(self, pop: Arc<BlockingPop>) -> CommandResult {
+        let (keys, has_found) = (pop.wait.keys.clone(), Arc::new(AtomicBool::new(false)));
+        let noted = Arc::clone(&has_found);
+        let program: Program =
+            Box::new(move |work, reply| (pop.program)(work, reply).map(|found| noted.store(found, Ordering::Relaxed)));
+        let answered = self.query(keys, program).await?;
+        Ok(has_found.load(Ordering::Relaxed).then_some(answered))
+    }
+
     /// Tries each key once, until one has an element.
     async fn try_in_order(&self, pop: &Arc<BlockingPop>, sources: &[Address]) -> CommandResult {
         let (executor, service) = (&self.shared.executor, self.guest.service());
         let is_quiet = |at: &Address| self.guest.value_bytes(at) == Some(0) && !executor.is_in_use(at, service);
+        // One try is at all streams.
+        let sources = if pop.wait.awaited.is_of_streams() { sources.get(..1).unwrap_or_default() } else { sources };
         let mut rest = sources;
         while let Some(first) = rest.first().filter(|_| !executor.blocked.is_withheld()) {
             let many = rest.iter().take(if sources.len() > TRIED_KEYS_MAX { SMALL_KEYS_MAX } else { 0 });
@@ -107,8 +153,7 @@ impl Context {
                 continue;
             }
             for at in run {
-                let first_try = QueuedCommand::pop(self.clone(), at.clone(), Arc::clone(pop), false);
-                if let Some(answered) = submit(&first_try, None).await? {
+                if let Some(answered) = self.try_at(at.clone(), pop, false).await? {
                     return Ok(Some(answered));
                 }
             }
@@ -135,9 +180,9 @@ impl Context {
             let why = format!("a command waits for at most {WAITED_KEYS_MAX} keys; this one names {}", keys.len());
             return Err(ApiError::TooLarge(why));
         }
-        if let Some(target) = &pop.wait.target {
-            // Refuses a target in another shard.
-            self.gather(keys.iter().chain([target]).collect(), false)?;
+        if pop.wait.target.is_some() || pop.wait.awaited.is_of_streams() {
+            // Refuses keys of several shards.
+            self.gather(keys.iter().chain(&pop.wait.target).collect(), false)?;
         }
         let mut seen = BTreeSet::new();
         keys.iter().filter(|key| seen.insert(*key)).map(|key| self.keyspace.address(key.clone())).collect()
@@ -164,21 +209,18 @@ impl Context {
     }
 
     async fn serve(&self, at: &Address, waiters: &[Arc<Waiter>]) -> Look {
-        let value = match self.local_value(at).await {
-            Ok(Some(value)) if value.is_collection() => value,
-            Ok(_) => return Look::Idle,
-            Err(_) => return Look::Failed,
-        };
-        let elements = Form::without_pages(&value).map_or(1, |form| form.len(value.kind()));
-        let table = &self.shared.executor.blocked;
-        let mut wanting = waiters.iter().filter(|waiter| waiter.pop.wait.kind == value.kind() && table.is_free(waiter));
-        let mut tries = Vec::new();
-        while tries.len() < elements
-            && let Some(waiter) = wanting.next()
-        {
+        let Ok(value) = self.local_value(at).await else { return Look::Failed };
+        let waits = waiters.iter().map(|waiter| &waiter.pop.wait);
+        let mut ready = Readiness::new(self.guest.service(), at, value.as_ref(), waits);
+        let (table, mut tries) = (&self.shared.executor.blocked, Vec::new());
+        for waiter in waiters {
+            if !ready.serves(&waiter.pop.wait, &at.key) || !table.is_free(waiter) {
+                continue;
+            }
             let source = self.first_source(waiter, at).await;
-            let queued = table.reserve_and(waiter, |reserved| submit(&reserved.try_at(source), None));
+            let queued = table.reserve_and(waiter, || waiter.context.try_at(source, &waiter.pop, true));
             let Some((reserved, result)) = queued else { continue };
+            ready.take(&waiter.pop.wait);
             tries.push(async move {
                 let result = result.await;
                 (result.is_err(), reserved.end_try(result))
@@ -194,8 +236,9 @@ impl Context {
 
     /// The first of the waiter's keys that has an element here. `ready` has one.
     async fn first_source(&self, waiter: &Waiter, ready: &Address) -> Address {
+        let Awaited::Element(kind) = waiter.pop.wait.awaited else { return ready.clone() };
         for at in waiter.sources.iter().take_while(|at| *at != ready) {
-            if matches!(self.local_value(at).await, Ok(Some(value)) if value.kind() == waiter.pop.wait.kind) {
+            if matches!(self.local_value(at).await, Ok(Some(value)) if value.kind() == kind) {
                 return at.clone();
             }
         }

@@ -1,6 +1,6 @@
 //! A command as the executor has it, and the way of its reply.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub(super) struct QueuedCommand {
 pub(super) enum CommandWork {
     /// It makes the value longer by `growth` bytes at most.
     Edit { single: Single, growth: usize },
-    /// One try, at one of its keys. The client `has_blocked` if it is not the first.
+    /// One try, at one of its keys or at all of its streams. The client `has_blocked` if it is not the first.
     Pop { pop: Arc<BlockingPop>, has_blocked: bool },
     /// It answers nil unless the `watched` keys have these versions.
     Atomic { batch: CommandBatch, watched: BTreeMap<Key, RowVersion> },
@@ -105,8 +105,12 @@ impl QueuedCommand {
     }
 
     pub(super) fn pop(context: Context, from: Address, pop: Arc<BlockingPop>, has_blocked: bool) -> Arc<Self> {
-        let target = pop.wait.target.clone().filter(|target| *target != from.key);
-        let keys = [from.key].into_iter().chain(target).collect();
+        let keys = if pop.wait.awaited.is_of_streams() {
+            pop.wait.keys.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect()
+        } else {
+            let target = pop.wait.target.clone().filter(|target| *target != from.key);
+            [from.key].into_iter().chain(target).collect()
+        };
         Self::new(context, from.shard, keys, CommandWork::Pop { pop, has_blocked })
     }
 

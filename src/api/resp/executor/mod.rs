@@ -27,6 +27,7 @@ mod older_nodes;
 mod origin;
 mod outage;
 mod outbound;
+mod readiness;
 mod receipt;
 mod runner;
 mod schedule;

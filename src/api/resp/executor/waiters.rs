@@ -214,15 +214,17 @@ impl BlockedClients {
     pub(super) fn reserve_first(&self, ready: &[(Address, Kind)]) -> Option<(ReservedWaiter, Address)> {
         let by_key = self.by_key.lock();
         let first_at = |(at, kind): &(Address, Kind)| {
-            let wanting = by_key.get(at)?.waiters.iter().filter(|(_, waiter)| waiter.pop.wait.kind == *kind);
+            let wanting =
+                by_key.get(at)?.waiters.iter().filter(|(_, waiter)| waiter.pop.wait.awaited.is_element_of(*kind));
             wanting
                 .take_while(|(_, waiter)| !waiter.has_queued_try.load(Ordering::Relaxed))
                 .find(|(_, waiter)| waiter.is_free())
         };
         let first = ready.iter().filter_map(first_at).min_by_key(|(ticket, _)| **ticket);
         let (_, waiter) = first.filter(|_| !self.is_withheld())?;
-        let is_ready =
-            |source: &&Address| ready.iter().any(|(at, kind)| at == *source && *kind == waiter.pop.wait.kind);
+        let is_ready = |source: &&Address| {
+            ready.iter().any(|(at, kind)| at == *source && waiter.pop.wait.awaited.is_element_of(*kind))
+        };
         Some((waiter.reserve()?, waiter.sources.iter().find(is_ready)?.clone()))
     }
 
@@ -236,12 +238,12 @@ impl BlockedClients {
     pub(super) fn reserve_and<T>(
         &self,
         waiter: &Arc<Waiter>,
-        queue: impl FnOnce(&ReservedWaiter) -> T,
+        queue: impl FnOnce() -> T,
     ) -> Option<(ReservedWaiter, T)> {
         let _table = self.by_key.lock();
         let reserved = waiter.reserve()?;
         waiter.has_queued_try.store(true, Ordering::Relaxed);
-        let queued = queue(&reserved);
+        let queued = queue();
         Some((reserved, queued))
     }
 

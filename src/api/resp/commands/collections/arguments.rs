@@ -1,8 +1,9 @@
 //! Counts, scores and ranges, as Redis reads and refuses them.
 
 use std::ops::Range;
+use std::time::Duration;
 
-use crate::api::resp::args::{Args, Refusal, integer, syntax, until_nul};
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax, until_nul};
 use crate::api::resp::numbers::leading;
 use crate::api::resp::parse::parse_i64;
 
@@ -21,6 +22,16 @@ pub(super) fn pop_count(args: Args<'_>) -> Result<Option<usize>, Refusal> {
         return Err(syntax());
     }
     args.from(2).next().map(|word| at_least(0, word, "value is out of range, must be positive")).transpose()
+}
+
+/// How long a command waits. 0 is for ever.
+pub(super) fn timeout_of_millis(millis: i64, limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
+    match millis {
+        ..0 => refuse("timeout is negative"),
+        0 => Ok(None),
+        millis if millis.checked_add(limits.time() / 1_000_000).is_none() => refuse("timeout is out of range"),
+        millis => Ok(Some(Duration::from_millis(millis.unsigned_abs()))),
+    }
 }
 
 /// An integer whose sign says which way to go.

@@ -1,4 +1,4 @@
-//! Commands on hashes, lists, sets and sorted sets. Pure.
+//! Commands on hashes, lists, sets, sorted sets and streams. Pure.
 //!
 //! `typed.rs` opens a key's collection, saves it, and pays for both. The families know a collection by its methods alone.
 
@@ -17,6 +17,7 @@ pub(super) mod sets;
 pub(super) mod sort;
 pub(super) mod sorted_sets;
 mod sphere;
+pub(super) mod streams;
 mod typed;
 
 pub(super) use typed::HELD_ELEMENT_BYTES;

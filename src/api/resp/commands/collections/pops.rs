@@ -3,14 +3,14 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::arguments::{at_least, double_or, pop_count, refuse};
+use super::arguments::{at_least, double_or, pop_count, timeout_of_millis};
 use super::listing::{Listed, list_each, names, scored};
 use super::lists::Extremity::{First, Last};
 use super::lists::{Extremity, outermost, pushed};
 use super::typed::{Adds, Ran, check_listed, edit};
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{KeyPlaces, NO_KEY, O_LOG, ONE_KEY, Spec, TWO_KEYS};
-use crate::api::resp::operation::{Wait, Workspace};
+use crate::api::resp::operation::{Awaited, Wait, Workspace};
 use crate::api::resp::reply::Reply;
 use crate::api::resp::request::Request;
 use crate::api::resp::spelling::bytes_of;
@@ -171,12 +171,7 @@ fn pop_sorted(args: Args<'_>, limits: Limits<'_>, end: Extremity) -> Result<Requ
 /// Seconds, of which 0 is for ever.
 fn timeout(word: &[u8], limits: Limits<'_>) -> Result<Option<Duration>, Refusal> {
     let millis = (double_or(word, "timeout is not a float or out of range")? * 1_000.0).ceil();
-    match millis as i64 {
-        ..0 => refuse("timeout is negative"),
-        0 => Ok(None),
-        millis if millis.checked_add(limits.time() / 1_000_000).is_none() => refuse("timeout is out of range"),
-        millis => Ok(Some(Duration::from_millis(millis.unsigned_abs()))),
-    }
+    timeout_of_millis(millis as i64, limits)
 }
 
 /// A command that takes from one of `keys`, and waits if it has `seconds`. `pop` returns false where it has found nothing.
@@ -194,7 +189,10 @@ fn taking<C: Poppable>(
     Ok(match seconds {
         Some(seconds) => {
             let put_back = target.is_none().then(|| C::adder(end));
-            Request::blocking(Wait { keys, kind: C::KIND, target, put_back, timeout: timeout(seconds, limits)? }, run)
+            Request::blocking(
+                Wait { keys, awaited: Awaited::Element(C::KIND), target, put_back, timeout: timeout(seconds, limits)? },
+                run,
+            )
         }
         None => Request::atomic(keys.into_iter().chain(target).collect(), move |work, reply| {
             work.scratch.set_freeing(true);

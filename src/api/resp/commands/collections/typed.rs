@@ -233,7 +233,7 @@ pub(super) fn check_listed(reply: &Reply<'_>) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn argument_steps(words: &LineWords) -> usize {
+pub(super) fn argument_steps(words: &LineWords) -> usize {
     words.weight() + 2 * ELEMENT_STEPS * words.args().from(2).len()
 }
 
@@ -259,10 +259,10 @@ pub(super) fn read<C: Collection>(
     ))
 }
 
-/// `HLEN`, `LLEN`, `SCARD` and `ZCARD`.
+/// `HLEN`, `LLEN`, `SCARD`, `ZCARD` and `XLEN`.
 pub(super) fn length<C: Collection>(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::read(limits.key(args.at(1))?, |value, reply| match opened::<C>(value, Form::without_pages) {
-        Ok(collection) => reply.count(collection.len()),
+        Ok(collection) => reply.count(collection.form().count(C::KIND)),
         Err(refusal) => reply.refusal(&refusal),
     }))
 }
@@ -333,6 +333,17 @@ pub(super) fn edit<C: Collection>(
     adds: Adds,
     change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
 ) -> Result<Request, Refusal> {
+    edit_at(1, args, limits, adds, change)
+}
+
+/// Changes the collection that the argument at `place` names.
+pub(super) fn edit_at<C: Collection>(
+    place: usize,
+    args: Args<'_>,
+    limits: Limits<'_>,
+    adds: Adds,
+    change: impl Fn(&C, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+) -> Result<Request, Refusal> {
     let growth = match adds {
         Adds::Nothing => 0,
         // With room for a score.
@@ -340,7 +351,7 @@ pub(super) fn edit<C: Collection>(
     };
     let longest = if growth > 0 { args.from(2).map(<[u8]>::len).max().unwrap_or(0) } else { 0 };
     let words = LineWords::copy(args);
-    Ok(Request::edit(limits.key(args.at(1))?, growth, move |key, work, reply| {
+    Ok(Request::edit(limits.key(args.at(place))?, growth, move |key, work, reply| {
         work.check_element(longest)?;
         if words.args().len() > PAGED_ARGUMENTS_IN_USUAL_TIME
             && work.scratch.get(key).is_some_and(|value| value.is_paged())

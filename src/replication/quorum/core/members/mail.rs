@@ -132,10 +132,10 @@ impl Members {
     }
 }
 
-/// Clients wait for a list or sorted set that is new, or that their own node has taken from last.
+/// Clients wait for a list, sorted set or stream that is new, or that their own node has taken from last.
 fn may_wake(op: &Op, ballot: Ballot, before: Option<&StoredRow>) -> bool {
     let kind_of = |op: &Op| op.value().filter(|value| !value.has_expired(ballot.nanos())).map(Value::kind);
-    matches!(kind_of(op), Some(Kind::List | Kind::SortedSet))
+    matches!(kind_of(op), Some(Kind::List | Kind::SortedSet | Kind::Stream))
         && before.is_none_or(|row| kind_of(&row.op) != kind_of(op) || row.ballot.slot() != ballot.slot())
 }
 

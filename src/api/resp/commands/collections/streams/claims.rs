@@ -1,0 +1,263 @@
+//! The pending entries of a group: acknowledging them, listing them, and giving them to another consumer.
+
+use super::super::arguments::refuse;
+use super::super::typed::{Adds, Editor, Ran, check_listed, edit, query};
+use super::common::{
+    AskingConsumer, answer_entry, answer_id, id_range, named_group, not_negative, range_start, strict_id, strict_ids,
+};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, shown, syntax};
+use crate::api::resp::commands::spec::{O_ANSWERED, O_LOG, ONE_KEY, Spec};
+use crate::api::resp::operation::Workspace;
+use crate::api::resp::parse::parse_i64;
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
+use crate::types::Causes;
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("xack", -4, "write", ONE_KEY, |a, l| edit(a, l, Adds::Nothing, acknowledge))
+        .about("stream", "5.0.0", O_LOG, "Acknowledges entries, so that they are pending no more"),
+    Spec::new("xpending", -3, "readonly", ONE_KEY, pending)
+        .about("stream", "5.0.0", O_ANSWERED, "The pending entries of a group"),
+    Spec::new("xclaim", -6, "write", ONE_KEY, |a, l| edit(a, l, Adds::Arguments, claim))
+        .about("stream", "5.0.0", O_LOG, "Gives pending entries to another consumer"),
+    Spec::new("xautoclaim", -6, "write", ONE_KEY, claim_idle)
+        .about("stream", "6.2.0", O_ANSWERED, "Gives a consumer the entries that have been pending for long"),
+];
+
+const AUTOCLAIM_COUNT_DEFAULT: usize = 100;
+const AUTOCLAIM_COUNT_MAX: i64 = i64::MAX / 16;
+/// `XAUTOCLAIM` looks at so many pending entries for each that it may claim.
+const AUTOCLAIM_LOOKS: usize = 10;
+
+fn acknowledge(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+    let (group, mut acknowledged) = (editor.args.at(2), 0);
+    if stream.group(group).is_some() {
+        let (ids, mut edit) = (strict_ids(editor.args, 3)?, stream.edit());
+        editor.work.pay_pending(ids.len(), group.len())?;
+        acknowledged = ids.into_iter().filter(|id| edit.remove_pending(group, *id)).count();
+        editor.work.save_edit(editor.key, edit, Causes::UNANNOUNCED)?;
+    }
+    reply.count(acknowledged);
+    Ok(())
+}
+
+fn pending(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    match args.len() {
+        3 => return query(args, limits, summary),
+        6..=9 => {}
+        _ => return Err(syntax()),
+    }
+    let (idle_min, first) = if args.is(3, "IDLE") { (integer(args.at(4))?, 5) } else { (0, 3) };
+    if args.len() < first + 3 {
+        return Err(syntax());
+    }
+    let (count, ids) = (not_negative(integer(args.at(first + 2))?), id_range(args.at(first), args.at(first + 1))?);
+    query(args, limits, move |stream: &Stream, args, work, reply| {
+        let (group, consumer, now) = (named_group(stream, args)?.name, args.from(first + 3).next(), work.millis());
+        let mut listed = Vec::new();
+        for place in stream.pending_in(&group, consumer, &ids) {
+            if listed.len() == count {
+                break;
+            }
+            work.pay_each(1)?;
+            listed.extend(Some(stream.pending_at(place)).filter(|pending| is_idle(pending, idle_min, now)));
+        }
+        reply.array(listed.len());
+        for PendingEntry { id, consumer, delivered_at, deliveries } in listed {
+            reply.array(4);
+            answer_id(id, reply);
+            reply.bulk(&consumer);
+            reply.integer(now.saturating_sub(delivered_at).max(0));
+            reply.integer(deliveries);
+            check_listed(reply)?;
+        }
+        Ok(())
+    })
+}
+
+/// How many entries are pending, the first and the last, and how many each consumer has.
+fn summary(stream: &Stream, args: Args<'_>, work: &mut Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
+    let group = named_group(stream, args)?.name;
+    let (places, consumers) = (stream.pending(&group, None), stream.consumers(&group));
+    work.pay_pending(consumers.len(), 0)?;
+    reply.array(4);
+    reply.count(places.len());
+    if places.is_empty() {
+        reply.nil();
+        reply.nil();
+        reply.nil_array();
+        return Ok(());
+    }
+    [places.start, places.end - 1].into_iter().for_each(|place| answer_id(stream.pending_at(place).id, reply));
+    let counted = |name: Vec<u8>| (stream.pending(&group, Some(&name)).len(), name);
+    let owners: Vec<_> =
+        consumers.map(|place| counted(stream.consumer_at(place).name)).filter(|(count, _)| *count > 0).collect();
+    reply.array(owners.len());
+    for (count, name) in owners {
+        reply.array(2);
+        reply.bulk(&name);
+        reply.bulk(count.to_string().as_bytes());
+    }
+    Ok(check_listed(reply)?)
+}
+
+fn is_idle(pending: &PendingEntry, idle_min: i64, now: i64) -> bool {
+    idle_min == 0 || now.saturating_sub(pending.delivered_at) >= idle_min
+}
+
+fn integer_or(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
+    parse_i64(word).map_or_else(|| refuse(otherwise), Ok)
+}
+
+/// What a claim makes of the entries that it takes.
+#[derive(Clone, Copy, Default)]
+struct ClaimOptions {
+    idle_min: i64,
+    /// Instead of now.
+    delivered_at: Option<i64>,
+    /// Instead of one more.
+    deliveries: Option<i64>,
+    /// Entries that are not pending become so.
+    is_forced: bool,
+    /// The reply has ids alone, which counts as no delivery.
+    is_just_id: bool,
+}
+
+/// A consumer takes pending entries over.
+struct Claiming<'a> {
+    stream: &'a Stream,
+    edit: StreamEdit<'a>,
+    group: Vec<u8>,
+    asking: AskingConsumer,
+    options: ClaimOptions,
+    /// With their places.
+    claimed: Vec<(StreamId, usize)>,
+    /// They were pending, and their entries are gone.
+    dropped: Vec<StreamId>,
+}
+
+impl<'a> Claiming<'a> {
+    fn new(stream: &'a Stream, group: &ConsumerGroup, options: ClaimOptions, editor: &Editor<'_, '_>) -> Ran<Self> {
+        let asking = AskingConsumer::new(stream, &group.name, editor.args.at(3), editor.work.millis())?;
+        let (claimed, dropped) = Default::default();
+        Ok(Self { stream, edit: stream.edit(), group: group.name.clone(), asking, options, claimed, dropped })
+    }
+
+    fn claim(&mut self, id: StreamId) {
+        let ClaimOptions { idle_min, delivered_at, deliveries, is_forced, is_just_id } = self.options;
+        let Some(place) = self.stream.find_entry(id) else {
+            return self.dropped.extend(self.edit.remove_pending(&self.group, id).then_some(id));
+        };
+        let now = self.asking.state.seen_at;
+        let before = match self.edit.pending_entry(&self.group, id) {
+            Some(pending) if is_idle(&pending, idle_min, now) => pending.deliveries,
+            None if is_forced => 1,
+            _ => return,
+        };
+        let pending = PendingEntry {
+            id,
+            consumer: self.asking.state.name.clone(),
+            delivered_at: delivered_at.unwrap_or(now),
+            deliveries: deliveries.unwrap_or(before.saturating_add(i64::from(!is_just_id))),
+        };
+        self.edit.set_pending(&self.group, pending);
+        self.claimed.push((id, place));
+    }
+
+    /// Saves it, and answers `head` and the entries. Returns the ids that were dropped.
+    fn finish(
+        mut self,
+        editor: &mut Editor<'_, '_>,
+        reply: &mut Reply<'_>,
+        head: impl FnOnce(&mut Reply<'_>),
+    ) -> Ran<Vec<StreamId>> {
+        let event = self.asking.finish(&self.group, !self.claimed.is_empty(), &mut self.edit);
+        editor.work.save_edit(editor.key, self.edit, event)?;
+        head(reply);
+        reply.array(self.claimed.len());
+        for (id, place) in self.claimed {
+            if self.options.is_just_id {
+                answer_id(id, reply);
+            } else {
+                answer_entry(self.stream.entry(place), reply);
+            }
+            check_listed(reply)?;
+        }
+        Ok(self.dropped)
+    }
+}
+
+fn claim(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+    let (args, now) = (editor.args, editor.work.millis());
+    let group = named_group(stream, args)?;
+    let idle_min = integer_or(args.at(4), "Invalid min-idle-time argument for XCLAIM")?.max(0);
+    let ids: Vec<_> = args.from(5).map_while(|word| strict_id(word, 0).ok()).collect();
+    let (mut words, mut last_id) = (OptionReader::new(args, 5 + ids.len()), StreamId::ZERO);
+    let mut options = ClaimOptions { idle_min, ..ClaimOptions::default() };
+    let operand = |word, option: &str| integer_or(word, &format!("Invalid {option} option argument for XCLAIM"));
+    while words.left() > 0 {
+        if words.takes("FORCE", 0) {
+            options.is_forced = true;
+        } else if words.takes("JUSTID", 0) {
+            options.is_just_id = true;
+        } else if words.takes("IDLE", 1) {
+            options.delivered_at = now.checked_sub(operand(words.word(), "IDLE")?);
+        } else if words.takes("TIME", 1) {
+            options.delivered_at = Some(operand(words.word(), "TIME")?);
+        } else if words.takes("RETRYCOUNT", 1) {
+            options.deliveries = Some(operand(words.word(), "RETRYCOUNT")?).filter(|count| *count >= 0);
+        } else if words.takes("LASTID", 1) {
+            last_id = strict_id(words.word(), 0)?;
+        } else {
+            return refuse(&format!("Unrecognized XCLAIM option '{}'", shown(words.word())));
+        }
+    }
+    options.delivered_at.take_if(|at| !(0..=now).contains(at));
+    editor.work.pay_pending(ids.len(), group.name.len() + args.at(3).len())?;
+    let mut claiming = Claiming::new(stream, &group, options, editor)?;
+    if last_id > group.last_delivered_id {
+        claiming.edit.set_group(ConsumerGroup { last_delivered_id: last_id, ..group });
+    }
+    ids.into_iter().for_each(|id| claiming.claim(id));
+    claiming.finish(editor, reply, |_| {}).map(drop)
+}
+
+fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let idle_min = integer_or(args.at(4), "Invalid min-idle-time argument for XAUTOCLAIM")?.max(0);
+    let (start, mut words) = (range_start(args.at(5))?, OptionReader::new(args, 6));
+    let (mut options, mut count) = (ClaimOptions { idle_min, ..ClaimOptions::default() }, AUTOCLAIM_COUNT_DEFAULT);
+    while words.left() > 0 {
+        if words.takes("COUNT", 1) {
+            let given = parse_i64(words.word()).filter(|count| (1..=AUTOCLAIM_COUNT_MAX).contains(count));
+            count = given.map_or_else(|| refuse::<_, Refusal>("COUNT must be > 0"), |count| Ok(not_negative(count)))?;
+        } else if words.takes("JUSTID", 0) {
+            options.is_just_id = true;
+        } else {
+            return Err(syntax());
+        }
+    }
+    edit(args, limits, Adds::Arguments, move |stream: &Stream, editor, reply| {
+        let group = named_group(stream, editor.args)?;
+        let mut places = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
+        let looks = count.saturating_mul(AUTOCLAIM_LOOKS).min(places.len());
+        editor.work.pay_pending(count.min(looks), group.name.len() + editor.args.at(3).len())?;
+        let mut claiming = Claiming::new(stream, &group, options, editor)?;
+        for place in places.by_ref().take(looks) {
+            editor.work.pay_each(4)?;
+            claiming.claim(stream.pending_at(place).id);
+            if claiming.claimed.len() + claiming.dropped.len() == count {
+                break;
+            }
+        }
+        let cursor = places.next().map_or(StreamId::ZERO, |place| stream.pending_at(place).id);
+        let dropped = claiming.finish(editor, reply, |reply| {
+            reply.array(3);
+            answer_id(cursor, reply);
+        })?;
+        reply.array(dropped.len());
+        dropped.into_iter().for_each(|id| answer_id(id, reply));
+        Ok(())
+    })
+}

@@ -1,0 +1,137 @@
+//! `XGROUP`: making, moving and removing the groups of a stream and their consumers.
+
+use super::super::arguments::refuse;
+use super::super::typed::{Adds, Editor, Ran, edit_at};
+use super::common::{AskingConsumer, checked_name, group_of_subcommand, id_or_end, strict_id, subcommand_syntax};
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
+use crate::api::resp::commands::introspection::help;
+use crate::api::resp::commands::spec::{NO_KEY, O_1, O_LOG, SECOND_KEY, Spec};
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::collections::Collection as _;
+use crate::collections::stream::{ConsumerGroup, Stream};
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("xgroup", -2, "", NO_KEY, |_, _| Err(syntax()))
+        .about("stream", "5.0.0", "Depends on the subcommand", "Commands about the groups of a stream"),
+    Spec::new("xgroup|create", -5, "write", SECOND_KEY, create)
+        .about("stream", "5.0.0", O_LOG, "Makes a group"),
+    Spec::new("xgroup|createconsumer", 5, "write", SECOND_KEY, |a, l| change(a, l, Adds::Arguments, create_consumer))
+        .about("stream", "6.2.0", O_LOG, "Adds a consumer to a group"),
+    Spec::new("xgroup|delconsumer", 5, "write", SECOND_KEY, |a, l| change(a, l, Adds::Nothing, delete_consumer))
+        .about("stream", "5.0.0", "O(N) where N is the number of its pending entries", "Removes a consumer and its pending entries"),
+    Spec::new("xgroup|destroy", 4, "write", SECOND_KEY, |a, l| change(a, l, Adds::Nothing, destroy))
+        .about("stream", "5.0.0", O_LOG, "Removes a group"),
+    Spec::new("xgroup|help", 2, "", NO_KEY, |_, _| Ok(help("xgroup")))
+        .about("stream", "5.0.0", O_1, "The subcommands of XGROUP"),
+    Spec::new("xgroup|setid", -5, "write", SECOND_KEY, set_id)
+        .about("stream", "5.0.0", O_LOG, "Sets the id behind which a group goes on"),
+];
+
+const NO_STREAM: &str = "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
+                         option to create an empty stream automatically.";
+
+/// A change of a stream that has to be there.
+fn change(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    adds: Adds,
+    run: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+) -> Result<Request, Refusal> {
+    edit_at(
+        2,
+        args,
+        limits,
+        adds,
+        move |stream: &Stream, editor, reply| {
+            if stream.is_empty() { refuse(NO_STREAM) } else { run(stream, editor, reply) }
+        },
+    )
+}
+
+/// `ENTRIESREAD`, and whether there is `MKSTREAM`.
+fn options_of(args: Args<'_>, is_create: bool) -> Result<(Option<i64>, bool), Refusal> {
+    let (mut options, mut entries_read, mut may_create) = (OptionReader::new(args, 5), None, false);
+    while options.left() > 0 {
+        if is_create && options.takes("MKSTREAM", 0) {
+            may_create = true;
+        } else if options.takes("ENTRIESREAD", 1) {
+            entries_read = match integer(options.word())? {
+                ..-1 => return refuse("value for ENTRIESREAD must be positive or -1"),
+                -1 => None,
+                count => Some(count),
+            };
+        } else {
+            return Err(subcommand_syntax(args));
+        }
+    }
+    Ok((entries_read, may_create))
+}
+
+fn create(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let (entries_read, may_create) = options_of(args, true)?;
+    edit_at(2, args, limits, Adds::Arguments, move |stream: &Stream, editor, reply| {
+        let args = editor.args;
+        if stream.is_empty() && !may_create {
+            return refuse(NO_STREAM);
+        } else if args.len() > 8 {
+            return Err(subcommand_syntax(args).into());
+        }
+        let last_delivered_id = if args.at(4) == b"$" { stream.header().last_id } else { strict_id(args.at(4), 0)? };
+        if stream.group(args.at(3)).is_some() {
+            return Err(Refusal::new("BUSYGROUP Consumer Group name already exists").into());
+        }
+        let mut edit = stream.edit();
+        edit.set_group(ConsumerGroup { name: checked_name(args.at(3))?, last_delivered_id, entries_read });
+        editor.save(&edit.finish(), "xgroup-create")?;
+        reply.ok();
+        Ok(())
+    })
+}
+
+fn set_id(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let (entries_read, _) = options_of(args, false)?;
+    change(args, limits, Adds::Nothing, move |stream, editor, reply| {
+        let (args, group) = (editor.args, group_of_subcommand(stream, editor.args)?);
+        if args.len() > 7 {
+            return Err(subcommand_syntax(args).into());
+        }
+        let last_delivered_id = if args.at(4) == b"$" { stream.header().last_id } else { id_or_end(args.at(4), 0)? };
+        let mut edit = stream.edit();
+        edit.set_group(ConsumerGroup { last_delivered_id, entries_read, ..group });
+        editor.save(&edit.finish(), "xgroup-setid")?;
+        reply.ok();
+        Ok(())
+    })
+}
+
+fn destroy(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+    let (name, mut edit) = (editor.args.at(3), stream.edit());
+    edit.remove_group(name);
+    editor.work.save_edit(editor.key, edit, "xgroup-destroy")?;
+    reply.count(usize::from(stream.group(name).is_some()));
+    Ok(())
+}
+
+fn create_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+    let group = group_of_subcommand(stream, editor.args)?.name;
+    let asking = AskingConsumer::new(stream, &group, editor.args.at(4), editor.work.millis())?;
+    let (is_new, mut edit) = (asking.is_new, stream.edit());
+    if is_new {
+        let event = asking.finish(&group, false, &mut edit);
+        editor.work.save_edit(editor.key, edit, event)?;
+    }
+    reply.count(usize::from(is_new));
+    Ok(())
+}
+
+fn delete_consumer(stream: &Stream, editor: &mut Editor<'_, '_>, reply: &mut Reply<'_>) -> Ran {
+    let (group, name) = (group_of_subcommand(stream, editor.args)?.name, editor.args.at(4));
+    let (pending, mut edit) = (stream.pending(&group, Some(name)).len(), stream.edit());
+    editor.work.pay_pending(pending, group.len())?;
+    edit.remove_consumer(&group, name);
+    editor.work.save_edit(editor.key, edit, "xgroup-delconsumer")?;
+    reply.count(pending);
+    Ok(())
+}

@@ -1,0 +1,172 @@
+//! `XINFO`: what a stream, its groups and their consumers are at.
+
+use super::super::arguments::{or_unlimited, refuse};
+use super::super::typed::{Ran, check_listed, program};
+use super::common::{answer_entries, answer_entry, answer_id, first_of, group_of_subcommand, subcommand_syntax};
+use crate::api::resp::args::{Args, Limits, Refusal, integer, syntax};
+use crate::api::resp::commands::introspection::help;
+use crate::api::resp::commands::spec::{NO_KEY, O_1, O_ANSWERED, SECOND_KEY, Spec};
+use crate::api::resp::operation::Workspace;
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::collections::Collection as _;
+use crate::collections::stream::{ConsumerGroup, Stream};
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("xinfo", -2, "", NO_KEY, |_, _| Err(syntax()))
+        .about("stream", "5.0.0", "Depends on the subcommand", "Commands that describe a stream"),
+    Spec::new("xinfo|consumers", 4, "readonly", SECOND_KEY, |a, l| describe(a, l, consumers))
+        .about("stream", "5.0.0", O_ANSWERED, "The consumers of a group"),
+    Spec::new("xinfo|groups", 3, "readonly", SECOND_KEY, |a, l| describe(a, l, groups))
+        .about("stream", "5.0.0", O_ANSWERED, "The groups of a stream, and how far each has read"),
+    Spec::new("xinfo|help", 2, "", NO_KEY, |_, _| Ok(help("xinfo")))
+        .about("stream", "5.0.0", O_1, "The subcommands of XINFO"),
+    Spec::new("xinfo|stream", -3, "readonly", SECOND_KEY, |a, l| describe(a, l, stream))
+        .about("stream", "5.0.0", O_ANSWERED, "The ids and counts of a stream; with FULL, its entries and groups too"),
+];
+
+/// How many entries, and pending entries of each group and consumer, `FULL` lists by default.
+const FULL_COUNT_DEFAULT: usize = 10;
+/// There is no radix tree here. Its figures are about those that Redis would have, with so many entries in a node.
+const NODE_ENTRIES: usize = 100;
+
+type Describe = fn(&Stream, Args<'_>, &Workspace<'_>, &mut Reply<'_>) -> Ran;
+
+fn describe(args: Args<'_>, limits: Limits<'_>, answer: Describe) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(2))?;
+    let keys = [key.clone()];
+    let run = program(args, move |args, work, reply| {
+        let stream: Stream = work.open(&key)?;
+        if stream.is_empty() { refuse("no such key") } else { answer(&stream, args, work, reply) }
+    });
+    Ok(Request::query(keys, run))
+}
+
+/// Writes the name of a field, and returns the reply for its value.
+fn field<'r, 'b>(reply: &'r mut Reply<'b>, name: &str) -> &'r mut Reply<'b> {
+    reply.bulk(name.as_bytes());
+    reply
+}
+
+/// Before each group, consumer or pending entry of a reply.
+fn pay_one(work: &Workspace<'_>, reply: &Reply<'_>) -> Ran {
+    check_listed(reply)?;
+    work.pay_each(4)
+}
+
+fn consumers(stream: &Stream, args: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
+    let (group, now) = (group_of_subcommand(stream, args)?.name, work.millis());
+    let places = stream.consumers(&group);
+    reply.array(places.len());
+    for consumer in places.map(|place| stream.consumer_at(place)) {
+        pay_one(work, reply)?;
+        reply.map(4);
+        field(reply, "name").bulk(&consumer.name);
+        field(reply, "pending").count(stream.pending(&group, Some(&consumer.name)).len());
+        field(reply, "idle").integer(now.saturating_sub(consumer.seen_at).max(0));
+        field(reply, "inactive").integer(consumer.active_at.map_or(-1, |at| now.saturating_sub(at).max(0)));
+    }
+    Ok(())
+}
+
+fn groups(stream: &Stream, _: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
+    let places = stream.groups();
+    reply.array(places.len());
+    for group in places.map(|place| stream.group_at(place)) {
+        pay_one(work, reply)?;
+        reply.map(6);
+        field(reply, "name").bulk(&group.name);
+        field(reply, "consumers").count(stream.consumers(&group.name).len());
+        field(reply, "pending").count(stream.pending(&group.name, None).len());
+        progress(stream, &group, reply);
+    }
+    Ok(())
+}
+
+/// Three fields.
+fn progress(stream: &Stream, group: &ConsumerGroup, reply: &mut Reply<'_>) {
+    answer_id(group.last_delivered_id, field(reply, "last-delivered-id"));
+    for (name, count) in [("entries-read", group.entries_read), ("lag", stream.lag(group))] {
+        match count {
+            Some(count) => field(reply, name).integer(count),
+            None => field(reply, name).nil(),
+        }
+    }
+}
+
+fn stream(stream: &Stream, args: Args<'_>, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Ran {
+    let full = match args.len() {
+        3 => None,
+        4 if args.is(3, "FULL") => Some(FULL_COUNT_DEFAULT),
+        6 if args.is(3, "FULL") && args.is(4, "COUNT") => {
+            Some(usize::try_from(integer(args.at(5))?).map_or(FULL_COUNT_DEFAULT, or_unlimited))
+        }
+        _ => return Err(subcommand_syntax(args).into()),
+    };
+    let (header, entries, groups) = (stream.header(), stream.entries(), stream.groups());
+    reply.map(if full.is_some() { 9 } else { 10 });
+    field(reply, "length").count(header.length);
+    field(reply, "radix-tree-keys").count(header.length.div_ceil(NODE_ENTRIES));
+    field(reply, "radix-tree-nodes").count(header.length.div_ceil(NODE_ENTRIES) + 1);
+    answer_id(header.last_id, field(reply, "last-generated-id"));
+    answer_id(header.max_deleted_id, field(reply, "max-deleted-entry-id"));
+    field(reply, "entries-added").integer(header.entries_added);
+    answer_id(stream.first_entry_id(), field(reply, "recorded-first-entry-id"));
+    let Some(count) = full else {
+        field(reply, "groups").count(groups.len());
+        for (name, place) in [("first-entry", entries.clone().next()), ("last-entry", entries.clone().next_back())] {
+            match place {
+                Some(place) => answer_entry(stream.entry(place), field(reply, name)),
+                None => field(reply, name).nil(),
+            }
+        }
+        return Ok(());
+    };
+    work.pay_each(count.min(entries.len()))?;
+    answer_entries(stream, first_of(entries, count), false, field(reply, "entries"));
+    field(reply, "groups").array(groups.len());
+    groups.into_iter().try_for_each(|place| full_group(stream, &stream.group_at(place), count, work, reply))?;
+    Ok(check_listed(reply)?)
+}
+
+fn full_group(
+    stream: &Stream,
+    group: &ConsumerGroup,
+    count: usize,
+    work: &Workspace<'_>,
+    reply: &mut Reply<'_>,
+) -> Ran {
+    let pending = |consumer: Option<&[u8]>, reply: &mut Reply<'_>| -> Ran {
+        let all = stream.pending(&group.name, consumer);
+        field(reply, "pel-count").count(all.len());
+        field(reply, "pending").array(count.min(all.len()));
+        for entry in all.take(count).map(|place| stream.pending_at(place)) {
+            pay_one(work, reply)?;
+            reply.array(if consumer.is_some() { 3 } else { 4 });
+            answer_id(entry.id, reply);
+            if consumer.is_none() {
+                reply.bulk(&entry.consumer);
+            }
+            reply.integer(entry.delivered_at);
+            reply.integer(entry.deliveries);
+        }
+        Ok(())
+    };
+    pay_one(work, reply)?;
+    reply.map(7);
+    field(reply, "name").bulk(&group.name);
+    progress(stream, group, reply);
+    pending(None, reply)?;
+    let consumers = stream.consumers(&group.name);
+    field(reply, "consumers").array(consumers.len());
+    for consumer in consumers.map(|place| stream.consumer_at(place)) {
+        pay_one(work, reply)?;
+        reply.map(5);
+        field(reply, "name").bulk(&consumer.name);
+        field(reply, "seen-time").integer(consumer.seen_at);
+        field(reply, "active-time").integer(consumer.active_at.unwrap_or(-1));
+        pending(Some(&consumer.name), reply)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,293 @@
+//! `XREAD` and `XREADGROUP`: the entries behind an id, or those that a group has not been given, from several streams at once.
+
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use super::super::arguments::{or_unlimited, refuse, timeout_of_millis};
+use super::super::typed::{ELEMENT_STEPS, Ran, argument_steps, check_listed};
+use super::common::{
+    AskingConsumer, answer_entries, answer_entry, answer_id, first_of, no_group, not_negative, strict_id,
+};
+use crate::api::admission::budget::Stop;
+use crate::api::error::ApiError;
+use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax};
+use crate::api::resp::commands::spec::{NO_KEY, O_ANSWERED, Spec};
+use crate::api::resp::inline::LineWords;
+use crate::api::resp::keyspace::several_shards;
+use crate::api::resp::operation::{Awaited, Several, WAITED_KEYS_MAX, Wait, Workspace};
+use crate::api::resp::parse::parse_i64;
+use crate::api::resp::reply::Reply;
+use crate::api::resp::request::Request;
+use crate::api::resp::spelling::bytes_of;
+use crate::collections::Collection as _;
+use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
+use crate::types::{Causes, Key};
+
+#[rustfmt::skip]
+pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
+    Spec::new("xread", -4, "readonly", NO_KEY, read)
+        .about("stream", "5.0.0", O_ANSWERED, "The entries of streams behind given ids; it may wait for some")
+        .names_streams(1).blocking(),
+    Spec::new("xreadgroup", -7, "write", NO_KEY, read_group)
+        .about("stream", "5.0.0", O_ANSWERED, "Gives a consumer new entries, or its pending ones; it may wait for some")
+        .names_streams(4).blocking(),
+];
+
+/// The arguments of either command.
+struct StreamRead {
+    words: LineWords,
+    keys: Vec<Key>,
+    count: usize,
+    /// None if it does not wait, and no time if it waits for ever.
+    block: Option<Option<Duration>>,
+    /// The names of the group and the consumer.
+    names: Option<[Vec<u8>; 2]>,
+    needs_ack: bool,
+}
+
+impl StreamRead {
+    fn parse(args: Args<'_>, limits: Limits<'_>, is_of_group: bool) -> Result<Self, Refusal> {
+        let (mut count, mut block, mut names, mut needs_ack) = (0, None, None, true);
+        let only_in_group = |option: &str| match is_of_group {
+            true => Ok(()),
+            false => refuse::<_, Refusal>(&format!(
+                "The {option} option is only supported by XREADGROUP. You called XREAD instead."
+            )),
+        };
+        let mut options = OptionReader::new(args, 1);
+        while !options.takes("STREAMS", 1) {
+            if options.takes("BLOCK", 1) {
+                let Some(millis) = parse_i64(options.word()) else {
+                    return refuse("timeout is not an integer or out of range");
+                };
+                block = Some(timeout_of_millis(millis, limits)?);
+            } else if options.takes("COUNT", 1) {
+                count = not_negative(integer(options.word())?);
+            } else if options.takes("GROUP", 2) {
+                only_in_group("GROUP")?;
+                names = Some([options.word().to_vec(), options.word().to_vec()]);
+            } else if options.takes("NOACK", 0) {
+                only_in_group("NOACK")?;
+                needs_ack = false;
+            } else {
+                return Err(syntax());
+            }
+        }
+        let streams = options.left() / 2;
+        if !options.left().is_multiple_of(2) {
+            let (name, symbol) = if is_of_group { ("xreadgroup", '>') } else { ("xread", '$') };
+            return refuse(&format!(
+                "Unbalanced '{name}' list of streams: for each stream key an ID or '{symbol}' must be specified."
+            ));
+        }
+        if is_of_group && names.is_none() {
+            return refuse("Missing GROUP option for XREADGROUP");
+        }
+        if streams > WAITED_KEYS_MAX {
+            return Err(ApiError::TooLarge(format!(
+                "a command reads at most {WAITED_KEYS_MAX} streams; this one names {streams}"
+            ))
+            .into());
+        }
+        let keys = limits.keys(args.from(args.len() - 2 * streams).take(streams))?;
+        Ok(Self { words: LineWords::copy(args), keys, count: or_unlimited(count), block, names, needs_ack })
+    }
+
+    /// Each key with what stands for its id.
+    fn streams(&self) -> impl Iterator<Item = (&Key, &[u8])> {
+        let args = self.words.args();
+        self.keys.iter().zip(args.from(args.len() - self.keys.len()))
+    }
+
+    /// `run` returns false where it has found nothing.
+    fn into_request(
+        self,
+        awaited: Awaited,
+        run: impl Fn(&Self, &mut Workspace<'_>, &mut Reply<'_>) -> Ran<bool> + Send + Sync + 'static,
+    ) -> Request {
+        let (keys, block) = (self.keys.clone(), self.block);
+        let program = move |work: &mut Workspace<'_>, reply: &mut Reply<'_>| -> Result<bool, Stop> {
+            work.budget.pay(argument_steps(&self.words))?;
+            run(&self, work, reply).or_else(|halt| halt.tell(reply).map(|()| true))
+        };
+        match block {
+            Some(timeout) => Request::blocking(Wait { keys, awaited, target: None, put_back: None, timeout }, program),
+            None if awaited.is_read() => {
+                Several::Query(keys, Box::new(move |work, reply| program(work, reply).map(drop))).into()
+            }
+            None => Request::atomic(keys, move |work, reply| program(work, reply).map(drop)),
+        }
+    }
+}
+
+/// What one stream adds to the reply, by places.
+enum Found {
+    New(Range<usize>),
+    /// A pending entry has no place once it is deleted.
+    Pending(Vec<(StreamId, Option<usize>)>),
+}
+
+fn answer(found: &[(&Key, Stream, Found)], reply: &mut Reply<'_>) -> Ran<bool> {
+    if found.is_empty() {
+        reply.nil_array();
+        return Ok(false);
+    }
+    reply.map_of_pairs(found.len());
+    for (key, stream, found) in found {
+        reply.pair_of_map();
+        reply.bulk(&bytes_of(key));
+        match found {
+            Found::New(places) => answer_entries(stream, places.clone(), false, reply),
+            Found::Pending(entries) => {
+                reply.array(entries.len());
+                for (id, place) in entries {
+                    answer_pending(stream, *id, *place, reply);
+                    check_listed(reply)?;
+                }
+            }
+        }
+        check_listed(reply)?;
+    }
+    Ok(true)
+}
+
+fn answer_pending(stream: &Stream, id: StreamId, place: Option<usize>, reply: &mut Reply<'_>) {
+    if let Some(place) = place {
+        return answer_entry(stream.entry(place), reply);
+    }
+    reply.array(2);
+    answer_id(id, reply);
+    reply.nil_array();
+}
+
+fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let read = StreamRead::parse(args, limits, false)?;
+    let given = |(_, word): (&Key, &[u8])| strict_id(word, 0).map_or_else(|_| OnceLock::new(), OnceLock::from);
+    let ids: Arc<[OnceLock<StreamId>]> = read.streams().map(given).collect();
+    Ok(read.into_request(Awaited::EntryAfter(Arc::clone(&ids)), move |read, work, reply| {
+        let (mut found, mut shard) = (Vec::new(), None);
+        for ((key, word), after) in read.streams().zip(&*ids) {
+            let of_key = work.keyspace.shard_of(key.as_str())?;
+            if *shard.get_or_insert_with(|| of_key.clone()) != of_key {
+                return Err(Refusal::from(several_shards()).into());
+            }
+            let stream: Stream = work.open(key)?;
+            match word {
+                b"$" => {}
+                b">" => {
+                    return refuse(
+                        "The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+                    );
+                }
+                _ => _ = strict_id(word, 0)?,
+            }
+            let places = after.get().map_or(0..0, |after| first_of(stream.entries_after(*after), read.count));
+            if !places.is_empty() {
+                let bytes = (stream.form().weight() / stream.len()).saturating_mul(places.len());
+                work.budget.pay(places.len().saturating_mul(ELEMENT_STEPS).saturating_add(bytes))?;
+                found.push((key, stream, Found::New(places)));
+            }
+        }
+        answer(&found, reply)
+    }))
+}
+
+fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
+    let read = StreamRead::parse(args, limits, true)?;
+    let [group, consumer] = read.names.clone().unwrap_or_default();
+    let awaited = Awaited::Undelivered { group: group.clone(), count: read.count };
+    Ok(read.into_request(awaited, move |read, work, reply| {
+        // A key may come twice, and is saved once.
+        let (mut streams, mut wanted) = (BTreeMap::new(), Vec::new());
+        for (key, word) in read.streams() {
+            let stream: Stream = work.open_to_change(key)?;
+            stream.group(&group).ok_or_else(|| no_group(&bytes_of(key), &group, " in XREADGROUP with GROUP option"))?;
+            wanted.push((key, history_after(word)?));
+            streams.insert(key, (stream, None));
+        }
+        let (now, mut found) = (work.millis(), Vec::new());
+        for (key, after) in wanted {
+            let Some((stream, event)) = streams.get_mut(key) else { continue };
+            let asking = AskingConsumer::new(stream, &group, &consumer, now)?;
+            let state = stream.group(&group).unwrap_or_default();
+            let mut delivery = GroupDelivery { stream, edit: stream.edit(), group: state, consumer: &consumer, now };
+            let given = match after {
+                Some(after) => Some(delivery.again(after, read.count, work)?),
+                None => delivery.new_entries(read, work)?,
+            };
+            let (mut edit, is_active) = (delivery.edit, read.needs_ack && matches!(given, Some(Found::New(_))));
+            let what = asking.finish(&group, is_active, &mut edit);
+            found.extend(given.map(|given| (key, stream.clone(), given)));
+            if let Some(after) = edit.changed() {
+                (*stream, *event) = (after, event.or(Some(what)));
+            }
+        }
+        for (key, (stream, event)) in &streams {
+            // An org that is at its quota can still work its streams off, with the consumers that it has.
+            work.scratch.set_freeing(*event == Some(Causes::UNANNOUNCED));
+            event.map_or(Ok(()), |event| work.save(key, stream, event))?;
+        }
+        answer(&found, reply)
+    }))
+}
+
+/// The id behind which a consumer asks for its pending entries. None asks for new ones.
+fn history_after(word: &[u8]) -> Result<Option<StreamId>, Refusal> {
+    match word {
+        b">" => Ok(None),
+        b"$" => refuse(
+            "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a \
+             proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
+        ),
+        _ => strict_id(word, 0).map(|id| Some(id).filter(|id| *id != StreamId::MAX)),
+    }
+}
+
+/// Entries of one stream on their way to a consumer.
+struct GroupDelivery<'a> {
+    stream: &'a Stream,
+    edit: StreamEdit<'a>,
+    group: ConsumerGroup,
+    consumer: &'a [u8],
+    now: i64,
+}
+
+impl GroupDelivery<'_> {
+    fn new_entries(&mut self, read: &StreamRead, work: &Workspace<'_>) -> Ran<Option<Found>> {
+        let Self { stream, edit, group, consumer, now } = self;
+        let places = first_of(stream.entries_after(group.last_delivered_id), read.count);
+        if places.is_empty() {
+            return Ok(None);
+        }
+        work.pay_pending(places.len(), group.name.len() + consumer.len())?;
+        stream.walk_entries(places.clone(), false, |entry| {
+            stream.advance(group, entry.id);
+            if read.needs_ack {
+                let pending =
+                    PendingEntry { id: entry.id, consumer: consumer.to_vec(), delivered_at: *now, deliveries: 1 };
+                edit.set_pending(&group.name, pending);
+            }
+            ControlFlow::Continue(())
+        });
+        edit.set_group(group.clone());
+        Ok(Some(Found::New(places)))
+    }
+
+    fn again(&mut self, after: StreamId, count: usize, work: &Workspace<'_>) -> Ran<Found> {
+        let Self { stream, edit, group, consumer, now } = self;
+        let ids = after.next().unwrap_or(StreamId::MAX)..=StreamId::MAX;
+        let places = first_of(stream.pending_in(&group.name, Some(consumer), &ids), count);
+        work.pay_pending(places.len(), group.name.len() + consumer.len())?;
+        let deliver = |pending: PendingEntry| {
+            let (id, place) = (pending.id, stream.find_entry(pending.id));
+            if place.is_some() {
+                let deliveries = pending.deliveries.saturating_add(1);
+                edit.set_pending(&group.name, PendingEntry { delivered_at: *now, deliveries, ..pending });
+            }
+            (id, place)
+        };
+        Ok(Found::Pending(places.map(|place| stream.pending_at(place)).map(deliver).collect()))
+    }
+}

@@ -1,0 +1,89 @@
+//! Which blocked clients a key can serve, as this node's copy shows it. Their tries find out what is true.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use crate::api::admission::budget::{Budget, SLICE_STEPS};
+use crate::api::command::Address;
+use crate::api::pages::{PageReader, WrittenPages};
+use crate::api::resp::operation::{Awaited, Wait};
+use crate::api::service::Service;
+use crate::collections::paged::PageSource;
+use crate::collections::stream::{Stream, StreamId};
+use crate::collections::{self, Collection as _, Form};
+use crate::types::{Key, Kind, Value};
+
+/// What is left for the next waiter.
+#[derive(Default)]
+pub(super) struct Readiness<'a> {
+    /// Of a list or a sorted set.
+    elements: Option<(Kind, usize)>,
+    /// Of a stream.
+    last_entry: StreamId,
+    /// How many entries each group has not been given. A group that is not here is gone, which ends the wait of its consumers.
+    undelivered: BTreeMap<&'a [u8], usize>,
+}
+
+impl<'a> Readiness<'a> {
+    pub(super) fn new(
+        service: &Arc<Service>,
+        at: &Address,
+        value: Option<&Value>,
+        waits: impl Iterator<Item = &'a Wait>,
+    ) -> Self {
+        match value.filter(|value| value.is_collection()) {
+            None => Self::default(),
+            Some(value) if value.kind() == Kind::Stream => Self::of_stream(service, at, value, waits),
+            Some(value) => {
+                Self { elements: Some((value.kind(), collections::len_of(value).unwrap_or(1))), ..Self::default() }
+            }
+        }
+    }
+
+    fn of_stream(service: &Arc<Service>, at: &Address, value: &Value, waits: impl Iterator<Item = &'a Wait>) -> Self {
+        let budget = Budget::of_steps(SLICE_STEPS);
+        let pages = PageReader::new(&service.pages_for_all(&at.shard), WrittenPages::default(), &budget);
+        let stream = Stream::of(Form::open(value, || Rc::clone(&pages) as Rc<dyn PageSource>).unwrap_or_default());
+        let (mut groups, mut last_entry) = (BTreeMap::new(), None);
+        for wait in waits {
+            match &wait.awaited {
+                Awaited::Undelivered { group, .. } => {
+                    let undelivered = || Some(stream.entries_after(stream.group(group)?.last_delivered_id).len());
+                    groups.entry(group.as_slice()).or_insert_with(undelivered);
+                }
+                Awaited::EntryAfter(_) => _ = last_entry.get_or_insert_with(|| stream.last_entry_id()),
+                Awaited::Element(_) => {}
+            }
+        }
+        // A page is missing. The tries get it: of each group one, and of all readers that the header does not rule out.
+        if pages.check().is_err() {
+            let undelivered = groups.into_keys().map(|group| (group, 1)).collect();
+            return Self { elements: None, last_entry: stream.header().last_id, undelivered };
+        }
+        let undelivered = groups.into_iter().filter_map(|(group, count)| Some((group, count?))).collect();
+        Self { elements: None, last_entry: last_entry.unwrap_or_default(), undelivered }
+    }
+
+    /// Whether a try at `key` is worth while.
+    pub(super) fn serves(&self, wait: &Wait, key: &Key) -> bool {
+        match &wait.awaited {
+            Awaited::Element(wanted) => self.elements.is_some_and(|(kind, left)| kind == *wanted && left > 0),
+            Awaited::EntryAfter(ids) => {
+                let is_passed = |id: &StreamId| *id < self.last_entry;
+                wait.keys.iter().zip(&**ids).any(|(named, id)| named == key && id.get().is_some_and(is_passed))
+            }
+            Awaited::Undelivered { group, .. } => self.undelivered.get(group.as_slice()) != Some(&0),
+        }
+    }
+
+    /// Takes off what that try will take.
+    pub(super) fn take(&mut self, wait: &Wait) {
+        let (left, taken) = match &wait.awaited {
+            Awaited::Element(_) => (self.elements.as_mut().map(|(_, left)| left), 1),
+            Awaited::EntryAfter(_) => return,
+            Awaited::Undelivered { group, count } => (self.undelivered.get_mut(group.as_slice()), *count),
+        };
+        left.into_iter().for_each(|left| *left = left.saturating_sub(taken));
+    }
+}

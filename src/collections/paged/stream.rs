@@ -1,0 +1,28 @@
+//! A paged stream: one tree of cells that sort by their bytes. Its first cell, the header, lies in the head and not in the tree.
+
+use bytes::Bytes;
+
+use super::Paged;
+use super::changes::ChangesBuilder;
+use crate::collections::cells::Splice;
+
+impl Paged {
+    /// How many cells are less than `probe`, which is above the header.
+    pub(in crate::collections) fn rank_of_cell(&self, probe: &[u8]) -> usize {
+        1 + self.tree.rank(probe)
+    }
+
+    /// With another header, and these changes of the cells behind it, which come in order.
+    pub(in crate::collections) fn with_cells<'a>(
+        &self,
+        header: Bytes,
+        splices: impl Iterator<Item = Splice<'a>>,
+    ) -> Self {
+        let mut changes = ChangesBuilder::default();
+        for Splice { places, cell, .. } in splices {
+            changes.remove(places.start.saturating_sub(1)..places.end.saturating_sub(1));
+            cell.into_iter().for_each(|cell| changes.push(cell));
+        }
+        Self { header: Some(header), ..self.with_tree(self.tree.changed(&changes.finish())) }
+    }
+}

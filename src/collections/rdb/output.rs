@@ -1,0 +1,61 @@
+//! Writing the numbers, strings and listpacks of Redis' files.
+
+use crate::collections::cells::narrow;
+
+pub(super) fn write_string(bytes: &[u8], out: &mut Vec<u8>) {
+    write_number(bytes.len() as u64, out);
+    out.extend_from_slice(bytes);
+}
+
+pub(super) fn write_number(number: u64, out: &mut Vec<u8>) {
+    match number.to_be_bytes() {
+        [0, 0, 0, 0, 0, 0, 0, low @ ..0x40] => out.push(low),
+        [0, 0, 0, 0, 0, 0, high @ ..0x40, low] => out.extend([0x40 | high, low]),
+        [0, 0, 0, 0, a, b, c, d] => out.extend([0x80, a, b, c, d]),
+        all => out.extend([0x81].into_iter().chain(all)),
+    }
+}
+
+#[derive(Default)]
+pub(super) struct ListpackWriter {
+    items: Vec<u8>,
+    len: usize,
+}
+
+impl ListpackWriter {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn integer(&mut self, number: i64) {
+        let bytes = number.to_le_bytes();
+        match number {
+            0..0x80 => self.item(&[], bytes.split_at(1).0),
+            -0x8000..0x8000 => self.item(&[0xf1], bytes.split_at(2).0),
+            -0x8000_0000..0x8000_0000 => self.item(&[0xf3], bytes.split_at(4).0),
+            _ => self.item(&[0xf4], &bytes),
+        }
+    }
+
+    pub(super) fn string(&mut self, bytes: &[u8]) {
+        match narrow(bytes.len()).to_le_bytes() {
+            [low @ ..0x40, 0, 0, 0] => self.item(&[0x80 | low], bytes),
+            [low, high @ ..0x10, 0, 0] => self.item(&[0xe0 | high, low], bytes),
+            [a, b, c, d] => self.item(&[0xf0, a, b, c, d], bytes),
+        }
+    }
+
+    /// Its length follows it, for reading backward: seven bits in each byte, the highest first.
+    fn item(&mut self, form: &[u8], bytes: &[u8]) {
+        let length = form.len() + bytes.len();
+        let width = [0, 128, 16_383, 2_097_151, 268_435_455].partition_point(|from| *from <= length);
+        let digit = |place: usize| (length >> (7 * place)) as u8 & 0x7f | u8::from(place + 1 < width) << 7;
+        self.items.extend(form.iter().chain(bytes).copied().chain((0..width).rev().map(digit)));
+        self.len += 1;
+    }
+
+    pub(super) fn finish(self) -> Vec<u8> {
+        let (bytes, count) = (narrow(self.items.len() + 7), u16::try_from(self.len).unwrap_or(u16::MAX));
+        [&bytes.to_le_bytes()[..], &count.to_le_bytes(), &self.items, &[0xff]].concat()
+    }
+}

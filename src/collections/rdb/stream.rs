@@ -1,0 +1,245 @@
+//! A stream in Redis' files: its entries in listpacks, then its header and its groups.
+//!
+//! ```text
+//!   listpack   entries │ deleted entries │ n │ n fields │ 0 │ the entries
+//!   entry      flags │ id, as two differences to the listpack's │ n values, or m │ m fields and values │ how many items that was
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::input::{RdbInput, Unreadable};
+use super::output::{ListpackWriter, write_number, write_string};
+use super::packed::Unpacked;
+use crate::collections::Collection as _;
+use crate::collections::stream::{
+    ConsumerGroup, PendingEntry, STREAM_NAME_BYTES_MAX, Stream, StreamConsumer, StreamEdit, StreamEntry, StreamId,
+    known,
+};
+use crate::types::Kind;
+
+/// Of Redis 5 and 6.
+pub(super) const STREAM: u8 = 15;
+/// Redis 7.0 adds the counts of entries.
+pub(super) const STREAM_COUNTED: u8 = 19;
+/// Redis 7.2 adds when a consumer was active.
+pub(super) const STREAM_ACTIVE: u8 = 21;
+
+/// Flags of an entry.
+const IS_DELETED: i64 = 1;
+const HAS_SAME_FIELDS: i64 = 2;
+
+/// As Redis fills its listpacks by default.
+const LISTPACK_ENTRIES_MAX: usize = 100;
+const LISTPACK_BYTES_SOFT_MAX: usize = 4_096;
+
+/// Writes a flat stream as [`STREAM_ACTIVE`].
+pub(super) fn write(stream: &Stream, out: &mut Vec<u8>) {
+    let (header, mut listpacks, mut bytes) = (stream.header(), Vec::<Vec<StreamEntry<'_>>>::new(), 0);
+    for entry in stream.entries().map(|place| stream.entry(place)) {
+        let more: usize = entry.words().map(<[u8]>::len).sum();
+        bytes += more;
+        match listpacks.last_mut().filter(|last| last.len() < LISTPACK_ENTRIES_MAX && bytes < LISTPACK_BYTES_SOFT_MAX) {
+            Some(last) => last.push(entry),
+            None => {
+                listpacks.push(vec![entry]);
+                bytes = more;
+            }
+        }
+    }
+    write_number(listpacks.len() as u64, out);
+    listpacks.iter().for_each(|entries| write_listpack(entries, out));
+    write_number(header.length as u64, out);
+    [header.last_id, stream.first_entry_id(), header.max_deleted_id].into_iter().for_each(|id| write_id(id, out));
+    write_number(header.entries_added.cast_unsigned(), out);
+    write_number(stream.groups().len() as u64, out);
+    stream.groups().for_each(|place| write_group(stream, &stream.group_at(place), out));
+}
+
+fn write_id(id: StreamId, out: &mut Vec<u8>) {
+    write_number(id.millis, out);
+    write_number(id.sequence, out);
+}
+
+fn write_listpack(entries: &[StreamEntry<'_>], out: &mut Vec<u8>) {
+    let (first, mut items) = (entries.first().copied().unwrap_or_default(), ListpackWriter::default());
+    let fields = first.words().step_by(2);
+    [entries.len(), 0, fields.clone().count()].into_iter().for_each(|count| items.integer(count as i64));
+    fields.clone().for_each(|field| items.string(field));
+    items.integer(0);
+    for entry in entries {
+        let (before, has_same_fields) = (items.len(), entry.words().step_by(2).eq(fields.clone()));
+        items.integer(if has_same_fields { HAS_SAME_FIELDS } else { 0 });
+        items.integer(entry.id.millis.wrapping_sub(first.id.millis).cast_signed());
+        items.integer(entry.id.sequence.wrapping_sub(first.id.sequence).cast_signed());
+        if has_same_fields {
+            entry.words().skip(1).step_by(2).for_each(|value| items.string(value));
+        } else {
+            items.integer(entry.words().count() as i64 / 2);
+            entry.words().for_each(|word| items.string(word));
+        }
+        items.integer((items.len() - before) as i64);
+    }
+    write_string(&first.id.to_bytes(), out);
+    write_string(&items.finish(), out);
+}
+
+fn write_group(stream: &Stream, group: &ConsumerGroup, out: &mut Vec<u8>) {
+    write_string(&group.name, out);
+    write_id(group.last_delivered_id, out);
+    write_number(group.entries_read.unwrap_or(-1).cast_unsigned(), out);
+    let (pending, consumers) = (stream.pending(&group.name, None), stream.consumers(&group.name));
+    write_number(pending.len() as u64, out);
+    for entry in pending.map(|place| stream.pending_at(place)) {
+        out.extend(entry.id.to_bytes());
+        out.extend(entry.delivered_at.to_le_bytes());
+        write_number(entry.deliveries.cast_unsigned(), out);
+    }
+    write_number(consumers.len() as u64, out);
+    for consumer in consumers.map(|place| stream.consumer_at(place)) {
+        write_string(&consumer.name, out);
+        out.extend([consumer.seen_at, consumer.active_at.unwrap_or(-1)].map(i64::to_le_bytes).as_flattened());
+        let owned = stream.pending(&group.name, Some(&consumer.name));
+        write_number(owned.len() as u64, out);
+        owned.for_each(|place| out.extend(stream.pending_at(place).id.to_bytes()));
+    }
+}
+
+/// Reads a stream of one of the three forms. The result is checked.
+pub(super) fn read(form: u8, input: &mut RdbInput<'_>, bytes_max: usize) -> Result<Bytes, Unreadable> {
+    let none = Stream::default();
+    let mut reader = StreamReader { form, input, edit: none.edit(), bytes_max };
+    reader.entries()?;
+    reader.header()?;
+    let entries = reader.edit.finish();
+    let bytes_max = bytes_max.saturating_sub(entries.bytes().len());
+    let mut reader = StreamReader { form, input, edit: entries.edit(), bytes_max };
+    for _ in 0..reader.input.length()? {
+        reader.group(&entries)?;
+    }
+    let stream = reader.edit.finish();
+    stream.check().map(|()| stream.bytes().clone()).map_err(|_| Unreadable::Malformed)
+}
+
+struct StreamReader<'r, 'i> {
+    form: u8,
+    input: &'r mut RdbInput<'i>,
+    edit: StreamEdit<'r>,
+    bytes_max: usize,
+}
+
+impl StreamReader<'_, '_> {
+    /// After a setter, whose result is `is_new`.
+    fn note(&self, is_new: bool) -> Result<(), Unreadable> {
+        match self.edit.bytes() {
+            bytes if bytes > self.bytes_max => Err(Unreadable::TooLarge { bytes }),
+            _ => is_new.then_some(()).ok_or(Unreadable::Malformed),
+        }
+    }
+
+    fn number(&mut self) -> Result<u64, Unreadable> {
+        self.input.length().map(|number| number as u64)
+    }
+
+    fn id(&mut self) -> Result<StreamId, Unreadable> {
+        Ok(StreamId { millis: self.number()?, sequence: self.number()? })
+    }
+
+    fn name(&mut self) -> Result<Vec<u8>, Unreadable> {
+        self.input
+            .string(STREAM_NAME_BYTES_MAX)
+            .ok()
+            .filter(|name| name.len() <= STREAM_NAME_BYTES_MAX)
+            .map(Into::into)
+            .ok_or(Unreadable::Malformed)
+    }
+
+    fn entries(&mut self) -> Result<(), Unreadable> {
+        // Deleted entries count, or unpacking them would have no bound.
+        let mut bytes_left = self.bytes_max.saturating_mul(2);
+        for _ in 0..self.input.length()? {
+            let first = self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;
+            let (listpack, mut items) = (self.input.string(bytes_left)?, Unpacked::within(Kind::List, bytes_left, 0));
+            items.listpack(&listpack)?;
+            bytes_left = bytes_left.saturating_sub(listpack.len());
+            self.listpack(StreamId::from_bytes(first), &items.iter().collect::<Vec<_>>())?;
+        }
+        Ok(())
+    }
+
+    fn listpack(&mut self, first: StreamId, mut items: &[&[u8]]) -> Result<(), Unreadable> {
+        let [_, _, count] = integers(&mut items)?;
+        let fields = take(&mut items, count)?;
+        let [_] = integers(&mut items)?;
+        while !items.is_empty() {
+            let [flags, millis, sequence] = integers(&mut items)?;
+            let id = StreamId {
+                millis: first.millis.wrapping_add_signed(millis),
+                sequence: first.sequence.wrapping_add_signed(sequence),
+            };
+            let words: Vec<_> = if flags & HAS_SAME_FIELDS == 0 {
+                let [count] = integers(&mut items)?;
+                take(&mut items, count.saturating_mul(2))?.to_vec()
+            } else {
+                fields.iter().zip(take(&mut items, count)?).flat_map(|(field, value)| [*field, *value]).collect()
+            };
+            let [_] = integers(&mut items)?;
+            if flags & IS_DELETED == 0 {
+                let is_new = self.edit.set_entry(id, words.into_iter());
+                self.note(is_new)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn header(&mut self) -> Result<(), Unreadable> {
+        let (_length, last_id) = (self.number()?, self.id()?);
+        self.edit.header.last_id = last_id;
+        if self.form >= STREAM_COUNTED {
+            let (_first_id, max_deleted_id, added) = (self.id()?, self.id()?, self.number()?);
+            (self.edit.header.max_deleted_id, self.edit.header.entries_added) = (max_deleted_id, added.cast_signed());
+        }
+        Ok(())
+    }
+
+    fn group(&mut self, entries: &Stream) -> Result<(), Unreadable> {
+        let (group, last_delivered_id) = (self.name()?, self.id()?);
+        let entries_read = match self.form {
+            STREAM => entries.added_up_to(last_delivered_id),
+            _ => known(self.number()?.cast_signed()),
+        };
+        let mut unowned = BTreeMap::new();
+        for _ in 0..self.input.length()? {
+            let (id, delivered_at, deliveries) = (self.input.array()?, self.input.integer(8)?, self.number()?);
+            unowned.insert(StreamId::from_bytes(id), (delivered_at, deliveries.cast_signed()));
+        }
+        for _ in 0..self.input.length()? {
+            let (name, seen_at) = (self.name()?, self.input.integer(8)?);
+            let active_at = if self.form >= STREAM_ACTIVE { known(self.input.integer(8)?) } else { Some(seen_at) };
+            for _ in 0..self.input.length()? {
+                let id = StreamId::from_bytes(self.input.array()?);
+                let (delivered_at, deliveries) = unowned.remove(&id).ok_or(Unreadable::Malformed)?;
+                let pending = PendingEntry { id, consumer: name.clone(), delivered_at, deliveries };
+                let is_new = self.edit.set_pending(&group, pending);
+                self.note(is_new)?;
+            }
+            let is_new = self.edit.set_consumer(&group, StreamConsumer { name, seen_at, active_at });
+            self.note(is_new)?;
+        }
+        let is_new = self.edit.set_group(ConsumerGroup { name: group, last_delivered_id, entries_read });
+        self.note(is_new && unowned.is_empty())
+    }
+}
+
+fn take<'a, 'b>(items: &mut &'a [&'b [u8]], count: i64) -> Result<&'a [&'b [u8]], Unreadable> {
+    usize::try_from(count).ok().and_then(|count| items.split_off(..count)).ok_or(Unreadable::Malformed)
+}
+
+fn integers<const N: usize>(items: &mut &[&[u8]]) -> Result<[i64; N], Unreadable> {
+    let mut numbers = [0; N];
+    for (number, text) in numbers.iter_mut().zip(take(items, N as i64)?) {
+        *number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(Unreadable::Malformed)?;
+    }
+    Ok(numbers)
+}

@@ -1,0 +1,47 @@
+//! Whether bytes from outside are a stream.
+
+use super::id::StreamId;
+use super::read::Stream;
+use super::records::StreamRecord;
+use crate::collections::Collection as _;
+use crate::collections::cells::{Malformed, require};
+
+impl Stream {
+    /// Of a flat one.
+    pub(in crate::collections) fn check(&self) -> Result<(), Malformed> {
+        require(matches!(self.record(0), Some(StreamRecord::Header(_))), "it has no header")?;
+        let (header, mut last_key) = (self.header(), Vec::new());
+        let (mut entries, mut pending, mut owned) = (0, 0, 0);
+        for cell in self.names() {
+            let record = StreamRecord::read(cell).ok_or(Malformed("a name is too long, or a part is unreadable"))?;
+            let key = record.key().0;
+            require(last_key < key, "its parts are out of order, or there twice")?;
+            last_key = key;
+            match record {
+                StreamRecord::Header(_) | StreamRecord::Group(_) => {}
+                StreamRecord::Entry(entry) => {
+                    require(
+                        StreamId::ZERO < entry.id && entry.id <= header.last_id,
+                        "an id is 0-0, or above the last",
+                    )?;
+                    require(entry.is_whole(), "an entry has no fields, or a field has no value")?;
+                    entries += 1;
+                }
+                StreamRecord::Consumer(group, _) => require(self.group(&group).is_some(), "a consumer has no group")?,
+                StreamRecord::Pending(group, entry) => {
+                    require(self.consumer(&group, &entry.consumer).is_some(), "a pending entry has no consumer")?;
+                    let own = StreamRecord::Owned(group, entry.consumer, entry.id).key();
+                    require(self.seek(&own).1.is_some(), "a consumer lacks a pending entry")?;
+                    pending += 1;
+                }
+                StreamRecord::Owned(..) => owned += 1,
+            }
+        }
+        require(entries == header.length && owned == pending, "its counts are wrong")
+    }
+
+    /// The bytes of the fields and values of its largest entry.
+    pub(in crate::collections) fn longest(&self) -> usize {
+        self.entries().map(|place| self.entry(place).words().map(<[u8]>::len).sum()).max().unwrap_or(0)
+    }
+}

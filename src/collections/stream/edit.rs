@@ -1,0 +1,169 @@
+//! Changing a stream. An edit gathers what a command does, and makes one change of the cells out of it.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::id::StreamId;
+use super::read::Stream;
+use super::records::{
+    CellKey, ConsumerGroup, PendingEntry, Section, StreamConsumer, StreamHeader, StreamRecord, write_words,
+};
+use crate::collections::Collection as _;
+use crate::collections::cells::{CELL_OVERHEAD_BYTES, Splice};
+use crate::collections::form::Form;
+
+/// Places are those of the stream before the edit. No cell is both set and in a range that is removed.
+pub struct StreamEdit<'a> {
+    before: &'a Stream,
+    /// Its length is counted at the end.
+    pub header: StreamHeader,
+    /// Values by key. None removes.
+    cells: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// Their pages need not be read.
+    removed: Vec<Range<usize>>,
+    bytes: usize,
+}
+
+impl Stream {
+    /// An edit of the default makes a new stream.
+    pub fn edit(&self) -> StreamEdit<'_> {
+        StreamEdit { before: self, header: self.header(), cells: BTreeMap::new(), removed: Vec::new(), bytes: 0 }
+    }
+}
+
+impl StreamEdit<'_> {
+    /// Of the cells that it has set.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// False if the edit had set the key already.
+    fn set(&mut self, CellKey(key): CellKey, value: Option<Vec<u8>>) -> bool {
+        self.bytes += CELL_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
+        self.cells.insert(key, value).is_none()
+    }
+
+    fn put(&mut self, record: &StreamRecord<'_>) -> bool {
+        self.set(record.key(), Some(record.value()))
+    }
+
+    /// `words` are fields, each with its value behind it. Like the other setters, it is false if the edit had set that already.
+    pub fn set_entry<'w>(&mut self, id: StreamId, words: impl Iterator<Item = &'w [u8]>) -> bool {
+        let mut value = Vec::new();
+        write_words(words, &mut value);
+        self.header.last_id = self.header.last_id.max(id);
+        self.set(CellKey::of(Section::Entries).id(id), Some(value))
+    }
+
+    /// False if there is no such entry. It stays pending where it was.
+    pub fn delete_entry(&mut self, id: StreamId) -> bool {
+        let is_deleted = self.before.find_entry(id).is_some() && self.set(CellKey::of(Section::Entries).id(id), None);
+        if is_deleted {
+            self.header.max_deleted_id = self.header.max_deleted_id.max(id);
+        }
+        is_deleted
+    }
+
+    /// Removes the oldest so many entries.
+    pub fn trim(&mut self, count: usize) {
+        let entries = self.before.entries();
+        let count = count.min(entries.len());
+        self.removed.push(entries.start..entries.start + count);
+        self.header.length -= count;
+    }
+
+    pub fn set_group(&mut self, group: ConsumerGroup) -> bool {
+        self.put(&StreamRecord::Group(group))
+    }
+
+    /// With its consumers and pending entries.
+    pub fn remove_group(&mut self, name: &[u8]) {
+        let sections = [Section::Groups, Section::Consumers, Section::Pending, Section::Owned];
+        self.removed.extend(sections.map(|section| self.before.below(CellKey::of(section).name(name))));
+    }
+
+    pub fn set_consumer(&mut self, group: &[u8], consumer: StreamConsumer) -> bool {
+        self.put(&StreamRecord::Consumer(group.to_vec(), consumer))
+    }
+
+    /// With its pending entries.
+    pub fn remove_consumer(&mut self, group: &[u8], name: &[u8]) {
+        let owned = self.before.pending(group, Some(name));
+        for place in owned.clone() {
+            if let Some(StreamRecord::Owned(.., id)) = self.before.record(place) {
+                self.set(CellKey::of(Section::Pending).name(group).id(id), None);
+            }
+        }
+        self.removed.push(owned);
+        self.set(CellKey::of(Section::Consumers).name(group).name(name), None);
+    }
+
+    /// As it is after the edit so far.
+    pub fn pending_entry(&self, group: &[u8], id: StreamId) -> Option<PendingEntry> {
+        let CellKey(key) = CellKey::of(Section::Pending).name(group).id(id);
+        let Some(value) = self.cells.get(&key) else { return self.before.pending_entry(group, id) };
+        match StreamRecord::read(&[&key, value.as_deref()?].concat())? {
+            StreamRecord::Pending(_, pending) => Some(pending),
+            _ => None,
+        }
+    }
+
+    /// Takes the entry from the consumer that had it. False if one had.
+    pub fn set_pending(&mut self, group: &[u8], pending: PendingEntry) -> bool {
+        let was_pending = self.remove_pending(group, pending.id);
+        self.put(&StreamRecord::Owned(group.to_vec(), pending.consumer.clone(), pending.id));
+        self.put(&StreamRecord::Pending(group.to_vec(), pending));
+        !was_pending
+    }
+
+    /// False if the entry is not pending.
+    pub fn remove_pending(&mut self, group: &[u8], id: StreamId) -> bool {
+        let Some(pending) = self.pending_entry(group, id) else { return false };
+        self.set(CellKey::of(Section::Owned).name(group).name(&pending.consumer).id(id), None);
+        self.set(CellKey::of(Section::Pending).name(group).id(id), None);
+        true
+    }
+
+    /// The stream after the edit. None if it is the same.
+    pub fn changed(self) -> Option<Stream> {
+        let Self { before, mut header, cells, removed, .. } = self;
+        let mut splices: Vec<_> =
+            removed.into_iter().filter(|places| !places.is_empty()).map(|places| (places, None)).collect();
+        let (entries, next) = (before.entries(), CellKey::of(Section::Entries).id(before.header().last_id));
+        for (key, value) in cells {
+            let (is_entry, key) = (key.first() == Some(&(Section::Entries as u8)), CellKey(key));
+            // Adding an entry reads no page.
+            let (place, old) = if is_entry && key.0 > next.0 { (entries.end, None) } else { before.seek(&key) };
+            if old == value.as_deref() {
+                continue;
+            }
+            if is_entry {
+                header.length =
+                    (header.length + usize::from(value.is_some())).saturating_sub(usize::from(old.is_some()));
+            }
+            splices.push((place..place + usize::from(old.is_some()), value.map(|value| [key.0, value].concat())));
+        }
+        header.entries_added = header.entries_added.max(header.length as i64);
+        if splices.is_empty() && header == before.header() && !before.is_empty() {
+            return None;
+        }
+        splices.sort_by_key(|(places, _)| (places.start, places.end));
+        let splices =
+            splices.iter().map(|(places, cell)| Splice { places: places.clone(), score: None, cell: cell.as_deref() });
+        let header = StreamRecord::Header(header);
+        let header = [header.key().0, header.value()].concat();
+        Some(Stream(match &before.0 {
+            Form::Flat(cells) => {
+                let first = Splice { places: 0..1, score: None, cell: Some(&header) };
+                Form::Flat(cells.spliced([first].into_iter().chain(splices)))
+            }
+            Form::Paged(paged) => paged.with_cells(header.clone().into(), splices).into_form(),
+        }))
+    }
+
+    /// The stream after the edit.
+    pub fn finish(self) -> Stream {
+        let before = self.before;
+        self.changed().unwrap_or_else(|| before.clone())
+    }
+}

@@ -1,0 +1,24 @@
+//! A stream: entries in the order of their ids, and its consumer groups.
+//!
+//! All of it is one sorted sequence of cells (`records.rs`), flat or in one tree of pages. So `XADD`, `XREADGROUP` and `XACK` each change
+//! one key, and an entry that is acknowledged before the next flush never reaches a page as pending. The first cell is the header.
+//! A stream with pages keeps that in its head.
+
+mod check;
+mod edit;
+mod id;
+mod json;
+mod lag;
+mod portions;
+mod read;
+mod records;
+#[cfg(test)]
+mod tests;
+
+pub use self::edit::StreamEdit;
+pub use self::id::StreamId;
+pub use self::read::Stream;
+pub(super) use self::records::known;
+pub use self::records::{
+    ConsumerGroup, PendingEntry, STREAM_NAME_BYTES_MAX, StreamConsumer, StreamEntry, StreamHeader,
+};

@@ -1,0 +1,59 @@
+//! A large stream as a row of small ones. Each is a sound stream by itself: it has the header, and the group and the consumer of each of
+//! its pending entries. So merging any of them, in any order, yields a sound stream.
+
+use std::ops::ControlFlow;
+
+use super::edit::StreamEdit;
+use super::read::Stream;
+use super::records::{CellKey, Section, StreamRecord};
+use crate::collections::Collection as _;
+
+impl Stream {
+    /// The cells from the place `start` on, until they take more than `bytes`; and the place behind them.
+    pub(in crate::collections) fn portion(&self, start: usize, bytes: usize) -> (Self, usize) {
+        let (none, end) = (Self::default(), self.rank(&CellKey::of(Section::Owned)));
+        let (mut portion, mut behind) = (none.edit(), start);
+        portion.header = self.header();
+        portion.header.length = 0;
+        self.walk(start..end, false, |cell| {
+            behind += 1;
+            StreamRecord::read(cell.name).into_iter().for_each(|record| self.copy(record, &mut portion));
+            if portion.bytes() > bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        (portion.finish(), if behind < end && behind > start { behind } else { self.len() })
+    }
+
+    /// Copies one of its records with those that it depends on.
+    fn copy(&self, record: StreamRecord<'_>, to: &mut StreamEdit<'_>) {
+        let (group, consumer) = match &record {
+            StreamRecord::Consumer(group, _) => (self.group(group), None),
+            StreamRecord::Pending(group, pending) => (self.group(group), self.consumer(group, &pending.consumer)),
+            _ => (None, None),
+        };
+        if let Some(group) = group {
+            consumer.into_iter().for_each(|consumer| _ = to.set_consumer(&group.name, consumer));
+            to.set_group(group);
+        }
+        set(record, to);
+    }
+
+    /// With all that `more` has, in the place of its own entries, groups and consumers of the same ids and names.
+    pub(in crate::collections) fn merged(&self, more: &Self) -> Option<Self> {
+        let (mut both, theirs) = (self.edit(), more.header());
+        both.header.last_id = both.header.last_id.max(theirs.last_id);
+        both.header.max_deleted_id = both.header.max_deleted_id.max(theirs.max_deleted_id);
+        both.header.entries_added = both.header.entries_added.max(theirs.entries_added);
+        more.names().filter_map(StreamRecord::read).for_each(|record| set(record, &mut both));
+        both.changed()
+    }
+}
+
+fn set(record: StreamRecord<'_>, to: &mut StreamEdit<'_>) {
+    match record {
+        StreamRecord::Entry(entry) => _ = to.set_entry(entry.id, entry.words()),
+        StreamRecord::Group(group) => _ = to.set_group(group),
+        StreamRecord::Consumer(group, consumer) => _ = to.set_consumer(&group, consumer),
+        StreamRecord::Pending(group, pending) => _ = to.set_pending(&group, pending),
+        StreamRecord::Header(_) | StreamRecord::Owned(..) => {}
+    }
+}

@@ -1,0 +1,191 @@
+//! Finding the entries, groups, consumers and pending entries of a stream. Each is found by its *place* among all cells.
+//!
+//! Where a page is missing, a place yields the default of its type.
+
+use std::ops::{ControlFlow, Range, RangeInclusive};
+
+use super::id::StreamId;
+use super::records::{
+    CellKey, ConsumerGroup, PendingEntry, Section, StreamConsumer, StreamEntry, StreamHeader, StreamRecord,
+};
+use crate::collections::Collection;
+use crate::collections::cells::partition;
+use crate::collections::form::Form;
+use crate::types::Kind;
+
+/// The default stands for a key without a value. A stream without entries still has its header.
+#[derive(Debug, Clone, Default)]
+pub struct Stream(pub(in crate::collections) Form);
+
+impl Collection for Stream {
+    const KIND: Kind = Kind::Stream;
+
+    fn of(form: Form) -> Self {
+        Self(form)
+    }
+
+    fn form(&self) -> &Form {
+        &self.0
+    }
+}
+
+/// Cells.
+impl Stream {
+    pub(super) fn record(&self, place: usize) -> Option<StreamRecord<'_>> {
+        StreamRecord::read(self.name(place))
+    }
+
+    /// How many cells come before the key.
+    pub(super) fn rank(&self, CellKey(key): &CellKey) -> usize {
+        match &self.0 {
+            Form::Flat(cells) => partition(cells.len(), |place| cells.get(place) < key.as_slice()),
+            Form::Paged(paged) => paged.rank_of_cell(key),
+        }
+    }
+
+    /// Where the key is or belongs, and its value.
+    pub(super) fn seek(&self, key: &CellKey) -> (usize, Option<&[u8]>) {
+        let place = self.rank(key);
+        (place, self.name(place).strip_prefix(key.0.as_slice()))
+    }
+
+    fn find(&self, key: &CellKey) -> Option<usize> {
+        let (place, value) = self.seek(key);
+        value.map(|_| place)
+    }
+
+    /// The places of the keys that begin with `prefix`.
+    pub(super) fn below(&self, prefix: CellKey) -> Range<usize> {
+        self.between(&prefix.clone(), prefix)
+    }
+
+    fn between(&self, first: &CellKey, last: CellKey) -> Range<usize> {
+        let start = self.rank(first);
+        start..self.rank(&last.end()).max(start)
+    }
+
+    fn with_ids(&self, prefix: CellKey, ids: &RangeInclusive<StreamId>) -> Range<usize> {
+        self.between(&prefix.clone().id(*ids.start()), prefix.id(*ids.end()))
+    }
+}
+
+/// Entries.
+impl Stream {
+    /// It reads no page.
+    pub fn header(&self) -> StreamHeader {
+        match self.record(0) {
+            Some(StreamRecord::Header(header)) => header,
+            _ => StreamHeader::default(),
+        }
+    }
+
+    /// The places of all entries.
+    pub fn entries(&self) -> Range<usize> {
+        self.len().min(1)..self.header().length.saturating_add(1).min(self.len())
+    }
+
+    pub fn entries_in(&self, ids: &RangeInclusive<StreamId>) -> Range<usize> {
+        let all = self.entries();
+        let start = if *ids.start() == StreamId::ZERO { all.start } else { self.entries_from(*ids.start()).start };
+        start..self.entries_after(*ids.end()).start.max(start)
+    }
+
+    pub fn entries_from(&self, id: StreamId) -> Range<usize> {
+        let end = self.entries().end;
+        if id > self.header().last_id {
+            end..end
+        } else {
+            self.rank(&CellKey::of(Section::Entries).id(id)).min(end)..end
+        }
+    }
+
+    pub fn entries_after(&self, id: StreamId) -> Range<usize> {
+        let end = self.entries().end;
+        id.next().map_or(end..end, |next| self.entries_from(next))
+    }
+
+    pub fn find_entry(&self, id: StreamId) -> Option<usize> {
+        self.find(&CellKey::of(Section::Entries).id(id))
+    }
+
+    /// Its page stays in memory as long as the stream.
+    pub fn entry(&self, place: usize) -> StreamEntry<'_> {
+        StreamEntry::read(self.name(place))
+    }
+
+    /// Hands the entries at `places` to `visit` until that breaks off. It keeps no pages.
+    pub fn walk_entries(
+        &self,
+        places: Range<usize>,
+        is_reverse: bool,
+        mut visit: impl FnMut(StreamEntry<'_>) -> ControlFlow<()>,
+    ) {
+        self.walk(places, is_reverse, |cell| visit(StreamEntry::read(cell.name)));
+    }
+
+    /// Zero without entries.
+    pub fn first_entry_id(&self) -> StreamId {
+        self.entries().next().map_or(StreamId::ZERO, |place| self.entry(place).id)
+    }
+
+    /// Zero without entries.
+    pub fn last_entry_id(&self) -> StreamId {
+        self.entries().next_back().map_or(StreamId::ZERO, |place| self.entry(place).id)
+    }
+}
+
+/// Groups.
+impl Stream {
+    /// Their places, by name.
+    pub fn groups(&self) -> Range<usize> {
+        self.below(CellKey::of(Section::Groups))
+    }
+
+    pub fn group_at(&self, place: usize) -> ConsumerGroup {
+        if let Some(StreamRecord::Group(group)) = self.record(place) { group } else { ConsumerGroup::default() }
+    }
+
+    pub fn group(&self, name: &[u8]) -> Option<ConsumerGroup> {
+        self.find(&CellKey::of(Section::Groups).name(name)).map(|place| self.group_at(place))
+    }
+
+    /// Their places, by name.
+    pub fn consumers(&self, group: &[u8]) -> Range<usize> {
+        self.below(CellKey::of(Section::Consumers).name(group))
+    }
+
+    pub fn consumer_at(&self, place: usize) -> StreamConsumer {
+        if let Some(StreamRecord::Consumer(_, consumer)) = self.record(place) { consumer } else { Default::default() }
+    }
+
+    pub fn consumer(&self, group: &[u8], name: &[u8]) -> Option<StreamConsumer> {
+        self.find(&CellKey::of(Section::Consumers).name(group).name(name)).map(|place| self.consumer_at(place))
+    }
+
+    /// The places of the pending entries of a group, or of one of its consumers, by id.
+    pub fn pending(&self, group: &[u8], consumer: Option<&[u8]>) -> Range<usize> {
+        self.pending_in(group, consumer, &(StreamId::ZERO..=StreamId::MAX))
+    }
+
+    pub fn pending_in(&self, group: &[u8], consumer: Option<&[u8]>, ids: &RangeInclusive<StreamId>) -> Range<usize> {
+        match consumer {
+            Some(consumer) => self.with_ids(CellKey::of(Section::Owned).name(group).name(consumer), ids),
+            None => self.with_ids(CellKey::of(Section::Pending).name(group), ids),
+        }
+    }
+
+    pub fn pending_at(&self, place: usize) -> PendingEntry {
+        match self.record(place) {
+            Some(StreamRecord::Pending(_, pending)) => pending,
+            Some(StreamRecord::Owned(group, _, id)) => self.pending_entry(&group, id).unwrap_or_default(),
+            _ => PendingEntry::default(),
+        }
+    }
+
+    pub fn pending_entry(&self, group: &[u8], id: StreamId) -> Option<PendingEntry> {
+        match self.record(self.find(&CellKey::of(Section::Pending).name(group).id(id))?)? {
+            StreamRecord::Pending(_, pending) => Some(pending),
+            _ => None,
+        }
+    }
+}

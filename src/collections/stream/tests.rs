@@ -1,0 +1,91 @@
+//! A stream on its ways out and in again.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::*;
+use crate::collections::{self, Collection as _, Form, rdb};
+use crate::types::Kind;
+
+fn name() -> impl Strategy<Value = Vec<u8>> {
+    prop::collection::vec(prop::sample::select(vec![0, 1, b'a', 0xff]), 0..3)
+}
+
+fn id() -> impl Strategy<Value = StreamId> {
+    let number = || prop_oneof![1..40_u64, any::<u64>()];
+    (number(), number()).prop_map(|(millis, sequence)| StreamId { millis, sequence })
+}
+
+fn stream() -> impl Strategy<Value = Stream> {
+    let word = prop_oneof![8 => name(), 1 => (0..5_000_usize).prop_map(|length| vec![b'7'; length])];
+    let entries = prop::collection::vec((id(), prop::collection::vec([word.clone(), word], 1..3)), 0..30);
+    (entries, prop::collection::vec((name(), name(), id(), any::<i64>()), 0..20)).prop_map(|(entries, pending)| {
+        let none = Stream::default();
+        let mut edit = none.edit();
+        for (id, fields) in entries {
+            edit.set_entry(id, fields.as_flattened().iter().map(Vec::as_slice));
+        }
+        for (group, consumer, id, time) in pending {
+            edit.set_group(ConsumerGroup { name: group.clone(), last_delivered_id: id, entries_read: known(time % 3) });
+            edit.set_consumer(
+                &group,
+                StreamConsumer { name: consumer.clone(), seen_at: time, active_at: known(time % 2) },
+            );
+            edit.set_pending(&group, PendingEntry { id, consumer, delivered_at: time, deliveries: time % 9 });
+        }
+        edit.finish()
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn it_survives_json_and_a_dump(stream in stream()) {
+        let json = collections::to_json(Kind::Stream, stream.bytes());
+        prop_assert_eq!(&collections::from_json(Kind::Stream, &json).unwrap(), stream.bytes());
+        let dump = rdb::write(Kind::Stream, stream.bytes());
+        prop_assert_eq!(rdb::read(&dump, 1 << 20).unwrap(), (Kind::Stream, stream.bytes().clone()));
+    }
+
+    #[test]
+    fn its_portions_are_sound_and_make_the_whole(stream in stream(), bytes in 0..300_usize) {
+        let (mut whole, mut start) = (Form::default(), 0);
+        while start < stream.len() {
+            let (portion, behind) = stream.form().portion(Kind::Stream, start, bytes);
+            prop_assert_eq!(collections::check(Kind::Stream, portion.bytes()), Ok(()));
+            (whole, start) = (whole.extended(Kind::Stream, &portion), behind);
+            prop_assert!(whole.clone().ends_with(Kind::Stream, &portion));
+        }
+        prop_assert_eq!(whole.bytes(), stream.bytes());
+    }
+
+    #[test]
+    fn groups_are_in_the_order_of_their_names(stream in stream()) {
+        prop_assert!(stream.groups().map(|place| stream.group_at(place).name).is_sorted_by(|one, next| one < next));
+    }
+
+    #[test]
+    fn changed_bytes_do_no_harm(stream in stream(), place: prop::sample::Index, byte: u8) {
+        let spoilt = |bytes: &[u8]| {
+            let mut bytes = bytes.to_vec();
+            *place.get_mut(&mut bytes) = byte;
+            Bytes::from(bytes)
+        };
+        let stored = spoilt(stream.bytes());
+        _ = (collections::check(Kind::Stream, &stored), collections::to_json(Kind::Stream, &stored));
+        if let Ok((kind, read)) = rdb::read(&spoilt(&rdb::write(Kind::Stream, stream.bytes())), 1 << 20) {
+            prop_assert_eq!(collections::check(kind, &read), Ok(()));
+        }
+    }
+}
+
+/// Each entry of a dump takes a few bytes, however long the fields are that it repeats.
+#[test]
+fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
+    let (none, field) = (Stream::default(), [b'f'; 30]);
+    let mut edit = none.edit();
+    (1..=1_000).for_each(|millis| _ = edit.set_entry(StreamId { millis, sequence: 0 }, [&field[..], b""].into_iter()));
+    let dump = rdb::write(Kind::Stream, edit.finish().bytes());
+    assert!(matches!(rdb::read(&dump, 20_000), Err(rdb::Unreadable::TooLarge { bytes: ..20_100 })), "{}", dump.len());
+}
