@@ -34,7 +34,7 @@ use crate::store::update::{Change, Outcome, Row};
 use crate::store::{ListQuery, Page, PageQuery, ROW_OVERHEAD_BYTES, Shard, Walked};
 use crate::token::TokenDigest;
 use crate::traces::Tracer;
-use crate::types::{Key, Kind, Org, ShardId};
+use crate::types::{Key, Org, ShardId, ValueType};
 
 /// Writes that are under way can take a small quota far beyond a quarter more.
 const MOVES_MARGIN_BYTES_MIN: u64 = 16 * 1024 * 1024;
@@ -522,7 +522,7 @@ impl Guest {
     pub(super) async fn walk_keys(
         &self,
         shard: &ShardId,
-        only: Option<Kind>,
+        only: Option<ValueType>,
         cursor: u64,
         limit: usize,
     ) -> Result<Walked, ApiError> {

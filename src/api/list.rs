@@ -22,7 +22,7 @@ use super::service::Service;
 use crate::clock::Clock;
 use crate::store::error::Error as StoreError;
 use crate::store::{CROSS_NAMESPACE_KINDS, Item, LIST_WAIT_MAX, ListQuery, Page, PageQuery, Rows, Shard, Walked};
-use crate::types::{Key, Kind, Namespace, ShardId};
+use crate::types::{Key, Namespace, ShardId, ValueType};
 
 /// The most keys on one page.
 pub const PAGE_KEYS_MAX: usize = 10_000;
@@ -221,7 +221,7 @@ impl Service {
     pub(super) async fn walk_keys(
         &self,
         shard: &ShardId,
-        only: Option<Kind>,
+        only: Option<ValueType>,
         cursor: u64,
         limit: usize,
     ) -> Result<Walked, ApiError> {

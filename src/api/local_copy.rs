@@ -13,7 +13,7 @@ use super::scratch::Scratch;
 use super::transact::KEYS_PER_SECOND;
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
 use crate::store::{ListQuery, Shard, Walked};
-use crate::types::{Key, Kind, ShardId};
+use crate::types::{Key, ShardId, ValueType};
 
 /// For a caller who may read the shard.
 #[derive(Clone)]
@@ -74,7 +74,7 @@ impl LocalCopy {
     /// Some keys from a cursor on. Those that the scratch has added come on the last page.
     pub(super) fn page(
         &self,
-        only: Option<Kind>,
+        only: Option<ValueType>,
         cursor: u64,
         limit: usize,
         scratch: &Scratch,
@@ -88,8 +88,9 @@ impl LocalCopy {
             let shard = self.caught_up()?;
             let is_new = |key: &&Key| {
                 is_left(key)
-                    && shard
-                        .is_none_or(|shard| !matches!(shard.read(key), Ok(Some(row)) if is_wanted(row.value.kind())))
+                    && shard.is_none_or(
+                        |shard| !matches!(shard.read(key), Ok(Some(row)) if is_wanted(row.value.value_type())),
+                    )
             };
             walked.keys.extend(scratch.written_keys().filter(is_new).cloned());
         }

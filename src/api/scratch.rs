@@ -14,7 +14,7 @@ use crate::collections::paged::{Life, PageWrites, life_of};
 
 use crate::store::transaction::{FOUND_BYTES_MAX, Transaction};
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
-use crate::types::{Ballot, Causes, Key, Kind, Value};
+use crate::types::{Ballot, Causes, Key, Value, ValueType};
 
 const MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 
@@ -232,8 +232,8 @@ impl Scratch {
     }
 
     /// The type of the value that there is now, without making the transaction depend on it.
-    pub(super) fn peek_kind(&self, key: &Key) -> Option<Kind> {
-        self.cells.get(key)?.now.as_ref().map(|row| row.value.kind())
+    pub(super) fn peek_kind(&self, key: &Key) -> Option<ValueType> {
+        self.cells.get(key)?.now.as_ref().map(|row| row.value.value_type())
     }
 
     /// The clients' keys that were written, and have a value now.
@@ -535,7 +535,7 @@ mod tests {
     /// A copy that has missed a `RENAME` may show one life under both keys. Without its anchor, the renamed collection would be swept.
     #[test]
     fn a_head_that_comes_to_a_key_written_blindly_gets_its_anchor() {
-        let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).of_kind(Kind::List);
+        let head = Value::from([&[Value::PAGED_FORMAT][..], &9_u64.to_be_bytes()].concat()).of_kind(ValueType::List);
         let mut scratch = scratch(&[("from", head.clone()), ("to", head)]);
         let moved = scratch.get(&key("from"));
         scratch.put(&key("from"), None);

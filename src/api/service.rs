@@ -31,7 +31,7 @@ use crate::store::feed::Feed;
 use crate::store::update::{Change, Outcome, Row, Update};
 use crate::store::{Rejection, Shard, Store};
 use crate::traces::Tracer;
-use crate::types::{Key, Kind, ShardId, Value};
+use crate::types::{Key, ShardId, Value, ValueType};
 
 /// The most blocking jobs (pages, figures of a shard) of all connections at once. One org gets half of them.
 const BLOCKING_JOBS_MAX: usize = 16;
@@ -311,9 +311,9 @@ impl Service {
 
     /// Refuses a change to a collection that some member could not read, or that would be handed on later without this check.
     pub(super) async fn allow_type(&self, change: &Change, consistency: Consistency) -> Result<(), ApiError> {
-        let (level, what) = match change.value().map(Value::kind) {
-            None | Some(Kind::String) => return Ok(()),
-            Some(Kind::Stream) => (ProtocolLevel::STREAMS, "a stream"),
+        let (level, what) = match change.value().map(Value::value_type) {
+            None | Some(ValueType::String) => return Ok(()),
+            Some(ValueType::Stream) => (ProtocolLevel::STREAMS, "a stream"),
             Some(_) => (ProtocolLevel::TYPED_VALUES, "a hash, list, set or sorted set"),
         };
         if consistency == Consistency::Local {

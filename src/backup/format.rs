@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::Lead;
 use crate::messagepack::at_most;
-use crate::types::{Expiry, Key, Kind, ShardId, Value};
+use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
 /// Of the repository: names, seals and what is in them.
 pub(super) const FORMAT: u8 = 1;
@@ -304,12 +304,12 @@ pub(super) struct ChunkRows(#[serde(deserialize_with = "at_most::<_, _, CHUNK_RO
 
 /// A key, its value or none for a deletion, its type, and the date at which it expires.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct SavedRow(pub(super) Key, pub(super) Option<Bytes>, pub(super) Kind, pub(super) Option<Expiry>);
+pub(super) struct SavedRow(pub(super) Key, pub(super) Option<Bytes>, pub(super) ValueType, pub(super) Option<Expiry>);
 
 impl SavedRow {
     pub(super) fn new(key: Key, value: Option<Value>, lead: Lead) -> Self {
-        let Some(value) = value else { return Self(key, None, Kind::String, None) };
-        let (kind, expires) = (value.kind(), value.expires().map(|expires| lead.shown(expires)));
+        let Some(value) = value else { return Self(key, None, ValueType::String, None) };
+        let (kind, expires) = (value.value_type(), value.expires().map(|expires| lead.shown(expires)));
         Self(key, Some(value.into_bytes()), kind, expires)
     }
 
@@ -320,7 +320,7 @@ impl SavedRow {
 
     /// The least format of an object that has it.
     pub(super) fn format(&self) -> u8 {
-        format_of(self.is_paged(), self.2 == Kind::Stream)
+        format_of(self.is_paged(), self.2 == ValueType::Stream)
     }
 
     /// About what it takes in an object.

@@ -17,7 +17,7 @@ use super::format::{BackupId, CHUNK_ROWS_MAX, ChunkName, ChunkRows, FORMAT, Save
 use super::scratch;
 use super::seal::Keyring;
 use crate::clock::Lead;
-use crate::types::{Key, Kind, Value};
+use crate::types::{Key, Value, ValueType};
 
 /// The mean size of a chunk before it is compressed.
 const CHUNK_BYTES_MEAN: u64 = 256 * 1024;
@@ -109,7 +109,7 @@ impl ChunkPacker {
             keys.seal(&name.within(*history), &content, rows.0.iter().map(SavedRow::format).fold(FORMAT, u8::max))?;
         let internal = rows.0.iter().filter(|row| row.0.is_internal()).count() as u64;
         let (bytes, keys) = (object.len() as u64, rows.0.len() as u64 - internal);
-        let streams = rows.0.iter().filter(|row| row.2 == Kind::Stream).count() as u64;
+        let streams = rows.0.iter().filter(|row| row.2 == ValueType::Stream).count() as u64;
         self.chunks.push(SavedChunk { name, hash, bytes, keys, internal, streams });
         let spooled = self.spool(object)?;
         self.new.push((name, spooled));

@@ -18,7 +18,7 @@ use super::repository::{REQUESTS_MAX, Repository};
 use super::scratch;
 use super::tree::SavedTree;
 use crate::collections;
-use crate::types::{Expiry, Key, Kind, ShardId, Value};
+use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
 /// The most rows of a page, and the bytes after which no further one joins it.
 const PAGE_ROWS_MAX: usize = 1024;
@@ -249,7 +249,7 @@ impl Staged {
             let (key, value, kind, expires): (String, Vec<u8>, String, Option<i64>) =
                 row.try_into().map_err(unusable)?;
             bytes += key.len() + value.len();
-            let kind = Kind::named(kind.as_bytes()).ok_or_else(|| unusable("a type is unknown"))?;
+            let kind = ValueType::named(kind.as_bytes()).ok_or_else(|| unusable("a type is unknown"))?;
             page.push((
                 Key::parse(&key).map_err(unusable)?,
                 Value::from(value).of_kind(kind).expiring(expires.map(Expiry)),
@@ -276,7 +276,7 @@ impl Staged {
 
     fn check_value(&self, shard: &ShardId, value: Value) -> Result<(), BackupError> {
         if !value.is_paged() {
-            return collections::check(value.kind(), &value.into_bytes()).map_err(BackupError::failed);
+            return collections::check(value.value_type(), &value.into_bytes()).map_err(BackupError::failed);
         }
         let (tree, mut next) = (self.tree(shard, value), Some(0));
         while let Some(start) = next {

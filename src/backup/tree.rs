@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::error::BackupError;
 use crate::collections::paged::{PageSource, TreeNode, WantedPage};
 use crate::collections::{self, Form};
-use crate::types::{Key, Kind, Value};
+use crate::types::{Key, Value, ValueType};
 
 type ReadPage = dyn Fn(&Key) -> Result<Option<Bytes>, BackupError> + Send + Sync;
 
@@ -33,15 +33,15 @@ impl SavedTree {
     }
 
     #[must_use]
-    pub fn kind(&self) -> Kind {
-        self.head.kind()
+    pub fn value_type(&self) -> ValueType {
+        self.head.value_type()
     }
 
     /// Elements from the place `start` on as a checked, flat collection; and where the next portion begins, if there is one.
     /// [`BackupError::Damaged`] concerns this collection alone.
     pub fn portion(&self, start: usize) -> Result<(Value, Option<usize>), BackupError> {
         let (kind, pages) =
-            (self.kind(), Rc::new(SavedPages { read: Arc::clone(&self.read), fault: RefCell::new(None) }));
+            (self.value_type(), Rc::new(SavedPages { read: Arc::clone(&self.read), fault: RefCell::new(None) }));
         let form = Form::open(&self.head, || Rc::clone(&pages) as Rc<dyn PageSource>).map_err(damaged)?;
         let (portion, behind) = form.next_portion(kind, start);
         pages.fault.take().map_or(Ok(()), Err)?;

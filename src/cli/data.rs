@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use outrigger::client::{self, Client, Expect, Item, Shape};
 use outrigger::clock::OsClock;
-use outrigger::types::{Ballot, Kind, ShardId, VALUE_BYTES_LIMIT};
+use outrigger::types::{Ballot, ShardId, VALUE_BYTES_LIMIT, ValueType};
 use serde_json::json;
 
 use super::escape::{json_line, one_line};
@@ -38,7 +38,7 @@ pub(super) struct Put {
     value: Option<String>,
     /// The value is the JSON of a whole hash, list, set, zset or stream
     #[arg(long = "type", value_name = "TYPE", value_parser = parse_kind)]
-    kind: Option<Kind>,
+    kind: Option<ValueType>,
     /// How long the value lives, such as 30s or 7d; for ever where this is left out
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
@@ -128,7 +128,7 @@ pub(super) struct List {
 impl Put {
     pub(super) async fn run(self, client: &Client, json: bool) -> Result<(), Failure> {
         let value = value(self.value)?;
-        let written = client.put_typed(&self.key, self.kind.unwrap_or_default(), value, None, self.ttl).await?;
+        let written = client.put_any(&self.key, self.kind.unwrap_or_default(), value, None, self.ttl).await?;
         let client::Cas::Written(upd) = written else {
             return Err(Failure::other("the node says that a condition does not hold, and there was none"));
         };
@@ -151,7 +151,7 @@ impl Ttl {
 
 impl Get {
     pub(super) async fn run(self, client: &Client, shard: &ShardId, json: bool) -> Result<(), Failure> {
-        let Some((kind, found)) = client.get_typed(&self.key).await? else { return Err(no_value(&self.key, shard)) };
+        let Some((kind, found)) = client.get_any(&self.key).await? else { return Err(no_value(&self.key, shard)) };
         let mut out = io::stdout().lock();
         if json {
             let item = Item { key: self.key, value: Some(found.value), upd: found.upd, expires: found.expires };
@@ -255,8 +255,8 @@ fn parse_expect(text: &str) -> Result<Expect, String> {
     upd.map_err(|_| "want a version (the number that put, cas and get --json print) or `absent`".to_owned())
 }
 
-fn parse_kind(text: &str) -> Result<Kind, String> {
-    Kind::named(text.as_bytes()).ok_or_else(|| "want string, hash, list, set, zset or stream".to_owned())
+fn parse_kind(text: &str) -> Result<ValueType, String> {
+    ValueType::named(text.as_bytes()).ok_or_else(|| "want string, hash, list, set, zset or stream".to_owned())
 }
 
 fn json_item(item: &Item) -> serde_json::Value {
@@ -276,19 +276,20 @@ pub(super) fn shaped_line(shape: Shape, mut object: serde_json::Value) -> String
         fields.remove("value");
         fields.insert("length".to_owned(), length.into());
     }
-    typed_line(shape.kind, object)
+    typed_line(shape.value_type(), object)
 }
 
 /// The line of an object that has a value of this type.
-fn typed_line(kind: Kind, mut object: serde_json::Value) -> String {
+fn typed_line(kind: ValueType, mut object: serde_json::Value) -> String {
     if let Some(fields) = object.as_object_mut().filter(|_| !kind.is_string()) {
         fields.insert("type".to_owned(), kind.name().into());
     }
     json_line(&object)
 }
 
-pub(super) fn typed_preview(Shape { kind, length, .. }: Shape, value: &[u8]) -> String {
-    match length {
+pub(super) fn typed_preview(shape: Shape, value: &[u8]) -> String {
+    let kind = shape.value_type();
+    match shape.length {
         Some(length) => format!("({kind}) {}", output::count(length, "element")),
         None if kind.is_string() => preview(value),
         None => format!("({kind}) {}", preview(value)),

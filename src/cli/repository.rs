@@ -18,7 +18,7 @@ use outrigger::backup::{
 };
 use outrigger::client::Client;
 use outrigger::clock::OsClock;
-use outrigger::types::{Expiry, Key, Kind, ShardId, Value};
+use outrigger::types::{Expiry, Key, ShardId, Value, ValueType};
 use serde_json::json;
 
 use super::failure::{Failure, cannot};
@@ -250,7 +250,7 @@ fn pack(path: &Path, mut packer: ChunkPacker) -> Result<ChunkPacker, Failure> {
         let column = |number: usize| row.get_ref(number).map_err(failed);
         // Another program wrote it; no node shows it to clients.
         let Some(key) = column(0)?.as_str().ok().and_then(|key| Key::parse_stored(key).ok()) else { continue };
-        let kind = column(3)?.as_str().map_or(Some(Kind::String), |name| Kind::named(name.as_bytes()));
+        let kind = column(3)?.as_str().map_or(Some(ValueType::String), |name| ValueType::named(name.as_bytes()));
         let kind =
             kind.ok_or_else(|| Failure::other("it has a type that this version does not know: take a newer one"))?;
         let value = Value::from(Bytes::from(manifest::value(column(1)?)));

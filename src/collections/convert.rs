@@ -10,7 +10,7 @@ use super::form::Form;
 use super::paged::{Life, PageWrites, Paged};
 use super::stream::Stream;
 use super::{Collection, Hash, List, Set, SortedSet};
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// A larger collection gets pages. It loses them at half of this.
 const FLAT_BYTES_MAX: usize = 16 * 1024;
@@ -35,18 +35,23 @@ pub struct Storing {
 
 impl Form {
     /// How many fields, elements, members or entries it has. It reads no page.
-    pub fn count(&self, kind: Kind) -> usize {
-        if kind == Kind::Stream { Stream(self.clone()).header().length } else { self.len(kind) }
+    pub fn count(&self, kind: ValueType) -> usize {
+        if kind == ValueType::Stream { Stream(self.clone()).header().length } else { self.len(kind) }
     }
 
     /// Whether it is one value, and too large for that.
-    pub fn wants_pages(&self, kind: Kind, value_bytes_max: usize) -> bool {
+    pub fn wants_pages(&self, kind: ValueType, value_bytes_max: usize) -> bool {
         let max = if self.len(kind) <= FEW_ELEMENTS { FEW_ELEMENTS_BYTES_MAX } else { FLAT_BYTES_MAX };
         matches!(self, Self::Flat(cells) if cells.bytes().len() > max.min(value_bytes_max))
     }
 
     /// The value of its key, and the rows to write with it. `random` is asked only where pages are written.
-    pub fn stored(&self, kind: Kind, how: Storing, mut random: impl FnMut() -> u64) -> (Bytes, Option<PageWrites>) {
+    pub fn stored(
+        &self,
+        kind: ValueType,
+        how: Storing,
+        mut random: impl FnMut() -> u64,
+    ) -> (Bytes, Option<PageWrites>) {
         let with_pages = |(head, writes)| (head, Some(writes));
         match self {
             Self::Flat(_) if self.wants_pages(kind, how.value_bytes_max) => {
@@ -68,7 +73,7 @@ impl Form {
     }
 
     /// All of it in the flat form, unless that takes more than `bytes_max`.
-    pub fn flattened(&self, kind: Kind, bytes_max: usize) -> Option<Self> {
+    pub fn flattened(&self, kind: ValueType, bytes_max: usize) -> Option<Self> {
         if let Self::Flat(cells) = self {
             return (cells.bytes().len() <= bytes_max).then(|| self.clone());
         }
@@ -77,8 +82,8 @@ impl Form {
     }
 
     /// The elements from the place `start` on in the flat form, until they take more than `bytes`; and the place behind them.
-    pub fn portion(&self, kind: Kind, start: usize, bytes: usize) -> (Self, usize) {
-        if kind == Kind::Stream {
+    pub fn portion(&self, kind: ValueType, start: usize, bytes: usize) -> (Self, usize) {
+        if kind == ValueType::Stream {
             let (portion, behind) = Stream(self.clone()).portion(start, bytes);
             return (portion.0, behind);
         }
@@ -88,13 +93,13 @@ impl Form {
     }
 
     /// Elements as the cells of the flat form, in the order of their places, up to the first that exceeds `bytes_max`; and their bytes.
-    fn gather(&self, kind: Kind, places: Range<usize>, bytes_max: usize) -> (Cells, usize) {
+    fn gather(&self, kind: ValueType, places: Range<usize>, bytes_max: usize) -> (Cells, usize) {
         let mut cells = CellsBuilder::default();
         self.walk(kind, places, false, |Element { name, value, score }| {
             match kind {
-                Kind::Hash => [name, value].into_iter().for_each(|cell| cells.push(cell)),
-                Kind::SortedSet => cells.push_joined(&[&score.to_be_bytes(), name]),
-                Kind::List | Kind::Set | Kind::Stream | Kind::String => cells.push(name),
+                ValueType::Hash => [name, value].into_iter().for_each(|cell| cells.push(cell)),
+                ValueType::SortedSet => cells.push_joined(&[&score.to_be_bytes(), name]),
+                ValueType::List | ValueType::Set | ValueType::Stream | ValueType::String => cells.push(name),
             }
             if cells.bytes() > bytes_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -103,23 +108,23 @@ impl Form {
     }
 
     /// Whether it could have just been [extended](Self::extended) by `more`.
-    pub fn ends_with(self, kind: Kind, more: &Self) -> bool {
+    pub fn ends_with(self, kind: ValueType, more: &Self) -> bool {
         let mut elements = (0..more.len(kind)).map(|place| more.element(kind, place));
         match kind {
-            Kind::Hash => {
+            ValueType::Hash => {
                 let hash = Hash(self);
                 elements.all(|field| hash.get(field.name) == Some(field.value))
             }
-            Kind::Set => {
+            ValueType::Set => {
                 let set = Set(self);
                 elements.all(|member| set.contains(member.name))
             }
-            Kind::SortedSet => {
+            ValueType::SortedSet => {
                 let scores = SortedSet(self).scores(elements.clone().map(|member| member.name));
                 elements.map(|member| Some(member.score)).eq(scores)
             }
-            Kind::Stream => Stream(self).merged(&Stream(more.clone())).is_none(),
-            Kind::List | Kind::String => self
+            ValueType::Stream => Stream(self).merged(&Stream(more.clone())).is_none(),
+            ValueType::List | ValueType::String => self
                 .len(kind)
                 .checked_sub(more.len(kind))
                 .is_some_and(|start| elements.eq((start..self.len(kind)).map(|place| self.element(kind, place)))),
@@ -127,17 +132,17 @@ impl Form {
     }
 
     /// With the elements of `more`: behind its own in a list, and in the place of those of the same name otherwise.
-    pub fn extended(self, kind: Kind, more: &Self) -> Self {
+    pub fn extended(self, kind: ValueType, more: &Self) -> Self {
         let elements = (0..more.len(kind)).map(|place| more.element(kind, place));
         match kind {
-            Kind::Hash => Hash(self).with(elements.map(|field| (field.name, field.value))).0,
-            Kind::Set => Set(self).with(elements.map(|member| member.name)).0,
-            Kind::SortedSet => SortedSet(self).with(elements.map(|member| (member.score, member.name))).0,
-            Kind::Stream => {
+            ValueType::Hash => Hash(self).with(elements.map(|field| (field.name, field.value))).0,
+            ValueType::Set => Set(self).with(elements.map(|member| member.name)).0,
+            ValueType::SortedSet => SortedSet(self).with(elements.map(|member| (member.score, member.name))).0,
+            ValueType::Stream => {
                 let stream = Stream(self);
                 stream.merged(&Stream(more.clone())).unwrap_or(stream).0
             }
-            Kind::List | Kind::String => {
+            ValueType::List | ValueType::String => {
                 let list = List(self);
                 list.spliced(list.len()..list.len(), elements.map(|element| element.name)).0
             }
@@ -146,9 +151,9 @@ impl Form {
 }
 
 /// Puts gathered cells into the order of the flat form.
-fn assembled(kind: Kind, cells: Cells) -> Form {
+fn assembled(kind: ValueType, cells: Cells) -> Form {
     match kind {
-        Kind::Hash | Kind::Set => Form::default().extended(kind, &Form::Flat(cells)),
-        Kind::List | Kind::SortedSet | Kind::Stream | Kind::String => Form::Flat(cells),
+        ValueType::Hash | ValueType::Set => Form::default().extended(kind, &Form::Flat(cells)),
+        ValueType::List | ValueType::SortedSet | ValueType::Stream | ValueType::String => Form::Flat(cells),
     }
 }

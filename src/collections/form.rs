@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::cells::{Cells, Malformed};
 use super::element::Element;
 use super::paged::{NoPages, PageSource, Paged};
-use crate::types::{Kind, Value};
+use crate::types::{Value, ValueType};
 
 #[derive(Debug, Clone)]
 pub enum Form {
@@ -29,7 +29,7 @@ impl Form {
         if !value.is_paged() {
             return Self::flat(value);
         }
-        Paged::open(value.kind(), value.clone().into_bytes(), &pages()).map(Paged::into_form)
+        Paged::open(value.value_type(), value.clone().into_bytes(), &pages()).map(Paged::into_form)
     }
 
     /// Opens a value that has no pages.
@@ -50,9 +50,9 @@ impl Form {
         }
     }
 
-    pub fn len(&self, kind: Kind) -> usize {
+    pub fn len(&self, kind: ValueType) -> usize {
         match self {
-            Self::Flat(cells) if kind == Kind::Hash => cells.len() / 2,
+            Self::Flat(cells) if kind == ValueType::Hash => cells.len() / 2,
             Self::Flat(cells) => cells.len(),
             Self::Paged(paged) => paged.len(),
         }
@@ -67,7 +67,7 @@ impl Form {
     }
 
     #[inline]
-    pub(super) fn element(&self, kind: Kind, place: usize) -> Element<'_> {
+    pub(super) fn element(&self, kind: ValueType, place: usize) -> Element<'_> {
         match self {
             Self::Flat(cells) => flat_element(kind, cells, place),
             Self::Paged(paged) => paged.element(kind, place),
@@ -76,7 +76,7 @@ impl Form {
 
     pub(super) fn walk(
         &self,
-        kind: Kind,
+        kind: ValueType,
         places: Range<usize>,
         is_reverse: bool,
         mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>,
@@ -99,14 +99,14 @@ impl Paged {
 }
 
 #[inline]
-fn flat_element(kind: Kind, cells: &Cells, place: usize) -> Element<'_> {
+fn flat_element(kind: ValueType, cells: &Cells, place: usize) -> Element<'_> {
     match kind {
-        Kind::Hash => Element::pair(cells.get(2 * place), cells.get(2 * place + 1)),
-        Kind::SortedSet => {
+        ValueType::Hash => Element::pair(cells.get(2 * place), cells.get(2 * place + 1)),
+        ValueType::SortedSet => {
             let (score, member) = flat_entry(cells.get(place));
             Element::scored(score, member)
         }
-        Kind::List | Kind::Set | Kind::Stream | Kind::String => Element::plain(cells.get(place)),
+        ValueType::List | ValueType::Set | ValueType::Stream | ValueType::String => Element::plain(cells.get(place)),
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, are_distinct, require, search};
 use super::form::Form;
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// So many fields keep the order in which they came: Redis does not promise that, but programs rely on it. More are sorted by name.
 /// The number is part of the stored form.
@@ -13,7 +13,7 @@ const UNSORTED_MAX: usize = 128;
 pub struct Hash(pub(super) Form);
 
 impl Collection for Hash {
-    const KIND: Kind = Kind::Hash;
+    const KIND: ValueType = ValueType::Hash;
 
     fn of(form: Form) -> Self {
         Self(form)

@@ -10,26 +10,26 @@ use super::cells::Cells;
 use super::json_bytes::{JsonBytes, JsonText};
 use super::stream::Stream;
 use super::{Collection as _, Form, Hash, List, Set, SortedSet};
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// A hash is an object, a list or a set an array, a sorted set an array of `{"member", "score"}`. A stream is an object.
 ///
 /// Bytes that are not UTF-8 are `{"base64": "…"}`. That cannot be a name in an object, so a hash with such a field is an array of
 /// `[field, value]`. A score is a string: JSON has no infinity, and its readers round numbers.
-pub fn to_json(kind: Kind, bytes: &Bytes) -> Vec<u8> {
+pub fn to_json(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
     let (cells, mut json) = (Cells::or_empty(bytes), serde_json::Serializer::new(Vec::new()));
     // Writing into memory cannot fail, and every name in an object is a string.
     let _ = match kind {
-        Kind::String => JsonBytes(bytes).serialize(&mut json),
-        Kind::List | Kind::Set => json.collect_seq(cells.iter().map(JsonBytes)),
-        Kind::Stream => Stream(Form::Flat(cells)).serialize(&mut json),
-        Kind::Hash => {
+        ValueType::String => JsonBytes(bytes).serialize(&mut json),
+        ValueType::List | ValueType::Set => json.collect_seq(cells.iter().map(JsonBytes)),
+        ValueType::Stream => Stream(Form::Flat(cells)).serialize(&mut json),
+        ValueType::Hash => {
             let hash = Hash(Form::Flat(cells));
             let pairs = hash.pairs().map(|(field, value)| (JsonBytes(field), JsonBytes(value)));
             let is_text = hash.names().all(|field| std::str::from_utf8(field).is_ok());
             if is_text { json.collect_map(pairs) } else { json.collect_seq(pairs) }
         }
-        Kind::SortedSet => json.collect_seq(
+        ValueType::SortedSet => json.collect_seq(
             SortedSet(Form::Flat(cells))
                 .entries()
                 .map(|(score, name)| JsonMember { member: JsonBytes(name), score: JsonScore(score) }),
@@ -39,18 +39,18 @@ pub fn to_json(kind: Kind, bytes: &Bytes) -> Vec<u8> {
 }
 
 /// The way back from [`to_json`], without loss. The result is checked, and may be longer than the JSON.
-pub fn from_json(kind: Kind, json: &[u8]) -> serde_json::Result<Bytes> {
+pub fn from_json(kind: ValueType, json: &[u8]) -> serde_json::Result<Bytes> {
     let elements = || serde_json::from_slice::<Vec<JsonText>>(json);
     let bytes = match kind {
-        Kind::String => serde_json::from_slice::<JsonText>(json)?.0.into(),
-        Kind::List => List::default().spliced(0..0, elements()?.iter().map(JsonText::bytes)).bytes().clone(),
-        Kind::Set => Set::default().with(elements()?.iter().map(JsonText::bytes)).bytes().clone(),
-        Kind::Stream => Stream::from_json(json)?.bytes().clone(),
-        Kind::Hash => {
+        ValueType::String => serde_json::from_slice::<JsonText>(json)?.0.into(),
+        ValueType::List => List::default().spliced(0..0, elements()?.iter().map(JsonText::bytes)).bytes().clone(),
+        ValueType::Set => Set::default().with(elements()?.iter().map(JsonText::bytes)).bytes().clone(),
+        ValueType::Stream => Stream::from_json(json)?.bytes().clone(),
+        ValueType::Hash => {
             let JsonPairs(pairs) = serde_json::from_slice(json)?;
             Hash::default().with(pairs.iter().map(|(field, value)| (field.bytes(), value.bytes()))).bytes().clone()
         }
-        Kind::SortedSet => {
+        ValueType::SortedSet => {
             let entries: Vec<JsonMember<JsonText>> = serde_json::from_slice(json)?;
             SortedSet::default().with(entries.iter().map(|entry| (entry.score.0, entry.member.bytes()))).bytes().clone()
         }

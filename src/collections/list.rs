@@ -5,13 +5,13 @@ use std::ops::Range;
 use super::Collection;
 use super::cells::Splice;
 use super::form::Form;
-use crate::types::Kind;
+use crate::types::ValueType;
 
 #[derive(Debug, Clone, Default)]
 pub struct List(pub(super) Form);
 
 impl Collection for List {
-    const KIND: Kind = Kind::List;
+    const KIND: ValueType = ValueType::List;
 
     fn of(form: Form) -> Self {
         Self(form)

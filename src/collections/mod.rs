@@ -37,11 +37,11 @@ pub use self::list::List;
 pub use self::set::Set;
 pub use self::sorted_set::SortedSet;
 use self::stream::Stream;
-use crate::types::{Kind, Value};
+use crate::types::{Value, ValueType};
 
 /// What the types have in common. The default is the empty one, which is never stored.
 pub trait Collection: Default + Clone + 'static {
-    const KIND: Kind;
+    const KIND: ValueType;
 
     fn of(form: Form) -> Self;
 
@@ -86,26 +86,26 @@ pub trait Collection: Default + Clone + 'static {
 }
 
 /// Whether commands could have left these bytes as a flat value of this kind.
-pub fn check(kind: Kind, bytes: &Bytes) -> Result<(), Malformed> {
+pub fn check(kind: ValueType, bytes: &Bytes) -> Result<(), Malformed> {
     let cells = || Cells::open(bytes.clone())?.checked();
     match kind {
-        Kind::String => Ok(()),
-        Kind::List => cells().map(drop),
-        Kind::Hash => hash::check(&cells()?),
-        Kind::Set => set::check(&cells()?),
-        Kind::SortedSet => sorted_set::check(&cells()?),
-        Kind::Stream => Stream(Form::Flat(cells()?)).check(),
+        ValueType::String => Ok(()),
+        ValueType::List => cells().map(drop),
+        ValueType::Hash => hash::check(&cells()?),
+        ValueType::Set => set::check(&cells()?),
+        ValueType::SortedSet => sorted_set::check(&cells()?),
+        ValueType::Stream => Stream(Form::Flat(cells()?)).check(),
     }
 }
 
 /// The [count](Form::count) of a flat collection.
-pub fn len(kind: Kind, bytes: &Bytes) -> usize {
+pub fn len(kind: ValueType, bytes: &Bytes) -> usize {
     Form::Flat(Cells::or_empty(bytes)).count(kind)
 }
 
 /// The [count](Form::count) of a collection of either form.
 pub fn len_of(value: &Value) -> Result<usize, Malformed> {
-    Ok(Form::without_pages(value)?.count(value.kind()))
+    Ok(Form::without_pages(value)?.count(value.value_type()))
 }
 
 /// The bytes of a value, with about those of its pages.
@@ -121,14 +121,14 @@ pub fn redis_encoding(value: &Value) -> &'static str {
     let cells = Cells::or_empty(&value.clone().into_bytes());
     let fits =
         |count, length| !value.is_paged() && cells.len() <= count && cells.iter().all(|cell| cell.len() <= length);
-    match value.kind() {
-        Kind::String => "raw",
-        Kind::Stream => "stream",
-        Kind::List if value.is_paged() || value.as_bytes().len() > 8 * 1024 => "quicklist",
-        Kind::Hash if !fits(2 * 512, 64) => "hashtable",
-        Kind::Set if !value.is_paged() && Set(Form::Flat(cells.clone())).as_few_integers().is_some() => "intset",
-        Kind::Set if !fits(128, 64) => "hashtable",
-        Kind::SortedSet if !fits(128, size_of::<f64>() + 64) => "skiplist",
+    match value.value_type() {
+        ValueType::String => "raw",
+        ValueType::Stream => "stream",
+        ValueType::List if value.is_paged() || value.as_bytes().len() > 8 * 1024 => "quicklist",
+        ValueType::Hash if !fits(2 * 512, 64) => "hashtable",
+        ValueType::Set if !value.is_paged() && Set(Form::Flat(cells.clone())).as_few_integers().is_some() => "intset",
+        ValueType::Set if !fits(128, 64) => "hashtable",
+        ValueType::SortedSet if !fits(128, size_of::<f64>() + 64) => "skiplist",
         _ => "listpack",
     }
 }

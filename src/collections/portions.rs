@@ -3,7 +3,7 @@
 use super::form::Form;
 use super::stream::Stream;
 use super::{Collection as _, Hash, Set};
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// A portion ends with the element that takes it beyond so many bytes.
 const PORTION_BYTES: usize = 512 * 1024;
@@ -12,14 +12,14 @@ const SCORED_PORTION_BYTES: usize = 64 * 1024;
 
 impl Form {
     /// The portion that begins at the place `start`, and the place behind it.
-    pub fn next_portion(&self, kind: Kind, start: usize) -> (Self, usize) {
-        self.portion(kind, start, if kind == Kind::SortedSet { SCORED_PORTION_BYTES } else { PORTION_BYTES })
+    pub fn next_portion(&self, kind: ValueType, start: usize) -> (Self, usize) {
+        self.portion(kind, start, if kind == ValueType::SortedSet { SCORED_PORTION_BYTES } else { PORTION_BYTES })
     }
 
     /// All portions of a flat one. Those of a hash or a set come in the order of its pages: in that of the names each would rewrite all.
-    pub fn portions(&self, kind: Kind) -> Vec<Self> {
+    pub fn portions(&self, kind: ValueType) -> Vec<Self> {
         let (mut portions, mut start) = (Vec::new(), 0);
-        if !matches!(kind, Kind::Hash | Kind::Set) {
+        if !matches!(kind, ValueType::Hash | ValueType::Set) {
             while start < self.len(kind) {
                 let (portion, behind) = self.next_portion(kind, start);
                 portions.push(portion);
@@ -37,7 +37,7 @@ impl Form {
                 pairs.push((element.name, element.value));
             }
             portions.push(match kind {
-                Kind::Hash => Hash::default().with(pairs).form().clone(),
+                ValueType::Hash => Hash::default().with(pairs).form().clone(),
                 _ => Set::default().with(pairs.into_iter().map(|(member, _)| member)).form().clone(),
             });
         }
@@ -45,8 +45,8 @@ impl Form {
     }
 
     /// The bytes of the longest field, value, element, member or entry of a flat one.
-    pub fn longest(&self, kind: Kind) -> usize {
-        if kind == Kind::Stream {
+    pub fn longest(&self, kind: ValueType) -> usize {
+        if kind == ValueType::Stream {
             return Stream(self.clone()).longest();
         }
         let elements = (0..self.len(kind)).map(|place| self.element(kind, place));

@@ -3,7 +3,7 @@
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, require, search};
 use super::form::Form;
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// So many integers Redis keeps in the order of their values.
 const FEW_INTEGERS_MAX: usize = 512;
@@ -12,7 +12,7 @@ const FEW_INTEGERS_MAX: usize = 512;
 pub struct Set(pub(super) Form);
 
 impl Collection for Set {
-    const KIND: Kind = Kind::Set;
+    const KIND: ValueType = ValueType::Set;
 
     fn of(form: Form) -> Self {
         Self(form)

@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::Collection;
 use super::cells::{Cells, Malformed, Splice, are_distinct, partition, require};
 use super::form::{Form, flat_entry};
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// For so many names, a pass for each is faster than hashing every member.
 const PASSES_MAX: usize = 4;
@@ -17,7 +17,7 @@ const PASSES_MAX: usize = 4;
 pub struct SortedSet(pub(super) Form);
 
 impl Collection for SortedSet {
-    const KIND: Kind = Kind::SortedSet;
+    const KIND: ValueType = ValueType::SortedSet;
 
     fn of(form: Form) -> Self {
         Self(form)

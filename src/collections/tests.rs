@@ -8,7 +8,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::rdb::Unreadable;
 use super::*;
 
-const KINDS: [Kind; 4] = [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet];
+const KINDS: [ValueType; 4] = [ValueType::Hash, ValueType::List, ValueType::Set, ValueType::SortedSet];
 
 /// Makes random changes with a few names each. `step` hears whether to add: it mostly does, and then mostly does not, so that a hash
 /// crosses the size at which it is sorted both ways.
@@ -103,7 +103,7 @@ fn a_sorted_set_is_a_map_in_the_order_of_its_scores() {
     });
 }
 
-fn json(kind: Kind, bytes: &Bytes) -> String {
+fn json(kind: ValueType, bytes: &Bytes) -> String {
     String::from_utf8(to_json(kind, bytes)).unwrap()
 }
 
@@ -112,9 +112,9 @@ fn json(kind: Kind, bytes: &Bytes) -> String {
 fn the_stored_form_and_its_json() {
     let hash = Hash::default().with([(&b"f"[..], &b"\xffv"[..])]);
     assert_eq!(hash.bytes(), &b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x03f\xffv"[..]);
-    assert_eq!(json(Kind::Hash, hash.bytes()), r#"{"f":{"base64":"/3Y="}}"#);
+    assert_eq!(json(ValueType::Hash, hash.bytes()), r#"{"f":{"base64":"/3Y="}}"#);
     let binary = Hash::default().with([(&b"\xff"[..], &b""[..])]);
-    assert_eq!(json(Kind::Hash, binary.bytes()), r#"[[{"base64":"/w=="},""]]"#);
+    assert_eq!(json(ValueType::Hash, binary.bytes()), r#"[[{"base64":"/w=="},""]]"#);
     let sorted = SortedSet::default().with([(1.5, &b"m"[..])]);
     assert_eq!(sorted.bytes(), &b"\x01\0\0\0\x01\0\0\0\x09\x3f\xf8\0\0\0\0\0\0m"[..]);
 }

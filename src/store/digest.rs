@@ -111,7 +111,8 @@ impl Fingerprint {
         let expires = value.expires().map(|expires| expires.0.to_le_bytes());
         let expires = expires.as_ref().map_or(&[][..], |expires| expires);
         // Nor is a key empty: what begins with a NUL is a collection.
-        let [mark, kind] = if value.is_collection() { ["\0", value.kind().name()] } else { [""; 2] }.map(str::as_bytes);
+        let [mark, kind] =
+            if value.is_collection() { ["\0", value.value_type().name()] } else { [""; 2] }.map(str::as_bytes);
         let bytes = sha256(&[mark, kind, key.as_bytes(), &[0], &upd.0.to_le_bytes(), value.as_bytes(), expires]);
         Self(number_at(&bytes, 0), number_at(&bytes, 8))
     }

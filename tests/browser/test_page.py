@@ -178,6 +178,20 @@ def test_collections_are_edited_element_by_element(page: Page, node: Node) -> No
     save(page, "is never empty")
 
 
+def test_a_stream_is_shown_as_a_table_and_edited_as_json(page: Page, node: Node) -> None:
+    client = node.client("t/streams")
+    client.xadd("orders", {"item": "<b>apples</b>", "raw": b"\xff"}, id="1-0")
+    client.xgroup_create("orders", "billing", "0")
+    client.xreadgroup("billing", "worker", {"orders": ">"})
+    visit(page, node.url, shard="t/streams", key="orders")
+    expect(page.locator("#value td")).to_have_text(["1-0", "item: <b>apples</b>, raw: ff", "billing", "1-0", "1", "1"])
+    press(page, "Edit as JSON")
+    field(page).fill(field(page).input_value().replace("apples", "pears"))
+    save(page)
+    assert client.xrange("orders") == [(b"1-0", {b"item": b"<b>pears</b>", b"raw": b"\xff"})]
+    assert client.xpending("orders", "billing")["pending"] == 1
+
+
 def test_many_keys_and_elements_come_a_page_at_a_time(page: Page, node: Node) -> None:
     client, keys, asked = node.client("t/many"), int(os.environ.get("KEYS", "1000")), []
     for first in range(0, keys, 1000):

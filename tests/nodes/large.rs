@@ -55,7 +55,7 @@ fn summary(node: &Node, args: &[&str]) -> Value {
 }
 
 /// The formats of the objects in a folder of a repository.
-fn formats(folder: &Path) -> Vec<u8> {
+pub(super) fn formats(folder: &Path) -> Vec<u8> {
     let of = |path: &Path| if path.is_dir() { formats(path) } else { vec![fs::read(path).unwrap()[4]] };
     fs::read_dir(folder).unwrap().flat_map(|entry| of(&entry.unwrap().path())).collect()
 }

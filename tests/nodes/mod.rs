@@ -30,6 +30,7 @@ mod placement;
 mod processes;
 mod redis;
 mod rolling;
+mod streams;
 mod tcp;
 mod telling;
 mod tombstones;

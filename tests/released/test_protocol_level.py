@@ -149,3 +149,29 @@ def test_a_collection_stays_one_value_until_every_member_knows_pages(
     assert level(b) == 6
     b.stop()
     assert "later version" in Node(before_pages, b.directory).attempt("serve", "--config=outrigger.toml").stderr
+
+
+def test_a_stream_waits_until_every_member_knows_streams(
+    node: Node, members: list[Member], built: Callable[[str], str]
+) -> None:
+    before_streams = built("2a3430ef")
+    a, b, c = members
+    for member, program in zip(members, [node.program, node.program, before_streams], strict=True):
+        member.start(program)
+    until(lambda: all(one.sees_all() for one in members))
+    with pytest.raises(redis.ResponseError, match="needs protocol level 10: c speaks version 7"):
+        client(a).xadd("events", {"n": 1})
+
+    def is_added() -> bool:
+        with contextlib.suppress(redis.ResponseError):
+            return bool(client(a).xadd("events", {"n": 1}))
+        return False
+
+    c.start(node.program)
+    until(is_added)
+    until(lambda: all(one.sees_all() for one in members) and client(c).xlen("events") > 0 and level(b) == 10)
+    b.run("backup", "backup")
+    b.stop()
+    earlier = Node(before_streams, b.directory)
+    assert "later version" in earlier.attempt("serve", "--config=outrigger.toml").stderr
+    assert "is of format 5" in earlier.attempt("restore", "backup", "--yes").stderr

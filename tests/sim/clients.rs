@@ -20,6 +20,7 @@ use tokio::time::sleep;
 use crate::bank::{self, Bank};
 use crate::bugs::Bug;
 use crate::depot::{self, Depot};
+use crate::events::{self, Events};
 use crate::history::{History, Op, OpId, Outcome, When};
 use crate::invariants::anew::Anew;
 use crate::invariants::outbox::Acknowledged;
@@ -78,6 +79,7 @@ pub(crate) struct Inner {
     pub(crate) choosy: Option<usize>,
     pub(crate) bank: Bank,
     pub(crate) depot: Depot,
+    pub(crate) events: Events,
     /// Whether there are leases.
     pub(crate) leases: bool,
     /// Nobody asks for anything more.
@@ -181,6 +183,7 @@ pub(crate) fn start(
         }
         let number = log.with(Inner::next_client);
         clients.push(tokio::spawn(after(late, prices::publish(number, node.clone(), log.clone(), stream()))));
+        clients.push(tokio::spawn(after(late, events::run(node.clone(), log.clone(), stream()))));
         clients.push(tokio::spawn(after(late, prices::subscribe(number, node))));
     }
     let reader = read_locally(node.clone(), boot, service.clone(), handle.clone(), log.clone(), addresses, stream());

@@ -44,7 +44,7 @@ const HASH: &str = "tally";
 const FIELDS: [&str; 2] = ["x", "y"];
 /// Bytes of padding. Three of the largest give a list pages, and the small ones stay in its head for a while.
 const PADDINGS: [usize; 4] = [0, 300, 5_000, 50_000];
-const PADDING: char = '~';
+pub(crate) const PADDING: char = '~';
 
 /// All that workers asked, and were told.
 #[derive(Debug, Clone, Default)]
@@ -74,7 +74,7 @@ impl Tally {
     }
 }
 
-fn shard() -> ShardId {
+pub(crate) fn shard() -> ShardId {
     ShardId::parse("depot", "one").expect("a shard")
 }
 
@@ -283,13 +283,13 @@ pub(crate) fn close(nodes: &BTreeMap<String, Handle>, depot: &Depot) {
     }
 }
 
-fn stored<C: Collection>(handle: &Handle, key: &str) -> C {
+pub(crate) fn stored<C: Collection>(handle: &Handle, key: &str) -> C {
     if !handle.manager.exists(&shard()) {
         return C::default();
     }
     let open = handle.manager.open(&shard()).expect("the depot's file");
     let Some(row) = open.read(&Key::parse(key).expect("a key")).expect("a row") else { return C::default() };
-    assert_eq!(row.value.kind(), C::KIND, "{key} has lost its type");
+    assert_eq!(row.value.value_type(), C::KIND, "{key} has lost its type");
     sometimes!(row.value.is_paged(), "a collection lay in pages");
     C::of(Form::open(&row.value, || Rc::new(OwnPages(open))).expect("a collection"))
 }

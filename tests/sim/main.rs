@@ -27,6 +27,7 @@ mod clients;
 mod depot;
 #[allow(dead_code, reason = "its own tests use all of it")]
 mod disk;
+mod events;
 mod faults;
 mod fleet;
 #[allow(dead_code, reason = "shared with other tests")]

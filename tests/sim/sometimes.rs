@@ -79,6 +79,7 @@ pub(crate) const DECLARED: &[&str] = &[
     "a blocked client got a job",
     "the fate of a pop was unknown",
     "a field of a hash was counted up",
+    "a consumer got an entry of a stream",
     "a collection lay in pages",
     "a home ran another node's commands",
     "a shipment was taken back",

@@ -16,6 +16,7 @@ use crate::bugs::Bug;
 use crate::clients::{self, ANSWERED_WITHIN, Log, Trap};
 use crate::depot;
 use crate::disk::{SimDisk, Snapshot, seed_sqlite};
+use crate::events;
 use crate::faults;
 use crate::host::Host;
 use crate::invariants::{converged, linearizable, progress, scrubbed, votes};
@@ -569,6 +570,7 @@ impl World {
                 self.log.with(|log| log.acknowledged.hold(&self.sound_nodes()));
                 self.log.with(|log| bank::close(&self.sound_nodes(), &log.bank));
                 self.log.with(|log| depot::close(&self.sound_nodes(), &log.depot));
+                self.log.with(|log| events::close(&self.sound_nodes(), &log.events));
                 self.undecided = !self.log.with(|log| linearizable::hold(&log.history, &finals));
                 self.scrub(&finals);
             }

@@ -12,14 +12,7 @@ use outrigger::store::update::{Outcome, Verdict};
 use outrigger::types::ShardId;
 use tokio::io::AsyncWriteExt;
 
-use crate::socket::support::{Client, Node, local, until};
-
-/// Sends a command, and waits until `count` clients are blocked.
-async fn blocked(node: &Node, command: &str, count: usize) -> Client {
-    let client = node.sent(format!("{command}\r\n").as_bytes()).await;
-    until("blocked", async || node.typed("INFO clients").await.contains(&format!("blocked_clients:{count} "))).await;
-    client
-}
+use crate::socket::support::{Node, blocked, local, until};
 
 /// Tools find the workers to unblock by this flag.
 #[tokio::test]

@@ -29,6 +29,7 @@ mod resp;
 mod script_runs;
 mod scripts;
 mod standards;
+mod streams;
 mod strings;
 mod support;
 mod transactions;

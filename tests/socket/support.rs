@@ -234,6 +234,13 @@ pub(crate) async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
     assert!(tokio::time::timeout(Duration::from_secs(40), waiting).await.is_ok(), "never came true: {what}");
 }
 
+/// Sends a command, and waits until `count` clients are blocked.
+pub(crate) async fn blocked(node: &Node, command: &str, count: usize) -> Client {
+    let client = node.sent(format!("{command}\r\n").as_bytes()).await;
+    until("blocked", async || node.typed("INFO clients").await.contains(&format!("blocked_clients:{count} "))).await;
+    client
+}
+
 /// Commands, each as its words and with its reply.
 pub(crate) type Dialogue<'a> = [(&'a [&'a str], &'a str)];
 

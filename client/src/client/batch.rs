@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Error, Expect, Problem, Written};
 use crate::messagepack;
-use crate::types::{Ballot, Expiry, Kind};
+use crate::types::{Ballot, Expiry, ValueType};
 
 /// The most operations of one batch.
 pub const BATCH_OPS_MAX: usize = 1_000;
@@ -65,8 +65,8 @@ enum Op<'a> {
         if_upd: Option<Ballot>,
         if_absent: bool,
         ttl: Option<String>,
-        #[serde(rename = "type", skip_serializing_if = "Kind::is_string")]
-        kind: Kind,
+        #[serde(rename = "type", skip_serializing_if = "ValueType::is_string")]
+        kind: ValueType,
     },
     Del {
         key: &'a str,
@@ -74,7 +74,7 @@ enum Op<'a> {
 }
 
 impl<'a> Op<'a> {
-    fn new(op: &'a BatchOp, kind: Kind) -> Self {
+    fn new(op: &'a BatchOp, kind: ValueType) -> Self {
         match op {
             BatchOp::Get(key) => Self::Get { key },
             BatchOp::Del(key) => Self::Del { key },
@@ -124,13 +124,13 @@ impl Single {
     }
 }
 
-pub(super) fn body(ops: &[BatchOp], kinds: &[Kind]) -> Result<Bytes, Error> {
-    let kinds = kinds.iter().copied().chain(std::iter::repeat(Kind::String));
+pub(super) fn body(ops: &[BatchOp], kinds: &[ValueType]) -> Result<Bytes, Error> {
+    let kinds = kinds.iter().copied().chain(std::iter::repeat(ValueType::String));
     let body = BatchRequest { ops: ops.iter().zip(kinds).map(|(op, kind)| Op::new(op, kind)).collect() };
     rmp_serde::to_vec_named(&body).map(Bytes::from).map_err(|why| Error::malformed_request("/v1/batch", &why))
 }
 
-type TypedResult = Result<(Kind, BatchDone), Problem>;
+type TypedResult = Result<(ValueType, BatchDone), Problem>;
 
 /// One result for each of `ops`, in their order.
 pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<TypedResult>, Error> {
@@ -139,7 +139,7 @@ pub(super) fn results(body: &[u8], ops: &[BatchOp]) -> Result<Vec<TypedResult>, 
         return Err(Error::Unreadable(format!("{} results of {} operations", results.len(), ops.len())));
     }
     let result = |(single, op): (Single, &BatchOp)| {
-        let kind = Kind::named(single.kind.as_bytes()).unwrap_or_default();
+        let kind = ValueType::named(single.kind.as_bytes()).unwrap_or_default();
         single.result(matches!(op, BatchOp::Get(_))).map(|done| (kind, done))
     };
     Ok(results.into_iter().zip(ops).map(result).collect())

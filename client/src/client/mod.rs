@@ -26,7 +26,7 @@ use tokio::sync::Mutex;
 
 use crate::status::{ClusterReport, ClusterStatus, ScrubStatus, ShardStatus};
 use crate::token::Token;
-use crate::types::{Ballot, Expiry, InvalidInput, Kind, Namespace, NodeId, Org, ShardId};
+use crate::types::{Ballot, Expiry, InvalidInput, Kind, Namespace, NodeId, Org, ShardId, ValueType};
 pub use backup::{COPY_BEGINS_WITHIN, Copy, Copyable};
 pub use batch::{BATCH_BYTES_SOFT_MAX, BATCH_OPS_MAX, BatchDone, BatchOp};
 pub use error::{Error, Problem, Written};
@@ -205,21 +205,27 @@ impl Client {
 
     /// Writes; returns the new version once a majority has it on disk, or this node where the client's writes are local.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<Ballot, Error> {
-        self.write("put", key, Kind::String, value.into(), None, None).await?.success()?.required_etag()
+        self.write("put", key, ValueType::String, value.into(), None, None).await?.success()?.required_etag()
     }
 
     /// The same of a value that expires once `ttl` has passed.
     pub async fn put_for(&self, key: &str, value: impl Into<Bytes>, ttl: Duration) -> Result<Ballot, Error> {
-        self.write("put", key, Kind::String, value.into(), None, Some(ttl)).await?.success()?.required_etag()
+        self.write("put", key, ValueType::String, value.into(), None, Some(ttl)).await?.success()?.required_etag()
     }
 
-    /// Reads; `None` where the key has no value. The value of a hash, list, set or sorted set is its JSON.
+    /// Reads; `None` where the key has no value. The value of a hash, list, set, sorted set or stream is its JSON.
     pub async fn get(&self, key: &str) -> Result<Option<Versioned>, Error> {
         Ok(self.get_typed(key).await?.map(|(_, found)| found))
     }
 
     /// [`Client::get`] with the type of the value.
     pub async fn get_typed(&self, key: &str) -> Result<Option<(Kind, Versioned)>, Error> {
+        Ok(self.get_any(key).await?.map(|(kind, found)| (kind.kind(), found)))
+    }
+
+    /// [`Client::get_typed`] that tells a stream from a list.
+    #[doc(hidden)]
+    pub async fn get_any(&self, key: &str) -> Result<Option<(ValueType, Versioned)>, Error> {
         let request = self.request(Method::GET, &self.key_path(key)?, Bytes::new(), None)?;
         let answer = self.send("get", request).await?;
         if answer.is_absent() {
@@ -247,7 +253,7 @@ impl Client {
 
     /// Writes if the key is as expected, atomically.
     pub async fn cas(&self, key: &str, expect: Expect, value: impl Into<Bytes>) -> Result<Cas, Error> {
-        cas_of(&self.write("cas", key, Kind::String, value.into(), Some(expect), None).await?)
+        cas_of(&self.write("cas", key, ValueType::String, value.into(), Some(expect), None).await?)
     }
 
     /// The same of a value that expires once `ttl` has passed.
@@ -258,7 +264,7 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Cas, Error> {
-        cas_of(&self.write("cas", key, Kind::String, value.into(), Some(expect), Some(ttl)).await?)
+        cas_of(&self.write("cas", key, ValueType::String, value.into(), Some(expect), Some(ttl)).await?)
     }
 
     /// Writes a whole value of any type, if the key is as expected. A collection is given as the JSON that [`Client::get`] returns.
@@ -270,6 +276,19 @@ impl Client {
         expect: Option<Expect>,
         ttl: Option<Duration>,
     ) -> Result<Cas, Error> {
+        self.put_any(key, kind.into(), value, expect, ttl).await
+    }
+
+    /// [`Client::put_typed`] for streams too.
+    #[doc(hidden)]
+    pub async fn put_any(
+        &self,
+        key: &str,
+        kind: ValueType,
+        value: impl Into<Bytes>,
+        expect: Option<Expect>,
+        ttl: Option<Duration>,
+    ) -> Result<Cas, Error> {
         cas_of(&self.write("put", key, kind, value.into(), expect, ttl).await?)
     }
 
@@ -277,7 +296,7 @@ impl Client {
         &self,
         tried: &'static str,
         key: &str,
-        kind: Kind,
+        kind: ValueType,
         value: Bytes,
         expect: Option<Expect>,
         ttl: Option<Duration>,
@@ -322,6 +341,17 @@ impl Client {
         ops: &[BatchOp],
         kinds: &[Kind],
     ) -> Result<Vec<Result<(Kind, BatchDone), Problem>>, Error> {
+        let results = self.batch_any(ops, &kinds.iter().copied().map(ValueType::from).collect::<Vec<_>>()).await?;
+        Ok(results.into_iter().map(|result| result.map(|(kind, done)| (kind.kind(), done))).collect())
+    }
+
+    /// [`Client::batch_typed`] for streams too.
+    #[doc(hidden)]
+    pub async fn batch_any(
+        &self,
+        ops: &[BatchOp],
+        kinds: &[ValueType],
+    ) -> Result<Vec<Result<(ValueType, BatchDone), Problem>>, Error> {
         let path = format!("/v1/batch/{}?", in_path(&self.options.shard));
         let mut request = self.request(Method::POST, &path, batch::body(ops, kinds)?, None)?;
         request.headers_mut().insert(CONTENT_TYPE, batch::MSGPACK);

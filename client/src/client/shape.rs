@@ -5,18 +5,41 @@ use hyper::Method;
 use serde::Deserialize;
 
 use super::{Client, Error};
-use crate::types::{Ballot, Expiry, Kind};
+use crate::types::{Ballot, Expiry, Kind, ValueType};
 
 /// What a listing or a watch tells beside a value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "ShapeFields")]
 #[non_exhaustive]
 pub struct Shape {
     /// Its type.
-    #[serde(rename = "type", default)]
     pub kind: Kind,
+    /// It is a stream, whose `kind` is that of a list.
+    pub is_stream: bool,
     /// How many elements a large collection has, whose value is left out: [`Client::get`] reads that. None where the value is there.
-    #[serde(default)]
     pub length: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct ShapeFields {
+    #[serde(rename = "type", default)]
+    kind: ValueType,
+    #[serde(default)]
+    length: Option<u64>,
+}
+
+impl From<ShapeFields> for Shape {
+    fn from(ShapeFields { kind, length }: ShapeFields) -> Self {
+        Self { kind: kind.kind(), is_stream: kind == ValueType::Stream, length }
+    }
+}
+
+impl Shape {
+    #[must_use]
+    #[doc(hidden)]
+    pub fn value_type(&self) -> ValueType {
+        if self.is_stream { ValueType::Stream } else { self.kind.into() }
+    }
 }
 
 /// A value without its bytes.
@@ -25,6 +48,8 @@ pub struct Shape {
 pub struct Described {
     /// Its type.
     pub kind: Kind,
+    /// It is a stream, whose `kind` is that of a list.
+    pub is_stream: bool,
     /// Its version.
     pub upd: Ballot,
     /// When it expires; never where there is none.
@@ -44,6 +69,7 @@ impl Client {
             return Ok(None);
         }
         let answer = answer.success()?;
-        Ok(Some(Described { kind: answer.kind()?, upd: answer.required_etag()?, expires: answer.expires()? }))
+        let (kind, upd, expires) = (answer.kind()?, answer.required_etag()?, answer.expires()?);
+        Ok(Some(Described { kind: kind.kind(), is_stream: kind == ValueType::Stream, upd, expires }))
     }
 }

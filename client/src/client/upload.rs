@@ -8,13 +8,13 @@ use hyper::Method;
 use serde::Deserialize;
 
 use super::{Answer, Builder, Cas, Client, Error, Expect, cas_of, escape, in_path};
-use crate::types::Kind;
+use crate::types::{Kind, ValueType};
 
 /// A collection on its way to a key: see [`Client::upload`]. One that is dropped expires on the nodes after ten minutes.
 #[derive(Debug)]
 pub struct Upload<'a> {
     client: &'a Client,
-    kind: Kind,
+    kind: ValueType,
     path: String,
     length: u64,
 }
@@ -24,6 +24,13 @@ impl Client {
     /// [`Upload::finish`]. It always needs a quorum.
     #[must_use]
     pub fn upload(&self, kind: Kind) -> Upload<'_> {
+        self.upload_any(kind.into())
+    }
+
+    /// [`Client::upload`] for streams too.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn upload_any(&self, kind: ValueType) -> Upload<'_> {
         // The keys of these hashes come from the system's randomness, and differ each time.
         let [high, low] = [0, 1].map(|half| RandomState::new().hash_one(half));
         let path = format!("/v1/uploads/{}/{high:016x}{low:016x}?", in_path(&self.options.shard));

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 
 use super::{ANSWER_BYTES_MAX, Error, Problem};
-use crate::types::{Ballot, Expiry, Kind};
+use crate::types::{Ballot, Expiry, ValueType};
 
 pub(super) type Body = Full<Bytes>;
 pub(super) type Sender = http1::SendRequest<Body>;
@@ -77,9 +77,9 @@ impl Answer {
         nanos.map(|nanos| Some(Expiry(nanos))).ok_or_else(|| Error::Unreadable(format!("{header:?} is not a time")))
     }
 
-    pub(super) fn kind(&self) -> Result<Kind, Error> {
-        let Some(header) = &self.kind else { return Ok(Kind::String) };
-        Kind::named(header.as_bytes()).ok_or_else(|| Error::Unreadable(format!("the type {header:?} is unknown")))
+    pub(super) fn kind(&self) -> Result<ValueType, Error> {
+        let Some(header) = &self.kind else { return Ok(ValueType::String) };
+        ValueType::named(header.as_bytes()).ok_or_else(|| Error::Unreadable(format!("the type {header:?} is unknown")))
     }
 
     pub(super) fn required_etag(&self) -> Result<Ballot, Error> {

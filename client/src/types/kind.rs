@@ -5,6 +5,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// The type of a value. All but strings are *collections*, which Redis clients write.
+///
+/// Programs match on these five, so there will be no more. A stream counts as a [`Kind::List`], and [`Value::is_stream`](super::Value::is_stream),
+/// [`Shape`](crate::client::Shape) and [`Described`](crate::client::Described) tell the two apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -20,11 +23,50 @@ pub enum Kind {
     /// Members in the order of their scores.
     #[serde(rename = "zset")]
     SortedSet,
-    /// Entries in the order of their ids, and the groups that read them.
-    Stream,
 }
 
 impl Kind {
+    /// Its name in Redis, in HTTP and in a shard file.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ValueType::from(self).name()
+    }
+
+    /// The type of this name, in upper or lower case.
+    #[must_use]
+    pub fn named(name: &[u8]) -> Option<Self> {
+        ValueType::named(name).filter(|named| *named != ValueType::Stream).map(ValueType::kind)
+    }
+
+    /// Whether it is no collection.
+    #[must_use]
+    pub fn is_string(&self) -> bool {
+        *self == Self::String
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// The types that a node knows: those of [`Kind`], and streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[doc(hidden)]
+pub enum ValueType {
+    #[default]
+    String,
+    Hash,
+    List,
+    Set,
+    #[serde(rename = "zset")]
+    SortedSet,
+    Stream,
+}
+
+impl ValueType {
     /// Its name in Redis, in HTTP and in a shard file.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -45,14 +87,37 @@ impl Kind {
         all.into_iter().find(|kind| name.eq_ignore_ascii_case(kind.name().as_bytes()))
     }
 
-    /// Whether it is no collection.
     #[must_use]
     pub fn is_string(&self) -> bool {
         *self == Self::String
     }
+
+    /// What programs are told.
+    #[must_use]
+    pub fn kind(self) -> Kind {
+        match self {
+            Self::String => Kind::String,
+            Self::Hash => Kind::Hash,
+            Self::List | Self::Stream => Kind::List,
+            Self::Set => Kind::Set,
+            Self::SortedSet => Kind::SortedSet,
+        }
+    }
 }
 
-impl fmt::Display for Kind {
+impl From<Kind> for ValueType {
+    fn from(kind: Kind) -> Self {
+        match kind {
+            Kind::String => Self::String,
+            Kind::Hash => Self::Hash,
+            Kind::List => Self::List,
+            Kind::Set => Self::Set,
+            Kind::SortedSet => Self::SortedSet,
+        }
+    }
+}
+
+impl fmt::Display for ValueType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }

@@ -17,7 +17,7 @@ use smol_str::SmolStr;
 
 pub use causes::Causes;
 pub use flaw::Flaw;
-pub use kind::Kind;
+pub use kind::{Kind, ValueType};
 pub use map::{KeyMap, Seeded};
 pub use value::{Expiry, Value};
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::{Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Ballot, Causes, InvalidInput, Kind};
+use super::{Ballot, Causes, InvalidInput, Kind, ValueType};
 
 /// When a value expires, in Unix nanoseconds: from then on its key counts as absent.
 ///
@@ -63,7 +63,7 @@ pub struct Value {
     /// With `does_expire` an `Option<Expiry>`, taken apart so that the other fields fit into its padding.
     expires_at: i64,
     does_expire: bool,
-    kind: Kind,
+    kind: ValueType,
     causes: Causes,
 }
 
@@ -117,6 +117,18 @@ impl Value {
     /// Its type.
     #[must_use]
     pub fn kind(&self) -> Kind {
+        self.kind.kind()
+    }
+
+    /// Whether it is a stream, whose [`Value::kind`] is that of a list.
+    #[must_use]
+    pub fn is_stream(&self) -> bool {
+        self.kind == ValueType::Stream
+    }
+
+    #[must_use]
+    #[doc(hidden)]
+    pub fn value_type(&self) -> ValueType {
         self.kind
     }
 
@@ -140,7 +152,7 @@ impl Value {
     /// The same bytes as a value of this type, whose encoding they have to be in.
     #[must_use]
     #[doc(hidden)]
-    pub fn of_kind(self, kind: Kind) -> Self {
+    pub fn of_kind(self, kind: ValueType) -> Self {
         Self { kind, ..self }
     }
 
@@ -166,7 +178,7 @@ impl Value {
 
 impl From<Bytes> for Value {
     fn from(bytes: Bytes) -> Self {
-        Self { bytes, expires_at: 0, does_expire: false, kind: Kind::String, causes: Causes::default() }
+        Self { bytes, expires_at: 0, does_expire: false, kind: ValueType::String, causes: Causes::default() }
     }
 }
 
@@ -237,7 +249,7 @@ impl<'de> Deserialize<'de> for Value {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
-                let entry = map.next_entry::<Kind, (Bytes, Option<Expiry>, Causes)>()?;
+                let entry = map.next_entry::<ValueType, (Bytes, Option<Expiry>, Causes)>()?;
                 let (kind, (bytes, expires, causes)) = entry.ok_or_else(|| A::Error::custom("want a type"))?;
                 Ok(Value::from(bytes).of_kind(kind).expiring(expires).caused_by(causes))
             }
@@ -265,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_collection_keeps_its_type_and_takes_no_more_memory() {
-        let hash = Value::from("v").of_kind(Kind::Hash);
+        let hash = Value::from("v").of_kind(ValueType::Hash);
         assert_eq!(rmp_serde::to_vec_named(&hash).unwrap(), b"\x81\xa4hash\x93\xc4\x01v\xc0\x00");
         assert_ne!(hash, Value::from("v"));
         let caused = hash.clone().caused_by(Causes::default().and("hset"));

@@ -51,7 +51,7 @@ use crate::api::service::not_blind;
 use crate::clock::Lead;
 use crate::messagepack::{TOO_LONG, at_most};
 use crate::store::update::{Change, Condition, Outcome, Update};
-use crate::types::{Ballot, Expiry, Key, Kind};
+use crate::types::{Ballot, Expiry, Key, ValueType};
 
 /// The most operations of one batch.
 const OPS_MAX: usize = 1_000;
@@ -88,7 +88,7 @@ struct BatchPutBody {
     #[serde(default)]
     text: Option<String>,
     #[serde(rename = "type", default)]
-    kind: Kind,
+    kind: ValueType,
 }
 
 #[derive(Debug, Deserialize)]
@@ -210,7 +210,7 @@ fn result_body(result: Result<Outcome, ApiError>, is_get: bool, lead: Lead) -> R
     match checked {
         Ok(Outcome { after: Some(row), .. }) if is_get => ResultBody {
             status: 200,
-            kind: row.value.is_collection().then(|| row.value.kind().to_string()),
+            kind: row.value.is_collection().then(|| row.value.value_type().to_string()),
             expires: row.value.expires().map(|expires| lead.shown(expires)),
             value: Some(Blob(row.value.into_bytes())),
             upd: Some(row.upd),

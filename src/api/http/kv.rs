@@ -34,7 +34,7 @@ use crate::clock::Lead;
 use crate::collections;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::store::{Item, ListQuery};
-use crate::types::{Ballot, Expiry, Key, Kind, Org, ShardId, Value};
+use crate::types::{Ballot, Expiry, Key, Org, ShardId, Value, ValueType};
 
 /// When the value expires. HTTP's own `Expires` is about copies in caches.
 const EXPIRES: HeaderName = HeaderName::from_static("outrigger-expires");
@@ -118,11 +118,11 @@ async fn get(guest: &Guest, shared: &Arc<Shared>, at: Address, head: &Parts) -> 
         // A `HEAD`. Only the pages could tell its `Content-Length`, and a stream has none.
         ReadVerdict::Whole if row.value.is_paged() => {
             let nothing = Body::from_stream(futures_util::stream::empty::<Result<Bytes, Infallible>>());
-            ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.kind().name())], nothing).into_response()
+            ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], nothing).into_response()
         }
         ReadVerdict::Whole if row.value.is_collection() => {
             JsonView::new(guest, &org).show(&mut row.value).await?;
-            ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.kind().name())], row.value.into_bytes())
+            ([(CONTENT_TYPE, "application/json"), (TYPE, row.value.value_type().name())], row.value.into_bytes())
                 .into_response()
         }
         ReadVerdict::Whole => {
@@ -284,8 +284,8 @@ async fn list(guest: &Guest, scope: Scope, head: &Parts) -> Result<Response, Api
 #[derive(Debug, Serialize)]
 pub(super) struct ItemBody {
     key: Key,
-    #[serde(rename = "type", skip_serializing_if = "Kind::is_string")]
-    kind: Kind,
+    #[serde(rename = "type", skip_serializing_if = "ValueType::is_string")]
+    kind: ValueType,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Blob>,
     /// In the place of the value of a paged collection: how many elements it has.
@@ -317,7 +317,7 @@ impl ItemBody {
     /// Of an item that a [`JsonView`] has shown.
     pub(super) fn new(item: Item, lead: Lead) -> Self {
         let expires = item.value.as_ref().and_then(Value::expires).map(|expires| lead.shown(expires));
-        let kind = item.value.as_ref().map(Value::kind).unwrap_or_default();
+        let kind = item.value.as_ref().map(Value::value_type).unwrap_or_default();
         let paged = item.value.as_ref().filter(|value| value.is_paged());
         let length = paged.map(|head| collections::len_of(head).unwrap_or_default());
         let value = item.value.filter(|_| length.is_none()).map(|value| Blob(value.into_bytes()));

@@ -16,7 +16,7 @@ use crate::api::command::{Consistency, named_org};
 use crate::api::error::{ApiError, Written, shortened};
 use crate::api::guest::Guest;
 use crate::store::update::Change;
-use crate::types::{Expiry, Kind, Namespace, Org, ShardId, Value};
+use crate::types::{Expiry, Namespace, Org, ShardId, Value, ValueType};
 
 /// How long a client may take to send each further piece of a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -70,7 +70,7 @@ pub(super) struct PutOptions {
     #[serde(default)]
     keep_ttl: bool,
     #[serde(rename = "type")]
-    pub(super) kind: Option<Kind>,
+    pub(super) kind: Option<ValueType>,
 }
 
 impl PutOptions {

@@ -45,7 +45,7 @@ use crate::store::transaction::{
     TRANSACTION_BYTES_MAX, TRANSACTION_KEYS_MAX, TRANSACTION_PARTS_MAX, Transacted, Transaction,
 };
 use crate::store::update::{Change, Condition, Outcome, Verdict};
-use crate::types::{Ballot, Key, Kind, Value};
+use crate::types::{Ballot, Key, Value, ValueType};
 
 /// The largest body, in bytes: base64 takes a third more than the values, and their frame has room.
 const BODY_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 2 * 3;
@@ -134,7 +134,7 @@ struct PutBody {
     #[serde(default)]
     text: Option<String>,
     #[serde(rename = "type", default)]
-    kind: Kind,
+    kind: ValueType,
 }
 
 #[derive(Debug, Deserialize)]

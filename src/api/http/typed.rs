@@ -16,7 +16,7 @@ use crate::api::pages::ASSEMBLED_BYTES_MAX;
 use crate::collections::{self, Form};
 use crate::store::Item;
 use crate::store::update::Outcome;
-use crate::types::{Kind, Org, Value};
+use crate::types::{Org, Value, ValueType};
 
 pub(super) const TYPE: HeaderName = HeaderName::from_static("outrigger-type");
 
@@ -31,9 +31,9 @@ const STRINGS_MAX: usize = 4 * 1024 * 1024;
 const BYTE_STEPS: usize = 16;
 
 /// The type that a `PUT` names, in its query or in the header that a `GET` answers with.
-pub(super) fn kind_of_put(in_query: Option<Kind>, headers: &HeaderMap) -> Result<Kind, ApiError> {
+pub(super) fn kind_of_put(in_query: Option<ValueType>, headers: &HeaderMap) -> Result<ValueType, ApiError> {
     let Some(header) = headers.get(TYPE) else { return Ok(in_query.unwrap_or_default()) };
-    Kind::named(header.as_bytes()).filter(|kind| in_query.is_none_or(|other| other == *kind)).ok_or_else(|| {
+    ValueType::named(header.as_bytes()).filter(|kind| in_query.is_none_or(|other| other == *kind)).ok_or_else(|| {
         ApiError::Invalid(
             "Outrigger-Type: want string, hash, list, set, zset or stream, and no other type in the query".to_owned(),
         )
@@ -41,7 +41,7 @@ pub(super) fn kind_of_put(in_query: Option<Kind>, headers: &HeaderMap) -> Result
 }
 
 /// The value that a client means by these bytes.
-pub(super) fn parse(kind: Kind, sent: Bytes, bytes_max: usize) -> Result<Value, ApiError> {
+pub(super) fn parse(kind: ValueType, sent: Bytes, bytes_max: usize) -> Result<Value, ApiError> {
     if kind.is_string() {
         return Ok(Value::parse(sent, bytes_max)?);
     }
@@ -49,7 +49,7 @@ pub(super) fn parse(kind: Kind, sent: Bytes, bytes_max: usize) -> Result<Value, 
 }
 
 /// The collection that a client means by this JSON. `bytes_max` bounds each of its elements, and not their sum.
-pub(super) fn parse_large(kind: Kind, json: &[u8], bytes_max: usize) -> Result<Value, ApiError> {
+pub(super) fn parse_large(kind: ValueType, json: &[u8], bytes_max: usize) -> Result<Value, ApiError> {
     let quotes = || memchr::memchr_iter(b'"', json).count() - memchr::memmem::find_iter(json, b"\\\"").count();
     if json.len() > JSON_TIMES_MAX * bytes_max && quotes() / 2 > STRINGS_MAX {
         return Err(ApiError::TooLarge(format!("the {kind} has more than {STRINGS_MAX} strings; {IN_PORTIONS}")));
@@ -65,7 +65,7 @@ pub(super) fn parse_large(kind: Kind, json: &[u8], bytes_max: usize) -> Result<V
     Ok(value)
 }
 
-fn flat(kind: Kind, json: &[u8]) -> Result<Bytes, ApiError> {
+fn flat(kind: ValueType, json: &[u8]) -> Result<Bytes, ApiError> {
     collections::from_json(kind, json).map_err(|why| {
         ApiError::Invalid(format!("want the JSON of a {kind} that is not empty: {}", shortened(&why, ECHO_BYTES_MAX)))
     })
@@ -91,7 +91,7 @@ impl<'a> JsonView<'a> {
     pub(super) async fn show(&mut self, value: &mut Value) -> Result<(), ApiError> {
         if value.is_collection() {
             let json = Box::pin(self.json(value)).await.inspect_err(|why| self.refusal = Some(why.clone()))?;
-            *value = Value::from(json).of_kind(value.kind()).expiring(value.expires());
+            *value = Value::from(json).of_kind(value.value_type()).expiring(value.expires());
         }
         Ok(())
     }
@@ -129,7 +129,7 @@ impl<'a> JsonView<'a> {
                 format!("the collections read exceed {BATCH_REPLY_BYTES_MAX} bytes as JSON; read fewer keys at once");
             return Err(ApiError::TooLarge(why));
         }
-        let (kind, stored) = (value.kind(), value.clone().into_bytes());
+        let (kind, stored) = (value.value_type(), value.clone().into_bytes());
         let (steps, is_assembled) = (stored.len() * BYTE_STEPS, stored.len() > self.guest.config().value_bytes_max);
         let json = if steps <= SLICE_STEPS {
             self.slice.pause(steps).await;

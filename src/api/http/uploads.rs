@@ -20,7 +20,7 @@ use crate::api::access::Want;
 use crate::api::error::ApiError;
 use crate::api::guest::Guest;
 use crate::api::pages::{Destination, Upload};
-use crate::types::{Key, Kind};
+use crate::types::{Key, ValueType};
 
 const ID_DIGITS: usize = 32;
 /// What a portion may take beside one field and its value of the largest size.
@@ -30,7 +30,7 @@ const PORTION_BYTES_SOFT_MAX: usize = 1024 * 1024;
 #[serde(deny_unknown_fields)]
 struct PortionOptions {
     #[serde(rename = "type")]
-    kind: Kind,
+    kind: ValueType,
     offset: usize,
     timeout: Option<String>,
 }

@@ -19,7 +19,7 @@ use crate::collections::{self, Form};
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
 use crate::store::update::{Change, Row};
 use crate::store::{ReplacedRows, Shard};
-use crate::types::{Key, Kind, ShardId, Value};
+use crate::types::{Key, ShardId, Value, ValueType};
 
 /// The most bytes of a collection that is read or written whole.
 pub(in crate::api) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -28,7 +28,7 @@ pub(in crate::api) const ASSEMBLED_BYTES_MAX: usize = 64 * 1024 * 1024;
 const TAKEN_BYTES_MAX: usize = ReplacedRows::BYTES_MAX / 4 * 3;
 
 impl ApiError {
-    pub(in crate::api) fn too_large_to_assemble(kind: Kind) -> Self {
+    pub(in crate::api) fn too_large_to_assemble(kind: ValueType) -> Self {
         Self::TooLarge(format!(
             "the {kind} takes more than {ASSEMBLED_BYTES_MAX} bytes, the most that HTTP reads at once: read it in parts over the \
              Redis protocol (HSCAN, SSCAN, ZSCAN, LRANGE, XRANGE)"
@@ -67,7 +67,7 @@ impl Service {
         keep_pages_of(head, pages);
         let (head, pages) = (head.clone(), Arc::clone(pages));
         let work = move |budget: &Budget| {
-            let (kind, reader) = (head.kind(), PageReader::new(&pages, WrittenPages::default(), budget));
+            let (kind, reader) = (head.value_type(), PageReader::new(&pages, WrittenPages::default(), budget));
             let form = Form::open(&head, || Rc::clone(&reader) as Rc<dyn PageSource>);
             let flat = form.map_err(|why| ApiError::Invalid(why.to_string()))?.flattened(kind, ASSEMBLED_BYTES_MAX);
             reader.check()?;
@@ -199,7 +199,7 @@ impl VersionAssembler<'_> {
         Err(ApiError::Busy(format!(
             "the {} has changed since the transaction, and its version {} cannot be put together any more; the transaction stands: \
              read the key again",
-            row.value.kind(),
+            row.value.value_type(),
             row.upd
         )))
     }

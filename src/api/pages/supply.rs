@@ -19,7 +19,7 @@ use crate::collections::{ELEMENTS_MAX, Form, Storing};
 use crate::memory::MemoryBounds;
 use crate::store::update::Row;
 use crate::store::{ReplacedRows, Shard};
-use crate::types::{Key, Kind, ShardId, Value};
+use crate::types::{Key, ShardId, Value, ValueType};
 
 /// From so many missing pages on, the copy is behind as a whole, and catches up.
 pub(super) const MISSING_MAX: usize = 64;
@@ -82,7 +82,7 @@ impl PageSupply {
     pub(in crate::api) fn stored(
         &self,
         form: &Form,
-        kind: Kind,
+        kind: ValueType,
         is_first_change: bool,
         budget: &Budget,
     ) -> Result<(Value, Option<PageWrites>), Stop> {

@@ -30,7 +30,7 @@ use crate::collections::paged::{PageSource, upload_key};
 use crate::collections::{self, Form, Malformed};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
-use crate::types::{Expiry, Key, Kind, ShardId, Value};
+use crate::types::{Expiry, Key, ShardId, Value, ValueType};
 
 /// How long an upload lasts after its latest portion.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -168,7 +168,7 @@ impl Service {
         whole: Value,
         to: &Destination,
     ) -> Result<Outcome, ApiError> {
-        let (kind, deadline) = (whole.kind(), self.deadline(self.config().timeout_max));
+        let (kind, deadline) = (whole.value_type(), self.deadline(self.config().timeout_max));
         let split = move |_: &Budget| -> Result<Vec<Bytes>, Stop> {
             let portions = Form::flat(&whole).map_err(malformed)?.portions(kind);
             Ok(portions.iter().map(|portion| portion.bytes().clone()).collect())
@@ -192,10 +192,10 @@ fn unwritten(error: ApiError) -> ApiError {
 }
 
 /// Whether the upload has `portion` already, as its last. Refuses one that is neither that nor the next.
-fn is_repeated(staged: Form, offset: usize, kind: Kind, portion: &Form) -> Result<bool, ApiError> {
+fn is_repeated(staged: Form, offset: usize, kind: ValueType, portion: &Form) -> Result<bool, ApiError> {
     let (length, more) = (staged.count(kind), portion.count(kind));
     // Names may have been there before.
-    let fits = |added| if kind == Kind::List { added == more } else { added <= more };
+    let fits = |added| if kind == ValueType::List { added == more } else { added <= more };
     match length.checked_sub(offset) {
         Some(0) => Ok(false),
         Some(added) if fits(added) && staged.ends_with(kind, portion) => Ok(true),
@@ -215,13 +215,13 @@ fn extend(
     supply: &Arc<PageSupply>,
     budget: &Budget,
 ) -> Result<(Option<Transaction>, usize), Stop> {
-    let (kind, reader) = (portion.kind(), PageReader::new(supply, WrittenPages::default(), budget));
+    let (kind, reader) = (portion.value_type(), PageReader::new(supply, WrittenPages::default(), budget));
     let mut form = Form::flat(portion).map_err(malformed)?;
     match scratch.get(key) {
         None if offset == 0 => {}
         None => return Err(no_upload().into()),
-        Some(staged) if staged.kind() != kind => {
-            let why = format!("this upload is a {}: for a {kind}, take another id", staged.kind());
+        Some(staged) if staged.value_type() != kind => {
+            let why = format!("this upload is a {}: for a {kind}, take another id", staged.value_type());
             return Err(ApiError::Invalid(why).into());
         }
         Some(staged) => {

@@ -23,7 +23,7 @@ use crate::api::pages::{PageReader, PageSupply};
 use crate::api::scratch::Scratch;
 use crate::collections::stream::StreamId;
 use crate::store::update::{Change, InvalidChange, Outcome, Update, Verdict};
-use crate::types::{KEY_BYTES_LIMIT, Key, Kind, ShardId, Value};
+use crate::types::{KEY_BYTES_LIMIT, Key, ShardId, Value, ValueType};
 
 pub(super) enum Operation {
     Single(Key, Single),
@@ -75,7 +75,7 @@ pub(super) struct Wait {
 
 pub(super) enum Awaited {
     /// A list or a sorted set. A try takes from one key.
-    Element(Kind),
+    Element(ValueType),
     /// An entry of a stream behind the id for its key. That of `$` is set when the wait begins. A try only reads.
     EntryAfter(Arc<[OnceLock<StreamId>]>),
     /// An entry that the group has not been given, or the end of the group. A try takes up to `count` from each key.
@@ -83,7 +83,7 @@ pub(super) enum Awaited {
 }
 
 impl Awaited {
-    pub(super) fn is_element_of(&self, kind: Kind) -> bool {
+    pub(super) fn is_element_of(&self, kind: ValueType) -> bool {
         matches!(self, Self::Element(wanted) if *wanted == kind)
     }
 

@@ -8,7 +8,7 @@ use crate::api::admission::work_memory::MemoryUse;
 use crate::api::error::ApiError;
 use crate::collections::paged::PageSource;
 use crate::collections::{Form, Malformed};
-use crate::types::{InvalidInput, Kind, Value};
+use crate::types::{InvalidInput, Value, ValueType};
 
 /// So much is copied in the time that any command has.
 const USUAL_BYTES_MAX: usize = 256 * 1024;
@@ -19,7 +19,7 @@ impl Workspace<'_> {
     }
 
     /// The value that a key gets for a collection. Its pages are written when the command ends.
-    pub(super) fn value_of(&self, form: &Form, kind: Kind, is_first_change: bool) -> Result<Value, Stop> {
+    pub(super) fn value_of(&self, form: &Form, kind: ValueType, is_first_change: bool) -> Result<Value, Stop> {
         let (value, writes) = self.supply.stored(form, kind, is_first_change, self.budget)?;
         if let Some(writes) = writes {
             self.page_reader().write(writes);
@@ -51,9 +51,9 @@ impl Workspace<'_> {
         let too_large = || {
             ApiError::TooLarge(format!(
                 "the {} takes more than {bytes_max} bytes, the most that is copied or dumped at once ([node] memory_max): read it in ranges or by a scan",
-                value.kind()
+                value.value_type()
             ))
         };
-        Ok(form.flattened(value.kind(), bytes_max).ok_or_else(too_large)?)
+        Ok(form.flattened(value.value_type(), bytes_max).ok_or_else(too_large)?)
     }
 }

@@ -227,7 +227,7 @@ async fn persist<T, F: Future<Output = Result<T, ApiError>>>(
 }
 
 async fn write_row(parts: &KeeperParts, shard: &ShardId, key: Key, value: Value) -> Result<(), BackupError> {
-    collections::check(value.kind(), &value.clone().into_bytes()).map_err(|why| refused(shard, &why))?;
+    collections::check(value.value_type(), &value.clone().into_bytes()).map_err(|why| refused(shard, &why))?;
     let expires = value.expires();
     let write = Write {
         at: Address { shard: shard.clone(), key },

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger::client::{self, BATCH_BYTES_SOFT_MAX, BatchDone, BatchOp, Cas, Client, Expect, Problem, Written};
 use outrigger::clock::{Clock, OsClock};
-use outrigger::types::{Expiry, Kind, ShardId};
+use outrigger::types::{Expiry, ShardId, ValueType};
 
 use super::{Counts, Row};
 use crate::cli::failure::Failure;
@@ -108,7 +108,7 @@ impl RestoreJob {
     /// that left some.
     async fn round(&self, client: &Client, rows: &mut Vec<Row>) -> Result<(), client::Error> {
         let gets: Vec<_> = rows.iter().map(|row| BatchOp::Get(row.key.clone())).collect();
-        let found = client.batch_typed(&gets, &[]).await?;
+        let found = client.batch_any(&gets, &[]).await?;
         let (mut left, mut writes, mut first) = (Vec::new(), Vec::new(), Ok(()));
         for (row, found) in std::mem::take(rows).into_iter().zip(found) {
             match value_of(client, &row.key, found).await {
@@ -171,11 +171,11 @@ fn is_alike(there: Option<Expiry>, here: Option<Expiry>) -> bool {
 async fn value_of(
     client: &Client,
     key: &str,
-    found: Result<(Kind, BatchDone), Problem>,
-) -> Result<Option<(Kind, Bytes, Option<Expiry>)>, client::Error> {
+    found: Result<(ValueType, BatchDone), Problem>,
+) -> Result<Option<(ValueType, Bytes, Option<Expiry>)>, client::Error> {
     let problem = match found {
         Ok((kind, BatchDone { value, expires, .. })) => return Ok(value.map(|value| (kind, value, expires))),
-        Err(problem) if problem.status == 413 => match client.get_typed(key).await {
+        Err(problem) if problem.status == 413 => match client.get_any(key).await {
             Err(client::Error::Problem(problem)) => problem,
             read => return Ok(read?.map(|(kind, row)| (kind, row.value, row.expires))),
         },
@@ -185,7 +185,11 @@ async fn value_of(
     if matches!(problem.status, 413 | 500)
         && let Some(found) = client.describe(key).await?.filter(|found| !found.kind.is_string())
     {
-        return Ok(Some((found.kind, Bytes::new(), found.expires)));
+        return Ok(Some((
+            if found.is_stream { ValueType::Stream } else { found.kind.into() },
+            Bytes::new(),
+            found.expires,
+        )));
     }
     Err(client::Error::Problem(problem))
 }
@@ -216,7 +220,7 @@ async fn put_all(client: &Client, rows: &[Row], expect: Option<Expect>) -> Vec<R
     };
     let ops: Vec<_> = rows.iter().map(put).collect();
     let kinds: Vec<_> = rows.iter().map(|row| row.kind).collect();
-    match client.batch_typed(&ops, &kinds).await {
+    match client.batch_any(&ops, &kinds).await {
         Ok(results) => results.into_iter().map(put_of).collect(),
         Err(error) => {
             // None of them has a result. The error is told once; what holds for it holds for all.
@@ -238,7 +242,7 @@ fn no_result(unknown: bool) -> client::Error {
     })
 }
 
-fn put_of(result: Result<(Kind, BatchDone), Problem>) -> Result<PutResult, client::Error> {
+fn put_of(result: Result<(ValueType, BatchDone), Problem>) -> Result<PutResult, client::Error> {
     match result {
         Ok(_) => Ok(PutResult::Written),
         Err(problem) if problem.status == 412 => Ok(PutResult::Mismatch),
@@ -248,7 +252,7 @@ fn put_of(result: Result<(Kind, BatchDone), Problem>) -> Result<PutResult, clien
 
 async fn put_one(client: &Client, row: &Row, expect: Option<Expect>) -> Result<PutResult, client::Error> {
     let ttl = row.expires.map(|expires| expires.after(OsClock::shared().now().wall));
-    Ok(match client.put_typed(&row.key, row.kind, row.value.clone(), expect, ttl).await? {
+    Ok(match client.put_any(&row.key, row.kind, row.value.clone(), expect, ttl).await? {
         Cas::Written(_) => PutResult::Written,
         Cas::Mismatch(_) => PutResult::Mismatch,
     })

@@ -77,7 +77,7 @@ impl RestoreJob {
         if self.if_absent && self.has_value(client, shard, &row.key).await? {
             return Ok(false);
         }
-        let mut upload = client.upload(row.tree.kind());
+        let mut upload = client.upload_any(row.tree.value_type());
         let ended = match self.send_portions(&mut upload, shard, &row.tree).await {
             Ok(()) => self.finish(&upload, shard, row, is_tried).await,
             Err(unsent) => Err(unsent),
@@ -105,7 +105,7 @@ impl RestoreJob {
             let tree = tree.clone();
             let read = tokio::task::spawn_blocking(move || {
                 let (portion, behind) = tree.portion(start)?;
-                let (kind, flat) = (portion.kind(), portion.into_bytes());
+                let (kind, flat) = (portion.value_type(), portion.into_bytes());
                 Ok((Bytes::from(collections::to_json(kind, &flat)), collections::len(kind, &flat), behind))
             });
             let (json, elements, behind) = match read.await.map_err(Failure::other)? {

@@ -22,7 +22,7 @@ use clap::Args;
 use outrigger::backup::{BackupId, Location, RestorePlan, RestoreTarget, SavedTree, Staged, show_date};
 use outrigger::client::Consistency;
 use outrigger::clock::{Clock, OsClock};
-use outrigger::types::{Expiry, Kind, ShardId};
+use outrigger::types::{Expiry, ShardId, ValueType};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::json;
@@ -192,7 +192,7 @@ struct LargeRow {
 
 struct Row {
     key: String,
-    kind: Kind,
+    kind: ValueType,
     /// Of a collection its JSON.
     value: Bytes,
     expires: Option<Expiry>,

@@ -9,7 +9,7 @@ use outrigger::api::is_lock;
 use outrigger::backup::{BackupError, SavedTree, Staged};
 use outrigger::clock::OsClock;
 use outrigger::collections;
-use outrigger::types::{Expiry, Key, Kind, ShardId, Value};
+use outrigger::types::{Expiry, Key, ShardId, Value, ValueType};
 use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -76,7 +76,7 @@ pub(super) fn of_staged(staged: &Staged, chunks: &mpsc::Sender<Chunk>, counts: &
         let (mut chunker, mut page) = (Chunker::new(shard.clone(), &tree, chunks, counts), staged.page(shard, None)?);
         while let Some(last) = page.last().map(|(key, _)| key.clone()) {
             for (key, value) in page {
-                let (kind, expires) = (value.kind(), value.expires());
+                let (kind, expires) = (value.value_type(), value.expires());
                 if !chunker.add(key.into(), Some(kind.name()), value.into_bytes(), expires) {
                     return Ok(());
                 }
@@ -142,9 +142,9 @@ impl<'a> Chunker<'a> {
 
     /// A stored value as clients send it, with the type that its file names.
     fn as_sent(&self, type_name: Option<&str>, stored: Bytes) -> Result<Sent, String> {
-        let Some(name) = type_name else { return Ok(Sent::Whole(Kind::String, stored)) };
+        let Some(name) = type_name else { return Ok(Sent::Whole(ValueType::String, stored)) };
         let kind =
-            Kind::named(name.as_bytes()).ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
+            ValueType::named(name.as_bytes()).ok_or_else(|| format!("its type {name:?} is unknown to this version"))?;
         let mut value = Value::from(stored).of_kind(kind);
         if value.is_paged() {
             let tree = (self.tree)(value);
@@ -161,6 +161,6 @@ impl<'a> Chunker<'a> {
 
 /// How a value goes to the node.
 enum Sent {
-    Whole(Kind, Bytes),
+    Whole(ValueType, Bytes),
     Portions(SavedTree),
 }

@@ -41,7 +41,7 @@ use self::scores::{score_and_member, scored_cell, sortable};
 use self::tree::Tree;
 use super::cells::{Cells, CellsBuilder, Malformed, narrow};
 use super::element::Element;
-use crate::types::{Key, Kind, Value};
+use crate::types::{Key, Value, ValueType};
 
 const FORMAT: u8 = Value::PAGED_FORMAT;
 const HEADER_BYTES: usize = 21;
@@ -93,7 +93,7 @@ impl PageSource for NoPages {
 }
 
 impl Paged {
-    pub(super) fn open(kind: Kind, head: Bytes, source: &Rc<dyn PageSource>) -> Result<Self, Malformed> {
+    pub(super) fn open(kind: ValueType, head: Bytes, source: &Rc<dyn PageSource>) -> Result<Self, Malformed> {
         let damaged = Malformed("its head is damaged");
         let Some([FORMAT, numbers @ ..]) = head.first_chunk::<HEADER_BYTES>() else { return Err(damaged) };
         let mut numbers = numbers.as_slice();
@@ -103,8 +103,8 @@ impl Paged {
             let top = TreeNode::open(&tops.shared(place)).filter(|top| top.children() == 1).ok_or(damaged)?;
             Ok(Tree::new(life, Rc::clone(source), top))
         };
-        let by_name = (kind == Kind::SortedSet).then(|| tree(1)).transpose()?;
-        let header = (kind == Kind::Stream).then(|| tops.shared(1));
+        let by_name = (kind == ValueType::SortedSet).then(|| tree(1)).transpose()?;
+        let header = (kind == ValueType::Stream).then(|| tops.shared(1));
         Ok(Self { tree: tree(0)?, by_name, header, next_page, carried, head })
     }
 
@@ -134,7 +134,7 @@ impl Paged {
         Self { head: self.head.clone(), tree, by_name: self.by_name.clone(), header: self.header.clone(), ..*self }
     }
 
-    pub(super) fn element(&self, kind: Kind, place: usize) -> Element<'_> {
+    pub(super) fn element(&self, kind: ValueType, place: usize) -> Element<'_> {
         match (&self.header, place) {
             (Some(header), 0) => Element::plain(header),
             (header, _) => element_of(kind, self.tree.get(place - usize::from(header.is_some()))),
@@ -143,7 +143,7 @@ impl Paged {
 
     pub(super) fn walk(
         &self,
-        kind: Kind,
+        kind: ValueType,
         places: Range<usize>,
         is_reverse: bool,
         mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>,
@@ -163,7 +163,7 @@ impl Paged {
     /// Hands `visit` elements by the CRC-32C of their names, from `start` on, until it breaks off and that checksum is done. Returns the next.
     pub fn scan(&self, start: u32, mut visit: impl FnMut(Element<'_>) -> ControlFlow<()>) -> Option<u32> {
         let Some(by_name) = &self.by_name else {
-            return self.tree.scan(start, |cell| visit(element_of(Kind::Hash, cell)));
+            return self.tree.scan(start, |cell| visit(element_of(ValueType::Hash, cell)));
         };
         by_name.scan(start, |cell| {
             let (name, score) = name_and_value(cell);
@@ -214,18 +214,18 @@ impl Paged {
     }
 
     /// A head without changes, and the pages that took them.
-    pub(super) fn flushed(&self, kind: Kind, stamp: u64) -> (Bytes, PageWrites) {
+    pub(super) fn flushed(&self, kind: ValueType, stamp: u64) -> (Bytes, PageWrites) {
         self.flushed_within(BOUNDS, kind, stamp)
     }
 
-    fn flushed_within(&self, bounds: NodeBounds, kind: Kind, stamp: u64) -> (Bytes, PageWrites) {
+    fn flushed_within(&self, bounds: NodeBounds, kind: ValueType, stamp: u64) -> (Bytes, PageWrites) {
         let flush = begin(kind, self.tree.life, &*self.tree.source, bounds, stamp, self.next_page);
         finish(flush, self.trees().map(|tree| (Some(&tree.top), &tree.top.changes)), self.header.as_deref())
     }
 
     /// The head and the pages of a new life that holds these elements.
     pub(super) fn create<'a>(
-        kind: Kind,
+        kind: ValueType,
         elements: &(impl Iterator<Item = Element<'a>> + Clone),
         life: Life,
         stamp: u64,
@@ -236,15 +236,15 @@ impl Paged {
             Changes::of(cells.iter().map(Vec::as_slice))
         };
         let trees = match kind {
-            Kind::SortedSet => vec![
+            ValueType::SortedSet => vec![
                 sorted(|member| scored_cell(member.score, member.name)),
                 sorted(|member| named_cell(member.name, &sortable(member.score))),
             ],
-            Kind::Hash | Kind::Set => vec![sorted(|element| named_cell(element.name, element.value))],
-            Kind::List | Kind::String => vec![Changes::of(elements.clone().map(|element| element.name))],
-            Kind::Stream => vec![Changes::of(elements.clone().skip(1).map(|cell| cell.name))],
+            ValueType::Hash | ValueType::Set => vec![sorted(|element| named_cell(element.name, element.value))],
+            ValueType::List | ValueType::String => vec![Changes::of(elements.clone().map(|element| element.name))],
+            ValueType::Stream => vec![Changes::of(elements.clone().skip(1).map(|cell| cell.name))],
         };
-        let header = elements.clone().next().filter(|_| kind == Kind::Stream).map(|cell| cell.name);
+        let header = elements.clone().next().filter(|_| kind == ValueType::Stream).map(|cell| cell.name);
         let flush = begin(kind, life, &NoPages, BOUNDS, stamp, ROOT_PAGES.len() as u64);
         finish(flush, trees.iter().map(|cells| (None, cells)), header)
     }
@@ -254,23 +254,30 @@ fn weight_of(Tree { top, .. }: &Tree) -> usize {
     (top.pointer(0).bytes as usize).saturating_add(top.changes.bytes())
 }
 
-fn element_of(kind: Kind, cell: &[u8]) -> Element<'_> {
+fn element_of(kind: ValueType, cell: &[u8]) -> Element<'_> {
     match kind {
-        Kind::List | Kind::Stream | Kind::String => Element::plain(cell),
-        Kind::Hash | Kind::Set => {
+        ValueType::List | ValueType::Stream | ValueType::String => Element::plain(cell),
+        ValueType::Hash | ValueType::Set => {
             let (name, value) = name_and_value(cell);
             Element::pair(name, value)
         }
-        Kind::SortedSet => {
+        ValueType::SortedSet => {
             let (score, member) = score_and_member(cell);
             Element::scored(score, member)
         }
     }
 }
 
-fn begin(kind: Kind, life: Life, source: &dyn PageSource, bounds: NodeBounds, stamp: u64, next_page: u64) -> Flush<'_> {
+fn begin(
+    kind: ValueType,
+    life: Life,
+    source: &dyn PageSource,
+    bounds: NodeBounds,
+    stamp: u64,
+    next_page: u64,
+) -> Flush<'_> {
     let (written, free, cut_off) = (BTreeMap::new(), Vec::new(), Vec::new());
-    Flush { life, source, bounds, is_sorted: kind != Kind::List, stamp, next_page, written, free, cut_off }
+    Flush { life, source, bounds, is_sorted: kind != ValueType::List, stamp, next_page, written, free, cut_off }
 }
 
 fn finish<'a>(

@@ -109,7 +109,7 @@ fn beside_flat<C: Collection>(change: impl Fn(&C, bool, &[&[u8]], &mut StdRng) -
                 let (mut want, got) = (elements_of(&flat, false), elements_of(&paged, false));
                 assert!(got.iter().rev().eq(&elements_of(&paged, true)));
                 assert!(got.iter().step_by(7).map(|(name, ..)| &name[..]).eq(paged.names().step_by(7)));
-                if matches!(C::KIND, Kind::Hash | Kind::Set) {
+                if matches!(C::KIND, ValueType::Hash | ValueType::Set) {
                     want.sort_by_cached_key(|(name, ..)| named_cell(name, &[]));
                 }
                 assert_eq!(got, want, "seed {seed}, round {round}");
@@ -303,6 +303,6 @@ fn a_page_of_another_version_is_missed_and_garbage_makes_nothing_panic() {
         *shelf.rows.borrow_mut() = rows;
         let changed = shelf.store::<Hash>(head.clone(), None).without(fields(0..20).iter().map(Vec::as_slice));
         changed.walk(0..100, random.random(), |_| ControlFlow::Continue(()));
-        paged_of(&changed).flushed_within(BOUNDS, Kind::Hash, 1);
+        paged_of(&changed).flushed_within(BOUNDS, ValueType::Hash, 1);
     }
 }

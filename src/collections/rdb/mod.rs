@@ -17,7 +17,7 @@ use self::stream::{STREAM, STREAM_ACTIVE, STREAM_COUNTED};
 use super::cells::Cells;
 use super::stream::Stream;
 use super::{Collection, Form, Hash, List, Set, SortedSet};
-use crate::types::Kind;
+use crate::types::ValueType;
 
 const STRING: u8 = 0;
 const LIST: u8 = 1;
@@ -39,27 +39,27 @@ const SET_LISTPACK: u8 = 20;
 const ONE_ELEMENT: usize = 1;
 const ONE_LISTPACK: usize = 2;
 
-pub fn write(kind: Kind, bytes: &Bytes) -> Vec<u8> {
+pub fn write(kind: ValueType, bytes: &Bytes) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 16);
     out.push(match kind {
-        Kind::String => STRING,
-        Kind::Hash => HASH,
-        Kind::List => LIST,
-        Kind::Set => SET,
-        Kind::SortedSet => ZSET,
-        Kind::Stream => STREAM_ACTIVE,
+        ValueType::String => STRING,
+        ValueType::Hash => HASH,
+        ValueType::List => LIST,
+        ValueType::Set => SET,
+        ValueType::SortedSet => ZSET,
+        ValueType::Stream => STREAM_ACTIVE,
     });
-    if kind == Kind::String {
+    if kind == ValueType::String {
         write_string(bytes, &mut out);
         return out;
     }
     let cells = Cells::or_empty(bytes);
-    if kind == Kind::Stream {
+    if kind == ValueType::Stream {
         stream::write(&Stream(Form::Flat(cells)), &mut out);
         return out;
     }
     write_number(super::len(kind, bytes) as u64, &mut out);
-    if kind == Kind::SortedSet {
+    if kind == ValueType::SortedSet {
         for (score, member) in SortedSet(Form::Flat(cells)).entries() {
             write_string(member, &mut out);
             out.extend(score.to_le_bytes());
@@ -76,26 +76,26 @@ pub fn is_stream(object: &[u8]) -> bool {
 }
 
 /// The value in an object. Time and memory go by `bytes_max`, whatever the object claims.
-pub fn read(object: &[u8], bytes_max: usize) -> Result<(Kind, Bytes), Unreadable> {
+pub fn read(object: &[u8], bytes_max: usize) -> Result<(ValueType, Bytes), Unreadable> {
     read_within(object, bytes_max, usize::MAX)
 }
 
 /// [`read`] for up to so many fields or members: sorting them takes more memory than short ones have.
-pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> Result<(Kind, Bytes), Unreadable> {
+pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> Result<(ValueType, Bytes), Unreadable> {
     let mut input = RdbInput(object);
     let [form] = input.array()?;
     let kind = match form {
-        STRING => Kind::String,
-        HASH | HASH_ZIPLIST | HASH_LISTPACK => Kind::Hash,
-        LIST | LIST_ZIPLIST | LIST_ZIPLISTS | LIST_LISTPACKS => Kind::List,
-        SET | SET_INTSET | SET_LISTPACK => Kind::Set,
-        ZSET | ZSET_TEXT | ZSET_ZIPLIST | ZSET_LISTPACK => Kind::SortedSet,
-        _ if is_stream(object) => Kind::Stream,
+        STRING => ValueType::String,
+        HASH | HASH_ZIPLIST | HASH_LISTPACK => ValueType::Hash,
+        LIST | LIST_ZIPLIST | LIST_ZIPLISTS | LIST_LISTPACKS => ValueType::List,
+        SET | SET_INTSET | SET_LISTPACK => ValueType::Set,
+        ZSET | ZSET_TEXT | ZSET_ZIPLIST | ZSET_LISTPACK => ValueType::SortedSet,
+        _ if is_stream(object) => ValueType::Stream,
         _ => return Err(Unreadable::OtherType),
     };
     let bytes = match kind {
-        Kind::String => input.string(bytes_max)?.into_owned().into(),
-        Kind::Stream => stream::read(form, &mut input, bytes_max)?,
+        ValueType::String => input.string(bytes_max)?.into_owned().into(),
+        ValueType::Stream => stream::read(form, &mut input, bytes_max)?,
         _ => assemble(kind, form, &unpack(form, &mut input, Unpacked::within(kind, bytes_max, names_max))?)
             .ok_or(Unreadable::Malformed)?,
     };
@@ -129,18 +129,18 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
 }
 
 /// None where the items make no collection, or name a field or member twice.
-fn assemble(kind: Kind, form: u8, items: &Unpacked) -> Option<Bytes> {
+fn assemble(kind: ValueType, form: u8, items: &Unpacked) -> Option<Bytes> {
     let pairs = items.iter().step_by(2).zip(items.iter().skip(1).step_by(2));
     let score = |bytes: &[u8]| match form {
         ZSET => bytes.try_into().ok().map(f64::from_le_bytes),
         _ => std::str::from_utf8(bytes).ok()?.parse().ok(),
     };
     let (bytes, width) = match kind {
-        Kind::String | Kind::Stream => return None,
-        Kind::List => (List::default().spliced(0..0, items.iter()).bytes().clone(), 1),
-        Kind::Set => (Set::default().with(items.iter()).bytes().clone(), 1),
-        Kind::Hash => (Hash::default().with(pairs).bytes().clone(), 2),
-        Kind::SortedSet => {
+        ValueType::String | ValueType::Stream => return None,
+        ValueType::List => (List::default().spliced(0..0, items.iter()).bytes().clone(), 1),
+        ValueType::Set => (Set::default().with(items.iter()).bytes().clone(), 1),
+        ValueType::Hash => (Hash::default().with(pairs).bytes().clone(), 2),
+        ValueType::SortedSet => {
             let entries: Option<Vec<_>> = pairs.map(|(member, bytes)| Some((score(bytes)?, member))).collect();
             (SortedSet::default().with(entries?).bytes().clone(), 2)
         }

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use super::input::{RdbInput, Unreadable};
 use crate::collections::cells::CELL_OVERHEAD_BYTES;
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// The last byte of a listpack or a ziplist.
 const END: u8 = 0xff;
@@ -14,7 +14,7 @@ pub(super) struct Unpacked {
     bytes: Vec<u8>,
     /// Where each begins, and where the last one ends.
     bounds: Vec<u32>,
-    kind: Kind,
+    kind: ValueType,
     /// The least that they take as a collection.
     stored_bytes: usize,
     bytes_max: usize,
@@ -22,11 +22,11 @@ pub(super) struct Unpacked {
 }
 
 impl Unpacked {
-    pub(super) fn within(kind: Kind, bytes_max: usize, names_max: usize) -> Self {
+    pub(super) fn within(kind: ValueType, bytes_max: usize, names_max: usize) -> Self {
         let items_max = match kind {
-            Kind::Set => names_max,
-            Kind::Hash | Kind::SortedSet => names_max.saturating_mul(2),
-            Kind::List | Kind::Stream | Kind::String => usize::MAX,
+            ValueType::Set => names_max,
+            ValueType::Hash | ValueType::SortedSet => names_max.saturating_mul(2),
+            ValueType::List | ValueType::Stream | ValueType::String => usize::MAX,
         };
         Self { bytes: Vec::new(), bounds: vec![0], kind, stored_bytes: 0, bytes_max, items_max }
     }
@@ -55,7 +55,7 @@ impl Unpacked {
 
     fn end_item(&mut self) -> Result<(), Unreadable> {
         let (items, start) = (self.bounds.len(), self.bounds.last().map_or(0, |start| *start as usize));
-        let is_score = self.kind == Kind::SortedSet && items.is_multiple_of(2);
+        let is_score = self.kind == ValueType::SortedSet && items.is_multiple_of(2);
         self.stored_bytes += if is_score { size_of::<f64>() } else { self.bytes.len() - start + CELL_OVERHEAD_BYTES };
         let bytes = self.stored_bytes.max(self.bytes.len() / 3);
         let end = u32::try_from(self.bytes.len()).ok().filter(|_| bytes <= self.bytes_max && items <= self.items_max);

@@ -17,7 +17,7 @@ use crate::collections::stream::{
     ConsumerGroup, PendingEntry, STREAM_NAME_BYTES_MAX, Stream, StreamConsumer, StreamEdit, StreamEntry, StreamId,
     known,
 };
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// Of Redis 5 and 6.
 pub(super) const STREAM: u8 = 15;
@@ -160,7 +160,8 @@ impl StreamReader<'_, '_> {
         let mut bytes_left = self.bytes_max.saturating_mul(2);
         for _ in 0..self.input.length()? {
             let first = self.input.string(16).ok().and_then(|id| (*id).try_into().ok()).ok_or(Unreadable::Malformed)?;
-            let (listpack, mut items) = (self.input.string(bytes_left)?, Unpacked::within(Kind::List, bytes_left, 0));
+            let (listpack, mut items) =
+                (self.input.string(bytes_left)?, Unpacked::within(ValueType::List, bytes_left, 0));
             items.listpack(&listpack)?;
             bytes_left = bytes_left.saturating_sub(listpack.len());
             self.listpack(StreamId::from_bytes(first), &items.iter().collect::<Vec<_>>())?;

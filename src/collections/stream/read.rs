@@ -11,14 +11,14 @@ use super::records::{
 use crate::collections::Collection;
 use crate::collections::cells::partition;
 use crate::collections::form::Form;
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// The default stands for a key without a value. A stream without entries still has its header.
 #[derive(Debug, Clone, Default)]
 pub struct Stream(pub(in crate::collections) Form);
 
 impl Collection for Stream {
-    const KIND: Kind = Kind::Stream;
+    const KIND: ValueType = ValueType::Stream;
 
     fn of(form: Form) -> Self {
         Self(form)

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::collections::{self, Collection as _, Form, rdb};
-use crate::types::Kind;
+use crate::types::ValueType;
 
 fn name() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(vec![0, 1, b'a', 0xff]), 0..3)
@@ -42,20 +42,20 @@ proptest! {
 
     #[test]
     fn it_survives_json_and_a_dump(stream in stream()) {
-        let json = collections::to_json(Kind::Stream, stream.bytes());
-        prop_assert_eq!(&collections::from_json(Kind::Stream, &json).unwrap(), stream.bytes());
-        let dump = rdb::write(Kind::Stream, stream.bytes());
-        prop_assert_eq!(rdb::read(&dump, 1 << 20).unwrap(), (Kind::Stream, stream.bytes().clone()));
+        let json = collections::to_json(ValueType::Stream, stream.bytes());
+        prop_assert_eq!(&collections::from_json(ValueType::Stream, &json).unwrap(), stream.bytes());
+        let dump = rdb::write(ValueType::Stream, stream.bytes());
+        prop_assert_eq!(rdb::read(&dump, 1 << 20).unwrap(), (ValueType::Stream, stream.bytes().clone()));
     }
 
     #[test]
     fn its_portions_are_sound_and_make_the_whole(stream in stream(), bytes in 0..300_usize) {
         let (mut whole, mut start) = (Form::default(), 0);
         while start < stream.len() {
-            let (portion, behind) = stream.form().portion(Kind::Stream, start, bytes);
-            prop_assert_eq!(collections::check(Kind::Stream, portion.bytes()), Ok(()));
-            (whole, start) = (whole.extended(Kind::Stream, &portion), behind);
-            prop_assert!(whole.clone().ends_with(Kind::Stream, &portion));
+            let (portion, behind) = stream.form().portion(ValueType::Stream, start, bytes);
+            prop_assert_eq!(collections::check(ValueType::Stream, portion.bytes()), Ok(()));
+            (whole, start) = (whole.extended(ValueType::Stream, &portion), behind);
+            prop_assert!(whole.clone().ends_with(ValueType::Stream, &portion));
         }
         prop_assert_eq!(whole.bytes(), stream.bytes());
     }
@@ -73,8 +73,8 @@ proptest! {
             Bytes::from(bytes)
         };
         let stored = spoilt(stream.bytes());
-        _ = (collections::check(Kind::Stream, &stored), collections::to_json(Kind::Stream, &stored));
-        if let Ok((kind, read)) = rdb::read(&spoilt(&rdb::write(Kind::Stream, stream.bytes())), 1 << 20) {
+        _ = (collections::check(ValueType::Stream, &stored), collections::to_json(ValueType::Stream, &stored));
+        if let Ok((kind, read)) = rdb::read(&spoilt(&rdb::write(ValueType::Stream, stream.bytes())), 1 << 20) {
             prop_assert_eq!(collections::check(kind, &read), Ok(()));
         }
     }
@@ -86,6 +86,6 @@ fn a_dump_is_refused_once_it_has_unpacked_to_the_bound() {
     let (none, field) = (Stream::default(), [b'f'; 30]);
     let mut edit = none.edit();
     (1..=1_000).for_each(|millis| _ = edit.set_entry(StreamId { millis, sequence: 0 }, [&field[..], b""].into_iter()));
-    let dump = rdb::write(Kind::Stream, edit.finish().bytes());
+    let dump = rdb::write(ValueType::Stream, edit.finish().bytes());
     assert!(matches!(rdb::read(&dump, 20_000), Err(rdb::Unreadable::TooLarge { bytes: ..20_100 })), "{}", dump.len());
 }

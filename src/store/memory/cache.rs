@@ -192,7 +192,7 @@ fn empty(bytes_max: usize, parts: usize) -> Entries {
 fn on_its_own(row: StoredRow) -> StoredRow {
     match row.op {
         Op::Put(value) => {
-            let alone = Value::from(copy(value.as_bytes())).of_kind(value.kind()).expiring(value.expires());
+            let alone = Value::from(copy(value.as_bytes())).of_kind(value.value_type()).expiring(value.expires());
             StoredRow { op: Op::Put(alone), ..row }
         }
         Op::Del => row,

@@ -19,7 +19,7 @@ use crate::store::Error;
 use crate::store::memory::overlay::Eyes;
 use crate::store::sqlite::queries::{self, KeyRange};
 use crate::store::update::Op;
-use crate::types::{Key, Kind};
+use crate::types::{Key, ValueType};
 
 /// How many keys one is picked from.
 const SAMPLE_KEYS: usize = 16;
@@ -42,10 +42,11 @@ impl Shard {
     }
 
     /// [`Shard::walk_keys`] without the keys of another type than `only`.
-    pub(super) fn walk_keys_of(&self, only: Option<Kind>, cursor: u64, limit: usize) -> Result<Walked, Error> {
+    pub(super) fn walk_keys_of(&self, only: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
         let time = self.check()?.time();
         let is_wanted = |kind| only.is_none_or(|only| only == kind);
-        let is_live = |op: &Op| op.value().is_some_and(|value| is_wanted(value.kind()) && !value.has_expired(time));
+        let is_live =
+            |op: &Op| op.value().is_some_and(|value| is_wanted(value.value_type()) && !value.has_expired(time));
         let limit = limit.max(1);
         self.check_settled(&KeyRange::for_clients("", None), None)?;
         if !self.has_rowids()? {
@@ -103,11 +104,11 @@ impl Shard {
         }
     }
 
-    fn all_keys(&self, only: Option<Kind>) -> Result<Walked, Error> {
+    fn all_keys(&self, only: Option<ValueType>) -> Result<Walked, Error> {
         let mut keys = Vec::new();
         let query = ListQuery { prefix: String::new(), after: None, keys_only: only.is_none() };
         self.walk(&query, |item| {
-            if item.value.map(|value| value.kind()) == only {
+            if item.value.map(|value| value.value_type()) == only {
                 keys.push(item.key);
             }
             std::ops::ControlFlow::Continue(())

@@ -12,7 +12,7 @@ use super::Shard;
 use super::cursor::Walked;
 use super::list::ListQuery;
 use crate::store::Error;
-use crate::types::{Key, Kind};
+use crate::types::{Key, ValueType};
 
 const TAG_BITS: u32 = u16::BITS;
 /// The tag of cursors that stand for a hash.
@@ -55,7 +55,7 @@ impl Shard {
     }
 
     /// [`Shard::walk_keys`] of one type, or of all, from a cursor of any node. Blocking.
-    pub(crate) fn scan_keys(&self, only: Option<Kind>, cursor: u64, limit: usize) -> Result<Walked, Error> {
+    pub(crate) fn scan_keys(&self, only: Option<ValueType>, cursor: u64, limit: usize) -> Result<Walked, Error> {
         let ((place, tag), own) = (split(cursor), self.state.file_tag.get());
         if cursor != 0 && tag != own {
             let from = if tag == BY_HASH { u32::try_from(place).unwrap_or(0) } else { 0 };
@@ -71,12 +71,13 @@ impl Shard {
     }
 
     /// The keys with the lowest hashes `from` this one on.
-    fn page_by_hash(&self, only: Option<Kind>, from: u32, bytes_max: usize) -> Result<Walked, Error> {
+    fn page_by_hash(&self, only: Option<ValueType>, from: u32, bytes_max: usize) -> Result<Walked, Error> {
         let weight = |key: &Key| KEY_OVERHEAD_BYTES + key.as_str().len();
         let (mut by_hash, mut bytes, mut next) = (BTreeMap::<u32, Vec<Key>>::new(), 0, None);
         self.walk(&ListQuery { prefix: String::new(), after: None, keys_only: only.is_none() }, |item| {
             let hash = crc32c::crc32c(item.key.as_str().as_bytes());
-            if hash >= from && next.is_none_or(|next| hash < next) && item.value.map(|value| value.kind()) == only {
+            if hash >= from && next.is_none_or(|next| hash < next) && item.value.map(|value| value.value_type()) == only
+            {
                 bytes += weight(&item.key);
                 by_hash.entry(hash).or_default().push(item.key);
             }

@@ -20,7 +20,7 @@ use crate::store::memory::overlay::{Excerpt, Eyes, Overlay, PendingFrame};
 use crate::store::rows::{Item, StoredRow};
 use crate::store::update::Op;
 use crate::store::{Rejection, keys};
-use crate::types::{Ballot, Expiry, Key, Kind, Value};
+use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 
 /// How often a snapshot is opened again before the shard counts as too busy.
 const SNAPSHOT_TRIES_MAX: usize = 64;
@@ -166,7 +166,7 @@ pub(crate) fn has_rowids(conn: &Connection) -> rusqlite::Result<bool> {
 }
 
 /// Keys, when their values expire, and their types.
-type Lives = Vec<(Key, Option<Expiry>, Kind)>;
+type Lives = Vec<(Key, Option<Expiry>, ValueType)>;
 
 /// Up to `limit` keys as they lie in the file, from the row numbered `from` downwards, and where to go on; none where the file
 /// ends with them.
@@ -354,8 +354,8 @@ pub(crate) fn value(stored: ValueRef<'_>) -> Value {
 }
 
 /// The type of a value: a string, unless the table of types knows another.
-pub(crate) fn kind(stored: ValueRef<'_>) -> Kind {
-    stored.as_bytes().ok().and_then(Kind::named).unwrap_or_default()
+pub(crate) fn kind(stored: ValueRef<'_>) -> ValueType {
+    stored.as_bytes().ok().and_then(ValueType::named).unwrap_or_default()
 }
 
 /// When a value expires, where the table of that knows it.

@@ -9,7 +9,7 @@ use crate::store::digest::Sum;
 use crate::store::memory::overlay::{Excerpt, PendingFrame};
 use crate::store::rows::StoredRow;
 use crate::store::update::Op;
-use crate::types::{Ballot, Expiry, Key, Kind, Value};
+use crate::types::{Ballot, Expiry, Key, Value, ValueType};
 
 /// A `VACUUM` of another program may number the rows anew at any time (<https://www.sqlite.org/lang_vacuum.html>).
 const UPDATE: &str = "UPDATE kv SET value = ?2, upd = ?3 WHERE rowid = ?1 AND key = ?4";
@@ -124,12 +124,14 @@ pub(crate) fn set_attributes(
 }
 
 fn set_type(conn: &Connection, key: &Key, to: Option<&StoredRow>, from: Option<&StoredRow>) -> rusqlite::Result<()> {
-    let typed =
-        |row: &StoredRow| row.op.value().filter(|value| value.is_collection()).map(|value| (row.upd, value.kind()));
+    let typed = |row: &StoredRow| {
+        row.op.value().filter(|value| value.is_collection()).map(|value| (row.upd, value.value_type()))
+    };
     match (to.and_then(typed), from.and_then(typed)) {
         (Some((upd, kind)), before) => {
             if before.is_none_or(|(_, before)| before != kind) {
-                let format = if kind == Kind::Stream { schema::FORMAT_STREAMS } else { schema::FORMAT_COLLECTIONS };
+                let format =
+                    if kind == ValueType::Stream { schema::FORMAT_STREAMS } else { schema::FORMAT_COLLECTIONS };
                 schema::raise_format(conn, format)?;
             }
             conn.prepare_cached(SET_TYPE)?.execute((key.as_str(), upd.0, kind.name())).map(drop)

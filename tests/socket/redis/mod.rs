@@ -5,6 +5,7 @@
 mod collections;
 mod grammar;
 mod servers;
+mod streams;
 
 use std::collections::BTreeMap;
 
@@ -63,7 +64,7 @@ impl Draw {
         while self.random.random_bool(0.33) {
             self.spoil(&mut words);
         }
-        if collections::is_open(&words) {
+        if collections::is_open(&words) || streams::is_open(rule, &words) {
             return self.command(rule);
         }
         // Redis checks a name only as far as its first NUL.
@@ -154,6 +155,7 @@ fn agree(name: &[u8], want: &Answer, got: &Answer) -> bool {
         (b'*', b'*', ..) if is(name, "keys") => {
             want.head == got.head && want.items.iter().all(|key| got.items.contains(key))
         }
+        _ if is(name, "xadd xinfo xpending") => streams::agree(name, want, got),
         _ => collections::agree(name, want, got),
     }
 }
@@ -209,6 +211,14 @@ async fn random_commands_are_answered_as_redis_answers_them() {
 async fn random_commands_on_collections_are_answered_as_redis_answers_them() {
     let mut draw = Draw::new("commands.txt");
     draw.grammar.overrule("collections.txt");
+    compare_rounds(draw, 4..24).await;
+}
+
+#[tokio::test]
+#[ignore = "needs redis-server 7.2"]
+async fn random_commands_on_streams_are_answered_as_redis_answers_them() {
+    let mut draw = Draw::new("commands.txt");
+    draw.grammar.overrule("streams.txt");
     compare_rounds(draw, 4..24).await;
 }
 

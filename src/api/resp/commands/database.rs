@@ -15,7 +15,7 @@ use crate::api::resp::keyspace::{Keyspace, several_shards};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply, check_reply_bytes};
 use crate::api::resp::request::{Job, KeySearch, Request};
 use crate::api::resp::spelling::bytes_of;
-use crate::types::{Key, Kind};
+use crate::types::{Key, ValueType};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
@@ -109,7 +109,7 @@ pub(super) struct Scan {
     pub(super) count: usize,
     /// False where `TYPE` asks for something that no key here is.
     is_type_known: bool,
-    only: Option<Kind>,
+    only: Option<ValueType>,
 }
 
 impl Scan {
@@ -122,7 +122,7 @@ impl Scan {
                 let count = usize::try_from(integer(options.word())?).ok();
                 scan.count = count.filter(|count| *count > 0).ok_or_else(syntax)?;
             } else if takes_type && options.takes("TYPE", 1) {
-                scan.only = Kind::named(options.word());
+                scan.only = ValueType::named(options.word());
                 scan.is_type_known = scan.only.is_some();
             } else {
                 return Err(syntax());

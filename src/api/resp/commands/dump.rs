@@ -78,14 +78,14 @@ impl PagedView for Dump {
 
     fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         let flat = work.flattened(head, REPLY_BYTES_MAX)?;
-        reply.bulk(&dump(&Value::from(flat.bytes().clone()).of_kind(head.kind())));
+        reply.bulk(&dump(&Value::from(flat.bytes().clone()).of_kind(head.value_type())));
         Ok(())
     }
 }
 
 /// What `DUMP` answers for a value.
 fn dump(value: &Value) -> Vec<u8> {
-    let mut dumped = rdb::write(value.kind(), &value.clone().into_bytes());
+    let mut dumped = rdb::write(value.value_type(), &value.clone().into_bytes());
     dumped.extend(VERSION.to_le_bytes());
     dumped.extend(CHECKSUM.checksum(&dumped).to_le_bytes());
     dumped
@@ -159,8 +159,8 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
             }
         };
         let form = Form::flat(&flat).unwrap_or_default();
-        work.check_element(form.longest(flat.kind()))?;
-        let value = work.value_of(&form, flat.kind(), true)?;
+        work.check_element(form.longest(flat.value_type()))?;
+        let value = work.value_of(&form, flat.value_type(), true)?;
         work.scratch.put(key, Some(value.expiring(expires)));
         work.scratch.note(key, "restore");
         reply.ok();

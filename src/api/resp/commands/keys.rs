@@ -73,7 +73,7 @@ fn exists(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 
 fn type_of(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     Ok(Request::read(limits.key(args.at(1))?, |value, reply| {
-        reply.simple(value.map_or("none", |value| value.kind().name()));
+        reply.simple(value.map_or("none", |value| value.value_type().name()));
     }))
 }
 
@@ -126,7 +126,7 @@ fn copy(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
         match value {
             // Pages belong to one key.
             Some(head) if head.is_paged() => {
-                let copy = work.value_of(&work.flattened(&head, TRANSACTION_BYTES_MAX)?, head.kind(), true)?;
+                let copy = work.value_of(&work.flattened(&head, TRANSACTION_BYTES_MAX)?, head.value_type(), true)?;
                 work.scratch.put(&to, Some(copy.expiring(head.expires())));
             }
             Some(value) => work.scratch.put(&to, Some(value)),

@@ -112,11 +112,14 @@ fn server(cluster: &ClusterStatus, guest: &Guest, shared: &Shared) -> Vec<String
 fn clients(shared: &Shared) -> Vec<String> {
     let connected = shared.connections.load(Ordering::Relaxed);
     let max = shared.connections_max;
+    let (keys, of_groups) = shared.executor.blocked.keys();
     vec![
         format!("connected_clients:{connected}"),
         format!("maxclients:{max}"),
         format!("blocked_clients:{}", shared.executor.blocked.count()),
         format!("tracking_clients:{}", shared.clients.tracking()),
+        format!("total_blocking_keys:{keys}"),
+        format!("total_blocking_keys_on_nokey:{of_groups}"),
     ]
 }
 

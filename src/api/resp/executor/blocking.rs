@@ -26,7 +26,7 @@ use crate::collections::stream::Stream;
 use crate::collections::{Collection as _, Form};
 use crate::replication::register::OnLoss;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
-use crate::types::{Kind, ShardId, Value};
+use crate::types::{ShardId, Value, ValueType};
 
 /// Up to so many keys are tried one by one. Of more, those that seem empty are read together first.
 const TRIED_KEYS_MAX: usize = 4;
@@ -108,8 +108,9 @@ impl Context {
                 Err(why) if is_outage(&why) => self.local_value(&self.keyspace.address(key.clone())?).await?,
                 row => row?.map(|row| row.value),
             };
-            let form =
-                value.filter(|value| value.kind() == Kind::Stream).and_then(|value| Form::without_pages(&value).ok());
+            let form = value
+                .filter(|value| value.value_type() == ValueType::Stream)
+                .and_then(|value| Form::without_pages(&value).ok());
             id.get_or_init(|| Stream::of(form.unwrap_or_default()).header().last_id);
         }
         Ok(())
@@ -238,7 +239,7 @@ impl Context {
     async fn first_source(&self, waiter: &Waiter, ready: &Address) -> Address {
         let Awaited::Element(kind) = waiter.pop.wait.awaited else { return ready.clone() };
         for at in waiter.sources.iter().take_while(|at| *at != ready) {
-            if matches!(self.local_value(at).await, Ok(Some(value)) if value.kind() == kind) {
+            if matches!(self.local_value(at).await, Ok(Some(value)) if value.value_type() == kind) {
                 return at.clone();
             }
         }

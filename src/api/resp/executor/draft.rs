@@ -20,7 +20,7 @@ use crate::api::presence::client_left;
 use crate::api::resp::context::Answered;
 use crate::api::scratch::{CommandEffect, Scratch};
 use crate::store::transaction::SMALL_KEYS_MAX;
-use crate::types::{Key, Kind};
+use crate::types::{Key, ValueType};
 
 /// No further command joins after so much work.
 const WORK_MAX: Duration = Duration::from_millis(20);
@@ -191,8 +191,11 @@ impl<'a, 'b> Drafter<'a, 'b> {
     async fn serve_waiters(&mut self, mut keys: Vec<Key>) {
         loop {
             let ready = |key: &Key| {
-                let kind =
-                    self.draft.scratch.peek_kind(key).filter(|kind| matches!(kind, Kind::List | Kind::SortedSet));
+                let kind = self
+                    .draft
+                    .scratch
+                    .peek_kind(key)
+                    .filter(|kind| matches!(kind, ValueType::List | ValueType::SortedSet));
                 kind.map(|kind| (Address { shard: self.batch.shard.clone(), key: key.clone() }, kind))
             };
             let ready: Vec<_> = keys.iter().filter_map(ready).collect();

@@ -12,13 +12,13 @@ use crate::api::service::Service;
 use crate::collections::paged::PageSource;
 use crate::collections::stream::{Stream, StreamId};
 use crate::collections::{self, Collection as _, Form};
-use crate::types::{Key, Kind, Value};
+use crate::types::{Key, Value, ValueType};
 
 /// What is left for the next waiter.
 #[derive(Default)]
 pub(super) struct Readiness<'a> {
     /// Of a list or a sorted set.
-    elements: Option<(Kind, usize)>,
+    elements: Option<(ValueType, usize)>,
     /// Of a stream.
     last_entry: StreamId,
     /// How many entries each group has not been given. A group that is not here is gone, which ends the wait of its consumers.
@@ -34,10 +34,11 @@ impl<'a> Readiness<'a> {
     ) -> Self {
         match value.filter(|value| value.is_collection()) {
             None => Self::default(),
-            Some(value) if value.kind() == Kind::Stream => Self::of_stream(service, at, value, waits),
-            Some(value) => {
-                Self { elements: Some((value.kind(), collections::len_of(value).unwrap_or(1))), ..Self::default() }
-            }
+            Some(value) if value.value_type() == ValueType::Stream => Self::of_stream(service, at, value, waits),
+            Some(value) => Self {
+                elements: Some((value.value_type(), collections::len_of(value).unwrap_or(1))),
+                ..Self::default()
+            },
         }
     }
 

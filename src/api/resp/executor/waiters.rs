@@ -14,9 +14,9 @@ use crate::api::command::Address;
 use crate::api::error::{ApiError, Written};
 use crate::api::guest::Guest;
 use crate::api::resp::context::{Answered, Context};
-use crate::api::resp::operation::BlockingPop;
+use crate::api::resp::operation::{Awaited, BlockingPop};
 use crate::store::feed::KeyAlarm;
-use crate::types::{KeyMap, Kind, ShardId};
+use crate::types::{KeyMap, ShardId, ValueType};
 
 type AnswerSender = oneshot::Sender<CommandResult>;
 
@@ -178,6 +178,14 @@ impl BlockedClients {
         self.count.load(Ordering::Relaxed)
     }
 
+    /// How many keys are waited for, and how many of these by a consumer of a group.
+    pub(in crate::api::resp) fn keys(&self) -> (usize, usize) {
+        let by_key = self.by_key.lock();
+        let is_consumer = |waiter: &Arc<Waiter>| matches!(waiter.pop.wait.awaited, Awaited::Undelivered { .. });
+        let lines = by_key.values().filter(|line| !line.waiters.is_empty());
+        (lines.clone().count(), lines.filter(|line| line.waiters.values().any(is_consumer)).count())
+    }
+
     pub(in crate::api::resp) fn withhold(&self) {
         self.is_withheld.store(true, Ordering::Relaxed);
     }
@@ -211,9 +219,9 @@ impl BlockedClients {
 /// For who serves them.
 impl BlockedClients {
     /// Reserves the client that has waited longest for one of these keys, which have values of these kinds. Returns its first such key.
-    pub(super) fn reserve_first(&self, ready: &[(Address, Kind)]) -> Option<(ReservedWaiter, Address)> {
+    pub(super) fn reserve_first(&self, ready: &[(Address, ValueType)]) -> Option<(ReservedWaiter, Address)> {
         let by_key = self.by_key.lock();
-        let first_at = |(at, kind): &(Address, Kind)| {
+        let first_at = |(at, kind): &(Address, ValueType)| {
             let wanting =
                 by_key.get(at)?.waiters.iter().filter(|(_, waiter)| waiter.pop.wait.awaited.is_element_of(*kind));
             wanting

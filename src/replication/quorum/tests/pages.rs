@@ -3,15 +3,15 @@
 use super::*;
 use crate::collections::paged::{Life, upload_key};
 use crate::collections::{Collection as _, List, Storing};
-use crate::types::{Expiry, Kind};
+use crate::types::{Expiry, ValueType};
 
 /// The head of a paged list at `owner`, its anchor, and its pages.
 fn rows_of(life: Life, owner: &Key, expires: Option<Expiry>) -> Vec<(Key, Value)> {
     let list = List::default().spliced(0..0, std::iter::repeat_n(&[0; 100][..], 200));
     let how = Storing { value_bytes_max: 1 << 20, is_first_change: true, is_contended: false };
-    let (head, writes) = list.form().stored(Kind::List, how, || life.0);
+    let (head, writes) = list.form().stored(ValueType::List, how, || life.0);
     let pages = writes.unwrap().rows.into_iter().map(|(key, page)| (key, page.unwrap().into()));
-    let head = (owner.clone(), Value::from(head).of_kind(Kind::List).expiring(expires));
+    let head = (owner.clone(), Value::from(head).of_kind(ValueType::List).expiring(expires));
     [head, (life.anchor_key(), owner.as_str().as_bytes().to_vec().into())].into_iter().chain(pages).collect()
 }
 

@@ -7,7 +7,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
 use crate::transport::memory::Words;
-use crate::types::Kind;
+use crate::types::ValueType;
 
 const VALUE_BYTES: usize = 16 << 10;
 const WRITES: usize = 20;
@@ -28,7 +28,7 @@ fn value(seed: u64, number: usize) -> Value {
     let mut bytes = vec![0; VALUE_BYTES];
     StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     bytes[..=number].fill(1);
-    Value::from(bytes).of_kind(Kind::Set)
+    Value::from(bytes).of_kind(ValueType::Set)
 }
 
 /// The first node writes one key in a round of its own, or two in a transaction. Each of `nodes` comes to have that.

@@ -7,7 +7,7 @@ use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::replication::register::Vote;
-use crate::types::{Causes, Expiry, Kind};
+use crate::types::{Causes, Expiry, ValueType};
 
 fn ballot() -> impl Strategy<Value = Ballot> + Clone {
     let edges = [i64::MIN, -1, 0, 127, 128, i64::from(u32::MAX), i64::from(u32::MAX) + 1, i64::MAX];
@@ -26,7 +26,7 @@ fn address() -> impl Strategy<Value = Address> {
 
 fn record() -> impl Strategy<Value = Record> {
     let length = prop_oneof![9 => select(vec![0, 1, 255, 256]), 1 => select(vec![65_535, 65_536])];
-    let kind = select(vec![Kind::String, Kind::String, Kind::Hash, Kind::SortedSet]);
+    let kind = select(vec![ValueType::String, ValueType::String, ValueType::Hash, ValueType::SortedSet]);
     let value = (length, kind, prop::option::of(ballot()), 0_u64..1 << 53).prop_map(|(length, kind, end, causes)| {
         let expires = end.map(|Ballot(nanos)| Expiry(nanos));
         Value::from(vec![7; length]).of_kind(kind).expiring(expires).caused_by(Causes::from(causes))

@@ -15,7 +15,7 @@ use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::check_reply_bytes;
 use crate::api::resp::request::Request;
 use crate::collections::{Collection as _, Set, SortedSet};
-use crate::types::{Key, Kind};
+use crate::types::{Key, ValueType};
 
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
@@ -142,7 +142,7 @@ struct Combination {
 impl Combination {
     fn open(operator: SetOperator, keys: &[Key], allows_sorted: bool, work: &mut Workspace<'_>) -> Ran<Self> {
         let open = |key| match work.scratch.get(key).as_ref() {
-            Some(value) if allows_sorted && value.kind() == Kind::SortedSet => {
+            Some(value) if allows_sorted && value.value_type() == ValueType::SortedSet => {
                 work.opened(Some(value)).map(SetOperand::Sorted)
             }
             value => work.opened(value).map(SetOperand::Plain),

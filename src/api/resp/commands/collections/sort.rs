@@ -14,7 +14,7 @@ use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
 use crate::collections::{CELL_OVERHEAD_BYTES, Collection, Hash, List, Set, SortedSet};
 use crate::store::transaction::TRANSACTION_KEYS_MAX;
-use crate::types::{Key, Kind, Value};
+use crate::types::{Key, Value, ValueType};
 
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
@@ -46,9 +46,9 @@ fn sort(args: Args<'_>, limits: Limits<'_>, may_store: bool) -> Result<Request, 
     let reads_one_key =
         options.target.is_none() && !options.by.iter().chain(&options.gets).any(|word| word.contains(&b'*'));
     let source = key.clone();
-    let run = program(args, move |_, work, reply| match work.scratch.get(&source).map(|value| value.kind()) {
-        Some(Kind::Set) => options.run(&work.open::<Set>(&source)?, work, reply),
-        Some(Kind::SortedSet) => options.run(&work.open::<SortedSet>(&source)?, work, reply),
+    let run = program(args, move |_, work, reply| match work.scratch.get(&source).map(|value| value.value_type()) {
+        Some(ValueType::Set) => options.run(&work.open::<Set>(&source)?, work, reply),
+        Some(ValueType::SortedSet) => options.run(&work.open::<SortedSet>(&source)?, work, reply),
         _ => options.run(&work.open::<List>(&source)?, work, reply),
     });
     Ok(if reads_one_key { Request::query([key], run) } else { Request::atomic(keys, run) })

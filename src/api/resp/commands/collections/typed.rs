@@ -76,7 +76,7 @@ fn opened<C: Collection>(
 ) -> Result<C, Refusal> {
     match value {
         None => Ok(C::default()),
-        Some(value) if value.kind() != C::KIND => Err(wrong_type()),
+        Some(value) if value.value_type() != C::KIND => Err(wrong_type()),
         Some(value) => form(value).map(C::of).map_err(malformed),
     }
 }

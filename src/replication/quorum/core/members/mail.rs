@@ -9,7 +9,7 @@ use crate::replication::patch::{AnyMessage, PatchedMessage};
 use crate::replication::register::{BundleMessage, Message, Record};
 use crate::store::update::Op;
 use crate::store::{Stored, StoredRow};
-use crate::types::{Ballot, Kind, NodeId, Value};
+use crate::types::{Ballot, NodeId, Value, ValueType};
 
 impl Members {
     pub(crate) fn send(&mut self, now: Now, to: usize, message: Message) {
@@ -134,8 +134,8 @@ impl Members {
 
 /// Clients wait for a list, sorted set or stream that is new, or that their own node has taken from last.
 fn may_wake(op: &Op, ballot: Ballot, before: Option<&StoredRow>) -> bool {
-    let kind_of = |op: &Op| op.value().filter(|value| !value.has_expired(ballot.nanos())).map(Value::kind);
-    matches!(kind_of(op), Some(Kind::List | Kind::SortedSet | Kind::Stream))
+    let kind_of = |op: &Op| op.value().filter(|value| !value.has_expired(ballot.nanos())).map(Value::value_type);
+    matches!(kind_of(op), Some(ValueType::List | ValueType::SortedSet | ValueType::Stream))
         && before.is_none_or(|row| kind_of(&row.op) != kind_of(op) || row.ballot.slot() != ballot.slot())
 }
 
@@ -147,8 +147,8 @@ mod tests {
     /// Every push was sent to all peers at once, so no peer got its questions in larger batches.
     #[test]
     fn only_what_a_blocked_client_may_wait_for_is_hurried() {
-        let [list, hash] = [Kind::List, Kind::Hash].map(|kind| Op::Put(Value::from("v").of_kind(kind)));
-        let expired = Op::Put(Value::from("v").of_kind(Kind::List).expiring(Some(Expiry(1))));
+        let [list, hash] = [ValueType::List, ValueType::Hash].map(|kind| Op::Put(Value::from("v").of_kind(kind)));
+        let expired = Op::Put(Value::from("v").of_kind(ValueType::List).expiring(Some(Expiry(1))));
         let own = Ballot(1 << 40);
         let foreign = (1..).map(|less| Ballot(own.0 - less)).find(|other| other.slot() != own.slot()).unwrap();
         let row = |op: &Op, ballot| Some(StoredRow { op: op.clone(), upd: ballot, ballot });

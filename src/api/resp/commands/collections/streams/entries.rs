@@ -137,7 +137,9 @@ impl TrimOptions {
             return excess;
         }
         let step = (TRIM_STEP_BYTES * stream.len() / stream.form().weight().max(1)).clamp(1, TRIM_STEP_ENTRIES);
-        excess.min(limit) / step * step
+        // Steps count from the first entry ever, as Redis' nodes do.
+        let begun = not_negative(stream.header().entries_added).saturating_sub(length) % step;
+        ((begun + excess.min(limit)) / step * step).saturating_sub(begun)
     }
 
     /// The trimmed stream and how many entries went, if any did.
