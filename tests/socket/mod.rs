@@ -14,6 +14,7 @@ mod expiry;
 mod heavy;
 mod http;
 mod http_transactions;
+mod hyperloglog;
 mod large;
 mod listening;
 mod locks;

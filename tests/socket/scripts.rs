@@ -292,8 +292,8 @@ async fn bits_structs_and_messagepack_are_there_within_bounds() {
             "-ERR user_script:1: Cannot serialise value: the text would be longer than 16777216 bytes",
         ),
         (
-            "return redis.call('pfadd', 'k', 'a', 1)",
-            "-ERR Unknown Redis command called from script (Outrigger has no streams and no HyperLogLog: see COMMAND LIST, or docs/guide/redis.md)",
+            "return redis.call('fcall', 'f', 0)",
+            "-ERR Unknown Redis command called from script (Outrigger has scripts (EVAL), but no functions: see COMMAND LIST, or docs/guide/redis.md)",
         ),
     ])
     .await;

@@ -212,6 +212,14 @@ async fn random_commands_on_collections_are_answered_as_redis_answers_them() {
     compare_rounds(draw, 4..24).await;
 }
 
+#[tokio::test]
+#[ignore = "needs redis-server 7.2"]
+async fn random_commands_on_hyperloglogs_are_answered_as_redis_answers_them() {
+    let mut draw = Draw::new("commands.txt");
+    draw.grammar.overrule("hyperloglog.txt");
+    compare_rounds(draw, 0..4).await;
+}
+
 /// `starts`: how many commands fill the keys at a fresh start.
 async fn compare_rounds(mut draw: Draw, starts: std::ops::Range<i32>) {
     let mut servers = Servers::start().await;

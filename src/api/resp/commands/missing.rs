@@ -1,7 +1,7 @@
 //! The commands of Redis 7.2 that are not here, and what their errors say behind Redis' words. Pure.
 
 const TYPES: &str = "\
-    pfadd pfcount pfdebug pfmerge pfselftest xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange \
+    xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange \
     xread xreadgroup xrevrange xsetid xtrim";
 const FUNCTIONS: &str = "\
     fcall fcall_ro function";
@@ -9,11 +9,11 @@ const OTHERS: &str = "\
     acl asking bgrewriteaof bgsave client|pause \
     client|unpause cluster command|getkeysandflags config|resetstat config|rewrite \
     debug failover lastsave latency lolwut memory|doctor memory|malloc-stats memory|purge \
-    memory|stats migrate module monitor move psync replconf replicaof \
+    memory|stats migrate module monitor move pfdebug pfselftest psync replconf replicaof \
     restore-asking save script|debug script|kill shutdown slaveof swapdb sync";
 
 const REASONS: [(&str, &str); 5] = [
-    (TYPES, "has no streams and no HyperLogLog"),
+    (TYPES, "has no streams"),
     (FUNCTIONS, "has scripts (EVAL), but no functions"),
     ("wait waitaof", "answers a write once a majority has it, unless it is local"),
     ("config|set", "takes its settings from a file, and sends keyspace events without being asked"),

@@ -16,6 +16,7 @@ mod database;
 mod dump;
 mod expiry;
 mod float;
+mod hyperloglog;
 mod introspection;
 mod keys;
 mod lcs;
@@ -58,6 +59,7 @@ static FAMILIES: &[&[Spec]] = &[
     collections::geo_search::COMMANDS,
     bits::COMMANDS,
     bitfield::COMMANDS,
+    hyperloglog::COMMANDS,
     lcs::COMMANDS,
     dump::COMMANDS,
     database::COMMANDS,
