@@ -368,3 +368,27 @@ async fn a_user_name_asks_for_quorum_reads() {
         assert!(got.ends_with("+OK $3 new +RESET $-1"), "{login}: {got}");
     }
 }
+
+/// `RESTORE` refused an entry of 16,383 bytes in a listpack of Redis 8, and a hash in which a field had once had a time to live.
+#[tokio::test]
+async fn hashes_of_newer_servers_are_restored() {
+    let node = Node::start().await;
+    let mut client = node.connect().await;
+    let restore = |head: &[u8], entries: &[u8]| {
+        let pack = [&(entries.len() as u32 + 7).to_le_bytes()[..], &[0xff; 2], entries, &[0xff]].concat();
+        let mut dump = [head, &[0x80], &(pack.len() as u32).to_be_bytes(), &pack, &[14, 0]].concat();
+        dump.extend(outrigger::collections::rdb::file::CHECKSUM.checksum(&dump).to_le_bytes());
+        [b"RESTORE".to_vec(), b"h".to_vec(), b"0".to_vec(), dump, b"REPLACE".to_vec()]
+    };
+    for backward_length in [&[0x7f, 0xff][..], &[0, 0xff, 0xff]] {
+        let entries = [&b"\x81f\x02\xf0\xfa\x3f\0\0"[..], &[b'x'; 16_378], backward_length].concat();
+        client.say(&restore(&[16], &entries), "+OK\r\n").await;
+        client.say(&["HSTRLEN", "h", "f"], ":16378\r\n").await;
+    }
+    let with_times = [25, 0, 0, 0, 0, 0, 0, 0, 0];
+    client.say(&restore(&with_times, b"\x81f\x02\x81v\x02\x00\x01"), "+OK\r\n").await;
+    client.say(&["HGETALL", "h"], "*2\r\n$1\r\nf\r\n$1\r\nv\r\n").await;
+    let why =
+        "-ERR Bad data format: fields of this hash expire, which they cannot here; HPERSIST them before the DUMP\r\n";
+    client.say(&restore(&with_times, b"\x81f\x02\x81v\x02\x07\x01"), why).await;
+}

@@ -10,6 +10,8 @@ pub enum Unreadable {
     Malformed,
     /// Such as a stream.
     OtherType,
+    /// A hash whose fields have times to live.
+    ExpiringFields,
     /// Reading stopped at so many bytes.
     TooLarge {
         bytes: usize,
@@ -86,7 +88,7 @@ impl<'a> RdbInput<'a> {
 }
 
 /// Undoes LZF, with which Redis compresses longer strings: bytes as they are, and copies of what came before.
-fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
+pub(super) fn decompress(mut packed: &[u8], length: usize) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length);
     while let Some((&control, rest)) = packed.split_first() {
         let control = usize::from(control);

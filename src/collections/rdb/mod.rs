@@ -1,7 +1,8 @@
 //! Values as Redis' files keep them, for `DUMP` and `RESTORE`: a byte for the type, and the object.
 //!
-//! It writes the plain forms, which Redis 4 and later read. It reads those, and the packed forms of Redis 2.6 to 7.2.
+//! It writes the plain forms, which Redis 4 and later read. It reads those, and the packed forms of Redis 2.6 to 8 and Valkey 9.
 
+pub mod file;
 mod input;
 mod packed;
 
@@ -29,6 +30,9 @@ const HASH_LISTPACK: u8 = 16;
 const ZSET_LISTPACK: u8 = 17;
 const LIST_LISTPACKS: u8 = 18;
 const SET_LISTPACK: u8 = 20;
+const HASH_EXPIRING_OF_VALKEY: u8 = 22;
+const HASH_EXPIRING: u8 = 24;
+const HASH_LISTPACK_EXPIRING: u8 = 25;
 
 /// What a node of `LIST_LISTPACKS` holds.
 const ONE_ELEMENT: usize = 1;
@@ -84,7 +88,8 @@ pub(crate) fn read_within(object: &[u8], bytes_max: usize, names_max: usize) -> 
     let [form] = input.array()?;
     let kind = match form {
         STRING => Kind::String,
-        HASH | HASH_ZIPLIST | HASH_LISTPACK => Kind::Hash,
+        HASH | HASH_ZIPLIST | HASH_LISTPACK | HASH_LISTPACK_EXPIRING => Kind::Hash,
+        HASH_EXPIRING | HASH_EXPIRING_OF_VALKEY => return Err(Unreadable::ExpiringFields),
         LIST | LIST_ZIPLIST | LIST_ZIPLISTS | LIST_LISTPACKS => Kind::List,
         SET | SET_INTSET | SET_LISTPACK => Kind::Set,
         ZSET | ZSET_TEXT | ZSET_ZIPLIST | ZSET_LISTPACK => Kind::SortedSet,
@@ -103,6 +108,8 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
     let count = match form {
         HASH => input.length()?.saturating_mul(2),
         LIST | SET | ZSET | ZSET_TEXT | LIST_ZIPLISTS | LIST_LISTPACKS => input.length()?,
+        // Behind the earliest of its times.
+        HASH_LISTPACK_EXPIRING => input.take(size_of::<i64>()).map(|_| 1)?,
         _ => 1,
     };
     for _ in 0..count {
@@ -112,6 +119,7 @@ fn unpack(form: u8, input: &mut RdbInput<'_>, mut items: Unpacked) -> Result<Unp
             (HASH | LIST | SET | ZSET | ZSET_TEXT, _) | (_, Some(ONE_ELEMENT)) => items.push(&string)?,
             (HASH_LISTPACK | SET_LISTPACK | ZSET_LISTPACK, _) | (_, Some(ONE_LISTPACK)) => items.listpack(&string)?,
             (HASH_ZIPLIST | LIST_ZIPLIST | LIST_ZIPLISTS | ZSET_ZIPLIST, _) => items.ziplist(&string)?,
+            (HASH_LISTPACK_EXPIRING, _) => items.listpack_with_times(&string)?,
             (SET_INTSET, _) => items.intset(&string)?,
             _ => return Err(Unreadable::Malformed),
         }

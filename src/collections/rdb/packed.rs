@@ -83,8 +83,24 @@ impl Unpacked {
             }?;
             // The entry's length follows, for reading backward. It takes another byte from each of these on.
             let length = before - input.0.len();
-            input.take([0, 128, 16_383, 2_097_151, 268_435_455].partition_point(|from| *from <= length))?;
+            // Older servers begin one too early with each further byte, and their first is a zero then.
+            let padding = usize::from(input.0.first() == Some(&0));
+            input.take(padding + [0, 1 << 7, 1 << 14, 1 << 21, 1 << 28].partition_point(|from| *from <= length))?;
         }
+    }
+
+    /// Of a hash in which a field has once had a time to live: field, value and time. A time of 0 is none.
+    pub(super) fn listpack_with_times(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
+        let mut all = Self::within(Kind::List, self.bytes_max.saturating_mul(2), usize::MAX);
+        all.listpack(packed)?;
+        if !all.iter().len().is_multiple_of(3) {
+            return Err(Unreadable::Malformed);
+        }
+        all.iter().enumerate().try_for_each(|(place, item)| match (place % 3, item) {
+            (2, b"0") => Ok(()),
+            (2, _) => Err(Unreadable::ExpiringFields),
+            _ => self.push(item),
+        })
     }
 
     pub(super) fn ziplist(&mut self, packed: &[u8]) -> Result<(), Unreadable> {

@@ -4,8 +4,6 @@
 //!   type │ object │ version of the form, 2 bytes │ CRC-64 of all before it, 8 bytes
 //! ```
 
-use crc::{CRC_64_REDIS, Crc};
-
 use super::collections::HELD_ELEMENT_BYTES;
 use super::expiry::{Since, Unit, expiry};
 use super::spec::{O_LENGTH, ONE_KEY, Spec};
@@ -18,6 +16,7 @@ use crate::api::resp::operation::{Answer, PagedView, View, Workspace};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
 use crate::collections::Form;
+use crate::collections::rdb::file::CHECKSUM;
 use crate::collections::rdb::{self, Unreadable};
 use crate::memory::MemoryBounds;
 use crate::store::update::{Change, Condition, Update, Verdict};
@@ -31,8 +30,6 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("generic", "2.6.0", O_LENGTH, "Sets a key to what DUMP returned, here or in Redis")
         .costs(restore_steps),
 ];
-
-static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 /// What every Redis since 2.6 reads. Sorted sets need Redis 4, whatever this says.
 const VERSION: u16 = 6;
@@ -193,6 +190,9 @@ fn refusal_of(why: Unreadable, max: usize) -> Refusal {
         Unreadable::WrongChecksum => Refusal::new("ERR DUMP payload version or checksum are wrong"),
         Unreadable::Malformed => Refusal::new("ERR Bad data format"),
         Unreadable::OtherType => Refusal::new("ERR Bad data format: this type cannot be restored here"),
+        Unreadable::ExpiringFields => Refusal::new(
+            "ERR Bad data format: fields of this hash expire, which they cannot here; HPERSIST them before the DUMP",
+        ),
         Unreadable::TooLarge { bytes } => ApiError::from(InvalidInput::ValueTooLarge { bytes, max }).into(),
     }
 }

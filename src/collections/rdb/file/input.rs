@@ -1,0 +1,151 @@
+//! Lengths and strings from a reader, with a bound on what is held of them.
+
+use std::io::{self, Read};
+
+use crate::collections::rdb::input::decompress;
+use crate::types::VALUE_BYTES_LIMIT;
+
+/// The longest string that is read. A node of a list or a stream is a little longer than its one element.
+const STRING_BYTES_MAX: u64 = VALUE_BYTES_LIMIT as u64 + 1024 * 1024;
+
+/// Why the bytes cannot be followed any further.
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    #[error("it ends too early")]
+    Truncated,
+    #[error("it is malformed")]
+    Malformed,
+    #[error("it has an entry of type {0}, which this version does not know")]
+    UnknownType(u8),
+    #[error("nobody takes what is read")]
+    Abandoned,
+    #[error("{0}")]
+    Io(io::Error),
+}
+
+impl From<io::Error> for DecodeError {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::UnexpectedEof { Self::Truncated } else { Self::Io(error) }
+    }
+}
+
+impl From<crate::collections::rdb::Unreadable> for DecodeError {
+    fn from(_: crate::collections::rdb::Unreadable) -> Self {
+        Self::Malformed
+    }
+}
+
+pub(super) struct FileInput<R> {
+    reader: R,
+    /// How many bytes were read.
+    pub(super) offset: u64,
+    /// A copy of what is read. It is given up where it would grow past `kept_bytes_max`.
+    pub(super) kept: Option<Vec<u8>>,
+    pub(super) kept_bytes_max: usize,
+    /// The length of the longest string that was passed over for its length.
+    pub(super) passed_over: u64,
+}
+
+impl<R: Read> FileInput<R> {
+    pub(super) fn new(reader: R) -> Self {
+        Self { reader, offset: 0, kept: None, kept_bytes_max: 0, passed_over: 0 }
+    }
+
+    fn note(&mut self, bytes: &[u8]) {
+        self.offset += bytes.len() as u64;
+        match &mut self.kept {
+            Some(kept) if kept.len() + bytes.len() <= self.kept_bytes_max => kept.extend_from_slice(bytes),
+            _ => self.kept = None,
+        }
+    }
+
+    /// Leaves what `read` reads out of the copy.
+    pub(super) fn unkept<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        let kept = self.kept.take();
+        let read = read(self);
+        self.kept = kept;
+        read
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+        let mut bytes = [0; N];
+        self.reader.read_exact(&mut bytes)?;
+        self.note(&bytes);
+        Ok(bytes)
+    }
+
+    /// `length` is bounded.
+    pub(super) fn bytes(&mut self, length: usize) -> Result<Vec<u8>, DecodeError> {
+        let mut bytes = vec![0; length];
+        self.reader.read_exact(&mut bytes)?;
+        self.note(&bytes);
+        Ok(bytes)
+    }
+
+    pub(super) fn millis(&mut self) -> Result<i64, DecodeError> {
+        self.array().map(i64::from_le_bytes)
+    }
+
+    pub(super) fn number(&mut self) -> Result<u64, DecodeError> {
+        let [first] = self.array()?;
+        self.number_from(first)
+    }
+
+    fn number_from(&mut self, first: u8) -> Result<u64, DecodeError> {
+        match first {
+            ..0x40 => Ok(first.into()),
+            0x40..0x80 => self.array().map(|[low]| u16::from_be_bytes([first & 0x3f, low]).into()),
+            0x80 => self.array().map(|bytes| u32::from_be_bytes(bytes).into()),
+            0x81 => self.array().map(u64::from_be_bytes),
+            _ => Err(DecodeError::Malformed),
+        }
+    }
+
+    pub(super) fn skip_numbers(&mut self, count: usize) -> Result<(), DecodeError> {
+        (0..count).try_for_each(|_| self.number().map(drop))
+    }
+
+    /// Empty if it is passed over.
+    pub(super) fn string(&mut self) -> Result<Vec<u8>, DecodeError> {
+        let digits = |number: i32| number.to_string().into_bytes();
+        let (stored, unpacked) = match self.array()? {
+            [0xc0] => return self.array().map(|bytes| digits(i8::from_le_bytes(bytes).into())),
+            [0xc1] => return self.array().map(|bytes| digits(i16::from_le_bytes(bytes).into())),
+            [0xc2] => return self.array().map(|bytes| digits(i32::from_le_bytes(bytes))),
+            [0xc3] => (self.number()?, Some(self.number()?)),
+            [first] => (self.number_from(first)?, None),
+        };
+        let longest = stored.max(unpacked.unwrap_or(0));
+        if longest > STRING_BYTES_MAX {
+            if io::copy(&mut self.reader.by_ref().take(stored), &mut io::sink())? < stored {
+                return Err(DecodeError::Truncated);
+            }
+            (self.offset, self.kept, self.passed_over) = (self.offset + stored, None, self.passed_over.max(longest));
+            return Ok(Vec::new());
+        }
+        let bytes = self.bytes(stored as usize)?;
+        match unpacked {
+            Some(length) => decompress(&bytes, length as usize).ok_or(DecodeError::Malformed),
+            None => Ok(bytes),
+        }
+    }
+
+    /// What a module has saved: values that each tell their form.
+    pub(super) fn skip_module_values(&mut self) -> Result<(), DecodeError> {
+        loop {
+            match self.number()? {
+                0 => return Ok(()),
+                1 | 2 => self.skip_numbers(1)?,
+                3 => _ = self.array::<4>()?,
+                4 => _ = self.array::<8>()?,
+                5 => _ = self.string()?,
+                _ => return Err(DecodeError::Malformed),
+            }
+        }
+    }
+
+    /// What modules have attached to a key.
+    pub(super) fn skip_key_metadata(&mut self) -> Result<(), DecodeError> {
+        (0..self.number()?).try_for_each(|_| self.array::<4>().and_then(|_| self.skip_module_values()))
+    }
+}

@@ -1,0 +1,181 @@
+//! Whole RDB files, and dumps of any size, read in bounded memory: of Redis 2.6 to 8 and Valkey 9.
+//!
+//! ```text
+//!   "REDIS0011" or "VALKEY080" │ entries: an opcode and its operands, or a type, a key and an object │ 0xff │ CRC-64
+//! ```
+//!
+//! [`read`](super::read) makes a value of a dump. This only hands on the parts, and so also follows what no node can store.
+
+mod input;
+mod object;
+mod parts;
+mod streams;
+
+use std::io::Read;
+use std::ops::ControlFlow;
+
+use crc::{CRC_64_REDIS, Crc, Table};
+
+pub use self::input::DecodeError;
+use self::input::FileInput;
+use self::object::ObjectReader;
+pub use self::parts::{Omission, PartId, ValuePart};
+
+/// Of files and of dumps.
+pub static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+/// The first version whose files end with one.
+pub const CHECKSUM_VERSION_MIN: u16 = 5;
+/// That of Redis 7.2, which has every type that a kept object has.
+const KEPT_VERSION_MAX: u16 = 11;
+
+/// In Valkey's files the number means something else, which only a cluster writes.
+const KEY_METADATA: u8 = 243;
+const SLOT_INFO: u8 = 244;
+const FUNCTIONS: u8 = 245;
+const MODULE_DATA: u8 = 247;
+const IDLE_TIME: u8 = 248;
+const FREQUENCY: u8 = 249;
+const PROPERTY: u8 = 250;
+const TABLE_SIZES: u8 = 251;
+const EXPIRY_MILLIS: u8 = 252;
+const EXPIRY_SECONDS: u8 = 253;
+const SELECT: u8 = 254;
+pub const END_OF_FILE: u8 = 255;
+
+/// How an object is encoded: its type, and the version of the file or dump.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ObjectForm {
+    form: u8,
+    version: u16,
+}
+
+/// What is known of an object once it is read.
+#[derive(Debug, Default)]
+pub struct DecodedObject {
+    /// The weightiest.
+    pub omission: Option<Omission>,
+    /// What `RESTORE` takes, unless that would be too long.
+    pub dump: Option<Vec<u8>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum FileEntry {
+    /// Its object has to be read next. `expires_at` is in Unix milliseconds.
+    Key {
+        database: u64,
+        key: Vec<u8>,
+        expires_at: Option<i64>,
+        form: ObjectForm,
+    },
+    /// A library of functions.
+    Functions,
+    /// What a module keeps beside keys, such as the definitions of indexes.
+    ModuleData,
+    End,
+}
+
+pub struct RdbReader<R> {
+    input: FileInput<R>,
+    version: u16,
+    database: u64,
+    has_key_metadata: bool,
+}
+
+impl<R: Read> RdbReader<R> {
+    /// For an object that `reader` begins with.
+    pub fn new(reader: R) -> Self {
+        Self { input: FileInput::new(reader), version: 0, database: 0, has_key_metadata: false }
+    }
+
+    /// Reads the header of a file. None if there is no such header.
+    pub fn of_file(reader: R) -> Option<Self> {
+        let mut this = Self::new(reader);
+        let header = this.input.array::<9>().ok()?;
+        this.version = object::parsed(header.strip_prefix(b"REDIS").or(header.strip_prefix(b"VALKEY"))?).ok()?;
+        Some(this)
+    }
+
+    pub fn version(&self) -> u16 {
+        self.version
+    }
+
+    /// How many bytes were read.
+    pub fn offset(&self) -> u64 {
+        self.input.offset
+    }
+
+    pub fn next_entry(&mut self) -> Result<FileEntry, DecodeError> {
+        let (input, mut expires_at) = (&mut self.input, None);
+        loop {
+            match input.array()? {
+                [END_OF_FILE] => return Ok(FileEntry::End),
+                [SELECT] => self.database = input.number()?,
+                [EXPIRY_SECONDS] => expires_at = Some(i64::from(u32::from_le_bytes(input.array()?)) * 1000),
+                [EXPIRY_MILLIS] => expires_at = Some(input.millis()?),
+                [TABLE_SIZES] => input.skip_numbers(2)?,
+                [PROPERTY] => _ = (input.string()?, input.string()?),
+                [FREQUENCY] => _ = input.array::<1>()?,
+                [IDLE_TIME] => input.skip_numbers(1)?,
+                [MODULE_DATA] => {
+                    // The module's id.
+                    input.number()?;
+                    return input.skip_module_values().map(|()| FileEntry::ModuleData);
+                }
+                [FUNCTIONS] => return input.string().map(|_| FileEntry::Functions),
+                [SLOT_INFO] => input.skip_numbers(3)?,
+                [KEY_METADATA] if self.version < object::VALKEY_VERSION_MIN => {
+                    input.skip_key_metadata()?;
+                    self.has_key_metadata = true;
+                }
+                [form] => {
+                    input.passed_over = 0;
+                    let (key, form) = (input.string()?, ObjectForm { form, version: self.version });
+                    return Ok(FileEntry::Key { database: self.database, key, expires_at, form });
+                }
+            }
+        }
+    }
+
+    /// Hands the parts of the next object to `sink`, and keeps it as a dump if it has at most `dump_bytes_max`.
+    pub fn read_object(
+        &mut self,
+        ObjectForm { form, version }: ObjectForm,
+        dump_bytes_max: usize,
+        sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
+    ) -> Result<DecodedObject, DecodeError> {
+        self.input.kept = (dump_bytes_max > 0).then(|| vec![streams::kept_form(form)]);
+        self.input.kept_bytes_max = dump_bytes_max;
+        let omission = std::mem::take(&mut self.has_key_metadata).then_some(Omission::KeyMetadata);
+        let mut reader = ObjectReader { input: &mut self.input, sink, omission };
+        if streams::is_stream(form) { streams::read(&mut reader, form) } else { reader.object(form, version) }?;
+        let huge = Some(reader.input.passed_over).filter(|bytes| *bytes > 0).map(Omission::HugeElement);
+        let (omission, mut dump) = (reader.omission.max(huge), self.input.kept.take());
+        if let Some(dump) = &mut dump {
+            dump.extend(version.min(KEPT_VERSION_MAX).to_le_bytes());
+            dump.extend(CHECKSUM.checksum(dump).to_le_bytes());
+        }
+        Ok(DecodedObject { omission, dump })
+    }
+}
+
+/// [`RdbReader::read_object`] for what `DUMP` has answered.
+pub fn read_dump(
+    dump: &[u8],
+    dump_bytes_max: usize,
+    sink: &mut dyn FnMut(ValuePart) -> ControlFlow<()>,
+) -> Result<DecodedObject, DecodeError> {
+    let (all, sum) = dump.split_last_chunk().ok_or(DecodeError::Truncated)?;
+    let (object, version) = all.split_last_chunk().ok_or(DecodeError::Truncated)?;
+    if CHECKSUM.checksum(all) != u64::from_le_bytes(*sum) {
+        return Err(DecodeError::Malformed);
+    }
+    let mut reader = RdbReader::new(object);
+    let mut form = reader.input.array()?;
+    if form == [KEY_METADATA] {
+        reader.input.skip_key_metadata()?;
+        (reader.has_key_metadata, form) = (true, reader.input.array()?);
+    }
+    let form = ObjectForm { form: u8::from_le_bytes(form), version: u16::from_le_bytes(*version) };
+    let decoded = reader.read_object(form, dump_bytes_max, sink)?;
+    if reader.offset() == object.len() as u64 { Ok(decoded) } else { Err(DecodeError::Malformed) }
+}

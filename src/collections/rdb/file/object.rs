@@ -1,0 +1,184 @@
+//! One value, read into its parts.
+
+use std::io::Read;
+use std::ops::ControlFlow;
+
+use super::input::{DecodeError, FileInput};
+use super::parts::{Omission, ValuePart};
+use crate::collections::rdb::packed::Unpacked;
+use crate::collections::rdb::{
+    HASH, HASH_EXPIRING, HASH_EXPIRING_OF_VALKEY, HASH_LISTPACK, HASH_LISTPACK_EXPIRING, HASH_ZIPLIST, LIST,
+    LIST_LISTPACKS, LIST_ZIPLIST, LIST_ZIPLISTS, ONE_ELEMENT, ONE_LISTPACK, SET, SET_INTSET, SET_LISTPACK, STRING,
+    Unreadable, ZSET, ZSET_LISTPACK, ZSET_TEXT, ZSET_ZIPLIST,
+};
+use crate::types::Kind;
+
+const MODULE: u8 = 7;
+/// Of Redis 8.8.
+const ARRAY: u8 = 28;
+/// Valkey numbers its formats from here on. From type 22 on, its types are not those of Redis.
+pub(super) const VALKEY_VERSION_MIN: u16 = 80;
+
+type Unpack = fn(&mut Unpacked, &[u8]) -> Result<(), Unreadable>;
+
+pub(super) struct ObjectReader<'a, R> {
+    pub(super) input: &'a mut FileInput<R>,
+    pub(super) sink: &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>,
+    pub(super) omission: Option<Omission>,
+}
+
+impl<R: Read> ObjectReader<'_, R> {
+    pub(super) fn emit(&mut self, part: ValuePart) -> Result<(), DecodeError> {
+        (self.sink)(part).continue_value().ok_or(DecodeError::Abandoned)
+    }
+
+    pub(super) fn omit(&mut self, omission: Omission) {
+        self.omission = self.omission.take().max(Some(omission));
+    }
+
+    /// Any type but a stream.
+    pub(super) fn object(&mut self, form: u8, version: u16) -> Result<(), DecodeError> {
+        match (form, version >= VALKEY_VERSION_MIN) {
+            (STRING, _) => self.plain(ValuePart::Text),
+            (LIST, _) => self.counted(|this| this.plain(ValuePart::Item)),
+            (LIST_ZIPLIST, _) => self.packed(Unpacked::ziplist, ValuePart::Item),
+            (LIST_ZIPLISTS, _) => self.counted(|this| this.packed(Unpacked::ziplist, ValuePart::Item)),
+            (LIST_LISTPACKS, _) => self.counted(|this| match usize::try_from(this.input.number()?) {
+                Ok(ONE_ELEMENT) => this.plain(ValuePart::Item),
+                Ok(ONE_LISTPACK) => this.packed(Unpacked::listpack, ValuePart::Item),
+                _ => Err(DecodeError::Malformed),
+            }),
+            (SET, _) => self.counted(|this| this.plain(ValuePart::Member)),
+            (SET_INTSET, _) => self.packed(Unpacked::intset, ValuePart::Member),
+            (SET_LISTPACK, _) => self.packed(Unpacked::listpack, ValuePart::Member),
+            (ZSET | ZSET_TEXT, _) => self.counted(|this| this.scored(form)),
+            (ZSET_ZIPLIST, _) => self.tuples(Unpacked::ziplist, scored),
+            (ZSET_LISTPACK, _) => self.tuples(Unpacked::listpack, scored),
+            (HASH, _) => self.counted(Self::field),
+            (HASH_ZIPLIST, _) => self.tuples(Unpacked::ziplist, field),
+            (HASH_LISTPACK, _) => self.tuples(Unpacked::listpack, field),
+            (HASH_EXPIRING_OF_VALKEY, true) | (HASH_EXPIRING | HASH_LISTPACK_EXPIRING, false) => self.expiring(form),
+            (MODULE, _) => self.module(),
+            (ARRAY, false) => self.array(),
+            _ => Err(DecodeError::UnknownType(form)),
+        }
+    }
+
+    fn counted(&mut self, mut read: impl FnMut(&mut Self) -> Result<(), DecodeError>) -> Result<(), DecodeError> {
+        (0..self.input.number()?).try_for_each(|_| read(self))
+    }
+
+    fn plain(&mut self, part: fn(Vec<u8>) -> ValuePart) -> Result<(), DecodeError> {
+        let string = self.input.string()?;
+        self.emit(part(string))
+    }
+
+    fn field(&mut self) -> Result<(), DecodeError> {
+        let part = ValuePart::Field(self.input.string()?, self.input.string()?);
+        self.emit(part)
+    }
+
+    fn scored(&mut self, form: u8) -> Result<(), DecodeError> {
+        let member = self.input.string()?;
+        let score = match form {
+            ZSET => f64::from_le_bytes(self.input.array()?),
+            _ => match self.input.array()? {
+                [254] => f64::INFINITY,
+                [255] => f64::NEG_INFINITY,
+                [length] => parsed(&self.input.bytes(length.into())?)?,
+            },
+        };
+        self.emit(ValuePart::Scored(member, score))
+    }
+
+    /// The items of the next string. None if that is passed over.
+    pub(super) fn unpack(&mut self, unpack: Unpack) -> Result<Unpacked, DecodeError> {
+        let (mut items, string) = (Unpacked::within(Kind::List, usize::MAX, usize::MAX), self.input.string()?);
+        if !string.is_empty() || self.input.passed_over == 0 {
+            unpack(&mut items, &string)?;
+        }
+        Ok(items)
+    }
+
+    fn packed(&mut self, unpack: Unpack, part: fn(Vec<u8>) -> ValuePart) -> Result<(), DecodeError> {
+        self.unpack(unpack)?.iter().try_for_each(|item| self.emit(part(item.to_vec())))
+    }
+
+    /// Packed items of which `N` make one part.
+    fn tuples<const N: usize>(
+        &mut self,
+        unpack: Unpack,
+        mut part: impl FnMut([&[u8]; N]) -> Result<ValuePart, DecodeError>,
+    ) -> Result<(), DecodeError> {
+        let items = self.unpack(unpack)?;
+        let items: Vec<_> = items.iter().collect();
+        let (tuples, []) = items.as_chunks() else { return Err(DecodeError::Malformed) };
+        tuples.iter().try_for_each(|tuple| self.emit(part(*tuple)?))
+    }
+
+    /// A hash with a time for each field. It keeps that form when none of them expires any more.
+    fn expiring(&mut self, form: u8) -> Result<(), DecodeError> {
+        let mut expires = false;
+        if form != HASH_EXPIRING_OF_VALKEY {
+            // The earliest of the times.
+            self.input.millis()?;
+        }
+        match form {
+            HASH_LISTPACK_EXPIRING => self.tuples(Unpacked::listpack, |[name, value, time]| {
+                expires |= time != b"0";
+                field([name, value])
+            }),
+            HASH_EXPIRING => self.counted(|this| {
+                expires |= this.input.number()? != 0;
+                this.field()
+            }),
+            _ => self.counted(|this| {
+                this.field()?;
+                expires |= this.input.millis()? != -1;
+                Ok(())
+            }),
+        }?;
+        if expires {
+            self.omit(Omission::ExpiringFields);
+        }
+        Ok(())
+    }
+
+    /// The id begins with the type's name, in nine letters of six bits.
+    fn module(&mut self) -> Result<(), DecodeError> {
+        const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+        let id = self.input.number()?;
+        let name = (0..9).filter_map(|place| LETTERS.get((id >> (58 - 6 * place) & 0x3f) as usize));
+        self.omit(Omission::Type(name.copied().map(char::from).collect()));
+        self.input.skip_module_values()
+    }
+
+    fn array(&mut self) -> Result<(), DecodeError> {
+        self.omit(Omission::Type("array".to_owned()));
+        let count = self.input.number()?;
+        let has_insert_index = self.input.number()? != 0;
+        self.input.skip_numbers(has_insert_index.into())?;
+        for _ in 0..count {
+            // Its index, then whether it is a string or a number.
+            self.input.number()?;
+            match self.input.number()? {
+                0 | 3 => _ = self.input.string()?,
+                1 | 2 => _ = self.input.array::<8>()?,
+                _ => return Err(DecodeError::Malformed),
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn parsed<T: std::str::FromStr>(text: &[u8]) -> Result<T, DecodeError> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(DecodeError::Malformed)
+}
+
+fn field([name, value]: [&[u8]; 2]) -> Result<ValuePart, DecodeError> {
+    Ok(ValuePart::Field(name.to_vec(), value.to_vec()))
+}
+
+fn scored([member, score]: [&[u8]; 2]) -> Result<ValuePart, DecodeError> {
+    Ok(ValuePart::Scored(member.to_vec(), parsed(score)?))
+}

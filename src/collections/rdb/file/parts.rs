@@ -1,0 +1,92 @@
+//! A value of any type and size as a sequence of parts, whichever way Redis had encoded it.
+
+use std::fmt;
+
+/// The id of a stream's entry: milliseconds, and a number within them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct PartId(pub u64, pub u64);
+
+impl PartId {
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        let (millis, sequence) = str::from_utf8(text).ok()?.split_once('-')?;
+        Some(Self(millis.parse().ok()?, sequence.parse().ok()?))
+    }
+}
+
+impl fmt::Display for PartId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.0, self.1)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum ValuePart {
+    /// All of a string.
+    Text(Vec<u8>),
+    /// Of a list.
+    Item(Vec<u8>),
+    Member(Vec<u8>),
+    Field(Vec<u8>, Vec<u8>),
+    Scored(Vec<u8>, f64),
+    /// Of a stream, with its fields and values in turn.
+    Entry(PartId, Vec<Vec<u8>>),
+    /// It follows the entries. The counters came with Redis 7: how many entries were ever added, and the highest id that was deleted.
+    StreamEnd {
+        last_id: PartId,
+        counters: Option<(u64, PartId)>,
+    },
+    /// A consumer group. Its consumers follow, and then its pending entries by id.
+    Group {
+        name: Vec<u8>,
+        last_id: PartId,
+        entries_read: Option<u64>,
+    },
+    Consumer(Vec<u8>),
+    /// `delivered_at` is in Unix milliseconds.
+    Pending {
+        id: PartId,
+        consumer: Vec<u8>,
+        delivered_at: i64,
+        deliveries: u64,
+    },
+}
+
+impl ValuePart {
+    pub fn strings(&self) -> impl Iterator<Item = &[u8]> {
+        let (first, rest): (_, &[Vec<u8>]) = match self {
+            Self::Text(one) | Self::Item(one) | Self::Member(one) | Self::Scored(one, _) => (Some(one), &[]),
+            Self::Group { name, .. } | Self::Consumer(name) | Self::Pending { consumer: name, .. } => (Some(name), &[]),
+            Self::Field(name, value) => (Some(name), std::slice::from_ref(value)),
+            Self::Entry(_, fields) => (None, fields),
+            Self::StreamEnd { .. } => (None, &[]),
+        };
+        first.into_iter().chain(rest).map(Vec::as_slice)
+    }
+
+    /// About the memory that it takes.
+    pub fn weight(&self) -> usize {
+        size_of::<Self>() + self.strings().map(|string| size_of::<Vec<u8>>() + string.len()).sum::<usize>()
+    }
+
+    pub fn is_of_group(&self) -> bool {
+        matches!(self, Self::Group { .. } | Self::Consumer(_) | Self::Pending { .. })
+    }
+}
+
+/// What a value has that its parts cannot tell. Later ones weigh more.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Omission {
+    /// What a stream remembers of idempotent producers (`XADD … IDMP`).
+    ProducerIds,
+    /// What modules have attached to the key.
+    KeyMetadata,
+    /// Pending entries that `XNACK` has left without a consumer.
+    UnownedPending,
+    /// More pending entries in one group than this.
+    ManyPending(usize),
+    ExpiringFields,
+    /// An element of so many bytes, which no node can be set to take.
+    HugeElement(u64),
+    /// All of it, as it is of the type with this name.
+    Type(String),
+}

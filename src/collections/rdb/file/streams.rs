@@ -1,0 +1,160 @@
+//! A stream, read into its parts: nodes of entries, counters, and consumer groups.
+
+use std::io::Read;
+
+use super::input::{DecodeError, FileInput};
+use super::object::{ObjectReader, parsed};
+use super::parts::{Omission, PartId, ValuePart};
+use crate::collections::rdb::packed::Unpacked;
+
+/// The types of a stream. Each has all that the one before has, and what it is named after.
+const PLAIN: u8 = 15;
+const WITH_COUNTERS: u8 = 19;
+const WITH_ACTIVE_TIMES: u8 = 21;
+const WITH_PRODUCERS: u8 = 26;
+const WITH_UNOWNED_PENDING: u8 = 27;
+
+/// The flags of an entry.
+const DELETED: i64 = 1;
+const SAME_FIELDS: i64 = 2;
+
+/// A group's pending entries come before their owners, so they are held until those are read: 40 bytes each.
+const PENDING_MAX: usize = 4 * 1024 * 1024;
+
+pub(super) fn is_stream(form: u8) -> bool {
+    [PLAIN, WITH_COUNTERS, WITH_ACTIVE_TIMES, WITH_PRODUCERS, WITH_UNOWNED_PENDING].contains(&form)
+}
+
+/// The type of the copy that is kept of an object. What came after Redis 7.2 is left out of a stream's.
+pub(super) fn kept_form(form: u8) -> u8 {
+    if is_stream(form) { form.min(WITH_ACTIVE_TIMES) } else { form }
+}
+
+struct Delivered {
+    id: PartId,
+    at: i64,
+    count: u64,
+    /// Its place among the consumers.
+    owner: Option<u32>,
+}
+
+pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), DecodeError> {
+    for _ in 0..reader.input.number()? {
+        let base = raw_id(reader.input.string()?.try_into().map_err(|_| DecodeError::Malformed)?);
+        let items = reader.unpack(Unpacked::listpack)?;
+        entries(reader, base, items.iter())?;
+    }
+    // The length.
+    reader.input.number()?;
+    let (last_id, mut counters) = (id(reader.input)?, None);
+    if form >= WITH_COUNTERS {
+        let (_first, max_deleted) = (id(reader.input)?, id(reader.input)?);
+        counters = Some((reader.input.number()?, max_deleted));
+    }
+    reader.emit(ValuePart::StreamEnd { last_id, counters })?;
+    (0..reader.input.number()?).try_for_each(|_| group(reader, form))?;
+    if form >= WITH_PRODUCERS && reader.input.unkept(skip_producers)? > 0 {
+        reader.omit(Omission::ProducerIds);
+    }
+    Ok(())
+}
+
+fn id(input: &mut FileInput<impl Read>) -> Result<PartId, DecodeError> {
+    Ok(PartId(input.number()?, input.number()?))
+}
+
+fn raw_id(bytes: [u8; 16]) -> PartId {
+    let both = u128::from_be_bytes(bytes);
+    PartId((both >> 64) as u64, both as u64)
+}
+
+/// A node begins with two counts, the fields that its entries may share, and a zero. Ids are told as differences to `base`.
+fn entries<'a, R: Read>(
+    reader: &mut ObjectReader<'_, R>,
+    base: PartId,
+    mut items: impl ExactSizeIterator<Item = &'a [u8]>,
+) -> Result<(), DecodeError> {
+    if items.len() == 0 {
+        return Ok(());
+    }
+    let mut next = || items.next().ok_or(DecodeError::Malformed);
+    let (live, deleted, shared): (u32, u32, u32) = (parsed(next()?)?, parsed(next()?)?, parsed(next()?)?);
+    let shared = (0..shared).map(|_| next()).collect::<Result<Vec<_>, _>>()?;
+    next()?;
+    for _ in 0..live.saturating_add(deleted) {
+        let (flags, millis, sequence): (i64, _, _) = (parsed(next()?)?, parsed(next()?)?, parsed(next()?)?);
+        let mut fields = Vec::new();
+        if flags & SAME_FIELDS == 0 {
+            for _ in 0..parsed::<u32>(next()?)? {
+                fields.extend([next()?.to_vec(), next()?.to_vec()]);
+            }
+        } else {
+            for name in &shared {
+                fields.extend([name.to_vec(), next()?.to_vec()]);
+            }
+        }
+        // The number of its items, for reading backward.
+        next()?;
+        if flags & DELETED == 0 {
+            let id = PartId(base.0.wrapping_add_signed(millis), base.1.wrapping_add_signed(sequence));
+            reader.emit(ValuePart::Entry(id, fields))?;
+        }
+    }
+    Ok(())
+}
+
+fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), DecodeError> {
+    let (name, last_id) = (reader.input.string()?, id(reader.input)?);
+    let entries_read = if form >= WITH_COUNTERS { reader.input.number()? } else { u64::MAX };
+    reader.emit(ValuePart::Group {
+        name,
+        last_id,
+        entries_read: Some(entries_read).filter(|read| *read != u64::MAX),
+    })?;
+    let mut pending = Vec::new();
+    for _ in 0..reader.input.number()? {
+        let (id, at, count) = (raw_id(reader.input.array()?), reader.input.millis()?, reader.input.number()?);
+        if pending.len() < PENDING_MAX {
+            pending.push(Delivered { id, at, count, owner: None });
+        } else {
+            reader.omit(Omission::ManyPending(PENDING_MAX));
+        }
+    }
+    let mut owners = Vec::new();
+    for _ in 0..reader.input.number()? {
+        let name = reader.input.string()?;
+        // When it was seen, and when it was active.
+        reader.input.bytes(if form >= WITH_ACTIVE_TIMES { 16 } else { 8 })?;
+        let count = reader.input.number()?;
+        for _ in 0..count {
+            let id = raw_id(reader.input.array()?);
+            let place = pending.binary_search_by_key(&id, |entry| entry.id).ok();
+            if let Some(entry) = place.and_then(|place| pending.get_mut(place)) {
+                entry.owner = u32::try_from(owners.len()).ok();
+            }
+        }
+        owners.extend((count > 0 && owners.len() < PENDING_MAX).then(|| name.clone()));
+        reader.emit(ValuePart::Consumer(name))?;
+    }
+    if form >= WITH_UNOWNED_PENDING {
+        reader.input.unkept(|input| (0..input.number()?).try_for_each(|_| input.array::<16>().map(drop)))?;
+    }
+    for Delivered { id, at, count, owner } in pending {
+        match owner.and_then(|owner| owners.get(owner as usize)).cloned() {
+            Some(consumer) => reader.emit(ValuePart::Pending { id, consumer, delivered_at: at, deliveries: count })?,
+            None => reader.omit(Omission::UnownedPending),
+        }
+    }
+    Ok(())
+}
+
+/// Two settings, the producers with their recent ids, and two counters. Returns how many producers there are.
+fn skip_producers<R: Read>(input: &mut FileInput<R>) -> Result<u64, DecodeError> {
+    input.skip_numbers(2)?;
+    let producers = input.number()?;
+    for _ in 0..producers {
+        input.string()?;
+        (0..input.number()?).try_for_each(|_| input.string().and_then(|_| input.skip_numbers(2)))?;
+    }
+    input.skip_numbers(2).map(|()| producers)
+}
