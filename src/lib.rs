@@ -86,6 +86,8 @@ pub use store::{
     ns_from_key, split_prefix,
 };
 pub use types::SENTINEL_ORG;
+#[doc(hidden)]
+pub use web::authorities;
 
 /// Public paths that span layers. The library itself imports each item from its home.
 mod released {

@@ -10,6 +10,7 @@
 //!   check     whether the whole cluster is in order
 //!   backup    restore    manifest: what a backup says of itself
 //!   move_keys rows that Redis clients wrote before 0.1.0, into the clients' shard
+//!   transfer  import and export: keys from a Redis, and back
 //!   bench     load on the socket, and what came of it
 //!   completions    for a shell                   workers     on how many threads a node serves
 //!   output    tables, colours, closed pipes      progress    logging    signals    keyboard
@@ -47,6 +48,7 @@ mod serve;
 mod signals;
 mod stderr;
 mod top;
+mod transfer;
 mod txn;
 mod variables;
 mod watch;
@@ -75,7 +77,7 @@ const CLIENT_OPTIONS: [(&str, &str); 6] = [
 const NOT_CLIENTS: [&str; 4] = ["serve", "dev", "check-config", "completions"];
 /// Options that change nothing about a command, by its name: taken, so that a script may pass the same ones to every
 /// command, but no part of its help.
-const WITHOUT_EFFECT: [(&str, &[&str]); 14] = [
+const WITHOUT_EFFECT: [(&str, &[&str]); 16] = [
     ("txn", &["consistency", "json"]),
     ("lock", &["consistency", "timeout", "json"]),
     ("drop", &["timeout"]),
@@ -90,6 +92,8 @@ const WITHOUT_EFFECT: [(&str, &[&str]); 14] = [
     ("move-keys", &["consistency"]),
     ("backup", &["timeout"]),
     ("restore", &["consistency"]),
+    ("import", &["consistency", "timeout"]),
+    ("export", &["consistency", "timeout"]),
 ];
 
 /// Commands, each with what Redis and other programs call it. Not aliases: their arguments differ.
@@ -155,6 +159,8 @@ enum Command {
     MoveKeys(move_keys::MoveKeys),
     Backup(backup::Backup),
     Restore(restore::Restore),
+    Import(transfer::Import),
+    Export(transfer::Export),
     Bench(bench::Bench),
     CheckConfig(inspect::CheckConfig),
     Completions(completions::Completions),
@@ -244,6 +250,9 @@ pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
     match &command {
         // These end their children first.
         Command::Dev(_) | Command::Lock(_) => {}
+        // These end with a comparison.
+        Command::Import(import) if import.follows() => {}
+        Command::Export(export) if export.follows() => {}
         Command::Bench(_) => signals::exit_as_init(&[Signal::TERM])?,
         _ => signals::exit_as_init(&[Signal::TERM, Signal::INT])?,
     }
@@ -285,6 +294,8 @@ pub(crate) fn run(command_line: CommandLine) -> Result<(), Failure> {
             Command::MoveKeys(keys) => keys.run(&global).await,
             Command::Backup(backup) => backup.run(&global).await,
             Command::Restore(restore) => restore.run(&global).await,
+            Command::Import(import) => Box::pin(import.run(&global)).await,
+            Command::Export(export) => Box::pin(export.run(&global)).await,
             Command::Bench(bench) => bench.run(&global).await,
             Command::Serve(_) | Command::CheckConfig(_) | Command::Completions(_) => Ok(()),
         }

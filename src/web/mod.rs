@@ -115,7 +115,8 @@ fn time_for(bytes: usize) -> Duration {
     ANSWER_TIMEOUT + Duration::from_secs((bytes / BYTES_PER_SECOND_MIN) as u64)
 }
 
-fn authorities(file: Option<&str>) -> Result<RootCertStore, String> {
+/// The authorities in `file`, or without one the system's and Mozilla's. Blocking.
+pub fn authorities(file: Option<&str>) -> Result<RootCertStore, String> {
     let read = |path: &str| CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let mut roots = RootCertStore::empty();
     if let Some(path) = file {

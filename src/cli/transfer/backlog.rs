@@ -1,0 +1,131 @@
+//! The keys that have changed on the source and are still to be copied. Times are those of a monotonic clock, and come in as arguments.
+//!
+//! A key is copied by one worker at a time, which has *claimed* it. Otherwise a value that was read earlier could be written later.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Past this the keys are forgotten, and all are compared instead.
+const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// What a key takes beside its name.
+const KEY_OVERHEAD_BYTES: usize = 112;
+
+/// A database, and a key in it.
+type DatabaseKey = (u64, Vec<u8>);
+
+#[derive(Default)]
+pub(super) struct Backlog {
+    /// The oldest change first.
+    queue: VecDeque<(Rc<DatabaseKey>, Duration)>,
+    waiting: HashSet<Rc<DatabaseKey>>,
+    waiting_bytes: usize,
+    /// Each with the time of its change, if it was taken from the queue.
+    claimed: HashMap<DatabaseKey, Option<Duration>>,
+    /// Every change before this has been heard of.
+    pub(super) heard_until: Duration,
+    /// Since when changes may be missing from the queue, and why.
+    pub(super) gap: Option<(Duration, &'static str)>,
+}
+
+impl Backlog {
+    pub(super) fn note(&mut self, database: u64, key: Vec<u8>, now: Duration) {
+        let (bytes, key) = (KEY_OVERHEAD_BYTES + key.len(), Rc::new((database, key)));
+        if self.waiting.insert(Rc::clone(&key)) {
+            self.queue.push_back((key, now));
+            self.waiting_bytes += bytes;
+        }
+        if self.waiting_bytes > WAITING_BYTES_MAX {
+            self.note_gap(self.oldest().unwrap_or(now), "more keys have changed than could be remembered");
+            (self.queue, self.waiting, self.waiting_bytes) = Default::default();
+        }
+    }
+
+    pub(super) fn note_gap(&mut self, since: Duration, why: &'static str) {
+        self.gap.get_or_insert((since, why));
+    }
+
+    /// Claims up to `count` keys that had changed by `until`, by database.
+    pub(super) fn take(&mut self, count: usize, until: Duration) -> BTreeMap<u64, Vec<Vec<u8>>> {
+        let (mut taken, mut passed, mut left) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), count);
+        while left > 0
+            && let Some((key, since)) = self.queue.pop_front_if(|(_, since)| *since <= until)
+        {
+            if self.claimed.contains_key(&*key) {
+                passed.push((key, since));
+                continue;
+            }
+            self.waiting.remove(&key);
+            self.waiting_bytes -= KEY_OVERHEAD_BYTES + key.1.len();
+            taken.entry(key.0).or_default().push(key.1.clone());
+            self.claimed.insert(Rc::unwrap_or_clone(key), Some(since));
+            left -= 1;
+        }
+        passed.into_iter().rev().for_each(|entry| self.queue.push_front(entry));
+        taken
+    }
+
+    /// Leaves the keys that could be claimed. The others are queued.
+    pub(super) fn claim(&mut self, database: u64, keys: &mut Vec<Vec<u8>>, now: Duration) {
+        keys.retain(|key| {
+            let key = (database, key.clone());
+            let is_free = !self.claimed.contains_key(&key);
+            if is_free {
+                self.claimed.insert(key, None);
+            } else {
+                self.note(database, key.1, now);
+            }
+            is_free
+        });
+    }
+
+    pub(super) fn release(&mut self, database: u64, key: Vec<u8>) {
+        self.claimed.remove(&(database, key));
+    }
+
+    /// How many changed keys have not arrived.
+    pub(super) fn len(&self) -> usize {
+        self.queue.len() + self.claimed.values().flatten().count()
+    }
+
+    /// The time of the oldest change that has not arrived.
+    pub(super) fn oldest(&self) -> Option<Duration> {
+        self.queue.front().map(|(_, since)| since).into_iter().chain(self.claimed.values().flatten()).min().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALL: Duration = Duration::MAX;
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_key_that_changes_while_it_is_copied_waits_for_that_copy() {
+        let mut backlog = Backlog::default();
+        let mut scanned = vec![b"a".to_vec()];
+        backlog.claim(0, &mut scanned, at(1));
+        for (key, time) in [("a", 2), ("b", 3), ("a", 4)] {
+            backlog.note(0, key.into(), at(time));
+        }
+        assert_eq!(backlog.take(9, ALL), [(0, vec![b"b".to_vec()])].into());
+        assert_eq!((backlog.len(), backlog.oldest()), (2, Some(at(2))));
+        let mut scanned = vec![b"b".to_vec(), b"c".to_vec()];
+        backlog.claim(0, &mut scanned, at(5));
+        assert_eq!(scanned, [b"c"]);
+        ["a", "b"].into_iter().for_each(|key| backlog.release(0, key.into()));
+        assert_eq!(backlog.take(9, at(4)), [(0, vec![b"a".to_vec()])].into());
+        assert_eq!(backlog.take(9, ALL), [(0, vec![b"b".to_vec()])].into());
+    }
+
+    #[test]
+    fn what_cannot_be_remembered_leaves_a_gap() {
+        let mut backlog = Backlog::default();
+        (1..=4).for_each(|n| backlog.note(n, vec![0; WAITING_BYTES_MAX / 4], at(n)));
+        assert_eq!((backlog.len(), backlog.gap.map(|(since, _)| since)), (0, Some(at(1))));
+    }
+}

@@ -1,0 +1,159 @@
+//! How far a transfer has come, so that the next one goes on from there.
+//!
+//! A checkpoint is a key in each database of the target. So it is lost together with the keys that it speaks of, and a job that starts
+//! again on another machine finds it.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::link::Link;
+use super::server::OWN_PREFIX;
+use super::writer::Destination;
+use crate::cli::failure::Failure;
+
+/// An older one speaks of a source that has changed too much.
+const LIFE_SECONDS: &[u8] = b"86400";
+
+#[derive(Serialize, Deserialize)]
+struct Checkpoint {
+    source: String,
+    /// A cursor of `SCAN`, or an offset in a file. All keys before it are done.
+    position: u64,
+    /// The database had no keys when the first run began.
+    was_empty: bool,
+    /// Some keys had been left out.
+    has_problems: bool,
+}
+
+pub(super) struct Checkpoints<'a> {
+    to: &'a Destination,
+    /// None if it could not be known again.
+    source: Option<String>,
+    earlier: BTreeMap<u64, Checkpoint>,
+    /// The databases with keys that may not be from the source.
+    pub(super) occupied: BTreeSet<u64>,
+    pub(super) is_target_empty: bool,
+    /// The databases that have a checkpoint.
+    written: RefCell<BTreeSet<u64>>,
+    under_way: RefCell<BatchesUnderWay>,
+}
+
+fn name() -> Vec<u8> {
+    format!("{OWN_PREFIX}checkpoint").into_bytes()
+}
+
+impl<'a> Checkpoints<'a> {
+    /// Reads those of the databases that are `moved`. Their positions count only if it `resumes`.
+    pub(super) async fn load(
+        to: &'a Destination,
+        source: Option<String>,
+        moved: impl Fn(u64) -> bool,
+        resumes: bool,
+    ) -> Result<Self, Failure> {
+        let mut occupied: BTreeSet<_> = to.server.key_counts().await?.into_keys().filter(|n| moved(*n)).collect();
+        let (is_target_empty, mut link) = (occupied.is_empty(), to.server.listing_link());
+        let (mut earlier, mut written) = (BTreeMap::new(), BTreeSet::new());
+        for database in occupied.clone().into_iter().filter(|_| !to.is_check) {
+            link.database = database;
+            let found = link.ask(&[b"GET", &name()]).await?;
+            let Some(found) = found.text().and_then(|text| serde_json::from_slice::<Checkpoint>(text).ok()) else {
+                continue;
+            };
+            written.insert(database);
+            if Some(&found.source) == source.as_ref() {
+                occupied.retain(|other| *other != database || !found.was_empty);
+                earlier.extend(resumes.then_some((database, found)));
+            }
+        }
+        if !earlier.is_empty() {
+            to.tally.remark("going on from where an earlier run stopped; --restart reads all keys again");
+        }
+        let (written, under_way) = (RefCell::new(written), RefCell::default());
+        Ok(Self { to, source, earlier, occupied, is_target_empty, written, under_way })
+    }
+
+    /// Where to begin in a database.
+    pub(super) fn position(&self, database: u64) -> u64 {
+        self.earlier.get(&database).map_or(0, |checkpoint| checkpoint.position)
+    }
+
+    pub(super) fn had_problems(&self) -> bool {
+        self.earlier.values().any(|checkpoint| checkpoint.has_problems)
+    }
+
+    /// Notes a batch that comes from `position` on. Batches begin in their order, and end in any. Returns its number.
+    pub(super) fn begin(&self, database: u64, position: u64) -> u64 {
+        self.under_way.borrow_mut().begin(database, position)
+    }
+
+    pub(super) async fn end(&self, batch: u64, link: &mut Link<'_>) -> Result<(), Failure> {
+        let reached = self.under_way.borrow_mut().end(batch);
+        let reached = reached.filter(|(database, _)| !self.to.is_check && self.to.server.has_database(*database));
+        let Some(((database, position), source)) = reached.zip(self.source.clone()) else { return Ok(()) };
+        let has_problems = self.to.tally.problems.get() > 0 || self.had_problems();
+        let checkpoint = Checkpoint { source, position, was_empty: !self.occupied.contains(&database), has_problems };
+        let checkpoint = serde_json::to_vec(&checkpoint).map_err(Failure::other)?;
+        self.written.borrow_mut().insert(database);
+        link.database = database;
+        if let Some(line) = link.ask(&[b"SET", &name(), &checkpoint, b"EX", LIFE_SECONDS]).await?.error() {
+            self.to.tally.remark(&format!("no checkpoint can be written, so another run would begin anew: {line}"));
+        }
+        Ok(())
+    }
+
+    /// When all keys are done.
+    pub(super) async fn remove(&self) -> Result<(), Failure> {
+        let mut link = self.to.server.link();
+        for database in self.written.take() {
+            link.database = database;
+            if let Some(line) = link.ask(&[b"DEL", &name()]).await?.error() {
+                return Err(link.setback(line).into_failure());
+            }
+        }
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+struct BatchesUnderWay {
+    /// Their databases and positions, by their numbers.
+    batches: BTreeMap<u64, (u64, u64)>,
+    /// For each database, the position of the last one that began.
+    latest: BTreeMap<u64, u64>,
+    begun: u64,
+}
+
+impl BatchesUnderWay {
+    fn begin(&mut self, database: u64, position: u64) -> u64 {
+        self.begun += 1;
+        self.batches.insert(self.begun, (database, position));
+        self.latest.insert(database, position);
+        self.begun
+    }
+
+    /// Its database and the position before which all is done there, if that has moved.
+    fn end(&mut self, batch: u64) -> Option<(u64, u64)> {
+        let (database, position) = self.batches.remove(&batch)?;
+        let reached = match self.batches.iter().find(|(_, (other, _))| *other == database) {
+            Some((older, _)) if *older < batch => return None,
+            Some((_, (_, next))) => *next,
+            None => *self.latest.get(&database)?,
+        };
+        (reached != position).then_some((database, reached))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_never_passes_a_batch_that_is_under_way() {
+        let mut under_way = BatchesUnderWay::default();
+        let [a, b, c, d, other] = [(0, 0), (0, 70), (0, 20), (0, 50), (1, 0)].map(|(db, at)| under_way.begin(db, at));
+        let reached = [b, a, d, other, c].map(|batch| under_way.end(batch));
+        assert_eq!(reached, [None, Some((0, 20)), None, None, Some((0, 50))]);
+    }
+}

@@ -1,0 +1,227 @@
+//! The source's keyspace notifications: turned on, tried, and listened to.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use super::backlog::Backlog;
+use super::link::{Backoff, Setback, within};
+use super::server::{NODE_DATABASES, OWN_PREFIX, Server};
+use super::wire::{Frame, FrameReader, Pipeline, PipelineWriter, Wire, word};
+use super::worker::Ends;
+use crate::cli::failure::{Failure, complain};
+
+const SETTING: &[u8] = b"notify-keyspace-events";
+/// Each answer says up to when all changes have been heard of.
+const PING_EVERY: Duration = Duration::from_millis(100);
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// A command of each class of events, with the arguments behind its key. Its event has its name.
+const PROBES: [(&str, &[&[u8]]); 6] = [
+    ("set", &[b"-"]),
+    ("hset", &[b"-", b"-"]),
+    ("rpush", &[b"-"]),
+    ("sadd", &[b"-"]),
+    ("zadd", &[b"0", b"-"]),
+    ("xadd", &[b"*", b"-", b"-"]),
+];
+
+enum Heard {
+    Change {
+        database: u64,
+        event: String,
+        key: Vec<u8>,
+    },
+    /// With the time at which it was asked for.
+    Pong(Duration),
+    /// A change whose key is not known.
+    Other,
+}
+
+pub(super) struct Subscription<'a> {
+    ends: &'a Ends,
+    wire: Wire,
+}
+
+/// The source's setting, if it had to be changed.
+pub(super) struct FormerSetting(Option<Vec<u8>>);
+
+impl FormerSetting {
+    pub(super) async fn restore(self, source: &Server) {
+        let Some(flags) = self.0 else { return };
+        let command = Pipeline::of(&[b"CONFIG", b"SET", SETTING, &flags]);
+        if !matches!(Box::pin(source.link().exchange(&command, 0)).await.as_deref(), Ok([Frame::Text(_)])) {
+            let flags = flags.escape_ascii();
+            complain(&format!("notify-keyspace-events could not be set back to \"{flags}\" on {}", source.name()));
+        }
+    }
+}
+
+/// None where it is unknown whether they are on.
+async fn turn_on(source: &Server) -> Result<Option<FormerSetting>, Failure> {
+    if source.is_node {
+        return Ok(Some(FormerSetting(None)));
+    }
+    let mut link = source.link();
+    let told = link.ask(&[b"CONFIG", b"GET", SETTING]).await?;
+    let Some(flags) = told.field("notify-keyspace-events").and_then(Frame::text) else { return Ok(None) };
+    let has = |wanted: &[u8]| wanted.iter().all(|flag| flags.contains(flag));
+    if has(b"EA") || has(b"Eg$lshzxet") {
+        return Ok(Some(FormerSetting(None)));
+    }
+    if link.ask(&[b"CONFIG", b"SET", SETTING, &[flags, b"EA"].concat()]).await?.error().is_some() {
+        return Err(not_on(source));
+    }
+    complain(&format!("added EA to notify-keyspace-events on {} until this ends", source.name()));
+    Ok(Some(FormerSetting(Some(flags.to_vec()))))
+}
+
+fn not_on(source: &Server) -> Failure {
+    Failure::Other(format!(
+        "--follow needs keyspace notifications. {} does not send them all, and does not allow CONFIG SET. Set \
+         notify-keyspace-events to EA where its settings are kept, such as a parameter group. Nothing was copied",
+        source.name()
+    ))
+}
+
+impl<'a> Subscription<'a> {
+    pub(super) async fn open(ends: &'a Ends) -> Result<(Self, FormerSetting), Failure> {
+        let mut this = Self { ends, wire: subscribe(ends).await.map_err(Setback::into_failure)? };
+        match turn_on(&ends.source).await? {
+            Some(former) => Ok((this, former)),
+            None => Box::pin(this.probe()).await.map(|()| (this, FormerSetting(None))),
+        }
+    }
+
+    /// Where the setting cannot be read: makes and deletes a key of each type in one transaction, and listens for that.
+    async fn probe(&mut self) -> Result<(), Failure> {
+        let (source, key) = (&self.ends.source, format!("{OWN_PREFIX}probe").into_bytes());
+        let mut commands = Pipeline::of(&[b"MULTI"]);
+        for (command, arguments) in PROBES {
+            commands.push(&[&[command.as_bytes(), &key], arguments].concat());
+            commands.push(&[b"DEL", &key]);
+        }
+        commands.push(&[b"EXEC"]);
+        let mut link = source.link();
+        link.database = self.ends.database.unwrap_or(0);
+        if link.transact(&commands).await.is_err() {
+            complain(&format!(
+                "{} allows neither CONFIG nor a write, so it is unknown whether notify-keyspace-events has EA. \
+                 Without that, changes arrive only with the comparison at the end",
+                source.name()
+            ));
+            return Ok(());
+        }
+        let mut missing: BTreeSet<_> = PROBES.iter().map(|(command, _)| *command).chain(["del"]).collect();
+        let listened = async {
+            self.wire.commands.send(&ping(Duration::ZERO)).await?;
+            loop {
+                match hear(&mut self.wire.replies).await? {
+                    Heard::Change { event, .. } => _ = missing.remove(event.as_str()),
+                    Heard::Pong(_) => return io::Result::Ok(()),
+                    Heard::Other => {}
+                }
+            }
+        };
+        listened.await.map_err(|why| Failure::Unavailable(format!("cannot listen to {}: {why}", source.name())))?;
+        if missing.is_empty() { Ok(()) } else { Err(not_on(source)) }
+    }
+
+    /// Notes changes in the backlog, and subscribes again when the connection breaks. It ends only where that fails.
+    pub(super) async fn listen(mut self, backlog: &RefCell<Backlog>) -> Result<Infallible, Failure> {
+        let ends = self.ends;
+        loop {
+            let Wire { replies, commands } = &mut self.wire;
+            let Err(why) = tokio::try_join!(keep_pinging(ends, commands), note_changes(ends, replies, backlog));
+            complain(&format!("the subscription to {} was lost: {why}", ends.source.name()));
+            let mut backoff = Backoff::default();
+            self.wire = loop {
+                match subscribe(ends).await {
+                    Ok(wire) => break wire,
+                    Err(Setback::Passing(why)) => backoff.wait(&why).await?,
+                    Err(other) => return Err(other.into_failure()),
+                }
+            };
+            // A server that has restarted has its old setting again.
+            turn_on(&ends.source).await?;
+            // Only now: a comparison must not begin before changes are heard of again.
+            let since = backlog.borrow().heard_until;
+            backlog.borrow_mut().note_gap(since, "notifications were missed");
+        }
+    }
+}
+
+async fn subscribe(ends: &Ends) -> Result<Wire, Setback> {
+    let databases = match ends.database {
+        Some(only) => vec![only.to_string()],
+        // There, a pattern tells of one database.
+        None if ends.source.is_node => (0..NODE_DATABASES).map(|database| database.to_string()).collect(),
+        None => vec!["*".to_owned()],
+    };
+    let link = ends.source.link();
+    let broken = |why| Setback::Passing(format!("cannot subscribe to {}: {why}", ends.source.name()));
+    let mut wire = link.dial().await?;
+    for (place, database) in databases.iter().enumerate() {
+        let command = Pipeline::of(&[b"PSUBSCRIBE", format!("__keyevent@{database}__:*").as_bytes()]);
+        wire.commands.send(&command).await.map_err(broken)?;
+        // Changes that come before the answer are from before the pass that follows.
+        let reply = loop {
+            let reply = next_frame(&mut wire.replies).await.map_err(broken)?;
+            if reply.items().first().and_then(Frame::text) != Some(b"pmessage") {
+                break reply;
+            }
+        };
+        match reply.error() {
+            // A database that the caller may not read is not listed either.
+            Some(line) if place > 0 && line.starts_with("NOPERM") => {}
+            Some(line) => return Err(link.setback(line)),
+            None => {}
+        }
+    }
+    Ok(wire)
+}
+
+fn ping(now: Duration) -> Pipeline {
+    Pipeline::of(&[b"PING", &word(&now.as_nanos())])
+}
+
+async fn keep_pinging(ends: &Ends, commands: &mut PipelineWriter) -> io::Result<Infallible> {
+    loop {
+        commands.send(&ping(ends.clock.monotonic())).await?;
+        tokio::time::sleep(PING_EVERY).await;
+    }
+}
+
+async fn note_changes(ends: &Ends, replies: &mut FrameReader, backlog: &RefCell<Backlog>) -> io::Result<Infallible> {
+    loop {
+        let (heard, now) = (hear(replies).await?, ends.clock.monotonic());
+        match heard {
+            Heard::Change { key, .. } if key.starts_with(OWN_PREFIX.as_bytes()) => {}
+            Heard::Change { database, key, .. } => backlog.borrow_mut().note(database, key, now),
+            Heard::Pong(asked) => backlog.borrow_mut().heard_until = asked,
+            Heard::Other => backlog.borrow_mut().note_gap(now, "a notification could not be read"),
+        }
+    }
+}
+
+async fn next_frame(replies: &mut FrameReader) -> io::Result<Frame> {
+    Ok(within(SILENCE_MAX, replies.read(1, MESSAGE_BYTES_MAX)).await?.pop().unwrap_or_default())
+}
+
+async fn hear(replies: &mut FrameReader) -> io::Result<Heard> {
+    let frame = next_frame(replies).await?;
+    let heard = match frame.items() {
+        [_, asked] => asked.number().map(Duration::from_nanos).map(Heard::Pong),
+        [_, _, Frame::Text(channel), Frame::Text(key)] => {
+            let named =
+                str::from_utf8(channel).ok().and_then(|name| name.strip_prefix("__keyevent@")?.split_once("__:"));
+            named.and_then(|(database, event)| {
+                Some(Heard::Change { database: database.parse().ok()?, event: event.to_owned(), key: key.clone() })
+            })
+        }
+        _ => None,
+    };
+    frame.error().map_or(Ok(heard.unwrap_or(Heard::Other)), |line| Err(io::Error::other(line.to_owned())))
+}

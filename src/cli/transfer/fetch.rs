@@ -1,0 +1,104 @@
+//! Many keys read at once, each by `DUMP`.
+
+use super::link::{BATCH_REPLY_BYTES_MAX, Link, Setback};
+use super::server::Server;
+use super::wire::{Frame, Pipeline};
+use crate::cli::failure::Failure;
+
+/// What the keys of one pipeline take on their server. A key that takes more goes in portions: its `DUMP` would hold up that server.
+pub(super) const DUMPS_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+pub(super) enum Fetched {
+    Absent,
+    /// `expires_at` is in Unix milliseconds.
+    Dump {
+        dump: Vec<u8>,
+        expires_at: Option<i64>,
+    },
+    /// It has to be read in portions.
+    Large,
+    Refused(String),
+}
+
+/// Goes through keys in their order, as many at a time as fit in memory.
+pub(super) struct Fetcher<'a> {
+    keys: &'a [Vec<u8>],
+    sizes: std::vec::IntoIter<usize>,
+}
+
+impl<'a> Fetcher<'a> {
+    /// Where `MEMORY USAGE` is not allowed, a large value shows by its reply, which is not kept.
+    pub(super) async fn new(link: &mut Link<'_>, keys: &'a [Vec<u8>]) -> Result<Self, Failure> {
+        let mut questions = Pipeline::default();
+        keys.iter().for_each(|key| questions.push(&[b"MEMORY", b"USAGE", key]));
+        let sizes: Vec<_> = link.ask_all(&questions, 0).await?.iter().map(|size| size.number().unwrap_or(0)).collect();
+        Ok(Self { keys, sizes: sizes.into_iter() })
+    }
+
+    pub(super) async fn next(
+        &mut self,
+        server: &Server,
+        link: &mut Link<'_>,
+    ) -> Result<Option<Vec<(&'a [u8], Fetched)>>, Failure> {
+        let (mut questions, mut asked, mut bytes) = (Pipeline::default(), Vec::new(), 0);
+        while bytes < DUMPS_BYTES_MAX
+            && let Some((key, size)) = self.keys.split_off_first().zip(self.sizes.next())
+        {
+            let is_large = size > DUMPS_BYTES_MAX;
+            if !is_large {
+                questions.push(&[b"DUMP", key]);
+                ask_expiry(server, key, &mut questions);
+                bytes += size;
+            }
+            asked.push((key.as_slice(), is_large));
+        }
+        let mut replies = link.ask_all(&questions, BATCH_REPLY_BYTES_MAX).await?.into_iter();
+        let mut fetched = Vec::with_capacity(asked.len());
+        for (key, is_large) in asked {
+            if is_large {
+                fetched.push((key, Fetched::Large));
+                continue;
+            }
+            let found = match (replies.next().unwrap_or_default(), expiry(server, link, &mut replies)) {
+                (Frame::Error(line), _) => Err(link.setback(&line)),
+                (_, Err(setback)) => Err(setback),
+                (Frame::Nil, _) | (_, Ok(None)) => Ok(Fetched::Absent),
+                (Frame::Text(dump), Ok(Some(expires_at))) => Ok(Fetched::Dump { dump, expires_at }),
+                _ => Ok(Fetched::Large),
+            };
+            match found {
+                Ok(found) => fetched.push((key, found)),
+                Err(Setback::OfKey(why)) => fetched.push((key, Fetched::Refused(why))),
+                Err(other) => return Err(other.into_failure()),
+            }
+        }
+        Ok(Some(fetched).filter(|fetched| !fetched.is_empty()))
+    }
+}
+
+/// The moment is carried over, not the time that is left, so that no key lives longer for its time on the way.
+pub(super) fn ask_expiry(server: &Server, key: &[u8], questions: &mut Pipeline) {
+    if server.is_version_7 {
+        questions.push(&[b"PEXPIRETIME", key]);
+    } else {
+        questions.push(&[b"TIME"]);
+        questions.push(&[b"PTTL", key]);
+    }
+}
+
+/// Takes the replies to [`ask_expiry`]. None if the key has no value.
+pub(super) fn expiry(
+    server: &Server,
+    link: &Link<'_>,
+    replies: &mut impl Iterator<Item = Frame>,
+) -> Result<Option<Option<i64>>, Setback> {
+    let now = (!server.is_version_7).then(|| replies.next().unwrap_or_default());
+    let told = replies.next().unwrap_or_default();
+    let since = now.map_or(Ok(0), |now| now.millis().ok_or_else(|| link.unexpected("TIME", &now)))?;
+    match told {
+        Frame::Integer(-2) => Ok(None),
+        Frame::Integer(-1) => Ok(Some(None)),
+        Frame::Integer(millis) => Ok(Some(Some(since.saturating_add(millis)))),
+        other => Err(link.unexpected("PTTL", &other)),
+    }
+}

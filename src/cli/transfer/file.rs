@@ -1,0 +1,157 @@
+//! An RDB file as the source. A thread reads it, and workers write its batches.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, BufRead as _, Read as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use outrigger::collections::rdb::file::{
+    CHECKSUM, CHECKSUM_VERSION_MIN, DecodeError, END_OF_FILE, FileEntry, RdbReader,
+};
+use tokio::sync::Mutex;
+use tokio::sync::mpsc::{self, Receiver, Sender};
+
+use super::checkpoint::Checkpoints;
+use super::fetch::DUMPS_BYTES_MAX;
+use super::record::{Encoded, FileFrom, PartSink, Record};
+use super::server::local_millis;
+use super::writer::{BATCH_KEYS_MAX, Destination, WORKERS, Writer};
+use crate::cli::failure::{Failure, cannot};
+
+pub(super) const FUNCTIONS_STAY: &str =
+    "the source's functions stay behind: Outrigger has scripts (EVAL), but no functions";
+
+pub(super) struct RdbFile {
+    path: PathBuf,
+    /// It is opened once, as Redis puts its next snapshot in the place of this one.
+    file: Arc<File>,
+    pub(super) bytes: u64,
+    /// The same for as long as the file is.
+    pub(super) identity: String,
+    /// Up to here it has been handed to workers.
+    pub(super) offset: Cell<u64>,
+}
+
+#[derive(Default)]
+struct RecordBatch {
+    database: u64,
+    /// Its offsets in the file.
+    start: u64,
+    end: u64,
+    records: Vec<Record>,
+    weight: usize,
+    /// Something that the file has beside keys.
+    remark: Option<&'static str>,
+}
+
+impl RdbFile {
+    /// Reads all of it for its checksum, so that nothing of a damaged one is written. Blocking.
+    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
+        let unreadable = |why: io::Error| cannot("read", path, why);
+        let metadata = std::fs::metadata(path).map_err(unreadable)?;
+        if !metadata.is_file() {
+            return Err(cannot("read", path, "want a plain file, as it is read more than once"));
+        }
+        let (file, bytes) = (Arc::new(File::open(path).map_err(unreadable)?), metadata.len());
+        let Some(version) = RdbReader::of_file(&*file).map(|reader| reader.version()) else {
+            return Err(cannot("read", path, "it is no RDB file, as SAVE and `redis-cli --rdb` write them"));
+        };
+        if version >= CHECKSUM_VERSION_MIN && !is_whole(&file, bytes).map_err(unreadable)? {
+            let why = "its checksum is wrong: it is damaged, cut short, or an append-only file. Nothing was written";
+            return Err(cannot("import", path, why));
+        }
+        let identity = format!("file of {bytes} bytes, {}.{:09}", metadata.mtime(), metadata.mtime_nsec());
+        Ok(Self { path: path.into(), file, bytes, identity, offset: Cell::new(0) })
+    }
+
+    pub(super) async fn import(&self, to: &Destination, checkpoints: &Checkpoints<'_>) -> Result<(), Failure> {
+        let (sender, receiver) = mpsc::channel(1);
+        let file = Arc::clone(&self.file);
+        let reading = tokio::task::spawn_blocking(move || read(&file, &sender));
+        let batches = &Mutex::new(receiver);
+        try_join_all((0..WORKERS).map(|_| Box::pin(self.work(to, checkpoints, batches)))).await?;
+        reading.await.map_err(Failure::other)?.map_err(|(offset, why)| {
+            let way_out = "load it into a server of its version, and import from that";
+            cannot("read all of", &self.path, format!("at byte {offset}, {why}; {way_out}"))
+        })
+    }
+
+    async fn work(
+        &self,
+        to: &Destination,
+        checkpoints: &Checkpoints<'_>,
+        batches: &Mutex<Receiver<RecordBatch>>,
+    ) -> Result<(), Failure> {
+        let mut writer = Writer::new(to);
+        loop {
+            let next = batches.lock().await.recv().await;
+            let Some(RecordBatch { database, start, end, mut records, remark, .. }) = next else { return Ok(()) };
+            self.offset.set(end);
+            remark.into_iter().for_each(|remark| to.tally.remark(remark));
+            if records.is_empty() || end <= checkpoints.position(database) {
+                continue;
+            }
+            let (batch, count) = (checkpoints.begin(database, start), records.len());
+            let now = local_millis() + to.server.lead_millis;
+            records.retain(|record| record.expires_at.is_none_or(|millis| millis > now));
+            to.tally.expired.add(count - records.len());
+            writer.link.database = database;
+            writer.write(records).await?;
+            checkpoints.end(batch, &mut writer.link).await?;
+        }
+    }
+}
+
+/// A server that was told to leave out checksums writes zeros.
+fn is_whole(file: &Arc<File>, bytes: u64) -> io::Result<bool> {
+    let mut tail = [0; 9];
+    file.read_exact_at(&mut tail, bytes.saturating_sub(9))?;
+    let [last, sum @ ..] = tail;
+    if last != END_OF_FILE || sum == [0; 8] {
+        return Ok(last == END_OF_FILE);
+    }
+    let (mut reader, mut digest) = (FileFrom::buffered(file, 0).take(bytes.saturating_sub(8)), CHECKSUM.digest());
+    while let chunk @ [_, ..] = reader.fill_buf()? {
+        let length = chunk.len();
+        digest.update(chunk);
+        reader.consume(length);
+    }
+    Ok(digest.finalize() == u64::from_le_bytes(sum))
+}
+
+/// An error comes with its offset.
+fn read(file: &Arc<File>, batches: &Sender<RecordBatch>) -> Result<(), (u64, DecodeError)> {
+    let mut reader = RdbReader::of_file(FileFrom::buffered(file, 0)).ok_or((0, DecodeError::Malformed))?;
+    let mut batch = RecordBatch::default();
+    let send = |batch: &mut RecordBatch| {
+        let next = RecordBatch { start: batch.end, end: batch.end, ..RecordBatch::default() };
+        batches.blocking_send(std::mem::replace(batch, next)).map_err(|_| DecodeError::Abandoned)
+    };
+    let mut read_all = || loop {
+        let (database, key, expires_at, form) = match reader.next_entry()? {
+            FileEntry::Key { database, key, expires_at, form } => (database, key, expires_at, form),
+            FileEntry::End => return Ok(()),
+            other => {
+                batch.remark = Some(match other {
+                    FileEntry::Functions => FUNCTIONS_STAY,
+                    _ => "what modules keep beside keys, such as indexes, stays behind",
+                });
+                send(&mut batch)?;
+                continue;
+            }
+        };
+        if database != batch.database || batch.records.len() >= BATCH_KEYS_MAX || batch.weight >= DUMPS_BYTES_MAX {
+            send(&mut batch)?;
+        }
+        let again = Encoded::InFile { file: Arc::clone(file), offset: reader.offset(), form };
+        let read = |bytes_max, sink: PartSink<'_>| reader.read_object(form, bytes_max, sink);
+        let record = Record::new(key, expires_at, read, again)?;
+        (batch.database, batch.end, batch.weight) = (database, reader.offset(), batch.weight + record.weight());
+        batch.records.push(record);
+    };
+    let read: Result<(), DecodeError> = read_all();
+    read.and(send(&mut batch)).map_err(|why| (reader.offset(), why))
+}

@@ -1,0 +1,143 @@
+//! What a key holds, in a few bytes that do not depend on how its server keeps it.
+
+use std::ops::ControlFlow;
+
+use outrigger::collections::rdb::file::{Omission, ValuePart, read_dump};
+use tokio::sync::mpsc;
+
+use super::fetch::{Fetched, Fetcher};
+use super::link::{Backoff, Link, Setback};
+use super::pages;
+use super::server::Server;
+use super::tally::hash_of;
+use crate::cli::failure::Failure;
+
+/// Redis 6 tells only the time that is left, and a node's time can be a little off its clock.
+const EXPIRY_TOLERANCE_MILLIS: u64 = 1000;
+/// A node's times end in 2262.
+const EXPIRY_MILLIS_MAX: i64 = 9_200_000_000_000;
+
+pub(super) enum Fingerprint {
+    Absent,
+    Value {
+        sum: u64,
+        expires_at: Option<i64>,
+    },
+    /// It equals nothing.
+    Unreadable,
+}
+
+impl Fingerprint {
+    fn of(sum: &PartSum, expires_at: Option<i64>, omission: Option<&Omission>) -> Self {
+        match omission {
+            None | Some(Omission::ProducerIds | Omission::KeyMetadata) => {
+                Self::Value { sum: sum.sum, expires_at: expires_at.map(|millis| millis.min(EXPIRY_MILLIS_MAX)) }
+            }
+            Some(_) => Self::Unreadable,
+        }
+    }
+
+    pub(super) fn matches(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Absent, Self::Absent) => true,
+            (Self::Value { sum, expires_at }, Self::Value { sum: other, expires_at: other_at }) if sum == other => {
+                let is_near = |(one, other): (i64, i64)| one.abs_diff(other) <= EXPIRY_TOLERANCE_MILLIS;
+                expires_at == other_at || expires_at.zip(*other_at).is_some_and(is_near)
+            }
+            _ => false,
+        }
+    }
+}
+
+/// The sum of the parts' hashes, so that only the order of a list counts. When entries were delivered is left out: `XPENDING` does not tell.
+#[derive(Default)]
+struct PartSum {
+    /// Whether both ends have the counters of streams.
+    has_counters: bool,
+    sum: u64,
+    /// Of the items so far, or of the group's name.
+    context: u64,
+}
+
+impl PartSum {
+    fn add(&mut self, part: &ValuePart) {
+        let hash = match part {
+            ValuePart::Text(text) => hash_of((0, text)),
+            ValuePart::Item(item) => {
+                self.context += 1;
+                hash_of((1, self.context, item))
+            }
+            ValuePart::Member(member) => hash_of((2, member)),
+            ValuePart::Field(name, value) => hash_of((3, name, value)),
+            // A node stores -0 as 0.
+            ValuePart::Scored(member, score) => hash_of((4, member, (score + 0.0).to_bits())),
+            ValuePart::Entry(id, fields) => hash_of((5, id, fields)),
+            ValuePart::StreamEnd { last_id, counters } => hash_of((6, last_id, counters.filter(|_| self.has_counters))),
+            ValuePart::Group { name, last_id, entries_read } => {
+                self.context = hash_of(name);
+                hash_of((7, name, last_id, entries_read.filter(|_| self.has_counters)))
+            }
+            ValuePart::Consumer(name) => hash_of((8, self.context, name)),
+            ValuePart::Pending { id, consumer, deliveries, .. } => hash_of((9, self.context, id, consumer, deliveries)),
+        };
+        self.sum = self.sum.wrapping_add(hash);
+    }
+}
+
+pub(super) async fn take(
+    server: &Server,
+    link: &mut Link<'_>,
+    keys: &[Vec<u8>],
+    has_counters: bool,
+) -> Result<Vec<Fingerprint>, Failure> {
+    let (mut fetcher, mut all) = (Fetcher::new(link, keys).await?, Vec::with_capacity(keys.len()));
+    while let Some(fetched) = fetcher.next(server, link).await? {
+        for (key, found) in fetched {
+            all.push(match found {
+                Fetched::Absent => Fingerprint::Absent,
+                Fetched::Refused(_) => Fingerprint::Unreadable,
+                Fetched::Large => Box::pin(of_large(server, link, key, has_counters)).await?,
+                Fetched::Dump { dump, expires_at } => {
+                    let mut sum = PartSum { has_counters, ..PartSum::default() };
+                    let decoded = read_dump(&dump, 0, &mut |part| {
+                        sum.add(&part);
+                        ControlFlow::Continue(())
+                    });
+                    match decoded {
+                        Ok(decoded) => Fingerprint::of(&sum, expires_at, decoded.omission.as_ref()),
+                        Err(_) => Box::pin(of_large(server, link, key, has_counters)).await?,
+                    }
+                }
+            });
+        }
+    }
+    Ok(all)
+}
+
+async fn of_large(
+    server: &Server,
+    link: &mut Link<'_>,
+    key: &[u8],
+    has_counters: bool,
+) -> Result<Fingerprint, Failure> {
+    let mut backoff = Backoff::default();
+    loop {
+        let (mut sum, (sender, mut receiver)) = (PartSum { has_counters, ..PartSum::default() }, mpsc::channel(1));
+        let (ending, ()) = tokio::join!(pages::read(server, link, key, sender), async {
+            while let Some(parts) = receiver.recv().await {
+                parts.iter().for_each(|part| sum.add(part));
+            }
+        });
+        return match ending {
+            Ok(ending) if ending.has_changed => Ok(Fingerprint::Unreadable),
+            Ok(ending) if ending.is_absent => Ok(Fingerprint::Absent),
+            Ok(ending) => Ok(Fingerprint::of(&sum, ending.expires_at, ending.omission.as_ref())),
+            Err(Setback::OfKey(_)) => Ok(Fingerprint::Unreadable),
+            Err(Setback::Fatal(failure)) => Err(failure),
+            Err(Setback::Passing(why)) => {
+                backoff.wait(&why).await?;
+                continue;
+            }
+        };
+    }
+}

@@ -1,0 +1,253 @@
+//! `--follow`: a first pass beside workers that copy what changes, until a signal comes. Then a comparison of all keys.
+//!
+//! Notifications name keys, and a copy takes what the key holds by then, so neither their order nor their number matters. Where some
+//! may be missing, all keys are compared. Some commands send none at all, such as `XACK`: the last comparison finds their effects.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use super::backlog::Backlog;
+use super::checkpoint::Checkpoints;
+use super::events::Subscription;
+use super::link::Link;
+use super::pass::{self, Task};
+use super::server::Info;
+use super::worker::{Ends, Worker};
+use super::writer::BATCH_KEYS_MAX;
+use crate::cli::failure::{Failure, complain};
+use crate::cli::output::count;
+use crate::cli::signals::Signals;
+
+const FOLLOWERS: usize = 4;
+/// A worker that finds no full batch rests, so that a key that is written all the time is not copied all the time.
+const REST: Duration = Duration::from_millis(20);
+/// How often the source is asked whether it has done something that sends no notification.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How often the last comparison begins, where changes are missed while it runs.
+const LAST_COMPARISONS_MAX: usize = 3;
+
+#[derive(Clone, Copy, Default)]
+enum Phase {
+    #[default]
+    FirstPass,
+    Following,
+    /// After a gap that began at this time.
+    Mending(Duration),
+    LastComparison,
+}
+
+/// What shows that keys have changed without notifications.
+#[derive(PartialEq, Eq)]
+struct Marks {
+    run_id: Option<String>,
+    /// It changes when a replica loads another history.
+    replication_id: Option<String>,
+    /// The calls of `FLUSHDB`, `FLUSHALL` and `SWAPDB`.
+    calls: [Option<u64>; 3],
+}
+
+impl Marks {
+    async fn read(link: &mut Link<'_>) -> Result<Self, Failure> {
+        let run_id = Info::ask(link, "server").await?.get("run_id").map(str::to_owned);
+        let replication_id = Info::ask(link, "replication").await?.get("master_replid").map(str::to_owned);
+        let commands = Info::ask(link, "commandstats").await?;
+        let calls = ["cmdstat_flushdb", "cmdstat_flushall", "cmdstat_swapdb"].map(|name| commands.first_number(name));
+        Ok(Self { run_id, replication_id, calls })
+    }
+}
+
+pub(super) struct Follow<'a> {
+    ends: &'a Ends,
+    backlog: &'a RefCell<Backlog>,
+    checkpoints: &'a Checkpoints<'a>,
+    /// Keys that only the target has are deleted, whoever wrote them.
+    deletes: bool,
+    has_source_restarted: Cell<bool>,
+    phase: Cell<Phase>,
+    is_told_to_end: Cell<bool>,
+    /// Later changes are left to the last comparison.
+    ends_at: Cell<Option<Duration>>,
+}
+
+impl<'a> Follow<'a> {
+    pub(super) fn new(
+        ends: &'a Ends,
+        backlog: &'a RefCell<Backlog>,
+        checkpoints: &'a Checkpoints<'a>,
+        deletes: bool,
+    ) -> Self {
+        let (has_source_restarted, phase, is_told_to_end, ends_at) = Default::default();
+        Self { ends, backlog, checkpoints, deletes, has_source_restarted, phase, is_told_to_end, ends_at }
+    }
+
+    /// `first_pass` is what to say of that.
+    pub(super) fn status(&self, first_pass: impl Fn() -> String) -> String {
+        let (backlog, compared) = (self.backlog.borrow(), count(self.ends.to.tally.compared.get(), "key"));
+        let known = [backlog.oldest(), backlog.gap.map(|(since, _)| since)].into_iter().flatten();
+        let since = known.fold(backlog.heard_until, Duration::min);
+        let behind = |since| format!("{:.1} s behind", self.now().saturating_sub(since).as_secs_f64());
+        let waiting = count(backlog.len() as u64, "changed key");
+        match self.phase.get() {
+            Phase::FirstPass => format!("{}; {waiting} to copy", first_pass()),
+            Phase::Following => format!("following: {}, {waiting} to copy", behind(since)),
+            Phase::Mending(gap) => format!("following: {}, {compared} compared", behind(since.min(gap))),
+            Phase::LastComparison => format!("comparing both sides: {compared}"),
+        }
+    }
+
+    fn now(&self) -> Duration {
+        self.ends.clock.monotonic()
+    }
+
+    pub(super) async fn run(&self) -> Result<(), Failure> {
+        let signals = Signals::of(&[Signal::INT, Signal::TERM])?;
+        let (subscription, former_setting) = Box::pin(Subscription::open(self.ends)).await?;
+        let ended = tokio::select! {
+            ended = Box::pin(self.transfer()) => ended,
+            Err(failure) = Box::pin(subscription.listen(self.backlog)) => Err(failure),
+            Err(failure) = self.obey(signals) => Err(failure),
+        };
+        former_setting.restore(&self.ends.source).await;
+        ended
+    }
+
+    async fn obey(&self, mut signals: Signals) -> Result<Infallible, Failure> {
+        signals.next().await;
+        self.is_told_to_end.set(true);
+        complain("ending: what is left is copied, then both sides are compared. Another signal stops at once");
+        signals.next().await;
+        Err(Failure::Other("stopped before both sides were compared".to_owned()))
+    }
+
+    async fn transfer(&self) -> Result<(), Failure> {
+        let mut link = self.ends.source.link();
+        let mut marks = Marks::read(&mut link).await?;
+        let followers = try_join_all((0..FOLLOWERS).map(|_| Box::pin(self.keep_up())));
+        tokio::try_join!(followers, Box::pin(self.supervise(&mut link, &mut marks)))?;
+        self.phase.set(Phase::LastComparison);
+        for _ in 0..LAST_COMPARISONS_MAX {
+            self.backlog.borrow_mut().gap = None;
+            self.ends.to.tally.begin_comparison();
+            pass::run(self.ends, Task::Verify, None).await?;
+            self.sweep(&mut link, &mut marks, true).await?;
+            self.hear_all().await;
+            self.look(&mut link, &mut marks).await?;
+            if self.backlog.borrow().gap.is_none() {
+                return Box::pin(self.list_late_changes()).await;
+            }
+        }
+        Err(Failure::Other("changes were missed during each comparison; stop the source's writers first".to_owned()))
+    }
+
+    async fn keep_up(&self) -> Result<(), Failure> {
+        let mut worker = Worker::new(self.ends);
+        loop {
+            let ends_at = self.ends_at.get();
+            let taken = self.backlog.borrow_mut().take(BATCH_KEYS_MAX, ends_at.unwrap_or(Duration::MAX));
+            let keys: usize = taken.values().map(Vec::len).sum();
+            for (database, keys) in taken {
+                worker.select(database);
+                worker.copy_claimed(keys).await?;
+            }
+            match (keys, ends_at) {
+                (0, Some(_)) => return Ok(()),
+                (..BATCH_KEYS_MAX, None) => sleep(REST).await,
+                _ => {}
+            }
+        }
+    }
+
+    async fn supervise(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
+        if self.checkpoints.is_target_empty {
+            pass::run(self.ends, Task::Copy, Some(self.checkpoints)).await?;
+        } else {
+            pass::run(self.ends, Task::Reconcile, Some(self.checkpoints)).await?;
+            self.sweep(link, marks, false).await?;
+        }
+        self.checkpoints.remove().await?;
+        complain("all keys are copied; following. Stop the source's writers, then end this with Ctrl-C or SIGTERM");
+        while !self.is_told_to_end.get() {
+            self.look(link, marks).await?;
+            let gap = self.backlog.borrow_mut().gap.take();
+            if let Some((since, why)) = gap {
+                complain(&format!("{why}; comparing all keys"));
+                self.phase.set(Phase::Mending(since));
+                self.ends.to.tally.begin_comparison();
+                pass::run(self.ends, Task::Reconcile, None).await?;
+                self.sweep(link, marks, false).await?;
+            }
+            self.phase.set(Phase::Following);
+            sleep(LOOK_EVERY).await;
+        }
+        self.hear_all().await;
+        self.ends_at.set(Some(self.now()));
+        Ok(())
+    }
+
+    /// Notes a gap if the source has done something that sends no notification. A node sends them for all that it does.
+    async fn look(&self, link: &mut Link<'_>, marks: &mut Marks) -> Result<(), Failure> {
+        if self.ends.source.is_node {
+            return Ok(());
+        }
+        let before = std::mem::replace(marks, Marks::read(link).await?);
+        let why = if before.run_id != marks.run_id {
+            self.has_source_restarted.set(true);
+            "the source has restarted, or another server has taken its place"
+        } else if before.calls != marks.calls {
+            "a database of the source was flushed or swapped"
+        } else {
+            "the source has another history of replication"
+        };
+        if before != *marks {
+            self.backlog.borrow_mut().note_gap(self.now(), why);
+        }
+        Ok(())
+    }
+
+    /// Deletes the keys that only the target has, where all its keys are known to be from the source. A source that has restarted may
+    /// have lost its data, and the target then has the only copy.
+    async fn sweep(&self, link: &mut Link<'_>, marks: &mut Marks, lists: bool) -> Result<(), Failure> {
+        self.look(link, marks).await?;
+        let kept = match (self.deletes, self.has_source_restarted.get()) {
+            (true, _) => BTreeSet::new(),
+            (false, true) => self.ends.to.server.key_counts().await?.into_keys().collect(),
+            (false, false) => self.checkpoints.occupied.clone(),
+        };
+        pass::run(self.ends, Task::Sweep { kept: &kept, lists }, None).await
+    }
+
+    /// Waits until every change up to now is in the backlog.
+    async fn hear_all(&self) {
+        let now = self.now();
+        while self.backlog.borrow().heard_until < now {
+            sleep(REST).await;
+        }
+    }
+
+    /// A key that was written behind the comparison shows that the source is still in use.
+    async fn list_late_changes(&self) -> Result<(), Failure> {
+        let (mut worker, until) = (Worker::new(self.ends), self.now());
+        loop {
+            let taken = self.backlog.borrow_mut().take(BATCH_KEYS_MAX, until);
+            if taken.is_empty() {
+                return Ok(());
+            }
+            for (database, keys) in taken {
+                worker.select(database);
+                for key in worker.differing(keys).await? {
+                    if !self.ends.to.tally.has_problem(database, &key) {
+                        worker
+                            .writer
+                            .problem(&key, "it was written during the comparison; stop the source's writers first");
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! A connection that is made again when it breaks, and what an error means for the transfer.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::address::Address;
+use super::wire::{Frame, Pipeline, Wire, word};
+use crate::cli::failure::{Failure, complain};
+
+/// What the replies to a pipeline of many keys may hold.
+pub(super) const BATCH_REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// What the reply to one command may hold: two elements of the largest size that a node can be set to take.
+pub(super) const REPLY_BYTES_MAX: usize = 2 * outrigger::types::VALUE_BYTES_LIMIT;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Longer than a node lets a command wait.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(180);
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The pauses of one outage together. It outlasts a restart or a failover.
+const PAUSES_MAX: Duration = Duration::from_secs(120);
+
+/// Why a step was not done.
+pub(super) enum Setback {
+    /// Another try may succeed. It is unknown whether this one had an effect.
+    Passing(String),
+    /// This key cannot be moved, and others can.
+    OfKey(String),
+    Fatal(Failure),
+}
+
+impl From<Failure> for Setback {
+    fn from(failure: Failure) -> Self {
+        Self::Fatal(failure)
+    }
+}
+
+impl Setback {
+    pub(super) fn into_failure(self) -> Failure {
+        match self {
+            Self::Passing(why) => Failure::Unavailable(why),
+            Self::OfKey(why) => Failure::Other(why),
+            Self::Fatal(failure) => failure,
+        }
+    }
+}
+
+fn first_word(line: &str) -> &str {
+    line.split(' ').next().unwrap_or_default()
+}
+
+fn is_passing(line: &str) -> bool {
+    matches!(first_word(line), "BUSY" | "NOQUORUM" | "TIMEOUT" | "LOADING" | "TRYAGAIN" | "MASTERDOWN")
+}
+
+/// Pauses that grow, until an outage has lasted too long.
+#[derive(Default)]
+pub(super) struct Backoff {
+    paused: Duration,
+}
+
+impl Backoff {
+    pub(super) async fn wait(&mut self, why: &str) -> Result<(), Failure> {
+        if self.paused >= PAUSES_MAX {
+            return Err(Failure::Unavailable(format!("{why}; gave up after {} s", PAUSES_MAX.as_secs())));
+        }
+        let pause = self.paused.clamp(PAUSE_MIN, PAUSE_MAX);
+        if self.paused < PAUSE_MAX && self.paused + pause >= PAUSE_MAX {
+            complain(&format!("{why}; trying again for {} s", PAUSES_MAX.as_secs()));
+        }
+        self.paused += pause;
+        sleep(pause).await;
+        Ok(())
+    }
+}
+
+pub(super) struct Link<'a> {
+    pub(super) address: &'a Address,
+    /// With the database that it has selected.
+    wire: Option<(Wire, u64)>,
+    /// The database of the next commands.
+    pub(super) database: u64,
+    /// Only for a node: lists and counts then include what other nodes have acknowledged.
+    pub(super) reads_quorum: bool,
+    /// How many connections it has made. A `WATCH` ends with its own.
+    pub(super) connections: u64,
+}
+
+impl<'a> Link<'a> {
+    /// It connects with its first command.
+    pub(super) fn new(address: &'a Address) -> Self {
+        Self { address, wire: None, database: 0, reads_quorum: false, connections: 0 }
+    }
+
+    /// What an error of the server means.
+    pub(super) fn setback(&self, line: &str) -> Setback {
+        let Address { name, login_advice, .. } = self.address;
+        let said = format!("{name} answers: {line}");
+        match first_word(line) {
+            _ if is_passing(line) => Setback::Passing(said),
+            "ERR" | "WRONGTYPE" | "REJECTED" => Setback::OfKey(said),
+            "NOAUTH" => Failure::Other(format!("{name} wants a login: {login_advice}")).into(),
+            _ => Failure::Other(said).into(),
+        }
+    }
+
+    /// For a reply that is not what `command` should get.
+    pub(super) fn unexpected(&self, command: &str, reply: &Frame) -> Setback {
+        match reply.error() {
+            Some(line) => self.setback(line),
+            None => Setback::OfKey(format!("{} answers {command} in a form that Redis does not", self.address.name)),
+        }
+    }
+
+    fn broken(&self, why: &io::Error) -> Setback {
+        Setback::Passing(format!("cannot talk to {}: {why}", self.address.name))
+    }
+
+    /// A connection that has logged in.
+    pub(super) async fn dial(&self) -> Result<Wire, Setback> {
+        let (login, mut greeting) = (&self.address.login, Pipeline::default());
+        if !login.is_empty() {
+            greeting.push(&[&b"AUTH"[..]].into_iter().chain(login.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+        }
+        greeting.push(&[if self.reads_quorum { b"READWRITE" } else { b"PING" }]);
+        let dialled = within(CONNECT_TIMEOUT, async {
+            let mut wire = Wire::new(self.address.connect().await?);
+            wire.exchange(&greeting, 0).await.map(|replies| (wire, replies))
+        });
+        let (wire, replies) = Box::pin(dialled).await.map_err(|why| self.broken(&why))?;
+        match replies.iter().enumerate().find_map(|(place, reply)| Some((place, reply.error()?))) {
+            None => Ok(wire),
+            // The rest of the line may repeat the arguments.
+            Some((0, line)) if !login.is_empty() => {
+                let said = format!("{} refuses the login ({})", self.address.name, first_word(line));
+                Err(match is_passing(line) || line.starts_with("ERR max number of clients") {
+                    true => Setback::Passing(said),
+                    false => Failure::Other(format!("{said}: {}", self.address.login_advice)).into(),
+                })
+            }
+            Some((_, line)) => Err(self.setback(line)),
+        }
+    }
+
+    /// One attempt.
+    pub(super) async fn exchange(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, Setback> {
+        let (mut wire, selected) = match self.wire.take() {
+            Some(connected) => connected,
+            None => {
+                self.connections += 1;
+                (self.dial().await?, 0)
+            }
+        };
+        // By itself: behind a refused one, commands would go to the database before.
+        if selected != self.database {
+            let select = Pipeline::of(&[b"SELECT", &word(&self.database)]);
+            let replies = within(EXCHANGE_TIMEOUT, wire.exchange(&select, 0)).await.map_err(|why| self.broken(&why))?;
+            if let Some(line) = replies.iter().find_map(Frame::error) {
+                return Err(self.setback(&format!("{line} (SELECT {})", self.database)));
+            }
+        }
+        let replies = within(EXCHANGE_TIMEOUT, wire.exchange(pipeline, bytes_max)).await;
+        let replies = replies.map_err(|why| self.broken(&why))?;
+        self.wire = Some((wire, self.database));
+        Ok(replies)
+    }
+
+    /// For commands that may be repeated, in any order. Errors that do not pass are among the replies.
+    pub(super) async fn ask_all(&mut self, pipeline: &Pipeline, bytes_max: usize) -> Result<Vec<Frame>, Failure> {
+        let mut replies: Vec<_> = std::iter::repeat_with(Frame::default).take(pipeline.len()).collect();
+        let (mut open, mut again, mut backoff) = (Vec::from_iter(0..pipeline.len()), None, Backoff::default());
+        while !open.is_empty() {
+            let answered = match Box::pin(self.exchange(again.as_ref().unwrap_or(pipeline), bytes_max)).await {
+                Ok(answered) => answered,
+                Err(Setback::Passing(why)) => {
+                    backoff.wait(&why).await?;
+                    continue;
+                }
+                Err(other) => return Err(other.into_failure()),
+            };
+            let (asked, mut why) = (open.len(), None);
+            for (place, reply) in std::mem::take(&mut open).into_iter().zip(answered) {
+                match (reply, replies.get_mut(place)) {
+                    (Frame::Error(line), _) if is_passing(&line) => {
+                        open.push(place);
+                        why = Some(line);
+                    }
+                    (reply, Some(slot)) => *slot = reply,
+                    (_, None) => {}
+                }
+            }
+            if let Some(line) = why {
+                if open.len() < asked {
+                    backoff = Backoff::default();
+                }
+                backoff.wait(&format!("{} answers: {line}", self.address.name)).await?;
+                again = Some(pipeline.only(&open));
+            }
+        }
+        Ok(replies)
+    }
+
+    pub(super) async fn ask(&mut self, words: &[&[u8]]) -> Result<Frame, Failure> {
+        Ok(self.ask_all(&Pipeline::of(words), REPLY_BYTES_MAX).await?.pop().unwrap_or_default())
+    }
+
+    /// For a pipeline from `MULTI` to `EXEC`, which is repeated only where it has had no effect. Returns the reply to `EXEC`.
+    pub(super) async fn transact(&mut self, pipeline: &Pipeline) -> Result<Frame, Setback> {
+        let mut backoff = Backoff::default();
+        loop {
+            let mut replies = Box::pin(self.exchange(pipeline, BATCH_REPLY_BYTES_MAX)).await?;
+            let results = replies.last().map(Frame::items).unwrap_or_default();
+            let Some(line) = replies.iter().chain(results).find_map(Frame::error) else {
+                return Ok(replies.pop().unwrap_or_default());
+            };
+            let is_undone =
+                matches!(&*replies, [Frame::Text(_), .., Frame::Error(end)] if first_word(end) != "TIMEOUT");
+            match self.setback(line) {
+                Setback::Passing(why) if is_undone => backoff.wait(&why).await?,
+                setback => return Err(setback),
+            }
+        }
+    }
+}
+
+pub(super) async fn within<T>(time: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {} s", time.as_secs()));
+    timeout(time, work).await.map_err(late)?
+}

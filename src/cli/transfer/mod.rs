@@ -1,0 +1,294 @@
+//! `import` and `export`: keys moved between a Redis and a shard. Both speak RESP, so it is one mechanism with its ends swapped.
+//!
+//! ```text
+//!   pass: SCAN ────────┐               ┌─ fetch: DUMP ─► record ─┐          ┌─ SET, RESTORE
+//!                      ├─► workers ────┤                         ├─ writer ─┤
+//!   events ─► backlog ─┘               └─ pages: HSCAN, … ───────┘    ▲     └─ staging: HSET, …, RENAME
+//!                                                   file ─► record ───┘
+//! ```
+//!
+//! `follow` keeps passes and backlog going, `fingerprint` compares, `checkpoint` resumes, and `tally` counts and lists. Beneath them a `server`
+//! has an `address`, and `link`s over a `wire`. All of it runs on one task.
+
+mod address;
+mod backlog;
+mod checkpoint;
+mod events;
+mod fetch;
+mod file;
+mod fingerprint;
+mod follow;
+mod link;
+mod pages;
+mod pass;
+mod record;
+mod server;
+mod staging;
+mod tally;
+mod wire;
+mod worker;
+mod writer;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use outrigger::clock::OsClock;
+use serde_json::json;
+
+use self::address::{Address, TlsFiles};
+use self::checkpoint::Checkpoints;
+use self::file::{FUNCTIONS_STAY, RdbFile};
+use self::follow::Follow;
+use self::pass::Task;
+use self::server::Server;
+use self::tally::Tally;
+use self::worker::Ends;
+use self::writer::Destination;
+use super::failure::Failure;
+use super::global::Global;
+use super::output::{self, count};
+use super::progress;
+
+/// Clocks that differ by more are worth a word.
+const CLOCKS_APART_MILLIS_MAX: u64 = 2000;
+
+/// Copy the keys of a Redis, a Valkey or an RDB file into a shard
+///
+/// All databases, types and times to live are copied. Database n goes to the namespace NS.n. Keys of the same name are replaced. Each key
+/// that cannot be copied is listed with the reason, and the exit status is 1. If it is interrupted, the same command goes on from there.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+EXAMPLES
+  outrigger --org acme --ns web import redis://cache:6379 --check
+  outrigger --org acme --ns web import rediss://cache:6379 --follow
+  outrigger --org acme --ns web import dump.rdb")]
+pub(super) struct Import {
+    /// An RDB file, or redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], rediss://… or unix:///PATH [the password also: REDISCLI_AUTH]
+    #[arg(value_name = "URL|FILE")]
+    source: String,
+    #[command(flatten)]
+    options: TransferOptions,
+}
+
+/// Copy the keys of a shard to a Redis or Valkey
+///
+/// All databases, types and times to live are copied. The namespace NS.n goes to database n. Keys of the same name are replaced. Each key
+/// that cannot be copied is listed with the reason, and the exit status is 1. If it is interrupted, the same command goes on from there.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+EXAMPLES
+  outrigger --org acme --ns web export redis://cache:6379
+  outrigger --org acme --ns web export redis://cache:6379 --follow --delete")]
+pub(super) struct Export {
+    /// redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], rediss://… or unix:///PATH [the password also: REDISCLI_AUTH]
+    #[arg(value_name = "URL")]
+    target: String,
+    #[command(flatten)]
+    options: TransferOptions,
+}
+
+#[derive(Debug, Args)]
+struct TransferOptions {
+    /// Write nothing; list what would not fit, and the setting that would help
+    #[arg(long, conflicts_with_all = ["follow", "delete"])]
+    check: bool,
+    /// Keep copying what changes until Ctrl-C or SIGTERM; then compare both sides, and copy what differs
+    #[arg(long)]
+    follow: bool,
+    /// Delete the keys that only the target has
+    #[arg(long)]
+    delete: bool,
+    /// Read all keys again, though an earlier run was interrupted
+    #[arg(long)]
+    restart: bool,
+    #[command(flatten)]
+    tls: TlsFiles,
+    /// Taken, as the parser's complaint would show a password in them.
+    #[arg(hide = true)]
+    surplus: Vec<String>,
+}
+
+impl Import {
+    pub(super) fn follows(&self) -> bool {
+        self.options.follow
+    }
+
+    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let (path, options) = (PathBuf::from(&self.source), self.options.checked()?);
+        // A URL with a slip in it must not be shown as the name of a file.
+        if self.source.contains("://") || self.source.contains([':', '@']) && !path.exists() {
+            let source = Address::of_url(&self.source, &options.tls)?;
+            return options.between(source, Address::of_node(global)?, global).await;
+        }
+        if options.follow || options.delete {
+            return Err(Failure::Usage("--follow and --delete need a running server, not a file".to_owned()));
+        }
+        let to = options.destination(Address::of_node(global)?, global).await?;
+        let opening = tokio::task::spawn_blocking(move || RdbFile::open(&path));
+        let file = progress::show(|| "checking the file".to_owned(), opening).await.map_err(Failure::other)??;
+        let checkpoints = Checkpoints::load(&to, Some(file.identity.clone()), |_| true, !options.restart).await?;
+        let clock = OsClock::shared();
+        let read = || format!("{} % of the file", 100 * file.offset.get() / file.bytes.max(1));
+        let line = || format!("{}; {}", done(&to, clock.monotonic()), read());
+        progress::show(line, Box::pin(file.import(&to, &checkpoints))).await?;
+        checkpoints.remove().await?;
+        options.conclude(&to, &checkpoints, clock.monotonic(), global)
+    }
+}
+
+impl Export {
+    pub(super) fn follows(&self) -> bool {
+        self.options.follow
+    }
+
+    pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let options = self.options.checked()?;
+        options.between(Address::of_node(global)?, Address::of_url(&self.target, &options.tls)?, global).await
+    }
+}
+
+impl TransferOptions {
+    fn checked(&self) -> Result<&Self, Failure> {
+        let surplus =
+            || Failure::Usage("want one URL or file; the other end is the shard of --org and --ns".to_owned());
+        self.surplus.is_empty().then_some(self).ok_or_else(surplus)
+    }
+
+    async fn destination(&self, address: Address, global: &Global) -> Result<Destination, Failure> {
+        let (server, tally) = (Server::open(address).await?, Tally::new(global.client.json));
+        if server.is_in_cluster {
+            return Err(Failure::Other(format!("{} is part of a Redis Cluster; want a single server", server.name())));
+        }
+        if self.check && server.element_bytes_max.is_none() {
+            tally.remark(&format!(
+                "{} does not allow CONFIG GET, so the sizes of values are not checked",
+                server.name()
+            ));
+        }
+        Ok(Destination { server, tally, is_check: self.check })
+    }
+
+    async fn between(&self, source: Address, target: Address, global: &Global) -> Result<(), Failure> {
+        let database = source.database.or(target.database);
+        let (source, to) = (Server::open(source).await?, self.destination(target, global).await?);
+        let ends =
+            &Ends { source, to, database, backlog: self.follow.then(RefCell::default), clock: OsClock::shared() };
+        let keys = self.survey(ends).await?;
+        // A follower has missed the changes since, so it compares all keys.
+        let (source, resumes) = (ends.source.identity.clone(), !self.restart && !self.follow);
+        let checkpoints = &Checkpoints::load(&ends.to, source, |database| ends.moves(database), resumes).await?;
+        let line = || format!("{}; the source has {keys}", done(&ends.to, ends.clock.monotonic()));
+        if let Some(backlog) = &ends.backlog {
+            let follow = Follow::new(ends, backlog, checkpoints, self.delete);
+            progress::show(|| follow.status(line), Box::pin(follow.run())).await?;
+        } else {
+            progress::show(line, Box::pin(pass::run(ends, Task::Copy, Some(checkpoints)))).await?;
+            if self.delete {
+                let sweep = Task::Sweep { kept: &BTreeSet::new(), lists: false };
+                let line = || format!("{} deleted", count(ends.to.tally.deleted.get(), "key"));
+                progress::show(line, Box::pin(pass::run(ends, sweep, None))).await?;
+            }
+            checkpoints.remove().await?;
+        }
+        self.conclude(&ends.to, checkpoints, ends.clock.monotonic(), global)
+    }
+
+    /// Says beforehand what will not arrive as it is. Returns how many keys there are to move.
+    async fn survey(&self, ends: &Ends) -> Result<u64, Failure> {
+        let Ends { source, to: Destination { server: target, tally, .. }, .. } = ends;
+        if source.is_in_cluster {
+            let part = format!("{} has only its part of a Redis Cluster's keys", source.name());
+            if self.follow || self.delete {
+                return Err(Failure::Other(format!("{part}, so --follow and --delete cannot be used")));
+            }
+            tally.remark(&format!("{part}: import from each primary"));
+        }
+        let apart = source.lead_millis.abs_diff(target.lead_millis);
+        if apart > CLOCKS_APART_MILLIS_MAX {
+            let seconds = apart / 1000;
+            tally.remark(&format!(
+                "the two clocks are {seconds} s apart, so keys will live that much longer or shorter"
+            ));
+        }
+        if !source.link().ask(&[b"FUNCTION", b"LIST"]).await?.items().is_empty() {
+            tally.remark(FUNCTIONS_STAY);
+        }
+        let mut moved = 0;
+        for (database, keys) in source.key_counts().await? {
+            if ends.moves(database) {
+                moved += keys;
+            } else {
+                let keys = count(keys, "key");
+                tally.remark(&format!("database {database} stays behind with {keys}, as the URL names another"));
+            }
+        }
+        Ok(moved)
+    }
+
+    fn conclude(
+        &self,
+        to: &Destination,
+        earlier: &Checkpoints<'_>,
+        took: Duration,
+        global: &Global,
+    ) -> Result<(), Failure> {
+        let Tally { copied, bytes, deleted, expired, existing, compared, repaired, problems, .. } = &to.tally;
+        if global.client.json {
+            output::print_json(&json!({
+                "copied": copied.get(), "bytes": bytes.get(), "deleted": deleted.get(), "expired": expired.get(),
+                "existing": existing.get(), "compared": compared.get(), "repaired": repaired.get(),
+                "problems": problems.get(), "seconds": took.as_secs_f64(),
+            }))
+        } else {
+            output::print_line(&self.summary(to, took))
+        }
+        // The exit status has to tell the outcome.
+        .or_else(|failure| if matches!(failure, Failure::PipeClosed) { Ok(()) } else { Err(failure) })?;
+        let keys = count(problems.get(), "key");
+        match problems.get() {
+            0 if earlier.had_problems() => Err("the earlier run has left keys out; --check lists them".to_owned()),
+            0 => Ok(()),
+            _ if self.check => Err(format!("{keys} would be left out")),
+            _ if self.follow => Err(format!("the two sides differ in {keys}, listed above")),
+            _ => Err(format!("{keys} did not arrive, listed above")),
+        }
+        .map_err(Failure::Other)
+    }
+
+    fn summary(&self, to: &Destination, took: Duration) -> String {
+        let tally = &to.tally;
+        let mut line = match (self.follow, tally.problems.get()) {
+            (false, _) => done(to, took),
+            (true, 0) => format!("both sides are equal: {} compared", count(tally.compared.get(), "key")),
+            (true, _) => format!("{} compared", count(tally.compared.get(), "key")),
+        };
+        for (counter, what) in [
+            (&tally.repaired, "copied again by the comparison"),
+            (&tally.deleted, "deleted"),
+            (&tally.expired, "had expired"),
+            (&tally.existing, "would be replaced"),
+        ] {
+            if counter.get() > 0 {
+                line += &format!("; {} {what}", counter.get());
+            }
+        }
+        line
+    }
+}
+
+/// As in `12 keys copied, 1.2 KiB, in 3.0 s`.
+fn done(Destination { tally, is_check, .. }: &Destination, took: Duration) -> String {
+    let verb = if *is_check { "would be copied" } else { "copied" };
+    let (keys, bytes) = (count(tally.copied.get(), "key"), output::bytes(tally.bytes.get()));
+    let mut line = format!("{keys} {verb}, {bytes}, in {:.1} s", took.as_secs_f64());
+    if tally.compared.get() > 0 {
+        line += &format!("; {} compared", tally.compared.get());
+    }
+    if tally.portions.get() > 0 {
+        line += &format!("; large values in {}", count(tally.portions.get(), "portion"));
+    }
+    line
+}

@@ -1,0 +1,268 @@
+//! One value of any size, read from a server in portions by the commands of its type.
+
+use outrigger::collections::rdb::file::{Omission, PartId, ValuePart};
+use tokio::sync::mpsc::Sender;
+
+use super::fetch::{ask_expiry, expiry};
+use super::link::{Link, Setback};
+use super::server::Server;
+use super::wire::{Frame, Pipeline, word};
+
+/// What a portion should have at most.
+pub(super) const PORTION_PARTS_MAX: usize = 1024;
+pub(super) const PORTION_BYTES_SOFT_MAX: usize = 1024 * 1024;
+
+/// What is known of a value once all its portions are read.
+#[derive(Default)]
+pub(super) struct Ending {
+    /// In Unix milliseconds.
+    pub(super) expires_at: Option<i64>,
+    pub(super) is_absent: bool,
+    /// It was written meanwhile, so its portions may not fit together.
+    pub(super) has_changed: bool,
+    pub(super) omission: Option<Omission>,
+}
+
+/// Sends a stream's groups first, then its entries, then its end.
+pub(super) async fn read(
+    server: &Server,
+    link: &mut Link<'_>,
+    key: &[u8],
+    portions: Sender<Vec<ValuePart>>,
+) -> Result<Ending, Setback> {
+    link.ask(&[b"UNWATCH"]).await?;
+    let mut pager = Pager { server, link, key, portions, count: 8, omission: None };
+    pager.ask(&[b"WATCH", key]).await?;
+    let connection = pager.link.connections;
+    let read = pager.value().await;
+    let Pager { link, omission, .. } = pager;
+    let (mut questions, mut unchanged) = (Pipeline::default(), Pipeline::of(&[b"MULTI"]));
+    ask_expiry(server, key, &mut questions);
+    unchanged.push(&[b"EXISTS", key]);
+    unchanged.push(&[b"EXEC"]);
+    let replies = link.ask_all(&questions, 0).await?;
+    // It is not repeated: whatever it answers, the `WATCH` is over.
+    let executed = Box::pin(link.exchange(&unchanged, 0)).await?.pop().unwrap_or_default();
+    if let Some(line) = executed.error() {
+        return Err(link.setback(line));
+    }
+    let has_changed = executed == Frame::Nil || link.connections != connection;
+    match read {
+        // Such as a key that is of another type by now.
+        Err(Setback::OfKey(why)) if has_changed => return Err(Setback::Passing(why)),
+        read => read?,
+    }
+    let found = expiry(server, link, &mut replies.into_iter())?;
+    Ok(Ending { expires_at: found.flatten(), is_absent: found.is_none(), has_changed, omission })
+}
+
+struct Pager<'a, 'b> {
+    server: &'a Server,
+    link: &'a mut Link<'b>,
+    key: &'a [u8],
+    portions: Sender<Vec<ValuePart>>,
+    /// How many elements to ask for. It follows their size.
+    count: usize,
+    omission: Option<Omission>,
+}
+
+impl Pager<'_, '_> {
+    async fn value(&mut self) -> Result<(), Setback> {
+        match self.ask(&[b"TYPE", self.key]).await?.text().unwrap_or_default() {
+            b"none" => Ok(()),
+            b"string" => self.string().await,
+            b"list" => self.list().await,
+            b"set" => self.scan("SSCAN", |[member]| Some(ValuePart::Member(member))).await,
+            b"hash" => self.scan("HSCAN", |[name, value]| Some(ValuePart::Field(name, value))).await,
+            b"zset" => {
+                let scored = |[member, score]: [Vec<u8>; 2]| {
+                    Some(ValuePart::Scored(member, str::from_utf8(&score).ok()?.parse().ok()?))
+                };
+                self.scan("ZSCAN", scored).await
+            }
+            b"stream" => Box::pin(self.stream()).await,
+            other => {
+                self.omission = Some(Omission::Type(String::from_utf8_lossy(other).into_owned()));
+                Ok(())
+            }
+        }
+    }
+
+    async fn ask(&mut self, words: &[&[u8]]) -> Result<Frame, Setback> {
+        match self.link.ask(words).await? {
+            Frame::Error(line) => Err(self.link.setback(&line)),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Asks for fewer elements until the reply fits in memory.
+    async fn page(&mut self, command: impl Fn(usize) -> Vec<Vec<u8>>) -> Result<Frame, Setback> {
+        loop {
+            let words = command(self.count);
+            match self.ask(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()).await {
+                Ok(reply) if reply.dropped().is_none() => return Ok(reply),
+                // A node refuses a reply that is too long.
+                Ok(_) | Err(Setback::OfKey(_)) if self.count > 1 => self.count = 1,
+                Ok(_) => return Err(Setback::OfKey("it has an element that is larger than any setting allows".into())),
+                Err(setback) => return Err(setback),
+            }
+        }
+    }
+
+    async fn send(&mut self, parts: Vec<ValuePart>) -> Result<(), Setback> {
+        let weight: usize = parts.iter().map(ValuePart::weight).sum();
+        let fitting = PORTION_BYTES_SOFT_MAX * parts.len() / weight.max(1);
+        if parts.is_empty() {
+            return Ok(());
+        }
+        self.count = fitting.clamp(1, PORTION_PARTS_MAX.min(4 * self.count));
+        self.portions.send(parts).await.map_err(|_| Setback::OfKey("its portions were not taken".to_owned()))
+    }
+
+    fn understood<T>(&self, command: &str, parsed: Option<T>) -> Result<T, Setback> {
+        parsed.ok_or_else(|| self.link.unexpected(command, &Frame::Nil))
+    }
+
+    async fn string(&mut self) -> Result<(), Setback> {
+        let length = self.ask(&[b"STRLEN", self.key]).await?.number().unwrap_or(0_u64);
+        if length > outrigger::types::VALUE_BYTES_LIMIT as u64 {
+            self.omission = Some(Omission::HugeElement(length));
+            return Ok(());
+        }
+        let text = self.ask(&[b"GET", self.key]).await?.into_text();
+        self.send(text.map(ValuePart::Text).into_iter().collect()).await
+    }
+
+    /// Up to the length that it had at the beginning, so that writers cannot keep it from ending.
+    async fn list(&mut self) -> Result<(), Setback> {
+        let (key, mut start) = (self.key, 0);
+        let length = self.ask(&[b"LLEN", key]).await?.number().unwrap_or(0_usize);
+        while start < length {
+            let page = self.page(|count| vec![b"LRANGE".into(), key.into(), word(&start), word(&(start + count - 1))]);
+            let page = page.await?;
+            let items = self.understood("LRANGE", texts(page))?;
+            start = if items.is_empty() { length } else { start + items.len() };
+            self.send(items.into_iter().map(ValuePart::Item).collect()).await?;
+        }
+        Ok(())
+    }
+
+    async fn scan<const N: usize>(
+        &mut self,
+        command: &str,
+        part: impl Fn([Vec<u8>; N]) -> Option<ValuePart>,
+    ) -> Result<(), Setback> {
+        let (key, mut cursor) = (self.key, b"0".to_vec());
+        loop {
+            let page =
+                self.page(|count| vec![command.into(), key.into(), cursor.clone(), b"COUNT".into(), word(&count)]);
+            let page = page.await?;
+            let (next, mut items) = self.understood(command, cursor_and_texts(page))?;
+            let tuples = items.as_chunks_mut().0.iter_mut().map(|tuple| part(tuple.each_mut().map(std::mem::take)));
+            let parts: Vec<_> = self.understood(command, tuples.collect())?;
+            if self.has_expiring_field(&parts).await? {
+                self.omission = Some(Omission::ExpiringFields);
+                return Ok(());
+            }
+            self.send(parts).await?;
+            if next == b"0" {
+                return Ok(());
+            }
+            cursor = next;
+        }
+    }
+
+    async fn has_expiring_field(&mut self, parts: &[ValuePart]) -> Result<bool, Setback> {
+        if !self.server.has_expiring_fields || !matches!(parts, [ValuePart::Field(..), ..]) {
+            return Ok(false);
+        }
+        let count = word(&parts.len());
+        let mut words: Vec<&[u8]> = vec![b"HPTTL", self.key, b"FIELDS", &count];
+        words.extend(parts.iter().filter_map(|part| part.strings().next()));
+        Ok(self.ask(&words).await?.items().iter().any(|left| matches!(left, Frame::Integer(0..))))
+    }
+
+    async fn stream(&mut self) -> Result<(), Setback> {
+        let key = self.key;
+        for group in self.ask(&[b"XINFO", b"GROUPS", key]).await?.items() {
+            self.group(group).await?;
+        }
+        let info = self.ask(&[b"XINFO", b"STREAM", key]).await?;
+        let last_id = self.understood("XINFO", id_in(&info, "last-generated-id"))?;
+        let counters = info.field("entries-added").and_then(Frame::number).zip(id_in(&info, "max-deleted-entry-id"));
+        if info.field("pids-tracked").and_then(Frame::number::<u64>) > Some(0) {
+            self.omission = self.omission.take().max(Some(Omission::ProducerIds));
+        }
+        let mut from = Some(PartId::default());
+        while let Some(start) = from.filter(|start| *start <= last_id) {
+            let range = [b"XRANGE".into(), key.into(), word(&start), word(&last_id), b"COUNT".into()];
+            let page = self.page(|count| [&range[..], &[word(&count)]].concat()).await?;
+            let entries = page.into_items().and_then(|entries| entries.into_iter().map(entry).collect());
+            let entries: Vec<_> = self.understood("XRANGE", entries)?;
+            from = entries.last().and_then(after);
+            self.send(entries).await?;
+        }
+        self.send(vec![ValuePart::StreamEnd { last_id, counters }]).await
+    }
+
+    async fn group(&mut self, info: &Frame) -> Result<(), Setback> {
+        let name_in = |info: &Frame| info.field("name").and_then(Frame::text).map(<[u8]>::to_vec);
+        let (name, last_id) = self.understood("XINFO", name_in(info).zip(id_in(info, "last-delivered-id")))?;
+        let (key, entries_read) = (self.key, info.field("entries-read").and_then(Frame::number));
+        self.send(vec![ValuePart::Group { name: name.clone(), last_id, entries_read }]).await?;
+        for consumers in self.ask(&[b"XINFO", b"CONSUMERS", key, &name]).await?.items().chunks(PORTION_PARTS_MAX) {
+            let consumers = consumers.iter().map(|info| name_in(info).map(ValuePart::Consumer)).collect();
+            self.send(self.understood("XINFO", consumers)?).await?;
+        }
+        let mut from = Some(PartId::default());
+        while let Some(start) = from {
+            let now = self.ask(&[b"TIME"]).await?.millis();
+            let now = self.understood("TIME", now)?;
+            let range = [b"XPENDING".into(), key.into(), name.clone(), word(&start), b"+".into()];
+            let page = self.page(|count| [&range[..], &[word(&count)]].concat()).await?;
+            if page.items().iter().any(|entry| entry.items().get(2) == Some(&Frame::Integer(-1))) {
+                self.omission = Some(Omission::UnownedPending);
+            }
+            let entries = page.items().iter().map(|entry| pending(entry, now)).collect();
+            let entries: Vec<_> = self.understood("XPENDING", entries)?;
+            from = entries.last().and_then(after);
+            self.send(entries).await?;
+        }
+        Ok(())
+    }
+}
+
+fn texts(array: Frame) -> Option<Vec<Vec<u8>>> {
+    array.into_items()?.into_iter().map(Frame::into_text).collect()
+}
+
+/// The reply to `SCAN` and its kin. An entry of a stream has the same shape.
+pub(super) fn cursor_and_texts(reply: Frame) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
+    let [cursor, items] = <[Frame; 2]>::try_from(reply.into_items()?).ok()?;
+    cursor.into_text().zip(texts(items))
+}
+
+fn id_in(info: &Frame, name: &str) -> Option<PartId> {
+    PartId::parse(info.field(name)?.text()?)
+}
+
+fn entry(reply: Frame) -> Option<ValuePart> {
+    let (id, fields) = cursor_and_texts(reply)?;
+    Some(ValuePart::Entry(PartId::parse(&id)?, fields))
+}
+
+fn pending(reply: &Frame, now: i64) -> Option<ValuePart> {
+    let [id, consumer, idle, deliveries, ..] = reply.items() else { return None };
+    Some(ValuePart::Pending {
+        id: PartId::parse(id.text()?)?,
+        consumer: consumer.text()?.to_vec(),
+        delivered_at: now.saturating_sub(idle.number()?),
+        deliveries: deliveries.number()?,
+    })
+}
+
+/// The id that follows that of an entry.
+fn after(part: &ValuePart) -> Option<PartId> {
+    let (ValuePart::Entry(id, _) | ValuePart::Pending { id, .. }) = part else { return None };
+    id.1.checked_add(1).map(|sequence| PartId(id.0, sequence)).or_else(|| Some(PartId(id.0.checked_add(1)?, 0)))
+}

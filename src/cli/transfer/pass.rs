@@ -1,0 +1,143 @@
+//! One pass over all keys of a server: `SCAN`, and workers that take its pages in batches.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use futures_util::future::try_join_all;
+use tokio::sync::Mutex;
+
+use super::checkpoint::Checkpoints;
+use super::link::Link;
+use super::pages::cursor_and_texts;
+use super::server::OWN_PREFIX;
+use super::wire::{Frame, word};
+use super::worker::{Ends, Worker};
+use super::writer::{BATCH_KEYS_MAX, WORKERS};
+use crate::cli::failure::Failure;
+
+/// A page may have a few keys more than were asked for, and should still be one batch.
+const SCAN_COUNT: usize = BATCH_KEYS_MAX - 12;
+
+/// What a pass does with each key.
+#[derive(Clone, Copy)]
+pub(super) enum Task<'a> {
+    Copy,
+    /// Copies it if it differs.
+    Reconcile,
+    /// Copies it if it differs, and lists it if it differs still.
+    Verify,
+    /// For a key of the target that the source does not have. It is deleted, unless its database is `kept`. Then it may be listed.
+    Sweep {
+        kept: &'a BTreeSet<u64>,
+        lists: bool,
+    },
+}
+
+struct KeyBatch {
+    database: u64,
+    /// The cursor that its page was asked with.
+    position: u64,
+    keys: Vec<Vec<u8>>,
+}
+
+struct Scanner<'a> {
+    link: Link<'a>,
+    /// Those with pages left, and their cursors.
+    databases: VecDeque<(u64, u64)>,
+    page: KeyBatch,
+}
+
+impl Scanner<'_> {
+    async fn next(&mut self) -> Result<Option<KeyBatch>, Failure> {
+        while self.page.keys.is_empty() {
+            let Some((database, position)) = self.databases.pop_front() else { return Ok(None) };
+            self.link.database = database;
+            let reply = self.link.ask(&[b"SCAN", &word(&position), b"COUNT", &word(&SCAN_COUNT)]).await?;
+            if let Some(line) = reply.error() {
+                return Err(self.link.setback(line).into_failure());
+            }
+            let page = cursor_and_texts(reply).and_then(|(next, keys)| Frame::Text(next).number().zip(Some(keys)));
+            let (next, mut keys): (u64, _) =
+                page.ok_or_else(|| self.link.unexpected("SCAN", &Frame::Nil).into_failure())?;
+            if next != 0 {
+                self.databases.push_front((database, next));
+            }
+            keys.retain(|key| !key.starts_with(OWN_PREFIX.as_bytes()));
+            self.page = KeyBatch { database, position, keys };
+        }
+        let keys = self.page.keys.split_off(self.page.keys.len().saturating_sub(BATCH_KEYS_MAX));
+        Ok(Some(KeyBatch { keys, ..self.page }))
+    }
+}
+
+pub(super) async fn run(ends: &Ends, task: Task<'_>, checkpoints: Option<&Checkpoints<'_>>) -> Result<(), Failure> {
+    let server = if matches!(task, Task::Sweep { .. }) { &ends.to.server } else { &ends.source };
+    let mut databases = VecDeque::new();
+    for database in server.key_counts().await?.into_keys() {
+        let is_idle = matches!(task, Task::Sweep { kept, lists: false } if kept.contains(&database));
+        if ends.moves(database) && !is_idle && ends.source.has_database(database) {
+            databases.push_back((database, checkpoints.map_or(0, |checkpoints| checkpoints.position(database))));
+        }
+    }
+    let page = KeyBatch { database: 0, position: 0, keys: Vec::new() };
+    let scanner = &Mutex::new(Scanner { link: server.listing_link(), databases, page });
+    try_join_all((0..WORKERS).map(|_| Box::pin(work(ends, scanner, task, checkpoints)))).await.map(drop)
+}
+
+async fn work(
+    ends: &Ends,
+    scanner: &Mutex<Scanner<'_>>,
+    task: Task<'_>,
+    checkpoints: Option<&Checkpoints<'_>>,
+) -> Result<(), Failure> {
+    let mut worker = Worker::new(ends);
+    loop {
+        let next = scanner.lock().await.next().await?;
+        let Some(KeyBatch { database, position, keys }) = next else { return Ok(()) };
+        let noted = checkpoints.map(|checkpoints| (checkpoints, checkpoints.begin(database, position)));
+        worker.select(database);
+        Box::pin(carry_out(ends, &mut worker, task, database, keys)).await?;
+        if let Some((checkpoints, batch)) = noted {
+            checkpoints.end(batch, &mut worker.writer.link).await?;
+        }
+    }
+}
+
+async fn carry_out(
+    ends: &Ends,
+    worker: &mut Worker<'_>,
+    task: Task<'_>,
+    database: u64,
+    keys: Vec<Vec<u8>>,
+) -> Result<(), Failure> {
+    let (tally, count) = (&ends.to.tally, keys.len());
+    match task {
+        Task::Copy => worker.copy(keys).await?,
+        Task::Reconcile => {
+            let differing = worker.differing(keys).await?;
+            worker.copy(differing).await?;
+            tally.compared.add(count);
+        }
+        Task::Verify => {
+            let mut differing = worker.differing(keys).await?;
+            worker.copy(differing.clone()).await?;
+            differing.retain(|key| !tally.has_problem(database, key));
+            tally.repaired.add(differing.len());
+            for key in worker.differing(differing).await? {
+                tally.problem(database, &key, "it differs, though it was just copied; is either side still written?");
+            }
+            tally.compared.add(count);
+        }
+        Task::Sweep { kept, .. } => {
+            let extra = worker.only_on_target(keys).await?;
+            if kept.contains(&database) {
+                extra
+                    .iter()
+                    .for_each(|key| tally.problem(database, key, "only the target has it; --delete removes it"));
+            } else {
+                // By a copy, as the source may have it again by now.
+                worker.copy(extra).await?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! A key on its way, with a value that has been looked through once.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use outrigger::collections::rdb::file::{
+    DecodeError, DecodedObject, ObjectForm, Omission, RdbReader, ValuePart, read_dump,
+};
+use tokio::sync::mpsc::Sender;
+
+use super::fetch::DUMPS_BYTES_MAX;
+use super::link::Setback;
+use super::pages::{PORTION_BYTES_SOFT_MAX, PORTION_PARTS_MAX};
+
+pub(super) type PartSink<'a> = &'a mut dyn FnMut(ValuePart) -> ControlFlow<()>;
+
+/// A value in Redis' encoding, which can be read again and again.
+#[derive(Clone)]
+pub(super) enum Encoded {
+    Dump(Arc<Vec<u8>>),
+    InFile { file: Arc<File>, offset: u64, form: ObjectForm },
+}
+
+pub(super) enum Payload {
+    /// It goes by `SET`, which spares the target a checksum and a copy.
+    Text(Vec<u8>),
+    /// It goes by `RESTORE`.
+    Whole(Arc<Vec<u8>>),
+    /// It goes in portions.
+    Large(Encoded),
+}
+
+pub(super) struct Record {
+    pub(super) key: Vec<u8>,
+    /// In Unix milliseconds.
+    pub(super) expires_at: Option<i64>,
+    pub(super) payload: Payload,
+    /// Of all its elements, and of the longest.
+    pub(super) bytes: usize,
+    pub(super) longest: usize,
+    pub(super) omission: Option<Omission>,
+}
+
+impl Record {
+    /// `read` goes through the value, and keeps a dump of up to the length that it is given. `again` is where a longer one is found.
+    pub(super) fn new(
+        key: Vec<u8>,
+        expires_at: Option<i64>,
+        read: impl FnOnce(usize, PartSink<'_>) -> Result<DecodedObject, DecodeError>,
+        again: Encoded,
+    ) -> Result<Self, DecodeError> {
+        let (mut text, mut bytes, mut longest) = (None, 0, 0);
+        let DecodedObject { omission, dump } = read(DUMPS_BYTES_MAX, &mut |part| {
+            part.strings().for_each(|string| (bytes, longest) = (bytes + string.len(), longest.max(string.len())));
+            if let ValuePart::Text(whole) = part {
+                text = Some(whole);
+            }
+            ControlFlow::Continue(())
+        })?;
+        let payload = match (text, dump) {
+            _ if bytes > DUMPS_BYTES_MAX => Payload::Large(again),
+            (Some(text), _) => Payload::Text(text),
+            (None, Some(dump)) => Payload::Whole(Arc::new(dump)),
+            (None, None) => Payload::Large(again),
+        };
+        Ok(Self { key, expires_at, payload, bytes, longest, omission })
+    }
+
+    /// About the memory that it takes.
+    pub(super) fn weight(&self) -> usize {
+        self.key.len()
+            + match &self.payload {
+                Payload::Text(text) => text.len(),
+                Payload::Whole(dump) | Payload::Large(Encoded::Dump(dump)) => dump.len(),
+                Payload::Large(Encoded::InFile { .. }) => 0,
+            }
+    }
+}
+
+impl Encoded {
+    /// Sends a stream's groups first, then its entries, then its end.
+    pub(super) async fn read(self, portions: Sender<Vec<ValuePart>>) -> Result<(), Setback> {
+        let read = tokio::task::spawn_blocking(move || self.send(&portions)).await;
+        let read = read.map_err(|why| why.to_string()).and_then(|read| read.map_err(|why| why.to_string()));
+        read.map_err(|why| Setback::OfKey(format!("its value cannot be read: {why}")))
+    }
+
+    fn send(&self, portions: &Sender<Vec<ValuePart>>) -> Result<(), DecodeError> {
+        let (mut portion, mut weight) = (Vec::new(), 0);
+        let mut add = |part: ValuePart| {
+            weight += part.weight();
+            portion.push(part);
+            if weight < PORTION_BYTES_SOFT_MAX && portion.len() < PORTION_PARTS_MAX {
+                return ControlFlow::Continue(());
+            }
+            weight = 0;
+            portions.blocking_send(std::mem::take(&mut portion)).map_or(ControlFlow::Break(()), ControlFlow::Continue)
+        };
+        // The groups lie behind the entries. A value of another type ends this first reading with its first part.
+        let groups = self.decode(&mut |part| match part {
+            ValuePart::Entry(..) | ValuePart::StreamEnd { .. } => ControlFlow::Continue(()),
+            part if part.is_of_group() => add(part),
+            _ => ControlFlow::Break(()),
+        });
+        match groups {
+            Ok(()) | Err(DecodeError::Abandoned) if !portions.is_closed() => {}
+            other => return other,
+        }
+        self.decode(&mut |part| if part.is_of_group() { ControlFlow::Continue(()) } else { add(part) })?;
+        if portion.is_empty() { Ok(()) } else { portions.blocking_send(portion).map_err(|_| DecodeError::Abandoned) }
+    }
+
+    fn decode(&self, sink: PartSink<'_>) -> Result<(), DecodeError> {
+        match self {
+            Self::Dump(dump) => read_dump(dump, 0, sink).map(drop),
+            Self::InFile { file, offset, form } => {
+                RdbReader::new(FileFrom::buffered(file, *offset)).read_object(*form, 0, sink).map(drop)
+            }
+        }
+    }
+}
+
+/// Reads a file from an offset on, beside others who read it.
+pub(super) struct FileFrom<'a>(&'a File, u64);
+
+impl<'a> FileFrom<'a> {
+    pub(super) fn buffered(file: &'a File, offset: u64) -> BufReader<Self> {
+        BufReader::with_capacity(256 * 1024, Self(file, offset))
+    }
+}
+
+impl Read for FileFrom<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read_at(buffer, self.1).inspect(|count| self.1 += *count as u64)
+    }
+}

@@ -1,0 +1,123 @@
+//! One end of a transfer, a Redis or a node: what it can do, and what it tells of itself.
+
+use std::collections::BTreeMap;
+
+use outrigger::clock::OsClock;
+
+use super::address::Address;
+use super::link::{Link, Setback};
+use super::wire::{Frame, Pipeline};
+use crate::cli::failure::Failure;
+
+/// Keys that a transfer keeps for itself while it runs. They are neither copied nor compared.
+pub(super) const OWN_PREFIX: &str = "outrigger-transfer:";
+pub(super) const NODE_DATABASES: u64 = 16;
+
+/// The lines of `INFO`.
+pub(super) struct Info(BTreeMap<String, String>);
+
+impl Info {
+    fn of(reply: &Frame) -> Option<Self> {
+        let text = String::from_utf8_lossy(reply.text()?);
+        let pairs = text.lines().filter_map(|line| line.split_once(':'));
+        Some(Self(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
+    }
+
+    /// Empty where the server does not tell.
+    pub(super) async fn ask(link: &mut Link<'_>, section: &str) -> Result<Self, Failure> {
+        Ok(Self::of(&link.ask(&[b"INFO", section.as_bytes()]).await?).unwrap_or(Self(BTreeMap::new())))
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// The number that a line such as `db0:keys=3,expires=0` begins with.
+    pub(super) fn first_number(&self, name: &str) -> Option<u64> {
+        self.get(name)?.split(['=', ',']).nth(1)?.parse().ok()
+    }
+}
+
+pub(super) struct Server {
+    pub(super) address: Address,
+    pub(super) is_node: bool,
+    pub(super) is_in_cluster: bool,
+    /// It has `PEXPIRETIME` and the counters of streams.
+    pub(super) is_version_7: bool,
+    pub(super) has_expiring_fields: bool,
+    /// The same for as long as its cursors stay good.
+    pub(super) identity: Option<String>,
+    pub(super) databases: Option<u64>,
+    pub(super) element_bytes_max: Option<usize>,
+    /// By how much its clock is ahead of this machine's.
+    pub(super) lead_millis: i64,
+}
+
+impl Server {
+    /// Fails at once if the server is out of reach.
+    pub(super) async fn open(address: Address) -> Result<Self, Failure> {
+        let mut questions = Pipeline::of(&[b"INFO", b"server"]);
+        questions.push(&[b"INFO", b"cluster"]);
+        questions.push(&[b"CONFIG", b"GET", b"databases"]);
+        questions.push(&[b"CONFIG", b"GET", b"proto-max-bulk-len"]);
+        questions.push(&[b"HPTTL", OWN_PREFIX.as_bytes(), b"FIELDS", b"1", b"-"]);
+        questions.push(&[b"TIME"]);
+        let mut link = Link::new(&address);
+        let replies = Box::pin(link.exchange(&questions, 1024 * 1024)).await.map_err(Setback::into_failure)?;
+        let [server, cluster, databases, bulk, field_times, time] = &*replies else {
+            return Err(link.unexpected("INFO", &Frame::Nil).into_failure());
+        };
+        let server = Info::of(server).ok_or_else(|| link.unexpected("INFO", server).into_failure())?;
+        let millis = time.millis().ok_or_else(|| link.unexpected("TIME", time).into_failure())?;
+        drop(link);
+        let cluster = Info::of(cluster).unwrap_or(Info(BTreeMap::new()));
+        let is_node = server.get("outrigger_version").is_some();
+        let major = server.get("redis_version").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+        let shard = address.login.first().filter(|_| address.login.len() > 1).map(|user| user.escape_ascii());
+        let of_node = cluster.get("outrigger_cluster").zip(shard).map(|(name, shard)| format!("{name} {shard}"));
+        Ok(Self {
+            is_node,
+            is_in_cluster: cluster.get("cluster_enabled") == Some("1"),
+            is_version_7: major >= Some(7),
+            has_expiring_fields: field_times.error().is_none(),
+            identity: server.get("run_id").map(str::to_owned).or(of_node),
+            databases: databases.field("databases").and_then(Frame::number).or(is_node.then_some(NODE_DATABASES)),
+            element_bytes_max: bulk.field("proto-max-bulk-len").and_then(Frame::number),
+            lead_millis: millis - local_millis(),
+            address,
+        })
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.address.name
+    }
+
+    pub(super) fn link(&self) -> Link<'_> {
+        Link::new(&self.address)
+    }
+
+    /// For `SCAN` and `INFO keyspace`. On a node they bring its copy up to date, which plain reads then find.
+    pub(super) fn listing_link(&self) -> Link<'_> {
+        let mut link = self.link();
+        link.reads_quorum = self.is_node;
+        link
+    }
+
+    pub(super) fn has_database(&self, database: u64) -> bool {
+        self.databases.is_none_or(|count| database < count)
+    }
+
+    /// How many keys each database has that has any.
+    pub(super) async fn key_counts(&self) -> Result<BTreeMap<u64, u64>, Failure> {
+        let mut link = self.listing_link();
+        let reply = link.ask(&[b"INFO", b"keyspace"]).await?;
+        let info = Info::of(&reply).ok_or_else(|| link.unexpected("INFO keyspace", &reply).into_failure())?;
+        let counts =
+            info.0.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok().zip(info.first_number(name)));
+        Ok(counts.filter(|(_, keys)| *keys > 0).collect())
+    }
+}
+
+pub(super) fn local_millis() -> i64 {
+    OsClock::shared().now().wall / 1_000_000
+}

@@ -1,0 +1,154 @@
+//! One value of any size, written in portions by the commands of its type.
+//!
+//! It grows under a name of its own, and takes the key's place by `RENAME`, so nobody sees a part of it. That name expires soon after
+//! the last portion, so a transfer that is killed leaves nothing for long.
+
+use outrigger::collections::rdb::file::{PartId, ValuePart};
+
+use super::link::{Link, Setback};
+use super::server::{OWN_PREFIX, Server};
+use super::wire::{Frame, Pipeline, word};
+use crate::cli::failure::Failure;
+
+const LIFE_MILLIS: &[u8] = b"600000";
+
+pub(super) struct Staging {
+    /// A new one for each attempt: a portion whose outcome is unknown may yet arrive.
+    name: Vec<u8>,
+    pub(super) is_begun: bool,
+    stream: StreamBuilder,
+}
+
+impl Staging {
+    pub(super) fn new(server: &Server) -> Self {
+        let name = format!("{OWN_PREFIX}{:016x}", rand::random::<u64>()).into_bytes();
+        let stream = StreamBuilder { has_counters: server.is_version_7, ..StreamBuilder::default() };
+        Self { name, is_begun: false, stream }
+    }
+
+    pub(super) async fn add(&mut self, link: &mut Link<'_>, parts: &[ValuePart]) -> Result<(), Setback> {
+        let mut commands = Pipeline::of(&[b"MULTI"]);
+        commands.push(&[b"EXISTS", &self.name]);
+        self.commands(parts, &mut commands);
+        commands.push(&[b"PEXPIRE", &self.name, LIFE_MILLIS]);
+        commands.push(&[b"EXEC"]);
+        let was_begun = std::mem::replace(&mut self.is_begun, true);
+        match link.transact(&commands).await?.items() {
+            [Frame::Integer(found), ..] if *found == i64::from(was_begun) => Ok(()),
+            _ => Err(Setback::Passing(format!("{} has lost the portions of a large value", link.address.name))),
+        }
+    }
+
+    /// The parts of a portion are of one value.
+    fn commands(&mut self, parts: &[ValuePart], out: &mut Pipeline) {
+        let command: &[u8] = match parts.first() {
+            Some(ValuePart::Text(_)) => b"SET",
+            Some(ValuePart::Item(_)) => b"RPUSH",
+            Some(ValuePart::Member(_)) => b"SADD",
+            Some(ValuePart::Field(..)) => b"HSET",
+            Some(ValuePart::Scored(..)) => b"ZADD",
+            _ => return parts.iter().for_each(|part| self.stream.add(&self.name, part, out)),
+        };
+        // The shortest text that reads as the same number.
+        let score =
+            |part: &ValuePart| if let ValuePart::Scored(_, score) = part { Some(format!("{score:e}")) } else { None };
+        let scores: Vec<_> = parts.iter().map(score).collect();
+        let mut words = vec![command, &self.name];
+        for (part, score) in parts.iter().zip(&scores) {
+            words.extend(score.iter().map(String::as_bytes).chain(part.strings()));
+        }
+        out.push(&words);
+    }
+
+    pub(super) async fn commit(&self, link: &mut Link<'_>, key: &[u8], expires_at: Option<i64>) -> Result<(), Setback> {
+        let mut commands = Pipeline::of(&[b"MULTI"]);
+        commands.push(&[b"RENAME", &self.name, key]);
+        match expires_at {
+            Some(millis) => commands.push(&[b"PEXPIREAT", key, &word(&millis)]),
+            None => commands.push(&[b"PERSIST", key]),
+        }
+        commands.push(&[b"EXEC"]);
+        match link.transact(&commands).await? {
+            Frame::Array(_) => Ok(()),
+            other => Err(link.unexpected("EXEC", &other)),
+        }
+    }
+
+    pub(super) async fn discard(&self, link: &mut Link<'_>) -> Result<(), Failure> {
+        if self.is_begun {
+            link.ask(&[b"UNLINK", &self.name]).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The commands that make a stream of its groups, its entries and its end, in that order.
+///
+/// An entry may be pending though it was trimmed away, but `XCLAIM` takes only those that are there. So each pending entry is claimed on a
+/// *placeholder* with its id. Before the next group and before the real entries, the stream is emptied and its last id set back.
+#[derive(Default)]
+struct StreamBuilder {
+    has_counters: bool,
+    is_made: bool,
+    has_placeholder: bool,
+    entries: u64,
+    /// Each with its last id, and how many entries it has read.
+    groups: Vec<(Vec<u8>, PartId, Option<u64>)>,
+}
+
+impl StreamBuilder {
+    fn add(&mut self, key: &[u8], part: &ValuePart, out: &mut Pipeline) {
+        if !std::mem::replace(&mut self.is_made, true) {
+            self.placeholder(key, b"0-1", out);
+        }
+        if !matches!(part, ValuePart::Pending { .. }) && std::mem::take(&mut self.has_placeholder) {
+            out.push(&[b"XTRIM", key, b"MAXLEN", b"0"]);
+            out.push(&[b"XSETID", key, b"0-0"]);
+        }
+        match part {
+            ValuePart::Group { name, last_id, entries_read } => {
+                out.push(&[b"XGROUP", b"CREATE", key, name, &word(last_id)]);
+                self.groups.push((name.clone(), *last_id, *entries_read));
+            }
+            ValuePart::Consumer(name) => out.push(&[b"XGROUP", b"CREATECONSUMER", key, self.group(), name]),
+            ValuePart::Pending { id, consumer, delivered_at, deliveries } => {
+                let (id, time, count) = (word(id), word(delivered_at), word(deliveries));
+                self.placeholder(key, &id, out);
+                let options: [&[u8]; 6] = [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"];
+                out.push(&[[b"XCLAIM", key, self.group(), consumer, b"0", &id], options].concat());
+            }
+            ValuePart::Entry(id, _) => {
+                let id = word(id);
+                out.push(&[&b"XADD"[..], key, &id].into_iter().chain(part.strings()).collect::<Vec<_>>());
+                self.entries += 1;
+            }
+            ValuePart::StreamEnd { last_id, counters } => self.end(key, *last_id, *counters, out),
+            _ => {}
+        }
+    }
+
+    fn group(&self) -> &[u8] {
+        self.groups.last().map(|(name, ..)| name.as_slice()).unwrap_or_default()
+    }
+
+    fn placeholder(&mut self, key: &[u8], id: &[u8], out: &mut Pipeline) {
+        out.push(&[b"XADD", key, b"MAXLEN", b"1", id, b"-", b"-"]);
+        self.has_placeholder = true;
+    }
+
+    fn end(&self, key: &[u8], last_id: PartId, counters: Option<(u64, PartId)>, out: &mut Pipeline) {
+        if !self.has_counters {
+            return out.push(&[b"XSETID", key, &word(&last_id)]);
+        }
+        let (added, deleted) = counters.unwrap_or((self.entries, PartId::default()));
+        // One that was written while it was read may have more entries than it had counted.
+        let added = word(&added.max(self.entries));
+        out.push(&[b"XSETID", key, &word(&last_id), b"ENTRIESADDED", &added, b"MAXDELETEDID", &word(&deleted)]);
+        // Only now, as newer servers let no group have read more than was added.
+        for (name, last_id, entries_read) in &self.groups {
+            if let Some(read) = entries_read {
+                out.push(&[b"XGROUP", b"SETID", key, name, &word(last_id), b"ENTRIESREAD", &word(read)]);
+            }
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! What has been done, and every key that has not arrived.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+
+use outrigger::collections::rdb::file::Omission;
+use serde_json::json;
+
+use crate::cli::escape::json_line;
+use crate::cli::failure::complain;
+use crate::cli::output;
+
+/// So many problems are remembered. One beyond them may be listed and counted again.
+const REMEMBERED_MAX: usize = 1024 * 1024;
+const SHOWN_KEY_BYTES_MAX: usize = 256;
+
+#[derive(Default)]
+pub(super) struct Counter(Cell<u64>);
+
+impl Counter {
+    pub(super) fn add(&self, count: usize) {
+        self.0.set(self.0.get() + count as u64);
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        self.0.get()
+    }
+
+    pub(super) fn reset(&self) {
+        self.0.set(0);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Tally {
+    is_json: bool,
+    /// Or found to fit.
+    pub(super) copied: Counter,
+    pub(super) bytes: Counter,
+    /// Of large values.
+    pub(super) portions: Counter,
+    pub(super) deleted: Counter,
+    /// Keys of a file whose time was over.
+    pub(super) expired: Counter,
+    /// Keys that a check has found on both sides.
+    pub(super) existing: Counter,
+    pub(super) compared: Counter,
+    /// Keys that the last comparison has copied again.
+    pub(super) repaired: Counter,
+    /// Keys with a problem.
+    pub(super) problems: Counter,
+    counted: RefCell<HashSet<u64>>,
+    shown: RefCell<HashSet<u64>>,
+}
+
+impl Tally {
+    pub(super) fn new(is_json: bool) -> Self {
+        Self { is_json, ..Self::default() }
+    }
+
+    /// Lists a key that is not on the target as it is on the source.
+    pub(super) fn problem(&self, database: u64, key: &[u8], why: &str) {
+        self.problems.add(is_new(&self.counted, (database, key)).into());
+        if !is_new(&self.shown, (database, key, why)) {
+            return;
+        }
+        let line = if self.is_json {
+            json_line(&json!({ "database": database, "key": String::from_utf8_lossy(key), "problem": why }))
+        } else {
+            format!("{}: {}", named(database, key), crate::cli::escape::one_line(why))
+        };
+        // A reader that has left must not end the transfer as if all were done.
+        let _ = output::print_line(&line);
+    }
+
+    pub(super) fn has_problem(&self, database: u64, key: &[u8]) -> bool {
+        self.counted.borrow().contains(&hash_of((database, key)))
+    }
+
+    /// Says something once that does not make the transfer fail.
+    pub(super) fn remark(&self, text: &str) {
+        if is_new(&self.shown, text) {
+            complain(text);
+        }
+    }
+
+    /// An error if the key is to be left out for that.
+    pub(super) fn weigh(&self, database: u64, key: &[u8], omission: Option<&Omission>) -> Result<(), String> {
+        let lost = match omission {
+            None => return Ok(()),
+            Some(Omission::ProducerIds) => "the ids by which it knows repeated messages (XADD IDMP)",
+            Some(Omission::KeyMetadata) => "what modules have attached to it",
+            Some(omission) => return Err(reason(omission)),
+        };
+        self.remark(&format!("{} goes without {lost}", named(database, key)));
+        Ok(())
+    }
+
+    /// A comparison of all keys finds again what is still wrong.
+    pub(super) fn begin_comparison(&self) {
+        self.counted.borrow_mut().clear();
+        [&self.problems, &self.compared].into_iter().for_each(Counter::reset);
+    }
+}
+
+fn reason(omission: &Omission) -> String {
+    match omission {
+        Omission::ExpiringFields => {
+            "fields of this hash expire, and Outrigger has times to live for whole keys only; HPERSIST them".to_owned()
+        }
+        Omission::Type(name) => format!("Outrigger does not have the type {name}"),
+        Omission::HugeElement(bytes) => format!("it has an element of {bytes} bytes, more than any setting allows"),
+        Omission::UnownedPending => "it has pending entries without a consumer (XNACK); XCLAIM or XACK them".to_owned(),
+        Omission::ManyPending(max) => format!("a group has more than {max} pending entries; read it from a server"),
+        Omission::ProducerIds | Omission::KeyMetadata => String::new(),
+    }
+}
+
+fn named(database: u64, key: &[u8]) -> String {
+    let (shown, rest) = key.split_at(key.len().min(SHOWN_KEY_BYTES_MAX));
+    format!("database {database}, key \"{}{}\"", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
+}
+
+pub(super) fn hash_of(what: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    what.hash(&mut hasher);
+    hasher.finish()
+}
+
+fn is_new(known: &RefCell<HashSet<u64>>, what: impl Hash) -> bool {
+    let (mut known, hash) = (known.borrow_mut(), hash_of(what));
+    if known.len() < REMEMBERED_MAX { known.insert(hash) } else { !known.contains(&hash) }
+}

@@ -1,0 +1,214 @@
+//! The client's side of RESP2: pipelines out, replies of a bounded size in.
+
+use std::io::{self, Write as _};
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, ReadHalf, WriteHalf};
+
+use super::address::Duplex;
+
+const BUFFER_BYTES: usize = 64 * 1024;
+const LINE_BYTES_MAX: u64 = 64 * 1024;
+const DEPTH_MAX: usize = 8;
+/// The most that the replies to one pipeline have together.
+const FRAMES_MAX: usize = 8 * 1024 * 1024;
+/// A string up to this length is always kept, so that cursors and names outlast a neighbour that took all room.
+const SHORT_BYTES_MAX: usize = 32;
+
+/// Commands that are sent together.
+#[derive(Default)]
+pub(super) struct Pipeline {
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+}
+
+impl Pipeline {
+    pub(super) fn of(words: &[&[u8]]) -> Self {
+        let mut pipeline = Self::default();
+        pipeline.push(words);
+        pipeline
+    }
+
+    pub(super) fn push(&mut self, words: &[&[u8]]) {
+        // Writing into memory cannot fail.
+        let _ = write!(self.bytes, "*{}\r\n", words.len());
+        for word in words {
+            let _ = write!(self.bytes, "${}\r\n", word.len());
+            self.bytes.extend_from_slice(word);
+            self.bytes.extend_from_slice(b"\r\n");
+        }
+        self.ends.push(self.bytes.len());
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// The commands at these places.
+    pub(super) fn only(&self, places: &[usize]) -> Self {
+        let mut only = Self::default();
+        for &place in places {
+            let start = place.checked_sub(1).and_then(|before| self.ends.get(before)).copied().unwrap_or(0);
+            let command = self.ends.get(place).and_then(|end| self.bytes.get(start..*end));
+            only.bytes.extend_from_slice(command.unwrap_or_default());
+            only.ends.push(only.bytes.len());
+        }
+        only
+    }
+}
+
+/// A number as an argument.
+pub(super) fn word(number: &impl ToString) -> Vec<u8> {
+    number.to_string().into_bytes()
+}
+
+#[derive(Debug, PartialEq, Eq, Default)]
+pub(super) enum Frame {
+    #[default]
+    Nil,
+    /// A simple or a bulk string.
+    Text(Vec<u8>),
+    /// A string of so many bytes, for which there was no room.
+    Dropped(usize),
+    Integer(i64),
+    Error(String),
+    Array(Vec<Frame>),
+}
+
+impl Frame {
+    pub(super) fn text(&self) -> Option<&[u8]> {
+        if let Self::Text(text) = self { Some(text) } else { None }
+    }
+
+    pub(super) fn into_text(self) -> Option<Vec<u8>> {
+        if let Self::Text(text) = self { Some(text) } else { None }
+    }
+
+    pub(super) fn error(&self) -> Option<&str> {
+        if let Self::Error(line) = self { Some(line) } else { None }
+    }
+
+    /// An integer, or a number in a string.
+    pub(super) fn number<T: std::str::FromStr + TryFrom<i64>>(&self) -> Option<T> {
+        match self {
+            Self::Integer(number) => T::try_from(*number).ok(),
+            other => str::from_utf8(other.text()?).ok()?.parse().ok(),
+        }
+    }
+
+    pub(super) fn items(&self) -> &[Self] {
+        if let Self::Array(items) = self { items } else { &[] }
+    }
+
+    pub(super) fn into_items(self) -> Option<Vec<Self>> {
+        if let Self::Array(items) = self { Some(items) } else { None }
+    }
+
+    /// Of an array of names and values.
+    pub(super) fn field(&self, name: &str) -> Option<&Self> {
+        let mut pairs = self.items().as_chunks().0.iter();
+        pairs.find_map(|[found, value]| (found.text() == Some(name.as_bytes())).then_some(value))
+    }
+
+    /// The answer of `TIME`, in Unix milliseconds.
+    pub(super) fn millis(&self) -> Option<i64> {
+        let [seconds, micros] = self.items() else { return None };
+        Some(seconds.number::<i64>()?.saturating_mul(1000).saturating_add(micros.number::<i64>()? / 1000))
+    }
+
+    /// The length of the longest string in it that was dropped.
+    pub(super) fn dropped(&self) -> Option<usize> {
+        if let Self::Dropped(bytes) = self { Some(*bytes) } else { self.items().iter().filter_map(Self::dropped).max() }
+    }
+}
+
+pub(super) struct Wire {
+    pub(super) replies: FrameReader,
+    pub(super) commands: PipelineWriter,
+}
+
+impl Wire {
+    pub(super) fn new(stream: Box<dyn Duplex>) -> Self {
+        let (reader, writer) = tokio::io::split(stream);
+        let reader = BufReader::with_capacity(BUFFER_BYTES, reader);
+        Self { replies: FrameReader { reader, line: Vec::new() }, commands: PipelineWriter(writer) }
+    }
+
+    /// Reads while it writes, so that neither side waits for the other's buffer.
+    pub(super) async fn exchange(&mut self, pipeline: &Pipeline, bytes_max: usize) -> io::Result<Vec<Frame>> {
+        let both = tokio::try_join!(self.commands.send(pipeline), self.replies.read(pipeline.len(), bytes_max));
+        both.map(|((), frames)| frames)
+    }
+}
+
+pub(super) struct PipelineWriter(WriteHalf<Box<dyn Duplex>>);
+
+impl PipelineWriter {
+    pub(super) async fn send(&mut self, pipeline: &Pipeline) -> io::Result<()> {
+        self.0.write_all(&pipeline.bytes).await?;
+        self.0.flush().await
+    }
+}
+
+pub(super) struct FrameReader {
+    reader: BufReader<ReadHalf<Box<dyn Duplex>>>,
+    line: Vec<u8>,
+}
+
+impl FrameReader {
+    /// So many replies. Strings that would take more than `bytes_max` together are dropped.
+    pub(super) async fn read(&mut self, count: usize, mut bytes_max: usize) -> io::Result<Vec<Frame>> {
+        // The arrays around `items`, each with the length that it is to have.
+        let (mut outer, mut items, mut wanted) = (Vec::new(), Vec::with_capacity(count), count);
+        for _ in 0..FRAMES_MAX {
+            while items.len() == wanted {
+                let Some((around, length)) = outer.pop() else { return Ok(items) };
+                let array = std::mem::replace(&mut items, around);
+                items.push(Frame::Array(array));
+                wanted = length;
+            }
+            let (kind, rest) = self.next_line().await?;
+            let number = str::from_utf8(rest).ok().and_then(|text| text.parse::<i64>().ok());
+            let frame = match (kind, number, number.and_then(|number| usize::try_from(number).ok())) {
+                (b'+', ..) => Frame::Text(rest.to_vec()),
+                (b'-', ..) => Frame::Error(String::from_utf8_lossy(rest).into_owned()),
+                (b':', Some(number), _) => Frame::Integer(number),
+                (b'$' | b'*', Some(-1), _) => Frame::Nil,
+                (b'$', _, Some(length)) => self.bulk(length, &mut bytes_max).await?,
+                (b'*', _, Some(length)) if outer.len() < DEPTH_MAX => {
+                    outer.push((std::mem::take(&mut items), std::mem::replace(&mut wanted, length)));
+                    continue;
+                }
+                _ => return Err(not_resp()),
+            };
+            items.push(frame);
+        }
+        Err(io::Error::new(io::ErrorKind::InvalidData, format!("a reply has more than {FRAMES_MAX} elements")))
+    }
+
+    async fn next_line(&mut self) -> io::Result<(u8, &[u8])> {
+        self.line.clear();
+        (&mut self.reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line).await?;
+        match &*self.line {
+            [kind, rest @ .., b'\r', b'\n'] => Ok((*kind, rest)),
+            [.., b'\n'] => Err(not_resp()),
+            _ => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection")),
+        }
+    }
+
+    async fn bulk(&mut self, length: usize, room: &mut usize) -> io::Result<Frame> {
+        let frame = if length <= SHORT_BYTES_MAX.max(*room) {
+            *room = room.saturating_sub(length);
+            let mut bytes = vec![0; length];
+            self.reader.read_exact(&mut bytes).await?;
+            Frame::Text(bytes)
+        } else {
+            tokio::io::copy_buf(&mut (&mut self.reader).take(length as u64), &mut tokio::io::sink()).await?;
+            Frame::Dropped(length)
+        };
+        if self.reader.read_u16().await?.to_be_bytes() == *b"\r\n" { Ok(frame) } else { Err(not_resp()) }
+    }
+}
+
+fn not_resp() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "it does not answer in the Redis protocol")
+}

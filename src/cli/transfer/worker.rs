@@ -1,0 +1,155 @@
+//! A connection to each end, and what is done with a batch of keys.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use outrigger::clock::Clock;
+use outrigger::collections::rdb::file::read_dump;
+
+use super::backlog::Backlog;
+use super::fetch::{Fetched, Fetcher};
+use super::link::Link;
+use super::record::{Encoded, PartSink, Record};
+use super::server::Server;
+use super::wire::{Frame, Pipeline};
+use super::writer::{Destination, Writer};
+use super::{fingerprint, pages};
+use crate::cli::failure::Failure;
+
+/// How often a large value is read that changes meanwhile, where no notification brings it back.
+const LARGE_READS_MAX: usize = 3;
+
+/// A transfer between two servers.
+pub(super) struct Ends {
+    pub(super) source: Server,
+    pub(super) to: Destination,
+    /// The one database that is moved, if not all are.
+    pub(super) database: Option<u64>,
+    /// Only with `--follow`.
+    pub(super) backlog: Option<RefCell<Backlog>>,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+impl Ends {
+    pub(super) fn moves(&self, database: u64) -> bool {
+        self.database.is_none_or(|only| only == database)
+    }
+}
+
+pub(super) struct Worker<'a> {
+    ends: &'a Ends,
+    source: Link<'a>,
+    pub(super) writer: Writer<'a>,
+}
+
+impl<'a> Worker<'a> {
+    pub(super) fn new(ends: &'a Ends) -> Self {
+        Self { ends, source: ends.source.link(), writer: Writer::new(&ends.to) }
+    }
+
+    pub(super) fn select(&mut self, database: u64) {
+        (self.source.database, self.writer.link.database) = (database, database);
+    }
+
+    /// Makes the keys on the target what they are on the source. Those that another worker has are left to the backlog.
+    pub(super) async fn copy(&mut self, mut keys: Vec<Vec<u8>>) -> Result<(), Failure> {
+        if let Some(backlog) = &self.ends.backlog {
+            backlog.borrow_mut().claim(self.source.database, &mut keys, self.ends.clock.monotonic());
+        }
+        self.copy_claimed(keys).await
+    }
+
+    pub(super) async fn copy_claimed(&mut self, keys: Vec<Vec<u8>>) -> Result<(), Failure> {
+        let large = Box::pin(self.copy_small(&keys)).await?;
+        keys.into_iter().filter(|key| !large.contains(key)).for_each(|key| self.release(key));
+        for key in large {
+            Box::pin(self.copy_large(&key)).await?;
+            self.release(key);
+        }
+        Ok(())
+    }
+
+    fn release(&self, key: Vec<u8>) {
+        if let Some(backlog) = &self.ends.backlog {
+            backlog.borrow_mut().release(self.source.database, key);
+        }
+    }
+
+    /// Returns the keys that have to be read in portions.
+    async fn copy_small(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Failure> {
+        let (mut fetcher, mut large) = (Fetcher::new(&mut self.source, keys).await?, Vec::new());
+        while let Some(fetched) = fetcher.next(&self.ends.source, &mut self.source).await? {
+            let (mut records, mut absent) = (Vec::with_capacity(fetched.len()), Vec::new());
+            for (key, found) in fetched {
+                match found {
+                    Fetched::Absent => absent.push(key),
+                    Fetched::Large => large.push(key.to_vec()),
+                    Fetched::Refused(why) => self.writer.problem(key, &why),
+                    Fetched::Dump { dump, expires_at } => {
+                        let dump = Arc::new(dump);
+                        let read = |bytes_max, sink: PartSink<'_>| read_dump(&dump, bytes_max, sink);
+                        match Record::new(key.to_vec(), expires_at, read, Encoded::Dump(Arc::clone(&dump))) {
+                            Ok(record) => records.push(record),
+                            // An encoding that is newer than this program. The commands of its type still read it.
+                            Err(_) => large.push(key.to_vec()),
+                        }
+                    }
+                }
+            }
+            self.writer.write(records).await?;
+            self.writer.delete(&absent).await?;
+        }
+        Ok(large)
+    }
+
+    async fn copy_large(&mut self, key: &[u8]) -> Result<(), Failure> {
+        let Self { ends, source, writer } = self;
+        for _ in 0..LARGE_READS_MAX {
+            let read = async |portions| pages::read(&ends.source, source, key, portions).await;
+            let has_changed = writer.write_portions(key, read).await?;
+            if !has_changed || ends.backlog.is_some() || ends.to.is_check {
+                return Ok(());
+            }
+        }
+        writer.problem(key, "it kept changing while it was read, so its copy is of no one moment; use --follow");
+        Ok(())
+    }
+
+    /// Those of the keys that are not the same on both ends.
+    pub(super) async fn differing(&mut self, keys: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, Failure> {
+        let (source, target) = (&self.ends.source, &self.ends.to.server);
+        if !target.has_database(self.source.database) {
+            return Ok(keys);
+        }
+        let has_counters = source.is_version_7 && target.is_version_7;
+        let (there, here) = tokio::try_join!(
+            Box::pin(fingerprint::take(source, &mut self.source, &keys, has_counters)),
+            Box::pin(fingerprint::take(target, &mut self.writer.link, &keys, has_counters)),
+        )?;
+        let are_same = there.iter().zip(&here).map(|(there, here)| there.matches(here));
+        Ok(keys.into_iter().zip(are_same).filter_map(|(key, is_same)| (!is_same).then_some(key)).collect())
+    }
+
+    /// Those of the keys that the source does not have, and the target still has.
+    pub(super) async fn only_on_target(&mut self, keys: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, Failure> {
+        let keys = keys_where(&mut self.source, keys, false).await?;
+        keys_where(&mut self.writer.link, keys, true).await
+    }
+}
+
+async fn keys_where(link: &mut Link<'_>, keys: Vec<Vec<u8>>, exists: bool) -> Result<Vec<Vec<u8>>, Failure> {
+    let mut questions = Pipeline::default();
+    // A node reads many of these at once, but one `EXISTS` after the other.
+    keys.iter().for_each(|key| questions.push(&[b"PTTL", key]));
+    let mut kept = Vec::new();
+    for (key, reply) in keys.into_iter().zip(link.ask_all(&questions, 0).await?) {
+        let is_there = match reply {
+            Frame::Integer(left) => left != -2,
+            // A node has no key with a name that it refuses.
+            Frame::Error(line) if line.contains("key_size_max") => false,
+            other => return Err(link.unexpected("PTTL", &other).into_failure()),
+        };
+        kept.extend((is_there == exists).then_some(key));
+    }
+    Ok(kept)
+}
