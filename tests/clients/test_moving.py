@@ -239,6 +239,9 @@ def test_streams_keep_their_groups(server, shard):
     fill_stream(server, "small", 250, "v")
     fill_stream(server, "large", 170, "x" * 40_000)
     server("XGROUP", "CREATE", "empty", "group", "$", "MKSTREAM")
+    if server.has("XIDMPRECORD"):
+        server("XADD", "idempotent", "IDMP", "producer", "message", "*", "a", "b")
+        assert "XADD IDMP" in shard.run("import", server.url, "--check").stderr
     there_and_back(server, shard)
 
 
@@ -249,6 +252,12 @@ def test_what_does_not_fit_is_listed_with_the_way_out(server, shard):
     server("SET", "k" * 2000, 1)
     server("SET", "far", 1, db=17)
     wanted = {"long value": "store.value_size_max", "long element": "5000000", "k" * 2000: "key_size_max", "far": "16 databases"}
+    server("XADD", "long entry", "*", "a", "x" * 600_000, "b", "x" * 600_000)
+    wanted["long entry"] = "1200002"
+    if server.has("XNACK"):
+        fill_stream(server, "released", 9, "v")
+        server("XNACK", "released", "a", "FAIL", "IDS", 1, "1-3")
+        wanted["released"] = "XCLAIM"
     if server.has("HEXPIRE"):
         for key, value in [("small", "v"), ("table", "v" * 99), ("large", "v" * 900_000)]:
             server("HSET", key, *itertools.chain(*((n, value) for n in range(6))))
@@ -296,9 +305,10 @@ def test_following_outlasts_what_sends_no_notification(server, shard):
         unheard.execute_command("CLIENT", "KILL", "TYPE", "pubsub").delete("hash").pfadd("unheard", "a").execute()
         wait_for_line(process, "notifications were missed")
         arrives()
-        # It caches the count in the value.
-        server("PFCOUNT", "unheard")
-        assert finish(process).startswith("both sides are equal: 1 key compared")
+        fill_stream(server, "jobs", 9, "v")
+        until(lambda: shard("XLEN", "jobs") == 7)
+        server("XACK", "jobs", "a", "1-3")
+        assert finish(process).startswith("both sides are equal: 2 keys compared")
     assert shard.contents() == server.contents()
     assert server("CONFIG", "GET", "notify-keyspace-events")[1] == b""
 

@@ -54,7 +54,8 @@ impl Record {
     ) -> Result<Self, DecodeError> {
         let (mut text, mut bytes, mut longest) = (None, 0, 0);
         let DecodedObject { omission, dump } = read(DUMPS_BYTES_MAX, &mut |part| {
-            part.strings().for_each(|string| (bytes, longest) = (bytes + string.len(), longest.max(string.len())));
+            bytes += part.strings().map(<[u8]>::len).sum::<usize>();
+            longest = part.element_bytes().max(longest);
             if let ValuePart::Text(whole) = part {
                 text = Some(whole);
             }

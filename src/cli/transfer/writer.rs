@@ -172,9 +172,8 @@ impl<'a> Writer<'a> {
     async fn stage(&mut self, staging: &mut Staging, mut portions: Receiver<Vec<ValuePart>>) -> Result<usize, Setback> {
         let (mut bytes, mut longest) = (0, 0);
         while let Some(parts) = portions.recv().await {
-            for string in parts.iter().flat_map(ValuePart::strings) {
-                (bytes, longest) = (bytes + string.len(), longest.max(string.len()));
-            }
+            bytes += parts.iter().flat_map(ValuePart::strings).map(<[u8]>::len).sum::<usize>();
+            longest = parts.iter().map(ValuePart::element_bytes).fold(longest, usize::max);
             if !self.to.is_check && self.admit(longest).is_ok() {
                 staging.add(&mut self.link, &parts).await?;
                 self.to.tally.portions.add(1);

@@ -63,6 +63,12 @@ impl ValuePart {
         first.into_iter().chain(rest).map(Vec::as_slice)
     }
 
+    /// What a node compares with its largest value: the longest string, or all of an entry's together.
+    pub fn element_bytes(&self) -> usize {
+        let lengths = self.strings().map(<[u8]>::len);
+        if matches!(self, Self::Entry(..)) { lengths.sum() } else { lengths.max().unwrap_or(0) }
+    }
+
     /// About the memory that it takes.
     pub fn weight(&self) -> usize {
         size_of::<Self>() + self.strings().map(|string| size_of::<Vec<u8>>() + string.len()).sum::<usize>()

@@ -6,13 +6,11 @@ use super::input::{DecodeError, FileInput};
 use super::object::{ObjectReader, parsed};
 use super::parts::{Omission, PartId, ValuePart};
 use crate::collections::rdb::packed::Unpacked;
+use crate::collections::rdb::stream::{STREAM, STREAM_ACTIVE, STREAM_COUNTED};
 
-/// The types of a stream. Each has all that the one before has, and what it is named after.
-const PLAIN: u8 = 15;
-const WITH_COUNTERS: u8 = 19;
-const WITH_ACTIVE_TIMES: u8 = 21;
-const WITH_PRODUCERS: u8 = 26;
-const WITH_UNOWNED_PENDING: u8 = 27;
+/// The types of Redis 8. Each has all that the one before has, and what it is named after.
+const STREAM_PRODUCERS: u8 = 26;
+const STREAM_UNOWNED: u8 = 27;
 
 /// The flags of an entry.
 const DELETED: i64 = 1;
@@ -22,12 +20,12 @@ const SAME_FIELDS: i64 = 2;
 const PENDING_MAX: usize = 4 * 1024 * 1024;
 
 pub(super) fn is_stream(form: u8) -> bool {
-    [PLAIN, WITH_COUNTERS, WITH_ACTIVE_TIMES, WITH_PRODUCERS, WITH_UNOWNED_PENDING].contains(&form)
+    [STREAM, STREAM_COUNTED, STREAM_ACTIVE, STREAM_PRODUCERS, STREAM_UNOWNED].contains(&form)
 }
 
 /// The type of the copy that is kept of an object. What came after Redis 7.2 is left out of a stream's.
 pub(super) fn kept_form(form: u8) -> u8 {
-    if is_stream(form) { form.min(WITH_ACTIVE_TIMES) } else { form }
+    if is_stream(form) { form.min(STREAM_ACTIVE) } else { form }
 }
 
 struct Delivered {
@@ -47,13 +45,13 @@ pub(super) fn read<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Resul
     // The length.
     reader.input.number()?;
     let (last_id, mut counters) = (id(reader.input)?, None);
-    if form >= WITH_COUNTERS {
+    if form >= STREAM_COUNTED {
         let (_first, max_deleted) = (id(reader.input)?, id(reader.input)?);
         counters = Some((reader.input.number()?, max_deleted));
     }
     reader.emit(ValuePart::StreamEnd { last_id, counters })?;
     (0..reader.input.number()?).try_for_each(|_| group(reader, form))?;
-    if form >= WITH_PRODUCERS && reader.input.unkept(skip_producers)? > 0 {
+    if form >= STREAM_PRODUCERS && reader.input.unkept(skip_producers)? > 0 {
         reader.omit(Omission::ProducerIds);
     }
     Ok(())
@@ -105,7 +103,7 @@ fn entries<'a, R: Read>(
 
 fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), DecodeError> {
     let (name, last_id) = (reader.input.string()?, id(reader.input)?);
-    let entries_read = if form >= WITH_COUNTERS { reader.input.number()? } else { u64::MAX };
+    let entries_read = if form >= STREAM_COUNTED { reader.input.number()? } else { u64::MAX };
     reader.emit(ValuePart::Group {
         name,
         last_id,
@@ -124,7 +122,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), Deco
     for _ in 0..reader.input.number()? {
         let name = reader.input.string()?;
         // When it was seen, and when it was active.
-        reader.input.bytes(if form >= WITH_ACTIVE_TIMES { 16 } else { 8 })?;
+        reader.input.bytes(if form >= STREAM_ACTIVE { 16 } else { 8 })?;
         let count = reader.input.number()?;
         for _ in 0..count {
             let id = raw_id(reader.input.array()?);
@@ -136,7 +134,7 @@ fn group<R: Read>(reader: &mut ObjectReader<'_, R>, form: u8) -> Result<(), Deco
         owners.extend((count > 0 && owners.len() < PENDING_MAX).then(|| name.clone()));
         reader.emit(ValuePart::Consumer(name))?;
     }
-    if form >= WITH_UNOWNED_PENDING {
+    if form >= STREAM_UNOWNED {
         reader.input.unkept(|input| (0..input.number()?).try_for_each(|_| input.array::<16>().map(drop)))?;
     }
     for Delivered { id, at, count, owner } in pending {
