@@ -91,7 +91,7 @@ pub(super) struct CommandEffect {
     pub(super) writes: bool,
     /// The bytes of the rows that it leaves. None if it only removes, or moves to keys that are there.
     pub(super) growth: Option<u64>,
-    /// It has grown only by a key to which it moved something.
+    /// It has grown only by a key to which it moved something, or by [overhead](Scratch::add_overhead).
     pub(super) only_moves: bool,
 }
 
@@ -109,6 +109,8 @@ struct UndoLog {
     is_freeing: bool,
     /// It has stored a value otherwise.
     has_added: bool,
+    /// What it has added all the same, to be able to free more.
+    overhead: usize,
 }
 
 /// See the [module](self).
@@ -358,7 +360,7 @@ impl Scratch {
         self.undo.command += 1;
         self.undo.cells.clear();
         (self.undo.breaks_seal, self.undo.is_freeing, self.undo.has_added) = (false, false, false);
-        self.undo.pages = self.pages.clone();
+        (self.undo.pages, self.undo.overhead) = (self.pages.clone(), 0);
         self.messages.clear();
         (self.adopted, self.message_bytes) = (0, 0);
     }
@@ -378,6 +380,11 @@ impl Scratch {
         self.undo.is_freeing = is_freeing;
     }
 
+    /// A command that frees has added so many bytes for that. They count as a move to a new key does.
+    pub(super) fn add_overhead(&mut self, bytes: usize) {
+        self.undo.overhead += bytes;
+    }
+
     /// The key's row is to be stored as it is now.
     pub(super) fn seal(&mut self, key: &Key) {
         self.cell(key, false).is_sealed = true;
@@ -395,7 +402,8 @@ impl Scratch {
 
     pub(super) fn effect(&self) -> CommandEffect {
         let only_moves = !self.undo.has_added;
-        let mut effect = CommandEffect { keys: self.undo.cells.len(), writes: false, growth: None, only_moves };
+        let growth = (self.undo.overhead > 0).then_some(self.undo.overhead as u64);
+        let mut effect = CommandEffect { keys: self.undo.cells.len(), writes: false, growth, only_moves };
         for (key, before) in &self.undo.cells {
             let Some(cell) = self.cells.get(key).filter(|cell| cell.written_by == self.undo.command) else { continue };
             effect.writes = true;

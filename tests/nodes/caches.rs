@@ -82,6 +82,7 @@ async fn a_full_shard_takes_what_frees_room_and_refuses_the_rest() {
     let node = &cluster.nodes[0];
     let mut redis = client(node, "acme/jobs").await;
     redis.ask("HSET unacked a 1 b 2; ZADD index 1 a 2 b; RPUSH queue 1 2 3 4; SADD new 1 2").await;
+    redis.ask("XADD events 1 f v; XGROUP CREATE events g 0").await;
     redis.all((0..20).map(|n| format!("SET large{n} {}", "v".repeat(20_000)))).await;
     node.reconfigure("1GiB", "200KiB");
     until("the limit holds", async || redis.ask("SET k v").await.concat().starts_with("-QUOTA shard acme/jobs has"))
@@ -92,6 +93,9 @@ async fn a_full_shard_takes_what_frees_room_and_refuses_the_rest() {
     assert_eq!(redis.ask("BLMOVE queue blocked LEFT RIGHT 1").await, ["3"]);
     assert_eq!(redis.ask("SMOVE new done 1").await, ["1"]);
     assert_eq!(redis.ask("RENAME active taken").await, ["OK"]);
+    assert_eq!(redis.ask("XREADGROUP GROUP g first STREAMS events >").await, ["events", "1-0", "f", "v"]);
+    assert_eq!(redis.ask("XCLAIM events g heir 0 1 JUSTID").await, ["1-0"]);
+    assert_eq!(redis.ask("XACK events g 1").await, ["1"]);
     for adds in
         ["MULTI; LPOP queue; HSET unacked c 3; EXEC", "COPY queue other", "EVAL \"redis.call('SET', 'k', '')\" 0"]
     {
@@ -108,11 +112,16 @@ async fn a_shard_far_beyond_its_bound_takes_no_move_to_a_new_key() {
     let cluster = Cluster::start_with(1, "[limits]\nshards = [{ shard = \"acme/*\", bytes_max = \"1GiB\" }]\n").await;
     let node = &cluster.nodes[0];
     let mut redis = client(node, "acme/jobs").await;
-    redis.ask("RPUSH queue 1 2 3 4; RPUSH active 0").await;
+    redis.ask("RPUSH queue 1 2 3 4; RPUSH active 0; XADD events 1 f v; XGROUP CREATE events g 0").await;
     redis.all((0..20).map(|n| format!("SETRANGE large{n} 1000000 v"))).await;
     node.reconfigure("1GiB", "200KiB");
     until("the limit holds", async || redis.ask("SET k v").await.concat().starts_with("-QUOTA")).await;
-    for moves in ["LMOVE queue new LEFT RIGHT", "BLMOVE queue new LEFT RIGHT 1", "RENAME queue new"] {
+    for moves in [
+        "LMOVE queue new LEFT RIGHT",
+        "BLMOVE queue new LEFT RIGHT 1",
+        "RENAME queue new",
+        "XREADGROUP GROUP g c STREAMS events >",
+    ] {
         assert!(redis.ask(moves).await.concat().starts_with("-QUOTA"), "{moves}");
     }
     assert_eq!(redis.ask("BLMOVE queue active LEFT RIGHT 1").await, ["1"]);

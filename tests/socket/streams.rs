@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use outrigger::store::replicator::{Decision, Rejection};
 use outrigger::types::Kind;
 use serde_json::json;
 
@@ -190,6 +191,32 @@ async fn past_a_bound_nothing_is_written() {
         replies.contains("value_size_max") && replies.contains("at most 1024 bytes") && replies.ends_with(":0\r\n"),
         "{replies}"
     );
+    assert!(node.piped(&format!("XADD s *{}", " f v".repeat(65_537))).await.contains("at most 65536 fields"));
     let many = node.piped(&format!("XREAD STREAMS{}", " 0".repeat(2 * 1_025))).await;
     assert!(many.contains("at most 1024 streams"), "{many}");
+}
+
+/// It stayed at 9 with nothing left to read, and autoscalers go by it.
+#[tokio::test]
+async fn the_lag_of_a_group_is_right_after_unread_entries_were_trimmed() {
+    let (node, ten) = (Node::start().await, ["XADD s MAXLEN 3 * f v"; 10].join("; "));
+    node.typed(&format!("XGROUP CREATE s g 0 MKSTREAM; {ten}; XREADGROUP GROUP g c COUNT 1 STREAMS s >; {ten}")).await;
+    assert!(node.typed("XINFO GROUPS s").await.ends_with("lag :3"));
+    assert!(node.typed("XREADGROUP GROUP g c STREAMS s >; XINFO GROUPS s").await.ends_with("lag :0"));
+}
+
+/// A consumer that asked for its pending entries during an outage waited for a new one, and then took nil for "none".
+#[tokio::test]
+async fn a_read_of_pending_entries_never_waits_for_an_entry() {
+    let (node, _) = Node::scripted(Decision::Reject(Rejection::NoQuorum("none".to_owned())), 100).await;
+    let mut client = node.sent(b"XREADGROUP GROUP g c BLOCK 1 STREAMS s 0\r\n").await;
+    assert!(client.read_to("\r\n").await.starts_with("-NOQUORUM"));
+}
+
+/// With quorum reads it waited a minute for a majority.
+#[tokio::test]
+async fn a_reader_keeps_to_its_timeout_without_a_majority() {
+    let (node, _) = Node::scripted(Decision::Reject(Rejection::NoQuorum("none".to_owned())), 100).await;
+    let mut client = node.sent(b"READWRITE\r\nXREAD BLOCK 1 STREAMS s t $ 0\r\n").await;
+    tokio::time::timeout(Duration::from_secs(25), client.expect("+OK\r\n*-1\r\n")).await.unwrap();
 }

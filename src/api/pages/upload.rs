@@ -27,7 +27,7 @@ use crate::api::service::Service;
 use crate::clock::nanos;
 use crate::cluster::protocol::ProtocolLevel;
 use crate::collections::paged::{PageSource, upload_key};
-use crate::collections::{self, Form, Malformed};
+use crate::collections::{Form, Malformed};
 use crate::store::transaction::Transaction;
 use crate::store::update::{Change, Condition, Outcome, Row, Update, Verdict};
 use crate::types::{Expiry, Key, ShardId, Value, ValueType};
@@ -113,7 +113,7 @@ impl Service {
         to: &Destination,
     ) -> Result<Outcome, ApiError> {
         let Row { value, upd } = self.staged(upload).await?.ok_or_else(no_upload)?;
-        let staged = collections::len_of(&value).map_err(malformed)?;
+        let staged = Form::without_pages(&value).map_err(malformed)?.len(value.value_type());
         if staged != length {
             return Err(ApiError::Invalid(format!(
                 "length={length}, and the upload has {staged} elements: send the portions from offset {staged} on first"
@@ -193,7 +193,7 @@ fn unwritten(error: ApiError) -> ApiError {
 
 /// Whether the upload has `portion` already, as its last. Refuses one that is neither that nor the next.
 fn is_repeated(staged: Form, offset: usize, kind: ValueType, portion: &Form) -> Result<bool, ApiError> {
-    let (length, more) = (staged.count(kind), portion.count(kind));
+    let (length, more) = (staged.len(kind), portion.len(kind));
     // Names may have been there before.
     let fits = |added| if kind == ValueType::List { added == more } else { added <= more };
     match length.checked_sub(offset) {
@@ -229,7 +229,7 @@ fn extend(
             let is_repeated = is_repeated(before.clone(), offset, kind, &form);
             reader.check()?;
             if is_repeated? {
-                return Ok((None, before.count(kind)));
+                return Ok((None, before.len(kind)));
             }
             form = before.extended(kind, &form);
         }
@@ -241,7 +241,7 @@ fn extend(
     scratch.write_pages(writes.into_iter().collect())?;
     let mut transaction = scratch.transaction();
     transaction.then.extend(scratch.page_changes());
-    Ok((Some(transaction), form.count(kind)))
+    Ok((Some(transaction), form.len(kind)))
 }
 
 /// Each step counts as one write.

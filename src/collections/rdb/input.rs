@@ -12,6 +12,8 @@ pub enum Unreadable {
     OtherType,
     /// A hash whose fields have times to live.
     ExpiringFields,
+    /// Of a group or a consumer of a stream.
+    LongName,
     /// Reading stopped at so many bytes.
     TooLarge {
         bytes: usize,

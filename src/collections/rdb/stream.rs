@@ -147,12 +147,11 @@ impl StreamReader<'_, '_> {
     }
 
     fn name(&mut self) -> Result<Vec<u8>, Unreadable> {
-        self.input
-            .string(STREAM_NAME_BYTES_MAX)
-            .ok()
-            .filter(|name| name.len() <= STREAM_NAME_BYTES_MAX)
-            .map(Into::into)
-            .ok_or(Unreadable::Malformed)
+        match self.input.string(STREAM_NAME_BYTES_MAX) {
+            Ok(name) if name.len() <= STREAM_NAME_BYTES_MAX => Ok(name.into()),
+            Ok(_) | Err(Unreadable::TooLarge { .. }) => Err(Unreadable::LongName),
+            Err(why) => Err(why),
+        }
     }
 
     fn entries(&mut self) -> Result<(), Unreadable> {

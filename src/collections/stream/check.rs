@@ -24,7 +24,7 @@ impl Stream {
                         StreamId::ZERO < entry.id && entry.id <= header.last_id,
                         "an id is 0-0, or above the last",
                     )?;
-                    require(entry.is_whole(), "an entry has no fields, or a field has no value")?;
+                    require(entry.is_whole(), "an entry has no fields or too many, or a field has no value")?;
                     entries += 1;
                 }
                 StreamRecord::Consumer(group, _) => require(self.group(&group).is_some(), "a consumer has no group")?,

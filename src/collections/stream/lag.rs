@@ -8,17 +8,20 @@ use super::records::ConsumerGroup;
 impl Stream {
     /// How many entries were added after the last one that the group was given.
     pub fn lag(&self, group: &ConsumerGroup) -> Option<i64> {
-        let added = self.header().entries_added;
-        if added == 0 {
-            return Some(0);
+        let (header, first) = (self.header(), self.first_entry_id());
+        if header.length == 0 || group.last_delivered_id.max(header.max_deleted_id) < first {
+            return Some(header.length as i64);
         }
         let counted = group.entries_read.filter(|_| !self.has_deletion_from(group.last_delivered_id));
-        counted.or_else(|| self.added_up_to(group.last_delivered_id)).map(|read| added.saturating_sub(read))
+        let read = counted.or_else(|| self.added_up_to(group.last_delivered_id));
+        read.map(|read| header.entries_added.saturating_sub(read))
     }
 
     /// Notes in `group` that it is given its next entry.
     pub fn advance(&self, group: &mut ConsumerGroup, id: StreamId) {
-        let counted = group.entries_read.filter(|_| !self.has_deletion_from(id)).map(|read| read.saturating_add(1));
+        let before = group.last_delivered_id;
+        let has_no_gap = |_: &i64| before >= self.first_entry_id() && !self.has_deletion_from(before);
+        let counted = group.entries_read.filter(has_no_gap).map(|read| read.saturating_add(1));
         (group.entries_read, group.last_delivered_id) = (counted.or_else(|| self.added_up_to(id)), id);
     }
 
@@ -33,8 +36,7 @@ impl Stream {
     }
 
     fn has_deletion_from(&self, id: StreamId) -> bool {
-        let header = self.header();
-        let deleted = header.max_deleted_id;
-        header.length > 0 && deleted > StreamId::ZERO && deleted >= id && deleted >= self.first_entry_id()
+        let deleted = self.header().max_deleted_id;
+        deleted > StreamId::ZERO && deleted >= id
     }
 }

@@ -20,5 +20,5 @@ pub use self::id::StreamId;
 pub use self::read::Stream;
 pub(super) use self::records::known;
 pub use self::records::{
-    ConsumerGroup, PendingEntry, STREAM_NAME_BYTES_MAX, StreamConsumer, StreamEntry, StreamHeader,
+    ConsumerGroup, PendingEntry, STREAM_FIELDS_MAX, STREAM_NAME_BYTES_MAX, StreamConsumer, StreamEntry, StreamHeader,
 };

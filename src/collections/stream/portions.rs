@@ -9,18 +9,20 @@ use super::records::{CellKey, Section, StreamRecord};
 use crate::collections::Collection as _;
 
 impl Stream {
-    /// The cells from the place `start` on, until they take more than `bytes`; and the place behind them.
+    /// The cells from the place `start` on, until they take more than `bytes`; and the place behind them. If one is unreadable,
+    /// the result has no cells, which no check lets through.
     pub(in crate::collections) fn portion(&self, start: usize, bytes: usize) -> (Self, usize) {
         let (none, end) = (Self::default(), self.rank(&CellKey::of(Section::Owned)));
-        let (mut portion, mut behind) = (none.edit(), start);
+        let (mut portion, mut behind, mut is_sound) = (none.edit(), start, true);
         portion.header = self.header();
         portion.header.length = 0;
         self.walk(start..end, false, |cell| {
             behind += 1;
-            StreamRecord::read(cell.name).into_iter().for_each(|record| self.copy(record, &mut portion));
+            is_sound &= StreamRecord::read(cell.name).map(|record| self.copy(record, &mut portion)).is_some();
             if portion.bytes() > bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
-        (portion.finish(), if behind < end && behind > start { behind } else { self.len() })
+        let portion = if is_sound { portion.finish() } else { Self::default() };
+        (portion, if behind < end && behind > start { behind } else { self.len() })
     }
 
     /// Copies one of its records with those that it depends on.

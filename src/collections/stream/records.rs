@@ -18,6 +18,9 @@ use super::id::StreamId;
 /// The longest name of a group or a consumer. The cells of each pending entry repeat both.
 pub const STREAM_NAME_BYTES_MAX: usize = 1_024;
 
+/// The most fields of an entry. Its JSON has to fit into one portion of a restore, however short they are.
+pub const STREAM_FIELDS_MAX: usize = 65_536;
+
 /// The first byte of a cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Section {
@@ -96,11 +99,11 @@ impl<'a> StreamEntry<'a> {
         }
     }
 
-    /// Whether it has whole pairs, and nothing else.
+    /// Whether it has whole pairs, not too many, and nothing else.
     pub(super) fn is_whole(&self) -> bool {
         let (count, mut stored) = (self.words().count(), Vec::with_capacity(self.words.len()));
         write_words(self.words(), &mut stored);
-        count > 0 && count.is_multiple_of(2) && stored == self.words
+        (1..=2 * STREAM_FIELDS_MAX).contains(&count) && count.is_multiple_of(2) && stored == self.words
     }
 }
 

@@ -18,6 +18,7 @@ use crate::api::resp::request::Request;
 use crate::collections::Form;
 use crate::collections::rdb::file::CHECKSUM;
 use crate::collections::rdb::{self, Unreadable};
+use crate::collections::stream::STREAM_NAME_BYTES_MAX;
 use crate::memory::MemoryBounds;
 use crate::store::update::{Change, Condition, Update, Verdict};
 use crate::types::{Expiry, InvalidInput, Key, Value};
@@ -192,6 +193,9 @@ fn refusal_of(why: Unreadable, max: usize) -> Refusal {
         Unreadable::WrongChecksum => Refusal::new("ERR DUMP payload version or checksum are wrong"),
         Unreadable::Malformed => Refusal::new("ERR Bad data format"),
         Unreadable::OtherType => Refusal::new("ERR Bad data format: this type cannot be restored here"),
+        Unreadable::LongName => Refusal::new(format!(
+            "ERR Bad data format: a name has at most {STREAM_NAME_BYTES_MAX} bytes in a stream; remove that group or consumer first"
+        )),
         Unreadable::ExpiringFields => Refusal::new(
             "ERR Bad data format: fields of this hash expire, which they cannot here; HPERSIST them before the DUMP",
         ),

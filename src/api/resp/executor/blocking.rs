@@ -26,7 +26,7 @@ use crate::collections::stream::Stream;
 use crate::collections::{Collection as _, Form};
 use crate::replication::register::OnLoss;
 use crate::store::transaction::{SMALL_KEYS_MAX, Transaction};
-use crate::types::{ShardId, Value, ValueType};
+use crate::types::{ShardId, Value};
 
 /// Up to so many keys are tried one by one. Of more, those that seem empty are read together first.
 const TRIED_KEYS_MAX: usize = 4;
@@ -57,7 +57,7 @@ impl Context {
         let sources = self.sources(&pop)?;
         if pop.wait.awaited.is_read() {
             sources.iter().try_for_each(|at| self.guest.check(Want::Read(&at.shard)))?;
-            Box::pin(self.set_last_ids(&pop)).await?;
+            Box::pin(self.begin_read(&pop)).await?;
         } else {
             sources.iter().try_for_each(|at| self.check_edit(at))?;
         }
@@ -100,17 +100,24 @@ impl Context {
         Ok(Answered { has_blocked: true, is_last: is_last || answered.is_last, ..answered })
     }
 
-    /// Has each `$` of an `XREAD` stand for the last id that its stream has now.
-    async fn set_last_ids(&self, pop: &BlockingPop) -> Result<(), ApiError> {
+    /// Reads the streams of an `XREAD` as its connection does, and has each `$` stand for the last id of now. That brings this node's copy
+    /// up to date, so the tries read that alone. They need no majority then, and none of them outlasts the command's timeout.
+    async fn begin_read(&self, pop: &BlockingPop) -> Result<(), ApiError> {
         let Awaited::EntryAfter(ids) = &pop.wait.awaited else { return Ok(()) };
-        for (key, id) in pop.wait.keys.iter().zip(&**ids).filter(|(_, id)| id.get().is_none()) {
-            let value = match self.get(key.clone()).await {
-                Err(why) if is_outage(&why) => self.local_value(&self.keyspace.address(key.clone())?).await?,
+        let mut consistency = self.consistency;
+        for (key, id) in pop.wait.keys.iter().zip(&**ids) {
+            let at = self.keyspace.address(key.clone())?;
+            if id.get().is_some() && consistency == Consistency::Local {
+                continue;
+            }
+            let value = match self.shared.get(&self.guest, Get { at: at.clone(), consistency, timeout: None }).await {
+                Err(why) if is_outage(&why) => {
+                    consistency = Consistency::Local;
+                    self.local_value(&at).await?
+                }
                 row => row?.map(|row| row.value),
             };
-            let form = value
-                .filter(|value| value.value_type() == ValueType::Stream)
-                .and_then(|value| Form::without_pages(&value).ok());
+            let form = value.filter(Value::is_stream).and_then(|value| Form::without_pages(&value).ok());
             id.get_or_init(|| Stream::of(form.unwrap_or_default()).header().last_id);
         }
         Ok(())
@@ -124,7 +131,9 @@ impl Context {
         has_blocked: bool,
     ) -> impl Future<Output = CommandResult> + use<> {
         if pop.wait.awaited.is_read() {
-            return Either::Left(Box::pin(self.clone().try_to_read(Arc::clone(pop))));
+            return Either::Left(Box::pin(
+                Self { consistency: Consistency::Local, ..self.clone() }.try_to_read(Arc::clone(pop)),
+            ));
         }
         Either::Right(submit(&QueuedCommand::pop(self.clone(), source, Arc::clone(pop), has_blocked), None))
     }

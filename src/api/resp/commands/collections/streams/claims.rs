@@ -1,7 +1,7 @@
 //! The pending entries of a group: acknowledging them, listing them, and giving them to another consumer.
 
 use super::super::arguments::refuse;
-use super::super::typed::{Adds, Editor, Ran, check_listed, edit, query};
+use super::super::typed::{Adds, Editor, Ran, check_listed, edit, program, query};
 use super::common::{
     AskingConsumer, answer_entry, answer_id, id_range, named_group, not_negative, range_start, strict_id, strict_ids,
 };
@@ -20,7 +20,7 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
         .about("stream", "5.0.0", O_LOG, "Acknowledges entries, so that they are pending no more"),
     Spec::new("xpending", -3, "readonly", ONE_KEY, pending)
         .about("stream", "5.0.0", O_ANSWERED, "The pending entries of a group"),
-    Spec::new("xclaim", -6, "write", ONE_KEY, |a, l| edit(a, l, Adds::Arguments, claim))
+    Spec::new("xclaim", -6, "write", ONE_KEY, |a, l| taking(a, l, claim))
         .about("stream", "5.0.0", O_LOG, "Gives pending entries to another consumer"),
     Spec::new("xautoclaim", -6, "write", ONE_KEY, claim_idle)
         .about("stream", "6.2.0", O_ANSWERED, "Gives a consumer the entries that have been pending for long"),
@@ -111,6 +111,21 @@ fn integer_or(word: &[u8], otherwise: &str) -> Result<i64, Refusal> {
     parse_i64(word).map_or_else(|| refuse(otherwise), Ok)
 }
 
+/// A claim is no edit: a quota counts what it turns out to add.
+fn taking(
+    args: Args<'_>,
+    limits: Limits<'_>,
+    claim: impl Fn(&Stream, &mut Editor<'_, '_>, &mut Reply<'_>) -> Ran + Send + Sync + 'static,
+) -> Result<Request, Refusal> {
+    let key = limits.key(args.at(1))?;
+    let keys = vec![key.clone()];
+    let run = program(args, move |args, work, reply| {
+        let stream = work.open_to_change(&key)?;
+        claim(&stream, &mut Editor { args, work, key: &key }, reply)
+    });
+    Ok(Request::atomic(keys, run))
+}
+
 /// What a claim makes of the entries that it takes.
 #[derive(Clone, Copy, Default)]
 struct ClaimOptions {
@@ -174,7 +189,9 @@ impl<'a> Claiming<'a> {
         head: impl FnOnce(&mut Reply<'_>),
     ) -> Ran<Vec<StreamId>> {
         let event = self.asking.finish(&self.group, !self.claimed.is_empty(), &mut self.edit);
-        editor.work.save_edit(editor.key, self.edit, event)?;
+        if let Some(after) = editor.work.taken(self.stream, self.edit) {
+            editor.save(&after, event)?;
+        }
         head(reply);
         reply.array(self.claimed.len());
         for (id, place) in self.claimed {
@@ -238,7 +255,7 @@ fn claim_idle(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             return Err(syntax());
         }
     }
-    edit(args, limits, Adds::Arguments, move |stream: &Stream, editor, reply| {
+    taking(args, limits, move |stream, editor, reply| {
         let group = named_group(stream, editor.args)?;
         let mut places = stream.pending_in(&group.name, None, &(start..=StreamId::MAX));
         let looks = count.saturating_mul(AUTOCLAIM_LOOKS).min(places.len());

@@ -8,6 +8,7 @@ use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Refusal, shown};
 use crate::api::resp::operation::Workspace;
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
+use crate::collections::Collection as _;
 use crate::collections::stream::{
     ConsumerGroup, STREAM_NAME_BYTES_MAX, Stream, StreamConsumer, StreamEdit, StreamEntry, StreamId,
 };
@@ -123,6 +124,15 @@ impl Workspace<'_> {
     /// Saves an edit, unless it changes nothing.
     pub(super) fn save_edit(&mut self, key: &Key, edit: StreamEdit<'_>, event: &str) -> Ran {
         edit.changed().map_or(Ok(()), |after| self.save(key, &after, event))
+    }
+
+    /// The stream after what a consumer has taken, unless it is the same. An org that is at its quota can still work its streams off:
+    /// new consumers and pending entries may use the margin.
+    pub(super) fn taken(&mut self, before: &Stream, edit: StreamEdit<'_>) -> Option<Stream> {
+        let (bytes, after) = (edit.bytes(), edit.changed()?);
+        self.scratch.set_freeing(true);
+        self.scratch.add_overhead(if after.len() > before.len() { bytes } else { 0 });
+        Some(after)
     }
 
     /// Pays for so many pending entries that a command reads or changes, with names of so many bytes. Each has two cells.

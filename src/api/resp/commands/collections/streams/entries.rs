@@ -3,11 +3,12 @@
 use super::super::arguments::{or_unlimited, refuse};
 use super::super::typed::{Adds, Effort, edit, length, read};
 use super::common::{answer_entries, answer_id, first_of, id_range, not_negative, strict_id, strict_ids};
+use crate::api::error::ApiError;
 use crate::api::resp::args::{Args, Limits, OptionReader, Refusal, integer, syntax, wrong_arity};
 use crate::api::resp::commands::spec::{O_1, O_ANSWERED, O_LOG, ONE_KEY, Spec};
 use crate::api::resp::request::Request;
 use crate::collections::Collection as _;
-use crate::collections::stream::{Stream, StreamId};
+use crate::collections::stream::{STREAM_FIELDS_MAX, Stream, StreamId};
 
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
@@ -29,7 +30,9 @@ pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
 
 /// Trimming with `~` goes in steps of so many entries, or of as many as take about so many bytes.
 const TRIM_STEP_ENTRIES: usize = 100;
-const TRIM_STEP_BYTES: usize = 16 * 1024;
+const TRIM_STEP_BYTES: usize = 4 * 1024;
+/// An id takes so much more room here than in Redis.
+const ID_BYTES: usize = 16;
 /// The most entries that it removes without a `LIMIT`.
 const TRIM_LIMIT_DEFAULT: usize = 100 * TRIM_STEP_ENTRIES;
 
@@ -136,7 +139,8 @@ impl TrimOptions {
         if !self.is_approximate || (excess == length && excess <= limit) {
             return excess;
         }
-        let step = (TRIM_STEP_BYTES * stream.len() / stream.form().weight().max(1)).clamp(1, TRIM_STEP_ENTRIES);
+        let entry_bytes = (stream.form().weight() / stream.len().max(1)).saturating_sub(ID_BYTES);
+        let step = (TRIM_STEP_BYTES / entry_bytes.max(1)).clamp(1, TRIM_STEP_ENTRIES);
         // Steps count from the first entry ever, as Redis' nodes do.
         let begun = not_negative(stream.header().entries_added).saturating_sub(length) % step;
         ((begun + excess.min(limit)) / step * step).saturating_sub(begun)
@@ -164,6 +168,9 @@ fn add(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
     let first_field = args.len() - options.left();
     if options.left() == 0 || !options.left().is_multiple_of(2) {
         return Err(wrong_arity("xadd"));
+    }
+    if options.left() > 2 * STREAM_FIELDS_MAX {
+        return Err(ApiError::TooLarge(format!("an entry has at most {STREAM_FIELDS_MAX} fields")).into());
     }
     if matches!(wanted, WantedId::Exact(StreamId::ZERO)) {
         return refuse("The ID specified in XADD must be greater than 0-0");

@@ -23,7 +23,7 @@ use crate::api::resp::request::Request;
 use crate::api::resp::spelling::bytes_of;
 use crate::collections::Collection as _;
 use crate::collections::stream::{ConsumerGroup, PendingEntry, Stream, StreamEdit, StreamId};
-use crate::types::{Causes, Key};
+use crate::types::Key;
 
 #[rustfmt::skip]
 pub(in crate::api::resp::commands) static COMMANDS: &[Spec] = &[
@@ -101,6 +101,11 @@ impl StreamRead {
         self.keys.iter().zip(args.from(args.len() - self.keys.len()))
     }
 
+    /// Any other id has an answer at once, which no new entry is needed for.
+    fn wait_only_with(&mut self, is_awaited: impl Fn(&[u8]) -> bool) {
+        self.block = self.block.filter(|_| self.streams().all(|(_, word)| is_awaited(word)));
+    }
+
     /// `run` returns false where it has found nothing.
     fn into_request(
         self,
@@ -163,7 +168,8 @@ fn answer_pending(stream: &Stream, id: StreamId, place: Option<usize>, reply: &m
 }
 
 fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let read = StreamRead::parse(args, limits, false)?;
+    let mut read = StreamRead::parse(args, limits, false)?;
+    read.wait_only_with(|word| word == b"$" || strict_id(word, 0).is_ok());
     let given = |(_, word): (&Key, &[u8])| strict_id(word, 0).map_or_else(|_| OnceLock::new(), OnceLock::from);
     let ids: Arc<[OnceLock<StreamId>]> = read.streams().map(given).collect();
     Ok(read.into_request(Awaited::EntryAfter(Arc::clone(&ids)), move |read, work, reply| {
@@ -195,7 +201,8 @@ fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
 }
 
 fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
-    let read = StreamRead::parse(args, limits, true)?;
+    let mut read = StreamRead::parse(args, limits, true)?;
+    read.wait_only_with(|word| history_after(word) == Ok(None));
     let [group, consumer] = read.names.clone().unwrap_or_default();
     let awaited = Awaited::Undelivered { group: group.clone(), count: read.count };
     Ok(read.into_request(awaited, move |read, work, reply| {
@@ -220,13 +227,11 @@ fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             let (mut edit, is_active) = (delivery.edit, read.needs_ack && matches!(given, Some(Found::New(_))));
             let what = asking.finish(&group, is_active, &mut edit);
             found.extend(given.map(|given| (key, stream.clone(), given)));
-            if let Some(after) = edit.changed() {
+            if let Some(after) = work.taken(stream, edit) {
                 (*stream, *event) = (after, event.or(Some(what)));
             }
         }
         for (key, (stream, event)) in &streams {
-            // An org that is at its quota can still work its streams off, with the consumers that it has.
-            work.scratch.set_freeing(*event == Some(Causes::UNANNOUNCED));
             event.map_or(Ok(()), |event| work.save(key, stream, event))?;
         }
         answer(&found, reply)
