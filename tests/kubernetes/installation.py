@@ -14,6 +14,8 @@ CHART = ROOT / "helm"
 SET = "app-outrigger"
 # In seconds. Only what fails takes so long.
 PATIENCE = 240
+# Values for a `helm test` that is to succeed.
+PATIENT_TEST = {"test": {"timeoutSeconds": PATIENCE}}
 
 Json = dict[str, Any]
 
@@ -92,7 +94,7 @@ class Installation:
         self.kubectl("scale", workload, f"--replicas={replicas}")
 
     def test(self) -> str:
-        return self.helm("test", "app", "--logs")
+        return self.helm("test", "app", "--logs", f"--timeout={PATIENCE + 120}s")
 
     def outrigger(self, *words: str, pod: str = f"{SET}-0") -> str:
         return self.kubectl("exec", pod, "-c", "outrigger", "--", "/usr/bin/outrigger", *words)

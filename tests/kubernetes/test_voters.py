@@ -5,13 +5,15 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from installation import CHART, ROOT, SET, CommandFailed, Installation, until, writing
+from installation import CHART, PATIENT_TEST, ROOT, SET, CommandFailed, Installation, until, writing
 
 
 def test_votes_follow_pods_through_upgrades_rollbacks_and_kubectl_scale(app: Installation) -> None:
-    app.install(writing())
+    app.install({**writing(), **PATIENT_TEST})
     # It failed unless one had waited for the pods.
     assert f"voters {SET}-0, {SET}-1, {SET}-2; a key was written" in app.test()
+    # The chart looks at the pods' readiness, which the kubelet reports later than the nodes do.
+    app.settled(3)
 
     # A scale-down that Kubernetes refused left three pods with one vote, and one lost disk then lost a write.
     with pytest.raises(CommandFailed, match="Forbidden"):
@@ -22,8 +24,8 @@ def test_votes_follow_pods_through_upgrades_rollbacks_and_kubectl_scale(app: Ins
     disk = app.status()["nodes"][0]["storage_id"]
     app.kubectl("delete", "pvc", f"outrigger-data-{SET}-0", "--wait=false")
     app.kubectl("delete", "pod", f"{SET}-0")
+    until("it runs on another disk", lambda: app.status()["nodes"][0]["storage_id"] != disk)
     app.settled(3)
-    assert app.status()["nodes"][0]["storage_id"] != disk
     app.nothing_is_lost()
 
     # A majority goes at once, which ended the quorum.
@@ -55,8 +57,14 @@ def test_too_few_pods_are_red_and_a_rollback_needs_no_quorum(app: Installation) 
     until("status names the way out", lambda: "scale to 3 replicas first" in app.outrigger("status"))
     metrics = f"/api/v1/namespaces/{app.namespace}/pods/{SET}-0:9464/proxy/metrics"
     until("the alert's metric is set", lambda: "\noutrigger_voters_mismatch 1" in app.kubectl("get", "--raw", metrics))
-    with pytest.raises(CommandFailed, match=f"outrigger: {SET}-.*(voters|quorum)"):
-        app.test()
+
+    def why_the_test_fails() -> str:
+        with pytest.raises(CommandFailed) as failure:
+            app.test()
+        return str(failure.value)
+
+    # In so short a time its observer may not have reached the voter.
+    until("helm test says why", lambda: "scale to 3 replicas first" in why_the_test_fails())
     app.helm("rollback", "app", "1")
     app.settled(3)
     app.nothing_is_lost()
@@ -103,6 +111,6 @@ def test_the_upgrade_from_the_released_chart_gives_a_lost_vote_back(app: Install
         app.upgrade("replicas=1")
     app.upgrade("replicas=3")
     app.settled(3)
-    assert app.status()["scaling"] == {"replicas": 3, "mismatch": None}
+    until("the nodes follow the StatefulSet", lambda: app.status()["scaling"] == {"replicas": 3, "mismatch": None})
     assert "in order" in app.test()
     app.nothing_is_lost()
