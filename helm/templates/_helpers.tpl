@@ -55,7 +55,7 @@
 {{/* On every voter's pod; the Service, the NetworkPolicy and the PodDisruptionBudget go by them. */}}
 {{- define "outrigger.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "outrigger.name" . }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 outrigger/cluster: {{ include "outrigger.fullname" . }}
 {{- end -}}
 

@@ -53,7 +53,7 @@ securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
 {{/* Of the pods of this chart's own Deployment. */}}
 {{- define "outrigger.deploymentSelectorLabels" -}}
 app.kubernetes.io/name: {{ include "outrigger.name" . }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{ include "outrigger.observerPodLabels" . }}
 {{- end -}}
 

@@ -7,7 +7,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "outrigger.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "outrigger.labels" . | nindent 4 }}
   {{- with $service.annotations }}
   annotations: {{- toYaml . | nindent 4 }}

@@ -3,7 +3,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "outrigger.fullname" . }}-dashboard
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels:
     {{- include "outrigger.labels" . | nindent 4 }}
     {{- with .Values.monitoring.dashboard.labels }}

@@ -4,7 +4,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "outrigger.foundingName" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "outrigger.labels" . | nindent 4 }}
   {{- include "outrigger.keep" . | nindent 2 }}
 immutable: true

@@ -3,7 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ include "outrigger.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels:
     {{- include "outrigger.labels" . | nindent 4 }}
     {{- with .Values.monitoring.podMonitor.labels }}
@@ -22,7 +22,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ include "outrigger.fullname" . }}-observers
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels:
     {{- include "outrigger.labels" . | nindent 4 }}
     {{- with .Values.monitoring.podMonitor.labels }}

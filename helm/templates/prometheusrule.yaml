@@ -3,7 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ include "outrigger.fullname" . }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels:
     {{- include "outrigger.labels" . | nindent 4 }}
     {{- with .Values.monitoring.prometheusRule.labels }}

@@ -19,7 +19,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "outrigger.fullname" . }}-redis
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "outrigger.labels" . | nindent 4 }}
 spec:
   # A node shows its own clients' writes at once, other nodes a moment later. So a client's connections go to one node.

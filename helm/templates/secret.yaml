@@ -8,7 +8,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{- include "outrigger.labels" . | nindent 4 }}
   {{- include "outrigger.keep" . | nindent 2 }}
 type: Opaque

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import CHART, HERE, OLD_IMAGE, merged, render
+from conftest import CHART, HERE, MONITORED, OLD_IMAGE, merged, render
 from test_chart import check, pod_environment
 
 Values = dict[str, Any]
@@ -86,3 +86,13 @@ def test_the_application_gets_neither_the_backups_role_nor_the_nodes_token() -> 
     assert SKIP not in pod({})["metadata"]["annotations"]
     assert "outrigger-api" not in json.dumps(pod({})["spec"]["containers"])
     assert all(rule["verbs"] == ["get"] and rule["resourceNames"] for rule in render().one("Role")["rules"])
+
+
+@pytest.mark.parametrize("way", [OBSERVERS, OLD_IMAGE])
+@pytest.mark.parametrize("name", ["2027", "no"])
+def test_a_namespace_may_look_like_a_number_or_a_boolean(name: str, way: Values) -> None:
+    """In a namespace named after a pull request's number, Helm could decode no object."""
+    for made in render(merged(way, MONITORED), name="no", namespace=name).objects:
+        assert made["metadata"]["namespace"] == name
+        assert all(isinstance(label, str) for label in made["metadata"]["labels"].values())
+        assert all(subject["namespace"] == name for subject in made.get("subjects", []))

@@ -3,7 +3,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $name }}-health
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ quote .Release.Namespace }}
   # The NetworkPolicy lets this pod in by `outrigger/test-of`.
   labels: {{- toYaml (merge (dict "app.kubernetes.io/component" "test" "outrigger/test-of" $name) .Values.podLabels) | nindent 4 }}
   annotations:
