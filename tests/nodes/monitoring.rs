@@ -1,7 +1,7 @@
 //! What Redis' own monitoring reads: `INFO` and `SLOWLOG`.
 
 use super::redis::{Redis, checkpoint};
-use crate::common::{Cluster, secret};
+use crate::common::{Cluster, eventually, secret};
 
 fn field<'a>(info: &'a [String], name: &str) -> &'a str {
     info[0]
@@ -20,7 +20,11 @@ async fn info_counts_keys_hits_and_commands() {
     checkpoint(&cluster.nodes[0]);
     redis.ask("EXPIRE c 3000; PERSIST b; DEL d; GET a; GET none; MGET a b none; GET; HSET a field 1; LLEN a").await;
     for command in ["INFO", "INFO keyspace", "INFO all"] {
-        let info = redis.ask(command).await;
+        // A plain one does not wait long for its first count.
+        let info = eventually("the keys are counted", async || {
+            Some(redis.ask(command).await).filter(|info| command != "INFO" || info[0].contains("db0:"))
+        })
+        .await;
         let mean_ttl: u64 = field(&info, "db0").strip_prefix("keys=3,expires=2,avg_ttl=").unwrap().parse().unwrap();
         assert!((1_800_000..=2_000_000).contains(&mean_ttl), "{mean_ttl}");
     }
@@ -30,6 +34,12 @@ async fn info_counts_keys_hits_and_commands() {
     assert!(get.starts_with("calls=2,usec=") && get.ends_with(",rejected_calls=1,failed_calls=0"), "{get}");
     assert!(hset.starts_with("calls=1,usec=") && hset.ends_with(",failed_calls=1"), "{hset}");
     assert!(field(&info, "cmdstat_llen").ends_with(",failed_calls=1"), "{info:?}");
+    // These errors were not counted.
+    redis.ask("EVAL \"error('x')\" 0; RENAME none other; OBJECT FREQ a; CLIENT KILL 127.0.0.1:1").await;
+    let info = redis.ask("INFO commandstats").await;
+    for command in ["eval", "rename", "object|freq", "client|kill"] {
+        assert!(field(&info, &format!("cmdstat_{command}")).ends_with(",failed_calls=1"), "{command}: {info:?}");
+    }
     let in_multi = redis.ask("MULTI; INFO; EXEC").await;
     assert!(field(&in_multi, "loading") == "0" && !in_multi[0].contains("cmdstat"));
 }

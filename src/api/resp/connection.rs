@@ -514,8 +514,10 @@ impl Connection {
                 self.log_as_slow(&finished, took);
             }
         }
-        if let Some(label) = finished.answered.error {
+        if finished.answered.out.starts_with(b"-") {
             tallies.failed.add(1);
+        }
+        if let Some(label) = finished.answered.error {
             self.metrics().count_error(label);
         }
         if let Some(database) = finished.answered.selects {
@@ -593,10 +595,7 @@ impl Connection {
     /// Answers a command that waits for nothing.
     pub(super) fn answer(&mut self, write: impl FnOnce(&mut Reply<'_>)) {
         let mut has_failed = false;
-        self.replies.write(self.session.version, |reply| {
-            write(reply);
-            has_failed = reply.error_label().is_some();
-        });
+        self.replies.write(self.session.version, |reply| has_failed = reply.fails_in(write));
         if has_failed {
             self.tallies().failed.add(1);
         }

@@ -161,7 +161,13 @@ impl Connection {
     fn handle(&mut self, handler: impl FnOnce(&mut Caller<'_>, &mut Reply<'_>)) {
         self.show(true);
         let Self { session, guest, shared, client, replies, .. } = self;
-        replies.write(session.version, |reply| handler(&mut Caller { session, guest, shared, client }, reply));
+        let (command, mut has_failed) = (session.command, false);
+        replies.write(session.version, |reply| {
+            has_failed = reply.fails_in(|reply| handler(&mut Caller { session, guest, shared, client }, reply));
+        });
+        if has_failed {
+            shared.statistics.of(command).failed.add(1);
+        }
         client.choose(session);
     }
 

@@ -56,6 +56,13 @@ impl<'a> Reply<'a> {
         self.version = version;
     }
 
+    /// Writes one whole reply, and tells whether that is an error. Not every error has a [label](Self::error_label).
+    pub(super) fn fails_in(&mut self, write: impl FnOnce(&mut Self)) -> bool {
+        let start = self.out.len();
+        write(self);
+        self.out.get(start) == Some(&b'-')
+    }
+
     /// How many bytes the buffer holds.
     pub(super) fn bytes(&self) -> usize {
         self.out.len()
