@@ -79,6 +79,8 @@ pub struct MemoryBounds {
     pub script: usize,
     /// What a script is tried with, before it asks for all of that.
     pub script_first: usize,
+    /// The Lua states that all threads keep between runs, but for a small one of each.
+    pub idle_scripts: usize,
     /// What one org has under way in agreement.
     pub org_load: usize,
     /// One page of a list.
@@ -134,6 +136,7 @@ impl MemoryBounds {
             transaction: parts(part, 4, 64),
             script: parts(part, 4, 64),
             script_first: parts(part / 4, 1, 64),
+            idle_scripts: part.saturating_mul(2),
             org_load: least(part / 2, 8 * MIB),
             list_page: parts(part, 1, 16),
         }

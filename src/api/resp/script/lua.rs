@@ -82,7 +82,7 @@ pub(in super::super) fn run(
     // A state that is kept counts against no pool.
     let is_small = is_on_steps || state.lua.used_memory() <= supply.memory_bounds().script_first;
     if is_sound && is_small && !has_panicked.get() {
-        state.put_back(!is_on_steps);
+        state.put_back(!is_on_steps, supply.memory_bounds().idle_scripts);
     }
     ended
 }

@@ -5,6 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, RegistryKey, StdLib, Table};
@@ -24,6 +25,8 @@ const STATES_MAX: usize = 64;
 const THREAD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A state that is larger after a run is dropped.
 const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// What a thread may keep in one state, whatever the others keep.
+const ALLOWED_BYTES: usize = 512 * 1024;
 /// The most scripts that are loaded in a state.
 const LOADED_MAX: usize = 512;
 /// The most memory of those, about.
@@ -36,9 +39,28 @@ thread_local! {
     static IDLE: RefCell<Vec<IdleState>> = const { RefCell::new(Vec::new()) };
 }
 
+/// The memory of the states that all threads keep.
+static IDLE_BYTES: AtomicUsize = AtomicUsize::new(0);
+
 struct IdleState {
     state: Box<LuaState>,
-    bytes: usize,
+    bytes: IdleBytes,
+}
+
+/// A part of [`IDLE_BYTES`], until it is dropped.
+struct IdleBytes(usize);
+
+impl IdleBytes {
+    fn new(bytes: usize) -> Self {
+        IDLE_BYTES.fetch_add(bytes, Ordering::Relaxed);
+        Self(bytes)
+    }
+}
+
+impl Drop for IdleBytes {
+    fn drop(&mut self) {
+        IDLE_BYTES.fetch_sub(self.0, Ordering::Relaxed);
+    }
 }
 
 pub(super) struct LuaState {
@@ -75,18 +97,30 @@ impl LuaState {
     }
 
     /// Keeps it for the next run, if it is small and can be cleaned. The threads for long work are many, so each keeps one state.
-    pub(super) fn put_back(mut self: Box<Self>, was_long_work: bool) {
-        let bytes = self.lua.used_memory();
+    /// While all threads together keep more than `all_bytes_max`, each keeps one small state.
+    pub(super) fn put_back(mut self: Box<Self>, was_long_work: bool, all_bytes_max: usize) {
+        let is_over = |more: usize| IDLE_BYTES.load(Ordering::Relaxed) + more > all_bytes_max;
+        let mut bytes = self.lua.used_memory();
         if bytes > STATE_BYTES_MAX || self.allow(MEMORY_BYTES_MAX).is_err() || !matches!(self.clean.call(()), Ok(true))
         {
             return;
+        }
+        if bytes > ALLOWED_BYTES && is_over(bytes) {
+            // Much of it is garbage, as a rule.
+            if self.lua.gc_collect().is_err() {
+                return;
+            }
+            bytes = self.lua.used_memory();
         }
         self.version.set(Version::Resp2);
         self.buffers.get_mut().shrink();
         let states_max = if was_long_work { 1 } else { STATES_MAX };
         IDLE.with_borrow_mut(|idle| {
-            idle.push(IdleState { state: self, bytes });
-            while idle.len() > states_max || idle.iter().map(|idle| idle.bytes).sum::<usize>() > THREAD_BYTES_MAX {
+            idle.push(IdleState { state: self, bytes: IdleBytes::new(bytes) });
+            while idle.len() > states_max
+                || idle.iter().map(|idle| idle.bytes.0).sum::<usize>() > THREAD_BYTES_MAX
+                || (idle.len() > usize::from(bytes <= ALLOWED_BYTES) && is_over(0))
+            {
                 idle.remove(0);
             }
         });
@@ -150,14 +184,28 @@ mod tests {
         let orgs: Vec<_> = (0..=STATES_MAX).map(|n| Org::parse(&format!("o{n}")).unwrap()).collect();
         for org in &orgs {
             assert!(LuaState::take(org).is_none());
-            LuaState::new(org).unwrap().put_back(false);
+            LuaState::new(org).unwrap().put_back(false, usize::MAX);
         }
         assert!(LuaState::take(&orgs[0]).is_none(), "the oldest went");
         let grown = LuaState::take(&orgs[1]).unwrap();
         grown.lua.create_string(vec![0; STATE_BYTES_MAX]).unwrap();
-        grown.put_back(false);
+        grown.put_back(false, usize::MAX);
         assert!(LuaState::take(&orgs[1]).is_none());
-        LuaState::take(&orgs[2]).unwrap().put_back(true);
+        LuaState::take(&orgs[2]).unwrap().put_back(true, usize::MAX);
         assert_eq!(IDLE.with_borrow(Vec::len), 1);
+    }
+
+    /// Each thread kept 16 MiB whatever the node's memory, and a node has as many threads as its machine has cores.
+    #[test]
+    fn beyond_the_bound_of_all_threads_one_small_state_is_kept() {
+        let [a, b] = ["a", "b"].map(|org| Org::parse(org).unwrap());
+        let kept = |text: &str| {
+            LuaState::new(&a).unwrap().put_back(false, usize::MAX);
+            let state = LuaState::new(&b).unwrap();
+            state.lua.set_named_registry_value("kept", text).unwrap();
+            state.put_back(false, 0);
+            [&a, &b].map(|org| LuaState::take(org).is_some())
+        };
+        assert_eq!([kept("small"), kept(&"x".repeat(ALLOWED_BYTES))], [[false, true], [false, false]]);
     }
 }
