@@ -18,6 +18,9 @@ pub enum BackupError {
     /// An object is there, and cannot be read now.
     #[error("{0}")]
     Archived(String),
+    /// The store will not hand out one object, as for its owner, a bad sector or a key of the store's own.
+    #[error("{0}")]
+    Withheld(String),
     /// The store, a disk or the cluster would not do it.
     #[error("{0}")]
     Failed(String),
@@ -52,7 +55,7 @@ impl BackupError {
     /// Whether one object cannot be read, while others may.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
-        self.is_unsound() || matches!(self, Self::Key(_) | Self::Format(_))
+        self.is_unsound() || matches!(self, Self::Key(_) | Self::Format(_) | Self::Withheld(_))
     }
 
     /// Adds the way out if an object cannot be read.
@@ -60,6 +63,7 @@ impl BackupError {
         match self {
             Self::Damaged { object, why } => Self::Damaged { object, why: format!("{why}; {advice}") },
             Self::Archived(why) => Self::Archived(format!("{why}; {advice}")),
+            Self::Withheld(why) => Self::Withheld(format!("{why}; {advice}")),
             Self::Key(why) => Self::Key(format!("{why}; {advice}")),
             Self::Format(why) => Self::Format(format!("{why}; {advice}")),
             other => other,

@@ -16,10 +16,14 @@ use crate::collections;
 /// How many chunks of the backup before are read back, chosen by chance. If one of them is unsound, all are.
 const SAMPLE_CHUNKS_MAX: usize = 32;
 
+fn warn_of(error: &BackupError) {
+    tracing::warn!(%error, "this backup does not build on an object that cannot be read");
+}
+
 pub(super) fn unless_unsound<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
     match read {
         Err(error) if error.is_unsound() => {
-            tracing::warn!(%error, "this backup does not build on an object that cannot be read");
+            warn_of(&error);
             Ok(None)
         }
         read => read.map(Some),
@@ -70,12 +74,13 @@ impl Repository {
         chunks: Vec<SavedChunk>,
     ) -> Result<HashSet<ChunkName>, BackupError> {
         let reads = stream::iter(chunks).map(|chunk| async move {
-            let read = self.chunk(history, &chunk).await;
-            // The manifest was read, so a chunk that tells of another key or format has a damaged head.
-            let is_unsound = read.as_ref().is_err_and(BackupError::is_unreadable);
-            match unless_unsound(read) {
-                Err(error) if !is_unsound => Err(error),
-                _ => Ok(is_unsound.then_some(chunk.name)),
+            match self.chunk(history, &chunk).await {
+                // The manifest was read, so neither the key, the format nor the credentials are at fault.
+                Err(error) if error.is_unreadable() => {
+                    warn_of(&error);
+                    Ok(Some(chunk.name))
+                }
+                read => read.map(|_| None),
             }
         });
         let found: Vec<_> = reads.buffer_unordered(REQUESTS_MAX).try_collect().await?;

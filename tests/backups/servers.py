@@ -156,10 +156,10 @@ class Node:
         found = re.search(rf"^outrigger_backup_{name} (.*)", text, re.MULTILINE)
         return float(found[1]) if found else 0
 
-    def wait_for(self, what: str) -> None:
-        """Until the last backup, or the last shipped change, is later than now."""
-        now = time.time()
-        until(lambda: self.metric(f"{what}_timestamp_seconds") > now)
+    def wait_for(self, what: str, since: float | None = None) -> None:
+        """Until the last backup, or the last shipped change, is later than `since` or now."""
+        date = since or time.time()
+        until(lambda: self.metric(f"{what}_timestamp_seconds") > date)
 
     def attempt(self, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(

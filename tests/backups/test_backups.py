@@ -92,9 +92,9 @@ def test_a_cluster_goes_on_without_its_store_and_its_holder(site: Site) -> None:
     site.wire.is_cut = True
     client(writer).delete("doomed")
     client(writer, "new").set("k", "while the store was away")
+    until(lambda: client(first, "new").exists("k") and "shipping changes" in other.attempt("status").stdout)
     during = moment()
     client(writer).set("later", "x")
-    until(lambda: "shipping changes" in other.attempt("status").stdout)
     site.wire.is_cut = False
     other.wait_for("shipped")
 
@@ -108,17 +108,19 @@ def test_a_cluster_goes_on_without_its_store_and_its_holder(site: Site) -> None:
         amid = moment()
         other.wait_for("shipped")
         first.kill()
+        site.wire.is_cut = True  # so that no successor can close the gap too soon
         transfers.result()
     client(writer, "new").set("k", "while nobody held the lease")
     time.sleep(1)  # shorter gaps are not told
-    gap = moment()
-    other.wait_for("last_success")
+    gap, mended = moment(), time.time()
+    site.wire.is_cut = False
+    other.wait_for("last_success", since=mended)
     assert writer.metric("holder") + other.metric("holder") == 1
     client(writer).delete("later")
     writer.wait_for("shipped")
 
     target = site.lone_node(key_file=key)
-    assert "no changes are recorded" not in target.attempt("restore", place, "--yes", f"--at={during}").stderr
+    target.objects("restore", place, "--yes", f"--at={during}")
     assert (rows(target), rows(target, "new")) == ({b"a": b"1000", b"b": b"0"}, {b"k": b"while the store was away"})
     target.objects("restore", place, "--yes", f"--at={amid}")
     assert sum(map(int, client(target).mget("a", "b"))) == 1000 and b"later" in rows(target)
@@ -133,7 +135,7 @@ def test_a_cluster_goes_on_without_its_store_and_its_holder(site: Site) -> None:
 def test_a_new_cluster_fills_itself_once_and_through_a_crash(site: Site) -> None:
     place = "s3://tests/fill"
     old = site.lone_node(to=place, restore_if_new="true")
-    values = {f"k{number}".encode(): b"v" for number in range(8000)}
+    values = {f"k{number}".encode(): b"v" for number in range(2000)} | {b"k9": b"v" * 2000}
     client(old).mset(values)
     client(old, "a").rpush("list", "x", "y")
     old.wait_for("shipped")
@@ -145,16 +147,18 @@ def test_a_new_cluster_fills_itself_once_and_through_a_crash(site: Site) -> None
     stranger.kill()
 
     site.wire.is_cut = True
-    [new] = site.cluster(to=place, restore_if_new="true")
+    # The fill gets as far as the large value.
+    [new] = site.cluster(1, {"OUTRIGGER__STORE__VALUE_SIZE_MAX": "1KiB"}, to=place, restore_if_new="true")
     until(lambda: "out of reach" in new.attempt("status").stdout)
     refused(new, 69, "this cluster is new", "put", "k", "would make it an established one")
     assert new.attempt("health").returncode != 0
     with pytest.raises(OSError, match="503"):
         fetch(f"http://{new.admin}/readyz")
     site.wire.is_cut = False
-    until(lambda: '"pay"' in new.attempt("shards", "--json").stdout)
+    until(lambda: "a row of acme/pay cannot be restored" in new.attempt("health").stderr)
+    assert '"pay"' in new.attempt("shards", "--json").stdout
     new.kill()
-    assert "the cluster is filled" not in new.log()
+    del new.environment["OUTRIGGER__STORE__VALUE_SIZE_MAX"]
     new.start()
     new.wait()
     assert rows(new) == values and client(new, "a").lrange("list", 0, -1) == [b"x", b"y"]
@@ -202,7 +206,7 @@ def test_shards_of_other_voters_go_to_a_directory_and_old_backups_go_away(site: 
         node.environment |= {"OUTRIGGER__BACKUP__EVERY": "1s", "OUTRIGGER__BACKUP__KEEP": "1s"}
         node.start()
     until(lambda: not any(path.exists() for path in before))
-    assert "uploaded_bytes=0" in "".join(node.log().rpartition("started")[2] for node in nodes)
+    until(lambda: "uploaded_bytes=0" in "".join(node.log().rpartition("started")[2] for node in nodes))
     for node in nodes:
         node.kill()
     assert target.objects("restore", str(place), "--yes")[0]["unchanged"] == 13

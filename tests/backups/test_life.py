@@ -17,7 +17,8 @@ from stand_in import StandIn, refusal
 from test_backups import client, holder, rows
 
 NAMESPACES = "xy"
-EVENTS = os.environ.get("EVENTS", "stop stop install key clocks by_hand archive failed_fill").split()
+# `key` begins with `install`, and `archive` with another `stop`.
+EVENTS = os.environ.get("EVENTS", "stop key clocks by_hand archive failed_fill").split()
 FAKETIME = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
 DAY = 86_400
 
@@ -134,8 +135,9 @@ class Life:
             else:
                 del self.store.objects[name]
         self.moments.clear()
+        halted = time.time()
         self.start()
-        self.nodes[0].wait_for("last_success")
+        self.nodes[0].wait_for("last_success", since=halted)
         assert self.restored() == self.state
 
     def failed_fill(self) -> None:
@@ -190,3 +192,8 @@ def test_the_last_node_backs_up_its_copy_unless_another_may_go_on(site: Site, st
     store.intercept = lambda _: None
     assert last.stop() == (0 if is_holder else 75)
     assert sum(line["keys"] for line in last.objects("restore", "s3://b/p", "--list")) == int(is_holder)
+    if not is_holder:
+        # It exited with 0 the second time, as it had acknowledged nothing since its start.
+        last.start()
+        until(lambda: last.attempt("status").stdout)
+        assert last.stop() == 75

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import urllib.parse
 from datetime import UTC, datetime, timedelta
@@ -48,6 +49,40 @@ def test_object_lock_a_slow_store_and_damage(site: Site, store: StandIn) -> None
     store.intercept = lambda request: refusal(403, "AccessDenied") if request.name in (first, second) else None
     node.objects("backup", PLACE)
     assert node.objects("restore", PLACE, "--verify")[0]["rows"] == 2
+
+
+def test_refusals_that_pass_and_those_of_single_objects(site: Site, store: StandIn) -> None:
+    """A gateway's 404 counted as damage. One object that the store withheld ended all backups and restores."""
+    earlier, node = site.lone_node(), site.lone_node()
+    client(earlier).set("k", "v")
+    earlier.objects("backup", PLACE)
+    withheld = dict.fromkeys(store.objects, refusal(400, "KMS.DisabledException"))
+    for namespace in "ab":
+        client(node, namespace).set("k", namespace)
+    passing = {"PUT": refusal(409, "OperationAborted"), "GET": (404, b"404 page not found")}
+    store.intercept = lambda request: passing.pop(request.command, None) if "/rows/" in request.name else None
+    node.objects("backup", PLACE)
+    at_first = store.intercept
+    store.intercept = lambda request: withheld.get(request.name) or at_first(request)
+    assert (node.objects("restore", PLACE, "--verify")[0]["rows"], passing) == (2, {})
+
+    withheld[store.names("p/rows/")[-1]] = refusal(403, "AccessDenied")
+    refused(node, 3, "AccessDenied", "restore", PLACE, "--yes", "--skip-damaged")
+    node.objects("backup", PLACE)
+    assert node.objects("restore", PLACE, "--verify")[0]["rows"] == 2
+
+
+def test_a_lower_keep_makes_room_in_a_full_store(site: Site, store: StandIn) -> None:
+    """Only a backup that had succeeded was followed by clearing away."""
+    node = site.lone_node(to=PLACE, every="1s")
+    until(lambda: len(store.names("p/backups/")) >= 4)
+    first, full = store.names("p/backups/")[0], refusal(403, "QuotaExceeded")
+    store.intercept = lambda request: full if request.command == "PUT" and first in store.objects else None
+    until(lambda: "lower backup.keep" in node.attempt("status").stdout)
+    node.kill()
+    node.environment["OUTRIGGER__BACKUP__KEEP"] = "1s"
+    node.start()
+    until(lambda: first not in store.objects)
 
 
 def test_a_cluster_finds_and_mends_what_no_list_shows(site: Site, store: StandIn) -> None:
@@ -157,6 +192,24 @@ def test_a_new_cluster_waits_if_backups_may_be_out_of_sight(site: Site) -> None:
         until(lambda new=new: "restore_if_new = false" in new.attempt("health").stderr)
         assert words in new.attempt("health").stderr
         assert new.stop() == 0
+
+
+def test_the_way_out_of_a_fill_with_some_rows_works_as_typed(site: Site, store: StandIn) -> None:
+    """The command that the message named was refused, as the new cluster had begun a history of its own."""
+    old, values = site.lone_node(), {b"a": b"v", b"large": b"v" * 2000}
+    client(old, "first").set("k", "v")
+    client(old).mset(values)
+    old.objects("backup", PLACE)
+    [new] = site.cluster(1, {"OUTRIGGER__STORE__VALUE_SIZE_MAX": "1KiB"}, to=PLACE, restore_if_new="true")
+    until(lambda: "cannot be restored" in new.attempt("health").stderr)
+    command = re.search("`outrigger (.*)`", new.attempt("health").stderr)[1]
+    assert new.stop() == 0
+    new.environment |= {"OUTRIGGER__BACKUP__RESTORE_IF_NEW": "false", "OUTRIGGER__STORE__VALUE_SIZE_MAX": "1MiB"}
+    new.start()
+    new.wait()
+    until(lambda: len(store.names("p/backups/")) > 1)
+    new.objects(*command.split(), "--yes")
+    assert rows(new) == values
 
 
 def test_slips_are_refused(site: Site) -> None:

@@ -62,15 +62,23 @@ pub(crate) async fn give_up_fill(store: Arc<Store>, replicator: Arc<QuorumReplic
     }
 }
 
-/// What an operator can do about a fill that fails.
-pub(super) fn way_out(parts: &KeeperParts) -> String {
+/// Why a fill fails, if it does, and what an operator can do about it. It begins with a semicolon.
+pub(super) fn failure_and_way_out(parts: &KeeperParts, ledger: &Ledger) -> Option<String> {
+    let why = ledger.failure.as_ref()?;
+    // A cluster that gives up with some rows begins a history of its own, so `restore` has to be told which to take.
+    let history = match ledger.filling {
+        Filling::From { history, .. } if ledger.filling_partial.is_empty() && !why.contains("--history") => {
+            format!(" --history {history}")
+        }
+        _ => String::new(),
+    };
     let key = parts.config.key_file.as_ref().map_or_else(String::new, |file| format!(" --key-file {}", file.display()));
     let credentials = if parts.config.instance_credentials { " --instance-credentials" } else { "" };
-    format!(
-        "it is tried again. To give it up, restart the nodes with backup.restore_if_new = false; flags named here are for \
-         `outrigger restore {}{key}{credentials}` after that",
+    Some(format!(
+        "; {why}; it is tried again. To give it up, restart the nodes with backup.restore_if_new = false; flags named here are for \
+         `outrigger restore {}{key}{credentials}{history}` after that",
         parts.config.to
-    )
+    ))
 }
 
 /// Returns once the cluster has nothing more to restore.

@@ -42,7 +42,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const SHIPPED_WITHIN: Duration = Duration::from_secs(15);
 const RELEASED_WITHIN: Duration = Duration::from_secs(2);
 /// How long a node that stops right after its start looks for a majority.
-const JOINED_WITHIN: Duration = Duration::from_secs(1);
+const JOINED_WITHIN: Duration = Duration::from_secs(3);
 
 /// A node's part in the cluster's backups. Dropping it is as abrupt as a crash.
 pub(crate) struct Keeper {
@@ -134,8 +134,9 @@ impl Keeper {
         };
         let had_everything = *had_everything.lock();
         let is_done = is_flushed.load(Ordering::Relaxed) || ledger.has_answered(tap.requests().covering);
-        if !is_done && (had_everything.is_some() || !is_untouched()) {
-            Box::pin(stop::last_backup(parts, tap, &ledger, had_everything == Some(true))).await?;
+        // Its shards may have writes that a crash has kept from being shipped.
+        if !is_done && (had_everything.is_some() || !is_untouched() || fill::has_shards(parts).await?) {
+            Box::pin(stop::last_backup(parts, tap, &ledger, had_everything)).await?;
         }
         match parts.replicator.status().outbox.entries {
             0 => Ok(()),
@@ -182,7 +183,7 @@ fn show(parts: &KeeperParts, ledger: &Ledger, may_be_new: bool) {
         Filling::Undecided | Filling::Over => None,
     };
     parts.service.set_filling(obstacle.is_some());
-    let failure = ledger.failure.as_ref().map_or_else(String::new, |why| format!("; {why}; {}", fill::way_out(parts)));
+    let failure = fill::failure_and_way_out(parts, ledger).unwrap_or_default();
     parts.news.obstacle.send_replace(obstacle.map(|obstacle| obstacle + &failure));
 }
 

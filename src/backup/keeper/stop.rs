@@ -54,11 +54,13 @@ pub(super) async fn last_backup(
     parts: &KeeperParts,
     tap: &Arc<ChangeTap>,
     ledger: &Ledger,
-    has_everything: bool,
+    had_everything: Option<bool>,
 ) -> Result<(), BackupError> {
     let alone = |why: &str| BackupError::Failed(format!("no majority is left, and {why}"));
-    if !has_everything {
-        return Err(alone("this node has no whole copy of every shard"));
+    match had_everything {
+        None => return Err(alone("this node has had none since it started, so it cannot tell what was shipped")),
+        Some(false) => return Err(alone("this node has no whole copy of every shard")),
+        Some(true) => {}
     }
     let repository = parts.open_repository().await?;
     let mut maker = parts.maker(ledger.history, &ledger.follows);

@@ -81,6 +81,7 @@ impl<'a> Term<'a> {
             ended = Box::pin(self.keep_schedule()) => ended?,
             () = self.follow() => {}
             () = Box::pin(self.answer_requests()) => {}
+            () = Box::pin(self.make_room()) => {}
             () = stop.cancelled() => {}
         }
         self.persist(|| self.flush()).await
@@ -296,21 +297,41 @@ impl<'a> Term<'a> {
                 ledger.filling = Filling::Over;
             }
         }
-        self.clear_away(name).await;
+        if let Err(error) = self.clear_away(name.history, self.lease.running_time(name.run.millis() + 2)).await {
+            self.lease.ledger.lock().failure = Some(format!("clearing away: {error}"));
+        }
         Ok(name)
     }
 
-    async fn clear_away(&self, last: BackupName) {
-        let (ancestors, now) =
-            (self.maker.lock().manifest.ancestors.clone(), self.lease.running_time(last.run.millis() + 2));
-        match self.repository.clear_away(last.history, &ancestors, now, millis(self.parts.config.keep)).await {
+    /// Clears away once if backups fail, as a lower `keep` is the way out of a full store. Age counts up to the last backup, so
+    /// that a long failure deletes nothing. Never ends.
+    async fn make_room(&self) {
+        let last_if_failing = || {
+            let ledger = self.lease.ledger.lock();
+            ledger.failure.as_ref().and(ledger.history.zip(ledger.run))
+        };
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            if let Some((history, run)) = last_if_failing() {
+                // `status` goes on showing why the backup failed.
+                let _ = self.clear_away(history, run.millis()).await;
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// `now` is a running time.
+    async fn clear_away(&self, history: BackupId, now: i64) -> Result<(), BackupError> {
+        let ancestors = self.maker.lock().manifest.ancestors.clone();
+        let cleared = self.repository.clear_away(history, &ancestors, now, millis(self.parts.config.keep)).await;
+        match &cleared {
             Ok(0) => {}
             Ok(objects) => tracing::info!(objects, "old backups were cleared away"),
             Err(error) => {
                 tracing::warn!(%error, "old backups could not be cleared away; it is tried again after the next");
-                self.lease.ledger.lock().failure = Some(format!("clearing away: {error}"));
             }
         }
+        cleared.map(drop)
     }
 
     async fn prepare(&self, is_thorough: bool) -> Result<ShardSaver<'a>, BackupError> {

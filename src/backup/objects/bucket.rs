@@ -13,6 +13,17 @@ use super::connector::{HostUnreachable, ListMarker};
 use super::xml::StoreComplaint;
 use crate::backup::error::BackupError;
 
+/// Refusals that ask for another try, whatever their status.
+const PASSING_CODES: [&str; 6] = [
+    "RequestTimeout",
+    "OperationAborted",
+    "Throttling",
+    "ThrottlingException",
+    "KMS.ThrottlingException",
+    "IDPCommunicationError",
+];
+const MAKE_ROOM: &str = "the store is full: give it more room, or lower backup.keep";
+
 pub(super) struct CloudBucket {
     pub(super) store: Box<dyn CloudStore>,
     pub(super) prefix: String,
@@ -34,7 +45,10 @@ impl CloudBucket {
         match async { self.store.get(&path).await?.bytes().await }.await {
             Ok(object) => Ok(Some(object.into())),
             Err(error) if is_no_object(&error) => Ok(None),
-            Err(error) => Err(self.explain("read", name, &error)),
+            Err(error) => Err(match self.explain("read", name, &error) {
+                BackupError::Failed(why) if is_withheld(&error) => BackupError::Withheld(why),
+                explained => explained,
+            }),
         }
     }
 
@@ -92,9 +106,14 @@ impl CloudBucket {
             (_, "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated") => {
                 return BackupError::Archived(format!("{object} is archived: thaw it in the store first"));
             }
-            (408 | 429 | 500 | 502.., _) | (_, "RequestTimeout" | "Throttling" | "IDPCommunicationError") => {
-                return BackupError::Busy(said);
+            (404, _) if is_from_gateway(error) => {
+                return BackupError::Unreachable(format!("{said}, and not from a store; {check_address}"));
             }
+            (507, _) => MAKE_ROOM,
+            (408 | 429 | 500 | 502.., _) => return BackupError::Busy(said),
+            (_, code) if PASSING_CODES.contains(&code) => return BackupError::Busy(said),
+            (_, code) if code.ends_with("QuotaExceeded") => MAKE_ROOM,
+            (_, code) if code.starts_with("KMS.") => "check the store's own key for it",
             (_, "ExpiredToken") if self.renews_keys => return BackupError::Busy(said),
             (_, "RequestTimeTooSkewed") => "set the clock of this machine, or that of the store",
             (_, "ExpiredToken" | "InvalidIdentityToken" | "invalid_client" | "invalid_grant") => {
@@ -115,8 +134,24 @@ fn cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a
     std::iter::successors(Some(error), |error| (*error).source()).find_map(|error| error.downcast_ref())
 }
 
+fn body(error: &object_store::Error) -> &str {
+    cause(error).and_then(RetryError::body).unwrap_or_default()
+}
+
+/// A gateway whose store is away may answer 404 with a page of its own. Stores name a code, or send nothing.
+fn is_from_gateway(error: &object_store::Error) -> bool {
+    !body(error).trim().is_empty() && StoreComplaint::of(body(error)).code.is_empty()
+}
+
 fn is_no_object(error: &object_store::Error) -> bool {
-    let complaint = StoreComplaint::of(cause(error).and_then(RetryError::body).unwrap_or_default());
     matches!(error, object_store::Error::NotFound { .. })
-        && !matches!(complaint.code.as_str(), "NoSuchBucket" | "ContainerNotFound")
+        && !is_from_gateway(error)
+        && !matches!(StoreComplaint::of(body(error)).code.as_str(), "NoSuchBucket" | "ContainerNotFound")
+}
+
+/// Whether the refusal may hold for this object alone. Wrong credentials have other codes, and a refusal of STS another kind.
+fn is_withheld(error: &object_store::Error) -> bool {
+    let code = StoreComplaint::of(body(error)).code;
+    code.starts_with("KMS.")
+        || (code == "AccessDenied" && matches!(error, object_store::Error::PermissionDenied { .. }))
 }

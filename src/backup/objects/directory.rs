@@ -4,6 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use rustix::io::Errno;
+
 use super::{ListedObject, ObjectPage, PAGE_NAMES_MAX};
 use crate::backup::error::BackupError;
 use crate::backup::seal::OBJECT_BYTES_MAX;
@@ -19,6 +21,9 @@ fn failed(doing: &str, path: &Path, error: &io::Error) -> BackupError {
     match error.kind() {
         HostUnreachable | NetworkDown | NotConnected | StaleNetworkFileHandle | TimedOut => {
             BackupError::Unreachable(failed.to_string())
+        }
+        io::ErrorKind::PermissionDenied => {
+            BackupError::Failed(format!("{failed}; let one user own the repository and make all of its backups"))
         }
         _ => failed,
     }
@@ -57,6 +62,9 @@ pub(super) fn get(root: &Path, name: &str) -> Result<Option<Vec<u8>>, BackupErro
                 Err(not_there(root))
             }
         }
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::ACCESS | Errno::IO)) => {
+            Err(BackupError::Withheld(failed("read", path, &error).to_string()))
+        }
         Err(error) => Err(failed("read", path, &error)),
     }
 }
@@ -76,14 +84,15 @@ pub(super) fn delete(root: &Path, name: &str) -> Result<(), BackupError> {
 
 pub(super) fn list(root: &Path, folder: &str, after: &str) -> Result<ObjectPage, BackupError> {
     let mut objects = Vec::new();
-    walk(root, folder, after, &mut objects).map_err(|error| failed("list", &root.join(folder), &error))?;
+    walk(root, folder, after, &mut objects)?;
     let next = objects.last().filter(|_| objects.len() == PAGE_NAMES_MAX).map(|last| last.name.clone());
     Ok(ObjectPage { objects, next })
 }
 
-fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<ListedObject>) -> io::Result<()> {
+/// What lies in `folder`, sorted. The names of folders end with a slash.
+fn names_in(root: &Path, folder: &str) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(root.join(folder)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
     let mut names = Vec::new();
@@ -96,14 +105,19 @@ fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<ListedObject>)
     // The root of a file system has it, closed to all but root.
     names.retain(|name| name != "lost+found/");
     names.sort();
-    for name in names {
+    Ok(names)
+}
+
+fn walk(root: &Path, folder: &str, after: &str, objects: &mut Vec<ListedObject>) -> Result<(), BackupError> {
+    let unlisted = |error| failed("list", &root.join(folder), &error);
+    for name in names_in(root, folder).map_err(unlisted)? {
         if objects.len() == PAGE_NAMES_MAX {
             break;
         }
         if !name.ends_with('/') {
             match (name.as_str() > after).then(|| fs::metadata(root.join(&name))) {
                 Some(Ok(file)) => objects.push(ListedObject { name, bytes: file.len(), is_archived: false }),
-                Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(unlisted(error)),
                 // One that went meanwhile is not listed.
                 _ => {}
             }

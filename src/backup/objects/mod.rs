@@ -151,8 +151,19 @@ pub(super) struct ObjectList<'a> {
 }
 
 impl ObjectList<'_> {
+    /// Only the last one may be empty. A store's own pages can be so anywhere, as among many delete markers.
     pub(super) async fn page(&mut self) -> Result<Option<Vec<ListedObject>>, BackupError> {
-        let Some(from) = self.next.take() else { return Ok(None) };
+        while let Some(from) = self.next.take() {
+            let ObjectPage { objects, next } = self.fetch(from).await?;
+            self.next = next.map(Some);
+            if !objects.is_empty() || self.next.is_none() {
+                return Ok(Some(objects));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn fetch(&self, from: Option<String>) -> Result<ObjectPage, BackupError> {
         let attempt = || async {
             match &*self.store.backend {
                 ObjectBackend::Bucket(bucket) => bucket.list(&self.folder, self.after.as_deref(), from.clone()).await,
@@ -162,8 +173,6 @@ impl ObjectList<'_> {
                 }
             }
         };
-        let page = self.store.patience.retry(attempt).await?;
-        self.next = page.next.map(Some);
-        Ok(Some(page.objects))
+        self.store.patience.retry(attempt).await
     }
 }

@@ -16,8 +16,7 @@ enum ListDocument {
     ListBucketResult {
         #[serde(default)]
         contents: Vec<BucketEntry>,
-        #[serde(default)]
-        is_truncated: bool,
+        is_truncated: Option<bool>,
         next_continuation_token: Option<String>,
     },
     /// Azure.
@@ -52,6 +51,8 @@ struct BlobProperties {
     #[serde(rename = "Content-Length")]
     size: u64,
     access_tier: Option<String>,
+    /// An account with a hierarchical namespace lists its folders too, as `directory`.
+    resource_type: Option<String>,
 }
 
 /// None if it is no list, or one that is cut short without a way to go on. Neither may pass for "no objects".
@@ -62,16 +63,25 @@ pub(super) fn page(answer: &[u8]) -> Option<ObjectPage> {
         is_archived: class.is_some_and(|class| ARCHIVE_CLASSES.contains(&class.as_str())),
     };
     let given = |token: Option<String>| token.filter(|token| !token.is_empty());
-    Some(match quick_xml::de::from_reader(answer).ok()? {
+    let mut page = match quick_xml::de::from_reader(answer).ok()? {
         ListDocument::ListBucketResult { contents, is_truncated, next_continuation_token } => ObjectPage {
             objects: contents.into_iter().map(|entry| object(entry.key, entry.size, entry.storage_class)).collect(),
-            next: if is_truncated { Some(given(next_continuation_token)?) } else { None },
+            next: match is_truncated {
+                Some(true) => Some(given(next_continuation_token)?),
+                Some(false) => None,
+                None => given(next_continuation_token),
+            },
         },
         ListDocument::EnumerationResults { blobs, next_marker } => {
             let of_blob = |blob: BlobEntry| object(blob.name, blob.properties.size, blob.properties.access_tier);
-            ObjectPage { objects: blobs.entries.into_iter().map(of_blob).collect(), next: given(next_marker) }
+            let is_file = |blob: &BlobEntry| blob.properties.resource_type.as_deref() != Some("directory");
+            let objects = blobs.entries.into_iter().filter(is_file).map(of_blob).collect();
+            ObjectPage { objects, next: given(next_marker) }
         }
-    })
+    };
+    // Consoles and gateways mark folders so.
+    page.objects.retain(|object| !object.name.ends_with('/'));
+    Some(page)
 }
 
 /// The code and message of a refusal. The rest of its body may repeat the request's secrets.
@@ -121,6 +131,27 @@ mod tests {
         assert_eq!(archived(azure), Some(vec![true]));
         for other in ["", "<html></html>", "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>"] {
             assert_eq!(archived(other), None, "{other}");
+        }
+    }
+
+    /// Azure refuses to delete a folder that has files, and clearing away ended there each time.
+    #[test]
+    fn folders_are_no_objects_and_a_token_alone_leads_on() {
+        let blob = |(name, kind)| {
+            format!(
+                "<Blob><Name>{name}</Name><Properties><ResourceType>{kind}</ResourceType>\
+                 <Content-Length>0</Content-Length></Properties></Blob>"
+            )
+        };
+        let blobs = [("a", "directory"), ("a/b", "file")].map(blob).concat();
+        let azure =
+            format!("<EnumerationResults><Blobs>{blobs}</Blobs><NextMarker>t</NextMarker></EnumerationResults>");
+        let keys = ["a/", "a/b"].map(|key| format!("<Contents><Key>{key}</Key><Size>0</Size></Contents>")).concat();
+        let s3 = format!("<ListBucketResult>{keys}<NextContinuationToken>t</NextContinuationToken></ListBucketResult>");
+        for answer in [azure, s3] {
+            let ObjectPage { objects, next } = page(answer.as_bytes()).unwrap();
+            assert_eq!(objects.iter().map(|object| &object.name).collect::<Vec<_>>(), ["a/b"]);
+            assert_eq!(next.as_deref(), Some("t"));
         }
     }
 }
