@@ -71,7 +71,8 @@ pub(super) struct Attempts<'a> {
     pass: Pass,
     /// Of a command that has asked for more time. What it makes stays in memory until it is agreed on.
     wide_place: Option<FairPlace>,
-    has_waited_for_memory: bool,
+    /// For memory, or for what its node has missed.
+    has_waited: bool,
     pub(super) overtime: Option<Overtime>,
 }
 
@@ -106,7 +107,7 @@ impl Service {
             deadline,
             pass,
             wide_place: None,
-            has_waited_for_memory: false,
+            has_waited: false,
             overtime: None,
         })
     }
@@ -151,7 +152,7 @@ impl Attempts<'_> {
 
     /// Whether it has the usual time, and holds little.
     pub(super) fn is_light(&self) -> bool {
-        !self.pass.is_heavy() && self.wide_place.is_none() && !self.has_waited_for_memory
+        !self.pass.is_heavy() && self.wide_place.is_none() && !self.has_waited
     }
 
     /// How many writes were refused.
@@ -226,7 +227,7 @@ impl Attempts<'_> {
         let (service, shard) = (self.service, &self.copy.shard);
         self.pages.memory.wait(&shard.org, &service.deadline(service.config().timeout_max)).await?;
         (self.pass, _) = service.begin_work(shard, self.keys, 0, None).await?;
-        (self.deadline, self.has_waited_for_memory) = (service.deadline(self.deadline.within), true);
+        (self.deadline, self.has_waited) = (service.deadline(self.deadline.within), true);
         Ok(())
     }
 
@@ -247,6 +248,13 @@ impl Attempts<'_> {
 
     /// Fetches what a majority has of the shard, so that the next attempt can list its keys.
     async fn catch_up(&mut self) -> Result<(), ApiError> {
+        // All that a node has missed can take far longer than a command may. It gets the time that `KEYS` alone would.
+        if self.service.replicator.is_behind() {
+            let began = self.service.monotonic();
+            self.service.find_current(&self.copy.shard).await?;
+            self.deadline.postpone(self.service.monotonic().saturating_sub(began));
+            self.has_waited = true;
+        }
         let found = async {
             self.service.catch_up(&self.copy.shard, Consistency::Quorum).await?;
             self.service.find_untorn(&self.copy.shard).await

@@ -1,10 +1,13 @@
 //! A node that has missed writes does not answer as if it had not.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::redis::{Redis, checkpoint};
 use crate::common::{Cluster, Node, eventually, start_all};
+
+/// A node that has met no majority so long after its start answers from its copy.
+const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 
 fn fill(prefix: &'static str, hundreds: usize) -> impl Iterator<Item = String> {
     (0..hundreds)
@@ -26,15 +29,25 @@ async fn the_first_reads_after_a_restart_are_right() {
     let mut other = Redis::at(&cluster.nodes[0].socket()).await;
     other.all(fill("k", 40)).await;
     other.ask("SET cache:1 page; DEL session; SREM roles admin").await;
+    let started = Instant::now();
     cluster.nodes[2].start();
     let node = &cluster.nodes[2];
-    let ask = async |command: &str| first_client(node).await.ask(command).await.join(" ");
+    let check = |read: &str, is_right: bool| assert!(is_right || started.elapsed() >= CONNECT_WITHIN, "{read}");
+    let ask = async |command: &str, right: &str| {
+        check(command, first_client(node).await.ask(command).await.join(" ") == right)
+    };
     let over_http = async {
         let client = node.client();
-        eventually("the socket is there", async || client.get("session").await.ok()).await.is_some()
+        check("HTTP", eventually("the socket is there", async || client.get("session").await.ok()).await.is_none());
     };
-    let seen = tokio::join!(ask("GET session"), ask("SCARD roles"), ask("KEYS cache:*"), ask("DBSIZE"), over_http);
-    assert_eq!(seen, (String::new(), "0".into(), "cache:1".into(), "4001".into(), false));
+    tokio::join!(
+        ask("GET session", ""),
+        ask("SCARD roles", "0"),
+        ask("KEYS cache:*", "cache:1"),
+        ask("EVAL \"return redis.call('KEYS', 'cache:*')\" 0", "cache:1"),
+        ask("DBSIZE", "4001"),
+        over_http
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

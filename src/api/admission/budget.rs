@@ -90,6 +90,11 @@ impl Deadline {
         self.within.saturating_sub(self.clock.monotonic().saturating_sub(self.started))
     }
 
+    /// Moves its end back by a time that does not count.
+    pub(in crate::api) fn postpone(&mut self, by: Duration) {
+        self.started += by;
+    }
+
     /// How long to wait for the replicas. With the last moments alone, a healthy cluster would leave the outcome unknown.
     pub(in crate::api) fn for_replicas(&self) -> Duration {
         self.left().max(self.within / 2)
