@@ -19,8 +19,8 @@ use crate::types::{Ballot, Key, KeyMap, Org, ShardId};
 const REMEMBERED_MAX: usize = 4_096;
 /// Of the newest ones that go ahead of one message.
 const LISTED_BYTES_MAX: usize = 128 * 1024;
-/// A peer that lacks a write of this age is not waiting for it.
-const AGE_MAX: Duration = Duration::from_secs(10);
+/// A peer that lacks a write of this age is not waiting for it. A version dates from the start of its round, which may take a minute.
+const AGE_MAX: Duration = Duration::from_secs(70);
 /// The longest that a message waits, from its arrival on.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -149,7 +149,8 @@ mod tests {
         let mut list = || -> Vec<_> {
             recent.list(&acme, &mut listed, NOW).iter().map(|KeyVersion(_, key, _)| key.as_str().to_owned()).collect()
         };
-        for (org, key, time) in [("acme", "old", 1), ("acme", "a", NOW), ("other", "b", NOW), ("acme", "c", NOW)] {
+        let slow = NOW - nanos(Duration::from_secs(60));
+        for (org, key, time) in [("acme", "old", 1), ("acme", "a", slow), ("other", "b", NOW), ("acme", "c", NOW)] {
             commit(&recent, org, key, time);
         }
         assert_eq!(list(), ["c", "a"]);
