@@ -104,7 +104,7 @@ class Shard(End):
         command = [*self.command, *arguments, "--follow"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
             try:
-                wait_for_line(process, "all keys are copied")
+                wait_for_line(process, "all keys are copied; following: ")
                 yield process
             finally:
                 process.kill()
@@ -112,7 +112,7 @@ class Shard(End):
 
 def wait_for_line(process, text):
     said = []
-    assert any(said.append(line) or text in line for line in itertools.islice(process.stderr, 12)), said
+    assert any(said.append(line) or text in line for line in itertools.islice(process.stderr, 14)), said
 
 
 def finish(process, status=0):

@@ -171,7 +171,9 @@ impl<'a> Follow<'a> {
             self.sweep(link, marks, false).await?;
         }
         self.checkpoints.remove().await?;
-        complain("all keys are copied; following. Stop the source's writers, then end this with Ctrl-C or SIGTERM");
+        self.phase.set(Phase::Following);
+        complain(&format!("all keys are copied; {}", self.status(String::new)));
+        complain("to end this, stop the source's writers, then press Ctrl-C or send SIGTERM");
         while !self.is_told_to_end.get() {
             self.look(link, marks).await?;
             let gap = self.backlog.borrow_mut().gap.take();

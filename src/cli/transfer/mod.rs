@@ -168,6 +168,9 @@ impl TransferOptions {
                 server.name()
             ));
         }
+        if server.evicts().await? {
+            tally.remark(&format!("{} evicts keys when it is full, those that were copied too", server.name()));
+        }
         Ok(Destination { server, tally, is_check: self.check })
     }
 

@@ -107,6 +107,12 @@ impl Server {
         self.databases.is_none_or(|count| database < count)
     }
 
+    pub(super) async fn evicts(&self) -> Result<bool, Failure> {
+        let memory = Info::ask(&mut self.link(), "memory").await?;
+        let has_bound = self.is_node || memory.get("maxmemory") != Some("0");
+        Ok(has_bound && memory.get("maxmemory_policy").is_some_and(|policy| policy != "noeviction"))
+    }
+
     /// How many keys each database has that has any.
     pub(super) async fn key_counts(&self) -> Result<BTreeMap<u64, u64>, Failure> {
         let mut link = self.listing_link();

@@ -7,7 +7,7 @@ use outrigger::clock::Clock;
 use outrigger::collections::rdb::file::read_dump;
 
 use super::backlog::Backlog;
-use super::fetch::{Fetched, Fetcher};
+use super::fetch::{DUMPS_BYTES_MAX, Fetched, Fetcher};
 use super::link::Link;
 use super::record::{Encoded, PartSink, Record};
 use super::server::Server;
@@ -79,8 +79,13 @@ impl<'a> Worker<'a> {
     async fn copy_small(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Failure> {
         let (mut fetcher, mut large) = (Fetcher::new(&mut self.source, keys).await?, Vec::new());
         while let Some(fetched) = fetcher.next(&self.ends.source, &mut self.source).await? {
-            let (mut records, mut absent) = (Vec::with_capacity(fetched.len()), Vec::new());
+            let (mut records, mut weight, mut absent) = (Vec::with_capacity(fetched.len()), 0, Vec::new());
             for (key, found) in fetched {
+                // Strings may be many times as long as their dumps.
+                if weight > DUMPS_BYTES_MAX {
+                    self.writer.write(std::mem::take(&mut records)).await?;
+                    weight = 0;
+                }
                 match found {
                     Fetched::Absent => absent.push(key),
                     Fetched::Large => large.push(key.to_vec()),
@@ -89,7 +94,10 @@ impl<'a> Worker<'a> {
                         let dump = Arc::new(dump);
                         let read = |bytes_max, sink: PartSink<'_>| read_dump(&dump, bytes_max, sink);
                         match Record::new(key.to_vec(), expires_at, read, Encoded::Dump(Arc::clone(&dump))) {
-                            Ok(record) => records.push(record),
+                            Ok(record) => {
+                                weight += record.weight();
+                                records.push(record);
+                            }
                             // An encoding that is newer than this program. The commands of its type still read it.
                             Err(_) => large.push(key.to_vec()),
                         }
