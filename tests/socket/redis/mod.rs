@@ -117,6 +117,8 @@ impl Draw {
         let is_key = |word: &&Vec<u8>| word.len() <= 1024;
         let keys: Words = command.iter().filter(is_key).filter(|_| self.random.random_bool(0.5)).cloned().collect();
         let name = *["EVAL", "EVAL", "EVAL", "EVAL_RO"].choose(&mut self.random).unwrap();
+        // To Redis it is a write there: see the guide.
+        let name = if is(&command[0], "pfcount") { "EVAL" } else { name };
         let head = [name.to_owned(), self.text("caller"), keys.len().to_string()];
         head.map(String::into_bytes).into_iter().chain(keys).chain(command).collect()
     }
