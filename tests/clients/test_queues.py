@@ -5,6 +5,7 @@ Workers in processes of their own import this file, and find their node in REDIS
 
 import asyncio
 import contextlib
+import datetime
 import os
 import pathlib
 import shutil
@@ -66,25 +67,28 @@ def needs(program: str, library: str) -> None:
 
 
 def test_rq(cluster: Cluster) -> None:
-    """The last version that keeps results in hashes. Later ones need streams. Its scheduler fails with redis-py 8."""
     import rq
 
-    queues = [rq.Queue(connection=redis.from_url(url)) for url in urls(cluster, "rq")]
-    with workers(cluster, "rq", sys.executable, "-c", "import test_queues; test_queues.rq_worker()"):
+    queues = [rq.Queue(connection=redis.from_url(url, socket_timeout=PATIENCE)) for url in urls(cluster, "rq~quorum")]
+    with workers(cluster, "rq~quorum", sys.executable, "-c", "import test_queues; test_queues.rq_worker(True)"):
         until(lambda: rq.Worker.count(queue=queues[0]) == 3)
-        jobs = [queues[number % 3].enqueue(double, number) for number in JOBS[:-1]]
+        jobs = [queues[number % 3].enqueue(double, number) for number in JOBS[:-2]]
+        jobs.append(queues[2].enqueue_in(datetime.timedelta(seconds=1), double, JOBS[-2]))
         jobs.append(queues[1].enqueue(double, JOBS[-1], depends_on=jobs[-1]))
         failing = queues[0].enqueue("math.sqrt", -1, retry=rq.Retry(max=1))
+        repeated = queues[2].enqueue("math.sqrt", 4, repeat=rq.Repeat(times=2, interval=1))
         assert_each_done_once(cluster, "rq")
-        until(lambda: [job.result for job in jobs] == [2 * number for number in JOBS])
+        # With a timeout, this waits in XREAD.
+        assert [job.latest_result(PATIENCE // 2).return_value for job in jobs] == [2 * number for number in JOBS]
         until(lambda: queues[1].failed_job_registry.get_job_ids() == [failing.id])
+        assert "ValueError" in failing.latest_result().exc_string
+        until(lambda: [result.return_value for result in repeated.results()] == [2, 2, 2])
 
 
-def rq_worker() -> None:
+def rq_worker(with_scheduler: bool = False) -> None:
     import rq
 
-    # The default of redis-py 8 ends this version of RQ after 5 s without a job, on Redis too.
-    rq.Worker(["default"], connection=redis.from_url(os.environ["REDIS_URL"], socket_timeout=None)).work()
+    rq.Worker(["default"], connection=redis.from_url(os.environ["REDIS_URL"])).work(with_scheduler=with_scheduler)
 
 
 def test_arq(cluster: Cluster) -> None:
@@ -207,17 +211,32 @@ def test_laravel(cluster: Cluster) -> None:
         assert_each_done_once(cluster, "laravel")
 
 
-def run_with_npm_package(cluster: Cluster, package: str, file: str) -> None:
+def run_with_npm_package(cluster: Cluster, package: str, file: str, reads: str = "") -> None:
     """Runs the file with the nodes' URLs, in a namespace that is named after the package."""
     packages = os.environ.get("NODE_PACKAGES", "NODE_PACKAGES")
     needs("node", f"{packages}/node_modules/{package}")
-    command, program = ["node", "--input-type=module", "-", *urls(cluster, package)], (HERE / file).read_text()
+    command, program = ["node", "--input-type=module", "-", *urls(cluster, package + reads)], (HERE / file).read_text()
     subprocess.run(command, input=program, text=True, cwd=packages, timeout=2 * PATIENCE, check=True)
 
 
 def test_bull(cluster: Cluster) -> None:
     run_with_npm_package(cluster, "bull", "bull.mjs")
     assert_each_done_once(cluster, "bull")
+
+
+def test_bullmq(cluster: Cluster) -> None:
+    run_with_npm_package(cluster, "bullmq", "bullmq.mjs", reads="~quorum")
+    assert_each_done_once(cluster, "bullmq")
+
+
+def test_the_example_of_a_queue() -> None:
+    packages = f"{os.environ.get('NODE_PACKAGES')}/node_modules"
+    needs("node", f"{packages}/bullmq")
+    env = os.environ | {"NODE_PATH": packages, "OUTRIGGER__TIMEOUTS__PROPOSE": "30s"}
+    command = [HERE / "../../client/examples/queue/run", "30"]
+    printed = subprocess.run(command, env=env, stdout=subprocess.PIPE, text=True, timeout=5 * PATIENCE, check=True).stdout
+    assert "Killed node c" in printed
+    assert printed.splitlines()[-1] == "30 jobs acknowledged, 30 of them finished"
 
 
 def test_node_resque(cluster: Cluster) -> None:

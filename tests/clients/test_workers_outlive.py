@@ -31,6 +31,9 @@ class Nodes:
     def __init__(self, cluster: Cluster, processes: list[subprocess.Popen], variables: dict[str, str]) -> None:
         self.cluster, self.processes, self.variables = cluster, processes, variables
 
+    def send(self, name: str, how: int) -> None:
+        self.processes["abc".index(name)].send_signal(how)
+
     def stop(self, names: str, how: int) -> None:
         stopped = [self.processes["abc".index(name)] for name in names]
         for process in stopped:
