@@ -7,16 +7,17 @@
 
 Prints the medians of the rounds' rates and p99, and the longest wait and the errors of all rounds.
 Checks what each run left behind, and ends with status 1 if that is not what was acknowledged.
-Needs redis-server and cargo; for Bull, node and npm. These may be set, and lists are parted by commas:
+Needs redis-server and cargo; for Bull and BullMQ, node and npm. These may be set, and lists are parted by commas:
 
     BINARY        target/release/outrigger
     ROWS          all. `hot` is limiter,limiters,multi,enqueue,lmove. `plain` is set,hset,hincrby,get,own,mset,sets.
-                  And there is bull.
+                  `streams` is xadd,xreadgroup,bullmq. And there is bull.
     TARGETS       redis,one,three: Redis, Outrigger through one node, and through all three
     ROUNDS        3
     SECONDS_EACH  3
-    CLIENTS       48, each with one call under way. Bull has half as many producers.
-    PIPELINED     1 puts all clients of a node on one connection. Bull keeps its own.
+    CLIENTS       48, each with one call under way. Bull and BullMQ have half as many producers.
+    BACKLOG       30000: the entries that xreadgroup finds in its stream, for each second of the run
+    PIPELINED     1 puts all clients of a node on one connection. Bull and BullMQ keep their own.
     DISTURB       kill:NODE or pause:NODE, where NODE is a, b, c or each. Halfway through a run on three nodes, that node
                   gets SIGKILL or SIGSTOP. Waits and errors are then those of the other nodes' clients.
                   Each such run has a new cluster, and TARGETS is three unless set.
@@ -56,6 +57,8 @@ return n""",
 redis.call('HSET', ARGV[1] .. id, 'data', ARGV[2])
 redis.call('LPUSH', KEYS[2], id)
 return id""",
+    "FILL": """for _ = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'job', ARGV[2]) end
+return 1""",
 }
 # What each client repeats. `@` is the run's own prefix of keys; queue-load/load.rs explains the braces.
 CALLS = {
@@ -72,8 +75,12 @@ CALLS = {
     "own": "MULTI ; INCR @{client} ; EXEC",
     "mset": "MSET @{key} JOB @second:{key} JOB",
     "sets": "SET @{key} JOB ; SET @second:{key} JOB",
+    "xadd": "XADD @stream * job JOB",
+    "xreadgroup": "XREADGROUP GROUP workers worker-{client} COUNT 1 STREAMS @stream > then XACK @stream workers {2}",
+    "bullmq": "",
 }
-GROUPS = {"all": list(CALLS), "hot": list(CALLS)[:5], "plain": list(CALLS)[6:]}
+GROUPS = {"all": list(CALLS), "hot": list(CALLS)[:5], "plain": list(CALLS)[6:13], "streams": list(CALLS)[13:]}
+LIBRARIES = ["bull", "bullmq"]
 
 
 def chosen(name: str, default: str, known: list[str]) -> list[str]:
@@ -95,6 +102,7 @@ ROWS = [row for word in chosen("ROWS", "all", [*GROUPS, *CALLS]) for row in GROU
 DISTURB = chosen("DISTURB", "no", ["no"] + [f"{how}:{node}" for how in SIGNALS for node in [*"abc", "each"]])
 TARGETS = chosen("TARGETS", "redis,one,three" if DISTURB == ["no"] else "three", ["redis", "one", "three"])
 ROUNDS, SECONDS, CLIENTS = positive("ROUNDS", 3), positive("SECONDS_EACH", 3), positive("CLIENTS", 48)
+BACKLOG = positive("BACKLOG", 30_000)
 PIPELINED = chosen("PIPELINED", "0", ["0", "1"])[0]
 
 
@@ -240,6 +248,10 @@ def prepare(row: str, prefix: str, sockets: list[str]) -> list[str]:
     if row == "lmove":
         jobs = elements()
         ask(sockets[0], *(["RPUSH", f"{prefix}{n // 100 % 2}", *jobs[n : n + 100]] for n in range(0, len(jobs), 100)))
+    if row == "xreadgroup":
+        ask(sockets[0], f"XGROUP CREATE {prefix}stream workers 0 MKSTREAM")
+        for _ in range(0, BACKLOG * SECONDS, 250):
+            ask(sockets[0], f"EVALSHA {names['FILL']} 1 {prefix}stream 250 {JOB}")
     if row == "get":
         ask(sockets[0], *(f"SET {prefix}{key} {JOB}" for key in range(KEYS)))
         soon(lambda: all(all(ask(path, *(f"GET {prefix}{key}" for key in range(KEYS)))) for path in sockets))
@@ -293,6 +305,20 @@ def faults(row: str, prefix: str, path: str, result: Result) -> Iterator[str]:
                 yield f"{len(first + second)} elements are left, {len(set(first + second))} of them different"
             if abs(len(second) - LIST_LENGTH - result.lead) > result.unknown:
                 yield f"a list has {len(second)} elements, and {LIST_LENGTH + result.lead} by the acknowledged moves"
+        case "xadd":
+            length, first, last = agreed("XLEN @stream", "XRANGE @stream - + COUNT 1", "XREVRANGE @stream + - COUNT 1")
+            yield from count("the stream's length", length)
+            if any(fields != ["job", JOB] for _, fields in first + last):
+                yield f"the stream's ends are {first} and {last}"
+        case "xreadgroup":
+            [[words]] = agreed("XINFO GROUPS @stream")
+            group = dict(zip(words[::2], words[1::2], strict=True))
+            # An entry that two consumers got would be two calls, and count once here.
+            yield from count("the count of entries worked off", int(group["entries-read"] or 0) - int(group["pending"]))
+            if int(group["pending"]) > result.unknown:
+                yield f"{group['pending']} entries are pending, after {result.unknown} calls on a dead node"
+            if "nil" in result.errors:
+                yield f"a consumer got no entry, with {group['lag']} left: if that is 0, raise BACKLOG"
         case "set":
             yield from present([f"GET @{key}" for key in result.keys])
         case "hset":
@@ -301,7 +327,7 @@ def faults(row: str, prefix: str, path: str, result: Result) -> Iterator[str]:
             yield from present([f"GET @{which}{key}" for key in result.keys for which in ("", "second:")])
         case "get" if "nil" in result.errors:
             yield "a key had no value"
-        case "bull" if result.lost or result.doubled:
+        case "bull" | "bullmq" if result.lost or result.doubled:
             yield f"{result.lost} acknowledged jobs were not done, and {result.doubled} were done twice"
 
 
@@ -311,13 +337,15 @@ def measure(row: str, target: str, prefix: str, nodes: dict[str, int]) -> tuple[
     doomed = sockets["abc".index(node)] if node else ""
     settings: dict[str, object] = {"sockets": sockets, "doomed": doomed, "seconds": SECONDS}
     command: list[str | Path]
-    if row == "bull":
-        settings |= {"name": prefix, "producers": max(CLIENTS // 2, 1), "job": JOB}
+    if row in LIBRARIES:
+        settings |= {"library": row, "name": prefix.rstrip(":"), "producers": max(CLIENTS // 2, 1), "job": JOB}
         command = ["node", BENCHES / "bull/load.js", json.dumps(settings)]
     else:
         settings |= {"sockets": ",".join(sockets), "clients": CLIENTS, "keys": KEYS, "pipelined": PIPELINED}
         settings["wait"] = int(target == "redis" and row != "get")
         command = [LOAD, *(f"{name}={value}" for name, value in settings.items()), "--", *prepare(row, prefix, sockets)]
+        if row == "xreadgroup" and target != "redis":
+            rest(nodes)
     with process(*command) as load:
         assert load.stdout
         if load.stdout.readline() and doomed:
@@ -334,7 +362,7 @@ def measure(row: str, target: str, prefix: str, nodes: dict[str, int]) -> tuple[
 
 def show(results: dict[tuple[str, str], list[Result]], failed: set[tuple[str, str]]) -> None:
     rates = {key: median(run.done / run.seconds for run in runs) for key, runs in results.items()}
-    line = "{:10}{:9}{:>10}{:>9}{:>9}{:>12}  {:8}{}".format
+    line = "{:12}{:9}{:>10}{:>9}{:>9}{:>12}  {:8}{}".format
     print(line("row", "target", "a second", "x redis", "p99 ms", "longest ms", "check", "errors"))
     for (row, target), runs in results.items():
         rate, peer = rates[row, target], rates.get((row, "redis"))
@@ -354,7 +382,7 @@ def install() -> None:
     if not LOAD.exists() or LOAD.stat().st_mtime < (BENCHES / "queue-load/load.rs").stat().st_mtime:
         build = ["cargo", "build", "--release", "--quiet", "--examples", "--target-dir", "target"]
         subprocess.run(build, cwd=BENCHES / "queue-load", check=True)
-    if "bull" in ROWS and not (BENCHES / "bull/node_modules/bull").exists():
+    if any(row in LIBRARIES and not (BENCHES / "bull/node_modules" / row).exists() for row in ROWS):
         npm = ["npm", "ci", "--omit=optional", "--ignore-scripts", "--no-audit", "--no-fund"]
         subprocess.run(npm, cwd=BENCHES / "bull", stdout=sys.stderr, check=True)
 

@@ -1,30 +1,48 @@
-// Bull's producers, and three worker processes, for benches/queues.py. Prints `started`, and at the end a line of JSON.
+// Producers of Bull or BullMQ, and three worker processes, for benches/queues.py. Prints `started`, and at the end a line of JSON.
 // Producers add jobs for the given seconds. The run ends when the last acknowledged job is done.
 const { fork } = require('node:child_process');
 const { once } = require('node:events');
 const { setTimeout: sleep } = require('node:timers/promises');
-const Queue = require('bull');
 
 const WORKERS = 3;
 const CONCURRENCY = 16;
 // The run is given up when no job was done for so long.
 const PATIENCE_MS = 20_000;
-const { name, sockets, doomed, producers, seconds, job } = JSON.parse(process.argv[2]);
+const { library, name, sockets, doomed, producers, seconds, job } = JSON.parse(process.argv[2]);
 const socketOf = (n) => sockets[n % sockets.length];
 const firstWord = (error) => error.message.split(' ')[0];
 
-function open(path, onError) {
-  // Other workers take over a dead node's jobs after seconds, not after a minute.
-  const settings = doomed ? { lockDuration: 4000, stalledInterval: 1000, maxStalledCount: 10 } : {};
-  return new Queue(name, { redis: { path }, settings }).on('error', onError);
-}
+// Other workers take over a dead node's jobs after seconds, not after a minute.
+const settings = doomed ? { lockDuration: 4000, stalledInterval: 1000, maxStalledCount: 10 } : {};
+
+const LIBRARIES = {
+  bull(Queue) {
+    const open = (path) => new Queue(name, { redis: { path }, settings });
+    return {
+      open,
+      openWorker(path, run) {
+        const queue = open(path);
+        queue.process(CONCURRENCY, run);
+        return queue;
+      },
+      ready: (queue) => queue.client.ping(),
+      add: (queue) => queue.add({ job }, { removeOnComplete: true }),
+    };
+  },
+  bullmq: ({ Queue, Worker }) => ({
+    open: (path) => new Queue(name, { connection: { path } }),
+    openWorker: (path, run) => new Worker(name, run, { connection: { path }, concurrency: CONCURRENCY, ...settings }),
+    ready: (queue) => queue.waitUntilReady(),
+    add: (queue) => queue.add('job', { job }, { removeOnComplete: true }),
+  }),
+};
+const { open, openWorker, ready, add } = LIBRARIES[library](require(library));
 
 async function work(socket) {
   let news = { ran: [], errors: [] };
   const note = (error) => news.errors.push(firstWord(error));
-  const queue = open(socket, note).on('failed', (_, error) => note(error));
-  queue.process(CONCURRENCY, async ({ id }) => void news.ran.push(id));
-  await queue.client.ping();
+  const worker = openWorker(socket, async ({ id }) => void news.ran.push(id));
+  await ready(worker.on('error', note).on('failed', (_, error) => note(error)));
   process.on('disconnect', () => process.exit());
   setInterval(() => {
     process.send(news);
@@ -51,8 +69,8 @@ async function produce() {
       }
     }),
   );
-  const queues = Array.from({ length: producers }, (_, n) => open(socketOf(n), (e) => note(socketOf(n), firstWord(e))));
-  await Promise.all([...workers.map((each) => once(each, 'message')), ...queues.map((each) => each.client.ping())]);
+  const queues = Array.from({ length: producers }, (_, n) => open(socketOf(n)).on('error', (e) => note(socketOf(n), firstWord(e))));
+  await Promise.all([...workers.map((each) => once(each, 'message')), ...queues.map(ready)]);
 
   console.log('started');
   const began = performance.now(), end = began + seconds * 1000;
@@ -61,7 +79,7 @@ async function produce() {
     for (let at; (at = performance.now()) < end; ) {
       if (isLiving) adding.set(n, at);
       try {
-        const { id } = await queue.add({ job }, { removeOnComplete: true });
+        const { id } = await add(queue);
         if (!ran.has(id)) due.add(id);
       } catch (error) {
         note(socketOf(n), firstWord(error));

@@ -3,6 +3,8 @@
 //! `queue-load SETTINGS... -- WORD...`, where a setting is `NAME=VALUE` and `;` parts the commands of a call.
 //! At the end of a word, `{key}` is a random number below `keys`, `{client}` the client's number, and `{side}`
 //! and `{other}` are 0 and 1, swapped after each of the client's acknowledged calls.
+//! `then` parts the steps of a call: a step is sent when the one before is acknowledged. In it, the word `{1}`
+//! is the first bulk string of the call's replies so far, `{2}` the second, and so on.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
@@ -38,6 +40,9 @@ struct Call {
     /// How many of this client's calls were acknowledged before.
     turn: u64,
     began: Instant,
+    step: usize,
+    /// The bulk strings of its replies, but for those of the last step.
+    strings: Vec<String>,
     replies_due: usize,
     error: Option<String>,
 }
@@ -68,7 +73,8 @@ struct Tally {
 }
 
 struct Load {
-    commands: Vec<Vec<String>>,
+    /// The words of each command of each step.
+    steps: Vec<Vec<Vec<String>>>,
     keys: u64,
     has_wait: bool,
     random: u64,
@@ -77,15 +83,18 @@ struct Load {
 }
 
 /// The length of the first reply, if it is whole. Notes the first word of an error in it; no value counts as one.
-fn reply(input: &[u8], error: &mut Option<String>) -> Option<usize> {
+fn reply(input: &[u8], error: &mut Option<String>, on_string: &mut impl FnMut(&[u8])) -> Option<usize> {
     let line = input.iter().position(|&byte| byte == b'\r')?;
     let text = str::from_utf8(input.get(1..line)?).unwrap_or("unreadable");
     let mut length = line + 2;
     match (input.first()?, text.parse::<usize>()) {
-        (b'$', Ok(bytes)) => length += bytes + 2,
+        (b'$', Ok(bytes)) => {
+            on_string(input.get(length..length + bytes)?);
+            length += bytes + 2;
+        }
         (b'*', Ok(count)) => {
             for _ in 0..count {
-                length += reply(input.get(length..)?, error)?;
+                length += reply(input.get(length..)?, error, on_string)?;
             }
         }
         (b'$' | b'*', Err(_)) => _ = error.get_or_insert_with(|| "nil".into()),
@@ -101,17 +110,26 @@ impl Load {
     fn send(&mut self, to: &mut Connection, client: usize, turn: u64) {
         self.random = self.random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         let key = (self.random >> 33) % self.keys;
+        let strings = Vec::new();
+        self.send_step(to, Call { client, key, turn, began: now(), step: 0, strings, replies_due: 0, error: None });
+    }
+
+    fn send_step(&self, to: &mut Connection, call: Call) {
+        let Call { client, key, turn, .. } = call;
+        let string = |word: &str| {
+            let number: usize = word.strip_prefix('{')?.strip_suffix('}')?.parse().ok()?;
+            call.strings.get(number.checked_sub(1)?)
+        };
         let fields = [("{key}", key), ("{client}", client as u64), ("{side}", turn % 2), ("{other}", 1 - turn % 2)];
-        for command in &self.commands {
+        for command in &self.steps[call.step] {
             _ = write!(to.output, "*{}\r\n", command.len());
             for word in command {
                 let filled = fields.iter().find_map(|(name, n)| Some(format!("{}{n}", word.strip_suffix(name)?)));
-                let word = filled.as_ref().unwrap_or(word);
+                let word = filled.as_ref().or_else(|| string(word)).unwrap_or(word);
                 _ = write!(to.output, "${}\r\n{word}\r\n", word.len());
             }
         }
-        let replies_due = self.commands.len();
-        to.sent.push_back(Some(Call { client, key, turn, began: now(), replies_due, error: None }));
+        to.sent.push_back(Some(Call { replies_due: self.steps[call.step].len(), ..call }));
     }
 
     /// One `WAIT` covers all that was sent before it on the connection.
@@ -136,11 +154,14 @@ impl Load {
         }
         let mut used = 0;
         while let Some(first) = from.sent.front_mut() {
-            let mut error = None;
-            let Some(length) = reply(&from.input[used..], &mut error) else { break };
+            let (mut error, mut strings) = (None, Vec::new());
+            let has_next_step = first.as_ref().is_some_and(|call| call.step + 1 < self.steps.len());
+            let mut keep = |bytes: &[u8]| strings.extend(has_next_step.then(|| String::from_utf8_lossy(bytes).into()));
+            let Some(length) = reply(&from.input[used..], &mut error, &mut keep) else { break };
             used += length;
             if let Some(call) = first {
                 call.error = call.error.take().or(error.take());
+                call.strings.append(&mut strings);
                 call.replies_due -= 1;
                 if call.replies_due > 0 {
                     continue;
@@ -160,6 +181,9 @@ impl Load {
     }
 
     fn finish(&mut self, on: &mut Connection, call: Call) {
+        if call.error.is_none() && call.step + 1 < self.steps.len() {
+            return self.send_step(on, Call { step: call.step + 1, ..call });
+        }
         let (at, tally, mut turn) = (now(), &mut self.tally, call.turn);
         if !on.is_doomed {
             tally.waits_us.push((at - call.began).as_micros());
@@ -237,8 +261,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     println!("started");
     let began = now();
+    let commands = |step: &[String]| step.split(|word| word == ";").map(<[_]>::to_vec).collect();
     let mut load = Load {
-        commands: words.split(|word| word == ";").map(<[_]>::to_vec).collect(),
+        steps: words.split(|word| word == "then").map(commands).collect(),
         keys: setting("keys")?.parse()?,
         has_wait: setting("wait")? == "1",
         random: 1,
