@@ -14,7 +14,7 @@ const [folder, node] = process.argv.slice(2);
 const url = process.env.REDIS_URL;
 const note = (program, what, id) => fs.appendFileSync(`${folder}/${program}.${what}.${node}`, `${id}\n`);
 const wanted = () => Number(fs.readFileSync(`${folder}/wanted`, "utf8"));
-const report = (error) => error.code === "ECONNREFUSED" || console.error(node, error.message);
+const report = (error) => ["ECONNREFUSED", "ECONNRESET"].includes(error.code) || console.error(node, error.message);
 
 async function produce(program, handIn) {
   for (let number = 0, acknowledged = 0; ; await pause(50)) {
