@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use super::input::{RdbInput, Unreadable};
 use crate::collections::cells::CELL_OVERHEAD_BYTES;
-use crate::types::Kind;
+use crate::types::ValueType;
 
 /// The last byte of a listpack or a ziplist.
 const END: u8 = 0xff;
@@ -14,7 +14,7 @@ pub(super) struct Unpacked {
     bytes: Vec<u8>,
     /// Where each begins, and where the last one ends.
     bounds: Vec<u32>,
-    kind: Kind,
+    kind: ValueType,
     /// The least that they take as a collection.
     stored_bytes: usize,
     bytes_max: usize,
@@ -22,11 +22,11 @@ pub(super) struct Unpacked {
 }
 
 impl Unpacked {
-    pub(super) fn within(kind: Kind, bytes_max: usize, names_max: usize) -> Self {
+    pub(super) fn within(kind: ValueType, bytes_max: usize, names_max: usize) -> Self {
         let items_max = match kind {
-            Kind::Set => names_max,
-            Kind::Hash | Kind::SortedSet => names_max.saturating_mul(2),
-            Kind::List | Kind::Stream | Kind::String => usize::MAX,
+            ValueType::Set => names_max,
+            ValueType::Hash | ValueType::SortedSet => names_max.saturating_mul(2),
+            ValueType::List | ValueType::Stream | ValueType::String => usize::MAX,
         };
         Self { bytes: Vec::new(), bounds: vec![0], kind, stored_bytes: 0, bytes_max, items_max }
     }
@@ -55,7 +55,7 @@ impl Unpacked {
 
     fn end_item(&mut self) -> Result<(), Unreadable> {
         let (items, start) = (self.bounds.len(), self.bounds.last().map_or(0, |start| *start as usize));
-        let is_score = self.kind == Kind::SortedSet && items.is_multiple_of(2);
+        let is_score = self.kind == ValueType::SortedSet && items.is_multiple_of(2);
         self.stored_bytes += if is_score { size_of::<f64>() } else { self.bytes.len() - start + CELL_OVERHEAD_BYTES };
         let bytes = self.stored_bytes.max(self.bytes.len() / 3);
         let end = u32::try_from(self.bytes.len()).ok().filter(|_| bytes <= self.bytes_max && items <= self.items_max);
@@ -83,8 +83,24 @@ impl Unpacked {
             }?;
             // The entry's length follows, for reading backward. It takes another byte from each of these on.
             let length = before - input.0.len();
-            input.take([0, 128, 16_383, 2_097_151, 268_435_455].partition_point(|from| *from <= length))?;
+            // Older servers begin one too early with each further byte, and their first is a zero then.
+            let padding = usize::from(input.0.first() == Some(&0));
+            input.take(padding + [0, 1 << 7, 1 << 14, 1 << 21, 1 << 28].partition_point(|from| *from <= length))?;
         }
+    }
+
+    /// Of a hash in which a field has once had a time to live: field, value and time. A time of 0 is none.
+    pub(super) fn listpack_with_times(&mut self, packed: &[u8]) -> Result<(), Unreadable> {
+        let mut all = Self::within(ValueType::List, self.bytes_max.saturating_mul(2), usize::MAX);
+        all.listpack(packed)?;
+        if !all.iter().len().is_multiple_of(3) {
+            return Err(Unreadable::Malformed);
+        }
+        all.iter().enumerate().try_for_each(|(place, item)| match (place % 3, item) {
+            (2, b"0") => Ok(()),
+            (2, _) => Err(Unreadable::ExpiringFields),
+            _ => self.push(item),
+        })
     }
 
     pub(super) fn ziplist(&mut self, packed: &[u8]) -> Result<(), Unreadable> {

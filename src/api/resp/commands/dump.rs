@@ -4,8 +4,6 @@
 //!   type │ object │ version of the form, 2 bytes │ CRC-64 of all before it, 8 bytes
 //! ```
 
-use crc::{CRC_64_REDIS, Crc};
-
 use super::collections::HELD_ELEMENT_BYTES;
 use super::expiry::{Since, Unit, expiry};
 use super::spec::{O_LENGTH, ONE_KEY, Spec};
@@ -18,6 +16,7 @@ use crate::api::resp::operation::{Answer, PagedView, View, Workspace};
 use crate::api::resp::reply::{REPLY_BYTES_MAX, Reply};
 use crate::api::resp::request::Request;
 use crate::collections::Form;
+use crate::collections::rdb::file::CHECKSUM;
 use crate::collections::rdb::{self, Unreadable};
 use crate::memory::MemoryBounds;
 use crate::store::update::{Change, Condition, Update, Verdict};
@@ -31,8 +30,6 @@ pub(super) static COMMANDS: &[Spec] = &[
         .about("generic", "2.6.0", O_LENGTH, "Sets a key to what DUMP returned, here or in Redis")
         .costs(restore_steps),
 ];
-
-static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 /// What every Redis since 2.6 reads. Sorted sets need Redis 4, whatever this says.
 const VERSION: u16 = 6;
@@ -78,14 +75,14 @@ impl PagedView for Dump {
 
     fn answer_paged(&self, head: &Value, work: &Workspace<'_>, reply: &mut Reply<'_>) -> Result<(), Stop> {
         let flat = work.flattened(head, REPLY_BYTES_MAX)?;
-        reply.bulk(&dump(&Value::from(flat.bytes().clone()).of_kind(head.kind())));
+        reply.bulk(&dump(&Value::from(flat.bytes().clone()).of_kind(head.value_type())));
         Ok(())
     }
 }
 
 /// What `DUMP` answers for a value.
 fn dump(value: &Value) -> Vec<u8> {
-    let mut dumped = rdb::write(value.kind(), &value.clone().into_bytes());
+    let mut dumped = rdb::write(value.value_type(), &value.clone().into_bytes());
     dumped.extend(VERSION.to_le_bytes());
     dumped.extend(CHECKSUM.checksum(&dumped).to_le_bytes());
     dumped
@@ -159,8 +156,8 @@ fn restore_large(key: Key, dumped: Vec<u8>, expires: Option<Expiry>, replaces: b
             }
         };
         let form = Form::flat(&flat).unwrap_or_default();
-        work.check_element(form.longest(flat.kind()))?;
-        let value = work.value_of(&form, flat.kind(), true)?;
+        work.check_element(form.longest(flat.value_type()))?;
+        let value = work.value_of(&form, flat.value_type(), true)?;
         work.scratch.put(key, Some(value.expiring(expires)));
         work.scratch.note(key, "restore");
         reply.ok();
@@ -195,6 +192,9 @@ fn refusal_of(why: Unreadable, max: usize) -> Refusal {
         Unreadable::WrongChecksum => Refusal::new("ERR DUMP payload version or checksum are wrong"),
         Unreadable::Malformed => Refusal::new("ERR Bad data format"),
         Unreadable::OtherType => Refusal::new("ERR Bad data format: this type cannot be restored here"),
+        Unreadable::ExpiringFields => Refusal::new(
+            "ERR Bad data format: fields of this hash expire, which they cannot here; HPERSIST them before the DUMP",
+        ),
         Unreadable::TooLarge { bytes } => ApiError::from(InvalidInput::ValueTooLarge { bytes, max }).into(),
     }
 }
