@@ -28,7 +28,7 @@ use super::place::{Error, SocketFile};
 use super::port::{self, PortError};
 use super::resp::{self, Shared};
 use super::service::Service;
-use super::socket::Stream;
+use super::socket::SocketStream;
 use super::stream::{GracefulStream, Guarded, Patience};
 use super::tls::{ClientStream, PortTls, may_be_plain};
 use super::{ApiError, http};
@@ -250,24 +250,24 @@ impl Door {
                 }
                 accepted = listener.accept() => accepted,
             };
-            self.admit_or_pause(accepted.map(|(stream, _)| Stream::Left(stream))).await;
+            self.admit_or_pause(accepted.map(|(stream, _)| SocketStream::Left(stream))).await;
         }
     }
 
     async fn accept_tcp(self, listener: TcpListener) {
         while let Some(accepted) = self.stop.run_until_cancelled(listener.accept()).await {
-            self.admit_or_pause(accepted.map(|(stream, _)| Stream::Right(stream))).await;
+            self.admit_or_pause(accepted.map(|(stream, _)| SocketStream::Right(stream))).await;
         }
         // Clients that the system has let in may have sent something.
         let Ok(listener) = listener.into_std() else { return };
         for stream in listener.incoming().map_while(Result::ok).take(self.places_max) {
             if let Ok(stream) = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream)) {
-                self.admit(Stream::Right(stream));
+                self.admit(SocketStream::Right(stream));
             }
         }
     }
 
-    async fn admit_or_pause(&self, accepted: io::Result<Stream>) {
+    async fn admit_or_pause(&self, accepted: io::Result<SocketStream>) {
         match accepted {
             Ok(stream) => self.admit(stream),
             Err(error) => {
@@ -301,14 +301,14 @@ impl Door {
                 accepted => accepted?.0,
             };
             stream.set_nonblocking(true)?;
-            self.admit(Stream::Left(UnixStream::from_std(stream)?));
+            self.admit(SocketStream::Left(UnixStream::from_std(stream)?));
         }
     }
 
-    fn admit(&self, stream: Stream) {
+    fn admit(&self, stream: SocketStream) {
         let peer = match &stream {
-            Stream::Left(unix) => unix.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() }),
-            Stream::Right(_) => None,
+            SocketStream::Left(unix) => unix.peer_cred().ok().map(|peer| Peer { uid: peer.uid(), gid: peer.gid() }),
+            SocketStream::Right(_) => None,
         };
         let stream = GracefulStream::new(stream, self.stop.clone());
         let guest = Guest::new(Arc::clone(&self.service), Arc::clone(&self.gate), peer, stream.presence());

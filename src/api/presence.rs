@@ -116,14 +116,14 @@ mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
-    use crate::api::socket::Stream;
+    use crate::api::socket::SocketStream;
 
     #[tokio::test]
     async fn a_client_has_left_when_it_closes_and_not_when_it_only_sends_no_more() {
         for is_half_closed_first in [false, true] {
             let (ours, mut theirs) = UnixStream::pair().unwrap();
             ours.writable().await.unwrap();
-            let writer = Arc::new(Socket::split(Stream::Left(ours)).1);
+            let writer = Arc::new(Socket::split(SocketStream::Left(ours)).1);
             let presence = Presence::of(&writer);
             // Neither unread input nor a full socket is taken for it, or hides it.
             theirs.write_all(b"unread").await.unwrap();

@@ -12,7 +12,7 @@ use tokio::io::{Interest, Ready};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio_util::either::Either;
 
-pub(super) type Stream = Either<UnixStream, TcpStream>;
+pub(super) type SocketStream = Either<UnixStream, TcpStream>;
 pub(super) type ReadHalf = Either<unix::OwnedReadHalf, tcp::OwnedReadHalf>;
 
 /// All of a connection but its reading. It can be shared.
@@ -35,7 +35,7 @@ macro_rules! on_stream {
 }
 
 impl Socket {
-    pub(super) fn split(stream: Stream) -> (ReadHalf, Self) {
+    pub(super) fn split(stream: SocketStream) -> (ReadHalf, Self) {
         let (reader, writer) = match stream {
             Either::Left(stream) => {
                 let (reader, writer) = stream.into_split();

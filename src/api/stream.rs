@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::admission::backlog::{ALLOWANCE_BYTES, Backlog};
 use super::cancel::Cancellation;
 use super::presence::Presence;
-use super::socket::{ReadHalf, Socket, Stream};
+use super::socket::{ReadHalf, Socket, SocketStream};
 
 /// Replies that wait are put together up to this many bytes, so that memory is given back piece by piece.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
@@ -42,7 +42,7 @@ pub(super) struct GracefulStream {
 }
 
 impl GracefulStream {
-    pub(super) fn new(stream: Stream, stop: CancellationToken) -> Self {
+    pub(super) fn new(stream: SocketStream, stop: CancellationToken) -> Self {
         let (reader, socket) = Socket::split(stream);
         Self { reader, socket: Arc::new(socket), stop: Cancellation::of(stop) }
     }

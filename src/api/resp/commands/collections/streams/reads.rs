@@ -128,13 +128,13 @@ impl StreamRead {
 }
 
 /// What one stream adds to the reply, by places.
-enum Found {
+enum FoundEntries {
     New(Range<usize>),
     /// A pending entry has no place once it is deleted.
     Pending(Vec<(StreamId, Option<usize>)>),
 }
 
-fn answer(found: &[(&Key, Stream, Found)], reply: &mut Reply<'_>) -> Ran<bool> {
+fn answer(found: &[(&Key, Stream, FoundEntries)], reply: &mut Reply<'_>) -> Ran<bool> {
     if found.is_empty() {
         reply.nil_array();
         return Ok(false);
@@ -144,8 +144,8 @@ fn answer(found: &[(&Key, Stream, Found)], reply: &mut Reply<'_>) -> Ran<bool> {
         reply.pair_of_map();
         reply.bulk(&bytes_of(key));
         match found {
-            Found::New(places) => answer_entries(stream, places.clone(), false, reply),
-            Found::Pending(entries) => {
+            FoundEntries::New(places) => answer_entries(stream, places.clone(), false, reply),
+            FoundEntries::Pending(entries) => {
                 reply.array(entries.len());
                 for (id, place) in entries {
                     answer_pending(stream, *id, *place, reply);
@@ -193,7 +193,7 @@ fn read(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
             if !places.is_empty() {
                 let bytes = (stream.form().weight() / stream.len()).saturating_mul(places.len());
                 work.budget.pay(places.len().saturating_mul(ELEMENT_STEPS).saturating_add(bytes))?;
-                found.push((key, stream, Found::New(places)));
+                found.push((key, stream, FoundEntries::New(places)));
             }
         }
         answer(&found, reply)
@@ -224,7 +224,7 @@ fn read_group(args: Args<'_>, limits: Limits<'_>) -> Result<Request, Refusal> {
                 Some(after) => Some(delivery.again(after, read.count, work)?),
                 None => delivery.new_entries(read, work)?,
             };
-            let (mut edit, is_active) = (delivery.edit, read.needs_ack && matches!(given, Some(Found::New(_))));
+            let (mut edit, is_active) = (delivery.edit, read.needs_ack && matches!(given, Some(FoundEntries::New(_))));
             let what = asking.finish(&group, is_active, &mut edit);
             found.extend(given.map(|given| (key, stream.clone(), given)));
             if let Some(after) = work.taken(stream, edit) {
@@ -260,7 +260,7 @@ struct GroupDelivery<'a> {
 }
 
 impl GroupDelivery<'_> {
-    fn new_entries(&mut self, read: &StreamRead, work: &Workspace<'_>) -> Ran<Option<Found>> {
+    fn new_entries(&mut self, read: &StreamRead, work: &Workspace<'_>) -> Ran<Option<FoundEntries>> {
         let Self { stream, edit, group, consumer, now } = self;
         let places = first_of(stream.entries_after(group.last_delivered_id), read.count);
         if places.is_empty() {
@@ -277,10 +277,10 @@ impl GroupDelivery<'_> {
             ControlFlow::Continue(())
         });
         edit.set_group(group.clone());
-        Ok(Some(Found::New(places)))
+        Ok(Some(FoundEntries::New(places)))
     }
 
-    fn again(&mut self, after: StreamId, count: usize, work: &Workspace<'_>) -> Ran<Found> {
+    fn again(&mut self, after: StreamId, count: usize, work: &Workspace<'_>) -> Ran<FoundEntries> {
         let Self { stream, edit, group, consumer, now } = self;
         let ids = after.next().unwrap_or(StreamId::MAX)..=StreamId::MAX;
         let places = first_of(stream.pending_in(&group.name, Some(consumer), &ids), count);
@@ -293,6 +293,6 @@ impl GroupDelivery<'_> {
             }
             (id, place)
         };
-        Ok(Found::Pending(places.map(|place| stream.pending_at(place)).map(deliver).collect()))
+        Ok(FoundEntries::Pending(places.map(|place| stream.pending_at(place)).map(deliver).collect()))
     }
 }
