@@ -34,7 +34,7 @@ async fn the_first_reads_after_a_restart_are_right() {
     let node = &cluster.nodes[2];
     let check = |read: &str, is_right: bool| assert!(is_right || started.elapsed() >= CONNECT_WITHIN, "{read}");
     let ask = async |command: &str, right: &str| {
-        check(command, first_client(node).await.ask(command).await.join(" ") == right)
+        check(command, first_client(node).await.ask(command).await.join(" ") == right);
     };
     let over_http = async {
         let client = node.client();

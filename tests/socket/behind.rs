@@ -30,7 +30,7 @@ impl Replicator for BetweenWrites {
         true
     }
     async fn caught_up(&self) {
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
     fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
         self.0.subscribe(subscriber);
@@ -72,7 +72,7 @@ impl Replicator for SlowCatchUp {
         self.is_behind
     }
     async fn caught_up(&self) {
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
     fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
         self.inner.subscribe(subscriber);
