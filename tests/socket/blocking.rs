@@ -66,8 +66,8 @@ async fn a_pop_can_be_unblocked_before_it_waits() {
     assert_eq!(node.typed("CLIENT UNBLOCK 1").await, ":0");
 }
 
-/// Agrees with itself, but finds no quorum for the next so many transactions, and for updates of the key `k`.
-struct Flaky(Arc<dyn Replicator>, Arc<AtomicUsize>);
+/// Agrees with itself, but rejects the next so many transactions, and updates of the key `k`.
+struct Flaky(Arc<dyn Replicator>, Arc<AtomicUsize>, Rejection);
 
 impl Flaky {
     fn fails(&self) -> bool {
@@ -75,20 +75,16 @@ impl Flaky {
     }
 }
 
-fn no_quorum<T>() -> Decision<T> {
-    Decision::Reject(Rejection::NoQuorum("too few replicas answered in time".to_owned()))
-}
-
 #[async_trait]
 impl Replicator for Flaky {
     async fn propose(&self, proposal: Proposal) -> Decision {
         match proposal.key.as_str() == "k" && self.fails() {
-            true => no_quorum(),
+            true => Decision::Reject(self.2.clone()),
             false => self.0.propose(proposal).await,
         }
     }
     async fn transact(&self, shard: &ShardId, asked: Transaction, within: Option<Duration>) -> Decision<Transacted> {
-        if self.fails() { no_quorum() } else { self.0.transact(shard, asked, within).await }
+        if self.fails() { Decision::Reject(self.2.clone()) } else { self.0.transact(shard, asked, within).await }
     }
     fn subscribe(&self, subscriber: Arc<dyn Subscriber>) {
         self.0.subscribe(subscriber);
@@ -126,8 +122,22 @@ async fn elements_that_no_batch_has_pushed_go_to_those_who_waited_longest() {
 }
 
 async fn flaky() -> (Node, Arc<AtomicUsize>) {
+    rejecting(Rejection::NoQuorum("too few replicas answered in time".to_owned())).await
+}
+
+async fn rejecting(why: Rejection) -> (Node, Arc<AtomicUsize>) {
     let failures = Arc::new(AtomicUsize::new(0));
-    (Node::replicated(|store| Arc::new(Flaky(local(store), Arc::clone(&failures)))).await, failures)
+    (Node::replicated(|store| Arc::new(Flaky(local(store), Arc::clone(&failures), why.clone()))).await, failures)
+}
+
+/// RQ ended with BUSY at `BLMOVE`, whose first try had lost to the workers of other nodes.
+#[tokio::test]
+async fn a_pop_whose_first_try_meets_a_busy_key_waits() {
+    let (node, failures) = rejecting(Rejection::Busy("others change this key all the time".to_owned())).await;
+    assert_eq!(node.typed("RPUSH jobs x").await, ":1");
+    failures.store(1, Ordering::SeqCst);
+    assert_eq!(node.typed("BLMOVE jobs begun LEFT LEFT 0").await, "$1 x");
+    assert_eq!(failures.load(Ordering::SeqCst), 0);
 }
 
 /// Celery and RQ ended at the first NOQUORUM.

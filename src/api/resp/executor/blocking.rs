@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use super::command::{CommandResult, QueuedCommand, ended_early};
 use super::readiness::Readiness;
 use super::runner::{spawn_unless_stopped, submit};
-use super::waiters::Waiter;
+use super::waiters::{Waiter, is_transient};
 use crate::api::access::Want;
 use crate::api::command::{Address, Consistency, Get};
 use crate::api::error::{ApiError, Written};
@@ -63,7 +63,7 @@ impl Context {
         }
         match self.try_in_order(&pop, &sources).await {
             Ok(Some(answered)) => return Ok(answered),
-            Err(why) if !is_outage(&why) => return Err(why),
+            Err(why) if !is_transient(&why) => return Err(why),
             _ => {}
         }
         let watch = |at: &Address, bell| spawn_unless_stopped(self.clone().watch_key(at.clone(), bell));

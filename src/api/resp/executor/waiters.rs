@@ -89,8 +89,7 @@ impl ReservedWaiter {
 
     /// Answers it, unless its try has taken nothing and the next may succeed: many workers end at an error. True if it did.
     pub(super) fn end_try(mut self, result: CommandResult) -> bool {
-        use ApiError::{Busy, NoQuorum, RateLimited, Timeout};
-        if matches!(result, Ok(None) | Err(Busy(_) | RateLimited(_) | NoQuorum(_) | Timeout(Written::No))) {
+        if result.as_ref().map_or_else(is_transient, Option::is_none) {
             return false;
         }
         if let Some(answer) = self.answer.take().and_then(|mut answer| answer.take()) {
@@ -98,6 +97,12 @@ impl ReservedWaiter {
         }
         true
     }
+}
+
+/// Whether a try that failed so has taken nothing, and the next may succeed.
+pub(super) fn is_transient(why: &ApiError) -> bool {
+    use ApiError::{Busy, NoQuorum, RateLimited, Timeout};
+    matches!(why, Busy(_) | RateLimited(_) | NoQuorum(_) | Timeout(Written::No))
 }
 
 impl Drop for ReservedWaiter {
