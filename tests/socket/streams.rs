@@ -94,7 +94,8 @@ async fn consumers_share_a_stream_in_pages_and_none_gets_what_another_has() {
     let all = futures_util::future::join_all((0..4).map(consume)).await.concat();
     assert_eq!((all.len(), all.iter().collect::<BTreeSet<_>>().len()), (2_000, 2_000));
     assert!(node.typed("XPENDING s g").await.starts_with("*4 :80 $3 1-0 $6 1976-0"));
-    assert_eq!(node.typed("XTRIM s MAXLEN ~ 950; XTRIM s MINID 1976; XLEN s").await, ":1000 :975 :25");
+    // 38 of these entries take 4 KiB.
+    assert_eq!(node.typed("XTRIM s MAXLEN ~ 950; XTRIM s MINID 1976; XLEN s").await, ":1026 :949 :25");
     let claimed = node.typed("XAUTOCLAIM s g heir 0 - JUSTID").await;
     assert!(claimed.starts_with("*3 $3 0-0 *1 $6 1976-0 *79 $3 1-0"), "{claimed}");
     assert_eq!(

@@ -337,7 +337,8 @@ mod tests {
             (By::Pattern, "*", at("default", "")),
             (By::Pattern, "__keyevent@0__:*", at("default", "")),
             (By::Pattern, "__keyevent@0__:s?t", at("default", "")),
-            (By::Pattern, "__keyevent@0__:x*", None),
+            (By::Pattern, "__keyevent@0__:x*", at("default", "")),
+            (By::Pattern, "__keyevent@0__:y*", None),
             (By::Pattern, "news*", None),
         ] {
             assert_eq!(found(by, name), expected, "{by:?} {name}");
